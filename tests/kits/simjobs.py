@@ -2,7 +2,8 @@
 
 Three manager candidates, some nodes (daemon, jobd, disk), clients. A plan of faults is drawn from the seed: daemons and leaders
 crash, nodes lose power or come back empty, hosts are cut off, messages are lost, doubled and late. Then everything heals, and
-what was acknowledged must have ended exactly once. `Checker` also watches while it runs that no two attempts of a job live,
+what was acknowledged must have ended exactly once. `Checker` also watches while it runs that no two attempts of a job run at once,
+that none is thawed after a later one has begun, that a frozen one is killed only if the log has given it up,
 and that none starts before those that it waits for have ended as it wants. What is kept alive must run when all has healed, until it is killed.
 """
 
@@ -14,6 +15,7 @@ import itertools
 import json
 import math
 import random
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
@@ -21,6 +23,7 @@ from typing import Any
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from kits.fences import KillingFence
 from kits.simfabric import SimFabric, SimLease, SimPort
 from kits.virtualtime import run_virtual
 from xtreemos import names
@@ -101,6 +104,52 @@ class _Process:
     exit: dict[str, Any] | None
     started_at: float
     timer: asyncio.TimerHandle | None
+    """None once it has exited, and while it is frozen."""
+    code: int = 0
+    left_s: float | None = None
+    """Its remaining work while it is frozen."""
+
+
+class SimFence(KillingFence):
+    """The freezer of a node's jobd. Each step takes time, so that the daemon can die between two of them."""
+
+    can_freeze = True
+
+    def __init__(self, node: SimNode) -> None:
+        super().__init__(node._signal)
+        self._node = node
+        self._world = node.world
+
+    async def _processes(self, keys: Iterable[Key], *, frozen: bool) -> list[tuple[Key, _Process]]:
+        def found() -> list[tuple[Key, _Process]]:
+            known = ((key, self._node.jobd.get(key)) for key in keys)
+            return [(key, one) for key, one in known if one and one.exit is None and (one.left_s is not None) == frozen]
+
+        if found():
+            await asyncio.sleep(self._world.rng.choice([0.0, 0.0, 0.2]))
+        return found()
+
+    async def freeze(self, keys: Iterable[Key], *, spares_locks: bool = False) -> dict[Key, str]:
+        obstructing = {}
+        for key, process in await self._processes(keys, frozen=False):
+            assert process.timer is not None
+            process.timer.cancel()
+            process.left_s, process.timer = process.timer.when() - self._world.now_s(), None
+            self._world.checker.froze(key, self._node.name)
+            if self._world.rng.random() < self._world.refusal:
+                obstructing[key] = "the frozen job obstructed others"
+                self._world.checker.obstructing.add(key)
+        return obstructing
+
+    async def thaw(self, keys: Iterable[Key]) -> None:
+        for key, process in await self._processes(keys, frozen=True):
+            assert process.left_s is not None
+            self._world.checker.thawed(key, self._node.name)
+            self._node.work(key, process.left_s)
+
+    async def kill(self, keys: Iterable[Key]) -> None:
+        await self._processes(keys, frozen=True)
+        await super().kill(keys)
 
 
 class SimNode:
@@ -139,6 +188,7 @@ class SimNode:
             admit=self._admit,
             launch=self._launch,
             signal=self._signal,
+            fence=KillingFence(self._signal) if self.name in world.plan.without_freezer else SimFence(self),
             capacity=lambda: Capacity(self.slots, 8.0, 8 << 30),
             facts=lambda: (self.boots, {"tag": self.name}),
             draining=lambda: False,
@@ -173,6 +223,7 @@ class SimNode:
         for key, process in list(self.jobd.items()):
             if process.timer is not None:
                 process.timer.cancel()
+            if process.exit is None:
                 self.world.checker.died(key, self.name)
         self.jobd.clear()
 
@@ -202,10 +253,15 @@ class SimNode:
         now_s = self.world.now_s()
         self.world.checker.started(key, self.name, submission)
         duration_s = self.world.plan.job_s or self.world.rng.choice([0.0, 0.01, 0.5, 2.0, 8.0, 60.0])
-        code = self.world.rng.choice([0, 0, 0, 1])
-        timer = asyncio.get_running_loop().call_later(duration_s, self._exit, key, {"code": code, "signal": None})
-        self.jobd[key] = _Process(None, now_s, timer)
+        self.jobd[key] = _Process(None, now_s, None, self.world.rng.choice([0, 0, 0, 1]))
+        self.work(key, duration_s)
         return now_s
+
+    def work(self, key: Key, duration_s: float) -> None:
+        """Let a process run to its end."""
+        process = self.jobd[key]
+        process.timer = asyncio.get_running_loop().call_later(duration_s, self._exit, key, {"code": process.code, "signal": None})
+        process.left_s = None
 
     def _exit(self, key: Key, exit_: dict[str, Any]) -> None:
         process = self.jobd[key]
@@ -224,8 +280,11 @@ class SimNode:
         process = self.jobd.get((job, attempt))
         if process is None:
             raise NotFound("no such job here")
+        if process.exit is None and process.left_s is not None and signal == 9:
+            self.world.checker.kills_frozen((job, attempt), self.world._row_of(job))
         if process.timer is not None:
             process.timer.cancel()
+        if process.exit is None:
             self._exit((job, attempt), {"code": None, "signal": signal})
 
 
@@ -283,6 +342,10 @@ class Checker:
     now_s: Callable[[], float]
     overlap_allowed: bool = False
     live: dict[str, list[tuple[int, str]]] = field(default_factory=dict)
+    """By job: the attempts that run, without the frozen ones."""
+    frozen: set[tuple[Key, str]] = field(default_factory=set)
+    obstructing: set[Key] = field(default_factory=set)
+    counts: Counter[str] = field(default_factory=Counter)
     launched: dict[Key, int] = field(default_factory=dict)
     exits: dict[Key, dict[str, Any]] = field(default_factory=dict)
     retries: dict[str, int] = field(default_factory=dict)
@@ -323,8 +386,30 @@ class Checker:
         if row.skipped != in_vain:
             raise Violation(f"{row} waited for {[(when, rows[other]) for other, when in course.after.items()]}")
 
-    def died(self, key: Key, node: str) -> None:
+    def froze(self, key: Key, node: str) -> None:
         self.live[key[0]].remove((key[1], node))
+        self.frozen.add((key, node))
+
+    def thawed(self, key: Key, node: str) -> None:
+        job, attempt = key
+        if not self.overlap_allowed and any(other == job and number > attempt for other, number in self.launched):
+            raise Violation(f"at {self.now_s():.1f} s {job}.{attempt} is thawed on {node} after a later attempt has begun")
+        self.frozen.remove((key, node))
+        self.live[job].append((attempt, node))
+        self.counts["thawed"] += 1
+
+    def kills_frozen(self, key: Key, row: Row | None) -> None:
+        """A node kills a frozen attempt. `row` is its job in the log of that node's manager."""
+        is_wanted = row and row.attempt == key[1] and row.state is not State.ENDED and not (row.cancelled or row.handover or row.guest)
+        if is_wanted and key not in self.obstructing and not self.overlap_allowed:
+            raise Violation(f"at {self.now_s():.1f} s the frozen {key} is killed, although nothing has replaced it: {row}")
+        self.counts["superseded"] += key not in self.obstructing
+
+    def died(self, key: Key, node: str) -> None:
+        if (key, node) in self.frozen:
+            self.frozen.remove((key, node))
+        else:
+            self.live[key[0]].remove((key[1], node))
 
     def exited(self, key: Key, node: str, exit_: dict[str, Any]) -> None:
         self.died(key, node)
@@ -359,6 +444,8 @@ class Checker:
         for job, live in self.live.items():
             if live and rows[job].state is State.ENDED:
                 raise Violation(f"{job} ended in the books and lives as {live}")
+        if self.frozen:
+            raise Violation(f"{self.frozen} stay frozen")
         return rows
 
     def _check_end(self, row: Row, starts: list[Key]) -> None:
@@ -406,6 +493,8 @@ class Plan:
     """Further submissions that wait for some of those before them."""
     services: int = 0
     """Further jobs that are kept alive."""
+    without_freezer: tuple[str, ...] = ()
+    """The nodes that kill an attempt at the end of its lease."""
 
 
 class World:

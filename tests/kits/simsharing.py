@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kits import simjobs
+from kits.fences import KillingFence
 from kits.simfabric import SimPort
 from kits.simusage import Run, SimArchive, SimMeter, now_s
 from kits.virtualtime import run_virtual
@@ -176,6 +177,7 @@ class SharedNode:
             admit=self._admit,
             launch=self._launch,
             signal=self._signal,
+            fence=KillingFence(self._signal),
             capacity=functools.partial(self._ledger.capacity, vo),
             facts=lambda: (self.boots, self.facts),
             draining=lambda: False,

@@ -29,6 +29,7 @@ from unittest import mock
 
 import msgspec
 
+from kits.fences import KillingFence
 from kits.nats import NatsGrid
 from xtreemos.aem.manager.fabricport import FabricPort
 from xtreemos.aem.manager.model import Capacity
@@ -218,6 +219,7 @@ class StandIn:
             admit=refuse,
             launch=refuse,
             signal=refuse,
+            fence=KillingFence(refuse),
             capacity=lambda: Capacity(slots=self.free, cpus=self.facts["cpus"], memory_bytes=self.facts["memory"]),
             facts=lambda: (hash(repr(self.facts)) % (1 << 31), dict(self.facts)),
             draining=lambda: False,

@@ -113,7 +113,7 @@ class CutOff(World):
 CUT_OFF = Plan(1, jobs=1, nodes=6, lost=0, doubled=0, late=0, refusal=0, rough_s=10, job_s=70, retry=1)  # with free slots elsewhere
 
 
-def test_a_cut_off_node_kills_what_starts_elsewhere_although_its_daemon_dies_all_the_time():
+def test_a_cut_off_node_freezes_what_starts_elsewhere_although_its_daemon_dies_all_the_time():
     rows = simulate(CUT_OFF, CutOff).values()
     assert {row.outcome for row in rows} == {model.Outcome.EXITED}
     assert max(row.losses for row in rows) == 1

@@ -82,6 +82,21 @@ def test_tasks_have_their_own_number_streams_and_end(kit, client):
     close_array(kit, client, array)
 
 
+def test_a_task_without_a_lease_is_killed_while_its_container_stays_frozen(kit, client):
+    array = open_array(kit, client, "sleep 616$XOS_INDEX")
+    start_tasks(kit, client, array, "old.1", "kept.1")
+    until(lambda: alive(kit, "sleep 6160") and alive(kit, "sleep 6161"))
+    client.call("suspend", {"job": array, "on": True, "reason": "lease"})
+    client.call("signal", {"job": "old.1", "signal": 9})
+    until(lambda: not alive(kit, "sleep 6160"))
+    assert kit.space.run("cat", f"/sys/fs/cgroup/xtreemos-{kit.tag}/{array}/cgroup.freeze").strip() == "1"
+    client.call("suspend", {"job": array, "on": False, "reason": "lease"})
+    assert ends(client, "old.1")[0]["signal"] == 9
+    client.call("signal", {"job": "kept.1", "signal": 15})
+    assert ends(client, "kept.1")[0]["signal"] == 15
+    close_array(kit, client, array)
+
+
 def test_a_signal_reaches_the_whole_tree_of_one_task_and_no_other(kit, client):
     array = open_array(
         kit,

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from kits.fences import KillingFence
 from kits.nats import NatsGrid
 from xtreemos import names
 from xtreemos.aem.jobspec import Ancestor, Input, JobSpec
@@ -66,6 +67,7 @@ class Node:
         hooks = Hooks(
             verify=verify, admit=self._admit, launch=self._launch, signal=self._signal, capacity=lambda: Capacity(4, 8, 1 << 33),
             facts=lambda: (1, {"name": self.name}), draining=lambda: False, clock_s=time.monotonic, wall_at=time.time,
+            fence=KillingFence(self._signal),
         )  # fmt: skip
         commit = GroupCommit(self.store, self.pool)
         contact = ContactFile(self.folder / f"{self.name}.contact", "boot")

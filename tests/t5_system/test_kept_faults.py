@@ -55,6 +55,10 @@ def runs_on(grid: Grid, node: str) -> bool:
     return grid.sh("pgrep -fx 'python3 ../../program.py'", user=None, node=node).returncode == 0
 
 
+def is_frozen_on(grid: Grid, node: str, job: str) -> bool:
+    return grid.out(f"find /sys/fs/cgroup -path '*/xtreemos-{node}/*{job}.*/cgroup.freeze' -exec cat {{}} +", user=None, node=node) == "1\n"
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + ROUNDS))
 def test_a_kept_program_ends_with_the_result_that_it_has_without_faults(three, seed):
@@ -76,10 +80,10 @@ def test_a_kept_program_ends_with_the_result_that_it_has_without_faults(three, s
     hit_s = time.monotonic()
     until(lambda: runs_on(grid, left) and [grid.row(job).get(name) for name in ("node", "state")] == [left, "running"], "it goes on", BACK_S)
     print(f"{fault}: goes on after {time.monotonic() - hit_s:.1f} s")
-    assert fault != "cut" or not runs_on(grid, victim), "it runs twice"
+    assert fault != "cut" or not runs_on(grid, victim) or is_frozen_on(grid, victim, job), "it runs twice"
     grid.lab("heal" if fault == "cut" else "start", victim)
     until(lambda: victim in grid.out("xos nodes"), "the node is back", BACK_S)
-    assert not runs_on(grid, victim), "it runs twice"
+    until(lambda: not runs_on(grid, victim), "the superseded attempt is killed")
     grid.out(f"cd {folder}; touch end; until [ -s code ]; do sleep 0.1; done", timeout_s=BACK_S)
     assert grid.out(f"cat {folder}/code") == "0\n", grid.out(f"cat {folder}/err")
     grid.out(f"cd {folder}/work; python3", stdin=CHECK.encode())

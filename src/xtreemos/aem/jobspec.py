@@ -341,6 +341,11 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise BadSpec(f"--gpus: {error.message}") from error
 
     @property
+    def loses_little(self) -> bool:
+        """Whether a new attempt costs less than a long wait for the old one: the job has checkpoints, or is a service."""
+        return self.keep_s is not None or bool(self.service) or (self.course is not None and self.course.always)
+
+    @property
     def gpu_count(self) -> int:
         """How many cards it books. An agent of an earlier release says that in `where`, also for the driver of a parallel job."""
         if self.into:

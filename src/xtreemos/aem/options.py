@@ -523,7 +523,7 @@ def parser(name: str) -> Parser:
             "--lost-after",
             type=duration_s,
             metavar="TIME",
-            help="end the job as lost when its node has been unreachable this long (default: 1h); with --retry it restarts elsewhere after 23s",
+            help="retry the job, or end it as lost, when its node has been unreachable this long (default: 23s to 10m before a retry, else 1h)",
         )
     _add_image(made)
     _add_within(made)

@@ -143,6 +143,7 @@ class Jobs:
             "--count": str(count),
             "--after": ",".join(wanted.after),
             "--retry": wanted.retry and str(wanted.retry),
+            "--lost-after": wanted.lost_after_s and f"{wanted.lost_after_s:.0f}s",
             "--at-once": 0 < wanted.at_once < count and str(wanted.at_once),
             "--begin": wanted.begin_at and datetime.fromtimestamp(wanted.begin_at, UTC).isoformat(),
         }

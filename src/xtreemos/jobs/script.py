@@ -126,6 +126,8 @@ class Wanted:
     """The temporary VO in which it runs."""
     gpu_query: str = ""
     """What each of its GPUs must match, such as "memory>=40G". Without a count of GPUs it gets one."""
+    lost_after_s: float | None = None
+    """How long its node may be unreachable before the job is retried or lost, as for `xos sub --lost-after`."""
 
     def __post_init__(self) -> None:
         """Refuse arguments of the wrong type. Raises BadArgument."""

@@ -47,6 +47,7 @@ from xtreemos.node.jobs.detached.nodestore import NodeStore
 from xtreemos.node.jobs.detached.sites import SiteJobs
 from xtreemos.node.jobs.displays import Displays
 from xtreemos.node.jobs.event_door import serve_events
+from xtreemos.node.jobs.fencing import Fencing
 from xtreemos.node.jobs.guard import Guard
 from xtreemos.node.jobs.hooks import HookChain, JobHook
 from xtreemos.node.jobs.local import SLOTS_PER_CPU, LocalJobs
@@ -151,6 +152,7 @@ class Features:
             self.moves.keeping,  # adds a line to a job's output before the job's end is reported
             *([Spreading(jobs)] if self._has_grid_files else []),  # removes a volume while the job's ticket holds
             SavedOutput(jobs, has_files=self._has_grid_files),  # may delay that report, which ends the node's access to the home
+            self.fencing,
             self.detached,  # records the end of a job before other hooks act on it
             self.networks,
             self.ssh,
@@ -282,6 +284,11 @@ class Features:
             away_bounds=lambda: AwayBounds(node.config.away_s, node.config.away_output_bytes),
             reserve_bytes=self.machine.reserve_bytes,
         )
+        self.fencing = Fencing(
+            self.jobs,
+            has_freezer=config.rootless is None,
+            holds_lock=lambda running: self.moves.saver.holds_lock(running),  # noqa: PLW0108  # built later
+        )
 
     def _build_addresses(self) -> None:
         node = self._node
@@ -328,6 +335,7 @@ class Features:
         self.detached = Launcher(
             node,
             jobs=jobs,
+            fencing=self.fencing,
             machine=self.machine,
             availability=self.availability,
             reservations=self.reservations,

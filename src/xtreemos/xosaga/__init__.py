@@ -58,6 +58,7 @@ __all__ = [
 
 MEMBER_RETRIES = 100
 """How often a member that `replicate` has submitted is replaced after the failure of its node."""
+_MEMBER_LOST_AFTER_S = 30.0  # a new member gets the group's state, so waiting for the old one saves no work
 
 
 def whoami(vo: str | None = None) -> Identity:
@@ -143,7 +144,18 @@ def replicate(
     kind.at(group)  # refuses a wrong name here, and not in each job
     argv = ["python3", "-m", "xtreemos.replicated", f"{os.path.abspath(path)}:{kind.__name__}", group]
     env = {"PYTHONPATH": os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), os.path.dirname(JOB_DOOR))))}
-    wanted = Wanted(argv, name=group, tasks=f"0-{members - 1}", env=env, retry=MEMBER_RETRIES, on=on, cpus=cpus, memory=memory, gpus=gpus)
+    wanted = Wanted(
+        argv,
+        name=group,
+        tasks=f"0-{members - 1}",
+        env=env,
+        retry=MEMBER_RETRIES,
+        lost_after_s=_MEMBER_LOST_AFTER_S,
+        on=on,
+        cpus=cpus,
+        memory=memory,
+        gpus=gpus,
+    )
     return Jobs().submit(wanted)
 
 

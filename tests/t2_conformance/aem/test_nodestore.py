@@ -12,12 +12,12 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from xtreemos.aem.jobspec import Ancestor, JobSpec
-from xtreemos.aem.manager.model import LEASE_S, Cause, Ended, Said
+from xtreemos.aem.manager.model import Cause, Ended, Said
 from xtreemos.aem.manager.signed import sign_submission
 from xtreemos.errors import TryLater
 from xtreemos.foundation.formats import NewerFormat
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
-from xtreemos.node.jobs.detached.nodestore import AttemptState, NodeStore, Offer, StoreBroken, attempts_to_fence, plan_recovery
+from xtreemos.node.jobs.detached.nodestore import AttemptState, NodeStore, Offer, StoreBroken, plan_recovery
 
 VO = "demo"
 A, B, C, D, E = (f"j{letter * 12}" for letter in "abcde")
@@ -117,12 +117,6 @@ def test_the_end_of_a_fenced_attempt_is_void(store):
     assert store.mark_fenced([(A, 1), (B, 1)], "cut off", 2.0) == [(A, 1)]
     store.ended([exited(A)], 3.0)
     assert [(e.job, e.cause, e.reason) for e in store.outbox(VO, 9)] == [(B, Cause.LOST, "cut off"), (A, Cause.LOST, "cut off")]
-
-
-def test_only_leased_attempts_are_fenced_and_only_after_the_lease(store):
-    said(store, offer(A, leased=True), offer(B))
-    assert attempts_to_fence(store.live(), LEASE_S) == []
-    assert attempts_to_fence(store.live(), LEASE_S + 0.1) == [(A, 1)]
 
 
 def test_after_a_restart_nothing_is_started_that_may_have_run(store):

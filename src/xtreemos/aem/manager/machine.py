@@ -4,10 +4,11 @@ Order of a turn (the driver's promise): feed events to `on`, then `Settle`; appe
 that is acknowledged, carry out the effects. So nobody ever hears of what a crash could take back, and if the append fails the
 machine is thrown away and folded again from the log.
 
-Leases, why two attempts never live at once: an attempt of a job with `retry` lives only while its node hears of the manager; a
+Leases, why two attempts never act at once: an attempt of a job with `retry` runs only while its node hears of the manager; a
 node counts from the moment it *sent* the report that was answered, which is never later than when we *received* it. We start
-the job elsewhere LEASE_S + LEASE_MARGIN_S after the last report we received; a new manager counts from its take-over, because
-the one before could answer until its own lease ended. Starts are void LEASE_S after the node's report that they answer to.
+the job elsewhere at least LEASE_S + LEASE_MARGIN_S after the last report we received (`silence`); a new manager counts from its
+take-over, because the one before could answer until its own lease ended. Starts are void LEASE_S after the node's report that they
+answer to. Meanwhile the attempt is frozen, and the reply to the node's next report says whether it is superseded or may continue.
 A job without `retry` is never started twice: it is `away` until its node comes back, or for as long as its user set (GONE_S if he did
 not). Then it counts as lost, and if it still runs when the node is back it is killed there (`_compare_live`). A node that was taken
 out of the VO does not come back, and its reports are not answered. Only a job that names a Slurm cluster starts again without `retry`.
@@ -84,6 +85,7 @@ from xtreemos.aem.manager.patience import Patience
 from xtreemos.aem.manager.personal import PersonalNodes
 from xtreemos.aem.manager.placement import Job, Matches, NodeView, choose, demand_on, why_not_executed, why_nowhere
 from xtreemos.aem.manager.shortlist import Shortlist, shortlist
+from xtreemos.aem.manager.silence import SAFE_S, Silence
 from xtreemos.aem.manager.sites.desk import Desk, ticket_of
 from xtreemos.aem.manager.sites.host import as_guest
 from xtreemos.aem.manager.sites.ports import NO_PEERS, Peers, Table
@@ -199,7 +201,7 @@ class Machine:
         self._usage_due_s: float | None = None  # None: no job has run since the usage was saved
         self._queue = FairQueue[Job](self._accounts.priority)
         self._is_pool_stale = True
-        self._ahead, self._starting = Ahead(), Starting()
+        self._ahead, self._starting, self._silence = Ahead(), Starting(), Silence(lost_after_s, is_removed, now_at)
         self._holding, self._patience = Holding(self._accounts), Patience(self._accounts)
         self._turns = Turns(self._queue, self._holding, self._starting)
         self._ended = History(model.KEEP_ENDED_MAX, model.KEEP_ENDED_S)
@@ -440,6 +442,7 @@ class Machine:
         """Change a row and have it persisted."""
         if "state" in changes:
             self._waiting[job.user] += (changes["state"] is State.QUEUED) - (job.row.state is State.QUEUED)
+            changes["left_on"] = ""
         job.row = msgspec.structs.replace(job.row, **changes)
         self._rows.append(job.row)
 
@@ -490,7 +493,7 @@ class Machine:
 
     def _on_reported(self, report: Report, reply: Any) -> None:
         if self._is_removed(report.node):
-            return  # unanswered, it kills by itself what is started again elsewhere
+            return  # unanswered, it freezes by itself what is started again elsewhere
         if max(len(report.store), len(report.clock_id)) > ID_CHARS_MAX:
             return  # they go into rows and orders, which must fit into a message
         node = self._node(report.node)
@@ -500,7 +503,9 @@ class Machine:
             return  # else what runs there by now would count as lost, and start a second time
         self._pass_fence(node, report.fence or (report.ahead or (0,))[0])  # nodes of earlier releases name it only in `ahead`
         self._take_report(node, msgspec.structs.replace(report, book=None) if node.member else report)
-        acks = [(end.job, end.attempt) for end in report.ended]
+        acks, live = [(end.job, end.attempt) for end in report.ended], [(item.job, item.attempt) for item in report.live]
+        for key in (*acks, *live):
+            self._take_back(node, *key)
         for end in report.ended:
             self._on_attempt_ended(node, end)
         self._compare_live(node, report.live)
@@ -508,7 +513,7 @@ class Machine:
         self._due[node.name] = None
         want_facts, wanted = node.facts_id != report.facts_id, self._demand_on(node)
         message = ReportReply(self.epoch, acks, want_facts=want_facts, ahead_s=self._most_ahead_s(), moves=True, wanted=wanted, credits_freezes=True, knows_programs=True)
-        message = msgspec.structs.replace(message, is_large=self.directory.is_large(self._now_s))
+        message = msgspec.structs.replace(message, is_large=self.directory.is_large(self._now_s), superseded=self._superseded(node, live))
         self._send.append(AnswerNode(reply, message))
 
     def _pass_fence(self, node: NodeView, fence: int) -> None:
@@ -516,6 +521,24 @@ class Machine:
         if fence > self.epoch and not node.member:
             self.epoch = min(fence + 1, self._first_epoch + int(EPOCHS_PER_S * (1 + self._now_s - self._since_s)))
             self._send.append(Fence())
+
+    def _take_back(self, node: NodeView, job_id: str, attempt: int) -> None:
+        """Undo the loss of an attempt whose node has returned before the job was placed again."""
+        job = self._jobs.get(job_id)
+        if job is None or (job.row.left_on, job.row.attempt) != (node.name, attempt):
+            return
+        counts = {"restarts": job.row.restarts - 1} if job.always else {"losses": job.row.losses - 1}
+        self._queue.remove(job)
+        self._write(job, state=State.PLACED, node=node.name, store=node.store, reason="", before=job.row.before[:-1], **counts)
+        node.add(job)
+        self._access.placed(job, self._now_s)
+
+    def _superseded(self, node: NodeView, live: list[tuple[str, int]]) -> list[tuple[str, int]]:
+        """Return the attempts that must not continue: those that do not count any more, and those that are being killed."""
+        if any(job.row.guest and job.row.retry and job.row.guest.until_at <= self._now_at() for job in node.jobs.values()):
+            self._sites.host.look_at_clock()  # while we were away, the origin may have started such a guest elsewhere
+        jobs = ((key, self._current(node, *key)) for key in live)
+        return [key for key, job in jobs if job is None or (job.row.cancelled and not (job.row.signalled or job.gentle))]
 
     def _demand_on(self, node: NodeView) -> tuple[Wanted, ...]:
         """Return the jobs that wait for a node. The node gathers room only for the first, so that is the one for which it is held."""
@@ -776,6 +799,7 @@ class Machine:
         self._is_pool_stale = True
         self._turns.expire(self._now_s)
         self._starting.expire(self._now_s)
+        self._silence.review(self._shared.values(), self._now_s)
         for node in self._nodes.values():
             if not node.is_fresh(self._now_s) or self._is_removed(node.name):
                 self.table.set_live(node, False)
@@ -791,8 +815,7 @@ class Machine:
                 if removed and not job.row.retry:
                     self._lose(job, f"node {node.name} was taken out of the VO while it ran")
                 elif self._patience_left_s(job, node) <= 0:
-                    away = f"has been away for {span(self._patience_s(job))}"
-                    self._lose(job, f"node {node.name} {'died or was cut off' if job.row.retry else away}")
+                    self._lose_to_silence(job, node)
         for job in [self._jobs[name] for name in self._gentle if name in self._jobs]:
             if not job.gentle or job.row.state is State.ENDED:
                 del self._gentle[job.row.job]
@@ -854,9 +877,15 @@ class Machine:
             elif job.row.state is State.QUEUED and job.has_refusals and (why := why_nowhere(job, self._personal.beside(job, nodes))):
                 self._sites.give_up(job, Outcome.REJECTED, why)
 
+    def _lose_to_silence(self, job: Job, node: NodeView) -> None:
+        away = f"has been away for {span(self._patience_s(job))}"
+        self._lose(job, f"node {node.name} {'died or was cut off' if job.row.retry else away}")
+        if job.row.state is State.QUEUED and node.freezes and not node.member:
+            self._write(job, left_on=node.name)
+
     def _patience_s(self, job: Job) -> float:
         """How long its node may be silent before it counts as lost."""
-        return model.LEASE_S + model.LEASE_MARGIN_S if job.row.retry else job.lost_after_s or self._lost_after_s()
+        return self._silence.timeout_s(job, self._node(job.row.node), self._now_s)
 
     def _patience_left_s(self, job: Job, node: NodeView) -> float:
         return self._patience_s(job) - (self._now_s - node.last_s)
@@ -948,7 +977,8 @@ class Machine:
         if job.parts is not None and (job.parts.memory_bytes or job.parts.gpus):
             self._booking_until_s = self._now_s + parallel.BOOKING_S
         choice = 0 if job.request.node else among
-        self._write(job, state=State.PLACED, node=node.name, store=node.store, attempt=job.row.attempt + 1, reason="", among=choice, won_by=job.won_by)
+        how = {"among": choice, "won_by": job.won_by, "placed_at": self._now_at()}
+        self._write(job, state=State.PLACED, node=node.name, store=node.store, attempt=job.row.attempt + 1, reason="", **how)
         job.unsent, job.placed_s, job.is_short = True, self._now_s, self._ahead.is_short(job)
         job.excluded = {name: item for name, item in job.excluded.items() if item[0] > self._now_s}
         node.add(job)
@@ -1212,7 +1242,7 @@ class Machine:
         """Say which nodes of `jobs` count as lost, for who waits: with the first job there that will be lost, and how many there are."""
         waiting: dict[str, list[Job]] = {}
         for job in jobs:
-            if job.row.state is State.PLACED and self._now_s - self._node(job.row.node).last_s >= model.LEASE_S + model.LEASE_MARGIN_S:
+            if job.row.state is State.PLACED and self._now_s - self._node(job.row.node).last_s >= SAFE_S:
                 waiting.setdefault(job.row.node, []).append(job)
         found = self._sites.origin.silent(jobs)
         for name, there in waiting.items():
@@ -1354,4 +1384,5 @@ class Machine:
             return f"{silent}; the job is killed as soon as it is back, or counts as killed after {left} more"
         if job.outlives_pilot(node.name) and not job.row.retry:
             return f"{silent}; the job starts again once Slurm has ended that pilot, or counts as lost after {left} more"
-        return f"{silent}; " + ("the job starts elsewhere soon" if job.row.retry > job.row.losses else f"the job counts as lost after {left} more")
+        frozen = "is frozen if the node still runs, and " if job.row.retry and node.freezes and self._now_s - node.last_s > model.LEASE_S else ""
+        return f"{silent}; the job {frozen}{'starts elsewhere' if job.may_repeat else 'counts as lost'} after {left} more"

@@ -38,9 +38,9 @@ IDLE_BEAT_S = 2.0
 AWAY_S = 5.0
 """A node that was not heard of for so long gets no new jobs and its jobs show as away."""
 LEASE_S = 15.0
-"""A node cut off for so long kills its attempts that may be started again elsewhere."""
+"""A node cut off for so long freezes its attempts that may be started again elsewhere."""
 LEASE_MARGIN_S = 8.0
-"""What the manager waits on top: clock rates, the node's next look at its clock, a daemon restart, the kill itself."""
+"""What the manager waits on top: clock rates, the node's next look at its clock, a daemon restart, the file calls under way."""
 GONE_S = 3600.0
 """After this the attempts of a silent node are reported lost, although they may still run there; a job may say otherwise (`lost_after_s`)."""
 RESEND_S = 2.0
@@ -267,6 +267,7 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     `won_by`: if `among` is above 1, the scorer that put its node first ("" if none did), and the second node.
     `ended_by`: the administrator who has asked to end this job of another user.
     `outbox`: of the first job of a submission, `JobSpec.outbox`.
+    `placed_at`: when the present attempt was given to a node. `left_on`: the silent node on which a queued job's last attempt may be frozen.
     """
 
     job: str
@@ -304,6 +305,8 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     outbox: str = ""
     handover: Handover | None = None
     guest: Guest | None = None
+    placed_at: float = 0.0
+    left_on: str = ""
 
     @property
     def rank(self) -> int:
@@ -424,7 +427,7 @@ class Live(msgspec.Struct, frozen=True, array_like=True):
     attempt: int
     started_at: float | None = None
     frozen_s: float = 0.0
-    """For how long the owners of machines have kept the job frozen."""
+    """For how long the job has been frozen."""
 
 
 class Ended(msgspec.Struct, frozen=True, array_like=True):
@@ -509,6 +512,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     changes: FactChanges | None = None
     fence: int = 0
     """The highest epoch that the node has obeyed."""
+    freezes: bool = False
+    """The node freezes an attempt at the end of its lease. Other nodes kill it."""
 
 
 class ReportReply(msgspec.Struct, frozen=True, array_like=True):
@@ -532,6 +537,8 @@ class ReportReply(msgspec.Struct, frozen=True, array_like=True):
     """It understands the refusals of NOT_EXECUTED."""
     is_large: bool = False
     """Askers find the node through the manager's table, which wants `Report.changes`."""
+    superseded: list[tuple[str, int]] | None = None
+    """The attempts in `Report.live` that must not be thawed. None: a manager of an earlier release, which confirms no attempt."""
 
     def __post_init__(self) -> None:
         if not all(is_one_job(one.resources) and one.jobs > 0 for one in self.wanted):

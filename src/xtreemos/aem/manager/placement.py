@@ -87,6 +87,8 @@ class Job:
     record: bytes = b""
     lost_after_s: float | None = None
     """Its user's own limit for a silent node."""
+    loses_little: bool = False
+    """See `JobSpec.loses_little`."""
     course: Course | None = None
     requeue_signal: int = 0
     rest_s: float = 0.0
@@ -171,11 +173,16 @@ class Job:
         """Whether it is kept alive."""
         return self.course is not None and self.course.always
 
+    @property
+    def may_repeat(self) -> bool:
+        """Whether another attempt follows if the present one is lost."""
+        return self.row.retry > (0 if self.always else self.row.losses)
+
     def take_submission(self, spec: JobSpec, record: bytes, request: Request) -> None:
         """Note what the manager needs of the job's signed submission. The tasks of an array share one `request`."""
         self.request, self.record, self.lost_after_s, self.course = request, record, spec.lost_after_s, spec.course
         self.has_files, self.volumes, self.requeue_signal = bool(spec.files), spec.volumes, spec.requeue_signal
-        self.is_task = spec.count > 1
+        self.is_task, self.loses_little = spec.count > 1, spec.loses_little
 
     def cannot_run(self, request: Request, exit_code: int) -> None:
         """Take the request that names one more node which cannot execute the program."""
@@ -261,6 +268,8 @@ class NodeView:
     last_s: float = -math.inf
     """When it was last heard of; at take-over set to now, because the manager before may have heard of it until then."""
     reported: bool = False
+    freezes: bool = True
+    """See `Report.freezes`. A new manager assumes so until the node reports."""
     capacity: Capacity = field(default_factory=Capacity)
     draining: bool = False
     book: holds.Book | None = None
@@ -311,6 +320,7 @@ class NodeView:
 
     def take_facts(self, report: Report) -> bool:
         """Take the facts of a report; tell whether it has brought any."""
+        self.freezes = report.freezes
         if report.facts is None and report.changes is None:
             return False
         facts = received(self.facts_id, self.facts | self.card, Telling(report.facts_id, report.facts, report.changes))

@@ -18,6 +18,7 @@ from xtreemos.foundation.clocks import boot_clock_s, span
 from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.jobd.model import SuspendedFor, Suspension
 from xtreemos.foundation.jobd.reasons import REASON_FENCED
+from xtreemos.node.jobs.lease import Lease
 
 if TYPE_CHECKING:
     from xtreemos.fabric.rpc import ClientCall, ServerCall
@@ -117,6 +118,7 @@ class Running:
     cards: tuple[str, ...] = ()
     """The UUIDs of the cards that it can open. A program beside a job has that job's cards, and books none."""
     suspension: Suspension = field(default_factory=Suspension)
+    lease: Lease = field(default_factory=Lease, compare=False)
     away_s: float = 0.0
     """How long it asks to be kept without its agent; 0: as `orphans` does by itself."""
 

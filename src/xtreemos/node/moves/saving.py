@@ -223,7 +223,8 @@ class Saver:
             raise TryLater(f"job {running.job} has moved meanwhile", "see `xos ps -a`")
         self._busy[running.key] = asyncio.Event()
         try:
-            yield
+            with running.lease.covering():
+                yield
         finally:
             try:
                 await threads.locally(shutil.rmtree, self.folder(running), ignore_errors=True)  # the job's folder may be gone

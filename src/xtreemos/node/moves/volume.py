@@ -18,6 +18,7 @@ from xtreemos.errors import PermissionRefused, RemoteError, TryLater
 from xtreemos.fabric import rpc
 from xtreemos.foundation import filescope
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.node.jobs.lease import file_operation
 
 ASK_S: Final = 30.0
 LOOK_S: Final = 0.1
@@ -121,7 +122,8 @@ def acting_as(whose: Whose) -> Iterator[None]:
     try:
         if _libc.setfsuid(-1) != whose.uid:  # it tells no failure, only what was
             raise PermissionRefused(f"this process cannot act as uid {whose.uid}", "a node runs as root")
-        yield
+        with file_operation():
+            yield
     finally:
         _libc.setfsuid(uid)
         _libc.setfsgid(gid)

@@ -46,6 +46,7 @@ class RootlessFeatures(Features):
             self.service,
             SavedOutput(jobs, has_files=self._has_grid_files, kept=kept_output() if role and not role.pilot else None),
             *allocation.features(node, jobs, self.detached, self.availability),
+            self.fencing,
             self.detached,
             self.samples,
             Processes(jobs),

@@ -107,6 +107,7 @@ class Core:
         self._former = former
         self._authority = Authority(directory)
         self._dialer = dialer
+        self._gate: Callable[[str, Peer], Awaitable[None]] | None = None
         self._admitted = asyncio.Event()
         if not self.ledger.generation:
             self._admitted.set()
@@ -219,6 +220,10 @@ class Core:
         """Whether the kernel has dropped the pages that it had from a process before us."""
         return self._admitted.is_set()
 
+    def gate_sessions(self, gate: Callable[[str, Peer], Awaitable[None]]) -> None:
+        """Let each new connection to an MRC await `gate(mrc, peer)` before its session is opened."""
+        self._gate = gate
+
     def _dial(self, mrc: str) -> Callable[[], Awaitable[Peer]]:
         ways = Ways()
 
@@ -228,7 +233,14 @@ class Core:
             if record is None:
                 raise FuseError(errno.EHOSTUNREACH)
             self._note_keys(record)
-            return await self._dialer(ways.next(record, boot_clock_s()))
+            peer = await self._dialer(ways.next(record, boot_clock_s()))
+            try:
+                if self._gate is not None:
+                    await self._gate(mrc, peer)
+            except BaseException:
+                peer.close()
+                raise
+            return peer
 
         return dial
 

@@ -318,6 +318,14 @@ class Session(Notifications):
         waiting.cancel(errno.EINTR, self._loop.time())
         return True
 
+    def abort(self, is_wanted: Callable[[SlowRequest], bool], number: int) -> list[asyncio.Future[Any]]:
+        """Cancel the handlers of some requests without grace, for the errno `number`. Return their tasks."""
+        now_s = self._loop.time()
+        found = [waiting for waiting in self._waiting.values() if is_wanted(waiting.as_slow(now_s))]
+        for waiting in found:
+            waiting.cancel(number, now_s, OVERDUE)
+        return [waiting.task for waiting in found]
+
     # handlers that take their time
 
     def _spawn(self, opcode: int, request: m.Request, answer: Awaitable[Any], encode: replies.Encoder | None) -> None:

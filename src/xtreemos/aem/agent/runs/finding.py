@@ -44,7 +44,9 @@ def combine(managed: Iterable[JobStatus], claims: Iterable[JobStatus]) -> list[J
             continue  # the manager starts the job again
         elif claim.attempt >= before.attempt:
             merged = before.updated_by(claim)
-            known[claim.job] = merged.having(reason="") if before.state == "away" else merged  # its node has just answered
+            known[claim.job] = (
+                merged.having(reason=claim.reason) if before.state == "away" else merged
+            )  # its node has just answered
     for job, status in known.items():
         driver = known.get(status.started_by or status.parent or "")  # of a job that has ended, a node reports only the parent
         if driver and driver.parts and driver.wrapper:  # the argv of its parts may be a wrapper, too

@@ -33,6 +33,7 @@ from xtreemos.node.jobs.arrays import Arrays, may_share
 from xtreemos.node.jobs.detached import former
 from xtreemos.node.jobs.detached.contact import ContactFile
 from xtreemos.node.jobs.detached.nodejobs import Hooks, NodeJobs
+from xtreemos.node.jobs.fencing import Fencing
 from xtreemos.node.jobs.hooks import JobHook, KnownToJobd
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import NodeFull, NotMatching
@@ -53,6 +54,7 @@ class Launcher(JobHook, Component):
         node: Node,
         *,
         jobs: LocalJobs,
+        fencing: Fencing,
         machine: MachineFacts,
         availability: Availability,
         reservations: Reservations,
@@ -63,6 +65,7 @@ class Launcher(JobHook, Component):
         self._visits: dict[str, Visits] = {}
         self._node = node
         self._jobs = jobs
+        self._fencing = fencing
         self._machine = machine
         self._availability = availability
         self._reservations = reservations
@@ -82,6 +85,7 @@ class Launcher(JobHook, Component):
             admit=self._admit,
             launch=functools.partial(self._launch, runtime),
             signal=functools.partial(self._signal, vo),
+            fence=self._fencing,
             capacity=functools.partial(self._capacity, vo),
             facts=lambda: (int(self._machine.read_s), dict(jobs.facts(vo))),
             draining=lambda: self._availability.takes_none(vo) or self._availability.is_closing(vo),
@@ -110,6 +114,7 @@ class Launcher(JobHook, Component):
     def _connect(self, vo: str, manager: str, fabric: Fabric, hooks: Hooks) -> NodeJobs:
         jobs, boot = self._jobs, Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         port, contact = FabricPort(fabric), ContactFile(self._contact_path(vo, manager), boot)
+        hooks = dataclasses.replace(hooks, is_connected=lambda: fabric.has_link)
         return NodeJobs(port, jobs.node, vo, jobs.store, jobs.commit, hooks, clock_id=boot, contact=contact, manager=manager)
 
     def _contact_path(self, vo: str, manager: str) -> Path:
@@ -190,7 +195,15 @@ class Launcher(JobHook, Component):
                 await self._jobs.commit.do(self._jobs.store.ended, [end], time.time())
         self._wake_waiting()
 
+    async def resume(self, running: Running) -> None:
+        self._begin_lease(running)
+
+    def _begin_lease(self, running: Running) -> None:
+        if running.detached and running.leased and running.is_attempt and running.vo in self.by_vo:
+            self._fencing.renew([(running.job, running.attempt)], self.holder_of(running).lease_ends_s)
+
     async def before_start(self, running: Running) -> None:
+        self._begin_lease(running)
         if not running.detached:
             self._wake_waiting()
         if (visits := self._visits.get(running.vo)) is not None:

@@ -15,9 +15,9 @@ import contextlib
 import logging
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -55,7 +55,7 @@ from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import Unreachable
 from xtreemos.node.jobs.detached.contact import Contact
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
-from xtreemos.node.jobs.detached.nodestore import Attempt, NodeStore, Offer, attempts_to_fence, fence_name, plan_recovery
+from xtreemos.node.jobs.detached.nodestore import Attempt, NodeStore, Offer, fence_name, plan_recovery
 
 logger = logging.getLogger(__name__)
 
@@ -74,6 +74,21 @@ AHEAD_MAX = 64
 Key = tuple[str, int]
 
 
+class Fence(Protocol):
+    """Enforces the leases of attempts; see `fencing.Fencing`."""
+
+    @property
+    def can_freeze(self) -> bool: ...
+
+    def renew(self, keys: Iterable[Key], ends_s: float) -> None: ...
+
+    async def freeze(self, keys: Iterable[Key], *, spares_locks: bool = False) -> dict[Key, str]: ...
+
+    async def thaw(self, keys: Iterable[Key]) -> None: ...
+
+    async def kill(self, keys: Iterable[Key]) -> None: ...
+
+
 @dataclass(frozen=True, slots=True)
 class Hooks:
     """How the node does things. Each raises XosError; anything else is a bug and ends `NodeJobs.run`.
@@ -84,6 +99,7 @@ class Hooks:
     `signal(job, attempt, signal, tree)`: to the program, or to all its processes; NotFound is fine.
     `told_time(now_at, clock_s)`: what time it is by the clocks of most nodes, at a reading of `clock_s`.
     `has_arrived(job, attempt, word)`: whether the copy of a job that moves here waits under that word. It was admitted, and has its place.
+    `is_connected()`: whether the node reaches the manager's fabric.
     `may_offer()`: whether the next report may offer room; see `tenants.Absence`.
     `capacity()`: what runs at once for detached jobs now; `facts()`: (number that changes with them, facts); `card()`: see `discovery.need`.
     """
@@ -92,6 +108,7 @@ class Hooks:
     admit: Callable[[Submission, int], Awaitable[None]]
     launch: Callable[[Submission, int], Awaitable[float]]
     signal: Callable[[str, int, int, bool], Awaitable[None]]
+    fence: Fence
     capacity: Callable[[], Capacity]
     facts: Callable[[], tuple[int, dict[str, Any]]]
     draining: Callable[[], bool]
@@ -100,6 +117,7 @@ class Hooks:
     told_time: Callable[[float, float], None] = lambda _now_at, _clock_s: None
     has_arrived: Callable[[str, int, str], bool] = lambda _job, _attempt, _word: False
     book: Callable[[], Book | None] = lambda: None
+    is_connected: Callable[[], bool] = lambda: False
     may_offer: Callable[[], bool] = lambda: True
     frozen_s: Callable[[str, int], float] = lambda _job, _attempt: 0.0
     card: Callable[[], dict[str, Any]] = dict
@@ -114,6 +132,7 @@ class _Held:
     leased: bool
     handed: bool = False
     launched: bool = False
+    is_given_up: bool = False
     started_at: float | None = None
     settled: asyncio.Event = field(default_factory=asyncio.Event)
     """Its launch has come to an end, whichever."""
@@ -185,6 +204,8 @@ class NodeJobs:
         self._clock_id = clock_id
         self._contact = contact
         self._contact_s = -math.inf
+        self._judging = asyncio.Lock()
+        """Keeps a freeze from overtaking the renewal that makes it needless."""
         self._life = ""
         self._recovered = asyncio.Event()
         self._held: dict[Key, _Held] = {}
@@ -226,9 +247,12 @@ class NodeJobs:
         await self._commit.do(self._store.ended, lost, now_at)
         for attempt in plan.alive:
             started_at = known_to_jobd.get(attempt.key)
-            self._held[attempt.key] = _Held(None, attempt.user, attempt.leased, handed=True, launched=True, started_at=started_at)
+            self._held[attempt.key] = _Held(
+                None, attempt.user, attempt.leased, handed=True, launched=True, is_given_up=attempt.fenced, started_at=started_at
+            )
         for attempt in plan.launch:
             await self._hold_again(attempt)
+        self._hooks.fence.renew(self._leased(), self.lease_ends_s)
         self._recovered.set()
         return list(plan.alive)
 
@@ -247,7 +271,7 @@ class NodeJobs:
             end = Ended(attempt.job, attempt.attempt, Cause.REFUSED, error.line()[:300])
             await self._commit.do(self._store.ended, [end], self._hooks.wall_at())
             return
-        self._held[attempt.key] = _Held(submission, attempt.user, attempt.leased)
+        self._held[attempt.key] = _Held(submission, attempt.user, attempt.leased, is_given_up=attempt.fenced)
         self._pending.append(attempt.key)
 
     async def run(self) -> None:
@@ -365,7 +389,8 @@ class NodeJobs:
         offers = await self._offers(orders.starts, submissions)
         if not await self._commit.do(self._store.raise_fence, self._fence_name, orders.fence):
             return OrdersReply(self._store.fence(self._fence_name), valid=False)
-        self._hear(orders.seen_s)
+        if not (self._has_lease_expired and self._leased()):  # orders do not say which attempts are superseded
+            self._hear(orders.seen_s)
         answers: list[Answer] = []
         if self._hooks.clock_s() - orders.seen_s > model.LEASE_S:
             answers = [Answer(s.job, s.attempt, Said.EXPIRED, "it was too long on its way") for s in orders.starts]
@@ -460,6 +485,9 @@ class NodeJobs:
         held = self._held.get(key)
         if held is None and kill.signal != model.SIGKILL:
             return False
+        if held and held.leased and kill.signal == model.SIGKILL and self._has_lease_expired:  # the order has overtaken the verdict
+            await self.give_up([key], self._cut_off)
+            return True
         if kill.signal == model.SIGKILL or (held and not held.launched and kill.signal in model.ENDING_SIGNALS):
             running = await self._commit.do(
                 self._store.call_off, self._vo, kill.job, kill.attempt, self._hooks.wall_at(), self._manager
@@ -492,11 +520,16 @@ class NodeJobs:
             self._wake_launch.clear()
             await self._wake_launch.wait()
 
+    def _launchable(self) -> list[Key]:
+        """Return the line without the attempts that wait for the lease."""
+        has_expired = self._has_lease_expired
+        return [key for key in self._pending if (held := self._held.get(key)) and not (held.leased and has_expired)]
+
     def _for_free_slots(self, free: int) -> list[Key]:
         """Take up to `free` attempts out of the line, fairly between their users."""
         if free <= 0:
             return []
-        line = [key for key in self._pending if key in self._held]
+        line = self._launchable()
         users = [self._held[key].user for key in line]
         if len(line) > free and len(set(users)) > 1:
             running = (held.user for held in self._held.values() if held.launched)
@@ -504,14 +537,14 @@ class NodeJobs:
         else:
             batch = line[:free]
         taken = set(batch)
-        self._pending = deque(key for key in line if key not in taken)
+        self._pending = deque(key for key in self._pending if key in self._held and key not in taken)
         return batch
 
     def _for_lent_slots(self) -> list[Key]:
         """Take the first one out of the line that may have the slot of a job which starts jobs."""
         capacity = self._hooks.capacity()
         free = capacity.slots - self._running_count()
-        for key in self._pending if capacity.drivers else ():
+        for key in self._launchable() if capacity.drivers else ():
             held = self._held.get(key)
             if (
                 held is not None
@@ -576,7 +609,7 @@ class NodeJobs:
         known = reply.fence == self._store.fence(self._fence_name)
         if not known and not await self._commit.do(self._store.raise_fence, self._fence_name, reply.fence):
             return False  # an older manager than one that we heard of
-        self._hear(report.clock_s)
+        await self._take_verdict(report, reply)
         self._compare_clocks(reply, now_s, now_at, now_s - report.clock_s)
         self._manager_moves, self._wanted = reply.moves, reply.wanted
         self._teller.hear(reply)
@@ -634,16 +667,45 @@ class NodeJobs:
             ahead=self._ahead,
             book=self._hooks.book(),
             fence=self._store.fence(self._fence_name),
+            freezes=self._hooks.fence.can_freeze,
         )
 
     # ---- leases
+
+    @property
+    def lease_ends_s(self) -> float:
+        """Until when the manager starts none of this node's jobs elsewhere, by `Hooks.clock_s`."""
+        return self._contact_s + model.LEASE_S
+
+    @property
+    def _has_lease_expired(self) -> bool:
+        return self._hooks.clock_s() > self.lease_ends_s
+
+    def _leased(self) -> list[Key]:
+        return [key for key, held in self._held.items() if held.leased and not held.is_given_up]
 
     def _hear(self, clock_s: float) -> None:
         """The manager knew at `clock_s` of our clock that we live: it does not start our jobs elsewhere for LEASE_S."""
         if clock_s > self._contact_s:
             self._contact_s = clock_s
-            if any(held.leased for held in self._held.values()):
+            if leased := self._leased():
                 self._contact.save(clock_s)
+                self._hooks.fence.renew(leased, self.lease_ends_s)
+
+    async def _take_verdict(self, report: Report, reply: ReportReply) -> None:
+        """Renew the lease. If it had expired, the superseded attempts are given up first, on disk, and the others continue."""
+        async with self._judging:
+            if self._has_lease_expired:
+                listed = {(one.job, one.attempt) for one in report.live} if reply.superseded is None else set(reply.superseded)
+                await self.give_up([key for key in self._leased() if key in listed], self._cut_off)
+                self._wake_launch.set()
+            self._hear(report.clock_s)
+            if not self._has_lease_expired:  # the machine may have slept since the report
+                await self._hooks.fence.thaw(self._leased())
+
+    @property
+    def _cut_off(self) -> str:
+        return f"node {self._node} lost contact with the job manager"
 
     async def _fence_forever(self) -> None:
         prune_s = self._hooks.clock_s()
@@ -655,26 +717,33 @@ class NodeJobs:
                 await self._commit.do(self._store.prune, self._hooks.wall_at())
 
     async def _fence(self) -> None:
-        """Kill what others may start again, if the manager was not heard of for too long."""
-        age_s = self._hooks.clock_s() - self._contact_s
-        if age_s <= model.LEASE_S:
-            return
-        keys = attempts_to_fence(await self._commit.do(self._store.live, "sub", self._vo, self._manager), age_s)
-        if not keys:
-            return
-        await self.give_up(keys, f"node {self._node} was cut off from the VO for {model.LEASE_S:g} s")
+        """Freeze what others may start again, if the manager was not heard of for too long."""
+        async with self._judging:
+            if self._has_lease_expired and (leased := self._leased()):
+                self._hooks.fence.renew(leased, self.lease_ends_s)  # for attempts that were adopted from jobd since
+                doomed = await self._hooks.fence.freeze(leased, spares_locks=self._hooks.is_connected())
+                for why in sorted(set(doomed.values())):
+                    await self.give_up([key for key in doomed if doomed[key] == why], f"{self._cut_off}, and {why}")
+            await self._kill_given_up([key for key, held in self._held.items() if held.is_given_up], self._cut_off)
 
     async def give_up(self, keys: list[Key], why: str) -> None:
         """Kill attempts and report them as lost, so that the manager starts them again if their users allow that."""
+        if not keys:
+            return
         running = await self._commit.do(self._store.mark_fenced, keys, why, self._hooks.wall_at())
-        waiting = [key for key in running if key in self._held and not self._held[key].launched]
         for key in keys:
-            if key not in running or key in waiting:
+            if key not in running:
                 self._held.pop(key, None)
+            elif key in self._held:
+                self._held[key].is_given_up = True
+        await self._kill_given_up(running, why)
+
+    async def _kill_given_up(self, keys: list[Key], why: str) -> None:
+        waiting = [key for key in keys if key in self._held and not self._held[key].launched]
+        for key in waiting:
+            del self._held[key]
         if waiting:  # noted as handed over and not yet given to jobd: a kill would find nothing, and then it would start
             lost = [Ended(*key, Cause.LOST, why) for key in waiting]
             await self._commit.do(self._store.ended, lost, self._hooks.wall_at())
-        for job, attempt in running:
-            if (job, attempt) not in waiting:
-                with contextlib.suppress(NotFound):
-                    await self._hooks.signal(job, attempt, model.SIGKILL, True)
+        if keys:
+            await self._hooks.fence.kill(keys)

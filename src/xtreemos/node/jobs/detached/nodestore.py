@@ -25,7 +25,7 @@ from typing import Any, Literal
 import msgspec
 
 from xtreemos.aem.jobspec import Ancestor, JobSpec
-from xtreemos.aem.manager.model import LEASE_S, Answer, Cause, Ended, Said
+from xtreemos.aem.manager.model import Answer, Cause, Ended, Said
 from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.errors import XosError
 from xtreemos.foundation import formats
@@ -51,7 +51,7 @@ CREATE TABLE attempt (
     name        TEXT NOT NULL,              -- command line for listings, bounded
     state       TEXT NOT NULL,              -- accepted: not given to jobd for certain | starting: may be or is running | ended | refused
     record      BLOB NOT NULL,              -- signed submission (sub) or MessagePack spec (run); emptied when ended
-    leased      INTEGER NOT NULL,           -- 1: somebody may start the job again elsewhere, so it dies if the manager is not heard of
+    leased      INTEGER NOT NULL,           -- 1: somebody may start the job again elsewhere, so it is frozen if the manager is not heard of
     life        TEXT NOT NULL DEFAULT '',   -- the life of jobd it was given to; another life does not know it any more
     fenced      INTEGER NOT NULL DEFAULT 0, -- 1: its lease ended and we kill it: whatever its exit says, its result is void
     accepted_at REAL NOT NULL,              -- seconds since 1970, for people
@@ -528,11 +528,6 @@ def _same_answer(offer: Offer, state: str, cause: str | None, reason: str) -> An
     if state == AttemptState.REFUSED:
         return Answer(offer.job, offer.attempt, Said(cause or Said.REFUSED), reason)
     return Answer(offer.job, offer.attempt, Said.ENDED if state == AttemptState.ENDED else Said.ACCEPTED)
-
-
-def attempts_to_fence(live: Iterable[Attempt], contact_age_s: float, lease_s: float = LEASE_S) -> list[tuple[str, int]]:
-    """Return which attempts must die because the manager was not heard of for so long: others may start them again."""
-    return [a.key for a in live if a.leased] if contact_age_s > lease_s else []
 
 
 @dataclass(frozen=True, slots=True)

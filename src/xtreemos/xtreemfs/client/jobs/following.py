@@ -131,7 +131,7 @@ class Following:
         self, job: str, segment: Segment, q: Any, deepest: Depth, handler: Callable[[Any], Any], *, makes: bool
     ) -> Any:
         try:
-            with self._waiting(q):
+            with self.waiting(q):
                 await self._note(segment, q, deepest)
                 if (isinstance(q, m.Write) or _may_set_mtime(q)) and not segment.recording.has_claim(_target(q)):
                     await segment.recording.claim(_target(q))
@@ -178,7 +178,7 @@ class Following:
             segment.recording.changed(inode.ino, found_ns, inode.mtime_ns)
 
     @contextlib.contextmanager
-    def _waiting(self, q: m.Request) -> Iterator[None]:
+    def waiting(self, q: m.Request) -> Iterator[None]:
         """A write keeps a page locked, for which no recall may wait."""
         if isinstance(q, m.Write):
             handle = self._handles.file(q.fh)

@@ -8,6 +8,7 @@ from typing import Final
 
 from xtreemos.fabric.rpc import Handler
 from xtreemos.xtreemfs.client.jobs.following import Following
+from xtreemos.xtreemfs.client.jobs.gate import Gate
 from xtreemos.xtreemfs.client.jobs.heirs import Heirs
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 from xtreemos.xtreemfs.client.operations.table import Operations
@@ -21,11 +22,13 @@ class JobService:
 
     def __init__(self, operations: Operations, control: Path, housekeeping: Housekeeping) -> None:
         self._parts = Heirs(operations, folder_beside(control)), Following(operations, folder_beside(control))
+        self._gate = Gate(operations, self._parts[1], control.parent.parent)
+        housekeeping.keep("following the leases of jobs", self._gate.run)
         housekeeping.keep("forgetting jobs that have ended", self._sweep)
 
     def methods(self) -> dict[str, Handler]:
         """Return its methods for the control socket."""
-        return {name: method for part in self._parts for name, method in part.methods().items()}
+        return {name: method for part in self._parts for name, method in part.methods().items()} | self._gate.methods()
 
     async def _sweep(self) -> None:
         while True:

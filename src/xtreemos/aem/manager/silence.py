@@ -1,0 +1,64 @@
+"""How long the manager waits for a silent node before it gives an attempt up. Pure, and counted anew by each manager.
+
+This is policy only. An attempt that may be repeated stands still after LEASE_S, so any timeout of at least SAFE_S is safe.
+"""
+
+from __future__ import annotations
+
+import bisect
+import math
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from xtreemos.aem.manager.model import AWAY_S, LEASE_MARGIN_S, LEASE_S
+from xtreemos.aem.manager.placement import Job, NodeView
+
+SAFE_S: Final = LEASE_S + LEASE_MARGIN_S
+RETRY_S_MAX: Final = 600.0
+
+
+def retry_after_s(ran_s: float, *, loses_little: bool) -> float:
+    """Return the default timeout before another attempt. A restart discards `ran_s` of work, so waiting that long is worthwhile."""
+    return SAFE_S if loses_little else min(max(SAFE_S, ran_s), RETRY_S_MAX)
+
+
+class Silence:
+    """The timeouts of one manager. `lost_after_s` returns the VO's setting, and `now_at` the time of day."""
+
+    def __init__(self, lost_after_s: Callable[[], float], is_removed: Callable[[str], bool], now_at: Callable[[], float]) -> None:
+        self._lost_after_s = lost_after_s
+        self._is_removed = is_removed
+        self._now_at = now_at
+        self._excused_s: dict[str, float] = {}
+        """By silent node: when it last belonged to a majority that had fallen silent together."""
+        self._deaf_s = -math.inf
+        """When such a majority last was silent while no node at all reported."""
+
+    def review(self, nodes: Iterable[NodeView], now_s: float) -> None:
+        """Find the nodes that fell silent together with most others. It is more likely that the manager is cut off than that they died."""
+        members = [node for node in nodes if not self._is_removed(node.name)]
+        silent = [node for node in members if not node.is_fresh(now_s)]
+        fresh_count, times = len(members) - len(silent), sorted(node.last_s for node in silent)
+        self._excused_s = {node.name: self._excused_s.get(node.name, -math.inf) for node in silent}
+        for node in silent:
+            together = bisect.bisect_right(times, node.last_s + AWAY_S) - bisect.bisect_left(times, node.last_s - AWAY_S)
+            if together > max(1, fresh_count):
+                self._excused_s[node.name] = now_s
+                self._deaf_s = self._deaf_s if fresh_count else now_s
+
+    def timeout_s(self, job: Job, node: NodeView, now_s: float) -> float:
+        """Return how long after its node's last report an attempt is given up."""
+        row, longest_s = job.row, job.lost_after_s or self._lost_after_s()
+        if row.retry and (row.cancelled or not node.freezes or self._is_removed(node.name)):
+            return SAFE_S  # this attempt will never continue
+        if job.lost_after_s or not job.may_repeat:
+            return longest_s
+        excused_s = self._deaf_s if job.always else self._excused_s.get(node.name, -math.inf)  # a frozen service serves nobody
+        usual_s = retry_after_s(self._ran_s(job, node, now_s), loses_little=job.loses_little)
+        return min(longest_s, max(usual_s, excused_s - node.last_s + SAFE_S))
+
+    def _ran_s(self, job: Job, node: NodeView, now_s: float) -> float:
+        if node.reported and job.started_at is None:
+            return 0.0
+        began_at = max(job.row.placed_at or job.row.submitted_at, job.started_at or 0.0)
+        return self._now_at() - began_at - (now_s - node.last_s)

@@ -1,0 +1,253 @@
+"""Keeps an attempt from acting while its lease is expired: jobd freezes its processes, and the mounts hold back its file calls.
+
+The holder of a lease calls `renew` at each contact, and `freeze` every second once the lease has expired. When the verdict comes, it
+calls `kill` for the superseded attempts first, and then `renew` and `thaw` for the others. Every call may be repeated, and a
+step that fails is done by the repetition. `xtreemfs/client/jobs/gate.py` is the mounts' half.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import math
+import signal
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final
+
+from xtreemos.aem.manager.model import LEASE_S, Cause
+from xtreemos.aem.manager.silence import SAFE_S, retry_after_s
+from xtreemos.errors import RemoteError, TryLater, XosError
+from xtreemos.fabric.rpc import NoConnection, NoSuchMethod
+from xtreemos.foundation.clocks import boot_clock_s
+from xtreemos.foundation.jobd.model import SuspendedFor
+from xtreemos.node.jobs.hooks import JobHook, KnownToJobd, Start
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.running import SANDBOX, Running
+from xtreemos.node.moves.volume import ask_mount
+from xtreemos.xtreemfs import jobleases
+from xtreemos.xtreemfs.jobleases import DRAIN_S, JobLease
+
+log = logging.getLogger(__name__)
+
+Key = tuple[str, int]
+ASK_S: Final = 3.0
+STARTING_S: Final = 1.0  # a task that is starting delays the freezing of its array for so long
+REWRITE_S: Final = 0.5  # a smaller extension of a lease is not written at once
+UNFREEZABLE: Final = "it cannot freeze jobs"
+WAITED_FOR: Final = "other programs waited behind the frozen job's file operations"
+LOCKING: Final = "the frozen job held a file lock"
+
+
+def container_of(running: Running) -> str:
+    """Return the name under which the mounts know an attempt's processes. The tasks of an array share it."""
+    return f"{running.array}.{SANDBOX}" if running.array else running.container
+
+
+class Fencing(JobHook):
+    """Enforces the leases of one node's attempts. `holds_lock` tells whether a container has a lock on a file of the grid."""
+
+    def __init__(self, jobs: LocalJobs, *, has_freezer: bool, holds_lock: Callable[[Running], Awaitable[bool]]) -> None:
+        self._jobs = jobs
+        self._has_freezer = has_freezer
+        self._holds_lock = holds_lock
+        self._folder = jobs.paths.run / "fs"
+        self._published = jobleases.read(self._folder)
+        self._recovered_s = math.inf
+
+    @property
+    def can_freeze(self) -> bool:
+        """Whether attempts outlive their leases on this node."""
+        return self._has_freezer and self._jobs.jobd_fences
+
+    def renew(self, keys: Iterable[Key], ends_s: float) -> None:
+        """Set the end of the leases of attempts that start or run, by the boot clock."""
+        if attempts := self._find(keys):
+            for running in attempts:
+                running.lease.renew(ends_s)
+            self._publish()
+
+    async def freeze(self, keys: Iterable[Key], *, spares_locks: bool = False) -> dict[Key, str]:
+        """Freeze attempts whose leases have expired. Return those that must be killed instead, each with the reason.
+
+        `spares_locks`: the caller would hear of another attempt, so no such attempt can be waiting for a file lock.
+        """
+        attempts = self._find(keys)
+        if not self.can_freeze:
+            return {(one.job, one.attempt): UNFREEZABLE for one in attempts if one.exit is None}
+        groups = _by_container(attempts)
+        for members in groups.values():
+            if not any(one.state == "starting" and boot_clock_s() < one.lease.ends_s + STARTING_S for one in members):
+                await self._set_frozen(members, on=True)
+        if not attempts or boot_clock_s() < self._recovered_s + DRAIN_S:  # a new daemon first tries to renew the leases
+            return {}
+        try:
+            reasons = await self._obstacles(groups, spares_locks=spares_locks)
+        except XosError as error:
+            log.info("a mount does not report on frozen jobs: %s", error.line())
+            reasons = dict.fromkeys(groups, UNFREEZABLE) if error.code == NoSuchMethod.code else {}  # an older mount has no gate
+        return {(one.job, one.attempt): why for name, why in reasons.items() for one in groups[name]}
+
+    async def thaw(self, keys: Iterable[Key]) -> None:
+        """Let attempts continue whose leases were renewed."""
+        await self._thaw(self._find(keys))
+
+    async def kill(self, keys: Iterable[Key]) -> None:
+        """Kill attempts, and discard what the mounts hold back of them."""
+        attempts = self._find(keys)
+        for running in attempts:
+            running.lease.revoke()
+        self._publish()
+        try:
+            for running in attempts:
+                await self._signal(running)
+            for name, members in _by_container(attempts).items():
+                await self._discard(name, members)
+        except XosError as error:
+            log.warning("superseded attempts are not removed yet: %s", error.line())
+        await self._thaw(attempts)  # the init of an array has to report the end of its tasks
+
+    # -- hooks -----------------------------------------------------------------------------------------------------------
+
+    async def prepare(self, start: Start) -> None:
+        if start.running.leased or start.running.attempt == SANDBOX:
+            start.unless_restored(functools.partial(self._check_start, start.running))
+
+    async def _check_start(self, running: Running) -> None:
+        if any(one.lease.has_expired or one.lease.is_revoked for one in self._members(running.container)):
+            raise TryLater(f"the job's lease expired while node {self._jobs.node} prepared its start")
+
+    async def resume(self, running: Running) -> None:
+        if self.can_freeze and (running.lease.has_expired or running.lease.is_revoked):
+            await self._jobs.suspend(running, on=True, reason=SuspendedFor.LEASE)
+
+    async def ended(self, running: Running, cause: Cause) -> None:  # noqa: ARG002  # the interface
+        """No verdict will come for an attempt that has ended, so its data must not arrive later."""
+        if running.lease.has_expired and all(one.exit is not None for one in self._members(container_of(running))):
+            await self.kill([(running.job, running.attempt)])
+
+    def release(self, running: Running) -> None:
+        if container_of(running) in self._published:
+            running.lease.settle()
+            self._publish()
+
+    async def recover(self, known: KnownToJobd, life: str) -> None:  # noqa: ARG002  # the interface
+        if self._recovered_s == math.inf:
+            self._recovered_s = boot_clock_s()
+            for running in self._jobs.live.values():
+                if running.is_attempt and (lease := self._published.get(container_of(running))):
+                    running.lease.renew(lease.ends_s)
+        self._publish()
+
+    # -- jobd ------------------------------------------------------------------------------------------------------------
+
+    def _find(self, keys: Iterable[Key]) -> list[Running]:
+        return [running for job, attempt in keys if (running := self._jobs.live.get(f"{job}.{attempt}")) is not None]
+
+    def _members(self, container: str) -> list[Running]:
+        return [one for one in self._jobs.live.values() if one.attempt != SANDBOX and container_of(one) == container]
+
+    def _sandbox(self, running: Running) -> Running | None:
+        return self._jobs.live.get(container_of(running)) if running.array else running
+
+    async def _set_frozen(self, members: list[Running], *, on: bool) -> None:
+        sandbox = self._sandbox(members[0])
+        if sandbox is None or sandbox.state not in ("running", "stopped") or sandbox.is_frozen_for(SuspendedFor.LEASE) == on:
+            return
+        try:
+            await self._jobs.suspend(sandbox, on=on, reason=SuspendedFor.LEASE)
+        except XosError as error:
+            log.warning("%s is not frozen or thawed yet: %s", sandbox.key, error.line())
+        else:
+            log.info("%s is %s", sandbox.key, "frozen, because its lease has expired" if on else "thawed")
+
+    async def _thaw(self, attempts: list[Running]) -> None:
+        frozen = [one for one in attempts if (sandbox := self._sandbox(one)) and sandbox.is_frozen_for(SuspendedFor.LEASE)]
+        for name, members in _by_container(one for one in frozen if one.array or not one.lease.is_revoked).items():
+            if not any(one.lease.has_expired for one in self._members(name)):
+                await self._set_frozen(members, on=False)
+
+    async def _signal(self, running: Running) -> None:
+        """A start may wait behind the gate, so it is not awaited. `_check_start` or `resume` keeps that attempt from running."""
+        if not running.started.is_set():
+            await self._jobs.break_off_restore(running)
+        elif running.exit is None:
+            with contextlib.suppress(RemoteError):  # it has just ended
+                await self._jobs.signal(running, signal.SIGKILL, tree=True)
+
+    # -- mounts ----------------------------------------------------------------------------------------------------------
+
+    def _publish(self) -> None:
+        leased = (
+            one for one in self._jobs.live.values() if one.lease.ends_s < math.inf or (one.lease.is_revoked and one.exit is None)
+        )
+        leases = {
+            name: JobLease(min(one.lease.ends_s for one in members), any(one.lease.is_revoked for one in members))
+            for name, members in _by_container(leased).items()
+        }
+        if leases.keys() == self._published.keys() and all(_is_close(self._published[name], leases[name]) for name in leases):
+            return
+        try:
+            with contextlib.suppress(FileNotFoundError):  # the node has no mount
+                jobleases.write(self._folder, leases)
+        except OSError as error:
+            log.warning("the mounts are not told of the jobs' leases: %s", error)
+        else:
+            self._published = leases
+
+    async def _ask_mounts(self, method: str, **params: Any) -> list[Any]:
+        """A job may use the files of several VOs. A mount process that has died has no calls and no data left."""
+        answers = []
+        for control in self._folder.glob("*/mount.sock"):
+            with contextlib.suppress(NoConnection):
+                answers.append(await ask_mount(self._jobs.paths, control.parent.name, method, timeout_s=ASK_S, **params))
+        return answers
+
+    async def _obstacles(self, groups: dict[str, list[Running]], *, spares_locks: bool) -> dict[str, str]:
+        threads = [thread for members in groups.values() for one in members for thread in one.lease.threads]
+        answers = await self._ask_mounts("fs.gate", threads=threads)
+        found = {name: WAITED_FOR for answer in answers for name in answer["obstructing"] if name in groups}
+        lockers = set() if spares_locks else {uid for answer in answers for uid in answer["lockers"]}
+        for name, members in groups.items():
+            sandbox = self._sandbox(members[0])
+            if sandbox is None or self._jobs.accounts.uid_for(sandbox.user, sandbox.vo) not in lockers:
+                continue
+            if any(map(self._may_be_replaced, members)) and await self._holds_lock(sandbox):
+                found[name] = LOCKING
+        return found
+
+    def _may_be_replaced(self, running: Running) -> bool:
+        """Estimate whether the next attempt is about to begin. A wrong estimate delays that attempt's locks, and is not unsafe."""
+        if running.exit is not None:
+            return False
+        expired_s, timeout_s = boot_clock_s() - running.lease.ends_s, SAFE_S
+        if running.detached:
+            spec, ran_s = self._jobs.spec_of(running), time.time() - running.started_at - expired_s - LEASE_S
+            timeout_s = spec.lost_after_s or retry_after_s(ran_s, loses_little=spec.loses_little)
+        return expired_s > timeout_s - SAFE_S + DRAIN_S
+
+    async def _discard(self, container: str, revoked: list[Running]) -> None:
+        """Remove the calls and unsent data of revoked attempts from the mounts."""
+        threads = [thread for one in revoked for thread in one.lease.threads]
+        if any(one.lease.has_expired for one in revoked):
+            try:
+                await self._ask_mounts("fs.supersede", job=container, threads=threads)
+            except RemoteError as error:
+                if error.code != NoSuchMethod.code:
+                    raise
+        for running in revoked:
+            if not running.lease.threads:
+                running.lease.settle()
+        self._publish()
+
+
+def _by_container(attempts: Iterable[Running]) -> dict[str, list[Running]]:
+    groups: dict[str, list[Running]] = {}
+    for running in attempts:
+        groups.setdefault(container_of(running), []).append(running)
+    return groups
+
+
+def _is_close(written: JobLease, lease: JobLease) -> bool:
+    return written.has_revoked == lease.has_revoked and written.ends_s <= lease.ends_s <= written.ends_s + REWRITE_S

@@ -1,0 +1,237 @@
+"""Keeps the file calls of a job whose lease has expired from taking effect, because another attempt of the job may run by now.
+
+Freezing a job does not stop a call that it has begun, and epochs do not either: the call would take a new file lease and succeed.
+So until xosd renews the job's lease or supersedes the attempt:
+
+- the job's new changes wait before their handlers;
+- the mount keeps no connection to an MRC for which a change of the job is already under way;
+- it opens no session through which such a change, or the job's unsent data, would arrive.
+
+The gate goes by the clock and by `jobleases`, so it also closes while xosd is down, and after the machine has slept.
+
+Methods of the control socket: `fs.gate {threads}` -> {obstructing, lockers}; `fs.supersede {job, threads}`.
+Both fail the calls of `threads`, with which xosd writes a checkpoint of such a job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import inspect
+import logging
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from xtreemos.errors import RemoteError
+from xtreemos.fabric.rpc import Handler, Peer, ServerCall
+from xtreemos.foundation.clocks import boot_clock_s
+from xtreemos.foundation.reaping import is_ending, is_exiting
+from xtreemos.xtreemfs import jobleases
+from xtreemos.xtreemfs.calls import params
+from xtreemos.xtreemfs.client.access import CHANGES
+from xtreemos.xtreemfs.client.jobs.following import Following
+from xtreemos.xtreemfs.client.jobs.roll import job_of
+from xtreemos.xtreemfs.client.operations.table import Operations
+from xtreemos.xtreemfs.client.session.connection import is_session_over
+from xtreemos.xtreemfs.fuse import model as m
+from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.fuse.replies import ROUTES
+from xtreemos.xtreemfs.fuse.slow import SlowRequest
+from xtreemos.xtreemfs.jobleases import DRAIN_S
+from xtreemos.xtreemfs.model import volume_of
+from xtreemos.xtreemfs.protocol import Renew
+
+log = logging.getLogger(__name__)
+
+LOOK_S: Final = 0.25
+IDLE_LOOK_S: Final = DRAIN_S  # while no lease has expired
+VERDICT_S: Final = 30.0
+"""Once an MRC can be reached, the gate lets other jobs wait so long for the verdict."""
+LONG_VERDICT_S: Final = 600.0
+"""The same for programs outside jobs: a user who looks at a file should not cost a job its life."""
+REDIAL_S: Final = 12.0  # an MRC whose connection has not waited at the gate for so long is unreachable again
+_CHANGES: Final = CHANGES | {"open", "copy_file_range"}
+_OPCODES: Final = frozenset(op for op, (name, _encode) in ROUTES.items() if name in _CHANGES)
+
+
+class Gate:
+    """Stands before the operations that change something, and before each connection to an MRC. `folder`: see `jobleases.read`."""
+
+    def __init__(self, operations: Operations, following: Following, folder: Path) -> None:
+        self._client, self._handles = operations.client, operations.handles
+        self._following = following
+        self._folder = folder
+        self._expired: set[str] = set()
+        self._barred: set[str] = set()
+        """The expired jobs whose DRAIN_S is over, too."""
+        self._revoked: set[str] = set()
+        self._held: dict[int, int] = {}
+        """Request -> thread, of the changes that wait before their handlers."""
+        self._reachable: dict[str, tuple[float, float]] = {}
+        """MRC -> since and until when connections to it have waited at the gate."""
+        self._read_leases()
+        for name in _CHANGES:
+            setattr(operations, name, self._gated(getattr(operations, name)))
+        self._client.gate_sessions(self._wait_open)
+
+    def methods(self) -> dict[str, Handler]:
+        """Return those of the control socket."""
+        return {"fs.gate": self._report, "fs.supersede": self._supersede}
+
+    async def run(self) -> None:
+        """Follow the leases, for ever."""
+        while True:
+            await asyncio.sleep(LOOK_S if self._expired else IDLE_LOOK_S)
+            self._read_leases()
+            held = set(self._held.values())
+            for mrc in {self._mrc_of(call.nodeid) for _job, call in self._changes_of(self._barred) if call.pid not in held}:
+                if (session := self._client.sessions.get(mrc)) is not None and session.link.peer is not None:
+                    log.info("a change of a job without a lease is under way; disconnecting from %s", session.link.label)
+                    session.link.drop()
+
+    def _read_leases(self) -> None:
+        leases, now_s = jobleases.read(self._folder), boot_clock_s()
+        self._expired = {job for job, lease in leases.items() if now_s > lease.ends_s}
+        self._barred = {job for job, lease in leases.items() if now_s > lease.ends_s + DRAIN_S}
+        self._revoked = {job for job, lease in leases.items() if lease.has_revoked}
+
+    # ---------------------------------------------------------------------------------------------------------- requests
+
+    def _gated(self, handler: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        def gated(q: Any) -> Any:
+            return self._hold(q, handler) if (self._barred or self._revoked) and self._must_wait(q) else handler(q)
+
+        return gated
+
+    def _must_wait(self, q: m.Request) -> bool:
+        """FuseError: the caller is superseded. A killed process may make one more call, if it has waited for a lock of the kernel."""
+        if isinstance(q, m.Open) and not q.flags & (os.O_ACCMODE | os.O_TRUNC):
+            return False
+        job = self._job_of(q.pid)
+        if job in self._revoked and self._is_killed(q.pid):
+            raise FuseError(errno.EIO)
+        return job in self._barred
+
+    async def _hold(self, q: m.Request, handler: Callable[[Any], Any]) -> Any:
+        self._held[q.unique] = q.pid
+        try:
+            with self._following.waiting(q):
+                while self._must_wait(q):
+                    await asyncio.sleep(LOOK_S)
+        finally:
+            del self._held[q.unique]
+        answer = handler(q)
+        return await answer if inspect.isawaitable(answer) else answer
+
+    def _job_of(self, thread: int) -> str:
+        return self._client.stakes.helpers.get(thread) or job_of(thread)
+
+    def _is_killed(self, thread: int) -> bool:
+        """Tell a revoked task's threads from those of the other tasks in its sandbox. A rollback ends with its attempt."""
+        return is_ending(thread) or is_exiting(thread) or thread in self._client.stakes.helpers
+
+    def _calls(self) -> list[SlowRequest]:
+        return self._client.kernel.slow_requests() if self._client.kernel is not None else []
+
+    def _changes_of(self, jobs: set[str]) -> list[tuple[str, SlowRequest]]:
+        calls = self._calls() if jobs else ()
+        return [(job, call) for call in calls if call.opcode in _OPCODES and (job := self._job_of(call.pid)) in jobs]
+
+    def _mrc_of(self, ino: int) -> str:
+        record = self._client.directory.state.volume_by_id(volume_of(ino))
+        return "" if record is None else record.mrc
+
+    # ---------------------------------------------------------------------------------------------------------- sessions
+
+    async def _wait_open(self, mrc: str, peer: Peer) -> None:
+        """Return when a new connection to an MRC may be used. Raises XosError if the server does not serve."""
+        if self._is_closed(mrc):
+            await self._check_serves(peer)
+            if self._waited_s(mrc) is None:
+                log.info("the MRC on %s can be reached; the mount waits for the verdict on frozen jobs", mrc)
+            while self._is_closed(mrc):
+                now_s = boot_clock_s()
+                self._reachable[mrc] = now_s - (self._waited_s(mrc) or 0.0), now_s
+                await asyncio.sleep(LOOK_S)
+        self._reachable.pop(mrc, None)
+
+    def _is_closed(self, mrc: str) -> bool:
+        """A lapsed session first waits in any case, because the MRC may refuse a job's reads until the manager has heard of the job."""
+        self._read_leases()
+        session = self._client.sessions[mrc]
+        is_early = session.life and not session.valid_ns() and (self._waited_s(mrc) or 0.0) < VERDICT_S
+        return bool(self._expired and (is_early or self._pending_at(mrc)))
+
+    async def _check_serves(self, peer: Peer) -> None:
+        """A standby or a stalled server accepts connections, too. A renewal changes nothing on a connection without a session."""
+        try:
+            await peer.call("mrc.renew", params(Renew(self._client.id)))
+        except RemoteError as error:
+            if not is_session_over(error):
+                raise
+
+    def _waited_s(self, mrc: str) -> float | None:
+        """Return for how long only the gate has kept the mount from an MRC; None if it does not."""
+        times, now_s = self._reachable.get(mrc), boot_clock_s()
+        return now_s - times[0] if times is not None and now_s - times[1] < REDIAL_S else None
+
+    def _pending_at(self, mrc: str) -> set[str]:
+        """Return the expired jobs whose changes a session with an MRC would deliver."""
+        calling = {job for job, call in self._changes_of(self._expired) if self._mrc_of(call.nodeid) == mrc}
+        return calling | {job for job in self._expired if self._client.stakes.has_unsent(job, mrc)}
+
+    def _is_needed(self, mrc: str) -> bool:
+        """Tell whether the gate before an MRC harms programs whose leases have not expired."""
+        if (waited_s := self._waited_s(mrc)) is None:
+            return False
+        lockers = (job_of(row.pid) for row in self._client.locks.rows(mrc))
+        if self._client.sessions[mrc].valid_ns() and any(job not in self._expired for job in lockers):
+            return True  # other nodes could take these locks once the session has lapsed
+        callers = {call.pid: job_of(call.pid) for call in self._calls() if self._mrc_of(call.nodeid) in (mrc, "")}
+        return any(
+            waited_s >= VERDICT_S if job else waited_s >= LONG_VERDICT_S and _is_of_user(pid)
+            for pid, job in callers.items()
+            if job not in self._expired
+        )
+
+    # -------------------------------------------------------------------------------------------------------------- xosd
+
+    async def _report(self, call: ServerCall) -> dict[str, Any]:
+        """Name the expired jobs that xosd must kill for the sake of others, and the users who have locks in standing sessions."""
+        self._read_leases()
+        self._abort(lambda request: request.pid in call.params["threads"])
+        sessions = self._client.sessions
+        standing = {mrc for mrc, session in sessions.items() if session.link.peer is not None and session.valid_ns()}
+        obstructing = {job for mrc in sessions if self._is_needed(mrc) for job in self._pending_at(mrc)}
+        # A held change keeps its file or folder locked in the kernel, where the mount cannot see who waits.
+        obstructing |= {
+            job for job, one in self._changes_of(self._barred) if one.age_s >= VERDICT_S and self._mrc_of(one.nodeid) in standing
+        }
+        lockers = {one.uid for one in self._handles.files.values() if one.lock_owners and self._mrc_of(one.inode.ino) in standing}
+        return {"obstructing": sorted(obstructing), "lockers": sorted(lockers)}
+
+    async def _supersede(self, call: ServerCall) -> None:
+        """Return when nothing of a killed attempt can take effect. Its exit is not awaited, because that may need the gate to open."""
+        job = call.params["job"]
+
+        def is_its(request: SlowRequest) -> bool:
+            is_change = request.opcode in _OPCODES and self._job_of(request.pid) == job and self._is_killed(request.pid)
+            return is_change or request.pid in call.params["threads"]
+
+        self._read_leases()
+        while tasks := self._abort(is_its):
+            await asyncio.wait(tasks, timeout=LOOK_S)
+        self._client.stakes.supersede(job)
+
+    def _abort(self, is_wanted: Callable[[SlowRequest], bool]) -> list[asyncio.Future[Any]]:
+        return self._client.kernel.abort(is_wanted, errno.EIO) if self._client.kernel is not None else []
+
+
+def _is_of_user(thread: int) -> bool:
+    """Tell a user's program from the node's daemons, which try again by themselves."""
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        return os.stat(f"/proc/{thread}").st_uid != 0
+    return False

@@ -1,0 +1,99 @@
+"""Outages that outlast the lease: attempts are frozen, thawed and superseded. Seeds are chosen as in `test_jobs_sim.py`."""
+
+import asyncio
+import functools
+import os
+from collections import Counter
+
+import pytest
+
+from kits.simjobs import Plan, Violation, World, simulate
+from xtreemos.aem.manager import machine, model
+from xtreemos.node.jobs.detached.nodejobs import NodeJobs
+
+pytestmark = pytest.mark.log_warnings(r"no longer leads|leads the VO|report")
+SEEDS = int(os.environ.get("XOS_SIM_SEEDS", "40")) // 4
+FIRST = int(os.environ.get("XOS_SIM_FIRST", "0"))
+
+
+class Outages(World):
+    """Beside the usual faults, a node, all nodes or all managers are cut off for about a lease, or for much longer."""
+
+    def _fault(self):
+        if self.rng.random() < 0.3:
+            super()._fault()
+            return
+        back_s = self.rng.choice([self.rng.uniform(13, 30), self.rng.uniform(30, 90)])
+        busiest = max(self.nodes, key=lambda node: len(node.jobd))
+        for host in self.rng.choices([[busiest], self.nodes, self.managers], [8, 1, 1])[0]:
+            self.fabric.cut.add(host.name)
+            self._later(back_s, functools.partial(self.fabric.heal, host.name), f"cut {host.name}")
+
+
+def run(plan, kind):
+    worlds = []
+    rows = simulate(plan, lambda plan: worlds.append(kind(plan)) or worlds[0])
+    return rows.values(), worlds[0].checker.counts
+
+
+def run_seeds(first, count):
+    counts = Counter()
+    for seed in range(first, first + count):
+        kinds = {"retry": (3, 1, 3, 3, None)[seed % 5], "services": seed % 2, "without_freezer": ("n0",) if seed % 4 == 3 else ()}
+        counts += run(
+            Plan(seed, jobs=4, nodes=2 + seed % 3, rough_s=100, fault_every_s=12, job_s=45, lost=0.02, late=0.005, **kinds), Outages
+        )[1]
+    return counts
+
+
+@pytest.mark.parametrize("first", range(FIRST, FIRST + SEEDS, 10))
+def test_a_frozen_attempt_continues_unless_it_was_replaced(first):
+    counts = run_seeds(first, 10)
+    assert counts["thawed"]
+    assert counts["superseded"]
+
+
+async def never(*_args):
+    """Stands for a step that is left out."""
+
+
+@pytest.mark.parametrize(
+    ("where", "name", "fault", "told"),
+    [
+        (NodeJobs, "_fence", never, "starts on"),
+        (machine.Machine, "_superseded", lambda *_: [], "is thawed"),
+        (machine.Machine, "_superseded", lambda _self, _node, live: live, "nothing has replaced it"),
+    ],
+)
+def test_the_checker_finds_a_missing_step(monkeypatch, where, name, fault, told):
+    monkeypatch.setattr(where, name, fault)
+    with pytest.raises((Violation, ExceptionGroup)) as caught:
+        run_seeds(0, 10)
+    assert caught.match(told) if caught.type is Violation else caught.group_contains(Violation, match=told)
+
+
+class CoreAway(World):
+    """All managers are down for five minutes while every task runs or waits on a node."""
+
+    async def _rough(self):
+        await asyncio.sleep(self.plan.rough_s)
+        for manager in self.managers:
+            manager.crash()
+        await asyncio.sleep(300)
+
+
+QUIET = Plan(1, jobs=1, nodes=2, lost=0, doubled=0, late=0, refusal=0, rough_s=10, job_s=40, retry=1)
+
+
+def test_an_outage_of_the_manager_costs_no_attempt():
+    rows, counts = run(QUIET, CoreAway)
+    assert {(row.outcome, row.attempt) for row in rows} == {(model.Outcome.EXITED, 1)}
+    assert counts["thawed"]
+
+
+def test_a_manager_of_an_earlier_release_gets_no_attempt_thawed(monkeypatch):
+    monkeypatch.setattr(machine.Machine, "_superseded", lambda *_: None)
+    monkeypatch.setattr("kits.simjobs.Checker.kills_frozen", lambda *_: None)
+    rows, counts = run(QUIET, CoreAway)
+    assert {row.outcome for row in rows} == {model.Outcome.EXITED}
+    assert (max(row.losses for row in rows), counts["thawed"]) == (1, 0)
