@@ -402,7 +402,7 @@ class Job:
                 case CallOff():
                     self._call_off()
                 case Arm(after_s, later):
-                    self._loop.call_later(after_s, partial(self._apply, later))
+                    self._loop.call_later(after_s, partial(self._apply, later), lambda: self.machine.state is State.EXITED)
 
     def _on_fifo(self, _events: int) -> None:
         try:

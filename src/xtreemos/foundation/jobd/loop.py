@@ -18,6 +18,7 @@ Ready = Callable[[int], object]
 READ = select.EPOLLIN
 WRITE = select.EPOLLOUT
 WAIT_S_MAX = 3600.0  # epoll refuses a timeout of 25 days
+SWEEP_COUNT_MIN = 256
 GONE = select.EPOLLERR | select.EPOLLHUP
 
 
@@ -27,8 +28,9 @@ class Loop:
     def __init__(self) -> None:
         self._epoll = select.epoll()
         self._ready: dict[int, Ready] = {}
-        self._timers: list[tuple[float, int, Callable[[], None]]] = []
+        self._timers: list[tuple[float, int, Callable[[], None], Callable[[], bool] | None]] = []
         self._timer_count = 0
+        self._sweep_count = SWEEP_COUNT_MIN
         self._children: dict[int, Callable[[int], None]] = {}
         self._last: list[Callable[[], None]] = []
         self._strays: dict[int, int] = {}  # status of children that ended before anybody asked for them
@@ -54,10 +56,16 @@ class Loop:
         if self._ready.pop(fd, None) is not None:
             self._epoll.unregister(fd)
 
-    def call_later(self, after_s: float, callback: Callable[[], None]) -> None:
-        """Call once after `after_s` seconds; there is no cancelling, callbacks look whether they still mean something."""
+    def call_later(self, after_s: float, callback: Callable[[], None], is_void: Callable[[], bool] | None = None) -> None:
+        """Call once after `after_s` seconds; there is no cancelling, callbacks look whether they still mean something.
+
+        A timer may be dropped once it `is_void`. Otherwise a time limit of a week would keep its ended job in memory for that week.
+        """
+        if len(self._timers) >= self._sweep_count:
+            self._timers = sorted(timer for timer in self._timers if not (timer[3] and timer[3]()))  # a sorted list is a heap
+            self._sweep_count = max(SWEEP_COUNT_MIN, 2 * len(self._timers))
         self._timer_count += 1
-        heapq.heappush(self._timers, (time.monotonic() + after_s, self._timer_count, callback))
+        heapq.heappush(self._timers, (time.monotonic() + after_s, self._timer_count, callback, is_void))
 
     def at_end(self, callback: Callable[[], None]) -> None:
         """Call once when what is ready now has been served."""

@@ -330,7 +330,7 @@ class Task:
                 case SignalProgram(number, group):
                     self._signal_program(number, group=group)
                 case Arm(after_s, later):
-                    self._tasks.loop.call_later(after_s, partial(self._apply, later))
+                    self._tasks.loop.call_later(after_s, partial(self._apply, later), lambda: self.machine.state is State.EXITED)
 
     def _on_settled(self, rest: Effects) -> None:
         self._settled = True
