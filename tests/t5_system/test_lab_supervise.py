@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from xtreemos.foundation import logfiles
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node import start
 from xtreemos.node.config import NodeConfig, save_node
@@ -340,10 +341,19 @@ def test_long_log_is_emptied_and_kept_once(tmp_path):
     log = tmp_path / "a.log"
     with open(log, "ab", buffering=0) as writer:
         writer.write(b"x" * 1000)
-        supervise.rotate(str(log))
+        assert not logfiles.bound(log, 999)
         writer.write(b"new\n")
     assert log.read_bytes() == b"new\n"
     assert (tmp_path / "a.log.1").read_bytes() == b"x" * 1000
+
+
+def test_logs_of_other_processes_are_emptied_also_without_room_for_a_copy(bench):
+    bench.log.mkdir(exist_ok=True)
+    (bench.log / "sshd.log").write_bytes(bytes(logfiles.LOG_BYTES_MAX + 1))
+    (bench.log / "sshd.log.1").mkdir()  # so the copy fails
+    bench.list.write_text(json.dumps([{"name": "one", "argv": ["sleep", "1000"]}]))
+    bench.start()
+    wait_until(lambda: not (bench.log / "sshd.log").stat().st_size)
 
 
 def test_wrong_options_are_a_usage_error():

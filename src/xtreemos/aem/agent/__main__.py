@@ -67,7 +67,7 @@ from xtreemos.fabric.link import Credentials
 from xtreemos.fabric.relay import pass_on
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ServerCall
-from xtreemos.foundation import releases
+from xtreemos.foundation import logfiles, releases
 from xtreemos.foundation.attested import ANY_DISK
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.daemon import run_daemon
@@ -330,6 +330,7 @@ class Agent:
                 (self.directory / f"{kind}-{self.session.entry.vo}.sock").unlink(missing_ok=True)
 
     async def _renewed(self) -> None:
+        _bound_log(self.directory / f"agent-{self.session.entry.vo}.log")
         self.fabric.renew()
         self.ssh.write_known_hosts()
         await self.tickets.renew(self.core.needs())
@@ -544,6 +545,11 @@ def prepare_directory() -> Path:
     return directory
 
 
+def _bound_log(path: Path) -> None:
+    if failure := logfiles.bound(path):
+        log.warning("%s", failure)
+
+
 def _forget(entry: VoEntry, grid: Path, directory: Path) -> None:
     forget_dissolved(entry, grid=grid, directory=directory, settings=Path.home() / ".config/xtreemos")
 
@@ -588,6 +594,7 @@ async def run(args: argparse.Namespace, secret: str) -> None:
     log_path = directory / f"agent-{args.vo}.log"
     log_fd = os.open(log_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     os.dup2(log_fd, 2)
+    _bound_log(log_path)
     with contextlib.suppress(KeyringFailed):  # without keyrings the session lives as long as this process
         possess_user_keyring()
     turn = os.open(log_path, os.O_RDONLY | os.O_CLOEXEC)

@@ -25,11 +25,11 @@ import signal
 import sys
 import time
 
-from xtreemos.foundation import portable
+from xtreemos.foundation import logfiles, portable
 from xtreemos.foundation.reaping import ended_children, is_ending, start_ticks
 from xtreemos.node.supervisor.machine import Service, Start, Supervision, Terminate
 
-LOG_BYTES_MAX = 8 << 20  # then the file is copied to NAME.1 and emptied
+OTHER_LOGS = ("supervise.log", "sshd.log", "agents.log")  # of processes that are no services
 LOG_LOOK_S = 30.0
 HELD_LOOK_S = 1.0  # between looks for services that were killed and do not end; two looks make sure
 SELF = "supervise"
@@ -281,16 +281,15 @@ class Supervisor:
         return os.path.join(self._log, service.log)
 
     def _bound_logs(self) -> None:
-        """Empty logs that have grown too long, keeping one copy. Writers append, so they simply go on at the new end."""
+        """Empty logs that have grown too long, keeping one copy."""
         if time.monotonic() < self._next_log_look_s:
             return
         self._next_log_look_s = time.monotonic() + LOG_LOOK_S
         if not self._is_written:
             self._write_pids()
-        for entry in self._core.entries.values():
-            path = self._log_path(entry.service)
-            if entry.service.log and os.path.exists(path) and os.path.getsize(path) > LOG_BYTES_MAX:
-                rotate(path)
+        for name in (*(entry.service.log for entry in self._core.entries.values()), *OTHER_LOGS):
+            if name and (failure := logfiles.bound(os.path.join(self._log, name))):
+                _say(failure)
 
     def _write_pids(self) -> None:
         """Replace pids.json as a whole."""
@@ -325,18 +324,6 @@ def _socket_pair() -> tuple[int, int]:
     for fd in pair:
         os.set_inheritable(fd, False)
     return pair
-
-
-def rotate(path: str) -> None:
-    """Copy a log to PATH.1 and empty it; lines written between the copy's end and the emptying are lost, and on a full disk what it does not take."""
-    with open(path, "rb") as source:
-        try:
-            with open(f"{path}.1", "wb", buffering=0) as copy:
-                while chunk := source.read(1 << 16):
-                    copy.write(chunk)
-        except OSError as full:
-            _say(f"{path}.1 is not whole: {full}")
-    os.truncate(path, 0)
 
 
 _STARTED = time.time()

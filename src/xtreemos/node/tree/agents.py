@@ -20,7 +20,6 @@ from xtreemos.foundation.jobd.launch import init_path
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import SYSTEM_PATH, as_user, modules
 from xtreemos.node.people.scope import member_scope
-from xtreemos.node.supervisor.supervise import LOG_BYTES_MAX, rotate
 
 Asked = Callable[[Account, rpc.ServerCall], Awaitable[Any]]
 
@@ -68,8 +67,6 @@ class Agents:
         path, log = self._socket(account), self._paths.log / "agents.log"
         path.parent.mkdir(mode=0o700, exist_ok=True)
         path.unlink(missing_ok=True)
-        if log.exists() and log.stat().st_size > LOG_BYTES_MAX:
-            rotate(str(log))
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener, log.open("ab") as written:
             log.chmod(0o640)
             listener.bind(str(path))

@@ -22,7 +22,11 @@ def forget_dissolved(entry: VoEntry, *, grid: Path, directory: Path, settings: P
     """
     vo = entry.vo
     try:
-        for path in (directory / f"agent-{vo}.log", directory / f"ssh-{vo}.known_hosts", *settings.glob(f"needs-*@{vo}.json")):
+        for path in (
+            *directory.glob(f"agent-{vo}.log*"),
+            directory / f"ssh-{vo}.known_hosts",
+            *settings.glob(f"needs-*@{vo}.json"),
+        ):
             path.unlink(missing_ok=True)
         for folder in (grid, settings):
             if NodePaths(folder).grid_json.exists() and os.access(folder, os.W_OK) and not NodePaths(folder).private.exists():
