@@ -21,7 +21,7 @@ from xtreemos.node.vo import backups
 def test_what_comes_back_is_the_last_whole_backup(tmp_path, servers):
     folder = tmp_path / "backups"
     old = [f"2026-01-{day:02}" for day in range(1, 10)]
-    for name in (*old, "2026-02-02.half"):
+    for name in (*old, "2026-01-10.half"):
         (folder / name).mkdir(parents=True)
 
     async def claim():
@@ -30,6 +30,7 @@ def test_what_comes_back_is_the_last_whole_backup(tmp_path, servers):
             bucket = await ensure_bucket(fabric, "vo")
             await bucket.put("member", b"alice")
             await backups.back_up(fabric, folder, "2026-02-01")
+            (folder / "2026-02-02.half").mkdir()
             await bucket.put("member", b"nobody")
             await asyncio.gather(*(server.stop() for server in grid.servers))
             for server in grid.servers:

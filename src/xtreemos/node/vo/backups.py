@@ -10,6 +10,7 @@ A folder `YYYY-MM-DD` is a whole backup; one that ends in `.half` was interrupte
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import shutil
 import time
@@ -36,24 +37,40 @@ def _names(folder: Path) -> list[str]:
     return sorted(path.name for path in folder.iterdir() if path.suffix != HALF) if folder.is_dir() else []
 
 
+def newest_at(folder: Path) -> float:
+    """Return when the newest whole backup was made; 0 if there is none."""
+    return max(((folder / name).stat().st_mtime for name in _names(folder)), default=0)
+
+
+def _remove(folder: Path, *, keep: int) -> None:
+    """Delete the interrupted backups, and the whole ones but for the newest `keep`."""
+    for path in (*folder.glob(f"*{HALF}"), *(folder / name for name in _names(folder)[:-keep])):
+        shutil.rmtree(path, ignore_errors=True)  # what a broken disk keeps goes at the next try
+
+
 async def back_up(fabric: Fabric, folder: Path, day: str) -> Path:
-    """Make the backup of a day, in place of one that is there, and drop those beyond KEPT; a failure leaves all others.
+    """Make the backup of a day, in place of one that is there, and drop those beyond KEPT.
+
+    A failure leaves all others, except that a full disk costs the one that this backup would have replaced: the next try has its room.
 
     Raises:
         TryLater: the disk does not take it. Unreachable, ApiError: the fabric does not give it.
     """
     half, done = folder / f"{day}{HALF}", folder / day
     async with _writing:
+        keep = KEPT
         try:
-            shutil.rmtree(half, ignore_errors=True)
+            _remove(folder, keep=keep)
             await backup(fabric, half)
             if done.exists():
                 shutil.rmtree(done)
             half.rename(done)
-            for name in _names(folder)[:-KEPT]:
-                shutil.rmtree(folder / name)
         except OSError as cause:
+            if cause.errno in (errno.ENOSPC, errno.EDQUOT):
+                keep -= 1
             raise TryLater(f"the backup cannot be written to {folder}: {cause.strerror}", "look at the disk") from cause
+        finally:
+            _remove(folder, keep=keep)
     return done
 
 
