@@ -81,8 +81,12 @@ def test_a_nightly_backup_is_made_by_the_daemon_and_its_secrets_reach_no_log(gri
         assert f"the repository {folder} cannot be used" in as_root(grid, "backups")[0]["error"], "as if its disk were not mounted"
         assert "so no new one is made" in refused(grid, f"backup {volume} --to {folder}", 1)
         as_root(grid, f"backup {volume} --to {folder} --every never")
-        assert f"made a new repository at {folder}" in refused(grid, f"backup {volume} --to {folder} --every night", 0)
-        until(lambda: as_root(grid, "backups")[0]["done_at"], "the next run", 60)
+        assert f"made a new repository at {folder}" in refused(grid, f"backup {volume} --to {folder}", 0)
+        assert "go with --every night" in refused(grid, f"backup {volume} --to {folder} --keep-monthly 1", 2)
+        as_root(grid, f"backup {volume} --to {folder} --every night --keep-monthly 1")
+        until(lambda: as_root(grid, "backups")[0]["done_at"], "the next run", 120)
+        assert len(as_root(grid, f"backups --from {folder}")) == 1, "the first backup has expired"
+        assert as_root(grid, "backups")[0]["disk_percent"]
         said = grid.out("xos fs backups; xos fs backups --json; cat /var/log/xtreemos/*.log", user=None)
         assert "succeeded on n1" in said
         assert PASSWORD not in said

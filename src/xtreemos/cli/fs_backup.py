@@ -36,6 +36,9 @@ _LEFT_OUT = {
 }
 OneVolume = Annotated[str, typer.Argument(metavar="[VOLUME]", help="Name of the volume.", show_default=False)]
 FormerVo = Annotated[str, typer.Option("--of", metavar="VO", help="The VO that made the backups, if it had another name.")]
+KeepDaily = Annotated[int, typer.Option(metavar="N", min=0, help="Keep one backup of each of the last N days that have any.")]
+KeepWeekly = Annotated[int, typer.Option(metavar="N", min=0, help="The same for weeks.")]
+KeepMonthly = Annotated[int, typer.Option(metavar="N", min=0, help="The same for months.")]
 Secrets = Annotated[
     Path,
     typer.Option(
@@ -57,6 +60,9 @@ def backup(
         typer.Option(metavar="night|never", help="night: now, and from now on every night. never: end that, and back nothing up."),
     ] = None,
     time_limit: Annotated[str, typer.Option(metavar="TIME", help="The backup of a volume fails if it takes longer.")] = "6h",
+    keep_daily: KeepDaily = 0,
+    keep_weekly: KeepWeekly = 0,
+    keep_monthly: KeepMonthly = 0,
     secrets: Secrets = SECRETS,
     as_json: Json = False,
     vo: Vo = None,
@@ -64,8 +70,11 @@ def backup(
     """Back volumes up to a place outside the grid (root of a core node): from a snapshot, incrementally and encrypted."""
 
     def work() -> None:
-        from xtreemos.node.backup import access, repository, restic, saving
+        from xtreemos.node.backup import access, repository, restic, retention, saving
 
+        keep = retention.Keep(keep_daily, keep_weekly, keep_monthly)
+        if any(keep) and every != "night":
+            raise UsageError("the --keep options go with --every night", "`xos fs rmbackups` removes old backups once")
         of_vo, name = _chosen(vo, volume, everything=everything)
         if every == "never":
             plan = {"vo": of_vo, "volume": name, "location": repository.check_location(to)}
@@ -81,7 +90,7 @@ def backup(
             _prepare(engine, target.location, is_planned=target.location in planned)
             rows = _report(saving.Saving(mount, engine, limit_s).run(name), _saved_line, as_json=as_json)
         if every == "night":
-            nightly = {"volume": name, "repository": target, "limit_s": limit_s}
+            nightly = {"volume": name, "repository": target, "limit_s": limit_s, "keep": keep if any(keep) else None}
             context.run(context.admin_call("backup.schedule", {"vo": of_vo, "plan": nightly}))
             text.note("a core node repeats this every night; `xos fs backups` shows how that went")
             if target.folder:
@@ -151,9 +160,9 @@ def backups(
             _list_stored(repository.load(source, secrets), as_json=as_json)
             return
         rows = context.run(context.admin_call("backup.schedules", {"vo": of_vo}))
-        lines = [(row["volume"] or "(all)", row["repository"], _time(row["done_at"]), _state(row)) for row in rows]
+        lines = [(row["volume"] or "(all)", row["repository"], _kept(row), _time(row["done_at"]), _state(row)) for row in rows]
         none = "no backups are made every night: see `xos fs backup --help`"
-        text.show(rows, as_json, text.table(("volume", "repository", "last success", "last run"), lines) if rows else none)
+        text.show(rows, as_json, text.table(("volume", "repository", "keeps", "last success", "last run"), lines) if rows else none)
 
     context.guarded(work)
 
@@ -163,11 +172,9 @@ def rmbackups(
     source: Annotated[str, typer.Option("--from", metavar="REPOSITORY", help=WHERE)],
     volume: OneVolume = "",
     everything: Annotated[bool, typer.Option("--all", help="All volumes in the repository.")] = False,
-    keep_daily: Annotated[
-        int, typer.Option(metavar="N", min=0, help="Keep one backup of each of the last N days that have any.")
-    ] = 0,
-    keep_weekly: Annotated[int, typer.Option(metavar="N", min=0, help="The same for weeks.")] = 0,
-    keep_monthly: Annotated[int, typer.Option(metavar="N", min=0, help="The same for months.")] = 0,
+    keep_daily: KeepDaily = 0,
+    keep_weekly: KeepWeekly = 0,
+    keep_monthly: KeepMonthly = 0,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be removed.")] = False,
     former_vo: FormerVo = "",
     secrets: Secrets = SECRETS,
@@ -293,6 +300,10 @@ def _recovered_line(row: Recovered, vo: str) -> str:
 
 def _time(at: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(at)) if at else "-"
+
+
+def _kept(row: dict[str, Any]) -> str:
+    return ", ".join(f"{count} {period}" for period, count in (row.get("keep") or {}).items() if count) or "all"
 
 
 def _state(row: dict[str, Any]) -> str:

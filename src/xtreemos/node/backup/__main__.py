@@ -13,7 +13,7 @@ import msgspec
 
 from xtreemos.errors import XosError
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.node.backup import access, saving
+from xtreemos.node.backup import access, pruning, saving
 from xtreemos.node.backup.restic import Restic
 from xtreemos.node.backup.schedule import Order
 
@@ -21,21 +21,27 @@ NICE = 10
 
 
 def main() -> int:
-    """Make the backups; return the exit code."""
+    """Make the backups and remove the outdated ones; return the exit code."""
     order = msgspec.json.decode(sys.stdin.buffer.read(), type=Order)
     paths, plan = NodePaths(Path(sys.argv[1])), order.plan
     os.nice(NICE)
     try:
+        restic = Restic(plan.repository, paths.restic_cache)
         with access.opened(paths, order.vo) as mount:
-            run = saving.Saving(mount, Restic(plan.repository, paths.restic_cache), plan.limit_s)
+            run = saving.Saving(mount, restic, plan.limit_s)
             failed = [row for row in run.run(plan.volume, since=order.since) if row.error]
     except XosError as error:
         sys.stdout.write(error.line())
         return 1
-    if failed:
-        more = f" (and {len(failed) - 1} more volumes)" if len(failed) > 1 else ""
-        sys.stdout.write(f"volume {failed[0].volume}{more}: {failed[0].error}")
-    return int(bool(failed))
+    more = f" (and {len(failed) - 1} more volumes)" if len(failed) > 1 else ""
+    errors = [f"volume {row.volume}{more}: {row.error}" for row in failed[:1]]
+    try:
+        if plan.keep:  # also after a failure, whose cause may be a full repository
+            pruning.prune(restic, order.vo, plan.volume, plan.keep)
+    except XosError as error:
+        errors.append(f"old backups were not removed: {error.line()}")
+    sys.stdout.write("; ".join(errors))
+    return int(bool(errors))
 
 
 if __name__ == "__main__":

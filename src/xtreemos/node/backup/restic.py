@@ -188,7 +188,11 @@ class Restic:
         self._output(self._run(["unlock"]))  # removes only the locks of runs that have died
         for start in range(0, len(snapshots), _IDS_AT_ONCE):
             self._output(self._run(["forget", *snapshots[start : start + _IDS_AT_ONCE]], watch=False))
-        self._output(self._run(["prune"], watch=False))
+        try:
+            self._output(self._run(["prune"], watch=False))
+        except ResticFailed:  # repacking needs free space, and deleting the packs that are wholly unused makes some
+            self._output(self._run(["prune", "--max-repack-size", "0"], watch=False))
+            self._output(self._run(["prune"], watch=False))
 
     def version(self) -> tuple[int, ...]:
         """Return the major and minor number of restic's version."""

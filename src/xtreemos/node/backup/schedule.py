@@ -18,6 +18,7 @@ from typing import Any, Final, Never
 import msgspec
 
 from xtreemos.errors import NotFound, XosError
+from xtreemos.fabric import diskroom
 from xtreemos.fabric.errors import LeaseTaken
 from xtreemos.fabric.kv import Store
 from xtreemos.fabric.lease import Lease
@@ -25,6 +26,7 @@ from xtreemos.foundation import tools
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.backup.repository import Repository
+from xtreemos.node.backup.retention import Keep
 from xtreemos.xtreemfs.mrc import nights
 
 log = logging.getLogger(__name__)
@@ -44,6 +46,8 @@ class Plan(msgspec.Struct, frozen=True):
     volume: str
     repository: Repository
     limit_s: float = LIMIT_S
+    keep: Keep | None = None
+    """The backups that stay after each run; None: all."""
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -57,6 +61,8 @@ class Outcome(msgspec.Struct, frozen=True):
     running_since: int = 0
     running_on: str = ""
     """The node of a run that has begun and not ended."""
+    disk_percent: int = 0
+    """How full the disk of a repository in a folder was after the last run, if that succeeded."""
 
 
 class Order(msgspec.Struct, frozen=True):
@@ -73,6 +79,13 @@ Run = Callable[[Plan, int], Awaitable[str]]
 
 def _name(volume: str, location: str) -> str:
     return hashlib.sha256(f"{volume}\0{location}".encode()).hexdigest()[:16]
+
+
+async def _disk_percent(repository: Repository) -> int:
+    with contextlib.suppress(OSError):  # the next run reports a disk that is gone
+        if repository.folder and (room := await asyncio.to_thread(diskroom.look, repository.folder)).total:
+            return 100 - 100 * room.free // room.total
+    return 0
 
 
 class Schedule:
@@ -101,9 +114,14 @@ class Schedule:
         await self._bucket.delete(f"{_OUTCOME}.{name}")
 
     async def rows(self) -> list[dict[str, Any]]:
-        """List the plans without their secrets: {volume, repository} and the fields of `Outcome`. Unreachable."""
+        """List the plans without their secrets: {volume, repository, keep} and the fields of `Outcome`. Unreachable."""
         return [
-            {"volume": plan.volume, "repository": plan.repository.location, **msgspec.structs.asdict(await self._outcome(name))}
+            {
+                "volume": plan.volume,
+                "repository": plan.repository.location,
+                "keep": plan.keep and plan.keep._asdict(),
+                **msgspec.structs.asdict(await self._outcome(name)),
+            }
             for name, plan in (await self._plans()).items()
         ]
 
@@ -160,9 +178,10 @@ class Schedule:
         if error:
             self._failed_at[name] = self._clock()
             log.warning("the nightly backup to %s has failed: %s", plan.repository.location, error)
+        percent = 0 if error else await _disk_percent(plan.repository)
         if name not in await self._plans():  # it was ended meanwhile
             return
-        outcome = Outcome((await self._outcome(name)).done_at if error else began, self._node, error)
+        outcome = Outcome((await self._outcome(name)).done_at if error else began, self._node, error, disk_percent=percent)
         await self._bucket.put(f"{_OUTCOME}.{name}", msgspec.json.encode(outcome))
 
 

@@ -19,7 +19,7 @@ from xtreemos.node.backup.schedule import Plan, Schedule
 
 HOUR_S = 3600
 NOON = time.mktime((2026, 6, 10, 12, 0, 0, 0, 0, -1))
-PLAN = Plan("", Repository("/vault", {"RESTIC_PASSWORD": "hunter2"}))
+PLAN = Plan("", Repository("sftp:vault:/v", {"RESTIC_PASSWORD": "hunter2"}))
 
 
 @pytest.fixture(autouse=True)
@@ -71,11 +71,11 @@ def test_one_node_runs_a_plan_once_a_night_whatever_restarts_until_it_is_ended()
         await asyncio.sleep(2 * HOUR_S)
         assert cores.began == ["n1", "n2"]
         assert "hunter2" not in repr(await again.rows())
-        await again.remove("", "/vault")
+        await again.remove("", "sftp:vault:/v")
         await asyncio.sleep(24 * HOUR_S)
         assert (len(cores.began), await cores.bucket.keys()) == (2, [])
         with pytest.raises(NotFound, match="no such nightly backup"):
-            await again.remove("", "/vault")
+            await again.remove("", "sftp:vault:/v")
 
     simulate(scenario)
 
