@@ -93,6 +93,7 @@ from xtreemos.node.usage.budgets import BudgetService
 from xtreemos.node.usage.metering import Metering
 from xtreemos.node.usage.service import UsageService
 from xtreemos.node.usage.spending import Spending
+from xtreemos.node.vo.audit_retention import expire_for_ever
 from xtreemos.node.vo.audit_service import AuditService
 from xtreemos.node.vo.dissolving import Dissolving
 from xtreemos.node.vo.erasures import Erasures
@@ -203,6 +204,7 @@ class Features:
             BudgetService(node.vos, node.spawn),
             RuleService(node.vos, self.policy, self.facts, self.spending.refusal),
             AuditService(node.paths, node.vos),
+            PerVo(node.spawn, "audit retention", lambda runtime: expire_for_ever(node.paths, runtime.vo, runtime.ask_cda)),
             *self._removers(),
             self.quorum,
             self.sites,

@@ -4,24 +4,35 @@ Line: `{"seq", "at", "vo", "who", "what", "allowed", "why", "detail", "prev", "h
 `prev` is the hash before, so that changing or dropping a line in the middle is found. Cutting off the *end*, or writing the whole file
 anew, is found only against a head that was noted elsewhere: each node has its `Head` noted in the VO's registry by a core node
 (`vo/heads.py`, `node/vo/audit.py`). No secrets, ever: callers pass names and reasons, not parameters.
+
+A full file becomes a *segment*, `audit.SEQ.jsonl`, where SEQ is the number of its first record. The next file continues the chain
+with a record CONTINUED. A chain may begin with such a record, because the owner can let old segments expire.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
+import itertools
 import json
+import logging
 import os
 import re
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
+from xtreemos.foundation.files import sync_path
 from xtreemos.foundation.repeats import Repeats
 from xtreemos.vo.errors import AuditBroken
 
+log = logging.getLogger(__name__)
+
+SEGMENT_BYTES: Final = 32 << 20
+CONTINUED: Final = "audit.continued"
 REFUSAL_AGAIN_S: Final = 60.0
 REFUSALS_MAX: Final = 1024
 """Refusals that are written within REFUSAL_AGAIN_S."""
@@ -93,8 +104,42 @@ def _link_of(raw: bytes, where: str) -> tuple[int, str, str]:
     return link
 
 
+def _beginning(file: BinaryIO) -> Head:
+    """Return where the chain stood before an open file. A malformed first line counts as BEGINNING, and `_follow` reports it."""
+    line = file.readline(END_BYTES)
+    file.seek(0)
+    with contextlib.suppress(ValueError):
+        match json.loads(line):
+            case {"what": what, "seq": int(seq), "prev": str(prev)} if what == CONTINUED:
+                return Head(seq, prev)
+    return BEGINNING
+
+
+def first_seq(path: Path) -> int:
+    """Return the number of the first record of a log's current file, or of a segment."""
+    with path.open("rb") as file:
+        return _beginning(file).count
+
+
+def _segment(path: Path, seq: int) -> Path:
+    return path.with_suffix(f".{seq:012}{path.suffix}")
+
+
+def _segments(path: Path, below_seq: int) -> list[Path]:
+    """An interrupted rotation leaves a second name of the current file, which `below_seq` excludes."""
+    return sorted(one for one in path.parent.glob(f"{path.stem}.{'[0-9]' * 12}{path.suffix}") if one < _segment(path, below_seq))
+
+
+def parts_of(path: Path) -> list[Path]:
+    """Return the segments of a log, the oldest first, and then its current file; nothing if there is no such log."""
+    try:
+        return [*_segments(path, first_seq(path)), path]
+    except FileNotFoundError:
+        return []
+
+
 def verify_file(path: Path, noted: Head | None = None, *, skip: int = 0, may_be_torn: bool = False) -> tuple[int, str]:
-    """Check the whole chain of a file, and that the chain whose head was `noted` elsewhere is its beginning.
+    """Check the whole chain of a file and its segments, and that the chain whose head was `noted` elsewhere is its beginning.
 
     Args:
         path: the file.
@@ -108,10 +153,12 @@ def verify_file(path: Path, noted: Head | None = None, *, skip: int = 0, may_be_
     Raises:
         AuditBroken: names the first line that does not hold, or says that records are gone or are not those that were noted.
     """
-    with path.open("rb") as file:
-        lines = (line for line in file if line.endswith(b"\n") or not may_be_torn)
-        count, prev, agrees = _follow(lines, str(path), noted, skip, BEGINNING)
-    if not agrees:
+    with path.open("rb") as current:  # opened first, because the writer may begin another file meanwhile
+        begins = _beginning(current)
+        after, agreed = _follow_segments(path, begins.count, noted, skip)
+        lines = (line for line in current if line.endswith(b"\n") or not may_be_torn)
+        count, prev, agrees = _follow(lines, str(path), noted, skip, after or begins)
+    if not (agrees or agreed):
         assert noted is not None
         if count < noted.count:
             raise AuditBroken(f"{path}: the VO noted {noted.count} records, {count} are here: the end was cut off", _KEEP)
@@ -119,13 +166,28 @@ def verify_file(path: Path, noted: Head | None = None, *, skip: int = 0, may_be_
     return count, prev
 
 
+def _follow_segments(path: Path, below_seq: int, noted: Head | None, skip: int) -> tuple[Head | None, bool]:
+    """Return where the segments end, None if none was read, and whether they came by what was `noted`."""
+    after, agreed = None, False
+    for segment, following in itertools.pairwise([*_segments(path, below_seq), _segment(path, below_seq)]):
+        if following <= _segment(path, skip):
+            continue
+        try:
+            with segment.open("rb") as file:
+                count, prev, agrees = _follow(file, str(segment), noted, skip, after or _beginning(file))
+            after, agreed = Head(count, prev), agreed or agrees
+        except FileNotFoundError:  # it has just expired, like those before it
+            after, agreed = None, False
+    return after, agreed
+
+
 def _follow(lines: Iterable[bytes], where: str, noted: Head | None, skip: int, after: Head) -> tuple[int, str, bool]:
     """Follow a chain; return where it ends, and whether it came by what was `noted`."""
     count, prev = after.count, after.hash
     agrees = noted is None or noted == BEGINNING
     for number, raw in enumerate(lines, 1):
-        if number <= skip:
-            count, prev = number, _SKIPPED
+        if count < skip:
+            count, prev = count + 1, _SKIPPED
             continue
         seq, before, digest = _link_of(raw, f"{where}: line {number}")
         if seq != count or prev not in {before, _SKIPPED}:
@@ -145,14 +207,15 @@ def verify_rest(lines: Sequence[bytes], where: str) -> None:
 class Audit:
     """Appends to one file. `append` orders and writes; `durable` waits until the disk has it, many waiters per flush.
 
-    It goes on from the last record and looks at no other: the file only grows, and a daemon that checked it all would start later each week.
+    It goes on from the last record and looks at no other: a daemon that checked the whole log would start later each week.
     `verify_file` is for that.
     """
 
-    def __init__(self, path: Path, after: Head = BEGINNING) -> None:
+    def __init__(self, path: Path, after: Head = BEGINNING, *, segment_bytes: int = SEGMENT_BYTES) -> None:
         """`after`: where the chain stands if the file is empty, because an earlier file has its beginning."""
         self.path = path
         self._after = after
+        self._segment_bytes = self._full_bytes = segment_bytes
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self._seq, self.head = self._find_end()
@@ -179,12 +242,18 @@ class Audit:
         """Write a record (to the kernel); returns the number to hand to `durable`."""
         return self.append_all((record,))
 
-    def append_all(self, records: Iterable[AuditRecord]) -> int:
+    def append_all(self, records: Sequence[AuditRecord]) -> int:
         """Write records by one call; returns the number of the last.
 
         Raises:
             AuditBroken: the disk is full. Nothing of them is in the file, and the chain goes on from where it was when there is room again.
         """
+        if records and self.size >= self._full_bytes:
+            try:
+                self._rotate(AuditRecord(records[0].at, records[0].vo, "this node", CONTINUED, True))
+            except OSError as error:
+                log.warning("%s goes on growing, because no new segment can be begun: %s", self.path, error)
+                self._full_bytes = self.size + self._segment_bytes // 32
         lines, seq, head = [], self._seq, self.head
         for record in records:
             line, head = line_of(record, seq, head)
@@ -201,6 +270,23 @@ class Audit:
             raise AuditBroken(f"{self.path}: the disk is full", _NO_ROOM)
         self._seq, self.head = seq, head
         return seq
+
+    def _rotate(self, first: AuditRecord) -> None:
+        """Make the file a segment. At every moment, `path` names a file that has the end of the chain."""
+        line, head = line_of(first, self._seq, self.head)
+        segment, fresh = _segment(self.path, first_seq(self.path)), self.path.with_suffix(".new")
+        os.fdatasync(self._file)
+        with open(fresh, "a+b", opener=lambda name, flags: os.open(name, flags | os.O_TRUNC, 0o600)) as file:
+            file.write(f"{line}\n".encode())
+            file.flush()
+            os.fdatasync(file.fileno())
+            if not (segment.exists() and segment.samefile(self.path)):
+                os.link(self.path, segment)
+            sync_path(self.path.parent)
+            fresh.replace(self.path)
+            os.dup2(file.fileno(), self._file, inheritable=False)  # a thread of `durable` may be about to use this number
+            self._seq, self.head, self._full_bytes = self._seq + 1, head, self._segment_bytes
+        sync_path(self.path.parent)
 
     @property
     def size(self) -> int:

@@ -12,7 +12,7 @@ import json
 import logging
 import random
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,7 +20,7 @@ from xtreemos.errors import Unreachable, XosError
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.vo import archive
 from xtreemos.vo import programs
-from xtreemos.vo.audit import Audit, Head, verify_file, verify_rest
+from xtreemos.vo.audit import Audit, Head, first_seq, parts_of, verify_file, verify_rest
 from xtreemos.vo.audit_search import Question, printable, subject_of
 from xtreemos.vo.errors import AuditBroken
 
@@ -93,10 +93,12 @@ def check_noted(path: Path, noted: Mapping[str, Any] | None) -> str:
             raise Unreachable(f"there is no audit {path} and the VO has noted none", "ask on a node of that VO")
         raise AuditBroken(f"{path}: the VO noted {head.count} records and the file is gone", "ask who took it")
     count, _hash = verify_file(path, head)
+    gone = first_seq(parts_of(path)[0])
+    records = f"{count} records" + (f", of which the first {gone} were deleted" if gone else "")
     if head is None:
-        return f"{count} records, the chain is whole; the VO has not noted any yet"
+        return f"{records}, the chain is whole; the VO has not noted any yet"
     behind = f"; {count - head.count} later ones are not noted yet" if count > head.count else ""
-    return f"{count} records, the chain is whole and agrees with the VO's note of {head.count}{behind}"
+    return f"{records}, the chain is whole and agrees with the VO's note of {head.count}{behind}"
 
 
 def files_of(paths: NodePaths, vo: str) -> list[Path]:
@@ -119,22 +121,22 @@ def audit_lines(paths: NodePaths, vo: str, count: int, **filters: Any) -> tuple[
     archived = [] if found else archive.logs_of(paths, vo)
     if not found and not archived:
         raise Unreachable(f"this node keeps no audit of VO {vo}", "ask on a core node")
-    chains, total = [], 0
+    chains, total = list[Iterable[bytes]](), 0  # each has its newest line first
     for path in archived:
         if path.name.endswith("-audit.jsonl"):
             found.append(path)
-        else:  # about programs; its oldest entries may have been dropped
-            chains.append(programs.whole_lines(path))
-            verify_rest(chains[-1], str(path))
-            total += len(chains[-1])
+        elif path.name.endswith((programs.FILE, programs.OLDER)):  # its oldest entries may have been dropped
+            verify_rest(lines := programs.whole_lines(path), str(path))
+            chains.append(reversed(lines))
+            total += len(lines)
     for path in found:
         total += verify_file(path, may_be_torn=bool(archived))[0]
-        chains.append(programs.whole_lines(path))
-    chains.append(programs.read(audit_path(paths, vo).parent))
-    total += len(chains[-1])
+        chains.append(line for part in reversed(parts_of(path)) for line in reversed(programs.whole_lines(part)))
+    chains.append(reversed(lines := programs.read(audit_path(paths, vo).parent)))
+    total += len(lines)
     rows: list[dict[str, Any]] = []
-    for lines in chains:
-        matching = (row for line in reversed(lines) if question.matches(row := json.loads(line)))
+    for chain in chains:
+        matching = (row for line in chain if question.matches(row := json.loads(line)))
         rows += reversed(list(itertools.islice(matching, question.count)))
     return total, sorted(rows, key=lambda row: row["at"])[-question.count :]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import dataclasses
+import itertools
 import json
 import os
 import re
@@ -23,13 +24,13 @@ from xtreemos.node.jobs.service import guarded
 from xtreemos.node.vo import audit
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import programs
-from xtreemos.vo.audit import AuditRecord, verify_file
+from xtreemos.vo.audit import AuditRecord, parts_of, verify_file
 from xtreemos.vo.audit_search import ANSWER_BYTES_MAX, COUNT_MAX, TEXT_CHARS_MAX, Answer, Question, Row
 from xtreemos.vo.errors import NotAllowed
 
 BLOCK_BYTES: Final = 256 << 10
 SCAN_BYTES_MAX: Final = 256 << 20
-"""Of one file for one question: about 700,000 entries."""
+"""Of one log for one question: about 700,000 entries."""
 DISORDER_S: Final = 86400
 """A clock may have been set back, so a search for `since` reads on until the entries are this much older."""
 _DECODER: Final = msgspec.json.Decoder(Row)
@@ -111,7 +112,7 @@ def _search_file(path: Path, question: Question) -> tuple[list[tuple[Row, int]],
     """Return (entry, its bytes) newest first, and what kept the search from being complete."""
     rows: list[tuple[Row, int]] = []
     scanned, problem = 0, ""
-    for line in _backwards(path):
+    for line in itertools.chain.from_iterable(map(_backwards, reversed(parts_of(path)))):
         scanned += len(line)
         if scanned > SCAN_BYTES_MAX:
             return rows, f"only the last {SCAN_BYTES_MAX >> 20} MiB were searched"

@@ -49,6 +49,7 @@ from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.usage import store as usage
 from xtreemos.node.vo import archive
 from xtreemos.node.vo.audit import files_of
+from xtreemos.vo.audit import parts_of
 from xtreemos.vo.erasing import is_personal
 from xtreemos.vo.founding import has_issuing_keys
 from xtreemos.vo.grid import load_grid, save_grid, without_vo
@@ -298,7 +299,8 @@ def _archive_audits(paths: NodePaths, vo: str, folder: Path) -> None:
             logs[disk / "audit.jsonl"] = f"disk{number}-"
     for path, server in logs.items():
         when = time.strftime("%Y%m%dT%H%M%S", time.gmtime(path.stat().st_mtime))
-        shutil.move(path, folder / f"{when}-{server}{path.name}")
+        for part in parts_of(path):
+            shutil.move(part, folder / f"{when}-{server}{part.name}")
 
 
 def _kill_processes(uids: Collection[int]) -> None:
