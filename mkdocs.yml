@@ -70,6 +70,8 @@ nav:
       - A Slurm cluster as a node: run/slurm.md
       - A cluster as one machine: run/cluster.md
       - Sizing: run/sizing.md
+      - Health of a VO: run/health.md
+      - Stores that grow: run/growth.md
       - Keep files healthy: run/storage.md
       - Backups of files: run/backups.md
   - Understand:

@@ -183,6 +183,8 @@ XOSD = (
     Row("grid.facts",           "+ + + + + + + + +"),
     Row("node.reach",           "F F F F F F F + +"),
     Row("personal.registry",    "F F F F F F F F F"),
+    Row("health.vo",            "F 0 + + F + F F F", shows=lambda s: "'demo'"),
+    Row("health.head",          "F F F F F F F + +"),
     Row("node.console",         "F + + + F + F F F"),
     Row("core.ready",           "F F F F F F F + +"),
     Row("core.enlist",          "F F F F F F F P +", then="usage"),
@@ -551,6 +553,7 @@ OSD = (
 # The cells' columns:           root member stranger
 XOSD_SOCKET = (
     Row("status",               "+ X X"),
+    Row("health",               "+ X X", lambda s: {"vo": "demo"}),
     Row("cluster.join",         "+ X X", lambda s: {"cluster": "hall", "vo": "nowhere"}, then="not-found"),
     Row("cluster.invite",       "+ X X", then="not-found"),
     Row("cluster.remove",       "+ X X", then="not-found"),

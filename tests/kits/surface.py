@@ -117,6 +117,7 @@ xos vo resource invite --json
 AS_ROOT = """
 xos whoami
 xos status --json
+xos health --json --ignore stores --ignore files --ignore nodes
 xos usage --here --json
 xos fs scrub --json
 xos fs mount --json

@@ -139,6 +139,7 @@ def test_metrics_are_served_when_the_owner_has_said_where(four):
     )[0]
     assert f'xos_job_value{{node="n4",vo="demo",user="alice",id="{job}",program="sh",name="a\\"b\\\\"}} 2.5\n' in text
     assert "secret" not in text
+    assert 'xos_health_heads_up{node="n4",vo="demo",site="core"} ' in text
     assert 'xos_fs_up{node="n4",vo="demo"} 1\n' in text
     assert re.search(r'xos_fs_files\{node="n4",vo="demo"\} [1-9]', text)
     assert four.sh(get.replace("metrics", "other"), user=None, node="n4").returncode == 22

@@ -134,6 +134,27 @@ def test_a_login_at_a_site_is_refused_a_personal_node(sites):
         patiently(sites, f"xos {verb} --node box_alice -- true 2>&1 | grep 'no jobs from site s2'", "n4")
 
 
+def health_of(grid, node: str, **how) -> dict:
+    done = grid.sh("xos health --json", node=node, **how)
+    report = json.loads(done.stdout)
+    assert done.returncode == (0 if report["healthy"] else 1)
+    print(report["problems"])
+    return {area: (row["state"], row["summary"]) for area, row in report["areas"].items()}
+
+
+def test_health_covers_all_sites_and_shows_the_trouble_of_a_node_at_another_site(sites):
+    whole = {"core": ("ok", "1 of 1 up"), "heads": ("ok", "1 of 1 up"), "nodes": ("ok", "4 of 4 up")}
+    until(lambda: whole.items() <= health_of(sites, "n3").items(), "a member sees all machines", SETTLE_S)
+    policy = "/var/lib/xtreemos/node/policy.cedar"
+    sites.out(f"echo nonsense > {policy}", node="n4", user=None)
+    try:
+        until(
+            lambda: b"on n4, the owner's rules have an error" in sites.sh("xos health", user=None).stdout, "the trouble", SETTLE_S
+        )
+    finally:
+        sites.out(f"rm {policy}", node="n4", user=None)
+
+
 def test_a_site_that_is_cut_off_runs_and_queues_jobs_also_after_its_daemons_restart(sites):
     create = "xos fs mkvol at-s2 --site s2; xos fs quota at-s2"  # the head's metadata server may still be starting
     until(lambda: not sites.sh(create, node="n4").returncode, "a volume at the site", SETTLE_S)
@@ -158,6 +179,8 @@ def test_a_site_that_is_cut_off_runs_and_queues_jobs_also_after_its_daemons_rest
                 (f"{write} && cat /xos/demo/at-s2/f", "Linux"),
             ):  # the manager and the metadata server return in any order
                 assert word in until(functools.partial(typed, command), command, SETTLE_S).split()
+            seen = health_of(sites, "n4", user=None)
+            assert (seen["core"], seen["queue"][0], seen["backups"][0]) == (("fail", "0 of 1 up"), "fail", "unknown")
     finally:
         shell.end()
     patiently(sites, "for n in n2 n3 n4; do xos run --node $n -- ls || exit; done")

@@ -69,6 +69,7 @@ COMMANDS: Final[dict[str, tuple[str, str, str] | None]] = {
     "topics": ("topics", "app", table.SERVICES),
     "image": ("image", "app", table.JOBS),
     "fs": ("fs", "app", table.FILES),
+    "health": ("health", "health", table.ADMINISTRATION),
     "vo": ("vo", "app", table.ADMINISTRATION),
     "cluster": ("cluster", "app", table.MACHINE),
     "site": ("site", "app", table.ADMINISTRATION),

@@ -26,7 +26,7 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "programs": "words",
     "rootless": "word", "takes_limits": "switch", "grid_home": "switch",
     "group": "word", "pilot_time": "count", "time_left": "count",
-    "wide_parallel": "switch", "release": "word",
+    "wide_parallel": "switch", "release": "word", "troubles": "words",
     "site": "word", "owner": "word", "labels": "words", "cluster": "word", "drained": "switch",
 }  # fmt: skip
 OWN_PREFIX: Final = "attr."

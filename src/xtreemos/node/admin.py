@@ -13,7 +13,7 @@ from typing import Any, Protocol
 import msgspec
 
 from xtreemos.aem.manager.retention import queue_warning
-from xtreemos.errors import NotFound, TryLater, UsageError, XosError
+from xtreemos.errors import NotFound, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric import rpc, subjects
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
@@ -40,6 +40,7 @@ from xtreemos.node.files import servers
 from xtreemos.node.files.binds import unbind_all
 from xtreemos.node.files.directory import names_of
 from xtreemos.node.files.service import FileService
+from xtreemos.node.health.service import Health
 from xtreemos.node.jobs import eviction
 from xtreemos.node.jobs.descriptors import Deposits
 from xtreemos.node.jobs.detached.launcher import Launcher
@@ -104,6 +105,7 @@ class Features(Protocol):
     ssh: SshDoors
     consoles: Consoles
     cluster: Membership
+    health: Health
 
 
 class Admin(Component):
@@ -141,7 +143,7 @@ class Admin(Component):
             "backup.schedules": self._backup_schedules,
         }
         table = {name: after(self._wait_opened, handler) for name, handler in of_vos.items()}
-        table |= {"status": self._status, **self._features.file_service.local_methods()}
+        table |= {"status": self._status, "health": self._health, **self._features.file_service.local_methods()}
         return {name: guarded(root, handler) for name, handler in table.items()}
 
     async def _wait_opened(self) -> None:
@@ -162,6 +164,17 @@ class Admin(Component):
         """`status {outdated?}` of any process of the machine: how the node and its VOs are, as `xos status` shows it. With `outdated` each VO's nodes are asked for their version."""
         node, features = self.node, self._features
         await features.guard.restore()
+        status = self.local_status(for_owner=call.caller.uid == os.geteuid())
+        for row in status["vos"] if call.params.get("outdated") else ():
+            row["outdated"] = await self._outdated.of(node.vos[row["vo"]])
+        own = features.core.fabric_disk.told.operators if features.core.fabric_disk is not None else ""
+        connected = [runtime for runtime in node.vos.values() if runtime.fabric.state.connected]
+        ailments = {own, *await asyncio.gather(*(runtime.fabric.ailment() for runtime in connected), *map(_queue_warning, connected))}
+        return status | {"ailments": sorted(ailments - {""})}
+
+    def local_status(self, *, for_owner: bool = False) -> dict[str, Any]:
+        """Return the part of the status for which no other machine is asked."""
+        node, features = self.node, self._features
         rows = []
         for vo, runtime in sorted(node.vos.items()):
             state = runtime.fabric.state
@@ -174,18 +187,13 @@ class Admin(Component):
                 "ends": authority.trouble(runtime), "out": runtime.is_out, "names": names_of(runtime.public),
                 **features.sites.status(runtime),
             })  # fmt: skip
-            if call.params.get("outdated"):
-                rows[-1]["outdated"] = await self._outdated.of(runtime)
-        unusable, warnings = features.policy.report(for_owner=call.caller.uid == os.geteuid())
+        unusable, warnings = features.policy.report(for_owner=for_owner)
         running = read_pids(str(node.paths.run))
-        own = features.core.fabric_disk.told.operators if features.core.fabric_disk is not None else ""
-        connected = [runtime for runtime in node.vos.values() if runtime.fabric.state.connected]
-        ailments = {own, *await asyncio.gather(*(runtime.fabric.ailment() for runtime in connected), *map(_queue_warning, connected))}
         stopped = [row["name"] for row in servers.services(node.paths, usable_settings(node.paths), {}) if row["name"] not in running]
         return {
             "node": node.config.name, "address": node.config.address, "core": node.config.core and not node.config.relays,
             "grid": node.config.grid, "pid": os.getpid(), "release": str(releases.CURRENT),
-            "ailments": sorted(ailments - {""}), "jobs": features.jobs.running_count, "free": features.jobs.free, "jobd": features.jobs.life != "", "vos": rows,
+            "jobs": features.jobs.running_count, "free": features.jobs.free, "jobd": features.jobs.life != "", "vos": rows,
             "unexposed": features.ingress.troubles, "console": features.consoles.trouble,
             "unserved": [{"vo": vo, "reason": error.line()} for vo, error in sorted(node.unserved.items())],
             "opening": sorted(set(node.config.vos) - node.vos.keys() - node.unserved.keys()), "grows": self._is_growing,
@@ -194,6 +202,18 @@ class Admin(Component):
             "policy": unusable, "moved": features.moving.doubt, "job_rules": features.guard.trouble,
             "mistakes": [*mistakes(node.paths), *ownerfiles.mistakes(node.paths), *warnings],
         }  # fmt: skip
+
+    async def _health(self, call: ServerCall) -> Any:
+        """`health {vo?}` of root: the report of `xos health` on a VO, by default on this node's only one."""
+        vos = self.node.config.vos
+        if not call.params.get("vo") and len(vos) > 1:
+            raise UsageError(f"this machine is in several VOs: {', '.join(vos)}", "say which with --vo")
+        vo = str(call.params.get("vo") or "".join(vos))
+        if vo not in vos:
+            raise NotFound(f"this machine is in no VO {vo[:64]}".rstrip(), "see `xos status`")
+        if vo not in self.node.vos:
+            raise Unreachable(f"this node does not serve VO {vo} now", "see `xos status`")
+        return msgspec.to_builtins(await self._features.health.report(self.node.vos[vo]))
 
     async def _vo_create(self, call: ServerCall) -> Any:
         """`vo.create {vo, admin, attested?}` of root: founds a VO on this grid and makes this node its first resource, with that site, owner and labels; answers the administrator's invitation."""

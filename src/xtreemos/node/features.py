@@ -36,6 +36,7 @@ from xtreemos.node.files.servers import Files
 from xtreemos.node.files.service import FileService
 from xtreemos.node.files.shared import SharedVolumes
 from xtreemos.node.gpus.service import Gpus
+from xtreemos.node.health.service import Health
 from xtreemos.node.images.jobs import Images
 from xtreemos.node.jobs import addressing
 from xtreemos.node.jobs.advertising import Advertising
@@ -122,6 +123,7 @@ class Features:
         self._build_job_features()
         self._build_logins()
         self.admin = Admin(node, self, open_vo)
+        self.health: Health = Health(node, self.core, self.admin.local_status)
         self.dissolving = Dissolving(node, self.core, retire=self.admin.retire, closing_changed=self._wake_detached)
         listed = self.in_order()
         self.components = [one for one in listed if isinstance(one, Component)]
@@ -208,7 +210,8 @@ class Features:
             *self._removers(),
             self.quorum,
             self.sites,
-            Background("metrics", lambda: metrics.serve(node.config, jobs, self.samples, node.paths.run / "fs")),
+            self.health,
+            Background("metrics", lambda: metrics.serve(node, jobs, self.samples, self.health)),
             PerVo(node.spawn, "topics", lambda runtime: keeper_for(node.paths, runtime, jobs.accounts).run()),
             PerVo(node.spawn, "events", lambda runtime: serve_events(runtime.vo, jobs, self.samples)),
             # This starts to read a VO's records, so the components that watch them come before it.

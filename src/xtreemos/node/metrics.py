@@ -2,7 +2,7 @@
 
 Who may: whoever reaches that address; he learns users, job ids, programs' names and the figures that jobs tell. Jobs do not reach their own node.
 The figures of jobs are those of the last look (`jobs.samples`), so a scrape asks the kernel nothing. Those of files are
-the counts of `xos fs health`, for the whole VO and without names of files.
+the counts of `xos fs health`, for the whole VO and without names of files. Those of `xos health` name sites and core nodes.
 """
 
 from __future__ import annotations
@@ -13,22 +13,24 @@ import itertools
 import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 
 import msgspec
 
-from xtreemos.errors import XosError
-from xtreemos.fabric import rpc
 from xtreemos.node.config import NodeConfig, metrics_at
+from xtreemos.node.context import Node
+from xtreemos.node.health import verdict
+from xtreemos.node.health.service import FRESH_S, Health
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import SANDBOX
 from xtreemos.node.jobs.samples import Samples
-from xtreemos.xtreemfs.health import ANSWER_S, Report
+from xtreemos.xtreemfs.health import Report
 
 log = logging.getLogger(__name__)
 
 REQUEST_BYTES_MAX = 8192
-REQUEST_S = 5.0
+REQUEST_S = 9.0
+HEAD_CALLS_PER_S = 10
+"""If all nodes of a VO are scraped, together they ask each head at most this often."""
 OPEN_MAX = 16
 FAMILIES = {
     "xos_node_slots": ("gauge", "Jobs that this node runs at a time."),
@@ -56,6 +58,24 @@ FAMILIES = {
     "xos_fs_osd_free_bytes": ("gauge", "Free space of an object server."),
     "xos_fs_osd_damaged_blocks": ("gauge", "Blocks of an object server that fail their checksums."),
     "xos_fs_osd_unscrubbed_seconds": ("gauge", "Time since the last scrub of an object server, or since its store was made."),
+    "xos_health_ok": ("gauge", "1 if xos health finds no problem. A figure whose source does not answer is missing."),
+    "xos_health_problems": ("gauge", "Problems by area and severity: warn, unknown, fail."),
+    "xos_health_heads": ("gauge", "Heads that a site should have. Those of the site core are the core nodes."),
+    "xos_health_heads_up": ("gauge", "Heads of a site that answer."),
+    "xos_health_nodes": ("gauge", "Registered nodes of a site."),
+    "xos_health_nodes_up": ("gauge", "Nodes that report to their site's job manager."),
+    "xos_health_jobs_unfinished": ("gauge", "Detached jobs of a site that have not ended."),
+    "xos_health_jobs_queued": ("gauge", "Detached jobs of a site that wait for a node."),
+    "xos_health_queue_used_bytes": ("gauge", "Use of a site's log of submissions."),
+    "xos_health_queue_size_bytes": ("gauge", "Bound of a site's log of submissions."),
+    "xos_health_stream_used_bytes": ("gauge", "Use of a stream of durable subscriptions or objects."),
+    "xos_health_stream_size_bytes": ("gauge", "Bound of a stream of durable subscriptions or objects."),
+    "xos_health_revocations_percent": ("gauge", "How full the list of revoked keys is."),
+    "xos_health_authority_left_seconds": ("gauge", "Time until the VO's authority expires."),
+    "xos_health_core_backup_age_seconds": (
+        "gauge",
+        "Time since a core node's last backup of members and jobs, or since it joined.",
+    ),
 }
 Sample = tuple[str, Mapping[str, str], float]
 
@@ -117,15 +137,14 @@ def file_samples(node: str, vo: str, report: Report | None) -> Iterable[Sample]:
             yield "xos_fs_osd_unscrubbed_seconds", of_disk, disk.unscrubbed_s
 
 
-async def _files_of(node: str, vo: str, mounts: Path) -> list[Sample]:
-    """Ask this node's mount process of a VO for the health of its files."""
-    report = None
-    try:
-        with contextlib.closing(await rpc.connect_unix(mounts / vo / "users.sock")) as peer:
-            report = msgspec.convert(await peer.call("health", {}, timeout_s=ANSWER_S + 1), Report)
-    except XosError as error:
-        log.debug("the mount of VO %s gives no figures: %s", vo, error)
-    return list(file_samples(node, vo, report))
+async def _vo_samples(node: Node, vo: str, health: Health) -> list[Sample]:
+    """Return the figures of `xos fs health` and `xos health`."""
+    labels, runtime = {"node": node.config.name, "vo": vo}, node.vos.get(vo)
+    if runtime is None:
+        return [("xos_fs_up", labels, 0), ("xos_health_ok", labels, 0)]
+    facts = await health.collect(runtime, max(FRESH_S, len(runtime.nodes) / HEAD_CALLS_PER_S))
+    figures = [(one.name, labels | one.labels, one.value) for one in verdict.judge(facts).figures]
+    return [*file_samples(facts.node, vo, facts.files), *figures]
 
 
 def _response(status: str, text: str) -> bytes:
@@ -134,9 +153,9 @@ def _response(status: str, text: str) -> bytes:
     return head.encode() + body
 
 
-async def serve(config: NodeConfig, jobs: LocalJobs, samples: Samples, mounts: Path) -> None:
-    """Serve until cancelled; returns at once if the owner wants none, or the address cannot be had. `mounts` has a folder for each VO."""
-    room = asyncio.Semaphore(OPEN_MAX)
+async def serve(node: Node, jobs: LocalJobs, samples: Samples, health: Health) -> None:
+    """Serve until cancelled; returns at once if the owner wants none, or the address cannot be had."""
+    config, room = node.config, asyncio.Semaphore(OPEN_MAX)
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with (
@@ -148,8 +167,8 @@ async def serve(config: NodeConfig, jobs: LocalJobs, samples: Samples, mounts: P
             async with room, asyncio.timeout(REQUEST_S):
                 method, _, rest = (await reader.readuntil(b"\r\n\r\n")).partition(b" ")
                 if (method, rest.partition(b" ")[0].partition(b"?")[0]) == (b"GET", b"/metrics"):
-                    files = await asyncio.gather(*(_files_of(jobs.node, vo, mounts) for vo in config.vos))
-                    writer.write(_response("200 OK", exposition(itertools.chain(_samples(config, jobs, samples), *files))))
+                    of_vos = await asyncio.gather(*(_vo_samples(node, vo, health) for vo in node.config.vos))
+                    writer.write(_response("200 OK", exposition(itertools.chain(_samples(config, jobs, samples), *of_vos))))
                 else:
                     writer.write(_response("404 Not Found", "there is only GET /metrics\n"))
                 await writer.drain()

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -18,14 +18,23 @@ NEARLY_FULL: Final = 0.9
 SCRUB_LATE_S: Final = 14 * 86_400
 """A scrub begins a week after the last one, and takes half a week at most."""
 _FILE_PROBLEMS: Final = {
-    "unreachable": "no reachable replica",
-    "short": "too few reachable replicas",
-    "damaged": "a damaged replica",
-    "partial": "a replica that lacks a snapshot",
-    "outside": "a replica outside the disks of the volume",
-    "stuck": "no allowed machine with room for another replica",
-    "failing": "a repair that keeps failing",
+    "unreachable": ("no reachable replica", "start the storage nodes that `xos fs osds` shows as down"),
+    "short": ("too few reachable replicas", "start the storage nodes that are down, or watch the repair with `xos fs osds`"),
+    "damaged": ("a damaged replica", "wait for the repair, and check the disk that `xos fs health` names"),
+    "partial": ("a replica that lacks a snapshot", "wait for the repair, or remove the snapshot; see `xos fs health --paths`"),
+    "outside": ("a replica outside the disks of the volume", "make room on the machines that `xos fs disks` allows"),
+    "stuck": ("no allowed machine with room for another replica", "add space, or allow more machines with `xos fs disks`"),
+    "failing": ("a repair that keeps failing", "`xos fs health --paths` names the reason and the files"),
 }
+_ADD_SPACE: Final = "remove files or snapshots, or add space with `xos up --storage` or `--disk` there"
+
+
+class Finding(NamedTuple):
+    """A problem with its remedy. `is_outage`: some files cannot be used now."""
+
+    text: str
+    remedy: str
+    is_outage: bool = False
 
 
 class Disk(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,6 +51,11 @@ class Disk(msgspec.Struct, frozen=True, kw_only=True):
     """Seconds since 1970; 0 if no scrub has ended."""
     unscrubbed_s: int | None
     """Time since the last scrub, or since the server's store was made."""
+
+    @property
+    def is_up(self) -> bool:
+        """Whether the server reports, and is not leaving."""
+        return self.state not in {"silent", "away", "leaving"}
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,16 +82,13 @@ def report(state: State, answers: Mapping[str, Health], now_s: float) -> Report:
     files = FileCounts(**{name: sum(getattr(row.files, name) for row in rows) for name in FileCounts.__struct_fields__})
     disks = tuple(_disk(state.osds[node], now_s) for node in sorted(state.osds))
     silent = tuple(sorted(set(state.mrcs_in_use()) - answers.keys()))
-    problems = [f"the metadata server of {mrc} does not report: its files are not counted" for mrc in silent]
-    problems += sorted({row.lack_of_room for row in rows if row.lack_of_room})
-    for name, words in _FILE_PROBLEMS.items():
-        if count := getattr(files, name):
-            problems.append(f"{count:,} {'file has' if count == 1 else 'files have'} {words}")
+    problems = [one.text for one in _findings(silent, files, disks)]
+    problems[len(silent) : len(silent)] = sorted({row.lack_of_room for row in rows if row.lack_of_room})
     volumes = [
         row for row in state.volumes.values() if not (row.removed or row.policy.volatile or is_checkpoints_of(row.owner, row.name))
     ]
     return Report(
-        problems=(*problems, *(line for disk in disks for line in _disk_problems(disk))),
+        problems=tuple(problems),
         files=files,
         snapshot_bytes=sum(row.removed_bytes for row in rows) + sum(disk.snapshot_bytes or 0 for disk in disks),
         volumes_without_backup=sum(not row.backed_up_at for row in volumes),
@@ -87,6 +98,24 @@ def report(state: State, answers: Mapping[str, Health], now_s: float) -> Report:
         silent=silent,
         paths=tuple(sorted(path for row in rows for path in row.paths)),
     )
+
+
+def findings(found: Report) -> list[Finding]:
+    """Return the problems of a report with their remedies. Only a metadata server's lack of room does not follow from the figures."""
+    known = {one.text: one for one in _findings(found.silent, found.files, found.disks)}
+    return [known.get(text, Finding(text, "free space on that machine's state disk")) for text in found.problems]
+
+
+def _findings(silent: Iterable[str], files: FileCounts, disks: Iterable[Disk]) -> Iterator[Finding]:
+    for mrc in silent:
+        text = f"the metadata server of {mrc} does not report: its files are not counted"
+        yield Finding(text, "start that machine, or run `xos status` there", is_outage=True)
+    for name, (words, remedy) in _FILE_PROBLEMS.items():
+        if count := getattr(files, name):
+            yield Finding(f"{count:,} {'file has' if count == 1 else 'files have'} {words}", remedy, name == "unreachable")
+    for disk in disks:
+        if disk.is_up:  # one that is down or leaving matters by its files alone
+            yield from _disk_findings(disk)
 
 
 def _disk(record: OsdRecord, now_s: float) -> Disk:
@@ -103,15 +132,12 @@ def _disk(record: OsdRecord, now_s: float) -> Disk:
     )
 
 
-def _disk_problems(disk: Disk) -> list[str]:
-    """Return what is wrong with an object server. One that is down or leaving matters by its files alone."""
-    if disk.state in {"silent", "away", "leaving"}:
-        return []
-    found = [f"a disk of {disk.node} is failing or missing"] if disk.state == "failing" else []
+def _disk_findings(disk: Disk) -> Iterator[Finding]:
+    if disk.state == "failing":
+        yield Finding(f"a disk of {disk.node} is failing or missing", "mount it again, or run `xos up --drop-disk DIR` there")
     if disk.free_bytes < (1 - NEARLY_FULL) * disk.total_bytes:
-        found.append(f"the disks of {disk.node} are {100 - 100 * disk.free_bytes // disk.total_bytes}% full")
+        yield Finding(f"the disks of {disk.node} are {100 - 100 * disk.free_bytes // disk.total_bytes}% full", _ADD_SPACE)
     elif disk.state == "full":  # a small disk reaches its reserve earlier
-        found.append(f"the disks of {disk.node} are full")
+        yield Finding(f"the disks of {disk.node} are full", _ADD_SPACE)
     if (disk.unscrubbed_s or 0) > SCRUB_LATE_S:
-        found.append(f"no scrub of {disk.node} has ended in the last {SCRUB_LATE_S // 86_400} days")
-    return found
+        yield Finding(f"no scrub of {disk.node} has ended in the last {SCRUB_LATE_S // 86_400} days", "run `xos fs scrub` there")

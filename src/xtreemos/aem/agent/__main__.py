@@ -84,6 +84,7 @@ from xtreemos.xtreemfs.errors import NoFilesHere
 
 log = logging.getLogger("xtreemos.aem.agent")
 
+HEALTH_S = 15.0
 TICKET_S = 3.0  # an ssh log-in waits no longer for the node's answer
 ATTACHED_END_S = 12  # then the kernel ends an attached agent whose VO does not answer
 ATTACHED_MARK = "attached"  # in such a folder no agent is resumed: the keyring would give it another session
@@ -185,6 +186,7 @@ class Agent:
             "core_console": lambda _call: core_console(self.pool, self.session.cda),
             "cda": self._cda,
             "files": self._files,
+            "health": self._health,
             "logout": self._logout,
             "node_facts": lambda _call: node_facts(self.pool),
             "prolong": self._prolong,
@@ -462,6 +464,12 @@ class Agent:
         await self.registry.check_cores_know("cda.isolation", "go on sharing volumes and topics")
         old = sorted(one.node for one in await self.pool.ask(None, ALL_NODES, GATHER_S, LISTING) if ISOLATION_FACT not in one.facts)
         return {**await self.session.cda.call("set_isolation", {"isolated": True}), "old_nodes": old}
+
+    async def _health(self, _call: ServerCall) -> Any:
+        """Ask for `health.vo`. This machine's node also answers while the core nodes are down."""
+        if self.local.name:
+            return await self.pool.call(self.local.name, "health.vo", timeout_s=HEALTH_S)
+        return await self.session.cda.ask("health.vo", timeout_s=HEALTH_S)
 
     async def _usage(self, call: ServerCall) -> Any:
         """Ask a core node for `usage.summary`; the answer also names the `vo`."""

@@ -95,6 +95,16 @@ def is_large(fabric: Fabric) -> bool:
     return fabric in _KNOWN and (_KNOWN[fabric].members or 0) > SMALL_MAX
 
 
+async def ask_up(fabric: Fabric, only: tuple[str, ...] | None = None) -> list[str] | None:
+    """See `nodes.AskUp`."""
+    question = msgspec.msgpack.encode(Question(need=Need(limit=0, only=only), wants_up=True))
+    try:
+        return msgspec.msgpack.decode(await fabric.request(subjects.DIRECTORY, question, MANAGER_S), type=Page).up
+    except (PermissionRefused, msgspec.DecodeError) as error:
+        log.debug("the manager cannot be asked which nodes are up: %s", error)
+        return None
+
+
 def _named_node(asked: query.Query) -> str | None:
     """Return the only node that can match a query, if it names one."""
     tests = (one for one in query.conditions(asked) if isinstance(one, query.Test))
@@ -160,7 +170,7 @@ class _Asking:
             attendance=self._attendance,
             need=need,
             overdue=self._known.overdue,
-            ask_up=self._ask_up,
+            ask_up=lambda: ask_up(self._fabric),
         )
         self._known.members, self._known.has_sites = self._attendance.node_count, self._attendance.has_sites
         return found
@@ -180,7 +190,7 @@ class _Asking:
                 await self._ask_each([node])
         if self._known.is_direct and self._late - self._heard:
             with contextlib.suppress(Unreachable):  # without a manager the node counts as late
-                if await self._ask_up((node,)) == []:
+                if await ask_up(self._fabric, (node,)) == []:
                     self._late.clear()
             await self._wait_for_late(need)
         return self._known.is_direct
@@ -217,15 +227,6 @@ class _Asking:
         if not pending and (in_vain := awaited - self._heard):
             overdue.note_timeout(in_vain, len(in_vain), clock_s())
         self._attendance.note_late(Absent(tuple(late - self._heard)))
-
-    async def _ask_up(self, only: tuple[str, ...] | None = None) -> list[str] | None:
-        """See `nodes.AskUp`."""
-        question = msgspec.msgpack.encode(Question(need=Need(limit=0, only=only), wants_up=True))
-        try:
-            return msgspec.msgpack.decode(await self._fabric.request(subjects.DIRECTORY, question, MANAGER_S), type=Page).up
-        except (PermissionRefused, msgspec.DecodeError) as error:
-            log.debug("the manager cannot be asked which nodes are up: %s", error)
-            return None
 
     async def _fill_up(self, where: str | None, need: Need, limit: int) -> None:
         """Ask further nodes in place of those that have just failed, or do not match after all."""

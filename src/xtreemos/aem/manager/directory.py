@@ -66,7 +66,7 @@ class Directory:
         table, members = self._table, self._read_members()
         table.update()
         return [
-            facts | {"visitors": [*facts["users"], *table.nodes[name].card.get(VISITS, ())]}
+            facts | {"node": name, "visitors": [*facts["users"], *table.nodes[name].card.get(VISITS, ())]}
             for name, facts in table.expected.items()
             if name in members and table.nodes[name].facts
         ]

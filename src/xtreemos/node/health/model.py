@@ -1,0 +1,80 @@
+"""The answers of core nodes and heads, and the report that is made of them. Pure."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal, get_args
+
+import msgspec
+
+Area = Literal["core", "heads", "nodes", "queue", "files", "certificates", "backups", "stores"]
+AREAS: Final[tuple[Area, ...]] = get_args(Area)
+Severity = Literal["warn", "unknown", "fail"]
+SEVERITIES: Final[tuple[Severity, ...]] = get_args(Severity)
+"""The mildest first. `unknown` means that a source gave no answer."""
+Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+
+
+class NightlyBackup(msgspec.Struct, frozen=True, kw_only=True):
+    """A schedule of backups of files. Its location and its error text are for root of a core node only."""
+
+    has_failed: bool = False
+    disk_percent: Count = 0
+    """How full the repository's disk is; 0 if the repository is no folder."""
+
+
+class SiteState(msgspec.Struct, frozen=True, kw_only=True):
+    """A site as the node of its job manager sees it."""
+
+    up: dict[str, list[str] | None]
+    """The troubles of each node that reports to the manager; None if its release publishes none."""
+    unfinished_jobs: Count = 0
+    queued_jobs: Count = 0
+    streams: dict[str, tuple[Count, Annotated[int, msgspec.Meta(ge=1)]]] = {}
+    """(used bytes, bound) of each stream that has a bound."""
+    revocations_percent: Count = 0
+    """The revoked keys are listed in the VO's account, which is one value of a bucket. This is how full that value is."""
+    backups: list[NightlyBackup] = []
+
+
+class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The answer to `health.head`."""
+
+    troubles: list[str] = []
+    backup_age_s: Count | None = None
+    """On a core node: the age of its newest backup of members and jobs, or without one the time since it joined."""
+    site: SiteState | None = None
+    """None unless the node runs the job manager and can read the queue."""
+
+
+class Problem(msgspec.Struct, frozen=True):
+    """Something that needs an operator's attention."""
+
+    area: Area
+    severity: Severity
+    text: str
+    remedy: str
+
+
+class Figure(msgspec.Struct, frozen=True):
+    """A sample of `/metrics`."""
+
+    name: str
+    labels: dict[str, str]
+    value: int
+
+
+class AreaState(msgspec.Struct, frozen=True):
+    """One row of the screen. `state` is the worst severity of the area's problems."""
+
+    state: Literal["ok", "warn", "unknown", "fail"]
+    summary: str
+
+
+class Report(msgspec.Struct, frozen=True, kw_only=True):
+    """The health of a VO as seen from `node`. The gravest problems come first."""
+
+    vo: str
+    node: str
+    areas: dict[str, AreaState]
+    problems: list[Problem]
+    figures: list[Figure]

@@ -1,0 +1,76 @@
+"""The words by which a node tells a VO what is wrong with it. Pure.
+
+The details stay in the node's `xos status`, because they can name other VOs and quote the owner's files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from xtreemos.node.health.model import Area, Severity
+
+FACT: Final = "troubles"
+SEE_STATUS: Final = "`xos status` there names the cause"
+
+
+class Trouble(NamedTuple):
+    """The meaning of a word. Without an `area`, the node's role decides: core, heads or nodes."""
+
+    severity: Severity
+    text: str
+    remedy: str = SEE_STATUS
+    area: Area | None = None
+
+
+TROUBLES: Final = {
+    "cut-off": Trouble("fail", "the fabric is unreachable"),
+    "core-cut": Trouble("fail", "the core nodes are unreachable", "check the core nodes, and the route to their port 7602"),
+    "fabric": Trouble("fail", "the fabric cannot store logins and jobs"),
+    "site": Trouble("warn", "the site's services are impaired"),
+    "clock": Trouble("fail", "the clock is wrong", "run `timedatectl set-ntp true` there"),
+    "address": Trouble("fail", "the address has changed"),
+    "unreachable": Trouble("fail", "other machines cannot connect", "open port 7601 there"),
+    "policy": Trouble("fail", "the owner's rules have an error, so every job is refused"),
+    "firewall": Trouble("fail", "the firewall rules for jobs cannot be loaded"),
+    "process": Trouble("fail", "a process of the node is not running", f"run `xos up` there; {SEE_STATUS}"),
+    "console": Trouble("fail", "the shared console is not served"),
+    "unchecked": Trouble("unknown", "the node cannot check itself", "read the reason in xosd.log there"),
+    "disk-full": Trouble("fail", "a disk for state or logs is full", "free space there; `xos status` names the disk", "stores"),
+    "disk-low": Trouble(
+        "warn", "a disk for state or logs is nearly full", "free space for /var/lib/xtreemos, /var/log or /run there", "stores"
+    ),
+    "audit": Trouble("warn", "the audit logs are large and never expire", 'set "audit_bytes" in node.json there', "stores"),
+    "renewal": Trouble("warn", "a certificate was not renewed in time", "read the reason in xosd.log there", "certificates"),
+    "web-certificate": Trouble(
+        "warn",
+        "the certificate of the console or of an exposed service is unreadable, expired or about to expire",
+        "replace the file that node.json names there",
+        "certificates",
+    ),
+}
+OTHER: Final = Trouble("warn", "there is a trouble that this release does not know")
+
+
+def in_status(status: Mapping[str, Any], vo: str) -> list[str]:
+    """Return the words for those findings of `xos status` that concern a VO."""
+    row = next(row for row in status["vos"] if row["vo"] == vo)
+    found = {
+        "cut-off": not row["connected"],
+        "core-cut": row["core_cut_s"],
+        "site": row["site_trouble"],
+        "clock": row["clock_off_s"],
+        "address": status["moved"],
+        "unreachable": row["shut"],
+        "policy": status["policy"],
+        "firewall": status["job_rules"],
+        "process": not status["jobd"] or any(name.partition(".")[2] == vo for name in status["stopped"]),
+        "console": status["console"],
+    }
+    return [word for word, finding in found.items() if finding]
+
+
+def in_facts(facts: Mapping[str, Any]) -> list[str] | None:
+    """Return the words among a node's attributes, which are untrusted; None if its release publishes none."""
+    words = facts.get(FACT)
+    return sorted({word if word in TROUBLES else "other" for word in words}) if isinstance(words, list) else None
