@@ -27,7 +27,7 @@ def test_a_program_does_not_start_where_its_working_folder_does_not_answer_and_a
     own_shell.do("cd; xos run --node n2 -- true; mkdir -p t5-away && sync . && cd t5-away")
     with silent_mrc(grid):
         killed, job = (own_shell.do(f"xos sub --node n2 -- {what}").split()[-1] for what in ("sleep 999", "pwd"))
-        said = own_shell.do("xos run --node n2 -- pwd </dev/null; echo rc=$?")
+        said = own_shell.do("xos run --file-timeouts --node n2 -- pwd </dev/null; echo rc=$?")
         own_shell.do(f"xos kill {killed}")
         until(lambda: " killed " in own_shell.do(f"xos ps -a | grep {killed}"), "it ends while its folder is still away")
     assert said.split()[-1] == "rc=75", said

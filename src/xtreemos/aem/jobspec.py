@@ -275,6 +275,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """It runs in a grid shell. `where` then asks for `spread.FACT`: earlier releases ignore this field."""
     local_shm: bool = False
     """It spreads, but has no volume for shared memory."""
+    file_timeouts: bool = False
+    """Its file calls time out when a server is unreachable. On nodes of earlier releases they always do."""
 
     def __post_init__(self) -> None:
         check_job(self.job)

@@ -134,6 +134,7 @@ class RunOptions:
     """`argv` are names of jobs, of which those that failed run once more."""
     keep_s: float | None = None
     drop_connections: bool = False
+    file_timeouts: bool = field(default=False, kw_only=True)
     display: bool | None = None
     """None: if the program is one with windows."""
     nodes: int = 0
@@ -412,6 +413,11 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
         help="give the job only these volumes, for example results:rw,home:ro, or `none`; may be repeated",
     )
     parser.add_argument(
+        "--file-timeouts",
+        action="store_true",
+        help="let file calls fail after 15 to 30 s when a file server is unreachable; by default they wait",
+    )
+    parser.add_argument(
         "--reservation", metavar="ID", help="run in this reservation (see `xos reserve`); the job ends when the reservation does"
     )
     parser.add_argument("--vo", metavar="VO", help="the VO to use, if you are logged in to several")
@@ -651,6 +657,7 @@ def parse(name: str, words: list[str]) -> RunOptions:
         notify=list(getattr(found, "notify", ())),
         keep_s=found.keep,
         drop_connections=found.drop_connections,
+        file_timeouts=found.file_timeouts,
         nodes=found.nodes or 0,
         each=found.each or (bool(found.nodes) and "".join(argv[:1]).rpartition("/")[2] == "torchrun"),
         lose_part=found.lose_part,

@@ -35,6 +35,7 @@ from xtreemos.node.files.scoped import ScopedVolumes
 from xtreemos.node.files.servers import Files
 from xtreemos.node.files.service import FileService
 from xtreemos.node.files.shared import SharedVolumes
+from xtreemos.node.files.timeouts import FileTimeouts
 from xtreemos.node.gpus.service import Gpus
 from xtreemos.node.health.service import Health
 from xtreemos.node.images.jobs import Images
@@ -170,6 +171,7 @@ class Features:
             self.homes,  # first, so that the home is requested while the others prepare
             Pinning(node.config.name, jobs.ledger),
             *volumes,
+            FileTimeouts(node.paths, node.vos),
             self.images,  # after the home, whose ticket opens the image
             Gpus(node.config.name, node.paths, jobs.ledger),  # after the image, into which it puts the driver
             Programs(jobs, self.home_rule.hand_over if self._has_grid_files else None, self.detached.manager_knows_programs),

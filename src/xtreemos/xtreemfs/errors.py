@@ -29,8 +29,9 @@ class FsError(XosError):
     fault: ClassVar[Fault] = "caller"
     code: ClassVar[str] = "EIO"
 
-    def __init__(self, number: int, message: str = "", hint: str = "") -> None:
+    def __init__(self, number: int, message: str = "", hint: str = "", *, retry: bool = False) -> None:
         super().__init__(message or WORDS.get(number, errno.errorcode[number]), hint)
+        self.retry = retry or self.retry  # type: ignore[misc]  # per instance
         self.errno = number
         self.code = errno.errorcode[number]  # type: ignore[misc]  # per instance: the errno's name
         if number in (errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.ETIMEDOUT):

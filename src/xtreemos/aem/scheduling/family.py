@@ -71,6 +71,7 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
         wall_s=_least(wish.wall_s, left_s),
         where=wish.where if own.where in (None, wish.where) else both(wish.where, f"({own.where})"),
         reservation=wish.reservation or own.reservation,
+        file_timeouts=wish.file_timeouts or own.file_timeouts,
         nice=max(wish.nice, own.nice),
         rlimits=wish.rlimits
         | {name: _within(wish.rlimits.get(name), hard) for name, (_soft, hard) in own.rlimits.items() if hard != UNLIMITED},

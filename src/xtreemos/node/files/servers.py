@@ -31,6 +31,7 @@ from xtreemos.node.config import NodeConfig, carries, listens_at, usable_setting
 from xtreemos.node.files.binds import HOMES, bind_home, bound, is_bound
 from xtreemos.node.files.mounts import READY_S, unwritten
 from xtreemos.node.files.telling import tell
+from xtreemos.node.files.threads import in_mount_thread
 from xtreemos.node.sites.files import headed_site
 from xtreemos.node.vo.owner_key import owner_word
 from xtreemos.vo.founding import has_grid_keys, has_issuing_keys
@@ -53,7 +54,7 @@ class Looks:
         """Return when a folder answers. OSError: its file system's own word; a TimeoutError without words: none came in time."""
         look = self._under_way.get(folder)
         if look is None:
-            look = self._under_way[folder] = asyncio.ensure_future(asyncio.to_thread(os.stat, folder))
+            look = self._under_way[folder] = asyncio.ensure_future(in_mount_thread(os.stat, folder))
             look.add_done_callback(lambda done: (self._under_way.pop(folder), done.cancelled() or done.exception()))
         done, _late = await asyncio.wait({look}, timeout=within_s)
         if not done:
@@ -432,7 +433,7 @@ class Files:
         end = time.monotonic() + ANEW_S
         while True:
             try:
-                await asyncio.to_thread(bind_home, source, place, ino)
+                await in_mount_thread(bind_home, source, place, ino)
                 break
             except OSError as error:
                 if error.errno != errno.ESTALE or time.monotonic() > end:

@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 MEMORY_BYTES: Final = 16 << 20
 AGAIN_S: Final = (0.1, 2.0)
 REFUSED_S: Final = 120.0
-"""How long a volume may be absent or closed to the user before that counts as final: a mount restarts, and a ticket may be late."""
+"""How long a volume may be absent, unreadable or closed to the user before that counts as final: a mount restarts, and a ticket may be late."""
 _GONE: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})
 
 
@@ -80,7 +80,7 @@ class Pieces:
             try:
                 return await loop.run_in_executor(self._slots.threads[slot.record.uid], self._fetch, slot, key, place, size)
             except OSError as error:
-                if isinstance(error, volumes.VolumeAbsent | PermissionError):
+                if isinstance(error, volumes.VolumeAbsent | PermissionError) or error.errno == errno.EIO:
                     is_final = time.monotonic() - unrefused_s > REFUSED_S
                 else:
                     is_final, unrefused_s = error.errno in _GONE, time.monotonic()

@@ -19,6 +19,7 @@ from collections.abc import Iterable, Mapping
 
 from xtreemos.errors import PermissionRefused, TryLater, UsageError
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.node.files.threads import in_mount_thread
 from xtreemos.vo.admission import Gated
 
 TICKET_S = 10.0
@@ -101,7 +102,7 @@ class Deposits:
         """`fds.deposit {vo}` of any process of the machine: `{ticket}` for the three descriptors of the call. `run.start` takes it once, within 10 s."""
         if len(call.fds) != STDIO:
             raise UsageError("three descriptors are due")
-        why = await asyncio.to_thread(_first_beyond, call.fds)  # a file system may be slow to answer
+        why = await in_mount_thread(_first_beyond, call.fds)  # a file system may be slow to answer
         if why:
             vo = self._vos.get(str(call.params.get("vo")))
             if vo is not None:

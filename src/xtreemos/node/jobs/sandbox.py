@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import math
 import os
@@ -20,6 +19,7 @@ from xtreemos.foundation.sandbox import Bind, SandboxSpec
 from xtreemos.foundation.tools import native
 from xtreemos.foundation.words import bytes_of, readable
 from xtreemos.names import unix_name
+from xtreemos.node.files.threads import in_mount_thread
 from xtreemos.node.jobs.hooks import Start
 from xtreemos.node.jobs.refusals import FolderMissing
 from xtreemos.node.jobs.topic_door import INNER_FOLDER, folder_of
@@ -134,7 +134,7 @@ class Sandboxes:
             bind.target or bind.source: bind.source for bind in work
         }
         links = [path for path, _target in self._system.links]
-        if await asyncio.to_thread(
+        if await in_mount_thread(
             lacks, os.fsdecode(bytes_of(spec.cwd)), shown, links
         ):  # site software may lie on a disk of the network
             raise FolderMissing(f"programs on node {self._node} find no folder {readable(spec.cwd)}", CHOOSE)

@@ -157,6 +157,7 @@ async def _main(found: argparse.Namespace) -> None:
             passthrough_bytes=_passthrough_bytes(found.passthrough),
             ledger=place.ledger,
             inodes_max=found.inodes,
+            control=found.control,
             stable_numbers=found.backup,
         )
         place.held = ids is not None and ids.is_held

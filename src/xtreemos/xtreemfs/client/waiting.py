@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import errno
 import logging
-from enum import Enum, auto
 from typing import Any, Final
 
 from xtreemos.foundation.clocks import boot_clock_s
-from xtreemos.foundation.reaping import is_ending, is_exiting
 from xtreemos.foundation.repeats import Repeats
+from xtreemos.xtreemfs.client.callers import Caller
 from xtreemos.xtreemfs.client.jobs.roll import job_of
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.outages import SILENT_S, Outage
@@ -29,17 +28,6 @@ REPORTED_S: Final = 3.0
 _WRITES: Final = frozenset({Op.WRITE, Op.FLUSH, Op.FSYNC, Op.COPY_FILE_RANGE})
 """These get their whole timeout even if the server has been unreachable for long."""
 _NEED_OSDS: Final = _WRITES | {Op.OPEN, Op.READ, Op.SETATTR, Op.FALLOCATE, Op.LSEEK}
-
-
-class Caller(Enum):
-    """How the sender of a request waits."""
-
-    PATIENT = auto()
-    """A job, or the kernel's write-back."""
-    TIMED = auto()
-    """A program outside jobs, or a job that has asked for timeouts."""
-    DYING = auto()
-    """A killed or exiting process, which the kernel keeps until its request is answered."""
 
 
 def decide(caller: Caller, opcode: int, waited_s: float, outage: Outage) -> int:
@@ -66,7 +54,8 @@ class Waiting:
         outage, waited_s = self._examine(request)
         if outage.silent_s < SILENT_S and waited_s < DEADLINE_S:  # nobody gives up yet, so /proc need not be read
             return 0
-        number = decide(self._caller_of(request), request.opcode, waited_s, outage)
+        caller = self._client.caller_of(request.pid) if request.has_caller else Caller.PATIENT
+        number = decide(caller, request.opcode, waited_s, outage)
         server = f"the {outage.kind.upper()} on {outage.node or 'another node'}"
         if number == errno.ETIMEDOUT and not self._logged.is_repeat(server, boot_clock_s()):
             log.warning("%s did not answer in time; calls of programs with timeouts fail", server)
@@ -91,10 +80,3 @@ class Waiting:
             ino = ino if volume is None else make_ino(volume.id, 1)
         needs_osds = request.opcode in _NEED_OSDS
         return outages.of(ino, needs_osds=needs_osds), outages.idle_s(ino, request.age_s) if needs_osds else request.age_s
-
-    def _caller_of(self, request: SlowRequest) -> Caller:
-        if not request.has_caller:
-            return Caller.PATIENT
-        if request.pid and (is_ending(request.pid) or is_exiting(request.pid)):
-            return Caller.DYING
-        return Caller.PATIENT if job_of(request.pid) else Caller.TIMED

@@ -37,6 +37,9 @@ class Hooks(Protocol):
     def fence(self, effect: table.Fence) -> None:
         """Fence a file whose writer was evicted, ask its size, then feed Fenced."""
 
+    def has_lost_osds(self, ino: int) -> bool:
+        """Tell whether each replica of a file needs an OSD that has left the VO."""
+
     def opened(self, client: str, *, new: bool) -> None:
         """A client opens its session: a new one's id is made durable, an old one's locks are taken back before others get them. FsError: not now."""
 
@@ -321,7 +324,9 @@ class Leasing:
                 self._enter(op, client, pending)
 
     def _at_hand(self, needs: tuple[Need, ...]) -> tuple[Need, ...]:
-        if self.unfenced and any(need.ino in self.unfenced for need in needs):
+        if self.unfenced and (stuck := [need.ino for need in needs if need.ino in self.unfenced]):
+            if any(map(self._hooks.has_lost_osds, stuck)):
+                raise FsError(errno.EIO, "an object server of this file has left the VO")
             raise _osd_away()
         return needs
 

@@ -101,6 +101,11 @@ class Worker:
             self.core.evictions.note(effect.ino, effect.client, effect.epoch)
         self._fencing.fence(effect.ino)
 
+    def has_lost_osds(self, ino: int) -> bool:
+        """See `Hooks`."""
+        layout, known = self.core.state.cold(ino).layout, self.core.directory.state.osds
+        return layout is not None and all(any(osd not in known for osd in replica.osds) for replica in layout.replicas)
+
     def unused(self, ino: int) -> None:
         """See `Hooks`: freed together with others at the next tick."""
         self._unused.append(ino)

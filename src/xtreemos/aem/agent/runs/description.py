@@ -64,6 +64,7 @@ def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: 
         lost_after_s=chosen.lost_after_s,
         keep_s=chosen.keep_s,
         drop_connections=chosen.drop_connections,
+        file_timeouts=chosen.file_timeouts,
         adopts=chosen.adopt,
         reservation=chosen.reservation,
         image=chosen.image_ref,

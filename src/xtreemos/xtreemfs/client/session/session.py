@@ -56,6 +56,7 @@ ANSWER_S = 5.0  # a connection on which a renewal is not answered for so long is
 log = logging.getLogger(__name__)
 M = TypeVar("M")
 CHANGES_MAX = 8_192  # numbers from the oldest change under way on; the MRC refuses more than twice that
+NO_ROOM_S: Final = 1.0  # between tries of a job's change while the MRC's own disk is full
 BYE_S: Final = 3.0
 """For all of it: an MRC that hears nothing of us ends the session by itself, and fences what we may have written."""
 
@@ -218,11 +219,13 @@ class Session:
         check: Callable[[object], None] | None = None,
         is_on_head: Callable[[], bool] = lambda: False,
         osd_count: Callable[[], int] = lambda: 0,
+        is_patient: Callable[[int], bool] = lambda _thread: False,
     ) -> None:
         """Make it. The MRC is told of `former` (sessions of ended processes in our place) and `anew` (this one was opened by such a one).
 
-        `start` does something on the side. `check`: as for `Link`.
+        `start` does something on the side. `check`: as for `Link`. `is_patient` tells whether a thread waits through outages.
         """
+        self._is_patient = is_patient
         self.mrc = mrc
         self.client = client
         self.principals = Principals(identities)
@@ -417,12 +420,15 @@ class Session:
         FuseError: the errno of the refusal; EIO, our session ended meanwhile. After that, or a cancellation, it may have been done.
         """
         await self.outbox.settled()
-        try:
-            return await self._change(request, ino, method, make, kind)
-        except (FuseError, asyncio.CancelledError) as error:
-            if not isinstance(error, FuseError) or error.errno == errno.EIO:
-                await asyncio.shield(self._start(self._caches.doubt({ino, *others})))  # a second cancellation must not skip it
-            raise
+        while True:
+            try:
+                return await self._change(request, ino, method, make, kind)
+            except (FuseError, asyncio.CancelledError) as error:
+                if not isinstance(error, FuseError) or error.errno == errno.EIO:
+                    await asyncio.shield(self._start(self._caches.doubt({ino, *others})))  # a second cancellation must not skip it
+                if not (_is_store_full(error) and request is not None and self._is_patient(request.pid)):
+                    raise
+            await asyncio.sleep(NO_ROOM_S)
 
     async def _change(
         self, request: Request | None, ino: int, method: str, make: Callable[[protocol.Who], msgspec.Struct], kind: type[M]
@@ -875,6 +881,11 @@ async def part(session: Session, caches: Caches) -> None:
         await session.link.call("mrc.bye", protocol.Bye(session.client), NONE, deadline_s=_left_s(end), again=False)
     except FuseError as error:
         log.warning("%s was not told that this mount ends: %s", session.link.label, error)
+
+
+def _is_store_full(error: BaseException) -> bool:
+    """Whether a change was refused because the MRC's own disk is full, which is an outage and no limit of the volume."""
+    return isinstance(error.__cause__, RemoteError) and error.__cause__.code == "ENOSPC" and error.__cause__.retry
 
 
 def _left_s(end: float) -> float:

@@ -386,7 +386,7 @@ class Store:
             )
         where = f" on {self._node}" if self._node else ""
         hint = f"it needs {self.reserve_bytes >> 20} MiB free: remove files or free space on that machine, and see `xos fs health`"
-        return FsError(errno.ENOSPC, f"the metadata server's disk is full{where}", hint)
+        return FsError(errno.ENOSPC, f"the metadata server's disk is full{where}", hint, retry=True)
 
     def sync(self) -> None:
         """Return when all executed commands are on the disk; StoreBroken: the process must end."""

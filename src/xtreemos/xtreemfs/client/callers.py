@@ -1,0 +1,33 @@
+"""Tells how the sender of a request waits for an absent server."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from pathlib import Path
+
+from xtreemos.foundation.reaping import is_ending, is_exiting
+from xtreemos.xtreemfs.client.jobs.roll import folder_beside, job_of
+
+
+class Caller(Enum):
+    """The kinds of senders."""
+
+    PATIENT = auto()
+    """A job, or the kernel's write-back."""
+    TIMED = auto()
+    """A program outside jobs, or a job with `--file-timeouts`."""
+    DYING = auto()
+    """A killed or exiting process, which the kernel keeps until its request is answered."""
+
+
+def timeouts_mark(control: Path, job: str) -> Path:
+    """Return the file by which xosd tells the mount with this control socket that a job has asked for timeouts."""
+    return folder_beside(control) / f"{job}.timeouts"
+
+
+def caller_of(thread: int, control: Path | None) -> Caller:
+    """Return how a thread waits at the mount with this control socket. Thread 0 is one that is not visible here."""
+    if thread and (is_ending(thread) or is_exiting(thread)):
+        return Caller.DYING
+    job = job_of(thread)
+    return Caller.TIMED if not job or (control is not None and timeouts_mark(control, job).exists()) else Caller.PATIENT
