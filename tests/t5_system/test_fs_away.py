@@ -23,16 +23,23 @@ def silent_mrc(grid):
         grid.out(f"kill -CONT {stopped}", user=None)
 
 
-def test_a_program_does_not_start_where_its_working_folder_does_not_answer_and_a_detached_one_waits(grid, own_shell):
+def test_a_job_waits_for_its_working_folder_unless_it_has_file_timeouts(grid, own_shell):
     own_shell.do("cd; xos run --node n2 -- true; mkdir -p t5-away && sync . && cd t5-away")
     with silent_mrc(grid):
         killed, job = (own_shell.do(f"xos sub --node n2 -- {what}").split()[-1] for what in ("sleep 999", "pwd"))
+        own_shell.do("(xos run --node n2 -- pwd </dev/null >/tmp/t5-waited 2>&1 &)")
         said = own_shell.do("xos run --file-timeouts --node n2 -- pwd </dev/null; echo rc=$?")
+        interrupted = own_shell.do("timeout -k 30 5 xos run --node n2 --cwd new -- pwd </dev/null; echo rc=$?", 60)
         own_shell.do(f"xos kill {killed}")
         until(lambda: " killed " in own_shell.do(f"xos ps -a | grep {killed}"), "it ends while its folder is still away")
+    assert interrupted.split()[-1] == "rc=124", interrupted
+    until(lambda: "/home/alice.demo/t5-away" in own_shell.do("cat /tmp/t5-waited").split(), "the job without timeouts has waited")
     assert said.split()[-1] == "rc=75", said
     assert "t5-away cannot be entered" in said, said
-    assert own_shell.do(f"xos wait {job}; xos logs {job}; cd; rmdir t5-away", 60).split()[-1] == "/home/alice.demo/t5-away"
+    assert (
+        own_shell.do(f"xos wait {job}; xos logs {job}; cd; rm /tmp/t5-waited; rmdir t5-away", 60).split()[-1]
+        == "/home/alice.demo/t5-away"
+    )
 
 
 @pytest.mark.soak

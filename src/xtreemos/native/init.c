@@ -12,6 +12,7 @@
  *   started | noexec ERRNO | nofolder ERRNO | noinput ERRNO | stopped SIGNAL | continued | exit CODE USER_US SYSTEM_US RSS_KIB | signal SIGNAL CORE USER_US SYSTEM_US RSS_KIB
  *   | left COUNT NAME... | ended COUNT NAME... | unwell
  *
+ * A start that waits for a file server is told as "started" after SLOW_START_MS, so that the job can be signalled; a failure may follow.
  * The end of the program is told before it is reaped: until jobd has read that, the first child of init is the program.
  *
  * With --own-folder the program starts in a new folder below DIR, named by XOS_JOB; at the end it goes if nothing was left in it.
@@ -70,6 +71,7 @@
 #include <string.h>
 #include <sys/ioctl.h>
 #include <sys/mount.h>
+#include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/random.h>
 #include <sys/resource.h>
@@ -251,24 +253,41 @@ static int enter_folder(const struct options *o)
     return o->no_folder ? o->no_folder : o->cwd && chdir(o->cwd) ? errno : 0;
 }
 
-/* Make the job's own folder. What an attempt before left is not empty: then it gets another name. */
-static void make_own_folder(struct options *o)
+enum { SLOW_START_MS = 2000, REMOVE_S = 5 };
+
+/* Make the job's own folder, and write its path to `made`. What an attempt before left is not empty: then it gets another name.
+ * Init leaves all calls on the job's files to children: such a call may wait for a server, and a kill of the job spares init. */
+static void make_own_folder(struct options *o, char *made)
 {
-    static char path[PATH_MAX];
+    char path[PATH_MAX];
     const char *job = getenv("XOS_JOB");
-    if (!o->own_folder || !o->cwd) return;
     mkdir(o->cwd, 0777); /* it may be there */
     int head = snprintf(path, sizeof path - 16, "%s/%s", o->cwd, job ? job : "job");
     for (int again = 2; mkdir(path, 0777); again++) {
         if (errno != EEXIST || head >= (int)sizeof path - 16) { o->no_folder = errno; return; }
         sprintf(path + head, ".%d", again);
     }
-    o->cwd = path;
+    o->cwd = strcpy(made, path);
+}
+
+/* Take over the path that the child has written to the shared memory `made`. */
+static void note_own_folder(struct options *o, char *made)
+{
+    static char path[PATH_MAX];
+    o->cwd = memcpy(path, made, sizeof path - 1);
+    if (!*path) o->no_folder = ENOENT;
+    munmap(made, PATH_MAX);
 }
 
 static void remove_own_folder(const struct options *o)
 {
-    if (o->own_folder && !o->no_folder) rmdir(o->cwd); /* fails if something was left in it: that is the user's */
+    pid_t remover = o->own_folder && o->cwd && !o->no_folder ? fork() : -1;
+    if (!remover) {
+        signal(SIGALRM, SIG_DFL);
+        alarm(REMOVE_S);
+        _exit(!!rmdir(o->cwd)); /* fails if something was left in it: that is the user's */
+    }
+    if (remover > 0) waitpid(remover, NULL, WUNTRACED);
 }
 
 /* PWD is the folder as its caller typed it, symbolic links kept, if that leads here, too. */
@@ -335,7 +354,7 @@ static void give_up(int report, const char *word, int why, int code)
     _exit(write(report, &failure, sizeof failure) == sizeof failure ? code : 126);
 }
 
-static void run_job(const struct options *o, int report)
+static void run_job(struct options *o, int report, char *own_folder)
 {
     setpgid(0, 0);
     if (o->tty) own_terminal();
@@ -348,6 +367,8 @@ static void run_job(const struct options *o, int report)
         if (dup2(o->stderr_from, 2) < 0) die("stderr");
         close(o->stderr_from);
     }
+    reset_signals(o);
+    if (own_folder) make_own_folder(o, own_folder);
     prctl(PR_SET_DUMPABLE, 1);
     syscall(SYS_keyctl, KEYCTL_JOIN_SESSION_KEYRING, NULL);
     if (o->mask >= 0) umask((mode_t)o->mask);
@@ -363,7 +384,6 @@ static void run_job(const struct options *o, int report)
         give_up(report, "noinput", why, EX_TEMPFAIL);
     }
     set_pwd();
-    reset_signals(o);
     apply_limits(o);
     execvp(o->argv[0], o->argv);
     why = errno;
@@ -392,6 +412,16 @@ static void tell_end(const struct options *o, const siginfo_t *end, const struct
     else tell(o, "signal %d %d %ld %ld %ld\n", end->si_status, end->si_code == CLD_DUMPED, user, sys, u->ru_maxrss);
 }
 
+/* Take the news that a child has stopped or continued, if there is any, and tell that of the job. */
+static void take_stop(const struct options *o, pid_t pid, pid_t job)
+{
+    siginfo_t seen;
+    seen.si_pid = 0; /* it may have gone on, or died, since */
+    if (waitid(P_PID, (id_t)pid, &seen, WSTOPPED | WCONTINUED | WNOHANG) || seen.si_pid != job) return;
+    if (seen.si_code == CLD_CONTINUED) tell(o, "continued\n");
+    else tell(o, "stopped %d\n", seen.si_status);
+}
+
 /* Wait until the main process ended, and return its wait status; reap everything else that comes by. */
 static int watch_job(const struct options *o, pid_t job)
 {
@@ -411,10 +441,7 @@ static int watch_job(const struct options *o, pid_t job)
             if (pid == job) return status;
             continue;
         }
-        seen.si_pid = 0; /* it may have gone on, or died, since */
-        if (waitid(P_PID, (id_t)pid, &seen, WSTOPPED | WCONTINUED | WNOHANG) || seen.si_pid != job) continue;
-        if (seen.si_code == CLD_CONTINUED) tell(o, "continued\n");
-        else tell(o, "stopped %d\n", seen.si_status);
+        take_stop(o, pid, job);
     }
 }
 
@@ -676,18 +703,25 @@ static pid_t begin_job(struct options *o)
 {
     int report[2];
     if (pipe2(report, O_CLOEXEC)) die("pipe");
-    make_own_folder(o);
+    char *own_folder = o->own_folder && o->cwd ? mmap(NULL, PATH_MAX, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0) : NULL;
+    if (own_folder == MAP_FAILED) die("mmap");
     pid_t job = fork();
     if (job < 0) die("fork");
-    if (!job) run_job(o, report[1]);
+    if (!job) run_job(o, report[1], own_folder);
     setpgid(job, job); /* both sides do it, so neither can be first with an unfinished group */
     close(report[1]);
+    int is_told = 0;
+    for (; !poll(&(struct pollfd){report[0], POLLIN, 0}, 1, SLOW_START_MS); is_told = 1) {
+        if (!is_told) tell(o, "started\n");
+        take_stop(o, job, job);
+    }
     struct failure failure;
     ssize_t got;
     while ((got = read(report[0], &failure, sizeof failure)) < 0 && errno == EINTR) continue;
     if (got == sizeof failure) tell(o, "%s %d\n", failure.word, failure.why);
-    else tell(o, "started\n"); /* from here on a signal from outside finds the job, and its stops are seen */
+    else if (!is_told) tell(o, "started\n"); /* from here on a signal from outside finds the job, and its stops are seen */
     close(report[0]);
+    if (own_folder) note_own_folder(o, own_folder);
     return job;
 }
 

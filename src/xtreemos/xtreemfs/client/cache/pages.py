@@ -326,7 +326,7 @@ class Pages:
     async def _read_soon(self, inode: Inode, read: Callable[[], Awaitable[Buffer]]) -> Buffer | None:
         """Return what a read gives; None if that takes longer than SHOW_S, or another one does that asked the same OSDs.
 
-        It goes on: when its time is over, the OSD is known to be away.
+        The read goes on until the OSD is back or removed.
         """
         if inode.layout in self._late.values():
             return None
@@ -340,7 +340,7 @@ class Pages:
         try:
             return reading.result()
         except FuseError as failure:
-            if failure.errno != errno.ETIMEDOUT:
+            if failure.errno != errno.EHOSTUNREACH:
                 raise
             return None
 

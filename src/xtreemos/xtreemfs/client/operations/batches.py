@@ -6,7 +6,6 @@ A batch is only a help. A file for which anything goes wrong is opened and read 
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
 from typing import NamedTuple
 
@@ -50,7 +49,7 @@ class Batches:
         return self.client.session_of(inode.ino).is_fresh(inode) and self.handles.batching.note_miss(q.pid, place[0])
 
     async def fetch(self, session: Session, inode: Inode, q: m.Open) -> None:
-        """Get leases and bytes of a file and of those beside it. FuseError(ETIMEDOUT): the MRC is away."""
+        """Get leases and bytes of a file and of those beside it."""
         client = self.client
         folder = client.inodes.get(inode.kernel.known_as[0]) if inode.kernel.known_as is not None else None
         # Without the folder's lease another node may be writing there, and this open must not wait for that node.
@@ -61,9 +60,7 @@ class Batches:
             answer = await session.call(
                 q, folder.ino, "mrc.smallfiles", lambda who: pa.AskSmallFiles(who, folder.ino, name), pa.SmallFiles, again=True
             )
-        except FuseError as refused:
-            if refused.errno == errno.ETIMEDOUT:
-                raise
+        except FuseError:
             self.handles.batching.note_batch(1)
             return
         files = [file for grant in answer.files if (file := self._take(session, grant, q, asked_at)) is not None]

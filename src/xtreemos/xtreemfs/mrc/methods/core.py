@@ -51,7 +51,7 @@ WITHDRAW_FILES: Final = 256
 WITHDRAW_S: Final = 12.0
 """How long a writer waits for room that others were promised: until a dead one's session is over and its file fenced."""
 SETTLE_S: Final = 14.0
-"""How long a look at a directory waits for a client that makes names in it asynchronously: the client that asks gives up after 15 s."""
+"""How long a look at a directory waits for a client that makes names in it asynchronously: the client that asks then repeats its call."""
 
 FREED_S: Final = 1.0
 """How long it waits for files that were removed just now: their clients give them back after a moment, then they are freed."""
