@@ -26,11 +26,12 @@ from xtreemos.xtreemfs.client.__main__ import main
 sys.exit(main(sys.argv[sys.argv.index("-m") + 2 :]))
 """
 MANY_READERS = """
-import os, threading
+import os, signal, _thread
 fd = os.open("old", os.O_RDONLY | os.O_DIRECT)
-threading.stack_size(1 << 16)
+_thread.stack_size(1 << 16)
 for _ in range(1100):
-    threading.Thread(target=os.pread, args=(fd, 1, 0)).start()
+    _thread.start_new_thread(os.pread, (fd, 1, 0))
+signal.pause()
 """
 MAPS = "import mmap, os; print(mmap.mmap(os.open('mapped', os.O_RDONLY), 0, prot=mmap.PROT_READ)[:3].decode())"
 
@@ -113,3 +114,32 @@ def test_a_wait_ends_with_eio_when_the_server_is_removed_for_good(grid, jobs, re
     for process in started:
         assert os.strerror(errno.EIO) in process.communicate()[0]
     wait_for(lambda: not grid.mounts[0].ask("fs.status")["dirty_bytes"], "the unwritten bytes are dropped")
+
+
+@pytest.mark.soak
+def test_a_job_waits_for_a_file_that_cannot_be_fenced_until_its_osd_is_removed(grid, jobs):
+    here, there = grid.paths
+    holder = jobs.start(there, "sh", "-c", "exec 3<>log; while echo x >&3; do echo; sleep 1; done", job="holder.1")
+    holder.stdout.readline()
+    grid.osds[1].kill()
+    grid.mounts[1].kill()
+    reader = jobs.start(here, "sh", "-c", "cat log 2>&1", job="reader.1")
+    wait_for(lambda: waiting(grid).get("reader.1", ("",))[0] == "osd", "the MRC has given up on the OSD", 60)
+    with pytest.raises(TimeoutError):
+        (here / "log").read_text()
+    assert reader.poll() is None
+    (grid.directory / "osd.n2.json").unlink()
+    assert os.strerror(errno.EIO) in reader.communicate()[0]
+
+
+@pytest.mark.soak
+def test_a_look_from_another_node_loses_no_byte_that_waits_for_an_osd(grid, jobs):
+    here, there = grid.paths
+    grid.osds[1].pause()
+    writer = jobs.start(here, "sh", "-ec", "echo new >> log; sync log", job="writer.1")
+    wait_for(lambda: waiting(grid), "the writer waits")
+    assert jobs.start(there, "ls", "-l", "log", job="looker.1").wait() == 0
+    jobs.sh(here, "echo fine > healthy && sync healthy", job="bystander.1")
+    grid.osds[1].resume()
+    assert writer.wait() == 0
+    assert (there / "log").read_text() == "old\n" * 50_000 + "new\n"

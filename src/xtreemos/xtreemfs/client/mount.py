@@ -95,10 +95,10 @@ class Client(Core):
         settled = [within(DEADLINE_S, session.outbox.settled()) for session in self.sessions.values()]
         await asyncio.gather(*map(write_back, self.unwritten()), *settled)
         waiting = set(late)  # their sizes must not reach the MRC before their bytes reach the OSDs
+        changed = [inode for inode in self.inodes if inode.changed and inode.data not in waiting]
+        tellable = [inode for inode in changed if not self.outages.of(inode.ino, needs_osds=False).is_hopeless]
         with contextlib.suppress(FuseError):  # the sizes go with the leases then
-            await within(
-                DEADLINE_S, self.updates.all(inode for inode in self.inodes if inode.changed and inode.data not in waiting)
-            )
+            await within(DEADLINE_S, self.updates.all(tellable))
         return late
 
     async def close(self) -> None:

@@ -30,6 +30,11 @@ class Outage(NamedTuple):
     is_final: bool = False
     """The volume, or its metadata server or site, was removed from the VO."""
 
+    @property
+    def is_hopeless(self) -> bool:
+        """Whether a caller with timeouts need not begin to wait."""
+        return self.is_final or self.silent_s >= DEADLINE_S
+
     def is_overdue(self, waited_s: float) -> bool:
         """Whether a caller with timeouts has waited long enough."""
         return waited_s >= (DEADLINE_S if self.silent_s >= SILENT_S else SLOW_S)
@@ -70,6 +75,8 @@ class Outages:
         inode = self._core.inodes.get(ino)
         if inode is None or inode.data is None:
             return age_s
+        if inode.data.dirty.flying and (osd := self.stalled_osd(ino, 0.0)):  # its bytes may queue behind those of other files
+            age_s = min(age_s, self._core.osds.stalled_s(osd))
         return min(age_s, asyncio.get_running_loop().time() - inode.data.progress_s)
 
     async def bounded(self, ino: int, work: Awaitable[T]) -> T:
@@ -77,11 +84,11 @@ class Outages:
 
         def is_over(age_s: float) -> bool:
             outage = self.of(ino)
-            return outage.is_final or outage.silent_s >= DEADLINE_S or outage.is_overdue(self.idle_s(ino, age_s))
+            return outage.is_hopeless or outage.is_overdue(self.idle_s(ino, age_s))
 
         return await unless(is_over, work)
 
     def check_reachable(self, ino: int) -> None:
         """Raise FuseError(ETIMEDOUT) if a file's server has been silent for a whole timeout."""
-        if self.of(ino).silent_s >= DEADLINE_S:
+        if self.of(ino).is_hopeless:
             raise FuseError(errno.ETIMEDOUT)

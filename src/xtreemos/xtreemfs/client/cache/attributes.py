@@ -48,7 +48,7 @@ class Unheard(Protocol):
     """Changes of which an MRC has yet to hear (`session.outbox.Outbox`)."""
 
     async def settled(self) -> None:
-        """Return when it has answered all that was made until now. FuseError(ETIMEDOUT)."""
+        """Return when it has answered all that was made until now."""
 
     def prepare_sync(self, ino: int) -> None:
         """Have the size of a file whose bytes are about to be written and synced travel in its Create."""

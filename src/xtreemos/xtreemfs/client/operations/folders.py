@@ -97,7 +97,7 @@ class Sweeps:
         return "mrc.contents" not in session.link.unknown and self.client.ahead_of(session).reserve.allows(volume_of(ino))
 
     async def sweep(self, session: Session, ino: int, q: m.Request) -> p.Listing | None:
-        """Ask for a folder's leases if that is due; return its first page if they came. FuseError(ETIMEDOUT)."""
+        """Ask for a folder's leases if that is due; return its first page if they came."""
         folder = self.client.inodes.get(ino)
         if folder is None or not self.is_due(session, ino, q):
             return None
@@ -107,9 +107,7 @@ class Sweeps:
         asked_at, changes = self.client.grants.count, names.changes
         try:
             _folder, answer = await reserve.lease_folder(folder.ino, q, "mrc.contents")
-        except FuseError as refused:
-            if refused.errno == errno.ETIMEDOUT:
-                raise
+        except FuseError:
             return None  # the usual way tells the program what is wrong
         if answer.listing is not None:
             await self.handles.take_names(session, folder.ino, answer.listing, asked_at, changes)

@@ -17,7 +17,7 @@ from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.client.data.dirty import without
 from xtreemos.xtreemfs.client.operations.attributes import Attrs
 from xtreemos.xtreemfs.client.operations.handles import FileHandle, Handler, Handles
-from xtreemos.xtreemfs.client.session.connection import NONE, is_session_over
+from xtreemos.xtreemfs.client.session.connection import AGAIN_S, NONE, is_busy, is_session_over
 from xtreemos.xtreemfs.client.session.session import Session, asker
 from xtreemos.xtreemfs.errors import errno_of
 from xtreemos.xtreemfs.fuse import model as m
@@ -174,10 +174,14 @@ class Locks:
                 who = await session.who(peer, self._asker(q), row.ino)
                 call = peer.open("mrc.lock", calls.params(p.SetLock(who, row, wait=True)))
             except (RemoteError, Unreachable):
+                await asyncio.sleep(AGAIN_S)
                 continue
             try:
                 return bool(calls.answer_of(await call.result(), bool))
             except RemoteError as error:
+                if is_busy(error):
+                    await asyncio.sleep(AGAIN_S)
+                    continue
                 if not is_session_over(error):
                     raise FuseError(errno_of(error)) from None
                 if peer is session.link.peer:

@@ -8,7 +8,6 @@ MRC has said that they may (`cache.attributes.Permit`); attributes by the inode'
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
 import math
 import stat
@@ -103,9 +102,6 @@ class Reserve:
         """Get a directory's lease for a `mkdir` that has to wait anyway: a folder that the MRC makes comes without a lease.
 
         Returns whether the lease was asked for. Where other nodes change names, too, it is not asked for any sooner than usual.
-
-        Raises:
-            FuseError: ETIMEDOUT.
         """
         folder = self._core.inodes.get(ino)
         if self._asked.get(ino) == _SEEN_ONCE and folder is not None and not is_shared(folder):
@@ -155,7 +151,7 @@ class Reserve:
         return volume in self._volumes and self._outbox.is_understood
 
     async def ask_ahead(self, ino: int, q: m.Request) -> None:
-        """Ask for the WRITE lease of a directory, and for its names. It may be refused. FuseError(ETIMEDOUT)."""
+        """Ask for the WRITE lease of a directory, and for its names. It may be refused."""
         session, asked_at = self._session, self._core.grants.count
         try:
             folder, _answer = await self.lease_folder(ino, q)
@@ -172,8 +168,6 @@ class Reserve:
                 ):
                     folder.names.know_all(page.entries)
         except FuseError as refused:
-            if refused.errno == errno.ETIMEDOUT:
-                raise
             log.debug("names are not made asynchronously in %x: %s", ino, refused)
 
     async def lease_folder(self, ino: int, q: m.Request, method: str = "mrc.ahead") -> tuple[Inode | None, pa.GoAhead]:

@@ -102,7 +102,7 @@ class Grants:
         try:
             inode.take_grant(await session.tell("mrc.relocate", lambda _peer: message, Grant))
         except FuseError as error:
-            if error.errno in {errno.ETIMEDOUT, errno.EIO}:  # it may have been done: bytes must not go to the old place
+            if error.errno == errno.EIO:  # it may have been done: bytes must not go to the old place
                 self.gave_up(inode)
             raise
 

@@ -35,7 +35,7 @@ class Strikes:
         """Have the copies of a file on these OSDs struck out; return what is left when that is durable. `damaged`: see `Strike`.
 
         Raises:
-            FuseError: ESTALE, the lease is lost; ETIMEDOUT, the MRC is away. It may have been done.
+            FuseError: ESTALE, the lease is lost. It may have been done.
         """
         session = self._session_of(inode.ino)
         voided, strike = inode.voided, Strike(osds, (), damaged)
