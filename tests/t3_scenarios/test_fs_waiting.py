@@ -25,6 +25,14 @@ file.RELOCATE_S = 2.0
 from xtreemos.xtreemfs.client.__main__ import main
 sys.exit(main(sys.argv[sys.argv.index("-m") + 2 :]))
 """
+FILLED_MRC = f"""#!{sys.executable}
+import os, runpy, sys
+from xtreemos.xtreemfs.mrc.store.disk import FolderDisk
+FolderDisk.free_bytes = lambda _disk, flag=sys.argv[0]: 1 << 20 if os.path.exists(flag) else 1 << 40
+del sys.argv[: sys.argv.index("-m") + 1]
+runpy.run_module(sys.argv[0], run_name="__main__")
+"""
+"""Its disk is full for as long as this script exists."""
 MANY_READERS = """
 import os, signal, _thread
 fd = os.open("old", os.O_RDONLY | os.O_DIRECT)
@@ -36,14 +44,17 @@ signal.pause()
 MAPS = "import mmap, os; print(mmap.mmap(os.open('mapped', os.O_RDONLY), 0, prot=mmap.PROT_READ)[:3].decode())"
 
 
+def executable(path, text):
+    path.write_text(text)
+    path.chmod(0o755)
+    return str(path)
+
+
 @pytest.fixture
 def grid(tmp_path):
     """New files of the first mount go to the OSD on n1, those of the second to n2."""
-    python = tmp_path / "python"
-    python.write_text(SHORT_MOUNT)
-    python.chmod(0o755)
     made = FsGrid(osds=2, mounts=2, together=True, policy=VolumePolicy(placement="near"))
-    made.mounts[0].python = str(python)
+    made.mounts[0].python = executable(tmp_path / "mount", SHORT_MOUNT)
     with made:
         made.folder.chmod(0o755)
         made.paths[0].chmod(0o777)
@@ -87,16 +98,22 @@ def test_jobs_wait_for_an_absent_osd_and_can_be_killed_while_work_on_other_files
     assert waiting(grid) == {}
 
 
-def test_jobs_wait_for_an_absent_mrc_and_other_programs_time_out(grid, jobs):
+def test_jobs_wait_for_an_absent_mrc_and_other_programs_time_out(grid, jobs, tmp_path):
     here, there = grid.paths
     grid.mrc.kill()
-    worker = jobs.start(here, "sh", "-ec", "echo new >> log; sync log; mv log renamed", job="worker.1")
+    worker = jobs.start(here, "sh", "-ec", "echo new >> log; sync log; mv log renamed; echo; mkdir made", job="worker.1")
     jobs.start(here, "cat", "old", job="killed.1")
     wait_for(lambda: waiting(grid) == dict.fromkeys(("worker.1", "killed.1"), ("mrc", "n1")), "both wait")
     with pytest.raises(TimeoutError):
         os.statvfs(here)
     jobs.kill("killed.1")
+    grid.mrc.python = executable(tmp_path / "mrc", FILLED_MRC)
     grid.mrc.start()
+    assert worker.stdout.readline() == "\n"
+    wait_for(lambda: waiting(grid), "the job waits for room on the MRC's disk")
+    with pytest.raises(OSError, match="No space"):
+        (there / "refused").mkdir()
+    (tmp_path / "mrc").unlink()
     assert worker.wait() == 0
     assert (there / "renamed").read_text() == "old\n" * 50_000 + "new\n"
 

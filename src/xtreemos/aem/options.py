@@ -392,6 +392,20 @@ def _add_folder(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def _add_files(parser: Parser) -> None:
+    parser.add_argument(
+        "--files",
+        action="append",
+        metavar="VOLUME:ro|rw,...",
+        help="give the job only these volumes, for example results:rw,home:ro, or `none`; may be repeated",
+    )
+    parser.add_argument(
+        "--file-timeouts",
+        action="store_true",
+        help="let file calls fail after 15 to 30 s when a file server is unreachable; by default they wait",
+    )
+
+
 def _add_common(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-n", "--no-stdin", action="store_true", help="give the program no standard input (like ssh -n)")
     parser.add_argument("--cpus", type=float, metavar="N", help="book N cores and limit the job to them; fractions are allowed")
@@ -406,17 +420,7 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
         help="use only nodes that match this query, for example 'cpus>=8 and arch==x86_64'; if repeated, all must hold",
     )
     parser.add_argument("--node", metavar="NAME", help="run on this node, or on any machine of this cluster")
-    parser.add_argument(
-        "--files",
-        action="append",
-        metavar="VOLUME:ro|rw,...",
-        help="give the job only these volumes, for example results:rw,home:ro, or `none`; may be repeated",
-    )
-    parser.add_argument(
-        "--file-timeouts",
-        action="store_true",
-        help="let file calls fail after 15 to 30 s when a file server is unreachable; by default they wait",
-    )
+    _add_files(parser)
     parser.add_argument(
         "--reservation", metavar="ID", help="run in this reservation (see `xos reserve`); the job ends when the reservation does"
     )

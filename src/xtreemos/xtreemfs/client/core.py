@@ -12,15 +12,13 @@ import logging
 import secrets
 import time
 from collections.abc import Awaitable, Callable
-from functools import partial
-from pathlib import Path
 from zlib import crc32
 
 from xtreemos.fabric.rpc import Peer
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.xtreemfs.authority import Authority
 from xtreemos.xtreemfs.client.cache.inodes import INODES_MAX, Inode, Inodes
-from xtreemos.xtreemfs.client.callers import Caller, caller_of
+from xtreemos.xtreemfs.client.callers import Caller
 from xtreemos.xtreemfs.client.data.file import FileData
 from xtreemos.xtreemfs.client.data.limits import Limits
 from xtreemos.xtreemfs.client.data.osds import Dialer, Osds
@@ -51,6 +49,8 @@ class Core:
 
     caches: Caches
     """What sessions ask when others want something; set by `mount.Client`."""
+    caller_of: Callable[[int], Caller]
+    """Tells how a thread waits; set by `mount.Client`."""
 
     def __init__(
         self,
@@ -64,7 +64,6 @@ class Core:
         former: tuple[str, ...] = (),
         ledger: Ledger | None = None,
         inodes_max: int = INODES_MAX,
-        control: Path | None = None,
     ) -> None:
         """Make it.
 
@@ -78,9 +77,7 @@ class Core:
             former: ids of processes in our place that have certainly ended.
             ledger: for the next process; if it was taken over, sessions are told so, and none is opened before `admit`.
             inodes_max: how many inodes are remembered in case they are wanted again.
-            control: the control socket, beside which xosd marks jobs.
         """
-        self.caller_of = partial(caller_of, control=control)
         self.directory = directory
         self.identities = identities
         self.volume = volume
@@ -204,11 +201,14 @@ class Core:
             session = self.sessions[mrc] = Session(
                 mrc, self.id, self._dial(mrc), self.identities, self.caches, self.inodes, self.ledger, self.start,
                 former=self._former, anew=bool(self.ledger.generation), check=confinement.check, is_on_head=confinement.is_on_head,
-                osd_count=lambda: len(self.directory.state.osds), is_patient=lambda thread: self.caller_of(thread) is Caller.PATIENT,
+                osd_count=lambda: len(self.directory.state.osds), is_patient=self._is_patient,
             )  # fmt: skip
             session.outbox.report_to(self.stakes.changed, self.stakes.lost_change)
             self._session_tasks.append(asyncio.ensure_future(session.run()))
         return session
+
+    def _is_patient(self, thread: int) -> bool:
+        return not thread or self.caller_of(thread) is Caller.PATIENT  # 0: the mount itself, as for the notes of a job
 
     def connect(self, kernel: Kernel | None) -> None:
         """The mount is there; None: it has ended."""

@@ -9,6 +9,8 @@ import asyncio
 import contextlib
 import errno
 import logging
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from xtreemos.errors import XosError
@@ -17,6 +19,7 @@ from xtreemos.xtreemfs.client.cache.answers import Answers, KernelNames
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.cache.pages import Pages
 from xtreemos.xtreemfs.client.cache.probe import Probe
+from xtreemos.xtreemfs.client.callers import caller_of
 from xtreemos.xtreemfs.client.core import Core
 from xtreemos.xtreemfs.client.data.file import RELOCATE_S, FileData
 from xtreemos.xtreemfs.client.data.osds import Dialer
@@ -52,11 +55,12 @@ class Client(Core):
         *,
         passthrough_bytes: int | None = SMALLEST_BYTES,
         stable_numbers: bool = False,
+        control: Path | None = None,
         **more: Any,
     ) -> None:
         """Make it. `passthrough_bytes`: how large a file of this node's OSD is that the kernel reads by itself; None: none is.
 
-        `stable_numbers` as for `Answers`, the rest as for `Core`.
+        `stable_numbers` as for `Answers`, `control` as for `caller_of`, the rest as for `Core`.
         """
         super().__init__(directory, identities, dialer, **more)
         self.kernel_names = KernelNames(self)
@@ -65,6 +69,7 @@ class Client(Core):
         self.answers = Answers(self, self.kernel_names, stable_numbers=stable_numbers)
         self.passthrough = Passthrough(self, passthrough_bytes)
         self.probe = Probe()
+        self.caller_of = partial(caller_of, control=control)
         self.outages = Outages(self)
         self._ahead: dict[Session, AheadRules] = {}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import functools
 from collections.abc import Awaitable
 from typing import Final, Literal, NamedTuple, TypeVar
 
@@ -45,11 +46,13 @@ class Outages:
 
     def __init__(self, core: Core) -> None:
         self._core = core
+        self._volume_by_id = functools.cache(lambda number: core.directory.state.volume_by_id(number))  # noqa: PLW0108  # the state is replaced
+        core.directory.on_change(lambda _state: self._volume_by_id.cache_clear())
 
     def of(self, ino: int, *, needs_osds: bool = True) -> Outage:
         """Return what holds up a call about an inode."""
         state = self._core.directory.state
-        volume = state.volume_by_id(volume_of(ino))
+        volume = self._volume_by_id(volume_of(ino))
         if volume is None or not state.is_served(volume):
             return Outage("mrc", "", is_final=bool(volume_of(ino)))
         link, node = self._core.session_at(volume.mrc).link, state.mrcs[volume.mrc].node

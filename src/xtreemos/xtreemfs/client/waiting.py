@@ -64,11 +64,16 @@ class Waiting:
     def jobs(self) -> dict[str, dict[str, Any]]:
         """Return the waiting jobs by control group, each with its longest wait: {for_s, kind, node}."""
         found: dict[str, dict[str, Any]] = {}
-        for request in self._client.kernel.slow_requests() if self._client.kernel is not None else ():
+        examined: set[tuple[str, int, int]] = set()
+        for request in self._client.kernel.slow_requests() if self._client.kernel is not None else ():  # the oldest first
+            job = job_of(request.pid) if request.age_s >= REPORTED_S else ""
+            if not job or (job, request.nodeid, request.opcode) in examined:
+                continue
+            examined.add((job, request.nodeid, request.opcode))
             outage, waited_s = self._examine(request)
             if request.opcode == Op.SETLKW:  # while the MRC answers, it waits for another program
                 waited_s = min(waited_s, outage.silent_s)
-            if waited_s >= REPORTED_S and (job := job_of(request.pid)) and waited_s > found.get(job, {}).get("for_s", 0.0):
+            if waited_s >= REPORTED_S and waited_s > found.get(job, {}).get("for_s", 0.0):
                 found[job] = {"for_s": waited_s, "kind": outage.kind, "node": outage.node}
         return found
 

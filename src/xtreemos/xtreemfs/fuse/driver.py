@@ -40,6 +40,7 @@ STANDSTILL_S = 0.1  # without all answers as the session finishes; then it reads
 LOOK_AGAIN_S = 0.5  # after a signal that did not end the caller: another may
 SWEEP_S = 0.1  # a request is slow after so long
 JUDGE_AGAIN_S = 1.0  # between two verdicts on one request
+VERDICTS_PER_S = 50  # if more requests wait, the old ones are judged less often
 CANCEL_AGAIN_S = 2.0  # at the end of the session, a cancelled handler has so long to clean up
 IOV_MAX = 1000  # parts of one writev; the system's limit is 1024
 ERRNO_END = 512  # the kernel takes smaller ones only
@@ -83,7 +84,7 @@ class _Waiting:
 
     def cancel(self, number: int, now_s: float, message: str | None = None) -> None:
         """Cancel the handler. Its time begins anew, because it may wait again while it cleans up."""
-        self.failure, self.since_s = number, now_s
+        self.failure, self.since_s, self.judge_s = number, now_s, now_s + JUDGE_AGAIN_S
         self.task.cancel(message)
 
 
@@ -350,7 +351,7 @@ class Session(Notifications):
         self._sweeping = self._loop.call_later(SWEEP_S, self._sweep, verdict) if self._waiting else None
         now_s = self._loop.time()
         for unique, waiting in [row for row in self._waiting.items() if row[1].judge_s <= now_s]:
-            waiting.judge_s = now_s + JUDGE_AGAIN_S
+            waiting.judge_s = now_s + max(JUDGE_AGAIN_S, min(now_s - waiting.since_s, len(self._waiting) / VERDICTS_PER_S))
             if number := verdict(waiting.as_slow(now_s)):
                 waiting.cancel(number, now_s, OVERDUE)
             elif now_s - waiting.since_s >= JUDGE_AGAIN_S and waiting.opcode != Op.SETLKW and unique not in self._stalled:

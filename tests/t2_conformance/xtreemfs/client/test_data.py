@@ -502,6 +502,29 @@ def striped(*, away: str, only: str = "", number: int = errno.ETIMEDOUT) -> File
     return data
 
 
+def test_a_sync_that_waits_for_an_absent_osd_follows_the_file_to_its_new_replica():
+    async def scene():
+        data, osd, lease = opened()
+        asked = []
+
+        async def call(node, *_args, **_more):
+            asked.append(node)
+            if node == "n1":
+                await asyncio.Event().wait()
+            return Answer(["boot", 9, 8], b"", [])
+
+        async def ask_anew(inode):
+            inode.layout = Layout(2, 1 << 20, (Replica(("n2",)),))
+
+        osd.call, lease.ask_anew = call, ask_anew
+        data.inode.resize(9)
+        data.note_writers(alone=False)
+        await asyncio.wait_for(data.sync(), 3600)
+        assert asked == ["n1", "n2"]
+
+    run_virtual(scene())
+
+
 def test_no_osd_cuts_a_file_while_another_is_away():
     async def scene() -> None:
         data = striped(away="n2")

@@ -194,7 +194,7 @@ class Link:
         self._ungreeted = ungreeted
         self._forget_actors = forget_actors
         self._peer: Peer | None = None
-        self._settling: asyncio.Task[Peer] | None = None
+        self._settling: asyncio.Task[None] | None = None
         self._settle_limit: asyncio.Timeout | None = None
         self._away, self._away_since = False, 0.0
         self._under_way: dict[object, float] = {}
@@ -463,23 +463,23 @@ class Link:
                 return self.peer
             if self._away and end != float("inf"):
                 end = min(end, max(self._away_since + DEADLINE_S, asyncio.get_running_loop().time() + AWAY_S))
-            settling = self._connect()
             if self._is_removed():
                 raise FuseError(errno.EHOSTUNREACH)
+            settling = self._connect()
             try:
-                await patient(lambda: asyncio.wait({settling}, timeout=DOUBT_S), end)  # noqa: B023  # called before the loop goes on
+                await patient(lambda: asyncio.wait({settling}), end)  # noqa: B023  # called before the loop goes on
             except TimeoutError:
                 self._failed(f"{self.label} cannot be reached")
                 raise FuseError(errno.ETIMEDOUT) from None
 
-    def _connect(self) -> asyncio.Task[Peer]:
+    def _connect(self) -> asyncio.Task[None]:
         if self._settling is None or self._settling.done():
             self._settling = asyncio.create_task(self._settle(), name=f"connect to {self.label}")
         return self._settling
 
-    async def _settle(self) -> Peer:
-        """Connect and greet, again and again."""
-        while True:
+    async def _settle(self) -> None:
+        """Connect and greet, again and again, unless the server is removed."""
+        while not self._is_removed():
             peer: Peer | None = None
             try:
                 async with asyncio.timeout(SETTLE_S) as self._settle_limit:
@@ -503,7 +503,7 @@ class Link:
             self.heard()
             self.unknown.clear()
             self._peer = peer
-            return peer
+            return
 
     def _failed(self, text: str) -> None:
         self.failures += 1

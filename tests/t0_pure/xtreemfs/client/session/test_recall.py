@@ -73,7 +73,7 @@ def test_a_read_that_an_osd_refuses_while_its_page_is_dropped_is_no_question_of_
     q = SimpleNamespace(offset=0, size=8, read_flags=0, pid=1)
     with pytest.raises(FuseError) as caught:
         asyncio.run(
-            Files._read_once(files, None, SimpleNamespace(planner=None), Inode(INO, Attr(INO, 0o100644, 1, 0, 0, 8, 0, 0, 0, 0, 0, 0, 1)), q, (0, 8), 1e9, gives_way=False)
+            Files._read_once(files, None, SimpleNamespace(planner=None), Inode(INO, Attr(INO, 0o100644, 1, 0, 0, 8, 0, 0, 0, 0, 0, 0, 1)), q, (0, 8), gives_way=False)
         )
     assert caught.value.errno == errno.EIO
 
