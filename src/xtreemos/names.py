@@ -35,6 +35,10 @@ DEPTH_MAX = 8
 KEEP_S_MIN = 1.0
 LOST_AFTER_S = (30.0, 30 * 86400.0)
 """Bounds of how long a machine may be silent before its jobs count as lost."""
+LOST_AFTER_VARIABLE = "XOS_LOST_AFTER"
+"""The default of `xos run --lost-after`. Unlike the option, an agent of an earlier release does not refuse it."""
+FAIL_FAST = {LOST_AFTER_VARIABLE: f"{LOST_AFTER_S[0]:g}s"}
+"""The environment of an `xos run` whose caller repeats the work on another node."""
 RESERVED_USERS = frozenset({"root", "nobody", "daemon", "bin", "sys", "admin", "system"})
 
 

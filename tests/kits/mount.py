@@ -26,6 +26,9 @@ class People:
     async def tickets(self, uid):
         return [f"local:{self.name_of('u', uid)}".encode()]
 
+    def awaits_ticket(self, _uid):
+        return False
+
     def at_work(self):
         return self.here
 

@@ -154,6 +154,9 @@ class Alice:
     async def tickets(self, _uid):
         return (b"local:alice",)
 
+    def awaits_ticket(self, _uid):
+        return False
+
     def at_work(self):
         return (7,)
 

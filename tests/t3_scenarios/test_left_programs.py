@@ -10,8 +10,10 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from kits.virtualtime import run_virtual
 from xtreemos.aem.agent.ghost.ports import Ended, How, Line, Message, Owned
-from xtreemos.aem.agent.runs import core, remote
+from xtreemos.aem.agent.runs import core
+from xtreemos.aem.agent.runs.away import Away
 from xtreemos.aem.agent.runs.remote import Placement, RemoteRun
 from xtreemos.aem.discovery.nodes import Candidate, NoNode
 from xtreemos.aem.jobspec import JobSpec, Winsize
@@ -21,6 +23,13 @@ from xtreemos.foundation.frames import Frame, Kind
 from xtreemos.foundation.jobd.reasons import REASON_FENCED
 
 SPEC = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["sleep", "9"])
+
+
+async def _reach(*_call):
+    return {}
+
+
+AWAY = Away(SimpleNamespace(call=_reach, last_answers=lambda _nodes: []))
 
 
 @pytest.mark.parametrize(("signal", "left"), [(9, ["signal 9", "unwanted"]), (15, ["signal 15", "closed"])])
@@ -34,8 +43,8 @@ def test_a_killed_program_is_seen_to_its_end_before_its_line_is_closed(signal, l
             send_event=lambda body: said.append(f"{body['type']} {body['signal']}"),
             close=lambda: said.append("closed"),
         )
-        unwanted = lambda call, spec: said.append("unwanted")  # noqa: E731
-        run = RemoteRun(SPEC, Placement("n2", call, 1), place=None, reattach=None, unwanted=unwanted, retryable=False)
+        unwanted = lambda call, spec, node: said.append("unwanted")  # noqa: E731
+        run = RemoteRun(SPEC, Placement("n2", call, 1), place=None, reattach=None, unwanted=unwanted, retryable=False, away=AWAY)
         await asyncio.sleep(0)
         await run.signal(signal)
         run.detach()
@@ -64,14 +73,14 @@ def told(spec, *ends):
         raise Unreachable("cut")
 
     async def follow():
-        run = RemoteRun(spec, placement(1), place=place, reattach=reattach, unwanted=None, retryable=True)
+        run = RemoteRun(spec, placement(1), place=place, reattach=reattach, unwanted=None, retryable=True, away=AWAY)
         said = []
         while isinstance(event := await run.read(), Message):
             said.append(event.text)
         assert isinstance(event, Ended)
         return said, event.exit["code"]
 
-    return asyncio.run(follow())
+    return run_virtual(follow())
 
 
 def test_an_attempt_that_its_node_killed_for_want_of_an_agent_starts_again():
@@ -102,10 +111,9 @@ def test_a_lost_program_waits_for_nodes_that_are_just_coming_back(monkeypatch):
     assert asyncio.run(agent.place(SPEC, 2, frozenset({"n2"}), lambda _line: None)).node == "n3"
 
 
-def test_nobody_is_told_that_a_node_died_which_only_does_not_answer(monkeypatch):
-    monkeypatch.setattr(remote, "LOST_S", 0.1)
+def test_nobody_is_told_that_a_node_died_which_only_does_not_answer():
     said, code = told(SPEC, None)
-    assert (len(said), "no contact with node n1 for 0.1 s" in said[0], code) == (1, True, 75)
+    assert ("no contact with node n1 for 1 h" in said[-1], code) == (True, 75)
 
 
 @pytest.mark.parametrize(
@@ -132,7 +140,9 @@ def test_the_ghost_is_told_how_its_streams_go_on_in_the_next_attempt_for_which_i
     async def follow():
         first = placement(1, {"code": None, "signal": 9, "reason": REASON_FENCED})
         claim = lambda _call: Owned(os.open(os.devnull, os.O_RDONLY))  # noqa: E731
-        run = RemoteRun(replace(SPEC, **changes), first, place=place, reattach=None, unwanted=None, retryable=True, claim=claim)
+        run = RemoteRun(
+            replace(SPEC, **changes), first, place=place, reattach=None, unwanted=None, retryable=True, claim=claim, away=AWAY
+        )
         events = []
         while not isinstance(event := await run.read(), Ended):
             events.append(event)

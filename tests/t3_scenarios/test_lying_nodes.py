@@ -258,7 +258,10 @@ async def test_into_and_attach_go_to_the_node_that_the_manager_or_the_agent_know
     grid.managed = [listed(detached=True, tty=False)]
     assert (await into(grid), await attach(grid)) == ("n1", "n1")
     assert [status.node for status in await grid.finder.statuses(jobs=[JOB])] == ["n1"]
-    grid.managed, grid.agent.runs[JOB] = [], SimpleNamespace(node="n1", spec=SimpleNamespace(detached=True), is_waiting=False)
+    grid.managed, grid.agent.runs[JOB] = (
+        [],
+        SimpleNamespace(node="n1", spec=SimpleNamespace(detached=True), is_waiting=False, outage=""),
+    )
     assert (await into(grid), await attach(grid)) == ("n1", "n1")
     assert [status.node for status in await grid.finder.statuses(jobs=[JOB])] == ["n1"]
     assert liar.received == []

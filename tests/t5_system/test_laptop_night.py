@@ -76,10 +76,33 @@ def test_a_terminal_a_mount_a_program_and_the_login_outlive_13_hours_and_a_new_a
     laptop.restore()
 
 
+def test_the_jobs_of_a_login_on_a_node_outlive_their_tickets_and_certificates(lab):
+    grid, laptop = lab
+    grid.renew("alice")  # no lasting ticket of the laptop is left
+    work = "exec 3>$1; flock 3; echo early >&3; tail -f /dev/null; echo late >&3 && sync $1 && cp $1 $1.copy"
+    grid.home("n1", "work").write_text(work)
+    grid.out("(r -n -- sh work plain; echo $? >/tmp/code) &>/tmp/said &")
+    parent = grid.out("xos sub --node n1 -- sh -c 'xos run --node n2 -- sh work child && xos run -- true'").strip()
+    until(lambda: programs_on(grid, "n2").count("tail") == 2, "both programs run")
+    until(grid.file("n2", "/run/xtreemos/fs/demo/awaited/alice").exists, "the mount knows of them")
+    grid.lab("cut", "n2")
+    etcs = [laptop.file("/etc"), *(grid.file(node, "/etc") for node in NODES)]
+    ahead_s = int(grid.out("date +%s", user=None)) - int(time.time())
+    years.jump(etcs, [grid.file("n1", f"/proc/{grid.pid('n1', 'nats-server')}")], ahead_s + NIGHT_S)
+    grid.out("kill $(pgrep -x tail)", user=None, node="n2")
+    time.sleep(ORPHAN_S + 10)  # the length of the outage
+    grid.lab("heal", "n2")
+    code = grid.file("n1", "/tmp/code")
+    assert until(lambda: code.exists() and code.read_text(), "the job ends", 120) == "0\n", grid.out("cat /tmp/said")
+    assert grid.out(f"xos wait {parent} && cat plain.copy child.copy", timeout_s=120) == "early\nlate\n" * 2
+    laptop.sh("xos logout")
+    laptop.login()
+
+
 def test_a_terminal_is_told_when_its_node_is_really_gone(lab):
     grid, laptop = lab
     shell = laptop.terminal()
-    shell.begin("exec sh", options="--cwd home")
+    shell.begin("exec sh", options="--cwd home --lost-after 30")
     grid.lab("kill", "n2")
     shell.sendline("true")
     shell.expect_exact("node n2 is gone: the grid answers", timeout=180)

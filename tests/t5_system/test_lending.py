@@ -43,7 +43,6 @@ def test_jobs_are_frozen_outside_the_hours_can_be_killed_and_continue_after_xosd
             assert WHY in owner(f"{CLOSED} --guests freeze")
             until(lambda: _is_frozen(grid, job) and _is_frozen(grid, doomed))
             assert grid.out(f"cd {folder}; cat open; touch go") == "before\n"  # the frozen writer does not block a reader
-            until(lambda: "its credentials expire" in grid.out(f"xos stat {doomed}"))
             assert WHY in grid.out("xos nodes")
             assert WHY.encode() in grid.sh("xos run --node n2 -- true").stderr
             waiting = grid.out("xos sub --node n2 -- true").strip()

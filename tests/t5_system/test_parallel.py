@@ -218,8 +218,8 @@ def test_a_detached_one_is_lost_or_retried_when_the_node_of_a_part_loses_power(g
     until(lambda: all(grid.row(job)["state"] == "running" for job in others), "n2 is the busier node")
     program = "sh -c 'touch ~/cut/$0$XOS_PART; until [ -e ~/cut/go ]; do sleep 0.1; done; echo finished'"
     grid.out("rm -rf ~/cut; mkdir ~/cut")
-    once = grid.out(f"xos sub --nodes 2 --each -- {program} once").strip()
-    retried = grid.out(f"xos sub --nodes 2 --each --retry -o ~/cut/out -- {program} retried").strip()
+    once = grid.out(f"xos sub --nodes 2 --each --lost-after 30 -- {program} once").strip()
+    retried = grid.out(f"xos sub --nodes 2 --each --lost-after 30 --retry -o ~/cut/out -- {program} retried").strip()
     until(lambda: {"once0", "once1", "retried0", "retried1"} <= set(grid.out("ls ~/cut").split()), "all parts run")
     assert [grid.row(job)["node"] for job in (once, retried)] == ["n1", "n1"]
     grid.lab("kill", "n2")

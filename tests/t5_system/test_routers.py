@@ -116,7 +116,7 @@ def test_fifty_jobs_that_each_want_all_nodes_all_end(four):
 @pytest.mark.soak(case="routers")
 def test_a_job_ends_with_the_reason_when_a_node_is_cut_off_in_a_barrier(four):
     program = "from mpi4py import MPI\nopen('in-barrier', 'w')\nwhile True: MPI.COMM_WORLD.Barrier()"
-    four.out(f'rm -f code in-barrier; ({THREE} nice mpirun.openmpi -N 1 /usr/bin/python3 -c "{program}" 2>err; echo $? >code) </dev/null &>/dev/null &')
+    four.out(f'rm -f code in-barrier; (XOS_LOST_AFTER=30 {THREE} nice mpirun.openmpi -N 1 /usr/bin/python3 -c "{program}" 2>err; echo $? >code) </dev/null &>/dev/null &')
     until(lambda: four.home("n1", "in-barrier").exists(), "it runs", 200)
     four.lab("cut", "n4")
     try:
@@ -124,7 +124,7 @@ def test_a_job_ends_with_the_reason_when_a_node_is_cut_off_in_a_barrier(four):
     finally:
         four.lab("heal", "n4")
     assert four.out("cat code") == "75\n"
-    assert "part p2 on node n4 has ended" in four.out("cat err")
+    assert "part p2 on node n4 was lost" in four.out("cat err")
 
 
 def configure(grid: Grid, node: str, **settings: object) -> None:

@@ -19,7 +19,7 @@ from kits.grid import NOTE, Shell, until
 MIB = 1 << 20
 FLOW_BYTES = 48 * MIB
 NUMBERS = "n=0; until [ -e numbers.end ]; do echo $((n += 1)); sleep 0.01; done; echo $n >numbers.end"
-LOST_WAIT_S = 45.0  # the agent gives a node 15 s
+LOST_WAIT_S = 60.0  # the shortest --lost-after is 30 s
 
 
 def kill_xosd(grid, node):
@@ -217,19 +217,19 @@ def test_a_dead_node_ends_programs_with_75_and_retried_ones_start_elsewhere(grid
         terminal.begin("stty raw -echo; sleep 300")
         retried.sendline(f"xos run --retry -- sh -c 'stty size; echo RUN=$XOS_NODE; {HERE}; tty; exit 9'")
         retried.expect_exact("RUN=n2\r\n")
-        piped = _begin(grid, "xos run --node n2 -- sh -c 'echo READY; sleep 300'")
-        plenty = _begin(grid, f"head -c 3000000 /dev/zero | xos run --retry 2 -- sh -c 'head -c 2500000 | wc -c; {HERE}'")
+        piped = _begin(grid, "XOS_LOST_AFTER=30 xos run --node n2 -- sh -c 'echo READY; sleep 300'")
+        plenty = _begin(grid, f"head -c 3000000 /dev/zero | xos run --lost-after 30 --retry 2 -- sh -c 'head -c 2500000 | wc -c; {HERE}'")
         little = _begin(
             grid,
             f"(echo input; sleep 0.1; echo more) | xos run --retry 2 -- sh -c 'read x; echo $XOS_NODE $x; {HERE}; cat; exit 6'",
         )
         detached = grid.out(f"xos sub --retry 2 -- sh -c '{HERE}; echo $XOS_NODE'").strip()
         until(lambda: grid.row(detached).get("node") == "n2", "the detached job runs on n2")
-        bound = _begin(grid, "xos run --node n2 --retry 1 -- sh -c 'echo READY; sleep 300'")
+        bound = _begin(grid, "xos run --lost-after 30 --node n2 --retry 1 -- sh -c 'echo READY; sleep 300'")
         resumed = _begin(grid, f"cd; xos run --retry -- sh -c 'cat step 2>/dev/null && exec rm step; echo $XOS_NODE >step; sync step; echo; {HERE}'")
         grid.lab("kill", "n2")
         try:
-            _check_after_death(grid, terminal, before, piped, plenty)
+            _check_after_death(terminal, piped, plenty)
             retried.expect_exact("30 100\r\nRUN=n1\r\n", timeout=LOST_WAIT_S)
             retried.expect_exact("/dev/pts/")
             retried.answer()
@@ -250,6 +250,8 @@ def test_a_dead_node_ends_programs_with_75_and_retried_ones_start_elsewhere(grid
         finally:
             grid.lab("start", "n2")
             until(lambda: len(json.loads(grid.out("xos nodes --json"))) == 2, "n2 is back", 60)
+        assert "node n2 died while it ran" in terminal.answer(LOST_WAIT_S)
+        assert (terminal.code(), terminal.settings()) == (75, before)
         assert grid.out("xos run --node n2 -- hostname") == "n2\n"
         assert [row for row in grid.ps() if row["node"] == "n2" and row["state"] == "running"] == []
     finally:
@@ -266,12 +268,9 @@ def _begin_on_n2(grid, user):
     return None
 
 
-def _check_after_death(grid, terminal, settings, piped, plenty):
-    terminal.expect("no contact with node n2", timeout=LOST_WAIT_S)
-    assert "no contact with node n2 for 15 s" in terminal.answer(LOST_WAIT_S)
-    assert terminal.code() == 75
-    assert terminal.settings() == settings
-    for process, word in ((piped, b"no contact with node n2 for 15 s"), (plenty, b"standard input is used up")):
+def _check_after_death(terminal, piped, plenty):
+    terminal.expect("no contact with node n2; waiting up to 1 h", timeout=LOST_WAIT_S)
+    for process, word in ((piped, b"no contact with node n2 for 30 s"), (plenty, b"standard input is used up")):
         _, said = process.communicate(timeout=LOST_WAIT_S)
         assert (process.returncode, word in said) == (75, True), said
 

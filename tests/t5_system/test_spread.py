@@ -200,7 +200,7 @@ def test_retry_repeats_a_lost_child_unless_its_output_is_data(hall):
     hall.out("xos cluster drain", node="n3", user=None)
     script = """chmod +x waits; until [ -e begin ]; do sleep 1; done
         (echo log | xargs ./waits && echo repeated) & echo data | xargs ./waits >data || echo failed; wait"""
-    job = _submit(hall, script, "--retry --on 'node==n2 or node==n3'")
+    job = _submit(hall, script, "--retry --lost-after 30 --on 'node==n2 or node==n3'")
     until(lambda: hall.row(job)["state"] == "running", "the job runs on n2")
     hall.out("xos cluster drain --end", node="n3", user=None)
     hall.out("xos cluster drain", node="n2", user=None)

@@ -63,7 +63,7 @@ ENV_DROPPED = frozenset({
     "LD_PRELOAD", "LD_LIBRARY_PATH", "LD_AUDIT", "LD_DEBUG", "SSH_AUTH_SOCK", "SSH_AGENT_PID", "SSH_CONNECTION", "SSH_CLIENT", "SSH_TTY",
     "DBUS_SESSION_BUS_ADDRESS", "XDG_RUNTIME_DIR", "XDG_SESSION_ID", "XOS_AGENT_DIR", "XOS_GRID", "KRB5CCNAME", "GPG_AGENT_INFO",
     "NOTIFY_SOCKET", "LISTEN_FDS", "LISTEN_PID", "INVOCATION_ID", "MAIL", "TMUX", "TMUX_PANE", "STY", "WINDOWID", "XAUTHORITY",
-    "TMPDIR", "OLDPWD", "_", "XOS_CWD", "XOS_IMAGE", "XOS_JSON_ERRORS", "XOS_ENV_EXCLUDE",
+    "TMPDIR", "OLDPWD", "_", "XOS_CWD", "XOS_IMAGE", "XOS_JSON_ERRORS", "XOS_ENV_EXCLUDE", "XOS_LOST_AFTER",
     "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK",
 })  # fmt: skip
 # The far side's own, unless the user names one with --env: the identity belongs to the VO, not to the local account.
@@ -138,6 +138,17 @@ class Ancestor(msgspec.Struct, frozen=True, array_like=True):
     job: str
     attempt: int
     adopts: bool = False
+
+
+class Anchor(msgspec.Struct, frozen=True, array_like=True):
+    """The attempt of a detached job with which a foreground descendant ends. `is_leased`: another attempt may follow it."""
+
+    job: str
+    attempt: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+    is_leased: bool = False
+
+    def __post_init__(self) -> None:
+        check_job(self.job)
 
 
 _Words = Annotated[str, msgspec.Meta(max_length=SOURCE_CHARS_MAX)]
@@ -218,7 +229,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     volumes: filescope.Scope | None = None
     """The only volumes that it may use (`--files`); None: all that its user can reach. With a scope, `where` asks for `filescope.FACT`."""
     lost_after_s: float | None = None
-    """A detached job without `retry` ends as lost when its node was silent for so long; None: the manager's own limit."""
+    """The job is lost, or repeated, when its node was silent for so long; None: the VO's limit. Foreground children inherit it."""
     keep_s: float | None = None
     """It is saved so often, and a later attempt goes on from there; 0: its node chooses how often. Such a job has `retry`, and `where` asks for `checkpoints`."""
     drop_connections: bool = False
@@ -236,6 +247,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Of a foreground job that goes on from a checkpoint."""
     ancestors: tuple[Ancestor, ...] = ()
     """The job that has started it, last, and those above that one (see `family`)."""
+    anchor: Anchor | None = None
+    """Of a part or a foreground child, its nearest detached ancestor. Nodes of earlier releases ignore it."""
     adopts: bool = False
     into: str = ""
     """The job beside whose processes it runs."""
@@ -266,7 +279,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     gpu_query: str = ""
     """What each card must match (`foundation.gpus`)."""
     away_s: Annotated[float, msgspec.Meta(ge=0, le=LOST_AFTER_S[1])] = 0.0
-    """How long its node should keep a foreground job whose agent is away, if it `may_wait`. Nodes of earlier releases ignore it."""
+    """How long its node should keep a foreground job whose agent is away. Release 0.3 does so only if the job `stands_alone`."""
     outbox: Annotated[str, msgspec.Meta(max_length=32)] = ""
     """The outbox that has sent it, see `manager.outboxes`. Managers of earlier releases ignore it."""
     origin: Annotated[str, msgspec.Meta(max_length=64)] = "core"
@@ -345,7 +358,9 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def loses_little(self) -> bool:
         """Whether a new attempt costs less than a long wait for the old one: the job has checkpoints, or is a service."""
-        return self.keep_s is not None or bool(self.service) or (self.course is not None and self.course.always)
+        is_driver = self.course is not None and self.course.parts is not None
+        is_kept = self.keep_s is not None or (is_driver and any(word.partition("=")[0] == "--keep" for word in self.argv))
+        return is_kept or bool(self.service) or (self.course is not None and self.course.always)
 
     @property
     def gpu_count(self) -> int:
@@ -368,8 +383,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise BadSpec("a program beside a job runs in the foreground, and once")
 
     @property
-    def may_wait(self) -> bool:
-        """Whether it may outlive the contact with its agent: nobody would start it a second time, and no other job depends on it."""
+    def stands_alone(self) -> bool:
+        """Whether it is a foreground job that nobody would start a second time, and on which no other job depends."""
         return not (self.retry or self.detached or self.part or self.ancestors)
 
     @property

@@ -351,6 +351,15 @@ def _add_course(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def _add_lost_after(made: Parser) -> None:
+    made.add_argument(
+        "--lost-after",
+        type=duration_s,
+        metavar="TIME",
+        help="give the job up, or retry it, when its node has been unreachable this long (default: $XOS_LOST_AFTER, else 1h; less with --retry or --keep)",
+    )
+
+
 def _add_why(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add(
@@ -511,6 +520,7 @@ def parser(name: str) -> Parser:
             help="when the program ends, print its real, user and system time, like `time -p`",
         )
         _add_why(made)
+        _add_lost_after(made)
     else:
         made = Parser(
             prog="xos sub",

@@ -73,6 +73,21 @@ def tcp_table(netns: str) -> str:
     return _made_in(netns, read_table)
 
 
+def extend_tcp_timeouts(netns: str, outage_s: float) -> None:
+    """Have the TCP connections of a network outlast an outage, as far as the kernel's counters allow. Raises OSError.
+
+    Source: Documentation/networking/ip-sysctl.rst. Retransmissions back off to 120 s within ten steps; keepalives are 75 s apart.
+    """
+    retries = 15 + int(outage_s / 120)
+    settings = {
+        "tcp_retries2": min(retries, 255),
+        "tcp_orphan_retries": min(retries, 255),
+        "tcp_syn_retries": min(retries - 8, 127),
+        "tcp_keepalive_probes": 127,
+    }
+    _made_in(netns, lambda: [Path("/proc/sys/net/ipv4", name).write_text(str(value)) for name, value in settings.items()])
+
+
 def take_any_way_back(netns: str) -> None:
     """Have a network take packets at devices that are made from now on, though it would answer by another one. Raises OSError."""
     _made_in(netns, lambda: [Path(f"/proc/sys/net/ipv4/conf/{which}/rp_filter").write_text("0") for which in ("all", "default")])

@@ -32,7 +32,7 @@ from xtreemos.foundation.signals import signal_name
 from xtreemos.futures import culprit, machine, worker
 from xtreemos.futures.errors import CallLost, CannotSend, FarTraceback, NoWorker
 from xtreemos.futures.places import Terms
-from xtreemos.names import ENV_EXCLUDE
+from xtreemos.names import ENV_EXCLUDE, FAIL_FAST
 
 log = logging.getLogger("xtreemos.futures")
 
@@ -409,7 +409,13 @@ class Far:
         self._words = b""
         self._full = False
         self._process = subprocess.Popen(
-            terms.run_words(node), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, cwd=terms.folder, bufsize=0
+            terms.run_words(node),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            cwd=terms.folder,
+            env=FAIL_FAST | os.environ,
+            bufsize=0,
         )
         assert self._process.stdin is not None
         assert self._process.stdout is not None

@@ -175,9 +175,18 @@ class Jobs:
         """Run a program among the processes of a running job, and return its output. Raises XosError if it fails."""
         return self._run("run", ["--into", job, "--", *argv])
 
-    def look(self) -> dict[str, Job]:
-        """Return all jobs that the grid knows by id, in the order of their submission: those that live, and those that ended within a day."""
-        jobs = map(job_of, json.loads(self._run("ps", ["--since", KEPT, "--json"])))
+    def look(self, *, patient: bool = False) -> dict[str, Job]:
+        """Return all jobs that the grid knows by id, in the order of their submission: those that live, and those that ended within a day.
+
+        With `patient`, wait for as long as the job manager does not answer.
+        """
+        while True:
+            try:
+                jobs = map(job_of, json.loads(self._run("ps", ["--since", KEPT, "--json"])))
+                break
+            except XosError as error:  # `xos ps` has tried for some seconds
+                if not patient or error.code != reports.NO_MANAGER:
+                    raise
         return {job.id: job for job in sorted(jobs, key=lambda job: (job.submitted_at or job.started_at or 0.0, job.id))}
 
     def wait(self, jobs: Iterable[str], timeout_s: float | None = None, *, check: bool = False) -> bool:
@@ -192,7 +201,7 @@ class Jobs:
         except subprocess.TimeoutExpired:
             return False
         if check and ids and has_ended:
-            _check(ids, self.look())
+            _check(ids, self.look(patient=timeout_s is None))
         return has_ended
 
     def send(self, number: int, jobs: Sequence[str], *, main_only: bool = False) -> None:

@@ -14,6 +14,7 @@ from typing import Any, Final
 from xtreemos.errors import EXIT_TRY_LATER, EXIT_UNREACHABLE, NotLoggedIn, RemoteError, TryLater, XosError
 
 NO_SUCH_JOB: Final = "no-such-job"
+NO_MANAGER: Final = "no-job-manager"
 JOB_ENDED: Final = "job-ended"
 NO_PROCESS: Final = "no-process"
 _EARLIER_RELEASES: Final = {

@@ -27,6 +27,7 @@ from xtreemos.node.context import Node, Protocols
 from xtreemos.node.core.quorum import Quorum
 from xtreemos.node.core.service import CoreService
 from xtreemos.node.facts import MachineFacts
+from xtreemos.node.files.awaited import AwaitedTickets
 from xtreemos.node.files.binds import place_of
 from xtreemos.node.files.directory import DirService
 from xtreemos.node.files.folder_homes import FolderHomes, ensure_home
@@ -50,6 +51,7 @@ from xtreemos.node.jobs.detached.sites import SiteJobs
 from xtreemos.node.jobs.displays import Displays
 from xtreemos.node.jobs.event_door import serve_events
 from xtreemos.node.jobs.fencing import Fencing
+from xtreemos.node.jobs.foreground_leases import ForegroundLeases
 from xtreemos.node.jobs.guard import Guard
 from xtreemos.node.jobs.hooks import HookChain, JobHook
 from xtreemos.node.jobs.local import SLOTS_PER_CPU, LocalJobs
@@ -153,10 +155,12 @@ class Features:
             ProgramAudit(node.vos),
             # Jobs.
             self.service,
+            AwaitedTickets(jobs),
             self.moves.keeping,  # adds a line to a job's output before the job's end is reported
             *([Spreading(jobs)] if self._has_grid_files else []),  # removes a volume while the job's ticket holds
             SavedOutput(jobs, has_files=self._has_grid_files),  # may delay that report, which ends the node's access to the home
             self.fencing,
+            self.foreground_leases,
             self.detached,  # records the end of a job before other hooks act on it
             self.networks,
             self.ssh,
@@ -339,10 +343,12 @@ class Features:
         self.cluster = Membership(node, jobs, self.policy.trouble, self._wake_detached)
         self.cluster_logins = ClusterLogins(jobs, self.cluster.cluster_in)
         self.trees = Trees(jobs, node.vos, self._wake_detached, node.spawn, self.cluster_logins.ticket)
+        self.foreground_leases = ForegroundLeases(jobs, self.fencing)
         self.detached = Launcher(
             node,
             jobs=jobs,
             fencing=self.fencing,
+            foreground=self.foreground_leases,
             machine=self.machine,
             availability=self.availability,
             reservations=self.reservations,

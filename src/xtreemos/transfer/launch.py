@@ -19,6 +19,7 @@ from typing import Final
 from xtreemos.errors import EXIT_PERMISSION, PermissionRefused
 from xtreemos.foundation import tools
 from xtreemos.foundation.paths import agent_dir
+from xtreemos.names import FAIL_FAST
 from xtreemos.transfer.errors import FarEndLost
 from xtreemos.transfer.farend import FarEnd, Say
 
@@ -58,7 +59,7 @@ def environment(*more: str) -> dict[str, str]:
     env = {name: os.environ[name] for name in (*_VARIABLES, *more) if name in os.environ}
     if grid := os.environ.get("XOS_GRID"):
         env["XOS_GRID"] = os.path.abspath(grid)
-    return env | {"XOS_AGENT_DIR": str(agent_dir().absolute()), "PYTHONPATH": str(tools.modules())}
+    return env | FAIL_FAST | {"XOS_AGENT_DIR": str(agent_dir().absolute()), "PYTHONPATH": str(tools.modules())}
 
 
 @functools.cache

@@ -99,7 +99,7 @@ def _login_of(signer: Caller) -> str:
     return _other(signer.sid, _DETACHED if signer.has_role(OUTLIVES) else _FOREGROUND) if signer.job else signer.sid
 
 
-def _limits(word: Word, now: int) -> Limits:
+def _limits(word: Word, now: int, paused_s: float) -> Limits:
     """Return the limits for a job's certificate. If another job has signed the word, they are within that job's."""
     above = bounds_of(word.signer)
     own = word.limits or msgspec.structs.replace(above, started_at=now)
@@ -108,11 +108,13 @@ def _limits(word: Word, now: int) -> Limits:
         raise BadCredential(f"job {word.job} exceeds the {option} of job {word.signer.job}", hint="")
     if len(above.line) > DEPTH_MAX:
         raise BadCredential(f"job {word.job} has more than {DEPTH_MAX} ancestors", hint="")
-    return msgspec.structs.replace(own, started_at=min(now, own.started_at), line=(*above.line, word.job), is_cut=above.is_cut)
+    return msgspec.structs.replace(
+        own, started_at=min(now, own.started_at + paused_s), line=(*above.line, word.job), is_cut=above.is_cut
+    )
 
 
-async def issue(desk: Desk, word: Word, keys: PublicKeys, proofs: Proofs) -> Credentials:
-    """Certify keys for a job.
+async def issue(desk: Desk, word: Word, keys: PublicKeys, proofs: Proofs, *, paused_s: float = 0.0) -> Credentials:
+    """Certify keys for a job. By its node's word, the job was frozen or has waited for `paused_s`, which postpones its time limit.
 
     Raises:
         BadCredential: the keys are not proven, the job exceeds its parent, or its time is over.
@@ -125,7 +127,7 @@ async def issue(desk: Desk, word: Word, keys: PublicKeys, proofs: Proofs) -> Cre
     outlives = word.detached or word.signer.has_role(OUTLIVES)
     line = _other(login, _DETACHED if outlives else _FOREGROUND)
     now, serial = await registry.first_valid("user", user, desk.now()), desk.serial()
-    limits = _limits(word, now)
+    limits = _limits(word, now, paused_s)
     made = Issue(serial=serial, nats_key=keys.nats, expires_at=int(min(now + LIFE_S, limits.ends_at or math.inf)))
     if made.expires_at <= now:
         raise BadCredential(f"the time of job {word.job} is over", hint="")

@@ -30,11 +30,18 @@ class MemberParams(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def answer_of(
-    own: StandingOn | None, *, images: VoImages | None, clusters: ClusterNames | None, is_closing: bool, spent: str
+    own: StandingOn | None,
+    *,
+    images: VoImages | None,
+    clusters: ClusterNames | None,
+    is_closing: bool,
+    spent: str,
+    lost_after_s: float | None,
 ) -> dict[str, Any]:
     """Return the answer to `standing_on`, for the CDA and for the heads of sites."""
     answer: dict[str, Any] = {"where": own.where if own else ""} | ({"image": images.default} if images else {})
     answer |= {"clusters": list(clusters.names)} if clusters else {}
+    answer |= {"lost_after_s": lost_after_s} if lost_after_s else {}
     return answer | ({"closing": True} if is_closing else {}) | ({"spent": spent} if spent else {})
 
 
@@ -66,14 +73,15 @@ def table(desk: Desk) -> dict[str, Method]:
         """Answer `{where}`, the caller's own standing `--on`; empty if there is none. Jobs may ask, too.
 
         If the VO has a default image, `image` names it. `closing` is true in a closing VO, and `spent` describes a spent budget of the
-        caller. `clusters` names the VO's clusters. Every submission needs all of these.
+        caller. `clusters` names the VO's clusters, and `lost_after_s` is the VO's setting. Every submission needs all of these.
         """
-        held, images, closing, spent, clusters = await asyncio.gather(
+        held, images, closing, spent, clusters, settings = await asyncio.gather(
             shelf.get(caller.name),
             desk.registry.images.get("vo"),
             desk.registry.closing.get("vo"),
             _spent(desk, caller.name),
             desk.registry.cluster_names.get("vo"),
+            desk.registry.settings.get("vo"),
         )
         return answer_of(
             held.record if held else None,
@@ -81,6 +89,7 @@ def table(desk: Desk) -> dict[str, Method]:
             clusters=clusters.record if clusters else None,
             is_closing=closing is not None,
             spent=spent,
+            lost_after_s=settings.record.lost_after_s if settings else None,
         )
 
     async def set_standing_on(caller: Caller, params: StandingParams) -> dict[str, Any]:

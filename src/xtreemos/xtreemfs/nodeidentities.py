@@ -22,12 +22,14 @@ from xtreemos.errors import XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.files import write_atomically
 from xtreemos.names import check_user, check_vo
+from xtreemos.vo.model import AWAY_S_MAX, SKEW_S
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.xtreemfs.model import NOBODY
 from xtreemos.xtreemfs.ticket import Ticket, is_for_children, peek_ticket, session_behind
 
 log = logging.getLogger(__name__)
 
+AWAITED = "awaited"  # the folder of `node.files.awaited`, beside that of the tickets
 USER_TICKETS_MAX = 64  # of one user at a time: those of log-ins, and of detached jobs
 
 
@@ -91,17 +93,27 @@ class NodeIdentities:
                 self._add(ticket, record)
 
     def withdraw(self, revoked: RevocationSet) -> list[str]:
-        """Drop tickets whose session or user was revoked; return the users who have none left that is good now, sorted."""
+        """Drop tickets whose session or user was revoked; return the users who have no good one left and await none, sorted."""
         now = self._clock()
         for user, rows in list(self._tickets.items()):
-            good = [row for row in rows if row[0].expires_at <= now or not _is_revoked(*row, revoked)]
+            good = [row for row in rows if row[0].expires_at + AWAY_S_MAX <= now or not _is_revoked(*row, revoked)]
             if len(good) == len(rows):
                 continue
             log.info("%d tickets of %s are withdrawn, %d are left", len(rows) - len(good), user, len(good))
             self._tickets[user] = good
             self._outdated.setdefault(user, False)
         self._write_outdated()
-        return sorted(user for user, rows in self._tickets.items() if all(row[0].expires_at <= now for row in rows))
+        without = (user for user, rows in self._tickets.items() if all(row[0].expires_at <= now for row in rows))
+        return sorted(user for user in without if not self._awaits(user))
+
+    def awaits_ticket(self, uid: int) -> bool:
+        """See `Identities`."""
+        return self._awaits(self.name_of("u", uid) or "")
+
+    def _awaits(self, user: str) -> bool:
+        ends = [ticket.expires_at for ticket, _record in self._tickets.get(user, []) if not (ticket.job or ticket.admin)]
+        has_lapsed = bool(ends) and -SKEW_S < self._clock() - max(ends) < AWAY_S_MAX  # the server's clock may be ahead
+        return has_lapsed and (self._folder.with_name(AWAITED) / user).exists()
 
     def is_last(self, user: str, sid: str) -> bool:
         """Whether a session of a user is all that lets this node act for them; `sid` "" stands for all that does."""
@@ -240,6 +252,10 @@ class OwnerRoot:
     async def tickets(self, uid: int) -> Sequence[bytes]:  # noqa: ARG002  # whoever works here does so by the owner's leave
         """Return the owner's tickets; none if there is none (any more)."""
         return await self._people.tickets(self._people.local_id("u", self._owner))
+
+    def awaits_ticket(self, uid: int) -> bool:  # noqa: ARG002  # the interface
+        """No job uses such a mount."""
+        return False
 
     def at_work(self) -> Iterable[int]:
         """Nobody acts but the volume's root."""

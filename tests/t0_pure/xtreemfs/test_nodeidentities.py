@@ -16,6 +16,7 @@ from xtreemos.errors import RemoteError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import user_uri
+from xtreemos.node.files import awaited
 from xtreemos.node.files.servers import Files
 from xtreemos.node.services.proving import longer_of
 from xtreemos.vo.model import SKEW_S, Revocation
@@ -347,3 +348,19 @@ def test_a_mount_that_is_away_is_owed_the_tickets_of_every_job(tmp_path):
     for one in of_line:
         asyncio.run(files.delegate(Mock(params={"ticket": one}, caller=Caller("user", vo="demo", name="alice", sid=HERE))))
     assert list(files._owed.values()) == of_jobs + of_line
+
+
+@pytest.mark.parametrize("ending", ["job", "logout"])
+def test_an_expired_ticket_is_never_shown_and_calls_wait_for_the_next_only_while_a_foreground_job_lives(tmp_path, ending):
+    (tmp_path / "users").write_text(json.dumps({"users": [{"user": "alice", "vo": "demo", "uid": 7001}]}))
+    people = NodeIdentities(tmp_path / "users", tmp_path / "demo/tickets", vo="demo", clock=lambda: NOW + 13 * 3600)
+    people.delegate(record())
+    awaited.mark(tmp_path, {("demo", "alice")})
+    assert people.withdraw(revoked()) == []
+    peer = Mock()
+    with pytest.raises(RemoteError) as busy:
+        asyncio.run(Actors(people, lambda: NOW, Principals(people)).who(peer, 7001, 7001, 0, 1))
+    assert (busy.value.code, peer.call.called) == ("EAGAIN", False)
+    if ending == "job":
+        awaited.mark(tmp_path, set())
+    assert people.withdraw(revoked(sid=HERE) if ending == "logout" else revoked()) == ["alice"]

@@ -121,7 +121,7 @@ def _submit(call: Call, order: Order, receipt: Callable[[int], str]) -> int:
     if not order.wait:
         return 0
     call.jobs.wait(ids)
-    known = call.jobs.look()
+    known = call.jobs.look(patient=True)
     call.say(*ends_to_tell([known[job] for job in ids]))
     return max(0 if known[job].state is State.DONE else known[job].code or 1 for job in ids)
 

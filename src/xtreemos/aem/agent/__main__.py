@@ -138,7 +138,7 @@ class Agent:
         self.core = AgentCore(
             vo=session.entry.vo, user=session.credentials.name, grid=grid, pool=self.pool, local=local, vouch=functools.partial(vouch, session, self.pool),
             carrier=native("session-carrier"), tickets=self.tickets, registry=self.registry, learner=self.learner,
-            locality=self.locality, away=Away(self.pool, self._confirm) if session.roams else None,
+            locality=self.locality, away=Away(self.pool, self._confirm, self.registry, roams=session.roams),
         )  # fmt: skip
         self.pool.discount(self.core.lines.calls_on)
         if attached:

@@ -321,11 +321,13 @@ class JobsApi:
         Each line of a whole array begins with its task's index. With `follow`, continue until the jobs have ended.
         With `earlier`, pass the saved output of their earlier attempts instead.
         """
-        named = await self._finder.resolve(names)
+        resolve = functools.partial(self._finder.resolve, tuple(names))
+        named = await (until_manager_answers(resolve, warn) if follow else resolve())
         pool, tickets = self._core.pool, self._core.tickets
         sources = logs.Sources(pool, SavedCopies(pool, tickets) if tickets and self.own_job is None else None)
         try:
-            found = await self._finder.find_all(named)
+            find = functools.partial(self._finder.find_all, named)
+            found = await (until_manager_answers(find, warn) if follow else find())
         except (JobUnknown, JobUnconfirmed):
             if (
                 earlier
@@ -351,19 +353,19 @@ class JobsApi:
 
     async def wait(self, names: Sequence[str], *, warn: Warn) -> Sequence[Finished]:
         """Wait until the named jobs have ended, across failovers of the manager. Cancelling leaves the jobs running."""
-        named = await until_manager_answers(lambda: self._finder.resolve(names))
-        found = await until_manager_answers(lambda: self._finder.find_all(named, past=True))
+        named = await until_manager_answers(lambda: self._finder.resolve(names), warn)
+        found = await until_manager_answers(lambda: self._finder.find_all(named, past=True), warn)
         managed = {job: None for job, status in found.items() if status.detached and not status.exit}
         # A node knows of an end before the manager does, whose word the user's next command will take.
         early = [job for job, status in found.items() if status.detached and status.exit and status.outcome is None]
         managed |= {status.job: None for status in await until_manager_answers(lambda: self._detached.statuses_of(early))}
         others = [job for job in found if job not in managed]
-        records = dict(zip(others, await asyncio.gather(*(self._exit_of(found[job]) for job in others)), strict=True))
+        records = dict(zip(others, await asyncio.gather(*(self._exit_of(found[job], warn) for job in others)), strict=True))
         if managed:
             records |= await self._detached.wait(managed, warn)
         return [Finished(one, [found[job].having(state="ended", exit=records[job]) for job in one.jobs]) for one in named]
 
-    async def _exit_of(self, status: JobStatus) -> ExitRecord:
+    async def _exit_of(self, status: JobStatus, warn: Warn) -> ExitRecord:
         while not (status.node or status.exit):  # a foreground job of this agent that waits for a node
             await asyncio.sleep(POLL_S)
             try:
@@ -372,7 +374,12 @@ class JobsApi:
                 return {"code": None, "signal": None, "reason": "it ended before a node took it"}
             except JobUnconfirmed:
                 continue  # the late node will answer, or count as down
-        return status.exit or await moving.wait_end(self._core.pool, status.job, locating.undisputed(status).node)
+        if status.exit:
+            return status.exit
+        if (run := self._finder.followed_run(status.job)) is not None and (record := await run.wait_end()):
+            return record
+        node = run.node if run else locating.undisputed(status).node
+        return await moving.wait_end(self._core.pool, status.job, node, lost_after_s=self._core.away.policy.default_s, warn=warn)
 
     async def wait_for_children(self, job: str, *, adopts: bool, warn: Warn) -> None:
         """Wait until a job has no live child."""

@@ -27,6 +27,7 @@ from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.login.vouching import vouch
 from xtreemos.aem.agent.runs import noticing, submitting
 from xtreemos.aem.agent.runs.attributes import Attributes
+from xtreemos.aem.agent.runs.away import Away
 from xtreemos.aem.agent.runs.core import AgentCore, Before
 from xtreemos.aem.agent.runs.description import gpus_of
 from xtreemos.aem.agent.runs.detached import Detached
@@ -78,6 +79,9 @@ class JobSession(Session):
         super().__init__(entry, issued)
         self._ask = ask
 
+    async def revive(self) -> None:
+        """A job's expired credentials prove nothing. `renew_for_ever` gets new ones through the job's node."""
+
     async def _renew(self, password: str = "") -> Issued:  # noqa: ARG002  # a job has none
         try:
             return await self._ask()
@@ -88,7 +92,9 @@ class JobSession(Session):
 class Kin:
     """Makes children of one job, and knows its descendants."""
 
-    def __init__(self, parent: Parent) -> None:
+    def __init__(self, parent: Parent, paused_s: Callable[[], float] = lambda: 0.0) -> None:
+        """`paused_s` returns the time that does not count against the parent's `--time`."""
+        self._paused_s = paused_s
         self.parent = parent
         self._own: deque[str] = deque(maxlen=OWN_MAX)
         """The latest children, an array by its name: nodes and managers of an earlier version tell of no ancestors, nor does any node of what has ended."""
@@ -97,7 +103,7 @@ class Kin:
         """Return what is started for a wish."""
         if wish.into:
             raise NotInJobs("a job cannot run a program beside another one", "use --into where you are logged in")
-        spec = family.inherit(wish, self.parent, time.time())
+        spec = family.inherit(wish, self.parent, time.time() - self._paused_s())
         if spec.part is not None and (course := self.parent.spec.course) is not None and course.parts is not None:
             spec = msgspec.structs.replace(spec, command=self.parent.spec.command)  # checkpoints are listed by it
         self._own.append(array_of(spec.job) if spec.count > 1 else spec.job)
@@ -112,7 +118,16 @@ class Kin:
 
 class _Core(AgentCore):
     def __init__(
-        self, kin: Kin, grid: Path, pool: NodePool, session: Session, tickets: Tickets, registry: RegistryView, detached: Detached
+        self,
+        kin: Kin,
+        grid: Path,
+        pool: NodePool,
+        session: Session,
+        tickets: Tickets,
+        registry: RegistryView,
+        detached: Detached,
+        *,
+        away: Away,
     ) -> None:
         spec = kin.parent.spec
         super().__init__(
@@ -120,6 +135,7 @@ class _Core(AgentCore):
             user=spec.user,
             grid=grid,
             pool=pool,
+            away=away,
             vouch=functools.partial(vouch, session, pool),
             carrier=native("session-carrier"),
             tickets=tickets,
@@ -230,12 +246,12 @@ class _Api(JobsApi):
 class JobAgent:
     """The agent of one job. Make it by `open`."""
 
-    def __init__(self, parent: Parent, session: Session, fabric: Fabric, grid: Path) -> None:
+    def __init__(self, parent: Parent, session: Session, fabric: Fabric, grid: Path, paused_s: Callable[[], float]) -> None:
         self._parent = parent
         self._session = session
         self._fabric = fabric
         self._shell: JobDesk | None = None
-        kin = Kin(parent)
+        kin = Kin(parent, paused_s)
         self._registry = RegistryView(session.cda, keeps_connection=False, session=session, is_large=lambda: is_large(fabric))
         self.pool = NodePool(
             session.issued.trust,
@@ -246,7 +262,9 @@ class JobAgent:
         )
         tickets = Tickets(session, self.pool, core_nodes=self._registry.core_nodes)
         detached = _Detached(kin, fabric, session, tickets, self._registry)
-        self._core = _Core(kin, grid, self.pool, session, tickets, self._registry, detached)
+        notice = functools.partial(noticing.record, grid, parent.spec.vo, parent.spec.job, is_advice=False)
+        self.away = Away(self.pool, fabric.confirm, self._registry, repeats_parts=parent.repeats_parts, notice=notice)
+        self._core = _Core(kin, grid, self.pool, session, tickets, self._registry, detached, away=self.away)
         self._beside = Tasks()
         self._api = _Api(kin, self._core, detached, self._whoami, ask_cda=self._ask_cda, beside=self._beside)
         session.tell(self._renewed)
@@ -255,9 +273,9 @@ class JobAgent:
         self._beside.start(whereabouts.follow(session, fabric, grid), "where core nodes are")
 
     @classmethod
-    async def open(cls, parent: Parent, session: Session, grid: Path) -> JobAgent:
+    async def open(cls, parent: Parent, session: Session, grid: Path, paused_s: Callable[[], float]) -> JobAgent:
         """Connect. If an attempt of the job was lost, return only when what that one had started has ended."""
-        agent = cls(parent, session, await session.fabric(), grid)
+        agent = cls(parent, session, await session.fabric(), grid, paused_s)
         try:
             if parent.again:
                 await agent._end_left_overs()
@@ -269,7 +287,12 @@ class JobAgent:
     @property
     def is_void(self) -> bool:
         """Whether its credentials have ended without new ones."""
-        return self._session.is_over
+        return time.time() >= self._session.credentials.expires_at
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether it has a link to the fabric."""
+        return self._fabric.has_link
 
     async def _ask_cda(self, method: str, params: Mapping[str, Any]) -> Any:
         return await self._session.cda.call(method, params)

@@ -21,14 +21,17 @@ import msgspec
 
 from xtreemos.aem.agent import children
 from xtreemos.aem.agent.children import JobAgent, JobSession
-from xtreemos.aem.agent.commands import dispatch
+from xtreemos.aem.agent.commands import dispatch, table
 from xtreemos.aem.agent.commands.invocation import error_output
 from xtreemos.aem.agent.ghost.ghosts import GHOSTS_MAX, GhostServer
 from xtreemos.aem.agent.ghost.ports import Done, GoTo, Hello, NotMine, Run
+from xtreemos.aem.agent.runs import noticing
+from xtreemos.aem.manager.model import GONE_S
 from xtreemos.aem.scheduling.family import Parent
-from xtreemos.errors import TryLater, Unreachable, XosError
+from xtreemos.errors import EXIT_UNREACHABLE, TryLater, Unreachable, XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.cancelling import Tasks, cancel_all
+from xtreemos.foundation.clocks import span
 from xtreemos.foundation.daemon import run_server
 from xtreemos.vo.children import prove
 from xtreemos.vo.client import Issued
@@ -41,6 +44,7 @@ log = logging.getLogger("xtreemos.aem.agent.jobsagent")
 
 PATIENCE_S: Final = 60.0
 """So long a job waits for its credentials: a core node may have died, or a daemon be starting."""
+PATIENT_COMMANDS: Final = frozenset({"run", "sub", "wait"})
 AGAIN_S: Final = 0.5
 ASK_S: Final = 30.0
 LOOK_S: Final = 1.0
@@ -65,6 +69,7 @@ class Calling:
         self._opening: asyncio.Task[JobAgent] | None = None
         self._needed_s = time.monotonic()
         self._has_ended = False
+        self._paused_s = 0.0
 
     def take(self, connection: socket.socket) -> None:
         """Serve a ghost."""
@@ -80,20 +85,39 @@ class Calling:
         return task.result() if task is not None and task.done() and not task.cancelled() and task.exception() is None else None
 
     async def agent(self) -> JobAgent:
-        """Return the job's agent. One that could not be made, or has lost its credentials, is made anew."""
-        opened = self._opened()
-        if self._opening is None or (self._opening.done() and (opened is None or opened.is_void)):
-            self._opening = asyncio.create_task(self._open(opened), name=f"agent of {self._parent.key}")
-        return await asyncio.shield(self._opening)
+        """Return the job's agent. One whose credentials have expired is kept, because it follows children, and renews them itself."""
+        if self._opening is None or (self._opening.done() and self._opened() is None):
+            self._opening = asyncio.create_task(self._open(), name=f"agent of {self._parent.key}")
+        agent, end_s = await asyncio.shield(self._opening), time.monotonic() + PATIENCE_S
+        while agent.is_void:
+            if time.monotonic() > end_s:
+                raise Unreachable(f"the credentials of job {self._parent.spec.job} have expired, and no core node renews them")
+            await asyncio.sleep(AGAIN_S)
+        return agent
 
-    async def _open(self, before: JobAgent | None) -> JobAgent:
-        if before is not None:
-            await before.close()
+    async def _connected_agent(self) -> JobAgent:
+        """Return the job's agent when it reaches the fabric. A script would fail with its command, so that waits out an outage."""
+        spec, began_s, has_said = self._parent.spec, time.monotonic(), False
+        limit_s = spec.lost_after_s or GONE_S
+        while time.monotonic() - began_s < limit_s:
+            try:
+                if (agent := await self.agent()).is_connected:
+                    return agent
+            except XosError as error:
+                if error.exit_code != EXIT_UNREACHABLE:
+                    raise
+            if not has_said and time.monotonic() - began_s > QUIET_S:
+                has_said, text = True, f"an xos command cannot reach the grid; waiting up to {span(limit_s)}"
+                await noticing.record(self._process.grid, spec.vo, spec.job, text, is_advice=False)
+            await asyncio.sleep(AGAIN_S)
+        return await self.agent()
+
+    async def _open(self) -> JobAgent:
         grid, end_s = self._process.grid, time.monotonic() + PATIENCE_S
         while True:
             try:
                 session = JobSession(load_grid(grid).entry(self._parent.spec.vo), await self._credentials(), self._credentials)
-                return await JobAgent.open(self._parent, session, grid)
+                return await JobAgent.open(self._parent, session, grid, lambda: self._paused_s)
             except XosError as error:
                 log.info("%s has no agent yet: %s", self._parent.key, error)
                 if not error.retry or time.monotonic() > end_s:
@@ -101,7 +125,8 @@ class Calling:
             await asyncio.sleep(AGAIN_S)
 
     async def _credentials(self) -> Issued:
-        return await self._process.credentials(self._parent)
+        issued, self._paused_s = await self._process.credentials(self._parent)
+        return issued
 
     def _is_of_shell(self, hello: Hello) -> bool:
         return bool(self._parent.shell) and hello.argv[1:2] in ((b"caught",), (b"far",))
@@ -131,7 +156,8 @@ class Calling:
             if self._is_of_shell(hello):
                 return await self._launch_in_shell(hello)
             children.check(hello)
-            agent = await self.agent()
+            waits = table.split_command(hello.words)[0].name in PATIENT_COMMANDS
+            agent = await (self._connected_agent() if waits else self.agent())
         except XosError as error:
             return Done(error.exit_code, b"", error_output(error, hello))
         return await agent.launch(hello)
@@ -143,7 +169,7 @@ class Calling:
         """Let go of what has not been needed for a while; tell whether that is all. `alone`: xosd is away, so nobody would tell of the job's end."""
         if self.ghosts.ghosts or (self._opening is not None and not self._opening.done() and not self._has_ended):
             self._needed_s = time.monotonic()
-        if self._parent.shell and (opened := self._opened()) is not None and opened.has_shell:
+        if (opened := self._opened()) is not None and (opened.has_shell or opened.away.has_jobs_to_end):
             self._needed_s = time.monotonic()
         quiet_s = time.monotonic() - self._needed_s
         if quiet_s > QUIET_S and (opened := self._opened()) is not None:
@@ -216,8 +242,8 @@ class JobsAgent:
             self._calling[key].ends()
         return {}
 
-    async def credentials(self, parent: Parent) -> Issued:
-        """Get credentials for a job, on fresh keys."""
+    async def credentials(self, parent: Parent) -> tuple[Issued, float]:
+        """Get credentials for a job, on fresh keys; also return by how many seconds they postpone its time limit."""
         if self._xosd is None or self._xosd.is_lost:
             raise Unreachable(f"xosd of node {self._node} does not answer")
         keys = SessionKeys.fresh()
@@ -225,7 +251,7 @@ class JobsAgent:
         params = {"attempt": parent.key, "keys": keys.public().to_bytes(), "proofs": proofs.to_bytes()}
         answer = await self._xosd.call("credentials", params, timeout_s=ASK_S)
         trust = open_document(answer["document"], root_sha256=answer["root"], vo=self._vo)
-        return Issued(keys, Credentials.from_bytes(answer["credentials"]), trust)
+        return Issued(keys, Credentials.from_bytes(answer["credentials"]), trust), float(answer.get("paused_s", 0))
 
 
 def main() -> int:

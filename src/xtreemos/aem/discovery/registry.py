@@ -158,6 +158,8 @@ class RegistryView:
         self._default_image = ""
         self.clusters: Collection[str] = ()
         """The names of the VO's clusters, which came with the last standing `--on`."""
+        self.lost_after_s: float | None = None
+        """Likewise the VO's `--lost-after`, if it has one."""
         self._is_closing, self._spent_budget = False, ""
         self._has_rules = Cached(self._fetch_has_rules, clock_s)
 
@@ -324,6 +326,7 @@ class RegistryView:
         self._default_image = str(answer.get("image", self._default_image))  # a core node of an earlier version says nothing
         self._is_closing, self._spent_budget = bool(answer.get("closing")), str(answer.get("spent", ""))
         self.clusters = frozenset(answer.get("clusters", ()))
+        self.lost_after_s = answer.get("lost_after_s")
         return str(answer["where"])
 
     async def _fetch_images(self) -> Mapping[str, OfferedImage]:

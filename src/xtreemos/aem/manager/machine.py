@@ -514,7 +514,9 @@ class Machine:
         want_facts, wanted = node.facts_id != report.facts_id, self._demand_on(node)
         message = ReportReply(self.epoch, acks, want_facts=want_facts, ahead_s=self._most_ahead_s(), moves=True, wanted=wanted, credits_freezes=True, knows_programs=True)
         message = msgspec.structs.replace(message, is_large=self.directory.is_large(self._now_s), superseded=self._superseded(node, live))
-        self._send.append(AnswerNode(reply, message))
+        asked = report.anchors[: model.ANCHORS_MAX]
+        anchors = [parallel.anchor_silence_s(self._jobs.get(job), attempt, self._nodes, self._now_s) for job, attempt in asked]
+        self._send.append(AnswerNode(reply, msgspec.structs.replace(message, anchors=anchors)))
 
     def _pass_fence(self, node: NodeView, fence: int) -> None:
         """Take an epoch above a node's fence. If we are deposed, this turn's append fails. Otherwise the log was restored from a backup."""

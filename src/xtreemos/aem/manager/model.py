@@ -43,6 +43,7 @@ LEASE_MARGIN_S = 8.0
 """What the manager waits on top: clock rates, the node's next look at its clock, a daemon restart, the file calls under way."""
 GONE_S = 3600.0
 """After this the attempts of a silent node are reported lost, although they may still run there; a job may say otherwise (`lost_after_s`)."""
+ANCHORS_MAX = 4096
 RESEND_S = 2.0
 """An order that was not confirmed is sent again after this."""
 TURN_WAIT_S = 0.5
@@ -514,6 +515,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The highest epoch that the node has obeyed."""
     freezes: bool = False
     """The node freezes an attempt at the end of its lease. Other nodes kill it."""
+    anchors: list[tuple[str, int]] = []
+    """The attempts from which the node's foreground jobs and parts descend (`JobSpec.anchor`), at most ANCHORS_MAX."""
 
 
 class ReportReply(msgspec.Struct, frozen=True, array_like=True):
@@ -539,6 +542,8 @@ class ReportReply(msgspec.Struct, frozen=True, array_like=True):
     """Askers find the node through the manager's table, which wants `Report.changes`."""
     superseded: list[tuple[str, int]] | None = None
     """The attempts in `Report.live` that must not be thawed. None: a manager of an earlier release, which confirms no attempt."""
+    anchors: list[float | None] = []
+    """For each of `Report.anchors`, the seconds since its node's last report; None if that attempt is over."""
 
     def __post_init__(self) -> None:
         if not all(is_one_job(one.resources) and one.jobs > 0 for one in self.wanted):

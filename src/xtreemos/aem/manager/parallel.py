@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from xtreemos.aem.course import Parts
-from xtreemos.aem.manager.model import NAME_CHARS_MAX, PartsEnd
+from xtreemos.aem.manager.model import NAME_CHARS_MAX, PartsEnd, State
 from xtreemos.aem.manager.placement import Job, NodeView, full_nodes, with_holds
 from xtreemos.aem.scheduling.fit import explain
 from xtreemos.aem.scheduling.model import Obstacle
@@ -37,6 +37,20 @@ def too_few(job: Job, parts: Parts, nodes: Mapping[str, NodeView], held: Mapping
     if (missing := parts.count - sum(one.refusal is None for one in verdicts)) <= 0:
         return None
     return Waiting(functools.partial(_why, parts.count, verdicts), functools.partial(_awaited, missing, verdicts))
+
+
+def anchor_silence_s(job: Job | None, attempt: int, nodes: Mapping[str, NodeView], now_s: float) -> float | None:
+    """Return an entry of `ReportReply.anchors`: for how long the node of an attempt has been silent, or None if the attempt is over."""
+    if job is None or job.row.state is State.HANDED:
+        return 0.0  # another site's manager knows
+    row = job.row
+    if row.attempt != attempt or row.state is State.ENDED or (node := nodes.get(row.node or row.left_on)) is None:
+        return None
+    if row.state is State.QUEUED and job.parts is not None:  # its parts may hold the room that the next attempt waits for
+        refusals = (one.verdict(job.part).refusal for one in nodes.values() if one.is_fresh(now_s) and not one.member)
+        if sum(refusal is None or refusal.is_busy for refusal in refusals) >= job.parts.count:
+            return None
+    return now_s - node.last_s
 
 
 def _awaited(missing: int, verdicts: list[Verdict]) -> frozenset[str]:

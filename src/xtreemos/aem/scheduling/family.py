@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.aem import keep
-from xtreemos.aem.jobspec import Ancestor, BadSpec, JobSpec, both
+from xtreemos.aem.jobspec import Ancestor, Anchor, BadSpec, JobSpec, both
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import filescope
 from xtreemos.names import DEPTH_MAX
@@ -35,6 +35,17 @@ class Parent(msgspec.Struct, frozen=True):
     def key(self) -> str:
         """The attempt's name on its node."""
         return f"{self.spec.job}.{self.attempt}"
+
+    @property
+    def repeats_parts(self) -> bool:
+        """Whether it holds a detached parallel job that certainly gets another attempt if a part is lost."""
+        course = self.spec.course
+        return course is not None and course.parts is not None and (course.always or self.attempt <= self.spec.retry)
+
+    @property
+    def anchor(self) -> Anchor | None:
+        """The anchor of its foreground children."""
+        return Anchor(self.spec.job, self.attempt, self.spec.retry > 0) if self.spec.detached else self.spec.anchor
 
     @property
     def line(self) -> tuple[Ancestor, ...]:
@@ -65,6 +76,7 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
         wish,
         within=wish.within or own.within,
         ancestors=parent.line,
+        anchor=None if wish.detached else parent.anchor,
         volumes=volumes,
         cpus=_least(wish.cpus, own.cpus),
         memory_bytes=_least(wish.memory_bytes, own.memory_bytes),
@@ -72,6 +84,7 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
         where=wish.where if own.where in (None, wish.where) else both(wish.where, f"({own.where})"),
         reservation=wish.reservation or own.reservation,
         file_timeouts=wish.file_timeouts or own.file_timeouts,
+        lost_after_s=wish.lost_after_s or (None if wish.detached else own.lost_after_s),
         nice=max(wish.nice, own.nice),
         rlimits=wish.rlimits
         | {name: _within(wish.rlimits.get(name), hard) for name, (_soft, hard) in own.rlimits.items() if hard != UNLIMITED},

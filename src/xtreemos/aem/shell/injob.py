@@ -17,6 +17,7 @@ from typing import Any
 from xtreemos.aem import spread
 from xtreemos.aem.agent.ghost.ports import Done, Hello, Launcher, NotMine, Run
 from xtreemos.aem.agent.runs.core import AgentCore
+from xtreemos.aem.agent.runs.outage import PROMPT_S
 from xtreemos.aem.agent.runs.remote import RemoteRun
 from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool
@@ -133,6 +134,7 @@ class JobDesk(Desk):
             return {"catalogue": folder.of_vo.read_text(encoding="utf-8")}
 
         self._retry, self._node = parent.spec.retry, parent.node
+        self._lost_after_s = parent.spec.lost_after_s
         self._has_told_refusal = False
         folder, self._sandbox = JobFolder(Path(parent.shell)), SandboxFiles(f"/proc/{pid}/root")
         learning = Learning(folder, core.user, core.vo, survey, settings, own=folder.path, spreads=parent.spec.spreads)
@@ -167,6 +169,8 @@ class JobDesk(Desk):
         chosen = super()._options(far, command, hello)
         if far.program in LAUNCHERS and not far.options:
             chosen = dataclasses.replace(chosen, spread=True, local_shm=True)  # it keeps this job's shared memory
+        if "PARALLEL_SEQ" in command.env:  # GNU parallel repeats failed commands itself
+            chosen = dataclasses.replace(chosen, lost_after_s=chosen.lost_after_s or self._lost_after_s or PROMPT_S)
         if not self._retry or chosen.retry or chosen.keep_s is not None or hello.descriptors is None:
             return chosen
         output = os.fstat(hello.descriptors[1])

@@ -431,7 +431,7 @@ class LocalJobs:
             has_display=spec.display, volumes=spec.volumes, part=spec.part, service=spec.service, gpus=spec.gpu_count,
             ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives, into=spec.into, use=Use.of(spec, time.time()),
             expected=self.ledger.expected_of(spec), pipes=spec.pipes, cards=self.ledger.cards_for(spec, f"{spec.job}.{attempt}"),
-            within=spec.within, away_s=spec.away_s if spec.may_wait else 0.0,
+            within=spec.within, away_s=0.0 if spec.detached else spec.away_s, anchor=spec.anchor,
         )  # fmt: skip
         self.live[running.key] = running
         self.ledger.note_start(running)
@@ -718,7 +718,7 @@ class LocalJobs:
         wanted = {"offsets": params.get("offsets") or {}, "steal": bool(params.get("steal")), "carry": params.get("carry")}
         running.attach(call)
         try:
-            with self._followers.following(call.peer, waits=bool(running.away_s and self.away_bounds().wait_s)):
+            with self._followers.following(call.peer, waits=bool(running.agent_roams and self.away_bounds().wait_s)):
                 line = await self._lines.open(running, wanted, is_starter="steal" not in params)
                 result = running.told(await self._lines.join(call, line, running.key))
             # The caller is told first: should this daemon die now, jobd still has the end, and recovery records it.
@@ -819,7 +819,7 @@ class LocalJobs:
         if running.is_frozen:  # agents of earlier versions know no other state for a job that stands still
             why = self.facts(running.vo).get(WITHHELD) or "is lent again"
             if running.is_frozen_for(SuspendedFor.LEASE):
-                why = "has no contact with the " + ("job manager" if running.detached else "job's agent")
+                why = "has no contact with the " + ("job manager" if running.detached else "job's agent or parent")
             return status.having(state="stopped", frozen=True, reason=f"frozen: node {self.node} {why}")
         return status.having(reason=f"left: {running.left}") if running.left else status
 

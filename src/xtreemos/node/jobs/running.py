@@ -10,15 +10,16 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from xtreemos.aem.jobspec import Ancestor, Part, Pipes
+from xtreemos.aem.jobspec import Ancestor, Anchor, Part, Pipes
 from xtreemos.aem.scheduling.family import ancestors_in
 from xtreemos.aem.scheduling.holds import Use
 from xtreemos.aem.scheduling.model import NOTHING, Resources
 from xtreemos.foundation.clocks import boot_clock_s, span
 from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.jobd.model import SuspendedFor, Suspension
-from xtreemos.foundation.jobd.reasons import REASON_FENCED
+from xtreemos.foundation.jobd.reasons import HUNG_UP, REASON_FENCED, REASON_ORPHANED
 from xtreemos.node.jobs.lease import Lease
+from xtreemos.vo.model import AWAY_S_MAX
 
 if TYPE_CHECKING:
     from xtreemos.fabric.rpc import ClientCall, ServerCall
@@ -37,9 +38,9 @@ class AwayBounds:
 
     def backlog_bytes(self, new: Running, live: Iterable[Running]) -> int:
         """Return the buffer for each output of a new job. Ended jobs keep theirs without a slot, so their number needs its own bound."""
-        if not (new.away_s and self.wait_s):
+        if not (new.agent_roams and self.wait_s):
             return 0
-        unread = sum(1 for one in live if one.away_s and one.exit is not None and (one.vo, one.user) == (new.vo, new.user))
+        unread = sum(1 for one in live if one.agent_roams and one.exit is not None and (one.vo, one.user) == (new.vo, new.user))
         return self.output_bytes if unread < UNREAD_MAX else 0
 
 
@@ -95,6 +96,7 @@ class Running:
     is_leaving: bool = False
     """Jobd was told to end it, for it goes on elsewhere."""
     ancestors: tuple[Ancestor, ...] = ()
+    anchor: Anchor | None = None
     again: bool = False
     """An attempt before it may have run, and it starts from the beginning."""
     into: str = ""
@@ -134,6 +136,11 @@ class Running:
     def take_suspension(self, row: dict[str, Any]) -> None:
         """Take from a row of jobd whether it is frozen. A jobd of an earlier version does not say."""
         self.suspension = msgspec.convert(row.get("suspension", {}), Suspension)
+
+    @property
+    def agent_roams(self) -> bool:
+        """Whether it is a plain job of a machine that sleeps and pays for packets, as the length of its wait shows."""
+        return self.away_s >= AWAY_S_MAX and not (self.leased or self.part)
 
     @property
     def container(self) -> str:
@@ -199,7 +206,7 @@ class Running:
 
     def abandoned(self, waited_s: float = 0.0) -> None:
         """It has to end because its agent stays away."""
-        told = f"hung up: its node waits only {span(waited_s)} for a machine that is away" if self.away_s else ""
+        told = f"{HUNG_UP} {span(waited_s)} for a machine that is away" if self.away_s else ""
         self.why = self.why or (REASON_FENCED if self.leased else told)
 
     def swap_net(self, netns: str | None) -> str | None:
@@ -258,7 +265,7 @@ class Running:
         """Return jobd's last word about it, with the reason if we know one."""
         record = result.get("exit") if isinstance(result, dict) else None
         if (
-            self.why and record and (self.why != REASON_FENCED or record.get("signal") == SIGKILL)
+            self.why and record and (self.why not in (REASON_FENCED, REASON_ORPHANED) or record.get("signal") == SIGKILL)
         ):  # else it ended by itself just before
             record["reason"] = self.why
         if record:
@@ -293,7 +300,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "ancestors": running.ancestors, "again": running.again, "into": running.into, "within": running.within, "spare": running.spare, "cpu_before_s": running.cpu_before_s,
         "use": msgspec.to_builtins(running.use), "volumes": running.volumes, "cores": running.cores, "gpus": running.gpus,
         "cards": running.cards, "expected": (running.expected.cpus, running.expected.memory_bytes), "pipes": msgspec.to_builtins(running.pipes),
-        "away_s": running.away_s,
+        "away_s": running.away_s, "anchor": msgspec.to_builtins(running.anchor),
     }  # fmt: skip
 
 
@@ -325,6 +332,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         drop_connections=bool(meta.get("drop_connections")),
         arrives=str(meta.get("arrives", "")) if row.get("state") == "held" else "",
         ancestors=ancestors_in(meta.get("ancestors")),
+        anchor=msgspec.convert(meta.get("anchor"), Anchor | None),
         again=bool(meta.get("again")),
         into=str(meta.get("into", "")),
         within=str(meta.get("within", "")),

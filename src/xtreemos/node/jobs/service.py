@@ -215,7 +215,12 @@ class JobService(Component):
 
     async def wait(self, call: ServerCall) -> Any:
         """`job.wait {job, attempt?}` of a user: the exit record of a job, when it has ended."""
-        running = self._find(call)
+        try:
+            running = self._find(call)
+        except NoSuchJob:
+            if (record := self._former_exit(call)) is None:
+                raise
+            return record
         while running.exit is None:
             await self.jobs.wait_change()
         return running.exit

@@ -23,7 +23,7 @@ LEAVE_S: Final = 20.0
 LOCK_S: Final = 60.0
 """A job that holds a lock on a file of the grid has this long to release it before it is frozen."""
 FINISH_S: Final = 300.0
-"""A job that starts jobs runs on if its `--time` ends this soon after the machine has ceased to be lent. Frozen, it would lose its credentials."""
+"""A job that starts jobs runs on if its `--time` ends this soon after the machine has ceased to be lent. Frozen, it may lose its credentials."""
 KEEP_S: Final = 3600.0
 """The longest interval between checkpoints that a node chooses for `--keep`."""
 

@@ -15,7 +15,6 @@ from typing import Any
 
 from xtreemos.aem.scheduling.model import WITHHELD
 from xtreemos.errors import XosError
-from xtreemos.foundation.clocks import span
 from xtreemos.foundation.jobd.model import SuspendedFor
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.local import LocalJobs
@@ -29,7 +28,6 @@ log = logging.getLogger(__name__)
 LOOK_S = 1.0
 UNRESTRICTED_LOOK_S = 5.0
 UNREADABLE = "is not lent until its owner has corrected a setting"
-EXPIRES = "can use `xos` commands only for another {}: its credentials expire with its --time, even while it is frozen"
 OLD_JOBD = "jobs cannot be frozen, because jobd is of an earlier version; type `xos up --restart` while the node has no jobs"
 
 
@@ -150,11 +148,9 @@ class Lending(Component):
                 for one in self._members(running):
                     advice = f"; Ctrl-C has to wait, but `xos kill {one.job}` ends it" if is_to_freeze and one.tty else ""
                     self._jobs.say(one, f"job {one.job} {told}{advice}")
-                    if is_to_freeze and 0 < (left_s := self._credentials_s(one)) < math.inf:
-                        self._jobs.say(one, f"job {one.job} {EXPIRES.format(span(left_s))}")
 
     def _credentials_s(self, running: Running) -> float:
-        """Return `Guest.credentials_s`. A job's credentials expire with its `--time` by the clock, whether it is frozen or not."""
+        """Return `Guest.credentials_s`. A core node of release 0.3 ends them with `--time` by the clock, even for a frozen job."""
         ends_at = running.use.ends_at
         return ends_at - time.time() if ends_at and self._jobs.ledger.is_driver(running) else math.inf
 

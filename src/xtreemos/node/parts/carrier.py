@@ -181,19 +181,21 @@ class Carrier:
                     os.write(self._tun, packet)
         return self._tun >= 0
 
-    async def _linger(self) -> None:
-        """Carry the last packets of a part that has ended. Who is to get them may stand still just now, and be moved."""
-        end_s = time.monotonic() + LINGER_S
-        self._busy_s = time.monotonic()
+    async def _linger(self, outage_s: float) -> None:
+        """Carry the last packets of a part that has ended. Who is to get them may stand still just now, be moved, or be unreachable."""
+        began_s = self._busy_s = time.monotonic()
+        end_s = began_s + LINGER_S
         while (left_s := min(end_s, self._busy_s + QUIET_S) - time.monotonic()) > 0:
             await asyncio.sleep(left_s)
-            if unsettled(netsockets.tcp_table(self.direct.netns), self._numbers) & set(self.roster.living):
+            if receivers := unsettled(netsockets.tcp_table(self.direct.netns), self._numbers) & set(self.roster.living):
                 self._busy_s = time.monotonic()
+                if receivers - self._links.keys():
+                    end_s = min(self._busy_s, began_s + outage_s) + LINGER_S
 
-    async def close(self, move: Move | None) -> None:
-        """The part has ended, or made that move: tell the others, and then carry no more."""
+    async def close(self, move: Move | None, outage_s: float = 0.0) -> None:
+        """The part has ended, or made that move: tell the others, and then carry no more. Its last packets wait `outage_s` for a link."""
         if move is None:
-            await self._linger()
+            await self._linger(outage_s)
         tell = self.tell if move or (self.part.is_late and self.nodes[0]) else self.tell_unannounced
         await tell(self.roster.after(move) if move else self.roster.without(self.part.index))
         asyncio.get_running_loop().remove_reader(self._tun)

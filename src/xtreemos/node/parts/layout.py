@@ -47,6 +47,7 @@ def variables(part: Part, slots: int = 0) -> dict[str, str]:
         "XOS_PART": str(part.index), "XOS_PARTS": str(part.count), "XOS_RSH": RSH, "XOS_HOSTFILE": HOSTFILE,
         "OMPI_MCA_plm_rsh_agent": RSH, "OMPI_MCA_orte_default_hostfile": HOSTFILE,
         "PRTE_MCA_plm_ssh_agent": RSH, "PRTE_MCA_prte_default_hostfile": HOSTFILE,
+        "OMPI_MCA_oob_tcp_keepalive_time": "0", "PRTE_MCA_oob_tcp_keepalive_time": "0",  # else an outage of 3 minutes may end the job
         "HYDRA_LAUNCHER": "rsh", "HYDRA_LAUNCHER_EXEC": RSH, "HYDRA_HOST_FILE": SLOTS_FILE if slots else HOSTFILE,
         "PET_NNODES": str(part.count), "PET_NODE_RANK": str(part.index), "PET_MASTER_ADDR": "p0",
         "DASK_SCHEDULER_ADDRESS": "tcp://p0:8786",

@@ -94,6 +94,10 @@ class Parts(JobHook, Component):
                 raise TryLater(f"node {self._jobs.node} has no addresses for more than {NARROW_PARTS_MAX} parts")
             await asyncio.to_thread(jobnet.confine_sources, netns, ranges.parts)
         await asyncio.to_thread(jobnet.add_tun, netns, DEVICE, ranges, part.index)
+        try:
+            netsockets.extend_tcp_timeouts(netns, start.running.away_s)
+        except OSError as error:  # /proc/sys is read-only in some containers
+            log.info("%s keeps the kernel's TCP timeouts: %s", start.running.key, error)
         self._tuns[netns] = self._open_tun(netns)
         hosts = next((one.source for one in sandbox.work if one.target == "/etc/hosts"), "/etc/hosts")
         return dataclasses.replace(
@@ -143,8 +147,9 @@ class Parts(JobHook, Component):
 
     async def _close(self, running: Running, carrier: Carrier) -> None:
         to = moved_to(running.exit)
+        outage_s = min(running.away_s, self._jobs.away_bounds().wait_s) if (running.exit or {}).get("code") == 0 else 0.0
         try:
-            await carrier.close(Move(carrier.part.index, running.attempt + 1, to.node) if to else None)
+            await carrier.close(Move(carrier.part.index, running.attempt + 1, to.node) if to else None, outage_s)
         finally:
             del self._carriers[running.key], self._ending[running.key], self._carried[running.key]
         if self._pool_of(running, carrier.part) is None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -27,7 +27,7 @@ from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import children
 from xtreemos.vo.audit import AuditRecord
 from xtreemos.vo.limits import bounds_of
-from xtreemos.vo.model import Proofs, PublicKeys
+from xtreemos.vo.model import AWAY_S_MAX, Proofs, PublicKeys
 
 VOUCH_S: Final = 15.0
 OPEN: Final = frozenset({"ping", "grid.facts", "job.list", "reserve.list", "relay.open", "run.carry", "files.delegate", "cda.trust", "cda.node_list", "cda.standing_on", "cda.images", "cda.temporary_vo", "policy.ask", "site.ask", "site.submit", "rss.nodes", "attr.set", "site.token", "site.registry"})
@@ -59,6 +59,8 @@ class Asked(msgspec.Struct, frozen=True):
     proofs: bytes
     submission: bytes = b""
     ticket: bytes = b""
+    paused_s: Annotated[float, msgspec.Meta(ge=0, le=AWAY_S_MAX)] = 0.0
+    """The time that does not count against the job's `--time`."""
 
 
 class Rights:
@@ -81,10 +83,11 @@ class Rights:
             raise NoSuchJob("the job has ended")
         word = {"submission": submission_of(self._jobs, running)} if running.detached else {"ticket": await self._ticket(running)}
         params = {"job": running.job, "keys": call.params.get("keys"), "proofs": call.params.get("proofs"), **word}
+        paused = {"paused_s": min(running.suspension.here_s(time.time()), AWAY_S_MAX)}
         runtime = self._vos[running.vo]
         for _ in range(TRIES_EACH * len(runtime.entry.endpoints)):  # a grid is upgraded machine by machine
             try:
-                return {**await runtime.ask_core("job.credentials", params), "root": runtime.issued.trust.root_sha256}
+                return {**await runtime.ask_core("job.credentials", params | paused), **paused, "root": runtime.issued.trust.root_sha256}
             except RemoteError as error:
                 if error.code != NoSuchMethod.code:
                     raise
@@ -129,7 +132,7 @@ class Rights:
     # -- on a core node --------------------------------------------------------------------------------------------------
 
     async def issue(self, call: ServerCall) -> Any:
-        """`job.credentials {job, keys, proofs, submission?, ticket?}` of a node: `{credentials, document}` by which a job that runs there starts jobs. Core nodes only."""
+        """`job.credentials {job, keys, proofs, submission?, ticket?, paused_s?}` of a node: `{credentials, document}` by which a job that runs there starts jobs. Core nodes only."""
         runtime = self._vos[call.caller.vo]
         runtime.require_core()
         try:
@@ -140,7 +143,7 @@ class Rights:
         desk = (await runtime.served_cda()).desk
         try:
             word = await _word(runtime, asked, call.caller.name)
-            made = await children.issue(desk, word, keys, proofs)
+            made = await children.issue(desk, word, keys, proofs, paused_s=asked.paused_s)
         except XosError as error:
             if not error.retry:
                 runtime.admission.refuse(str(call.caller), call.method, error.message, call.caller.address)

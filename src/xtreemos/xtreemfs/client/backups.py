@@ -43,6 +43,10 @@ class ManifestIdentities:
         """See `Identities`."""
         return (pb.CORE_TICKET,)
 
+    def awaits_ticket(self, uid: int) -> bool:  # noqa: ARG002  # the interface
+        """See `Identities`."""
+        return False
+
     def at_work(self) -> Iterable[int]:
         """See `Identities`."""
         return ()

@@ -21,7 +21,7 @@ from xtreemos.errors import RemoteError
 from xtreemos.fabric.rpc import Peer
 from xtreemos.xtreemfs import calls, protocol
 from xtreemos.xtreemfs.client.session.connection import Link, is_busy
-from xtreemos.xtreemfs.errors import TicketRefused
+from xtreemos.xtreemfs.errors import FsError, TicketRefused
 from xtreemos.xtreemfs.fuse import acl
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import FIRST_PRINCIPAL, NOBODY, Principal, volume_of
@@ -31,6 +31,7 @@ log = logging.getLogger(__name__)
 
 ACTOR_MARGIN_S = 30  # an actor is asked for anew so long before its ticket ends
 TICKETS_SHOWN = 4  # of one user, one after the other, if the MRC refuses
+SHOW_AGAIN_S = 10  # while a ticket is awaited; the MRC audits each refusal
 _OF_SITE = "jobs of site"
 _CHILDREN: Final = "children"
 # Principals' numbers end where this begins, as do a node's accounts.
@@ -47,6 +48,9 @@ class Identities(Protocol):
 
     async def tickets(self, uid: int) -> Sequence[bytes]:
         """Return the tickets of the user who works here as local `uid`, the best first; none if nobody does (rights of a stranger)."""
+
+    def awaits_ticket(self, uid: int) -> bool:
+        """Tell whether the ticket of a user's foreground job has expired, and the job's agent may still bring a new one."""
 
     def at_work(self) -> Iterable[int]:
         """Return the local uids of all members of whom there are tickets."""
@@ -66,6 +70,10 @@ class PlainIdentities:
     async def tickets(self, uid: int) -> Sequence[bytes]:  # noqa: ARG002  # the interface
         """See `Identities`: no ticket is needed, the server knows the local root."""
         return ()
+
+    def awaits_ticket(self, uid: int) -> bool:  # noqa: ARG002  # the interface
+        """See `Identities`."""
+        return False
 
     def at_work(self) -> Iterable[int]:
         """See `Identities`."""
@@ -104,6 +112,7 @@ class Actors:
         self._principals = principals
         self._peer: Peer | None = None
         self._acting: dict[int, asyncio.Future[protocol.Acting]] = {}  # by local uid, or by volume id if plain
+        self._show_again_at: dict[int, float] = {}
         self._void: dict[int, dict[bytes, RemoteError]] = {}
         """Local uid -> the tickets of foreground children that this MRC has refused. Their jobs have ended, so they are not shown again."""
 
@@ -177,7 +186,16 @@ class Actors:
 
     async def _act(self, peer: Peer, uid: int, root_of: int) -> protocol.Acting:
         """Have a user act, and learn their number: what they make must be shown as theirs at once, or the kernel refuses them its chmod."""
-        acting = await self._show_best(peer, uid, root_of)
+        awaits = self._identities.awaits_ticket(uid)
+        if awaits and (self._clock() < self._show_again_at.get(uid, 0) or not await self._identities.tickets(uid)):
+            raise _not_renewed()
+        try:
+            acting = await self._show_best(peer, uid, root_of)
+        except RemoteError as error:  # the tickets of detached jobs that have ended
+            if not awaits:
+                raise
+            self._show_again_at[uid] = self._clock() + SHOW_AGAIN_S
+            raise _not_renewed() from error
         name = self._identities.name_of("u", uid) if not root_of else None
         if name is not None and acting.uid >= FIRST_PRINCIPAL:
             self._principals.learn((), (Principal("u", acting.uid, name),))
@@ -223,6 +241,11 @@ class Actors:
         """Return a new actor for one ticket. RemoteError as `mrc.act` refuses."""
         message = protocol.Act(ticket, root_of)
         return calls.answer_of(await peer.call("mrc.act", calls.params(message), timeout_s=10), protocol.Acting)
+
+
+def _not_renewed() -> RemoteError:
+    """Return the answer of a busy server, after which the caller asks again."""
+    return RemoteError(FsError(errno.EAGAIN, "the job's ticket has expired, and its agent has not renewed it yet").to_wire())
 
 
 def _kind_of(record: bytes) -> str:

@@ -1,46 +1,122 @@
-"""When a machine that is no node gives up on a node, and how timers and probes follow its network."""
+"""When an agent gives up on a node, and how timers and probes follow its network."""
 
 import asyncio
 import math
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from kits.virtualtime import run_virtual
-from xtreemos.aem.agent.runs.away import AGAIN_S_MAX, GONE_S, Away
-from xtreemos.errors import Unreachable
+from xtreemos.aem.agent.ghost.ports import Ended
+from xtreemos.aem.agent.runs.away import AGAIN_S_MAX, Away
+from xtreemos.aem.agent.runs.remote import Placement, RemoteRun
+from xtreemos.aem.discovery.nodes import Candidate
+from xtreemos.aem.jobspec import JobSpec, Part
+from xtreemos.errors import RemoteError
 from xtreemos.fabric.roundtrip import TRIP_S_MAX, RoundTrip
+from xtreemos.fabric.rpc import NoConnection
+from xtreemos.foundation import releases
 from xtreemos.node.jobs.followers import Followers
 from xtreemos.node.jobs.running import UNREAD_MAX, AwayBounds
 
+SPEC = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["true"])
+PART = Part(SPEC.job, 1, 2)
+NEVER = math.inf
+
+
+class Grid:
+    """A pool and a registry. The agent's own network works from `network_s` on, and the job's node n2 from `node_s` on."""
+
+    def __init__(self, network_s=0, node_s=NEVER, others=1, release=releases.CURRENT, lost_after_s=None, removed_s=NEVER):
+        self.network_s, self.node_s, self.removed_s, self.lost_after_s = network_s, node_s, removed_s, lost_after_s
+        self.others = [Candidate(f"m{n}", "", 0, free=n, running=1, facts={"release": str(release)}) for n in range(others)]
+        self.began_s = asyncio.get_running_loop().time()
+        self.signals = []
+
+    def now_s(self):
+        return asyncio.get_running_loop().time() - self.began_s
+
+    async def confirm(self):
+        if self.now_s() < self.network_s:
+            raise NoConnection("silence")
+
+    async def reach(self):
+        if self.now_s() < max(self.network_s, self.node_s):
+            raise NoConnection("silence")
+
+    async def ask(self, where, *_how):
+        await self.confirm()
+        return [] if where else self.others
+
+    async def lacks(self, _node):
+        return self.now_s() >= self.removed_s
+
+    async def call(self, _node, _method, params):
+        await self.reach()
+        self.signals.append(params["signal"])
+
+    def last_answers(self, _nodes):
+        return self.others[:1]
+
 
 @pytest.mark.parametrize(
-    ("network_s", "node_s", "ends_s", "why"),
+    ("job", "agent", "grid", "ends_s", "why"),
     [
-        (3600, 0, 3600, ""),
-        (3600, 3620, 3620, ""),
-        (3600, math.inf, 3600 + GONE_S, "node n2 is gone"),
-        (0, 60, GONE_S, "node n2 is gone"),
+        ({}, {}, {"node_s": 3000}, 3000, ""),
+        ({}, {}, {}, 3600, "for 1 h"),
+        ({}, {}, {"lost_after_s": 900}, 900, "for 15 min"),
+        ({"lost_after_s": 30}, {}, {"network_s": 99}, 30, "for 30 s"),
+        ({}, {}, {"removed_s": 60}, 60, "taken out of the VO"),
+        ({"lost_after_s": 30}, {"roams": True}, {"network_s": 7200, "node_s": 7220}, 7220, ""),
+        ({"lost_after_s": 30}, {"roams": True}, {"network_s": 7200}, 7230, "is gone"),
+        ({"retry": 1}, {}, {}, 200, "for 3 min"),
+        ({"retry": 1, "keep_s": 0}, {}, {}, 15, "for 15 s"),
+        ({"retry": 1, "keep_s": 0}, {}, {"network_s": 900, "node_s": 903}, 903, ""),
+        ({"retry": 1}, {}, {"others": 0, "node_s": 900}, 900, ""),
+        ({"retry": 1, "node": "n2"}, {}, {"node_s": 900}, 900, ""),
+        ({"part": PART}, {}, {"others": 2}, 3600, "for 1 h"),
+        ({"part": PART, "node": "n2"}, {"repeats_parts": True}, {"others": 2}, 200, "for 3 min"),
+        ({"part": PART}, {"repeats_parts": True}, {"node_s": 900}, 900, ""),
+        ({"part": replace(PART, lose_part=True)}, {}, {}, 30, "for 30 s"),
+        ({"part": PART}, {}, {"release": "0.3"}, 15, "for 15 s"),
     ],
 )
-def test_a_node_is_gone_only_if_the_grid_answers_without_it(network_s, node_s, ends_s, why):
+def test_a_job_that_has_run_for_200_s_is_given_up_early_only_if_that_helps(job, agent, grid, ends_s, why):
     async def scene():
-        clock_s = asyncio.get_running_loop().time
-        began_s = clock_s()
-
-        async def works_from(at_s):
-            if clock_s() - began_s < at_s:
-                raise Unreachable("silence")
-
-        async def ask(*_query):
-            return ["n2"] if clock_s() - began_s >= node_s else []
-
-        away = Away(SimpleNamespace(ask=ask), lambda: works_from(network_s))
-        return await away.wait_for("n2", lambda: works_from(max(network_s, node_s))), clock_s() - began_s
+        world, spec = Grid(**grid), replace(SPEC, **job)
+        away = Away(world, world.confirm, world, **agent)
+        timeouts = away.timeouts(spec, "n2", ran_s=200, can_repeat=spec.retry > 0)
+        return await away.wait_for(spec, "n2", timeouts, attach=world.reach, say=asyncio.Queue().put), world.now_s()
 
     told, took_s = run_virtual(scene())
-    assert told.partition(":")[0] == why
-    assert ends_s <= took_s <= ends_s + 2 * AGAIN_S_MAX
+    assert why in told if why else not told
+    assert ends_s <= took_s <= ends_s + min(ends_s / 10, 2 * AGAIN_S_MAX)
+
+
+@pytest.mark.parametrize(
+    ("signal_s", "ends_s", "end", "later"), [(0, 10, (None, 15), [1, 9]), (60, 60, (None, 15), [1, 9]), (None, 300, (75, None), [])]
+)
+def test_a_signal_or_a_node_that_returns_without_the_job_ends_the_wait(signal_s, ends_s, end, later):
+    async def scene():
+        world = Grid(node_s=300)
+
+        async def reattach(_node, _params):
+            await world.reach()
+            raise RemoteError({"code": "job-not-here"})
+
+        placement = Placement("n2", SimpleNamespace(receive=world.reach), 1)
+        run = RemoteRun(SPEC, placement, place=None, reattach=reattach, unwanted=None, retryable=True, away=Away(world))
+        if signal_s is not None:
+            await asyncio.sleep(signal_s)
+            await run.signal(15)
+        while not isinstance(event := await run.read(), Ended):
+            pass
+        took_s = world.now_s()
+        await asyncio.sleep(400)
+        return (event.exit["code"], event.exit["signal"]), took_s, world.signals
+
+    assert run_virtual(scene()) == (end, pytest.approx(ends_s, abs=AGAIN_S_MAX), later)
 
 
 def test_timeouts_follow_the_round_trip_within_bounds_and_never_on_a_node():
@@ -72,7 +148,7 @@ def test_a_connection_is_probed_often_while_any_of_its_jobs_may_be_fenced():
 
 def test_a_member_whose_ended_jobs_hold_many_buffers_gets_no_further_one():
     def job(user, record=None):
-        return SimpleNamespace(vo="demo", user=user, away_s=600, exit=record)
+        return SimpleNamespace(vo="demo", user=user, agent_roams=True, exit=record)
 
     bounds, live = AwayBounds(600, 16), [job("alice", {}), job("bob")] * UNREAD_MAX
     assert [bounds.backlog_bytes(job(user), live) for user in ("alice", "bob")] == [0, 16]

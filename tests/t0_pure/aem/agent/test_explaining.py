@@ -318,7 +318,7 @@ def test_a_foreground_job_that_waits_is_listed_explained_and_can_be_killed(line,
         assert "1 node (n1): it has booked 6G of its 8G" in (await agent.api.explain(status)).text()
         [ignored] = [one async for one in agent.api.signal([status.job], signal.SIGUSR1)]
         assert "has no effect" in ignored.warnings[0]
-        ending = asyncio.create_task(agent.api._exit_of(status))
+        ending = asyncio.create_task(agent.api._exit_of(status, asyncio.Queue().put))
         assert [one.error async for one in agent.api.signal([status.job], signal.SIGTERM)] == [None]
         while not isinstance(event := await waiting.read(), Ended):
             pass

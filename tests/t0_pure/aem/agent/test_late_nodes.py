@@ -275,7 +275,7 @@ def test_the_wait_for_children_outlasts_a_stall_of_their_node_or_the_parents(sta
 
 def test_a_job_of_this_session_is_not_unknown_while_its_node_counts_as_down():
     fabric = Fabric(down=["n2"], n2=NEVER)
-    fabric.core.runs[JOB] = SimpleNamespace(node="n2", is_waiting=False)
+    fabric.core.runs[JOB] = SimpleNamespace(node="n2", is_waiting=False, outage="")
     assert outcomes(JobFinder(fabric.core, NO_DETACHED).named([JOB]))[0][0] == f"no answer from n2; job {JOB} may be there"
 
 

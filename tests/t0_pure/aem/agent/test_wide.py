@@ -94,7 +94,7 @@ def test_a_job_without_a_spare_node_withdraws_all_parts_and_starts_when_there_is
 def test_a_signal_during_the_start_leaves_no_part():
     async def main():
         grid, called_off = LightGrid(WIDE), []
-        grid.agent.unwanted = lambda _call, spec: called_off.append(spec.node)
+        grid.agent.unwanted = lambda _call, _spec, node: called_off.append(node)
         run = grid.start(WIDE)
         await asyncio.sleep(3.5 * TRIP_S)
         await run.signal(signal.SIGINT)

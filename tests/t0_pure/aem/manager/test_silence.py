@@ -122,3 +122,14 @@ def test_a_frozen_job_is_shown_so_and_can_be_killed():
     bench.ask("kill", job=JOB)
     assert verdict(bench) == [(JOB, 1)]
     assert (waited_s(bench), bench.row(1).outcome) == (23, Outcome.KILLED)
+
+
+def test_the_node_of_a_child_hears_how_long_its_parent_is_silent_until_another_attempt_is_placed():
+    def heard(slots):
+        sent = bench.beat("n2", slots=slots, anchors=[(JOB, 1), (job_name(9), 1)])
+        return next(effect.message.anchors for effect in sent if isinstance(effect, AnswerNode))
+
+    bench = running(others=["n2"])
+    wait(bench, 30, ["n2"])
+    assert (bench.row(1).state, heard(slots=1)) == (State.QUEUED, [30, 0])
+    assert (bench.row(1).attempt, heard(slots=1)) == (2, [None, 0])

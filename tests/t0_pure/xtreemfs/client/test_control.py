@@ -30,6 +30,9 @@ class People:
     async def tickets(self, _uid):
         return self.valid
 
+    def awaits_ticket(self, _uid):
+        return False
+
     def at_work(self):
         return (7,)
 

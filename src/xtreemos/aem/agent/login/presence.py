@@ -1,7 +1,7 @@
 """A session on a machine that is no node, which sleeps, changes its network, and pays for every packet.
 
 - While a command runs, connections are watched as on a node.
-- While only programs run that their nodes wait for (`JobSpec.away_s`), their connections are pinged seldom.
+- While only programs run that hold no lease (`JobSpec.stands_alone`), their connections are pinged seldom.
 - A connection that nobody has used for IDLE_S is closed, and the next command opens it again.
 - After sleep or a change of address all connections are replaced at once: waiting for their timeouts would only lose time.
 """
@@ -135,7 +135,7 @@ class Presence:
         if self._has_moved() or self._looked_at - before_at > SLEPT_S:
             self._begin_anew()
         pool, runs = self._core.pool, self._core.runs.values()
-        pool.ping_seldom(not self._commands and all(run.spec.away_s and run.node for run in runs))
+        pool.ping_seldom(not self._commands and all(run.spec.stands_alone and run.node for run in runs))
         pool.close_unused(IDLE_S, self._core.lines.calls_on)
         self._registry.close_unused(IDLE_S)
         if self._commands or time.monotonic() - self._used_s < BACKGROUND_S:

@@ -76,7 +76,7 @@ class Session:
     def __init__(self, entry: VoEntry, issued: Issued, *, roams: bool = False) -> None:
         self.roams = roams
         self.refusal: XosError | None = None
-        """Why the VO does not renew a session that roams."""
+        """Why the VO does not renew the session."""
         self._reviving = asyncio.Lock()
         self.entry = entry
         self.issued = issued
@@ -138,7 +138,8 @@ class Session:
         settings = fabric_settings(
             self.entry, self.issued, subjects.user_inbox(self.credentials.sid), f"agent {self.credentials.name}"
         )
-        return dataclasses.replace(settings, ping_s=ROAMING_PING_S, idle_s=IDLE_S, prepare=self.revive) if self.roams else settings
+        settings = dataclasses.replace(settings, prepare=self.revive)
+        return dataclasses.replace(settings, ping_s=ROAMING_PING_S, idle_s=IDLE_S) if self.roams else settings
 
     def _way_in(self) -> tuple[Settings, CredentialSource]:
         access = self._access = SiteAccess(self.site_entry, lambda: self.issued) if self.site_entry else None
@@ -193,8 +194,8 @@ class Session:
         return time.time() >= made.expires_at - (SKEW_S if made.expires_at < made.ends_at else 0)
 
     async def revive(self) -> None:
-        """Renew credentials that have ended while this machine was away. Raises Unreachable, or the VO's refusal."""
-        if not (self.roams and self._has_lapsed):
+        """Renew credentials that have ended while this machine or the core nodes were away. Raises Unreachable, or the VO's refusal."""
+        if not self._has_lapsed:
             return
         async with self._reviving:
             if self.is_over:

@@ -1,7 +1,4 @@
-"""How a machine that is no node waits for a program's node. Usually the machine itself is away, so silence alone proves nothing.
-
-A node counts as gone only when the fabric answers and the node does not, for GONE_S without a break.
-"""
+"""Waits for the unreachable nodes of foreground jobs and parts, and ends the jobs that were given up there. `outage.py` has the timeouts."""
 
 from __future__ import annotations
 
@@ -12,55 +9,122 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from xtreemos.aem.discovery.need import Need
-from xtreemos.aem.discovery.nodes import GATHER_S, NodePool, NodesSilent
+import msgspec
+
+from xtreemos.aem.agent.runs.outage import LOST_S, Outage, Policy, Timeouts
+from xtreemos.aem.discovery.need import SOME, Need
+from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, NodePool, NodesSilent
+from xtreemos.aem.discovery.registry import RegistryView
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.manager.model import GONE_S
+from xtreemos.aem.scheduling.fit import fits
+from xtreemos.aem.scheduling.model import Request
 from xtreemos.errors import Unreachable, XosError
+from xtreemos.foundation import releases
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import span
-from xtreemos.vo.model import AWAY_S_MAX
 
 log = logging.getLogger(__name__)
 
-GONE_S: Final = 30.0
-GONE_QUERIES: Final = 4
-"""Time alone would do for a machine that has slept between two queries."""
 AGAIN_S: Final = 0.5
 AGAIN_S_MAX: Final = 4.0
-END_AGAIN_S_MAX: Final = 600.0
+REGISTRY_EVERY_S: Final = 30.0
+END_AGAIN_S_MAX: Final = 2.0  # a frozen attempt may hold up its node's mount until then
+ROAMING_END_AGAIN_S_MAX: Final = 600.0
 HANG_UP_S: Final = 2.0
 
 
 class Away:
-    """Of one session. `confirm` returns if the fabric answers now, and raises Unreachable otherwise."""
+    """The waits of one agent."""
 
-    def __init__(self, pool: NodePool, confirm: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self,
+        pool: NodePool,
+        confirm: Callable[[], Awaitable[None]] | None = None,
+        registry: RegistryView | None = None,
+        *,
+        roams: bool = False,
+        repeats_parts: bool = False,
+        notice: Callable[[str], Awaitable[None]] | None = None,
+    ) -> None:
+        """Keep the agent's means of finding out why a node is silent.
+
+        Args:
+            pool: the agent's connections.
+            confirm: returns if the fabric answers now, and raises Unreachable otherwise; None: the agent has no fabric.
+            registry: has the VO's `--lost-after`, and knows which nodes were removed.
+            roams: this machine is no node.
+            repeats_parts: the agent holds a detached parallel job that the manager starts again if a part is lost.
+            notice: in the agent of a job, records a line for `xos stat` of that job.
+        """
+        self.roams = roams
+        self.notice = notice
         self._pool = pool
         self._confirm = confirm
+        self._registry = registry
+        self._repeats_parts = repeats_parts
+        self._searches: dict[str, asyncio.Task[set[str]]] = {}
+        """By job. Many parts of one job may lose their nodes at once."""
+        self._ending: set[asyncio.Task[None]] = set()
         self._beside = Tasks()
 
-    async def wait_for(self, node: str, attach: Callable[[], Awaitable[None]]) -> str:
-        """Call `attach` until it succeeds, and return ""; or return why waiting is in vain. Raises the node's or the VO's refusal."""
+    @property
+    def policy(self) -> Policy:
+        """The present timeouts."""
+        return Policy((self._registry and self._registry.lost_after_s) or GONE_S, self.roams)
+
+    def timeouts(self, spec: JobSpec, node: str, *, ran_s: float, can_repeat: bool) -> Timeouts:
+        """See `Policy.timeouts`. A job that its node does not keep is not waited for."""
+        if not spec.stands_alone and self._is_old(node):
+            return Timeouts(LOST_S)
+        if spec.part is not None and self._repeats_parts:
+            can_repeat = not (spec.part.is_late or (spec.part.lose_part and spec.part.index))
+        return self.policy.timeouts(spec, node, ran_s=ran_s, can_repeat=can_repeat)
+
+    def _is_old(self, node: str) -> bool:
+        return any(not releases.can(one.release, releases.Feature.PATIENT_PARTS) for one in self._pool.last_answers([node]))
+
+    async def wait_for(
+        self,
+        spec: JobSpec,
+        node: str,
+        timeouts: Timeouts,
+        *,
+        attach: Callable[[], Awaitable[None]],
+        say: Callable[[str], Awaitable[None]],
+    ) -> str:
+        """Call `attach` until it succeeds, and return ""; or return why the wait has ended. Raises the node's or the VO's refusal."""
         clock_s = asyncio.get_running_loop().time
-        began_s, pause_s = clock_s(), AGAIN_S
-        missed_s: list[float] = []
+        began_s = looked_s = clock_s()
+        outage, has_said = Outage(node, timeouts, began_s), False
         while True:
-            is_last = clock_s() - began_s > AWAY_S_MAX
+            tried_s = clock_s()
             try:
                 await attach()
             except XosError as error:
                 if not error.retry:
                     raise
+                if not error.definite:
+                    outage.note_possible_contact(clock_s())
             else:
                 return ""
-            missed_s = [*missed_s, clock_s()] if await self._is_missing(node) else []
-            if len(missed_s) >= GONE_QUERIES and missed_s[-1] - missed_s[0] >= GONE_S:
-                return f"node {node} is gone: the grid answers, but that node has not for {GONE_S:g} s"
-            if is_last:
-                return f"no contact with node {node} for {span(AWAY_S_MAX)}"
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, AGAIN_S_MAX)
+            is_missing = timeouts.gone_s < timeouts.total_s and await self._is_missing(node)
+            is_replaceable = outage.needs_replacement(clock_s()) and await self._is_replaceable(spec, node)
+            outage.note_grid(clock_s(), is_missing=is_missing, is_replaceable=is_replaceable)
+            if why := outage.verdict(tried_s, clock_s()):
+                return why
+            if outage.lacks_replacement(clock_s()) and not has_said:
+                has_said = True
+                await say(f"no other node can take the job; waiting up to {span(timeouts.gone_s)} for node {node}")
+            if self._registry is not None and clock_s() - looked_s >= REGISTRY_EVERY_S:
+                looked_s = clock_s()
+                if await self._registry.lacks(node):
+                    return f"node {node} was taken out of the VO"
+            await asyncio.sleep(min(max(AGAIN_S, (clock_s() - began_s) / 30), AGAIN_S_MAX))
 
     async def _is_missing(self, node: str) -> bool:
+        if self._confirm is None:
+            return False
         try:
             await self._confirm()
             try:
@@ -73,21 +137,51 @@ class Away:
             return False
         return True
 
-    def end_later(self, node: str, job: str) -> None:
-        """End a job when its node can be reached again: the node would keep it for a user who has given it up."""
-        self._beside.start(self._end(node, job), f"end {job}")
+    async def _is_replaceable(self, spec: JobSpec, node: str) -> bool:
+        if spec.named_node == node:
+            return False
+        job, count = (spec.part.of, spec.part.count) if spec.part else (spec.job, 1)
+        if job not in self._searches:
+            self._searches[job] = self._beside.start(self._suitable_nodes(spec, count), f"other nodes for {job}")
+            self._searches[job].add_done_callback(lambda _done: self._searches.pop(job))
+        return len(await asyncio.shield(self._searches[job]) - {node}) >= count
 
-    async def _end(self, node: str, job: str) -> None:
-        began_at = time.time()
-        while (waited_s := time.time() - began_at) < AWAY_S_MAX:
+    async def _suitable_nodes(self, spec: JobSpec, count: int) -> set[str]:
+        """Return nodes that answer and could run a job, now or when they have room."""
+        request = Request.of(msgspec.structs.replace(spec, node=spec.named_node))
+        need = msgspec.structs.replace(Need.of(request, count + SOME), enough=0)
+        try:
+            found = await self._pool.ask(request.where, ALL_NODES, GATHER_S, need)
+        except XosError as error:
+            log.debug("no other nodes for %s: %s", spec.job, error)
+            return set()
+        return {one.node for one in found if (refusal := fits(request, one.state())) is None or refusal.is_busy}
+
+    # -- jobs that were given up -----------------------------------------------------------------------------------------
+
+    @property
+    def has_jobs_to_end(self) -> bool:
+        """Whether a job of `end_later` may still run."""
+        return bool(self._ending)
+
+    def end_later(self, spec: JobSpec, node: str, attempt: int | None = None) -> None:
+        """End a job, or one attempt, when its node can be reached again: the node would keep it for an agent that has given it up."""
+        self._ending.add(task := self._beside.start(self._end(spec, node, attempt), f"end {spec.job}"))
+        task.add_done_callback(self._ending.discard)
+
+    async def _end(self, spec: JobSpec, node: str, attempt: int | None) -> None:
+        began_at, named = time.time(), {"job": spec.job, "attempt": attempt}
+        pause_s_max = ROAMING_END_AGAIN_S_MAX if self.roams else END_AGAIN_S_MAX
+        while (waited_s := time.time() - began_at) < self.policy.away_s(spec):
             try:
-                await self._pool.call(node, "job.signal", {"job": job, "signal": int(signal.SIGHUP), "tree": True})
-                await asyncio.sleep(HANG_UP_S)
-                await self._pool.call(node, "job.signal", {"job": job, "signal": int(signal.SIGKILL)})
+                if spec.stands_alone:  # any other may have been replaced, and must not act again
+                    await self._pool.call(node, "job.signal", {**named, "signal": int(signal.SIGHUP), "tree": True})
+                    await asyncio.sleep(HANG_UP_S)
+                await self._pool.call(node, "job.signal", {**named, "signal": int(signal.SIGKILL)})
             except XosError as error:
                 if not error.retry:
-                    log.info("job %s has ended already, or cannot be ended: %s", job, error)
+                    log.info("job %s has ended already, or cannot be ended: %s", spec.job, error)
                     return
-                await asyncio.sleep(min(AGAIN_S + waited_s / 10, END_AGAIN_S_MAX))
+                await asyncio.sleep(min(AGAIN_S + waited_s / 30, pause_s_max))
             else:
                 return

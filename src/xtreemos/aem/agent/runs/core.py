@@ -36,11 +36,12 @@ from xtreemos.aem.agent.runs.lines import Lines
 from xtreemos.aem.agent.runs.local import LocalNode
 from xtreemos.aem.agent.runs.localfolder import folder_hint
 from xtreemos.aem.agent.runs.locating import Locator
+from xtreemos.aem.agent.runs.outage import LOST_S
 from xtreemos.aem.agent.runs.parallel import Driver, ParallelRun, add_part, parts_of, tell_moves
 from xtreemos.aem.agent.runs.patience import AWAY, FULL, Patience, Refusals
 from xtreemos.aem.agent.runs.placing import Placing
 from xtreemos.aem.agent.runs.queueing import Place, Queueing
-from xtreemos.aem.agent.runs.remote import ANSWER_S, LOST_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
+from xtreemos.aem.agent.runs.remote import ANSWER_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
 from xtreemos.aem.agent.runs.reserving import Reserving
 from xtreemos.aem.agent.runs.within import entered
 from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode, in_order, is_for_bursts
@@ -55,7 +56,6 @@ from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ClientCall, ConnectionLost, NoSuchMethod
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.frames import Frame, Kind
-from xtreemos.vo.model import AWAY_S_MAX
 
 log = logging.getLogger(__name__)
 
@@ -112,16 +112,13 @@ class AgentCore:
         locality: Locality | None = None,
         away: Away | None = None,
     ) -> None:
-        """`grid`: the folder of the grid that the session is of. `vouch(spec, placement)` tells a node that we follow that job there. `carrier`: see `Lines`.
-
-        `away`: given on a machine that is no node.
-        """
-        self._away = away
+        """`grid`: the folder of the grid that the session is of. `vouch(spec, placement)` tells a node that we follow that job there. `carrier`: see `Lines`."""
+        self.away = away or Away(pool)
         self.vo = vo
         self.grid = grid
         self.user = user
         self.pool = pool
-        self.lines = Lines(pool, carrier, seldom=away is not None)
+        self.lines = Lines(pool, carrier, seldom=self.away.roams)
         self.registry = registry
         self.reserving = Reserving(pool, vo, user, registry)
         self.queueing = Queueing()
@@ -272,18 +269,21 @@ class AgentCore:
         """Return the run of a job, see `RemoteRun`. It is known here until it is done; one that attached later takes its place and stays."""
         if joined and self.tickets is not None:
             spec = msgspec.structs.replace(spec, volumes=self.tickets.scope_of(spec.job, spec.volumes))
-        if self._away is not None and placement is None and spec.may_wait:
-            spec = msgspec.structs.replace(spec, away_s=AWAY_S_MAX)
+        if not joined:
+            spec = self._with_wait(spec)
         retryable = not joined or (spec.keep_s is not None and spec.tty is not None)  # else its input is not known here
         run = self.runs[spec.job] = RemoteRun(
             spec, placement, place=self.place, reattach=self.reattach, unwanted=self.unwanted, introduce=self._introduce, vouch=self._vouch_for,
             stranded=self._stranded, arrived=self._arrived, claim=self.lines.claim, retryable=retryable, joined=joined, resumed=resumed, no_stdin=no_stdin, times=times,
-            away=self._away if spec.away_s and spec.may_wait else None,
+            away=self.away,
         )  # fmt: skip
         if joined and self.tickets is not None:
             self._beside.start(self.tickets.renew(self.needs()), f"ticket for {spec.job}")
         run.on_done(lambda: self.runs.pop(spec.job) if self.runs.get(spec.job) is run else None)
         return run
+
+    def _with_wait(self, spec: JobSpec) -> JobSpec:
+        return msgspec.structs.replace(spec, away_s=self.away.policy.away_s(spec))
 
     def waiting_run(self, job: str) -> RemoteRun | ParallelRun | None:
         """Return the run of a foreground job of this agent that waits for its first node; None for any other job."""
@@ -293,6 +293,10 @@ class AgentCore:
         """Return the foreground jobs of this agent that wait for their first node. No node and no manager lists them."""
         runs: list[RemoteRun | ParallelRun] = [*self._parallel.values(), *self.runs.values()]
         return [run.placing.status(run.spec) for run in runs if run.is_waiting]
+
+    def unreachable(self) -> list[JobStatus]:
+        """Return the foreground jobs of this agent that wait for an unreachable node."""
+        return [run.status_in_outage() for run in self.runs.values() if run.outage]
 
     def needs(self) -> list[Need]:
         """Return the nodes on which this session's foreground programs run, with their volumes."""
@@ -350,8 +354,11 @@ class AgentCore:
                 raise
 
     def _arrived(self, spec: JobSpec) -> None:
-        if spec.part is not None:
-            self._beside.start(tell_moves(self.pool, self.user, spec.part.of), f"tell the parts of {spec.part.of}")
+        """Tell the parts of a job where they are, if any has moved."""
+        if (part := spec.part) is None:
+            return
+        if any(run.spec.part and run.spec.part.of == part.of and run.placement.arrives for run in self.runs.values()):
+            self._beside.start(tell_moves(self.pool, self.user, part.of), f"tell the parts of {part.of}")
 
     def _vouch_for(self, spec: JobSpec, placement: Placement) -> None:
         async def vouch() -> None:
@@ -554,6 +561,7 @@ class AgentCore:
         params: dict[str, Any] = {"attempt": attempt, "order": order.value}
         if ticket:
             params["fds"] = ticket
+        spec = self._with_wait(spec)
         while True:
             trial = next(self._trials)
             if spec.where:
@@ -564,6 +572,9 @@ class AgentCore:
             self.pool.started(node)
             try:
                 frame = await self._first_frame(call, spec, node)
+            except NodeDied:
+                self.away.end_later(spec, node, attempt)
+                raise
             except ConnectionLost as error:
                 sure = asyncio.ensure_future(self._make_sure(spec, attempt, trial, node))
                 line = f"xos: no contact with node {node}; waiting up to {LOST_S:g} s"
@@ -592,18 +603,20 @@ class AgentCore:
             call.close()
             raise NodeDied(f"node {node} took the program and does not answer", "it may have started; see `xos ps`") from None
         except asyncio.CancelledError:
-            self.unwanted(call, spec)
+            self.unwanted(call, spec, node)
             raise
 
-    def unwanted(self, call: ClientCall, spec: JobSpec) -> None:
+    def unwanted(self, call: ClientCall, spec: JobSpec, node: str) -> None:
         """Nobody waits for a program any more whose start is under way: end it when it is there."""
 
         async def end() -> None:
             call.send_event({"type": "signal", "signal": int(signal.SIGKILL)})
             for stream in (1, 2):
                 call.send_event({"type": "broken", "stream": stream})
-            with contextlib.suppress(XosError, TimeoutError):  # if this fails the node ends it, as an orphan
+            try:
                 await asyncio.wait_for(call.result(), START_S)
+            except (XosError, TimeoutError):
+                self.away.end_later(spec, node)
             call.close()
 
         self._beside.start(end(), f"end {spec.job}")
@@ -611,7 +624,7 @@ class AgentCore:
     def _call_off(self, sure: asyncio.Future[Placement | None], spec: JobSpec) -> None:
         """What became of a start is known, and nobody waits for it any more."""
         if not sure.cancelled() and sure.exception() is None and (placement := sure.result()) is not None:
-            self.unwanted(placement.call, spec)
+            self.unwanted(placement.call, spec, placement.node)
 
     async def _make_sure(self, spec: JobSpec, attempt: int, trial: int, node: str) -> Placement | None:
         """The line broke before the node said that it started: find the program there (returned), or have it never start (None).
@@ -635,8 +648,8 @@ class AgentCore:
                     raise
                 log.info("node %s, is %s there? %s", node, spec.job, error)
                 await asyncio.sleep(LOOK_AGAIN_S)
-        if self._away is not None:
-            self._away.end_later(node, spec.job)
+        self.away.end_later(spec, node, attempt)
+        if self.away.roams:
             raise NodeDied(
                 f"the connection to node {node} broke during the start", "check the network; the program may have started"
             )

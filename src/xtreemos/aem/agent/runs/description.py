@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import time
 
@@ -11,13 +12,13 @@ from xtreemos.aem import spread
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.course import Course
 from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Pipes, Winsize, both, carried_env, carried_limits, volume_at
-from xtreemos.aem.options import RunOptions
+from xtreemos.aem.options import RunOptions, duration_s
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.withheld import excluded
 from xtreemos.errors import UsageError
 from xtreemos.foundation import filescope, gpus
 from xtreemos.foundation.words import text_of
-from xtreemos.names import array_id, job_id, unix_name
+from xtreemos.names import LOST_AFTER_VARIABLE, array_id, job_id, unix_name
 
 
 def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: bool = False) -> JobSpec:
@@ -61,7 +62,7 @@ def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: 
         ignored_signals=list(hello.ignored),
         submitted_at=time.time(),
         count=chosen.count if detached else 1,
-        lost_after_s=chosen.lost_after_s,
+        lost_after_s=chosen.lost_after_s if detached or chosen.lost_after_s is not None else _lost_after_s(hello),
         keep_s=chosen.keep_s,
         drop_connections=chosen.drop_connections,
         file_timeouts=chosen.file_timeouts,
@@ -80,6 +81,13 @@ def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: 
     )
     spec = spread.described(spec, chosen)
     return spec if chosen.files is None else within_volumes(spec, filescope.parse(chosen.files, user))
+
+
+def _lost_after_s(hello: Hello) -> float | None:
+    try:
+        return duration_s(text) if (text := hello.environment.get(LOST_AFTER_VARIABLE)) else None
+    except argparse.ArgumentTypeError as error:
+        raise UsageError(f"{LOST_AFTER_VARIABLE}: {error}") from error
 
 
 def gpus_of(chosen: RunOptions) -> int:

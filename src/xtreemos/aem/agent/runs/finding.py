@@ -14,6 +14,7 @@ from xtreemos.aem.agent.runs import locating
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.named import Named, ids_of, mark_arrays, resolve
+from xtreemos.aem.agent.runs.remote import RemoteRun
 from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, ANYBODY, SMALL_MAX, Need
 from xtreemos.aem.discovery.nodes import GATHER_S, Candidate
@@ -78,14 +79,17 @@ def subtrees(statuses: Iterable[JobStatus], jobs: Iterable[str]) -> list[JobStat
     return [status for status in statuses if status.job in roots or status.descends_from(roots)]
 
 
-async def until_manager_answers(ask: Callable[[], Awaitable[T]]) -> T:
-    """Return the result of `ask`, retrying for as long as the VO has no manager."""
+async def until_manager_answers(ask: Callable[[], Awaitable[T]], warn: Callable[[str], Awaitable[None]] | None = None) -> T:
+    """Return the result of `ask`, retrying for as long as the VO has no manager. `warn` is told of that once."""
     while True:
         try:
             return await ask()
         except XosError as error:
             if error.code != NoManager.code:
                 raise
+            if warn is not None:
+                await warn(f"{error.message}; waiting (Ctrl-C gives up)")
+                warn = None
             await asyncio.sleep(RETRY_S)
 
 
@@ -128,7 +132,7 @@ class JobFinder:
             managed = [*managed, *await self._detached.statuses_of(drivers)]
         believed = locating.believed(claims, {status.job: status for status in managed}, self._core.locator.own())
         started = {claim.job for claim in believed}
-        waiting = [status for status in self._core.waiting() if status.job not in started]
+        waiting = [status for status in (*self._core.waiting(), *self._core.unreachable()) if status.job not in started]
         found = mark_parents(mark_arrays(combine(managed, believed) + waiting))
         return sorted(found, key=lambda status: (status.started_at or status.submitted_at or 0.0, status.job))
 
@@ -213,6 +217,10 @@ class JobFinder:
     def own_run(self, job: str) -> Run | None:
         """Return the run of a foreground job of this agent, whether it waits or has a node."""
         return self._core.waiting_run(job) or self._core.runs.get(job)
+
+    def followed_run(self, job: str) -> RemoteRun | None:
+        """Return the run of a foreground job or a part that this agent follows on a node."""
+        return run if (run := self._core.runs.get(job)) is not None and run.node else None
 
     async def find_one(self, name: str) -> JobStatus:
         """Return the job with this name. Raises UsageError for an array."""

@@ -181,7 +181,7 @@ class KeptParallelRun:
                 event = dataclasses.replace(event, how=How.ANEW | How.INPUT_BEGINS if is_typed else How.INPUT_GOES_BACK)
                 for stream in self._broken:
                     await run.output_broken(stream)
-            if isinstance(event, Message) and not run.is_ending:
+            if isinstance(event, Message) and not (run.is_ending or event.for_person):
                 await self._record(event.text.removeprefix("xos: "))
             if not (isinstance(event, InputRefused | Ending) and run.has_lost_part):
                 await self._events.put(event)

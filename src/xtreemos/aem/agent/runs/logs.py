@@ -14,7 +14,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
-from xtreemos.aem.agent.runs.remote import LOST_S, RECONNECT_EVERY_S, SAY_AFTER_S
+from xtreemos.aem.agent.runs.outage import LOST_S
+from xtreemos.aem.agent.runs.remote import RECONNECT_EVERY_S, SAY_AFTER_S
 from xtreemos.aem.agent.runs.saved import SavedCopies, written_streams
 from xtreemos.aem.agent.runs.silence import Silence
 from xtreemos.aem.discovery.nodes import NodePool

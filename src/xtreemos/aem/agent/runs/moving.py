@@ -17,8 +17,8 @@ from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder
 from xtreemos.aem.agent.runs.locating import undisputed
+from xtreemos.aem.agent.runs.outage import LOST_S
 from xtreemos.aem.agent.runs.parallel import is_driver, named, parts_running
-from xtreemos.aem.agent.runs.remote import LOST_S
 from xtreemos.aem.agent.runs.together import save_parts, settled
 from xtreemos.aem.course import Course, by_itself
 from xtreemos.aem.discovery.nodes import NodePool
@@ -30,8 +30,9 @@ from xtreemos.aem.roster import roster_in
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.status import ExitRecord, JobStatus
 from xtreemos.aem.verdict import plain
-from xtreemos.errors import ConnectionLost, NotFound, RemoteError, TryLater, UsageError
+from xtreemos.errors import ConnectionLost, NotFound, RemoteError, TryLater, Unreachable, UsageError
 from xtreemos.foundation.cancelling import side_by_side
+from xtreemos.foundation.clocks import span
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.names import check_checkpoint, check_job, check_node, checkpoint_id, job_id, task_id, task_index
@@ -60,23 +61,22 @@ class Checkpoint(TypedDict):
     incomplete: NotRequired[bool]
 
 
-async def wait_end(pool: NodePool, job: str, node: str) -> ExitRecord:
-    """Return the exit record of a foreground job that runs on `node` now, wherever it ends."""
-    record = await _wait_attempt(pool, job, node)
-    while (to := moved_to(record)) is not None:
-        await _wait_there(pool, job, to.node)
-        record = await _wait_attempt(pool, job, to.node)
-    return record
-
-
-async def _wait_attempt(pool: NodePool, job: str, node: str) -> ExitRecord:
-    """Return the exit record of a job's attempt on one node. The wait outlasts a broken connection as long as the job does."""
+async def wait_end(pool: NodePool, job: str, node: str, *, lost_after_s: float, warn: Warn) -> ExitRecord:
+    """Return the exit record of a foreground job that runs on `node` now, wherever it ends. Raises Unreachable after `lost_after_s`."""
     while True:
-        await pool.wait_answering(node, LOST_S)
         try:
-            return dict(await (await pool.open(node, "job.wait", {"job": job})).result())
+            await pool.wait_answering(node, LOST_S)
+        except Unreachable:
+            await warn(f"job {job}: no contact with node {node}; waiting up to {span(lost_after_s)}")
+            await pool.wait_answering(node, lost_after_s)
+        try:
+            record: ExitRecord = dict(await (await pool.open(node, "job.wait", {"job": job})).result())
         except ConnectionLost:
             await asyncio.sleep(LOOK_S)
+            continue
+        if (to := moved_to(record)) is None:
+            return record
+        await _wait_there(pool, job, node := to.node)
 
 
 async def _wait_there(pool: NodePool, job: str, node: str) -> None:
@@ -253,4 +253,5 @@ def _restarted(saved: JobSpec, checkpoint: str, node: str | None, hello: Hello) 
         files=b"",
         count=1,  # the node that saved the job wrote its description, and neither an array nor a job beside another can be saved
         into="",
+        anchor=None,
     )

@@ -20,9 +20,10 @@ from xtreemos.aem import redirect
 from xtreemos.aem.agent.ghost.ports import Ended, Ending, How, Line, Message, RunEvent
 from xtreemos.aem.agent.runs import executing, queueing
 from xtreemos.aem.agent.runs.locating import Disputed, JobUnconfirmed, live_claims
+from xtreemos.aem.agent.runs.outage import LOST_S
 from xtreemos.aem.agent.runs.patience import AWAY, FULL, SAY_AFTER_S
 from xtreemos.aem.agent.runs.placing import Placing
-from xtreemos.aem.agent.runs.remote import ENDING_SIGNALS, EVENTS_MAX, LOST_S, Place, Placement, RemoteRun
+from xtreemos.aem.agent.runs.remote import ENDING_SIGNALS, EVENTS_MAX, Place, Placement, RemoteRun
 from xtreemos.aem.agent.runs.wide import Announcer
 from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
@@ -49,7 +50,7 @@ CHOOSE_AGAIN_S = 1.0  # on average: two jobs that took each other's nodes must n
 TELL_S = 2.0
 REPORT_S = 3.0  # a report that does not decide the job's fate waits no longer for the manager
 TELL_AGAIN_S = 1.0
-TELL_FOR_S = 120.0  # a node that is away for longer has hung its part up
+TELL_FOR_S = 120.0  # the parts are told again when a node returns after a longer outage
 PARTS_PER_SPARE = 16
 ANSWERS_PER_S = 500  # the search for the nodes of a wide job allows for so few
 NO_NODE_HELPS = frozenset({"no-checkpoint", "bad-image", "files-cannot-go-back"})
@@ -563,8 +564,10 @@ class ParallelRun:
                 await self._end({"code": None, "signal": number, "core": False}, signal.SIGKILL)
         elif self._each or number == signal.SIGKILL:
             await self._signal_all(number, group=group)
-        elif self._runs:
-            await self._runs[0].signal(number, group=group)
+        else:
+            for index, run in self._runs.items():
+                if not index or (number in ENDING_SIGNALS and run.outage):  # that ends the wait for its node
+                    await run.signal(number, group=group)
 
     async def winsize(self, rows: int, cols: int) -> None:
         if self._runs:

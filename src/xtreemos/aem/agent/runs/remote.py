@@ -1,7 +1,7 @@
 """One job on a node, as the agent holds it: its call, a line for its ghost, and what to do when the node is gone.
 
 The agent is the job's manager: it alone decides that a node is lost, and starts the program again (`--retry`) only after the node
-must have fenced the first attempt itself. A broken connection is not a lost node: the streams go on where they stopped.
+must have fenced the first attempt itself. A broken connection is not a lost node: the agent waits (`away.py`), and the streams go on where they stopped.
 
 A job that moves ends its attempt with the word where its copy waits. That is followed as a broken connection is, to another node. A job with `--keep`
 that is lost goes back to a checkpoint: its input is sent again from there, and what it writes a second time is left out, except on a terminal.
@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -40,23 +41,32 @@ from xtreemos.aem.agent.ghost.ports import (
 )
 from xtreemos.aem.agent.runs.away import Away
 from xtreemos.aem.agent.runs.lines import STREAM_KINDS, LongWay
+from xtreemos.aem.agent.runs.outage import LOST_S, Timeouts
 from xtreemos.aem.agent.runs.placing import Placing
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import moved_to
-from xtreemos.aem.status import limit_code
+from xtreemos.aem.status import JobStatus, limit_code
 from xtreemos.errors import EXIT_TRY_LATER, RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ClientCall
+from xtreemos.foundation.clocks import span
 from xtreemos.foundation.frames import WINDOW_BYTES, Frame, Kind
 from xtreemos.foundation.jobd.model import Seen
-from xtreemos.foundation.jobd.reasons import REASON_FENCED, REASON_JOBD, REASON_NO_FOLDER, REASON_NOT_EXECUTABLE, REASON_NOT_FOUND
+from xtreemos.foundation.jobd.reasons import (
+    HUNG_UP,
+    REASON_FENCED,
+    REASON_JOBD,
+    REASON_NO_FOLDER,
+    REASON_NOT_EXECUTABLE,
+    REASON_NOT_FOUND,
+    REASON_ORPHANED,
+)
 from xtreemos.foundation.words import readable
 from xtreemos.images.model import remark_on_missing_program
 from xtreemos.names import login_node_of
 
 log = logging.getLogger(__name__)
 
-LOST_S = 15.0  # without any contact for so long a node counts as lost; must exceed the node's own FENCE_S
 RECONNECT_EVERY_S = 0.5
 SAY_AFTER_S = 1.5  # the user reads what is going on after so long without contact
 REPLAY_BYTES_MAX = WINDOW_BYTES  # standard input kept for another attempt: what fits one window
@@ -64,6 +74,8 @@ KEPT_BYTES_MAX = 64 << 20  # the same since the last checkpoint
 EVENTS_MAX = 64
 SIGNALS_MAX = 64
 ANSWER_S = 5.0
+MISSED_NEWS_S = 100.0  # after such an outage a part may have missed the move of another; see `parallel.TELL_FOR_S`
+UNWANTED_S = 8.0  # a signal still reaches its program if only xosd restarts; less than LOST_S, so that no retry begins
 SAID_ALREADY = frozenset(
     {REASON_NO_FOLDER, REASON_NOT_FOUND, REASON_NOT_EXECUTABLE}
 )  # by the far side on standard error, as a shell would
@@ -121,8 +133,9 @@ class RemoteRun:
         *,
         place: Place,
         reattach: Reattach,
-        unwanted: Callable[[ClientCall, JobSpec], None],
+        unwanted: Callable[[ClientCall, JobSpec, str], None],
         retryable: bool,
+        away: Away,
         stranded: Stranded | None = None,
         introduce: Introduce = lambda _job, _node, _other: None,
         vouch: Callable[[JobSpec, Placement], None] = lambda _spec, _placement: None,
@@ -132,9 +145,8 @@ class RemoteRun:
         resumed: bool = False,
         no_stdin: bool = False,
         times: bool = False,
-        away: Away | None = None,
     ) -> None:
-        """`arrived`: it runs on the node that it has moved to. `claim`: see `Lines`. `joined`: attached to a job that ran before; with `resumed` by the ghost that it had. `no_stdin`: nothing is to be read for it. `times`: say how long it ran. `away`: its node waits for us."""
+        """`arrived`: it runs on the node that it has moved to, or its node is back after a long outage. `claim`: see `Lines`. `joined`: attached to a job that ran before; with `resumed` by the ghost that it had. `no_stdin`: nothing is to be read for it. `times`: say how long it ran."""
         self._absence = away
         self.spec = spec
         self.placing = Placing()
@@ -163,7 +175,7 @@ class RemoteRun:
         self._checkpoint = spec.resume if spec.keep_s is not None else ""
         """The one from which the user can go on if the job fails."""
         self._times = times
-        self._began = time.monotonic()
+        self._began, self._attempt_began_at = time.monotonic(), time.time()
         self._retryable = retryable and spec.retry > 0
         self._events: asyncio.Queue[RunEvent] = asyncio.Queue(EVENTS_MAX)
         self._winsize = spec.tty
@@ -174,7 +186,11 @@ class RemoteRun:
         self._long_way: LongWay | None = None
         self._broken: set[int] = set()
         self._killed_by: int | None = None
-        self._away = self._told_away = self._told_left = False
+        self._away = self._told_left = False
+        self.outage = ""
+        """What the job waits for, once its user has been told that its node is unreachable."""
+        self._ending_signal = 0, -math.inf  # the latest signal that ends programs, and when it was sent
+        self._end: dict[str, Any] | None = None
         self._signals: deque[dict[str, Any]] = deque(maxlen=SIGNALS_MAX)  # events, numbered, that jobd may not have yet
         self._signal_count = 0
         self._task = asyncio.create_task(self._follow(), name=f"follow {spec.job}")
@@ -196,9 +212,21 @@ class RemoteRun:
         """Whether no node has taken the job so far, and the search goes on."""
         return bool(self.placing.reason) and self._placement is None and not self._task.done()
 
+    def status_in_outage(self) -> JobStatus:
+        """Return the row that the job's unreachable node cannot report."""
+        status = self.placing.status(self.spec).having(
+            state="away", reason=self.outage, node=self.node, attempt=self.placement.attempt, started_at=self._attempt_began_at
+        )
+        return status.having(part=part.index, part_of=part.of) if (part := self.spec.part) else status
+
     async def wait_placed(self) -> None:
         """Wait until it runs, or never will."""
         await self._placed.wait()
+
+    async def wait_end(self) -> dict[str, Any] | None:
+        """Wait until the job is not followed any more; return its exit record, or None if it may run on for another ghost."""
+        await asyncio.wait([self._task])
+        return self.exit or self._end
 
     def on_exit(self, hook: Callable[[], Any]) -> None:
         """Call `hook` when `exit` is known, before the ghost hears it."""
@@ -225,21 +253,37 @@ class RemoteRun:
                 self._killed_by = number
                 self._task.cancel()
             return
-        if self._told_away and number in ENDING_SIGNALS:
-            # The user does not want to wait for a node that does not answer; its own rule ends a job that nobody comes back to.
-            text = f"xos: gave up waiting for node {self.node}; job {self.spec.job} may still run there until the node notices"
-            if self._absence is not None:
-                text = self._leave(self._absence, "gave up waiting", keeps_terminal=number == SIGINT)
-            self._killed_by = number
-            self._task.cancel()
-            self._events.put_nowait(Message(text))
-            self._events.put_nowait(Ended({"code": None, "signal": number, "core": False}, is_given_up=True))
-            return
+        if number in ENDING_SIGNALS:
+            self._ending_signal = number, time.monotonic()
+            if self.outage:
+                self._give_up(number)
+                return
         self._signal_count += 1
         event = {"type": "signal", "signal": number, "number": self._signal_count, "tree": False, "group": group}
         self._signals.append(event)
         if not self._away:
             self.placement.call.send_event(event)
+
+    def _give_up(self, number: int) -> None:
+        """End the wait for an unreachable node as if this signal had ended the program."""
+        self._killed_by, self.outage = number, ""
+        self._task.cancel()
+        if number == SIGINT and self._may_return:
+            self.say(f"xos: gave up waiting; if the program still runs, return to it with: xos attach {self.spec.job}")
+            return
+        self._end = {"code": None, "signal": number, "core": False}
+        self._end_later()
+        self.say(f"xos: gave up waiting; job {self.spec.job} will be ended when its node can be reached")
+        if self._checkpoint:
+            self.say(f"xos: {keep.how_to_go_on(self._checkpoint)}")
+
+    @property
+    def _may_return(self) -> bool:
+        """Whether the job is the terminal of a machine that is often away, and so worth keeping for `xos attach`."""
+        return self._absence.roams and self.wants_tty and self.spec.stands_alone
+
+    def _end_later(self) -> None:
+        self._absence.end_later(self.spec, self.node, self.placement.attempt)
 
     def _send_signals_again(self, taken: int) -> None:
         """Send what was on its way when the line broke; jobd has those up to `taken`."""
@@ -272,9 +316,7 @@ class RemoteRun:
         self._task.cancel()
         if self._placement is not None:
             if not ended and any(event["signal"] == SIGKILL for event in self._signals):
-                self._unwanted(self._placement.call, self.spec)
-                if self._absence is not None:
-                    self._absence.end_later(self.node, self.spec.job)
+                self._unwanted(self._placement.call, self.spec, self.node)
             else:
                 self._placement.call.close()
 
@@ -307,9 +349,10 @@ class RemoteRun:
                 self.refusal = error
             await self._end_with(error.exit_code, f"xos: {error.line()}")
         except asyncio.CancelledError:
-            if self._killed_by is None or self._away:
+            if self._killed_by is None:
                 raise
-            self._events.put_nowait(Ended({"code": None, "signal": self._killed_by, "core": False}))
+            record = {"code": None, "signal": self._killed_by, "core": False}
+            self._events.put_nowait(Ended(record, is_given_up=self._placement is not None))
         except Exception:
             log.exception("following %s failed", self.spec.job)
             await self._end_with(1, f"xos: job {self.spec.job}: the agent failed inside; see its log")
@@ -317,6 +360,7 @@ class RemoteRun:
     def _on_placed(self) -> None:
         """Tell the node what was said while it was looked for."""
         self._placed.set()
+        self._attempt_began_at = time.time()
         self._tell_again(always_size=bool(self.spec.resume))
 
     def _tell_again(self, *, always_size: bool = True) -> None:
@@ -400,10 +444,12 @@ class RemoteRun:
             self._placement = Placement(to.node, self.placement.call, self.placement.attempt + 1, arrives=to.arrives)
             self.spec = msgspec.structs.replace(self.spec, node=None)
             raise _Moved
-        if (lost := record.get("reason")) in (REASON_JOBD, REASON_FENCED):
+        if (lost := record.get("reason")) in (REASON_JOBD, REASON_FENCED) or (
+            self.spec.part and str(lost).startswith((HUNG_UP, REASON_ORPHANED))
+        ):
             await self._start_again(f"node {self.placement.node} lost the job ({lost})")
             return True
-        if self._absence is not None and self.placement.first is not None and self.placement.first.kind is Kind.RESULT:
+        if self._absence.roams and self.placement.first is not None and self.placement.first.kind is Kind.RESULT:
             await self._events.put(
                 Message(f"xos: job {self.spec.job} ended while this machine was away; its last output may be missing")
             )
@@ -427,74 +473,75 @@ class RemoteRun:
 
     async def _recover(self) -> bool:
         """Find the job again on its node, or start it elsewhere, or end it; return whether to go on following."""
-        if self._absence is not None:
-            return await self._wait_out(self._absence)
-        since = time.monotonic()
-        self._away = True
-        said, is_down, why = False, True, f"no contact with node {self.placement.node} for {LOST_S:g} s"
+        began_s, ran_s = time.monotonic(), time.time() - self._attempt_began_at
+        timeouts = self._absence.timeouts(self.spec, self.node, ran_s=ran_s, can_repeat=self._has_retry and self._has_input)
+        self._away, is_down = True, True
+        telling = asyncio.create_task(self._tell_away(timeouts), name=f"tell that {self.spec.job} is away")
         try:
-            while time.monotonic() - since < LOST_S:
-                try:
-                    await self._attach_again()
-                except RemoteError as error:
-                    if error.code in PASSING:
-                        await asyncio.sleep(RECONNECT_EVERY_S)
-                        continue
-                    if error.code != "job-not-here":
-                        raise
-                    is_down, why = False, f"node {self.placement.node} died"
-                    break  # the node answers and knows the job no more: it died and came back, or fenced it
-                except (Unreachable, TryLater):
-                    if not said and time.monotonic() - since > SAY_AFTER_S:
-                        said = self._told_away = True
-                        await self._events.put(
-                            Message(f"xos: no contact with node {self.placement.node}; waiting up to {LOST_S:g} s")
-                        )
-                    await asyncio.sleep(RECONNECT_EVERY_S)
-                else:
-                    if said:
-                        await self._events.put(Message(f"xos: node {self.placement.node} is back"))
-                    return True
-        finally:
-            self._away = self._told_away = False
-        return await self._start_again(why, is_down=is_down)
-
-    async def _wait_out(self, away: Away) -> bool:
-        """As `_recover`, for a job that its node keeps while this machine is away."""
-        self._away = True
-        telling = asyncio.create_task(self._tell_away(), name=f"tell that {self.spec.job} is away")
-        try:
-            why = await away.wait_for(self.node, self._attach_again)
+            why = await self._absence.wait_for(self.spec, self.node, timeouts, attach=self._attach_again, say=self._tell_wait)
         except RemoteError as error:
             if error.code != "job-not-here":
+                self._end_later()
                 raise
-            await self._end_with(EXIT_TRY_LATER, f"xos: node {self.node} has restarted, and job {self.spec.job} is lost", lost=True)
-            return False
+            why, is_down = f"node {self.node} died", False  # it has come back without the job
         finally:
             telling.cancel()
-            was_told, self._away, self._told_away = self._told_away, False, False
-        if why:
-            await self._end_with(EXIT_TRY_LATER, self._leave(away, why, keeps_terminal=True), lost=True)
-        elif was_told:
-            if self.wants_tty:
-                await self._events.put(TerminalAway(False))
-            await self._events.put(Message("xos: connected again"))
-        return not why
+            was_told, self._away, self.outage = bool(self.outage), False, ""
+        if was_told and self.wants_tty:
+            await self._events.put(TerminalAway(False))
+        if not why:
+            if time.monotonic() - began_s > MISSED_NEWS_S:
+                self._arrived(self.spec)
+            if was_told:
+                await self._tell("connected again" if self._absence.roams else f"node {self.node} is back")
+            return True
+        if is_down and self._may_return:
+            text = f"xos: {why}; if the program still runs, return to it with: xos attach {self.spec.job}"
+            await self._end_with(EXIT_TRY_LATER, text, lost=True)
+            return False
+        if is_down:
+            self._end_later()
+        return await self._start_again(why, is_down=is_down)
 
-    async def _tell_away(self) -> None:
+    async def _tell_away(self, timeouts: Timeouts) -> None:
+        """Tell the user of the wait. If the job was told to end before the outage was noticed, end the wait soon."""
         await asyncio.sleep(SAY_AFTER_S)
-        self._told_away = True
+        number, sent_s = self._ending_signal
+        is_unwanted = number == SIGKILL or time.monotonic() - sent_s < LOST_S
+        guess = ", perhaps because Slurm has ended that pilot" if login_node_of(self.node) else ""
         if self.wants_tty:
             await self._events.put(TerminalAway(True))
-        guess = ", perhaps because Slurm has ended that pilot" if login_node_of(self.node) else ""
-        await self._events.put(Message(f"xos: the connection to node {self.node} is away{guess}; waiting (Ctrl-C gives up)"))
+        if self._absence.roams:
+            await self._tell_wait(f"the connection to node {self.node} is away{guess}; waiting")
+        else:
+            await self._tell_wait(f"no contact with node {self.node}{guess}; waiting up to {span(timeouts.first_s)}")
+        if is_unwanted:
+            await asyncio.sleep(UNWANTED_S)
+            self._give_up(number)
 
-    def _leave(self, away: Away, why: str, *, keeps_terminal: bool) -> str:
-        """Decide the fate of a job that is not waited for any longer; return the line that tells it."""
-        if keeps_terminal and self.wants_tty:
-            return f"xos: {why}; if the program still runs, return to it with: xos attach {self.spec.job}"
-        away.end_later(self.node, self.spec.job)
-        return f"xos: {why}; job {self.spec.job} will be ended when its node can be reached"
+    async def _tell_wait(self, text: str) -> None:
+        self.outage = text
+        await self._tell(text, " (Ctrl-C gives up)")
+
+    async def _tell(self, text: str, hint: str = "") -> None:
+        """Report an outage. The standard error of a calling job is a part of its result, so that job gets a notice instead."""
+        notice = self._absence.notice
+        await self._events.put(Message(f"xos: {text}{hint}", for_person=notice is not None))
+        if notice is not None:
+            await notice(text)
+
+    @property
+    def _has_retry(self) -> bool:
+        return self._losses < self.spec.retry
+
+    @property
+    def _is_typed(self) -> bool:
+        """Whether a restored job would go on without its input since the checkpoint, which is not typed again."""
+        return self.spec.keep_s is not None and self.spec.tty is not None
+
+    @property
+    def _has_input(self) -> bool:
+        return self._retryable and (self._is_typed or self._can_replay)
 
     async def _attach_again(self) -> None:
         """Open the streams again; only the node's first answer counts as contact, a connection alone may yet be refused."""
@@ -519,15 +566,14 @@ class RemoteRun:
     async def _start_again(self, why: str, *, is_down: bool = False) -> bool:
         """`is_down`: the node still does not answer, so neither does its object server."""
         spec, lost, attempt = self.spec, self.placement.node, self.placement.attempt + 1
-        is_kept = spec.keep_s is not None
-        is_typed = is_kept and spec.tty is not None  # what was typed since the checkpoint is not typed again
+        is_kept, is_typed = spec.keep_s is not None, self._is_typed
         self._losses += 1
         if self._losses > spec.retry or spec.part is not None:  # parts start again only together
             hint = "use --retry to have it started again elsewhere" if spec.retry == 0 else f"that was attempt {self._losses}"
             what = f"job {spec.job}; {hint}" if spec.part is None else f"part p{spec.part.index}"
             await self._end_with(EXIT_TRY_LATER, f"xos: {why} while it ran {what}", lost=True)
             return False
-        if not self._retryable or not (is_typed or self._can_replay):
+        if not self._has_input:
             await self._end_with(
                 EXIT_TRY_LATER,
                 f"xos: {why}; the program cannot start again: its standard input is {'used up' if self._retryable else 'not known here'}",
@@ -545,6 +591,7 @@ class RemoteRun:
         if is_kept:
             spec = msgspec.structs.replace(spec, seen=Seen(anew=is_typed))
         self._placement = await self._place(spec, attempt, frozenset({lost}), self.say)  # no await from here to the last send
+        self._attempt_began_at = time.time()
         self._signals.clear()
         self._signal_count = 0
         self._tell_again()
@@ -558,6 +605,8 @@ class RemoteRun:
 
     async def _end_with(self, code: int, text: str, *, lost: bool = False) -> None:
         self._placed.set()
+        if lost or self._losses:
+            self._end = {"code": None, "signal": None, "reason": text.removeprefix("xos: ")}
         await self._events.put(Message(text))
         if self._checkpoint and self._losses:
             await self._events.put(Message(f"xos: {keep.how_to_go_on(self._checkpoint)}"))

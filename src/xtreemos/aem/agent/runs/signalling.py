@@ -15,7 +15,7 @@ from xtreemos.aem.agent.runs.named import Named, ids_of
 from xtreemos.aem.agent.runs.remote import ENDING_SIGNALS
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.status import JobStatus
-from xtreemos.errors import NotFound, TryLater, XosError
+from xtreemos.errors import NotFound, TryLater, Unreachable, XosError
 from xtreemos.foundation.cancelling import cancel_all
 
 ROUNDS: Final = 8
@@ -57,7 +57,14 @@ class Signaller:
             if (run := self._finder.own_run(status.job)) is not None:
                 await run.signal(number, group=all_processes)
             return "" if number in ENDING_SIGNALS else f"job {status.job} has not started yet, so the signal has no effect"
-        await self._pool.wait_answering(status.node)
+        try:
+            await self._pool.wait_answering(status.node)
+        except Unreachable:
+            if (followed := self._finder.followed_run(status.job)) is None or followed.node != status.node:
+                raise
+            await followed.signal(number, group=all_processes)
+            effect = "will be ended" if number in ENDING_SIGNALS else "gets the signal"
+            return f"job {status.job} {effect} when node {status.node} can be reached"
         await self._pool.call(status.node, "job.signal", {"job": status.job, "signal": number, "tree": all_processes})
         return ""
 

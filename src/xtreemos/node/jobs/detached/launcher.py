@@ -34,6 +34,7 @@ from xtreemos.node.jobs.detached import former
 from xtreemos.node.jobs.detached.contact import ContactFile
 from xtreemos.node.jobs.detached.nodejobs import Hooks, NodeJobs
 from xtreemos.node.jobs.fencing import Fencing
+from xtreemos.node.jobs.foreground_leases import ForegroundLeases
 from xtreemos.node.jobs.hooks import JobHook, KnownToJobd
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import NodeFull, NotMatching
@@ -55,6 +56,7 @@ class Launcher(JobHook, Component):
         *,
         jobs: LocalJobs,
         fencing: Fencing,
+        foreground: ForegroundLeases,
         machine: MachineFacts,
         availability: Availability,
         reservations: Reservations,
@@ -66,6 +68,7 @@ class Launcher(JobHook, Component):
         self._node = node
         self._jobs = jobs
         self._fencing = fencing
+        self._foreground = foreground
         self._machine = machine
         self._availability = availability
         self._reservations = reservations
@@ -99,7 +102,12 @@ class Launcher(JobHook, Component):
             card=lambda: self._card(vo) | {VISITS: visits.told(time.time())},
         )
         own = runtime.entry.site.id if runtime.entry.site else ""
-        self.by_vo[vo] = self._connect(vo, own, runtime.fabric, hooks)
+        anchored = dataclasses.replace(
+            hooks,
+            anchors=functools.partial(self._foreground.anchors, vo),
+            told_anchors=functools.partial(self._foreground.hear_manager, vo),
+        )
+        self.by_vo[vo] = self._connect(vo, own, runtime.fabric, anchored)
         draining = dataclasses.replace(
             hooks, draining=lambda: True, capacity=functools.partial(jobs.ledger.capacity, vo), told_time=lambda _at, _s: None
         )

@@ -100,6 +100,7 @@ class Hooks:
     `told_time(now_at, clock_s)`: what time it is by the clocks of most nodes, at a reading of `clock_s`.
     `has_arrived(job, attempt, word)`: whether the copy of a job that moves here waits under that word. It was admitted, and has its place.
     `is_connected()`: whether the node reaches the manager's fabric.
+    `anchors()`, `told_anchors(clock_s, silences)`: see `foreground_leases`.
     `may_offer()`: whether the next report may offer room; see `tenants.Absence`.
     `capacity()`: what runs at once for detached jobs now; `facts()`: (number that changes with them, facts); `card()`: see `discovery.need`.
     """
@@ -118,6 +119,8 @@ class Hooks:
     has_arrived: Callable[[str, int, str], bool] = lambda _job, _attempt, _word: False
     book: Callable[[], Book | None] = lambda: None
     is_connected: Callable[[], bool] = lambda: False
+    anchors: Callable[[], list[Key]] = list
+    told_anchors: Callable[[float, Mapping[Key, float | None]], None] = lambda _asked_s, _silences: None
     may_offer: Callable[[], bool] = lambda: True
     frozen_s: Callable[[str, int], float] = lambda _job, _attempt: 0.0
     card: Callable[[], dict[str, Any]] = dict
@@ -609,6 +612,8 @@ class NodeJobs:
         known = reply.fence == self._store.fence(self._fence_name)
         if not known and not await self._commit.do(self._store.raise_fence, self._fence_name, reply.fence):
             return False  # an older manager than one that we heard of
+        silences = reply.anchors or [0.0] * len(report.anchors)  # a manager of an earlier release does not say
+        self._hooks.told_anchors(report.clock_s, dict(zip(report.anchors, silences, strict=False)))
         await self._take_verdict(report, reply)
         self._compare_clocks(reply, now_s, now_at, now_s - report.clock_s)
         self._manager_moves, self._wanted = reply.moves, reply.wanted
@@ -667,6 +672,7 @@ class NodeJobs:
             ahead=self._ahead,
             book=self._hooks.book(),
             fence=self._store.fence(self._fence_name),
+            anchors=self._hooks.anchors(),
             freezes=self._hooks.fence.can_freeze,
         )
 

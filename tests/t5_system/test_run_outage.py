@@ -1,0 +1,64 @@
+"""Foreground jobs, children and parallel jobs while the link to one of their nodes is cut for longer than any lease."""
+
+import pytest
+
+from kits.grid import until
+
+# Each job sends numbers from n1 through n2 and back, until the test says that the outage is over.
+FILES = {
+    "count": 'n=0; until [ -e over ]; do echo $((n += 1)); sleep 0.5; done; echo "$n in all"',
+    "relay": "read first; echo $first; echo $1 >>began; sync began; exec cat",
+    "parts": "sh count | $XOS_RSH p1 sh $PWD/relay $1",
+}
+FOREGROUND = {
+    "plain": "sh count | r -- sh relay plain",
+    "retry": "sh count | r --retry -- sh relay retry",
+    "parallel": "xos run -n --nodes 2 -- sh parts parallel",
+}
+DETACHED = {
+    "child": "--node n1 --retry -- sh -c 'sh count | xos run --node n2 -- sh relay child'",
+    "driven": "--nodes 2 -- sh parts driven",
+    "repeatable": "--nodes 2 --retry -- sh parts repeatable",
+}
+
+
+def sleepers(grid):
+    return grid.sh("pgrep -fx 'sleep 57[12]'", user=None, node="n2").stdout.split()
+
+
+@pytest.mark.integrity
+@pytest.mark.timeout(300)
+def test_foreground_and_parallel_jobs_outlast_a_cut_unless_their_user_gives_up(grid, own_shell):
+    here = f"cd {grid.out('mktemp -dp $PWD').strip()};"
+    for name, text in FILES.items():
+        grid.out(f"{here} cat >{name}", stdin=f"{here} {text}".encode())
+    for name, command in FOREGROUND.items():
+        grid.out(f"{here} ({command}; echo $? >{name}.code) >{name}.out 2>{name}.err &")
+    jobs = {name: grid.out(f"{here} xos sub -n {words}").strip() for name, words in DETACHED.items()}
+    grid.out(f"{here} (r -n --retry -- sleep 571; echo $? >killed.code) &>/dev/null &")
+    own_shell.begin("exec sleep 572")
+    names = sorted([*FOREGROUND, *DETACHED])
+    until(lambda: sorted(grid.sh(f"{here} cat began").stdout.decode().split()) == names and len(sleepers(grid)) == 2, "all run", 90)
+    grid.lab("cut", "n2")
+    try:
+        own_shell.expect_exact("no contact with node n2; waiting up to 1 h (Ctrl-C gives up)")
+        own_shell.sendintr()
+        assert "will be ended when its node can be reached" in own_shell.answer()
+        [row] = [row for row in grid.ps() if row["command"] == "sleep 571" and row["state"] == "away"]
+        assert "node n2" in row["reason"]
+        grid.out(f"xos kill {row['job']}")
+        until(lambda: grid.sh(f"{here} cat killed.code").stdout == b"143\n", "the killed job's command ends")
+        assert "no contact with node n2" in grid.out(f"xos stat {jobs['child']}")
+        until(lambda: "no other node can take the job" in grid.out(f"{here} cat retry.err"), "a retry is overdue", 90)
+    finally:
+        grid.lab("heal", "n2")
+    grid.out(f"{here} touch over")
+    for name, job in jobs.items():
+        grid.out(f"{here} xos wait {job}; echo $? >{name}.code; xos logs {job} &>{name}.out", timeout_s=120)
+    for name in names:
+        code, *lines, last = grid.out(
+            f"{here} until [ -s {name}.code ]; do sleep 0.2; done; cat {name}.code {name}.out"
+        ).splitlines()
+        assert (code, lines, last) == ("0", [str(n + 1) for n in range(len(lines))], f"{len(lines)} in all"), name
+    assert sorted(grid.out(f"{here} cat began; rm -r $PWD").split()) == names, "none has started again"
+    until(lambda: not sleepers(grid), "the jobs that were given up have ended")
