@@ -51,6 +51,16 @@ def limit_code(record: ExitRecord) -> int:
     return _LIMIT_CODES.get(str(record.get("reason")), 0) if record.get("code") == 0 else 0
 
 
+def with_lost_data(record: ExitRecord, reason: str) -> ExitRecord:
+    """Return the record of an attempt whose written data or output was lost. Earlier releases see a failure in its exit code."""
+    return record | {"code": EXIT_TRY_LATER, "signal": None, "reason": reason, "data_lost": True}
+
+
+def has_lost_data(record: ExitRecord) -> bool:
+    """Tell whether `with_lost_data` has made a record. Such an attempt is retried like one whose node has failed."""
+    return bool(record.get("data_lost"))
+
+
 class EarlierAttempt(msgspec.Struct, frozen=True):
     """The node of an earlier attempt of a job, and what happened to that attempt."""
 
@@ -78,6 +88,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Why the job waits, or another remark on a live job. See also `exit_reason`."""
     frozen: bool = False
     """Whether the job is stopped because its node is not lent now."""
+    waits_for: str = ""
+    """The file server that a call of the job waits for, or the delivery of its data, in words."""
     attempt: int = 0
     detached: bool = False
     tty: bool = False

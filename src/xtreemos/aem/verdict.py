@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 
-from xtreemos.aem.status import JobStatus, is_success
+from xtreemos.aem.status import JobStatus, has_lost_data, is_success
 from xtreemos.foundation.jobd import reasons
 from xtreemos.foundation.signals import signal_name
 
@@ -35,6 +35,8 @@ def judge(job: JobStatus) -> tuple[str, str]:
         return "one of its processes ran out of memory and was killed", "your limit: --memory"
     if reason == reasons.REASON_TIME and (job.exit or {}).get("reservation"):
         return "its reservation ended", "your limit: --reservation"
+    if has_lost_data(job.exit or {}):
+        return reason, _NODE
     if reason in _REASONS:
         return _REASONS[reason]
     more = f", {reason}" if reason else ""

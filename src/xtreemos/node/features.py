@@ -32,6 +32,7 @@ from xtreemos.node.files.binds import place_of
 from xtreemos.node.files.directory import DirService
 from xtreemos.node.files.folder_homes import FolderHomes, ensure_home
 from xtreemos.node.files.home_rule import HomeRule
+from xtreemos.node.files.outages import FileOutages
 from xtreemos.node.files.scoped import ScopedVolumes
 from xtreemos.node.files.servers import Files
 from xtreemos.node.files.service import FileService
@@ -156,6 +157,7 @@ class Features:
             # Jobs.
             self.service,
             AwaitedTickets(jobs),
+            *([FileOutages(node, jobs, self.files)] if self._has_grid_files else []),
             self.moves.keeping,  # adds a line to a job's output before the job's end is reported
             *([Spreading(jobs)] if self._has_grid_files else []),  # removes a volume while the job's ticket holds
             SavedOutput(jobs, has_files=self._has_grid_files),  # may delay that report, which ends the node's access to the home

@@ -287,6 +287,9 @@ def down(paths: NodePaths) -> bool:
     except OSError as error:
         say(f"the jobs cannot be ended first: {error}")
     mounts.end_all(paths, say)  # while there are servers to write to
+    for vo in load_node(paths).vos:
+        if warning := asyncio.run(mounts.unsent_warning(paths, vo)):
+            say(warning)
     asyncio.run(withdraw_space(paths, load_node(paths).vos))
     pid = supervisor_pid(paths)
     if pid is not None:

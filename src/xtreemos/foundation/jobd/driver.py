@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import socket
@@ -107,6 +108,7 @@ class Jobd:
             "attach": self._attach,
             "signal": self._signal,
             "suspend": self._suspend,
+            "credit": self._credit,
             "hold": self._hold,
             "restore": self._start,  # a name of its own: a jobd that does not know `restore` among the parameters would run the program anew
             "go": self._go,
@@ -301,6 +303,15 @@ class Jobd:
             raise BadRequest(f"suspend: `reason` must be {' or '.join(SuspendedFor)}")
         if isinstance(job, Job):
             job.suspend(SuspendedFor(reason), on=params["on"])
+        connection.send(Kind.RESULT, frame.channel, job.describe())
+
+    def _credit(self, connection: Connection, frame: Frame, params: Any) -> None:
+        job = self._find(params)
+        waited_s = checked(params.get("seconds"), float)
+        if not 0 <= waited_s < math.inf:
+            raise BadRequest("credit: `seconds` must be a number from 0")
+        if not isinstance(job, FormerJob):
+            job.credit(waited_s)
         connection.send(Kind.RESULT, frame.channel, job.describe())
 
     def _hold(self, connection: Connection, frame: Frame, params: Any) -> None:

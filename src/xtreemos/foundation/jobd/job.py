@@ -59,6 +59,7 @@ from xtreemos.foundation.jobd.machine import (
     Suspended,
     TellLeft,
     Thawed,
+    Waited,
 )
 from xtreemos.foundation.jobd.model import (
     FIFO_NAME,
@@ -353,6 +354,10 @@ class Job:
         self._cgroups.kill(self.group)
 
     # --- suspension --------------------------------------------------------------------------------------------------------
+
+    def credit(self, waited_s: float) -> None:
+        """Extend the wall time."""
+        self._apply(Waited(waited_s))
 
     def suspend(self, reason: SuspendedFor, *, on: bool) -> None:
         """Freeze the job, with its tasks, until further notice; or withdraw that reason."""

@@ -148,6 +148,13 @@ class Resumed:
 
 
 @dataclass(frozen=True, slots=True)
+class Waited:
+    """The job has waited so long for a server, which does not count as wall time."""
+
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
 class Signalled:
     """A process in the container gets a signal: the job itself, or one of its tasks."""
 
@@ -163,6 +170,7 @@ Event = (
     Ordered
     | Suspended
     | Resumed
+    | Waited
     | Signalled
     | ReprieveOver
     | Restored
@@ -267,6 +275,8 @@ class JobMachine:
         self._moved: dict[str, Any] | None = None
         self.suspension = Suspension()
         self._suspensions = 0
+        self._credit_s = 0.0
+        """The sum of the waits since the timer of the wall time was armed."""
         self._reprieves_left = 0
         self._reprieves_running = 0
         self._is_killed = False
@@ -309,6 +319,9 @@ class JobMachine:
         """Take what happened; return what to do. Events that mean nothing in this state change nothing."""
         if isinstance(event, WallTimeOver) and event.suspensions != self._suspensions:
             return ()
+        if isinstance(event, WallTimeOver) and self._credit_s and self.state is not State.EXITED:
+            credit_s, self._credit_s = self._credit_s, 0.0
+            return (Arm(credit_s, event),)
         if self._put_off is not None and isinstance(event, Signalled | Ordered | WallTimeOver | GraceOver):
             self._put_off.append(event)
             return (CallOff(),)
@@ -353,9 +366,16 @@ class JobMachine:
         if self.suspension.reasons:
             return (*self._set_freezer(), Announce())
         self.suspension = msgspec.structs.replace(self.suspension, since_at=None, ended_s=self.suspension.here_s(now_s))
+        self._credit_s = 0.0
         left_s = None if self._wall_s is None else max(0.0, self._wall_s - self._ran_s(now_s))
         arm = () if left_s is None else (Arm(left_s, WallTimeOver(self._suspensions)),)
         return (*self._set_freezer(), *arm, Announce())
+
+    def _on_waited(self, event: Waited, _now_s: float) -> Effects:
+        if self.suspension.since_at is None:  # else the wall time stands still already
+            self.suspension = msgspec.structs.replace(self.suspension, ended_s=self.suspension.ended_s + event.seconds)
+            self._credit_s += event.seconds
+        return ()
 
     def _on_signalled(self, event: Signalled, _now_s: float) -> Effects:
         may_ignore = event.signal != SIGKILL
@@ -503,6 +523,8 @@ class JobMachine:
         (State.STOPPED, Suspended): _on_suspended,
         (State.RUNNING, Resumed): _on_resumed,
         (State.STOPPED, Resumed): _on_resumed,
+        (State.RUNNING, Waited): _on_waited,
+        (State.STOPPED, Waited): _on_waited,
         (State.RUNNING, Signalled): _on_signalled,
         (State.STOPPED, Signalled): _on_signalled,
         (State.RUNNING, ReprieveOver): _on_reprieve_over,

@@ -437,7 +437,7 @@ class Suspension(msgspec.Struct, frozen=True):
     since_at: float | None = None
     """When the present suspension began; None if there is none."""
     ended_s: float = 0.0
-    """The sum of this attempt's suspensions that are over."""
+    """The sum of this attempt's suspensions that are over, and of its credited waits."""
     earlier_s: float = 0.0
     """The same for the attempts from which it was restored."""
     reasons: frozenset[SuspendedFor] = frozenset()

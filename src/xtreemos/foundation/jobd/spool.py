@@ -14,6 +14,7 @@ from xtreemos.foundation.frames import CHUNK_BYTES, WINDOW_BYTES, BadFrame, Kind
 from xtreemos.foundation.jobd.connection import Connection
 from xtreemos.foundation.jobd.loop import READ, Loop
 from xtreemos.foundation.jobd.model import STDERR, STDOUT, OffsetGone
+from xtreemos.foundation.jobd.reasons import REASON_OUTPUT
 
 SPOOL_NAMES = {STDOUT: "stdout", STDERR: "stderr"}
 
@@ -52,7 +53,7 @@ class SpoolStream:
                 kept = kept[count:]
         except OSError as error:
             self._full = True
-            self.failure = f"output was lost: {error.strerror}"
+            self.failure = f"{REASON_OUTPUT}: {error.strerror}"
 
     def close(self) -> None:
         """The job's side reached its end."""

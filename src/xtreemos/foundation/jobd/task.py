@@ -37,6 +37,7 @@ from xtreemos.foundation.jobd.machine import (
     SignalTree,
     Started,
     Suspended,
+    Waited,
 )
 from xtreemos.foundation.jobd.model import (
     BadRequest,
@@ -345,6 +346,10 @@ class Task:
     def container(self) -> str:
         """The name of the job in whose container it runs."""
         return self._tasks.name
+
+    def credit(self, waited_s: float) -> None:
+        """Extend the wall time."""
+        self._apply(Waited(waited_s))
 
     def suspend(self, reason: SuspendedFor, *, on: bool) -> None:
         """Stop or continue its wall time, because its container is frozen or thawed."""

@@ -39,6 +39,7 @@ from xtreemos.xtreemfs.nodeidentities import NodeIdentities
 
 READY_S = 30.0
 END_S = 30.0
+FLUSH_S = 5.0
 LOOK_S = 0.3
 USERS_MAX = 8  # processes named when a mount is busy
 NOBODY = 65534
@@ -379,6 +380,27 @@ def end_all(paths: NodePaths, say: Callable[[str], None]) -> None:
             _terminate(record)
             _detach(record)
             _forget(paths, record)
+
+
+async def unsent_warning(paths: NodePaths, vo: str) -> str:
+    """Give a VO's own mount a moment to send its data before the node stops. Return a warning about the rest; "" if there is none."""
+    try:
+        peer = await rpc.connect_unix(paths.run / "fs" / vo / "mount.sock")
+    except Unreachable:  # the node has no mount process
+        return ""
+    try:
+        with contextlib.suppress(XosError):  # the status tells how far it got
+            await peer.call("fs.flush", timeout_s=FLUSH_S)
+        status = await peer.call("fs.status", timeout_s=FLUSH_S)
+    except XosError as error:
+        return f"warning: the mount of VO {vo} does not say whether all written data was sent: {error.message}"
+    finally:
+        peer.close()
+    size, changes = status.get("unsent_bytes", status["dirty_bytes"]), status.get("unsent_changes", 0)
+    if not size and not changes:
+        return ""
+    unsent = f"{size} written bytes and {changes} metadata changes have not reached the file servers of VO {vo}"
+    return f"warning: {unsent}; they are lost unless the servers answer before this node has stopped"
 
 
 def abandon_all(paths: NodePaths, vo: str) -> None:

@@ -284,7 +284,8 @@ class Files:
         if self._owed.get(whose) is record:  # else a newer one has come meanwhile
             del self._owed[whose]
 
-    async def _call(self, vo: str, method: str, params: dict[str, Any]) -> Any:
+    async def call(self, vo: str, method: str, params: dict[str, Any]) -> Any:
+        """Call a method of a VO's mount process. Raises RemoteError, Unreachable."""
         return await (await self._peer(vo)).call(method, params, timeout_s=HOME_S)
 
     async def _peer(self, vo: str) -> Peer:
@@ -410,7 +411,7 @@ class Files:
         end = time.monotonic() + HOME_S
         while True:
             try:
-                answer = await self._call(vo, "home", {"user": user, "uid": uid})
+                answer = await self.call(vo, "home", {"user": user, "uid": uid})
                 break
             except Unreachable as error:
                 if time.monotonic() > end:

@@ -11,6 +11,7 @@ if TYPE_CHECKING:  # commands import some modules that define a hook, and have t
     from xtreemos.aem.jobspec import JobSpec
     from xtreemos.aem.manager.model import Cause
     from xtreemos.aem.manager.signed import Submission
+    from xtreemos.aem.status import ExitRecord
     from xtreemos.errors import XosError
     from xtreemos.foundation.sandbox import Bind, SandboxSpec
     from xtreemos.node.jobs.origin import Origin
@@ -136,6 +137,10 @@ class JobHook:
     async def resume(self, running: Running) -> None:
         """A restored attempt is about to continue on this node."""
 
+    async def review(self, running: Running, record: ExitRecord) -> ExitRecord:  # noqa: ARG002
+        """Return the exit record of an attempt whose processes have exited. Nobody hears of the end until this returns."""
+        return record
+
     async def ended(self, running: Running, cause: Cause) -> None:
         """An attempt has ended with `running.exit`. After an XosError, the end is reported again."""
 
@@ -190,6 +195,11 @@ class HookChain(JobHook):
     async def resume(self, running: Running) -> None:
         for hook in self._overriding["resume"]:
             await hook.resume(running)
+
+    async def review(self, running: Running, record: ExitRecord) -> ExitRecord:
+        for hook in self._overriding["review"]:
+            record = await hook.review(running, record)
+        return record
 
     async def ended(self, running: Running, cause: Cause) -> None:
         for hook in self._overriding["ended"]:

@@ -81,6 +81,20 @@ class Lines:
             self._idle.pop().close()
 
 
+async def wait_reviewed(running: Running, call: rpc.ServerCall) -> None:
+    """Wait for the review of a job whose line is over, and take the caller's signals meanwhile. Raises as `call.receive`."""
+    call.forward_to(None)
+    while not running.reviewed.is_set():
+        reviewed, frame = asyncio.ensure_future(running.reviewed.wait()), asyncio.ensure_future(call.receive())
+        try:
+            await asyncio.wait((reviewed, frame), return_when=asyncio.FIRST_COMPLETED)
+            if frame.done() and isinstance(body := frame.result().body, dict) and body.get("type") == "signal":
+                running.note_signal(body.get("signal"))
+        finally:
+            reviewed.cancel()
+            frame.cancel()
+
+
 async def _copy_both_ways(call: rpc.ServerCall, line: rpc.ClientCall, name: str) -> Any:
     up = asyncio.create_task(_copy(call, line), name=f"up {name}")
     try:

@@ -28,7 +28,7 @@ from xtreemos.aem.scheduling.fit import memory_remark
 from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.holds import Use
 from xtreemos.aem.scheduling.model import WITHHELD
-from xtreemos.aem.status import OF_NODE, JobStatus, usage_of
+from xtreemos.aem.status import OF_NODE, JobStatus, has_lost_data, usage_of, with_lost_data
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation import sandbox
@@ -37,7 +37,7 @@ from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.cgroups import Cgroups, Group, Stats
 from xtreemos.foundation.grouppaths import Account, cgroup_path
 from xtreemos.foundation.jobd.model import ORDER_BYTES_MAX, SAVED_NAME, NoSpare, Restore, Saved, SuspendedFor
-from xtreemos.foundation.jobd.reasons import REASON_JOBD, REASON_NOT_FOUND
+from xtreemos.foundation.jobd.reasons import REASON_JOBD, REASON_NOT_FOUND, REASON_OUTPUT
 from xtreemos.foundation.jobranges import DEFAULTS, Ranges
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.proctree import Usage, usage_below
@@ -49,7 +49,7 @@ from xtreemos.node.jobs.detached.nodestore import AttemptState, NodeStore, Offer
 from xtreemos.node.jobs.followers import Followers
 from xtreemos.node.jobs.hooks import HookChain, JobHook, Start
 from xtreemos.node.jobs.ledger import Ledger
-from xtreemos.node.jobs.line import Lines
+from xtreemos.node.jobs.line import Lines, wait_reviewed
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import CannotRestore, JobdRestarted, NodeFull, NoSuchJob, StartUnknown
 from xtreemos.node.jobs.running import SANDBOX, AwayBounds, Running, meta_of, running_of, split_key
@@ -192,8 +192,8 @@ class LocalJobs:
         plan = plan_recovery(self.store.live("run"), known, life)
         for row in known.values():
             ended = self.live.get(row["job"])  # None: ended and forgotten while we worked on others
-            if row.get("exit") is not None and ended is not None and ended.exit is None:
-                await self._ended(ended, row["exit"])
+            if row.get("exit") is not None and ended is not None:
+                self._begin_end(ended, row["exit"])
         gone = [one for one in plan.lost if not self._is_starting(f"{one.job}.{one.attempt}")]
         lost = [Ended(one.job, one.attempt, Cause.LOST, f"node {self.node} went down while it ran") for one in gone]
         if lost:
@@ -234,11 +234,16 @@ class LocalJobs:
         if running is None:
             return
         state = str(body.get("state", running.state))
-        if body.get("exit") is not None and running.exit is None:
-            running.hears_of_end(body["exit"])
-            self._beside.start(self._end_at_once(running, body["exit"]), f"end {running.key}")  # ends that come together share a commit
+        if body.get("exit") is not None:
+            self._begin_end(running, body["exit"])
         elif state in ("running", "stopped"):
             running.changes(state, body)
+
+    def _begin_end(self, running: Running, record: dict[str, Any]) -> None:
+        """Record an end once, in the background: its review may wait for long, and ends that come together share a commit."""
+        if running.exit is None:
+            running.hears_of_end(record)
+            self._beside.start(self._end_at_once(running, record), f"end {running.key}")
 
     async def _end_at_once(self, running: Running, record: dict[str, Any]) -> None:
         try:
@@ -249,8 +254,12 @@ class LocalJobs:
             await self.tell_jobd_again()
 
     async def _ended(self, running: Running, record: dict[str, Any]) -> None:
+        if running.is_attempt:
+            record = await self.hooks.review(running, record)
+        if record.get("code") == 0 and str(record.get("reason")).startswith(REASON_OUTPUT):
+            record = with_lost_data(record, record["reason"])
         running.ends(record)
-        cause = Cause.LOST if record.get("reason") == REASON_JOBD else Cause.EXITED
+        cause = Cause.LOST if record.get("reason") == REASON_JOBD or has_lost_data(record) else Cause.EXITED
         if running.is_attempt and not running.detached:  # the end of a detached job is recorded by its hook
             part = {"part": running.part.index, "part_of": running.part.of} if running.part else {}
             if part and running.ancestors:
@@ -584,8 +593,8 @@ class LocalJobs:
                 raise JobdRestarted(f"jobd of node {self.node} was started anew; nothing was started", "try again")
             if row["state"] != "starting":
                 self.live[running.key] = running
-                if row.get("exit") is not None and running.exit is None:
-                    await self._ended(running, row["exit"])
+                if row.get("exit") is not None:
+                    self._begin_end(running, row["exit"])
                 return
             await asyncio.sleep(FIND_OUT_EVERY_S)
         raise StartUnknown(f"jobd of node {self.node} went away while it started job {running.job}", "see `xos ps`")
@@ -599,7 +608,7 @@ class LocalJobs:
             return asked  # it ended meanwhile, and the watch told
         running = self.live[asked.key] = running_of(row, asked.job, asked.attempt, self._adopt_net)
         if row.get("exit") is not None:
-            await self._ended(running, row["exit"])
+            self._begin_end(running, row["exit"])
         return running
 
     async def _prepare(self, start: Start, *, stdio: str | None, fds: bool) -> sandbox.SandboxSpec:
@@ -682,6 +691,7 @@ class LocalJobs:
 
     async def signal(self, running: Running, number: int, *, tree: bool = False) -> None:
         """Send a signal to a job's program, or with `tree` to all its processes, as SIGKILL always is; to one that is just starting, as soon as it runs."""
+        running.note_signal(number)
         if number == signal.SIGKILL:
             await self.break_off_restore(running)
         await running.started.wait()
@@ -691,6 +701,10 @@ class LocalJobs:
         """Have jobd freeze a job until further notice, or withdraw that reason. The sandbox of an array stands for its tasks."""
         params = {"job": running.key, "on": on, "reason": reason}
         running.take_suspension(await (await self.jobd()).call("suspend", params, timeout_s=10))
+
+    async def credit(self, running: Running, waited_s: float) -> None:
+        """Have jobd extend a job's time limit by a time for which the job has waited."""
+        running.take_suspension(await (await self.jobd()).call("credit", {"job": running.key, "seconds": waited_s}, timeout_s=10))
 
     async def break_off_restore(self, running: Running) -> None:
         """Make a restore fail that jobd is working on: it can wait for a file without end. A job that merely starts is not affected."""
@@ -720,22 +734,22 @@ class LocalJobs:
         try:
             with self._followers.following(call.peer, waits=bool(running.agent_roams and self.away_bounds().wait_s)):
                 line = await self._lines.open(running, wanted, is_starter="steal" not in params)
-                result = running.told(await self._lines.join(call, line, running.key))
+                result = running.told(await self._reviewed(running, call, await self._lines.join(call, line, running.key)))
             # The caller is told first: should this daemon die now, jobd still has the end, and recovery records it.
-            self._finish(running, result)
+            # A later attempt is listed for as long as a lost one may be (see `orphans`).
+            if not running.detached and (running.attempt == 1 or running.has_moved):
+                self._beside.start(self.forget(running), f"forget {running.key}")
             return result
         finally:
             running.detach(call)
 
-    def _finish(self, running: Running, result: Any) -> None:
-        async def finish() -> None:
-            if running.exit is None and isinstance(result, dict) and result.get("exit"):
-                await self._ended(running, result["exit"])
-            # a later one is listed for as long as a lost one may be (see `orphans`)
-            if not running.detached and (running.attempt == 1 or running.has_moved):
-                await self.forget(running)
-
-        self._beside.start(finish(), f"finish {running.key}")
+    async def _reviewed(self, running: Running, call: rpc.ServerCall, result: Any) -> Any:
+        """Return jobd's result with the reviewed exit record. The caller's signals can end a review that waits."""
+        if not (isinstance(result, dict) and result.get("exit")):
+            return result
+        self._begin_end(running, result["exit"])
+        await wait_reviewed(running, call)
+        return result | {"exit": dict(running.verdict or {})}
 
     def former_exit(self, job: str, vo: str, user: str, attempt: int | None) -> dict[str, Any] | None:
         """Return how a foreground job ended that is here no more: its agent has all its output but may not have heard the end.
@@ -802,13 +816,15 @@ class LocalJobs:
             started_at=running.started_at,
             tty=running.tty,
             detached=running.detached,
-            exit=running.exit,
+            exit=running.verdict,
             reported=OF_NODE,
         ).having(ancestors=running.ancestors)
         if running.volumes is not None:
             status = status.having(volumes=running.volumes)
         if running.part is not None:
             status = status.having(part=running.part.index, part_of=running.part.of)
+        if running.waits_for:
+            status = status.having(waits_for=running.waits_for, reason=f"waits for {running.waits_for}")
         if running.exit is not None:
             cpu_s, memory_bytes = usage_of(running.exit)
             return status.having(cpu_s=cpu_s, memory_bytes=memory_bytes)

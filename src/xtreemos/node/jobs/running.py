@@ -14,6 +14,7 @@ from xtreemos.aem.jobspec import Ancestor, Anchor, Part, Pipes
 from xtreemos.aem.scheduling.family import ancestors_in
 from xtreemos.aem.scheduling.holds import Use
 from xtreemos.aem.scheduling.model import NOTHING, Resources
+from xtreemos.aem.verdict import SENT
 from xtreemos.foundation.clocks import boot_clock_s, span
 from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.jobd.model import SuspendedFor, Suspension
@@ -124,6 +125,23 @@ class Running:
     away_s: float = 0.0
     """How long it asks to be kept without its agent; 0: as `orphans` does by itself."""
 
+    waits_for: str = ""
+    """See `JobStatus.waits_for`."""
+    late_signal: int = 0
+    """A signal that was sent to end the job after its processes had exited, during `JobHook.review`."""
+    verdict: dict[str, Any] | None = None
+    """The exit record after `JobHook.review`, from the moment at which `reviewed` is set."""
+    reviewed: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def waits(self, awaited: str) -> None:
+        """See `waits_for`; "" ends the wait."""
+        self.waits_for = awaited
+
+    def note_signal(self, number: object) -> None:
+        """See `late_signal`."""
+        if self.exit is not None and isinstance(number, int) and number in SENT:
+            self.late_signal = int(number)
+
     @property
     def is_frozen(self) -> bool:
         """Whether jobd keeps it frozen, for any reason."""
@@ -203,6 +221,8 @@ class Running:
     def ends(self, record: dict[str, Any]) -> None:
         """It has ended so."""
         self.exit, self.state, self.left_s = record, "exited", boot_clock_s()
+        self.verdict, self.waits_for = record, ""
+        self.reviewed.set()
 
     def abandoned(self, waited_s: float = 0.0) -> None:
         """It has to end because its agent stays away."""

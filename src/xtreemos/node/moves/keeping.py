@@ -76,7 +76,7 @@ class Keeping(JobHook):
         """Begin the checkpoints that are due, the most overdue first. The last one before a time limit waits for no other."""
         now_s = time.monotonic()
         wanted = {key: one for key, one in self._jobs.live.items() if one.keep_s is not None and one.state in ("running", "stopped")}
-        wanted = {key: one for key, one in wanted.items() if not one.is_frozen}
+        wanted = {key: one for key, one in wanted.items() if not (one.is_frozen or one.waits_for or one.exit)}
         for key in wanted.keys() - self._kept.keys():
             self._beside.start(self._checkpoints.begin_capture(wanted[key]), f"capture for {key}")
         self._kept = {key: self._kept.get(key) or _Kept(self._schedule(one)) for key, one in wanted.items()}

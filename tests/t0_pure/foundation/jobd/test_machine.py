@@ -224,3 +224,15 @@ def test_good_start_is_taken():
         {**GOOD, "wall_s": 2.5, "cgroup": {"cpus": 0.5, "memory_bytes": 1 << 20, "pids_max": 9}, "rows": None}
     )
     assert (request.limits.cpus, request.limits.pids_max, request.wall_s, request.rows) == (0.5, 9, 2.5, 24)
+
+
+def test_a_wait_extends_the_wall_time_and_counts_once_beside_a_suspension():
+    job = m.JobMachine(10, 0)
+    job.on(m.Started(), 0)
+    job.on(m.Waited(4), 6)
+    assert job.on(m.WallTimeOver(), 10) == (m.Arm(4, m.WallTimeOver()),)
+    job.on(m.Waited(1), 11)
+    job.on(m.Suspended(model.SuspendedFor.LEASE), 11)
+    job.on(m.Waited(9), 20)
+    assert m.Arm(4, m.WallTimeOver(1)) in job.on(m.Resumed(model.SuspendedFor.LEASE), 20)
+    assert m.SignalTree(m.SIGTERM) in job.on(m.WallTimeOver(1), 24)

@@ -92,12 +92,13 @@ def _job_of_parts(statuses: Sequence[JobStatus]) -> JobStatus:
     places = [f"p{one.part} on {one.node}" for one in parts]
     where = names_text(places) if len(places) > NARROW_PARTS_MAX else ", ".join(places)
     stays = next((f"; p{one.part} cannot move: {one.stays}" for one in parts if one.stays), "")
+    waits = next((f"p{one.part} {one.reason}" for one in parts if one.waits_for), "")
     count = len({one.node for one in parts})
     return parts[0].having(
         cpu_s=sum(one.cpu_s for one in parts),
         memory_bytes=sum(one.memory_bytes for one in parts),
         node=f"{count} nodes" if count > 1 else parts[0].node,
-        reason="; ".join(filter(None, (parts[0].exit_reason, where))) + stays,
+        reason="; ".join(filter(None, (parts[0].exit_reason, waits, where))) + stays,
     )
 
 
@@ -192,7 +193,7 @@ def _array_row(tasks: list[JobStatus]) -> JobStatus:
         exit=None if live else {"ended_at": ended_at},
         cpu_s=sum(task.cpu_s for task in tasks),
         memory_bytes=sum(memory) if live else max(memory),
-        reason=live[0].reason if live and not count["running"] else "",
+        reason=live[0].reason if live and not count["running"] else next((task.reason for task in live if task.waits_for), ""),
         frozen=False,
         stays="",
         command=f"{len(tasks)} tasks: {', '.join(f'{count[kind]} {kind}' for kind in kinds if count[kind])}: {tasks[0].command}",

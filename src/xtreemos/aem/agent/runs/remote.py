@@ -45,7 +45,7 @@ from xtreemos.aem.agent.runs.outage import LOST_S, Timeouts
 from xtreemos.aem.agent.runs.placing import Placing
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import moved_to
-from xtreemos.aem.status import JobStatus, limit_code
+from xtreemos.aem.status import JobStatus, has_lost_data, limit_code
 from xtreemos.errors import EXIT_TRY_LATER, RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ClientCall
@@ -444,8 +444,10 @@ class RemoteRun:
             self._placement = Placement(to.node, self.placement.call, self.placement.attempt + 1, arrives=to.arrives)
             self.spec = msgspec.structs.replace(self.spec, node=None)
             raise _Moved
-        if (lost := record.get("reason")) in (REASON_JOBD, REASON_FENCED) or (
-            self.spec.part and str(lost).startswith((HUNG_UP, REASON_ORPHANED))
+        if (
+            (lost := record.get("reason")) in (REASON_JOBD, REASON_FENCED)
+            or has_lost_data(record)
+            or (self.spec.part and str(lost).startswith((HUNG_UP, REASON_ORPHANED)))
         ):
             await self._start_again(f"node {self.placement.node} lost the job ({lost})")
             return True

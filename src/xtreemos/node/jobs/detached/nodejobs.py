@@ -50,6 +50,7 @@ from xtreemos.aem.scheduling.family import lent_to
 from xtreemos.aem.scheduling.holds import Book
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.aem.scheduling.tenants import Wanted
+from xtreemos.aem.status import has_lost_data
 from xtreemos.errors import NotFound, TryLater, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import Unreachable
@@ -350,7 +351,7 @@ class NodeJobs:
 
     async def ended(self, job: str, attempt: int, exit_: dict[str, Any], cause: Cause = Cause.EXITED) -> None:
         """An attempt ended, as jobd says; returns when that is on disk (only then may jobd forget it). May be repeated."""
-        why = self._went_down if cause is Cause.LOST else str(exit_.get("reason") or "")
+        why = self._went_down if cause is Cause.LOST and not has_lost_data(exit_) else str(exit_.get("reason") or "")
         end = Ended(job, attempt, cause, why, exit_)
         await self._commit.do(self._store.ended, [end], self._hooks.wall_at())
         self._held.pop((job, attempt), None)

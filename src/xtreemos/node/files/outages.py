@@ -1,0 +1,146 @@
+"""The effects of a file server's outage on this node's jobs.
+
+While a job's file call waits, the job's status names the server and its time limit is extended. A job's end is recorded only when
+its data has reached the servers, because the node loses its access to the user's files soon afterwards. If data was lost, the
+attempt counts as lost, whatever the program's exit code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from xtreemos.aem.status import ExitRecord, has_lost_data, with_lost_data
+from xtreemos.aem.verdict import SENT, plain
+from xtreemos.errors import RemoteError, Unreachable, XosError
+from xtreemos.foundation.files import write_atomically
+from xtreemos.node.component import Component
+from xtreemos.node.context import Node
+from xtreemos.node.files.servers import AGAIN_S, HOME_S, Files
+from xtreemos.node.jobs.detached.launcher import FROZEN_S_MAX
+from xtreemos.node.jobs.hooks import JobHook
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.running import SANDBOX, Running
+from xtreemos.node.vo.runtime import VoRuntime
+
+log = logging.getLogger(__name__)
+
+POLL_S: Final = 1.0
+DRAIN_S: Final = 1.0
+"""The mount answers after this time even if a job's data is still unsent, so that the job can be killed meanwhile."""
+NOTICE_S: Final = 15.0
+NAME_CHARS_MAX: Final = 120
+SERVERS: Final = {"mrc": "the metadata server", "osd": "the storage server"}
+DELIVERY: Final = "its written data to reach the file servers"
+UNDELIVERED: Final = "undelivered"
+"""In the folder of an attempt whose end waits for its data. The file names jobd's life: after a reboot, the mount knows of no loss."""
+
+
+class FileOutages(JobHook, Component):
+    """Asks the mount process of each VO about the node's jobs."""
+
+    def __init__(self, node: Node, jobs: LocalJobs, files: Files) -> None:
+        self._node = node
+        self._jobs = jobs
+        self._files = files
+
+    async def serve_vo(self, runtime: VoRuntime) -> None:
+        self._node.spawn(self._follow_waits(runtime.vo), f"file waits {runtime.vo}")
+
+    async def _follow_waits(self, vo: str) -> None:
+        began_s = time.monotonic()
+        credited_s: dict[str, float] = {}  # by attempt: the time up to which its wait is credited
+        while True:
+            await asyncio.sleep(POLL_S)
+            live = [one for one in self._jobs.live.values() if one.vo == vo and one.is_attempt and one.exit is None]
+            waits = await self._waits(vo) if live else {}
+            now_s = time.monotonic()
+            credited_s = {one.key: credited_s.get(one.key, began_s) for one in live}
+            for running in live:
+                wait = waits.get(_group(running))
+                if running.exit is None:
+                    running.waits(_server(wait) if wait else "")
+                if wait:
+                    await self._credit(running, min(wait["for_s"], now_s - credited_s[running.key]))
+                    credited_s[running.key] = now_s
+
+    async def _waits(self, vo: str) -> dict[str, Any]:
+        try:
+            return dict((await self._files.call(vo, "fs.waiting", {}))["jobs"])
+        except XosError as error:
+            log.debug("the mount process of VO %s does not say which jobs wait: %s", vo, error)
+            return {}
+
+    async def _credit(self, running: Running, waited_s: float) -> None:
+        """Extend a job's time limit. The end of a reservation is fixed, since the next one may begin then."""
+        if not running.use.ends_at or running.use.reservation or running.suspension.total_s(time.time()) >= FROZEN_S_MAX:
+            return
+        try:
+            await self._jobs.credit(running, waited_s)
+        except XosError as error:  # the job has just ended, or jobd is of an earlier release
+            log.debug("the time limit of %s is not extended: %s", running.key, error)
+
+    async def review(self, running: Running, record: ExitRecord) -> ExitRecord:
+        if record.get("reason") or record.get("signal") in SENT:  # the job has failed or moved, and must not be retried for a loss
+            return record
+        mark = self._jobs.paths.jobs / running.key / UNDELIVERED
+        if mark.exists() and mark.read_text() != self._jobs.life:
+            return with_lost_data(record, f"node {self._jobs.node} went down before the job's data had reached the file servers")
+        record = await self._deliver(running, record, mark)
+        if not has_lost_data(record) and mark.exists():
+            mark.unlink()
+        return record
+
+    async def _deliver(self, running: Running, record: ExitRecord, mark: Path) -> ExitRecord:
+        asked = {"job": _group(running), "wait_s": DRAIN_S, "since_at": running.started_at}
+        notice_s: float | None = time.monotonic() + NOTICE_S
+        while (answer := await self._drain(running.vo, asked)) is not None:
+            if answer["lost"]:
+                name = plain(answer["name"])[-NAME_CHARS_MAX:] or "a file"
+                return with_lost_data(record, f"data that it wrote to {name} was lost")
+            if answer["settled"]:
+                break
+            if running.late_signal or running.why or running.key not in self._jobs.live:
+                reason = "its written data had not reached the file servers yet"
+                return record | {"code": None, "signal": running.late_signal or int(signal.SIGKILL), "reason": reason}
+            if running.waits_for != DELIVERY:
+                await asyncio.to_thread(_write_mark, mark, self._jobs.life)
+                running.waits(DELIVERY)
+            if notice_s is not None and time.monotonic() > notice_s:
+                notice_s = None
+                running.say(f"job {running.job} has ended; waiting for {DELIVERY} (`xos kill {running.job}` gives up)")
+        return record
+
+    async def _drain(self, vo: str, asked: dict[str, Any]) -> dict[str, Any] | None:
+        """Return the answer to `fs.drain`; None if the mount process is of an earlier release, or does not come back."""
+        end_s = time.monotonic() + HOME_S
+        while vo in self._node.config.vos:
+            try:
+                return dict(await self._files.call(vo, "fs.drain", asked))
+            except (RemoteError, Unreachable) as error:
+                if isinstance(error, RemoteError) or time.monotonic() > end_s:
+                    log.info("the mount process of VO %s does not confirm the data of %s: %s", vo, asked["job"], error)
+                    break
+                await asyncio.sleep(AGAIN_S)
+        return None
+
+
+def _write_mark(mark: Path, life: str) -> None:
+    try:
+        mark.parent.mkdir(exist_ok=True, mode=0o700)
+        write_atomically(mark, life.encode())
+    except OSError as error:
+        log.warning("a reboot would hide that the data of %s is unsent: %s", mark.parent.name, error)
+
+
+def _group(running: Running) -> str:
+    """Return the control group by which the mount knows a job. The tasks of an array may share one."""
+    return f"{running.array}.{SANDBOX}" if running.array else running.container
+
+
+def _server(wait: dict[str, Any]) -> str:
+    return SERVERS.get(wait["kind"], "a file server") + (f" on {wait['node']}" if wait["node"] else "")

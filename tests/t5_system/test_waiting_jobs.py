@@ -1,0 +1,93 @@
+"""A job whose file servers are stopped: its status, its time limit, its end, and the verdict when its data is lost."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import time
+
+import pytest
+
+from kits.grid import own_lab, until
+
+pytestmark = [pytest.mark.integrity, pytest.mark.waits, pytest.mark.timeout(400)]
+NODES = ("n1", "n2")
+PAUSE = "tail -f /dev/null"
+"""A job stays in this command until `go_on`."""
+
+
+@pytest.fixture(scope="module")
+def lab():
+    with own_lab(f"t5-{os.getpid()}-waiting", "--nodes", "2", "--core", "1") as grid:
+        yield grid
+
+
+@contextlib.contextmanager
+def stopped(lab, service, *nodes):
+    for node in nodes:
+        lab.out(f"kill -STOP {lab.pid(node, service)}", user=None, node=node)
+    try:
+        yield
+    finally:
+        for node in nodes:
+            if pid := lab.pid(node, service):
+                lab.out(f"kill -CONT {pid}", user=None, node=node)
+
+
+def pausing(lab, count=1):
+    return until(lambda: len(pids := lab.sh("pgrep -x tail", user=None, node="n2").stdout.split()) == count and pids, "jobs pause")
+
+
+def go_on(lab, count=1):
+    lab.out(f"kill {b' '.join(pausing(lab, count)).decode()}", user=None, node="n2")
+
+
+def waiting(lab):
+    return {row["job"]: row["waits_for"] for row in json.loads(lab.out("xos ps --json")) if row.get("waits_for")}
+
+
+def late_writer(name):
+    """Return a command whose last write is still in the mount's memory when it exits."""
+    return f"sh -c 'exec 3>{name}; echo first >&3; sync {name}; {PAUSE}; echo last >&3'"
+
+
+def test_a_waiting_job_names_its_server_and_keeps_its_time(lab):
+    limit_s = 20
+    job = lab.out(f"xos sub --node n2 --time {limit_s}s -- sh -c '{PAUSE}; echo done >timed; sync timed'").strip()
+    pausing(lab)
+    over_s = time.monotonic() + limit_s + 2
+    with stopped(lab, "osd.demo", *NODES):
+        go_on(lab)
+        until(lambda: "waits for the storage server on n" in lab.out("xos ps"), "the listing names the server")
+        time.sleep(max(0, over_s - time.monotonic()))
+    assert lab.out(f"xos wait {job} && cat timed") == "done\n"
+
+
+def test_the_end_of_a_job_waits_for_its_data_unless_the_job_is_killed(lab):
+    kept, killed = (lab.out(f"xos sub --node n2 -- {late_writer(name)}").strip() for name in ("kept", "killed"))
+    lab.out(f"(r -- {late_writer('front')} & echo $! >/tmp/ghost; wait $!; echo $? >/tmp/code) </dev/null >/dev/null 2>&1 &")
+    pausing(lab, 3)
+    with stopped(lab, "osd.demo", *NODES):
+        go_on(lab, 3)
+        until(lambda: len(waiting(lab)) == 3, "the ends wait")
+        assert lab.sh(f"kill $(cat /tmp/ghost); xos kill {killed}; xos wait {killed}").returncode == 143
+        assert until(lambda: lab.sh("cat /tmp/code").stdout, "`xos run` ends") == b"143\n"
+        assert list(waiting(lab)) == [kept]
+    assert lab.out(f"xos wait {kept} && cat kept") == "first\nlast\n"
+
+
+def test_a_job_whose_data_is_lost_with_its_node_is_no_success_and_is_retried(lab):
+    plain = lab.out(f"xos sub --node n2 -- {late_writer('plain')}").strip()
+    retried = lab.out(f"xos sub --on node==n2 --retry -- {late_writer('retried')}").strip()
+    pausing(lab, 2)
+    with stopped(lab, "osd.demo", *NODES):
+        go_on(lab, 2)
+        until(lambda: len(waiting(lab)) == 2, "the ends wait")
+        assert b"warning: 10 written bytes" in lab.sh("xos down", user=None, node="n2", timeout_s=120).stderr
+        lab.lab("kill", "n2")
+        lab.lab("start", "n2")
+    assert lab.sh(f"xos wait {plain}").returncode == 75
+    assert "data had reached the file servers (the node's fault)" in lab.out(f"xos stat {plain}")
+    go_on(lab)
+    assert lab.out(f"xos wait {retried} && cat retried") == "first\nlast\n"
