@@ -39,14 +39,10 @@ MIB = 1 << 20
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory):
+def served(public_folder):
     if not os.path.exists("/dev/fuse"):
         pytest.skip("no /dev/fuse")
-    folder = tmp_path_factory.mktemp("memfs")
-    for above in folder.parents:  # other users look at the mount
-        if not above.stat().st_mode & stat.S_IXOTH:
-            above.chmod(0o755)
-    with ServerProcess(folder, "--options", '{"nodev": false, "nosuid": false}') as server:
+    with ServerProcess(public_folder(), "--options", '{"nodev": false, "nosuid": false}') as server:
         yield server
 
 

@@ -40,8 +40,8 @@ def _device():
 
 
 @pytest.fixture
-def folder(tmp_path):
-    place = tmp_path / "mnt"
+def folder(public_folder):
+    place = public_folder() / "mnt"
     place.mkdir()
     yield place
     with contextlib.suppress(MountFailed):
@@ -484,8 +484,6 @@ def test_without_allow_other_another_user_sees_nothing(folder):
             ["setpriv", f"--reuid={NOBODY}", "--clear-groups", "ls", folder], capture_output=True, check=False
         ).returncode
 
-    for parent in folder.parents[:-2]:
-        parent.chmod(0o755)
     with ServerProcess(folder, "--options", '{"allow_other": false}'):
         assert look_as_nobody() != 0
     with ServerProcess(folder):
@@ -522,8 +520,6 @@ def test_the_callers_supplementary_group_comes_along_when_wanted(folder):
         os.chown(folder, 0, 4242)
         folder.chmod(0o2777)
         argv = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--groups=4242,4243", "touch", folder / "f"]
-        for parent in folder.parents[:-2]:
-            parent.chmod(0o755)
         subprocess.run(argv, check=True, timeout=20)
     assert seen == [(4242,)]
 
@@ -660,8 +656,6 @@ def test_fusermount3_mounts_for_root(folder):
 def test_a_plain_user_mounts_by_fusermount3(tmp_path, folder):
     """In a name space of its own, whose /dev/fuse is open to all as distributions have it."""
     os.chown(folder, NOBODY, NOBODY)
-    for parent in folder.parents[:-2]:
-        parent.chmod(0o755)
     device = tmp_path / "fuse"
     os.mknod(device, stat.S_IFCHR, os.stat("/dev/fuse").st_rdev)
     device.chmod(0o666)
