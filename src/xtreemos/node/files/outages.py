@@ -17,10 +17,11 @@ from typing import Any, Final
 from xtreemos.aem.status import ExitRecord, has_lost_data, with_lost_data
 from xtreemos.aem.verdict import SENT, plain
 from xtreemos.errors import RemoteError, Unreachable, XosError
+from xtreemos.fabric.rpc import NoSuchMethod
 from xtreemos.foundation.files import write_atomically
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
-from xtreemos.node.files.servers import AGAIN_S, HOME_S, Files
+from xtreemos.node.files.servers import Files
 from xtreemos.node.jobs.detached.launcher import FROZEN_S_MAX
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
@@ -116,17 +117,19 @@ class FileOutages(JobHook, Component):
         return record
 
     async def _drain(self, vo: str, asked: dict[str, Any]) -> dict[str, Any] | None:
-        """Return the answer to `fs.drain`; None if the mount process is of an earlier release, or does not come back."""
-        end_s = time.monotonic() + HOME_S
-        while vo in self._node.config.vos:
-            try:
-                return dict(await self._files.call(vo, "fs.drain", asked))
-            except (RemoteError, Unreachable) as error:
-                if isinstance(error, RemoteError) or time.monotonic() > end_s:
-                    log.info("the mount process of VO %s does not confirm the data of %s: %s", vo, asked["job"], error)
-                    break
-                await asyncio.sleep(AGAIN_S)
-        return None
+        """Return the answer to `fs.drain`; None if the node has left the VO, or the mount process is of an earlier release."""
+        if vo not in self._node.config.vos:
+            return None
+        try:
+            return dict(await self._files.call(vo, "fs.drain", asked))
+        except RemoteError as error:
+            if error.code == NoSuchMethod.code:
+                return None
+            log.info("the mount process of VO %s does not confirm the data of %s: %s", vo, asked["job"], error)
+        except Unreachable as error:
+            log.debug("the end of %s waits for the mount process of VO %s: %s", asked["job"], vo, error)
+        await asyncio.sleep(DRAIN_S)
+        return {"settled": False, "lost": False}
 
 
 def _write_mark(mark: Path, life: str) -> None:
