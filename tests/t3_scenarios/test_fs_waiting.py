@@ -12,6 +12,7 @@ import pytest
 from instruments.fsgrid import FsGrid, wait_for
 from kits.fsgrid import on_mounts
 from kits.membermounts import Groups
+from xtreemos.xtreemfs.lease.model import RECALL_ANSWER_S
 from xtreemos.xtreemfs.model import VolumePolicy
 
 pytestmark = [*on_mounts(timeout_s=180), pytest.mark.log_warnings(".")]
@@ -155,8 +156,14 @@ def test_a_look_from_another_node_loses_no_byte_that_waits_for_an_osd(grid, jobs
     grid.osds[1].pause()
     writer = jobs.start(here, "sh", "-ec", "echo new >> log; sync log", job="writer.1")
     wait_for(lambda: waiting(grid), "the writer waits")
-    assert jobs.start(there, "ls", "-l", "log", job="looker.1").wait() == 0
+    looker = jobs.start(there, "ls", "-l", "log", job="looker.1")
+
+    def looked_s():
+        return grid.mounts[1].ask("fs.waiting")["jobs"].get("looker.1", {}).get("for_s", 0)
+
+    wait_for(lambda: looked_s() > 2 * RECALL_ANSWER_S, "the recall is overdue, and the write's token has expired", 150)
+    assert grid.mounts[0].ask("fs.status")["mrcs"]["n1"]["suspensions"] == 0
     jobs.sh(here, "echo fine > healthy && sync healthy", job="bystander.1")
     grid.osds[1].resume()
-    assert writer.wait() == 0
+    assert (writer.wait(), looker.wait()) == (0, 0)
     assert (there / "log").read_text() == "old\n" * 50_000 + "new\n"

@@ -27,7 +27,7 @@ from xtreemos.xtreemfs.client.data.passthrough import SMALLEST_BYTES
 from xtreemos.xtreemfs.client.identity import Identities, PlainIdentities
 from xtreemos.xtreemfs.client.jobs.service import JobService
 from xtreemos.xtreemfs.client.ledger import Ledger
-from xtreemos.xtreemfs.client.mount import Client, tidy, watch_osds, watch_unwritten
+from xtreemos.xtreemfs.client.mount import Client, tidy, watch_osds, watch_recalls, watch_unwritten
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.client.priority import keep_priority
 from xtreemos.xtreemfs.client.takeover import SessionFile, take_away_dead
@@ -244,6 +244,7 @@ async def _serve(found: argparse.Namespace, place: _Place, client: Client, house
     housekeeping.keep("giving up what is idle", partial(tidy, client))
     housekeeping.keep("watching object servers", partial(watch_osds, client))
     housekeeping.keep("watching unwritten files", partial(watch_unwritten, client))
+    housekeeping.keep("watching recalls", partial(watch_recalls, client))
     if guard is not None:
         housekeeping.keep("looking after people", guard.run)
     ends = [asyncio.create_task(stop.wait()), asyncio.create_task(mounted.wait_ended())]

@@ -33,6 +33,7 @@ from xtreemos.xtreemfs.client.session.session import Session, part
 from xtreemos.xtreemfs.directory import Directory
 from xtreemos.xtreemfs.fuse.constants import ROOT_ID
 from xtreemos.xtreemfs.fuse.errors import FuseError, SessionEnded
+from xtreemos.xtreemfs.lease.model import RECALL_ANSWER_S
 
 log = logging.getLogger(__name__)
 
@@ -153,6 +154,25 @@ async def watch_unwritten(client: Client) -> None:
                 client.recall.fail_dirty(data.inode.ino)
             elif outage.kind == "osd" and client.outages.stalled_osd(data.inode.ino, RELOCATE_S):
                 data.note_stalled()
+
+
+async def watch_recalls(client: Client) -> None:
+    """Reconnect to an MRC whose recall waits for an absent OSD; for ever.
+
+    The MRC would end the session after `RECALL_ANSWER_S`, and other nodes could then take the locks and leases of healthy files.
+    On a new connection it repeats the recall only if somebody still waits, and its time begins anew.
+    """
+    before: set[Session] = set()
+    while True:
+        await asyncio.sleep(RECALL_ANSWER_S / 4)
+        stuck, unwritten = set(), {data.inode.ino for data in client.unwritten()}
+        for session in client.sessions.values():
+            owed = filter(session.holder.owes_release, unwritten.union(op.ino for op in session.ops.values()))
+            if any(client.outages.stalled_osd(ino, STALLED_S) for ino in owed):
+                stuck.add(session)
+        for session in stuck & before:
+            session.link.drop()
+        before = stuck - before
 
 
 async def tidy(client: Client) -> None:

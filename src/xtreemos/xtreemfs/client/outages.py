@@ -49,8 +49,8 @@ class Outages:
         self._volume_by_id = functools.cache(lambda number: core.directory.state.volume_by_id(number))  # noqa: PLW0108  # the state is replaced
         core.directory.on_change(lambda _state: self._volume_by_id.cache_clear())
 
-    def of(self, ino: int, *, needs_osds: bool = True) -> Outage:
-        """Return what holds up a call about an inode."""
+    def of(self, ino: int, *, needs_osds: bool = True, thread: int = 0) -> Outage:
+        """Return what holds up a thread's call about an inode."""
         state = self._core.directory.state
         volume = self._volume_by_id(volume_of(ino))
         if volume is None or not state.is_served(volume):
@@ -58,10 +58,8 @@ class Outages:
         link, node = self._core.session_at(volume.mrc).link, state.mrcs[volume.mrc].node
         if link.peer is None:
             return Outage("mrc", node, link.silent_s)
-        if not needs_osds:
-            return Outage("mrc", node)
-        osd = self.stalled_osd(ino, 0.0)
-        if ino in link.postponed:  # the MRC has already waited for the OSD
+        osd = self.stalled_osd(ino, 0.0) if needs_osds else ""
+        if thread in link.postponed:  # the MRC has already waited for the OSD
             return Outage("osd", osd, DEADLINE_S)
         return Outage("osd", osd, self._core.osds.link(osd).silent_s) if osd else Outage("mrc", node)
 

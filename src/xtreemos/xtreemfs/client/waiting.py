@@ -84,4 +84,5 @@ class Waiting:
             volume = self._client.directory.state.volumes.get(self._client.volume or request.name.decode(errors="replace"))
             ino = ino if volume is None else make_ino(volume.id, 1)
         needs_osds = request.opcode in _NEED_OSDS
-        return outages.of(ino, needs_osds=needs_osds), outages.idle_s(ino, request.age_s) if needs_osds else request.age_s
+        outage = outages.of(ino, needs_osds=needs_osds, thread=request.pid)
+        return outage, outages.idle_s(ino, request.age_s) if needs_osds else request.age_s

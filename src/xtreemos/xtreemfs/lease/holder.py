@@ -159,6 +159,11 @@ class Holder:
         held = self._held.get(ino)
         return held is not None and held.job is not None and held.job.seq > 0 and not held.unsure
 
+    def owes_release(self, ino: int) -> bool:
+        """Whether a recall of an inode has come on this connection, and is not answered yet."""
+        held = self._held.get(ino)
+        return held is not None and bool(held.recalls or (held.job is not None and held.job.seq))
+
     def is_lost(self, ino: int) -> bool:
         """Whether the MRC has given it to others, and its copies are not dropped yet."""
         held = self._held.get(ino)

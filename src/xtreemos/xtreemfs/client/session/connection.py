@@ -185,6 +185,7 @@ class Link:
         is_removed: Callable[[], bool] = lambda: False,
     ) -> None:
         self._is_removed = is_removed
+        self._is_closed = False
         self._check = check
         self.label = label
         self._dial = dial
@@ -204,7 +205,7 @@ class Link:
         self._doubted_since = math.inf
         self._watching: asyncio.TimerHandle | None = None
         self.postponed = Counter[int]()
-        """The inodes about which calls are being repeated, because the server itself has timed out waiting for another node."""
+        """The threads whose calls are being repeated, because the server itself has timed out waiting for another node."""
         self._deadlines = Deadlines()
         self.calls = Counter[str]()
         """By method."""
@@ -227,7 +228,7 @@ class Link:
         deadline_s: float = math.inf,
         again: bool = True,
         change: Change | None = None,
-        ino: int = 0,
+        thread: int = 0,
     ) -> M:
         """Make one call.
 
@@ -238,7 +239,7 @@ class Link:
             deadline_s: seconds until it fails with ETIMEDOUT.
             again: ask again if the connection breaks before the answer; only right for what may be done twice, or
             change: whose number lets the server do it once.
-            ino: the inode that the call is about; see `postponed`.
+            thread: the caller on whose behalf it is made; see `postponed`.
 
         Raises:
             FuseError: the server's errno; ETIMEDOUT, no answer in time; EIO, the connection broke and it is not known what happened.
@@ -247,7 +248,7 @@ class Link:
         def send(peer: Peer, message: msgspec.Struct, *, uncertain: bool) -> ClientCall:
             return peer.open(method, calls.params(message, change.once(uncertain=uncertain) if change is not None else None))
 
-        done = await self._made(method, message, send, deadline_s=deadline_s, again=again, ino=ino)
+        done = await self._made(method, message, send, deadline_s=deadline_s, again=again, thread=thread)
         return self.checked(calls.answer_of(done.body, kind))
 
     def checked(self, answer: M) -> M:
@@ -289,10 +290,10 @@ class Link:
                 params["tail"] = True
             return peer.open(method, params, tail=tail, shown=shown)
 
-        return await self._made(method, lambda _peer: message(), send, deadline_s=math.inf, again=True, ino=0)
+        return await self._made(method, lambda _peer: message(), send, deadline_s=math.inf, again=True, thread=0)
 
     async def _made(
-        self, method: str, message: msgspec.Struct | Make, send: Send, *, deadline_s: float, again: bool, ino: int
+        self, method: str, message: msgspec.Struct | Make, send: Send, *, deadline_s: float, again: bool, thread: int
     ) -> Done:
         self._on_use()
         loop, key = asyncio.get_running_loop(), object()
@@ -300,12 +301,12 @@ class Link:
         if self._watching is None and self._probe is not None:
             self._watching = loop.call_later(DOUBT_S, self._watch, self._probe)
         try:
-            return await self._make(method, message, send, deadline_s=deadline_s, again=again, ino=ino)
+            return await self._make(method, message, send, deadline_s=deadline_s, again=again, thread=thread)
         finally:
             del self._under_way[key]
 
     async def _make(
-        self, method: str, message: msgspec.Struct | Make, send: Send, *, deadline_s: float, again: bool, ino: int
+        self, method: str, message: msgspec.Struct | Make, send: Send, *, deadline_s: float, again: bool, thread: int
     ) -> Done:
         loop = asyncio.get_running_loop()
         end = loop.time() + deadline_s
@@ -332,7 +333,7 @@ class Link:
                 if error.code == NoSuchMethod.code:
                     self.unknown.add(method)
                 if is_busy(error) or is_postponed(error):
-                    await self.back_off(error, ino)
+                    await self.back_off(error, [thread])
                     continue
                 if self._ungreeted is None or not self._ungreeted(error):
                     raise FuseError(self.refusal(error)) from error
@@ -352,9 +353,9 @@ class Link:
                 if call is not None:
                     call.close()
 
-    async def back_off(self, refusal: RemoteError, ino: int) -> None:
-        """Pause before a call about an inode is repeated that the server has not carried out."""
-        noted = Counter([ino] if is_postponed(refusal) else [])
+    async def back_off(self, refusal: RemoteError, threads: Sequence[int]) -> None:
+        """Pause before a call for these threads is repeated that the server has not carried out."""
+        noted = Counter(filter(None, threads) if is_postponed(refusal) else [])
         self.postponed += noted
         try:
             await asyncio.sleep(AGAIN_S)
@@ -447,7 +448,8 @@ class Link:
             log.warning("%s does not answer: %s", self.label, str(error) or "timeout")
 
     async def close(self) -> None:
-        """End the connection and all tries to make one."""
+        """End the connection and all tries to make one. Calls that still wait fail with EHOSTUNREACH."""
+        self._is_closed = True
         tasks = [task for task in (self._settling, self._doubt) if task is not None]
         for task in tasks:
             task.cancel()
@@ -463,7 +465,7 @@ class Link:
                 return self.peer
             if self._away and end != float("inf"):
                 end = min(end, max(self._away_since + DEADLINE_S, asyncio.get_running_loop().time() + AWAY_S))
-            if self._is_removed():
+            if self._is_closed or self._is_removed():
                 raise FuseError(errno.EHOSTUNREACH)
             settling = self._connect()
             try:

@@ -399,7 +399,7 @@ class Session:
         """
         if self.outbox.ahead.concerns(ino):
             await self.outbox.settled()
-        return await self.link.call(method, self._message(request, ino, make), kind, again=again, ino=ino)
+        return await self.link.call(method, self._message(request, ino, make), kind, again=again, thread=_thread_of(request))
 
     async def tell(self, method: str, message: Make, kind: type[M]) -> M:
         """Make a call about files that this client writes; it may be made twice. Raises as `Link.call`."""
@@ -426,7 +426,7 @@ class Session:
             except (FuseError, asyncio.CancelledError) as error:
                 if not isinstance(error, FuseError) or error.errno == errno.EIO:
                     await asyncio.shield(self._start(self._caches.doubt({ino, *others})))  # a second cancellation must not skip it
-                if not (_is_store_full(error) and request is not None and self._is_patient(request.pid)):
+                if not (_is_store_full(error) and self._is_patient(_thread_of(request))):
                     raise
             await asyncio.sleep(NO_ROOM_S)
 
@@ -438,7 +438,7 @@ class Session:
             await asyncio.shield(self._change_over)
         change = self._changes.begin()
         try:
-            return await self.link.call(method, self._message(request, ino, make), kind, change=change, ino=ino)
+            return await self.link.call(method, self._message(request, ino, make), kind, change=change, thread=_thread_of(request))
         finally:
             self._changes.end(change)
             if self._change_over is not None:
@@ -624,7 +624,7 @@ class Session:
                 self.feed(h.SessionOver())
                 return
             if is_busy(error) or is_postponed(error):
-                await self.link.back_off(error, effect.ino)
+                await self.link.back_off(error, [_thread_of(one.request) for one in self.waiting.get(effect.ino, {}).values()])
                 self._ask_again(peer, effect)
                 return
             self._refused[effect.ino] = self.link.refusal(error)
@@ -881,6 +881,10 @@ async def part(session: Session, caches: Caches) -> None:
         await session.link.call("mrc.bye", protocol.Bye(session.client), NONE, deadline_s=_left_s(end), again=False)
     except FuseError as error:
         log.warning("%s was not told that this mount ends: %s", session.link.label, error)
+
+
+def _thread_of(request: Request | None) -> int:
+    return 0 if request is None else request.pid
 
 
 def _is_store_full(error: BaseException) -> bool:
