@@ -16,7 +16,7 @@ class KillingFence:
     def renew(self, keys, ends_s):
         """There is no mount to tell."""
 
-    async def freeze(self, keys, *, spares_locks=False):
+    async def freeze(self, keys, *, is_manager_down=False):
         return dict.fromkeys(keys, "it cannot freeze jobs")
 
     async def thaw(self, keys):

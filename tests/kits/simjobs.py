@@ -129,7 +129,7 @@ class SimFence(KillingFence):
             await asyncio.sleep(self._world.rng.choice([0.0, 0.0, 0.2]))
         return found()
 
-    async def freeze(self, keys: Iterable[Key], *, spares_locks: bool = False) -> dict[Key, str]:
+    async def freeze(self, keys: Iterable[Key], *, is_manager_down: bool = False) -> dict[Key, str]:
         obstructing = {}
         for key, process in await self._processes(keys, frozen=False):
             assert process.timer is not None

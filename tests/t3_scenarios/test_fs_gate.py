@@ -49,13 +49,13 @@ def test_a_change_under_way_closes_the_session_until_its_attempt_is_superseded(s
     here, there, groups, job = scene
     locker = groups.start(here.home, "flock", "lock", "sh", "-c", "echo; read line", job="other.1")
     locker.stdout.readline()
-    assert lease(here, 600) == {"obstructing": [], "lockers": [ALICE.uid]}
+    assert lease(here, 600) == {"obstructing": [], "endangering": [], "lockers": [ALICE.uid]}
     writer = groups.start(there.home, "sh", "-c", "exec 3>>log; echo restored >&3; sync log; echo; read line", job="leased.2")
     writer.stdout.readline()
     there.mount.pause()  # its file lease keeps the write waiting, in a session that stands
     try:
         begin_write(here, job)
-        wait_for(lambda: lease(here, -60)["obstructing"] == [JOB], "the gate endangers the other job's lock")
+        wait_for(lambda: lease(here, -60)["endangering"] == [JOB], "the gate endangers the other job's lock")
     finally:
         there.mount.resume()
     assert groups.sh(there.home, "cat log") == "first\nrestored\n"

@@ -92,8 +92,10 @@ def test_a_task_without_a_lease_is_killed_while_its_container_stays_frozen(kit, 
     assert kit.space.run("cat", f"/sys/fs/cgroup/xtreemos-{kit.tag}/{array}/cgroup.freeze").strip() == "1"
     client.call("suspend", {"job": array, "on": False, "reason": "lease"})
     assert ends(client, "old.1")[0]["signal"] == 9
-    client.call("signal", {"job": "kept.1", "signal": 15})
-    assert ends(client, "kept.1")[0]["signal"] == 15
+    assert alive(kit, "sleep 6161")
+    client.call("suspend", {"job": array, "on": True, "reason": "lease"})
+    client.call("signal", {"job": "kept.1", "signal": 9})
+    assert ends(client, "kept.1")[0]["signal"] == 9, "the last task needs no verdict"
     close_array(kit, client, array)
 
 

@@ -485,7 +485,7 @@ class Machine:
             allows = functools.partial(self._allows, name)
             view = functools.partial(NodeView, name, last_s=self._now_s, matches=self._matches, allows=allows)
             if member := member_of(name):
-                self._nodes[name] = view(member=member)
+                self._nodes[name] = view(member=member, freezes=False)
                 self._personal.add(self._nodes[name])
             else:
                 self._nodes[name] = self._shared[name] = view(accounts=self._accounts, touch=self.table.touch)

@@ -290,9 +290,12 @@ class Jobd:
         number = params.get("signal")
         if not isinstance(number, int) or not 0 < number < 65:
             raise BadRequest("signal must be 1 to 64")
-        if isinstance(job, Task) and not job.ended and isinstance(runner := self._jobs.get(job.container), Job):
+        runner = self._jobs.get(job.container) if isinstance(job, Task) and not job.ended else None
+        if isinstance(runner, Job):
             runner.notice_signal(number)
         job.signal(number, Reach.asked(params))
+        if isinstance(runner, Job) and runner.machine.is_fenced and runner.tasks and all(one.was_ordered_killed for one in runner.tasks.running()):
+            runner.suspend(SuspendedFor.LEASE, on=False)  # only init is left, which has to report the ends
         connection.send(Kind.RESULT, frame.channel, {})
 
     def _suspend(self, connection: Connection, frame: Frame, params: Any) -> None:

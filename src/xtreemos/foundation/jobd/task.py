@@ -245,7 +245,7 @@ class Task:
         self._settled = False
         self._oom_kills_before = 0
         self._is_killed = False
-        self._was_ordered_killed = False
+        self.was_ordered_killed = False
         self._readers: list[Reader] = []
         self._when_started: Callable[[XosError | None], None] | None = None
 
@@ -312,7 +312,7 @@ class Task:
             if reader.stream.failure:
                 self._apply(OutputLost(reader.stream.failure))
         # The kernel counts for the whole container, which has no memory limit of its own. So only a killed task is taken for a victim.
-        kills = self._tasks.oom_kills() - self._oom_kills_before if self._is_killed and not self._was_ordered_killed else 0
+        kills = self._tasks.oom_kills() - self._oom_kills_before if self._is_killed and not self.was_ordered_killed else 0
         self._apply(ContainerEnded(SIGKILL, kills, is_node_full=True))
 
     def _apply(self, event: Event) -> None:
@@ -339,7 +339,7 @@ class Task:
 
     def signal(self, number: int, reach: Reach) -> None:
         """Send a signal to as much of the task as `reach` says; to all that is left of one whose program has ended."""
-        self._was_ordered_killed |= number == SIGKILL
+        self.was_ordered_killed |= number == SIGKILL
         self._apply(Ordered(number, reach))
 
     @property

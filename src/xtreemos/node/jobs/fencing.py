@@ -68,10 +68,11 @@ class Fencing(JobHook):
                 running.lease.renew(ends_s)
             self._publish()
 
-    async def freeze(self, keys: Iterable[Key], *, spares_locks: bool = False) -> dict[Key, str]:
+    async def freeze(self, keys: Iterable[Key], *, spares_locks: bool = False, is_manager_down: bool = False) -> dict[Key, str]:
         """Freeze attempts whose leases have expired. Return those that must be killed instead, each with the reason.
 
-        `spares_locks`: the caller would hear of another attempt, so no such attempt can be waiting for a file lock.
+        `spares_locks`: no other attempt can be waiting for a file lock yet.
+        `is_manager_down`: the fabric answers and no manager does. Other programs then wait for the end of that outage, too.
         """
         attempts = self._find(keys)
         if not self.can_freeze:
@@ -83,7 +84,7 @@ class Fencing(JobHook):
         if not attempts or boot_clock_s() < self._recovered_s + DRAIN_S:  # a new daemon first tries to renew the leases
             return {}
         try:
-            reasons = await self._obstacles(groups, spares_locks=spares_locks)
+            reasons = await self._obstacles(groups, spares_locks=spares_locks or is_manager_down, may_block=is_manager_down)
         except XosError as error:
             log.info("a mount does not report on frozen jobs: %s", error.line())
             reasons = dict.fromkeys(groups, UNFREEZABLE) if error.code == NoSuchMethod.code else {}  # an older mount has no gate
@@ -204,10 +205,11 @@ class Fencing(JobHook):
                 answers.append(await ask_mount(self._jobs.paths, control.parent.name, method, timeout_s=ASK_S, **params))
         return answers
 
-    async def _obstacles(self, groups: dict[str, list[Running]], *, spares_locks: bool) -> dict[str, str]:
+    async def _obstacles(self, groups: dict[str, list[Running]], *, spares_locks: bool, may_block: bool) -> dict[str, str]:
         threads = [thread for members in groups.values() for one in members for thread in one.lease.threads]
         answers = await self._ask_mounts("fs.gate", threads=threads)
-        found = {name: WAITED_FOR for answer in answers for name in answer["obstructing"] if name in groups}
+        kinds = ("endangering",) if may_block else ("endangering", "obstructing")
+        found = {name: WAITED_FOR for answer in answers for kind in kinds for name in answer[kind] if name in groups}
         lockers = set() if spares_locks else {uid for answer in answers for uid in answer["lockers"]}
         for name, members in groups.items():
             sandbox = self._sandbox(members[0])

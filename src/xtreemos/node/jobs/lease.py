@@ -56,12 +56,12 @@ _current: ContextVar[Lease | None] = ContextVar("lease", default=None)
 
 
 @contextlib.contextmanager
-def file_operation() -> Iterator[None]:
-    """Run a block that uses the grid's files. Raises OSError if the block is for an attempt without a valid lease."""
+def file_operation(helper: int = 0) -> Iterator[None]:
+    """Run a block in which this thread, or the process `helper`, uses the grid's files. OSError: its attempt has no valid lease."""
     if (lease := _current.get()) is None:
         yield
         return
-    lease.threads.append(thread := threading.get_native_id())  # before the check, so that a revocation cannot miss the thread
+    lease.threads.append(thread := helper or threading.get_native_id())  # before the check, so that no revocation misses it
     try:
         if lease.has_expired or lease.is_revoked:
             raise OSError(errno.ETIMEDOUT, "the job's lease has expired")

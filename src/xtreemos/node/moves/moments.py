@@ -22,6 +22,7 @@ from xtreemos.errors import InternalError, RemoteError, Unreachable
 from xtreemos.fabric import rpc
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import modules
+from xtreemos.node.jobs.lease import file_operation
 from xtreemos.node.moves import segments, threads
 from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
 from xtreemos.node.moves.segments import Done, Task, numbers
@@ -136,7 +137,11 @@ class Moments:
         if folder is None:
             return
         async with _program() as program:
-            done = await _do(program, _task("drop", whose, folder, at))
+            try:
+                with file_operation(program.pid):
+                    done = await _do(program, _task("drop", whose, folder, at))
+            except TimeoutError as error:
+                raise FilesNotKept("the job's lease has expired") from error
         if done.refusal is not None:
             raise FilesNotKept(*done.refusal)
         prefix = snapshot_prefix(at.line)

@@ -122,7 +122,7 @@ class Shelf:
                 fresh.replace(self._path(label.id))
                 self._sync()
         finally:
-            with acting_as(self._whose), contextlib.suppress(OSError):  # all has been said by now
+            with contextlib.suppress(OSError), file, acting_as(self._whose):  # the file is also closed after the job's lease
                 fresh.unlink(missing_ok=True)
                 file.close()
 

@@ -43,6 +43,7 @@ from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.visits import Visits
 from xtreemos.node.vo.runtime import VoRuntime
 
+RECONNECT_S = 10.0  # a fabric restarts in this time, as it does after its disk was full
 FROZEN_S_MAX = 23 * 3600.0
 """The manager allows 24 h (`access.START_S_MAX`), which includes the job's wait on the node."""
 
@@ -122,7 +123,7 @@ class Launcher(JobHook, Component):
     def _connect(self, vo: str, manager: str, fabric: Fabric, hooks: Hooks) -> NodeJobs:
         jobs, boot = self._jobs, Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         port, contact = FabricPort(fabric), ContactFile(self._contact_path(vo, manager), boot)
-        hooks = dataclasses.replace(hooks, is_connected=lambda: fabric.has_link)
+        hooks = dataclasses.replace(hooks, is_connected=lambda: fabric.cut_s() < RECONNECT_S)
         return NodeJobs(port, jobs.node, vo, jobs.store, jobs.commit, hooks, clock_id=boot, contact=contact, manager=manager)
 
     def _contact_path(self, vo: str, manager: str) -> Path:

@@ -83,7 +83,7 @@ class Fence(Protocol):
 
     def renew(self, keys: Iterable[Key], ends_s: float) -> None: ...
 
-    async def freeze(self, keys: Iterable[Key], *, spares_locks: bool = False) -> dict[Key, str]: ...
+    async def freeze(self, keys: Iterable[Key], *, is_manager_down: bool = False) -> dict[Key, str]: ...
 
     async def thaw(self, keys: Iterable[Key]) -> None: ...
 
@@ -728,7 +728,7 @@ class NodeJobs:
         async with self._judging:
             if self._has_lease_expired and (leased := self._leased()):
                 self._hooks.fence.renew(leased, self.lease_ends_s)  # for attempts that were adopted from jobd since
-                doomed = await self._hooks.fence.freeze(leased, spares_locks=self._hooks.is_connected())
+                doomed = await self._hooks.fence.freeze(leased, is_manager_down=self._hooks.is_connected())
                 for why in sorted(set(doomed.values())):
                     await self.give_up([key for key in doomed if doomed[key] == why], f"{self._cut_off}, and {why}")
             await self._kill_given_up([key for key, held in self._held.items() if held.is_given_up], self._cut_off)

@@ -9,7 +9,7 @@ So until xosd renews the job's lease or supersedes the attempt:
 
 The gate goes by the clock and by `jobleases`, so it also closes while xosd is down, and after the machine has slept.
 
-Methods of the control socket: `fs.gate {threads}` -> {obstructing, lockers}; `fs.supersede {job, threads}`.
+Methods of the control socket: `fs.gate {threads}` -> {obstructing, endangering, lockers}; `fs.supersede {job, threads}`.
 Both fail the calls of `threads`, with which xosd writes a checkpoint of such a job.
 """
 
@@ -183,13 +183,16 @@ class Gate:
         calling = {job for job, call in self._changes_of(self._expired) if self._mrc_of(call.nodeid) == mrc}
         return calling | {job for job in self._expired if self._client.stakes.has_unsent(job, mrc)}
 
+    def _endangers_locks(self, mrc: str) -> bool:
+        """Tell whether the gate is about to let a session lapse in which other programs hold locks."""
+        if self._waited_s(mrc) is None or not self._client.sessions[mrc].valid_ns():
+            return False
+        return any(job_of(row.pid) not in self._expired for row in self._client.locks.rows(mrc))
+
     def _is_needed(self, mrc: str) -> bool:
-        """Tell whether the gate before an MRC harms programs whose leases have not expired."""
+        """Tell whether other programs have waited long enough at the gate before an MRC."""
         if (waited_s := self._waited_s(mrc)) is None:
             return False
-        lockers = (job_of(row.pid) for row in self._client.locks.rows(mrc))
-        if self._client.sessions[mrc].valid_ns() and any(job not in self._expired for job in lockers):
-            return True  # other nodes could take these locks once the session has lapsed
         callers = {call.pid: job_of(call.pid) for call in self._calls() if self._mrc_of(call.nodeid) in (mrc, "")}
         return any(
             waited_s >= VERDICT_S if job else waited_s >= LONG_VERDICT_S and _is_of_user(pid)
@@ -200,7 +203,7 @@ class Gate:
     # -------------------------------------------------------------------------------------------------------------- xosd
 
     async def _report(self, call: ServerCall) -> dict[str, Any]:
-        """Name the expired jobs that xosd must kill for the sake of others, and the users who have locks in standing sessions."""
+        """Name the expired jobs that make others wait or endanger their locks, and the users with locks in standing sessions."""
         self._read_leases()
         self._abort(lambda request: request.pid in call.params["threads"])
         sessions = self._client.sessions
@@ -211,7 +214,8 @@ class Gate:
             job for job, one in self._changes_of(self._barred) if one.age_s >= VERDICT_S and self._mrc_of(one.nodeid) in standing
         }
         lockers = {one.uid for one in self._handles.files.values() if one.lock_owners and self._mrc_of(one.inode.ino) in standing}
-        return {"obstructing": sorted(obstructing), "lockers": sorted(lockers)}
+        endangering = {job for mrc in sessions if self._endangers_locks(mrc) for job in self._pending_at(mrc)}
+        return {"obstructing": sorted(obstructing), "endangering": sorted(endangering), "lockers": sorted(lockers)}
 
     async def _supersede(self, call: ServerCall) -> None:
         """Return when nothing of a killed attempt can take effect. Its exit is not awaited, because that may need the gate to open."""
