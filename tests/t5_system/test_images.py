@@ -244,6 +244,7 @@ def test_a_job_survives_a_killed_image_process_an_absent_store_and_a_full_cache(
         tools.out(f"mv {STORE}/packs {STORE}/kept && mkdir -m 0 {STORE}/packs")
         go(job)
         until(lambda: "does not answer" in log.read_text(), "the read waits")
+        until(lambda: "waits for the volume of its image" in tools.out("xos ps"), "the listing says so")
         killed = tools.pid("n2", "images.demo")
         tools.out(f"kill -9 {killed}; rm -r {STATE}/cache", user=None, node="n2")
         until(lambda: tools.pid("n2", "images.demo") not in (0, killed), "the next image process runs")

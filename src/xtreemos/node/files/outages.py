@@ -22,6 +22,8 @@ from xtreemos.foundation.files import write_atomically
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.files.servers import Files
+from xtreemos.node.images.jobs import image_waits
+from xtreemos.node.images.service import Places
 from xtreemos.node.jobs.detached.launcher import FROZEN_S_MAX
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
@@ -35,7 +37,7 @@ DRAIN_S: Final = 1.0
 """The mount answers after this time even if a job's data is still unsent, so that the job can be killed meanwhile."""
 NOTICE_S: Final = 15.0
 NAME_CHARS_MAX: Final = 120
-SERVERS: Final = {"mrc": "the metadata server", "osd": "the storage server"}
+SERVERS: Final = {"mrc": "the metadata server", "osd": "the storage server", "image": "the volume of its image"}
 DELIVERY: Final = "its written data to reach the file servers"
 UNDELIVERED: Final = "undelivered"
 """In the folder of an attempt whose end waits for its data. The file names jobd's life: after a reboot, the mount knows of no loss."""
@@ -58,7 +60,7 @@ class FileOutages(JobHook, Component):
         while True:
             await asyncio.sleep(POLL_S)
             live = [one for one in self._jobs.live.values() if one.vo == vo and one.is_attempt and one.exit is None]
-            waits = await self._waits(vo) if live else {}
+            waits = await image_waits(Places.of(self._node.paths, vo)) | await self._waits(vo) if live else {}
             now_s = time.monotonic()
             credited_s = {one.key: credited_s.get(one.key, began_s) for one in live}
             for running in live:

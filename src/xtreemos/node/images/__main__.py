@@ -11,6 +11,7 @@ import asyncio
 import logging
 import shutil
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,9 +27,11 @@ from xtreemos.node.config import load_node
 from xtreemos.node.images import service
 from xtreemos.node.images.cache import Cache
 from xtreemos.node.images.filesystem import ImageFiles
-from xtreemos.node.images.model import OPEN, TRIM, Opened, Wanted
+from xtreemos.node.images.model import OPEN, TRIM, WAITING, Opened, Wanted
 from xtreemos.node.images.pieces import Pieces
 from xtreemos.node.images.slots import Slots
+from xtreemos.xtreemfs.client.callers import REPORTED_S
+from xtreemos.xtreemfs.client.jobs.roll import job_of
 from xtreemos.xtreemfs.fuse import syscalls
 from xtreemos.xtreemfs.fuse.constants import NOTIFY_MINOR, InitFlag, Notify
 from xtreemos.xtreemfs.fuse.keeping import Keeper
@@ -98,7 +101,8 @@ class Process:
     async def run(self) -> None:
         """Serve until the mount is taken away."""
         mounted = await self._mount()
-        await rpc.serve_unix(self._places.socket, {OPEN: self._open, TRIM: self._trim}, allowed_uid=0)
+        methods: dict[str, rpc.Handler] = {OPEN: self._open, TRIM: self._trim, WAITING: partial(_waiting, mounted)}
+        await rpc.serve_unix(self._places.socket, methods, allowed_uid=0)
         while not mounted.session.has_ended:
             await asyncio.sleep(LOOK_S)
             try:
@@ -137,6 +141,12 @@ class Process:
         """`images.trim {in_use}` of root, with the slots that jobs use."""
         self._slots.close_idle(set(call.params["in_use"]), self._limit_bytes // 4)
         return {}
+
+
+async def _waiting(mounted: Mount, _call: rpc.ServerCall) -> Any:
+    """`images.waiting` of root; answers as a mount's `fs.waiting`, for the jobs whose reads of an image wait."""
+    slow = [request for request in reversed(mounted.session.slow_requests()) if request.age_s >= REPORTED_S]  # the oldest last
+    return {"jobs": {job: {"for_s": one.age_s, "kind": "image", "node": ""} for one in slow if (job := job_of(one.pid))}}
 
 
 async def _main(found: argparse.Namespace) -> None:

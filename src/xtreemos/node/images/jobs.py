@@ -27,7 +27,7 @@ from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.files.home_rule import HomeRule
 from xtreemos.node.images import sandbox, volumes
-from xtreemos.node.images.model import OPEN, TRIM, Opened, Wanted
+from xtreemos.node.images.model import OPEN, TRIM, WAITING, Opened, Wanted
 from xtreemos.node.images.service import Places, enlist
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
@@ -40,6 +40,7 @@ log = logging.getLogger(__name__)
 
 OPEN_S: Final = 25.0  # less than an agent waits for a start
 AGAIN_S: Final = 0.05
+WAITING_S: Final = 2.0
 TRIM_S: Final = 10.0
 
 
@@ -150,6 +151,18 @@ class Images(Component, JobHook):
             await peer.call(TRIM, {"in_use": sorted(in_use)})
         except XosError as error:
             log.warning("the image process of VO %s has closed no idle image: %s", vo, error)
+
+
+async def image_waits(places: Places) -> dict[str, Any]:
+    """Return the jobs whose reads of an image wait, as `images.waiting` does; none if no image process answers."""
+    if not places.socket.exists():
+        return {}
+    try:
+        with contextlib.closing(await rpc.connect_unix(places.socket)) as peer:
+            return dict((await peer.call(WAITING, {}, timeout_s=WAITING_S))["jobs"])
+    except XosError as error:
+        log.debug("the image process does not say which jobs wait: %s", error)
+        return {}
 
 
 async def _connect(places: Places) -> rpc.Peer:

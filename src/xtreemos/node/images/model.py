@@ -11,6 +11,7 @@ from xtreemos.images.model import Config, ImageRef
 
 OPEN: Final = "images.open"
 TRIM: Final = "images.trim"
+WAITING: Final = "images.waiting"
 
 
 class Wanted(msgspec.Struct, frozen=True):

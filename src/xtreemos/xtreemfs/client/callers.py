@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from enum import Enum, auto
 from pathlib import Path
+from typing import Final
 
 from xtreemos.foundation.reaping import is_ending, is_exiting
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside, job_of
+
+REPORTED_S: Final = 3.0
+"""A job counts as waiting when one of its calls has made no progress for so long."""
 
 
 class Caller(Enum):

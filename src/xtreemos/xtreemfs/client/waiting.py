@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.repeats import Repeats
-from xtreemos.xtreemfs.client.callers import Caller
+from xtreemos.xtreemfs.client.callers import REPORTED_S, Caller
 from xtreemos.xtreemfs.client.jobs.roll import job_of
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.outages import SILENT_S, Outage
@@ -23,8 +23,6 @@ from xtreemos.xtreemfs.model import make_ino
 
 log = logging.getLogger(__name__)
 
-REPORTED_S: Final = 3.0
-"""A job counts as waiting when one of its calls has made no progress for so long."""
 _WRITES: Final = frozenset({Op.WRITE, Op.FLUSH, Op.FSYNC, Op.COPY_FILE_RANGE})
 """These get their whole timeout even if the server has been unreachable for long."""
 _NEED_OSDS: Final = _WRITES | {Op.OPEN, Op.READ, Op.SETATTR, Op.FALLOCATE, Op.LSEEK}
