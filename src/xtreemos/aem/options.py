@@ -401,7 +401,7 @@ def _add_folder(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_files(parser: Parser) -> None:
+def _add_files(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--files",
         action="append",

@@ -651,7 +651,7 @@ class Files:
                 await inode.unborn.settled()
             await self.client.updates.surely(inode)
         except FuseError as error:
-            # A loss is reported once, so as a loss: a program retries after a timeout, and would take the next success for its bytes.
+            # A loss is reported once, so as a loss: a program may retry after another error, and would take the next success for its bytes.
             failure = FuseError(data.error) if handle.errors_synced != data.errors else of_bytes(error)
             handle.note_synced(data.errors)
             data.note_told()

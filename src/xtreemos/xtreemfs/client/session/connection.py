@@ -577,6 +577,7 @@ async def unless(is_over: Callable[[float], bool], work: Awaitable[M]) -> M:
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None, "a coroutine runs in a task"
     began_s, cancellations = loop.time(), 0
+    timer: asyncio.TimerHandle
 
     def look() -> None:
         nonlocal timer, cancellations
