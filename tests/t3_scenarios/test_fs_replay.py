@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import json
 import os
 import signal
 import sys
@@ -15,8 +16,8 @@ from instruments.fsgrid import FsGrid, wait_for
 from instruments.fsjepsen.net import CutGrid
 from kits.fsgrid import lose_power, on_mounts, patiently, power_grid
 from kits.membermounts import Groups
-from kits.released import checkout, having
-from xtreemos.foundation.releases import Feature
+from kits.released import checkout
+from xtreemos.foundation.releases import Release
 from xtreemos.xtreemfs.model import VolumePolicy
 
 pytestmark = [*on_mounts(timeout_s=180), pytest.mark.integrity]
@@ -25,6 +26,12 @@ RESTLESS_MOUNT = f"""#!{sys.executable}
 import sys
 from xtreemos.xtreemfs.lease import resting
 resting.IDLE_S = 600.0  # however busy the machine is, the leases are still held at the cut
+from xtreemos.xtreemfs.client.control import Control
+def start(self, path, more, start=Control.start):
+    async def supersede(call):  # as the gate does, which only the users' mount has
+        self._client.stakes.supersede(call.params["job"])
+    return start(self, path, more | dict(supersede=supersede))
+Control.start = start
 from xtreemos.xtreemfs.client.__main__ import main
 sys.exit(main(sys.argv[sys.argv.index("-m") + 2 :]))
 """
@@ -41,6 +48,7 @@ for line in sys.stdin:
     else:
         print("ok", flush=True)
 """
+WITHOUT_REPLAY = Release(0, 3)
 WHOLE = {"settled": True, "lost": False, "name": ""}
 
 
@@ -133,7 +141,7 @@ def test_a_cut_loses_only_what_another_node_has_written_or_another_attempt_has_s
             if restarts:
                 grid.mrc.kill()
                 grid.mrc.start()
-            mount.ask("fs.discard", {"job": old.name})
+            mount.ask("supersede", {"job": old.name})
             grid.heal(mount)
 
             assert (worker.result(), mover.result()) == ("ok", "ok")
@@ -177,10 +185,9 @@ def test_a_job_hears_that_the_only_osd_has_lost_its_unsynced_bytes_with_the_powe
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("release", having(Feature.PACKS))
 @pytest.mark.parametrize("old", ["mount", "mrc"])
-def test_with_an_earlier_release_the_bytes_of_an_evicted_writer_are_lost_and_reported(release, old):
-    python, grid = str(checkout(release) / ".venv/bin/python"), CutGrid(mounts=2)
+def test_with_an_earlier_release_the_bytes_of_an_evicted_writer_are_lost_and_reported(old):
+    python, grid = str(checkout(WITHOUT_REPLAY) / ".venv/bin/python"), CutGrid(mounts=2)
     grid.mrc.python = python if old == "mrc" else sys.executable
     with grid:
         mount = grid.mounts[0]
@@ -195,3 +202,28 @@ def test_with_an_earlier_release_the_bytes_of_an_evicted_writer_are_lost_and_rep
             assert writer.result() == "EIO"
             writer.do("os.pwrite(fd, b'3', 1); os.fsync(fd)")
             assert tree(grid.paths[1]) == {"f": b"13"}
+
+
+@pytest.mark.soak
+def test_standbys_of_an_earlier_release_follow_a_replay_and_take_over(restless):
+    def record():
+        return json.loads((grid.directory / "mrc.n1.json").read_bytes())
+
+    with CutGrid(mounts=2, policy=VolumePolicy(ahead=True)) as grid:
+        mount = grid.mounts[0]
+        restart_with(mount, restless)
+        standbys = grid.add_copies("n1", "n2", "n3", python=str(checkout(WITHOUT_REPLAY) / ".venv/bin/python"))
+        wait_for(lambda: len(record().get("standbys", ())) == 2, "two standbys", 60)
+        with jobs_on(grid, mount, "writer.1") as (writer,):
+            writer.do("os.makedirs('d/leased')")
+            writer.do("log = appending('d/f'); os.write(log, b'1'); os.fsync(log); fcntl.flock(log, fcntl.LOCK_EX)")
+            grid.cut(mount)
+            writer.do("os.write(log, b'2'); Path('d/new').write_text('2')")
+            assert tree(grid.paths[1]) == {"d/f": b"1"}
+            grid.heal(mount)
+            assert writer.drain() == WHOLE
+        mount.ask("fs.sync")
+        assert all(one.pid and " ERROR " not in one.text() for one in standbys)
+        grid.mrc.kill()
+        wait_for(lambda: record()["node"] != "n1", "the failover", 60)
+        assert tree(grid.add_mount().path) == {"d/f": b"12", "d/new": b"2"}

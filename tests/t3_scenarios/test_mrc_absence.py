@@ -2,6 +2,7 @@
 
 import errno
 import time
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from xtreemos.xtreemfs.lease.model import LAPSED_S, LEASE_S
 from xtreemos.xtreemfs.model import make_ino
 from xtreemos.xtreemfs.mrc import leases
 from xtreemos.xtreemfs.mrc.errors import ChangeUnknown, SessionOver
+from xtreemos.xtreemfs.mrc.machine import commands as do
 
 pytestmark = pytest.mark.integrity
 
@@ -117,6 +119,19 @@ def test_a_new_mount_process_does_not_get_the_answers_of_the_killed_one(tmp_path
         with pytest.raises(RemoteError) as raised:
             await create(new, b"first", a.welcome.life)
         assert raised.value.code == ChangeUnknown.code
+
+    run(tmp_path, work)
+
+
+def test_a_change_that_never_arrived_is_done_and_logged_as_a_standby_of_an_earlier_release_accepts_it(tmp_path, later, monkeypatch):
+    async def work(grid):
+        a, root = await world(grid)
+        await later(grid)
+        back, journal = await grid.again(a), grid.server.journal
+        monkeypatch.setattr(journal, "execute", Mock(wraps=journal.execute))
+        await back.call("mrc.create", p.Create(back.who, root, b"f", FILE, 0, 0), once=p.Once(a.welcome.life, 1, 1))
+        (logged,) = (call.args[0] for call in journal.execute.call_args_list if isinstance(call.args[0], do.Once))
+        assert logged.life == back.welcome.life != a.welcome.life
 
     run(tmp_path, work)
 

@@ -4,8 +4,8 @@ Methods (parameters and answers are maps): `fs.status` {} -> counts; `fs.flush` 
 OSDs and told, but for `failed` files, some of which have their `names` here; `fs.sync` {} -> the same, and on their disks; `fs.forget` {"uid": n or
 None}: tickets are asked for anew; `fs.stop` {}: writes back, unmounts and ends; `fs.unmount` {"lazy"} -> as `fs.sync`, and "mounted": see `_unmount`;
 `fs.part` {} -> as `fs.sync`, and everything that is held of the metadata servers is given back; `fs.waiting` {} -> {"jobs"}: see
-`Waiting.jobs`; `fs.drain` {"job", "wait_s", "since_at"} -> {"settled", "lost", "name"}: see `_drain`; `fs.discard` {"job"}: see
-`Stakes.supersede`. No method waits for an absent server for longer than a program outside jobs does.
+`Waiting.jobs`; `fs.drain` {"job", "wait_s", "since_at"} -> {"settled", "lost", "name"}: see `_drain`.
+No method waits for an absent server for longer than a program outside jobs does.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Control:
         table: dict[str, Handler] = {**more,
             "fs.status": self._status, "fs.flush": self._flush, "fs.sync": self._sync, "fs.forget": self._forget, "fs.stop": self._end,
             "fs.unmount": self._unmount, "fs.part": self._part, "fs.waiting": self._waiting,
-            "fs.drain": self._drain, "fs.discard": self._discard,
+            "fs.drain": self._drain,
         }  # fmt: skip
         self._server = await rpc.serve_unix(path, table, mode=0o600, allowed_uid=os.geteuid())
 
@@ -174,9 +174,6 @@ class Control:
             is_settled = False
         loss = stakes.loss_of(job, call.params.get("since_at", 0.0))
         return {"settled": is_settled, "lost": loss is not None, "name": loss.name if loss is not None else ""}
-
-    async def _discard(self, call: ServerCall) -> None:
-        self._client.stakes.supersede(call.params["job"])
 
     async def _forget(self, call: ServerCall) -> None:
         uid = call.params.get("uid")

@@ -109,8 +109,8 @@ class Stakes:
         return self.helpers.get(thread) or job_of(thread)
 
     def _note(self, job: str, ino: int) -> None:
-        if ino in self._barred and (session := self._session_of(ino)) is not None and session.can(ino, Level.WRITE):
-            del self._barred[ino]  # the barred bytes were dropped, or their lease was never evicted
+        if ino in self._barred and self._is_held(ino):
+            del self._barred[ino]
         if not job:
             return
         self._written.setdefault(ino, {})[job] = time.time()
@@ -124,9 +124,17 @@ class Stakes:
         record = self._directory.state.volume_by_id(volume_of(ino))
         return self._sessions.get(record.mrc) if record is not None else None
 
+    def _is_held(self, ino: int) -> bool:
+        """Whether a WRITE lease stands, which ends a bar: the barred bytes were dropped, or their lease was never evicted."""
+        session = self._session_of(ino)
+        return session is not None and session.can(ino, Level.WRITE)
+
     def _unsent(self, job: str) -> list[Inode]:
-        inodes = map(self._inodes.get, self._active.get(job, ()))
+        inodes = map(self._inodes.get, self._inos_of(job))
         return [inode for inode in inodes if inode is not None and (inode.has_unwritten or inode.unborn is not None)]
+
+    def _inos_of(self, job: str) -> set[int]:
+        return {*self._active.get(job, ()), *self._inherited.get(job_key(job), ())}
 
     def has_unsent(self, job: str, mrc: str) -> bool:
         """Tell whether a job may have unsent bytes or asynchronous changes in the volumes of an MRC."""
@@ -149,16 +157,17 @@ class Stakes:
         """Bytes of a file are lost. Nobody misses those of a file that is removed and closed."""
         inode = self._inodes.get(ino)
         if inode is not None and (inode.attr.nlink or inode.opened.handles):
-            for job, written_at in self._written.get(ino, {}).items():
-                self._lose(job, Loss(written_at, self._inodes.path_of(ino)))
+            times = {key: time.time() for key, inos in self._inherited.items() if ino in inos and key not in self._losses}
+            times |= {job_key(job): written_at for job, written_at in self._written.get(ino, {}).items()}
+            for key, written_at in times.items():
+                self._lose(key, Loss(written_at, self._inodes.path_of(ino)))
 
     def lost_change(self, job: str, ino: int, name: bytes) -> None:
         """A job's asynchronous change of an inode, or of a name in that directory, is lost."""
         if job:
-            self._lose(job, Loss(self._written.get(ino, {}).get(job, time.time()), self._inodes.path_of(ino, name)))
+            self._lose(job_key(job), Loss(self._written.get(ino, {}).get(job, time.time()), self._inodes.path_of(ino, name)))
 
-    def _lose(self, job: str, loss: Loss) -> None:
-        key = job_key(job)
+    def _lose(self, key: int, loss: Loss) -> None:
         loss = self._losses[key] = max(loss, self._losses.pop(key, loss))
         self._ledger.note_loss(key, *loss)
         if len(self._losses) > LOSSES_MAX:
@@ -232,7 +241,7 @@ class Stakes:
         """Return the inodes in which a job may have unsent changes; "" stands for all programs outside jobs."""
         if not job:
             return self._ledger.dirty().difference(*self._active.values(), *self._notes.values())
-        return set(filter(self._is_busy, (*self._active.get(job, ()), *self._inherited.get(job_key(job), ()))))
+        return set(filter(self._is_busy, self._inos_of(job)))
 
     def bar_of(self, ino: int) -> Bar | None:
         """Return why a file's unsent bytes must not be replayed, or None."""
@@ -251,7 +260,7 @@ class Stakes:
         self._threads.clear()
         for job in list(self._active):
             self._retire(job)
-        self._barred = {ino: reason for ino, reason in self._barred.items() if self._is_busy(ino)}
+        self._barred = {ino: reason for ino, reason in self._barred.items() if self._is_busy(ino) and not self._is_held(ino)}
         for ino, jobs in list(self._written.items()):
             durable_at = self._durable_at(ino)
             for job in [job for job, at in jobs.items() if at < durable_at and ino not in self._active.get(job, ())]:
@@ -271,15 +280,11 @@ class Stakes:
 
     def _may_have_unsent(self, job: str, ino: int) -> bool:
         inode = self._inodes.get(ino)
-        if inode is None:
-            return False
-        return (job, ino) in self._opens or inode.has_unwritten or inode.unborn is not None
+        return inode is not None and (inode.has_unsent or (job, ino) in self._opens)
 
     def _is_busy(self, ino: int) -> bool:
         inode = self._inodes.get(ino)
-        if inode is None:
-            return False
-        return bool(inode.has_unwritten or inode.unborn is not None or inode.opened.writers or inode.changed)
+        return inode is not None and (inode.has_unsent or inode.opened.writers > 0)
 
     def _durable_at(self, ino: int) -> float:
         """Return the time before which all sent bytes of an inode are on the disks."""

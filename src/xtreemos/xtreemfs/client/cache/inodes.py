@@ -217,6 +217,11 @@ class Inode(Attributes):
         return self.data is not None and bool(self.data.dirty or self.data.is_late)
 
     @property
+    def has_unsent(self) -> bool:
+        """Whether the servers lack bytes, attributes or asynchronous changes of it. An access time does not count."""
+        return self.has_unwritten or self.unborn is not None or bool(self.changed & ~Changed.ATIME)
+
+    @property
     def is_only_written(self) -> bool:
         """Whether programs here write it and cannot read it, as the output of a job: nobody misses the kernel's pages."""
         return self.opened.storers > 0 and not self.opened.mappers and self.kernel.backing is None

@@ -20,7 +20,7 @@ from xtreemos.xtreemfs.client.identity import Actors
 from xtreemos.xtreemfs.client.ledger import Ledger
 from xtreemos.xtreemfs.client.pace import Pace
 from xtreemos.xtreemfs.client.session.ahead import MESSAGE_MAX, Ahead, Losses, Made
-from xtreemos.xtreemfs.client.session.connection import NONE, Link, is_busy, is_session_over, patient
+from xtreemos.xtreemfs.client.session.connection import NONE, Link, is_busy, is_postponed, is_session_over, patient
 from xtreemos.xtreemfs.errors import ActorUnknown, errno_of
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.constants import PAGE_BYTES
@@ -296,7 +296,7 @@ class Outbox:
                 try:
                     who = await self._actors.who(peer, q.uid, q.gid, q.pid, made.under[0])
                 except RemoteError as refused:  # whoever made it may do nothing here any more
-                    if is_session_over(refused) or is_busy(refused) or refused.code == ActorUnknown.code:
+                    if is_session_over(refused) or is_busy(refused) or is_postponed(refused) or refused.code == ActorUnknown.code:
                         raise
                     barred.append(errno_of(refused))
                     break

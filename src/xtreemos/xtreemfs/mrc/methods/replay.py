@@ -18,7 +18,7 @@ LATER_NS: Final = int(MARGIN_S / 2 * 1e9)
 
 
 def replay_needs(state: State, client: str, cred: Cred, step: pa.Step) -> tuple[Need, ...]:
-    """Return the needs of a step; none if nothing is left to do.
+    """Return the needs of a step; none if it was done.
 
     Raises:
         FsError: EACCES; ESTALE, another client has changed one of its names or files since.
@@ -39,8 +39,6 @@ def replay_needs(state: State, client: str, cred: Cred, step: pa.Step) -> tuple[
         case pa.Link():
             return _name(state, change.dir, change.name, 0), _unchanged(state, change.ino, change.now_ns)
         case pa.Remove():
-            if state.find_inode(change.ino) is None:  # another client has removed it, too
-                return ()
             return _name(state, change.dir, change.name, change.ino), _unchanged(state, change.ino, change.now_ns)
         case pa.Rename():
             rights.require(state.inode(change.new_dir), cred, WRITE | SEARCH)

@@ -1,17 +1,19 @@
-"""When removed files are given back: others may have looked them up a moment ago."""
+"""Which size the MRC is told, and when removed files are given back: others may have looked them up a moment ago."""
 
 from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from kits.virtualtime import run_virtual
 from xtreemos.xtreemfs.client.cache.attributes import Changed
 from xtreemos.xtreemfs.client.cache.inodes import Inode
-from xtreemos.xtreemfs.client.session.updates import GIVE_S, Releases
+from xtreemos.xtreemfs.client.data.limits import Limits
+from xtreemos.xtreemfs.client.ledger import Ledger
+from xtreemos.xtreemfs.client.session.updates import GIVE_S, Releases, Updates
 from xtreemos.xtreemfs.model import Attr
 
 
@@ -54,5 +56,18 @@ def test_unwritten_bytes_of_a_removed_file_are_dropped_when_no_program_can_open_
         unneeded.give_later(inode)
         await asyncio.sleep(1)
         assert (inode.data.discard.called, unneeded.is_void(1)) == (not known, not known)
+
+    run_virtual(work())
+
+
+def test_a_size_does_not_reach_the_mrc_before_its_bytes():
+    async def work():
+        inode, session = removed(1), Mock(tell=AsyncMock(return_value=(0,)))
+        inode.note_write(8, 1)
+        inode.data_in(Limits(None, Mock(), Ledger())).write(8, b"not sent")
+        inode.note_write(16, 2)
+        await Updates(lambda _ino: session, Mock()).now([inode])
+        (update,) = (await session.tell.call_args.args[1](None)).updates
+        assert (update.size, inode.update(1).size) == (8, 16)
 
     run_virtual(work())
