@@ -447,11 +447,12 @@ def test_a_frozen_client_hears_of_the_names_that_were_lost(grid, two):
         grid.mrc.resume()
         try:
             seen = patiently(lambda: os.listdir(there))
+            (there / "second").mkdir()  # a look alone loses nothing
         finally:
             grid.mounts[0].resume()  # or the program could not even be killed
         assert seen == ["first"]
         assert program.goes_on() == "EIO EIO EIO none EIO"
-        assert program.line() == "first"
+        assert program.line() == "first second"
 
 
 def error_of(path, flags):
