@@ -77,17 +77,16 @@ def test_an_unmount_that_cannot_write_leaves_everything_as_it_was(grid, mounted)
         file.flush()
         for osd in grid.osds:
             osd.kill()
-        for _again in range(2):  # what was lost does not come back
+        for _again in range(2):  # the bytes wait on
             assert mounted.ask("fs.unmount") == {"failed": 1, "names": ["cannot"], "mounted": True}
         assert os.path.ismount(mounted.path)
     finally:
         for osd in grid.osds:
             osd.start()
-        try:
-            file.close()
-        except OSError:
-            pass  # told, as it must be: these bytes are lost
+        with file:
+            os.fsync(file.fileno())
     assert mounted.ask("fs.unmount")["mounted"] is False
+    assert (grid.mounts[0].path / "cannot").read_bytes() == b"z" * 300_000
 
 
 def test_a_place_can_be_said_by_its_path_also_if_it_is_to_be_made(grid, tmp_path):
