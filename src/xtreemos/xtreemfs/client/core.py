@@ -85,8 +85,7 @@ class Core:
         self.ledger = Ledger() if ledger is None else ledger
         self.inodes = Inodes(inodes_max)
         self.locks = LockBook(self.ledger)
-        self.sessions: dict[str, Session] = {}
-        """By the MRC's node."""
+        self.sessions: dict[str, Session] = {}  # by the MRC's node
         self.kernel: Kernel | None = None
         """Its connection, once the mount is there."""
         self.has_epochs = False
