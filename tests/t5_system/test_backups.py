@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
 import shutil
 import time
@@ -14,6 +15,8 @@ from kits.nats import NatsGrid
 from xtreemos.errors import NotFound, TryLater
 from xtreemos.fabric.kv import ensure_bucket
 from xtreemos.node.vo import backups
+
+STATE = "/var/lib/xtreemos/node"
 
 
 @pytest.mark.integrity
@@ -66,14 +69,45 @@ def test_every_day_gets_its_backup(tmp_path, monkeypatch):
     assert (today / "KV_vo.snapshot").stat().st_size > 0
 
 
+@pytest.fixture(scope="module")
+def lab():
+    if os.geteuid() != 0:
+        pytest.skip("a lab needs root")
+    with own_lab(f"t5-{os.getpid()}-backup", "--nodes", "2", "--core", "1") as grid:
+        yield grid
+
+
+def _check_restore(lab, *, back_up: str, restore: str) -> None:
+    """Between the two scripts of the core node's root, n2 and its login get ahead: by an epoch, submissions, files and a job's end."""
+    on_n2 = functools.partial(lab.out, node="n2")
+    work = "cd; job=$(xos sub -n --node n2 -- sh -c 'echo written >$XOS_JOB; sync $XOS_JOB') && xos wait $job && cat $job"
+    earlier = on_n2("xos sub -n --node n2 -- sleep infinity").strip()
+    until(lambda: "running" in on_n2(f"xos ps {earlier}"), "the job runs")
+    lab.out(back_up, user=None)
+    lab.out("xos up --restart", user=None)
+    for _ in range(3):
+        on_n2(work)
+    assert on_n2(f"xos kill {earlier}; xos wait {earlier}; echo $?") == "143\n"
+    lab.out(restore, user=None, timeout_s=120)
+    until(lambda: lab.sh("xos ps", node="n2").returncode == 0, "the login works", 60)
+    assert on_n2(f"xos wait {earlier}; echo $?") == "143\n"
+    assert on_n2(work) == "written\n"
+
+
 @pytest.mark.story
 @pytest.mark.integrity
-@pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")
-def test_a_core_node_that_lost_its_fabric_s_data_goes_on_from_the_backup():
-    with own_lab(f"t5-{os.getpid()}-backup", "--nodes", "1") as one:
-        one.out("xos vo group alice before")
-        one.out("xos vo backup demo", user=None)
-        one.out("xos vo group alice after")
-        one.out("xos down; rm -r /var/lib/xtreemos/node/fabric/alone; xos up; xos vo recover demo", user=None)
-        until(lambda: b"before" in one.sh("xos vo members --json").stdout, "members are as they were")
-        one.out("xos wait $(xos sub -- true)")
+@pytest.mark.timeout(400)
+def test_a_core_node_that_lost_its_fabric_s_data_goes_on_from_the_backup(lab):
+    lab.out("xos vo group alice before")
+    _check_restore(lab, back_up="xos vo backup demo", restore=f"xos down; rm -r {STATE}/fabric/alone; xos up; xos vo recover demo")
+    assert "before" in lab.out("xos vo members --json", node="n2")
+
+
+@pytest.mark.story
+@pytest.mark.timeout(400)
+def test_jobs_and_logins_work_after_a_core_node_s_directory_is_restored(lab):
+    _check_restore(
+        lab,
+        back_up=f"set -e; xos down; cp -a {STATE} {STATE}.copy; xos up",
+        restore=f"set -e; xos down; rm -r {STATE}; mv {STATE}.copy {STATE}; xos up; xos fs fsck --repair",
+    )

@@ -14,6 +14,7 @@ from kits.grid import ROOT, Grid, until
 from kits.laptop import added
 from kits.services import furnish
 from kits.sites import wait_on_fabric
+from kits.submissions import SUBMIT_LARGE
 from kits.years import shift_server
 from xtreemos.foundation.releases import CURRENT, Feature, Release, can
 
@@ -351,6 +352,31 @@ def test_the_kept_grid_works_with_one_of_its_nodes_upgraded(release, node):
                 released.check_usage(grid, here, old.usage())
         released.check_flow(new, node)
         released.check_checkpoint(new, node, old.maker())
+
+
+@pytest.mark.soak(case="full-queue")
+@pytest.mark.timeout(900)
+def test_the_upgrade_opens_a_queue_that_release_0_3_has_closed():
+    old = Grid(f"t5-{os.getpid()}-closed", released.checkout(Release(0, 3)))
+    new = Grid(old.name)
+    try:
+        old.lab("up", "--nodes", "1", "--with", "small-disk")
+        first = old.out("xos sub -n -- sleep infinity").strip()
+        filled = old.sh(f"{SUBMIT_LARGE}; while submit_large; do :; done", timeout_s=400)
+        assert b"was not acknowledged" in filled.stderr
+        old.out(f"xos wait {' '.join(filled.stdout.decode().split())}", timeout_s=200)
+        _show_checkout(old, "n1")
+        _upgrade(new, "n1")
+        old.out(f"{SUBMIT_LARGE}; job=$(submit_large) && xos wait $job")
+        assert old.row(first)["state"] == "running"
+
+        new.out("xos logout")
+        filled = new.sh(f"{SUBMIT_LARGE}; while submit_large --after {first}; do :; done", timeout_s=400)
+        assert b"the job queue is full" in filled.stderr
+        assert "VO demo: the job queue is 99% full" in new.out("xos status")
+        new.out(f"xos kill {first}; {SUBMIT_LARGE}; job=$(submit_large) && xos wait $job")
+    finally:
+        old.lab("down")
 
 
 @pytest.mark.soak(case="laptop-old-grid")
