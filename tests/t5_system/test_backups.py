@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import os
 import shutil
@@ -13,7 +14,7 @@ import pytest
 from kits.grid import own_lab, until
 from kits.nats import NatsGrid
 from xtreemos.errors import NotFound, TryLater
-from xtreemos.fabric.kv import ensure_bucket
+from xtreemos.fabric.kv import Entry, ensure_bucket, open_bucket
 from xtreemos.node.vo import backups
 
 STATE = "/var/lib/xtreemos/node"
@@ -49,6 +50,30 @@ def test_what_comes_back_is_the_last_whole_backup(tmp_path, servers):
 
     asyncio.run(claim())
     assert sorted(path.name for path in folder.iterdir()) == [*old[3:], "2026-02-01", "2026-02-02.half"]
+
+
+@pytest.mark.parametrize("follow", [False, True])
+def test_a_watcher_that_was_away_sees_a_restored_bucket_that_has_passed_its_revision(tmp_path, follow):
+    async def claim():
+        async with NatsGrid(tmp_path / "nats") as grid:
+            fabric, [server] = await grid.connect(), grid.servers
+            bucket = await ensure_bucket(fabric, "pub")
+            await backups.back_up(fabric, tmp_path / "backups", "2026-02-01")
+            for _ in range(3):
+                await bucket.put("alice", b"active")
+            async with contextlib.aclosing((await open_bucket(fabric, "pub", follow=follow)).watch()) as events:
+                assert [(await anext(events)).revision for _ in range(2)] == [3, 3]
+                await server.stop()
+                shutil.rmtree(server.config.store_dir)
+                await server.start()
+                await backups.recover(fabric, tmp_path / "backups", None)
+                for user in ("alice", "bob", "carol", "dave"):
+                    await bucket.put(user, b"suspended")
+                async with asyncio.timeout(30):
+                    alice = await anext(one async for one in events if isinstance(one, Entry) and one.key == "alice")
+                assert alice.value == b"suspended"
+
+    asyncio.run(claim())
 
 
 def test_every_day_gets_its_backup(tmp_path, monkeypatch):

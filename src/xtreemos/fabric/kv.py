@@ -96,12 +96,13 @@ class Store(Protocol):
 
 
 class WatchState:
-    """Pure: turns what a (re)sync reads into what a watcher must be told. Nobody is told an older revision after a newer one."""
+    """Pure: turns what a (re)sync reads into what a watcher must be told. Only a restore makes a revision go back."""
 
     def __init__(self) -> None:
         self._known: dict[str, int] = {}
         self._seen: set[str] | None = None
         self._went_back = False
+        self._older: dict[str, Entry | Deleted] = {}
 
     def begin(self, target: int) -> None:
         """A (re)sync begins: everything there will be read again; `target` is the newest revision there, as the leader says.
@@ -109,7 +110,7 @@ class WatchState:
         Only if that is older than what is known has the bucket gone back in time (restored from a backup), and older revisions
         are news. Otherwise they come from a follower that lags, and the newer ones will come too.
         """
-        self._seen = set()
+        self._seen, self._older = set(), {}
         self._went_back = target < max(self._known.values(), default=0)
 
     @property
@@ -129,6 +130,9 @@ class WatchState:
         key, known = event.key, self._known.get(event.key)
         stale = known is not None and event.revision < known and not self._went_back
         if self._seen is not None:
+            self._older.pop(key, None)
+            if stale:
+                self._older[key] = event
             if isinstance(event, Entry) or stale:
                 self._seen.add(key)
             else:
@@ -148,6 +152,18 @@ class WatchState:
         for key in gone:
             del self._known[key]
         return [*(Deleted(key, 0) for key in gone), Synced(revision)]
+
+    def take_older(self) -> list[Entry | Deleted]:
+        """Return, once, the events of a finished resync that are older than the known revisions of their keys."""
+        if self.syncing:
+            return []
+        older, self._older = self._older, {}
+        return list(older.values())
+
+    def roll_back(self, event: Entry | Deleted) -> list[WatchEvent]:
+        """Accept an older event that the leader has confirmed: the bucket was restored, and has grown past the known revisions."""
+        self._known[event.key] = 0
+        return self.on(event)
 
 
 def ttl_headers(ttl_s: float | None) -> dict[str, str]:
@@ -282,6 +298,15 @@ class Bucket:
             return Deleted(key, message.seq)
         return Entry(key, message.data, message.seq)
 
+    async def _rolled_back(self, state: WatchState) -> list[WatchEvent]:
+        """Ask the leader whether older revisions came from a lagging follower or from a restore, and return those of a restore."""
+        news: list[WatchEvent] = []
+        for event in state.take_older():
+            last = await self._patient(functools.partial(self._last, event.key))
+            if last is not None and last.seq == event.revision:
+                news += state.roll_back(event)
+        return news
+
     # ---- watching by a consumer
 
     async def watch_and_serve(self) -> AsyncGenerator[WatchEvent, None]:
@@ -315,7 +340,7 @@ class Bucket:
                     for news in state.on(self._event(event)):
                         yield news
                 if state.syncing and newest >= target:
-                    for news in state.end(newest):
+                    for news in state.end(newest) + await self._rolled_back(state):
                         yield news
 
     def _mirror(self, feed: Feed, event: Restart | StreamMessage) -> None:
@@ -344,7 +369,7 @@ class Bucket:
                 }
                 del rows
                 async for message in self._read_from(repeated, pattern, seq, target):
-                    for news in self._news_of(message, pattern, state, held):
+                    for news in self._news_of(message, pattern, state, held) + await self._rolled_back(state):
                         yield news
         finally:
             await repeated.close()
