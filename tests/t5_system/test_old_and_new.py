@@ -362,8 +362,8 @@ def test_the_upgrade_opens_a_queue_that_release_0_3_has_closed():
     try:
         old.lab("up", "--nodes", "1", "--with", "small-disk")
         first = old.out("xos sub -n -- sleep infinity").strip()
-        filled = old.sh(f"{SUBMIT_LARGE}; while submit_large; do :; done", timeout_s=400)
-        assert b"was not acknowledged" in filled.stderr
+        filled = old.sh(f"{SUBMIT_LARGE}; fill_queue", timeout_s=400)
+        assert b"was not acknowledged" in filled.stderr, (filled.returncode, len(filled.stdout.split()))
         old.out(f"xos wait {' '.join(filled.stdout.decode().split())}", timeout_s=200)
         _show_checkout(old, "n1")
         _upgrade(new, "n1")
@@ -371,8 +371,8 @@ def test_the_upgrade_opens_a_queue_that_release_0_3_has_closed():
         assert old.row(first)["state"] == "running"
 
         new.out("xos logout")
-        filled = new.sh(f"{SUBMIT_LARGE}; while submit_large --after {first}; do :; done", timeout_s=400)
-        assert b"the job queue is full" in filled.stderr
+        filled = new.sh(f"{SUBMIT_LARGE}; fill_queue --after {first}", timeout_s=400)
+        assert (filled.returncode, b"the job queue is full" in filled.stderr) == (69, True), filled.stderr
         assert "VO demo: the job queue is 99% full" in new.out("xos status")
         new.out(f"xos kill {first}; {SUBMIT_LARGE}; job=$(submit_large) && xos wait $job")
     finally:
