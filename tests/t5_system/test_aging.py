@@ -16,15 +16,15 @@ from kits.submissions import SUBMIT_LARGE
 JOBS = int(os.environ.get("XOS_AGING_JOBS", "200000"))
 ROUNDS = 20
 LARGE_JOBS = 12
-"""In each round. Together they exceed the 64 MiB that the queue has on a small disk."""
+"""These are killed while they wait, in each round. Together they exceed the 64 MiB that the queue has on a small disk."""
 SINGLE_JOBS = JOBS // ROUNDS // 20
 TASKS = JOBS // ROUNDS - SINGLE_JOBS - LARGE_JOBS
 NODES = ("n1", "n2")
 STATE = "/var/lib/xtreemos/node"
 SLACK_MB = 8
 ROUND = f"""set -e; {SUBMIT_LARGE}
-for _ in $(seq {LARGE_JOBS}); do submit_large; done >/tmp/jobs
-for _ in $(seq {SINGLE_JOBS}); do xos sub -n -- echo single; done >>/tmp/jobs
+for _ in $(seq {LARGE_JOBS}); do job=$(submit_large --after $service); xos kill $job; done
+for _ in $(seq {SINGLE_JOBS}); do xos sub -n -- echo single; done >/tmp/jobs
 xos sub -n --count {TASKS} -- echo task >>/tmp/jobs
 xargs -n 2000 xos wait </tmp/jobs
 xos ps -a >/dev/null"""
@@ -49,7 +49,7 @@ def test_memory_and_disk_use_level_off():
         early = grid.out("job=$(xos sub -n -- echo early); xos wait $job; echo $job", user="bob").strip()
         samples = []
         for _ in range(ROUNDS):
-            grid.out(ROUND, timeout_s=120 + TASKS)
+            grid.out(f"service={service}; {ROUND}", timeout_s=120 + TASKS)
             samples.append(_use_mb(grid))
             print(samples[-1], flush=True)
         assert grid.out(f"xos logs {early}", user="bob") == "early\n"
