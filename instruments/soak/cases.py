@@ -109,6 +109,7 @@ CASES = (
     Case("wide-jobs", f"{T5}/test_wide_jobs.py tests/t3_scenarios/test_wide_parts.py tests/t5_system/test_hundreds_of_parts.py -rP", 30),
     Case("parts", f"XOS_PART_ROUNDS=<20|2> {T5}/test_parts_soak.py", 90, 30),
     Case("flow-deaths", f"<|XOS_DEATHS=xosd,n2> {T5}/test_flow_deaths.py", 60, 30),
+    Case("outages", f"{OWN_T5}/test_outages.py", 90),
     Case("power-cuts", f"{T5}/test_power_cuts.py", 70),
     Case("many-jobs", f"{PYTHON} bench/soak.py <|--runs 20 --chaos-runs 10 --subs 100 --cut-after 5 --cut-for 15>", 60, 20),
     Case("groups", f"{T3}/test_groups.py tests/t3_scenarios/test_durable.py", 30),

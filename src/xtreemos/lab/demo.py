@@ -77,6 +77,9 @@ until [ -e answer ]; do sleep 0.5; done
 echo $(hostname): has the answer, $(cat answer)
 """
 
+OUTAGE_S = 20  # longer than a lease, and than the timeout of a program outside jobs
+WRITER = "i=0; until [ -e enough ]; do echo $((i += 1)); sync lines; sleep 0.2; done >lines; echo $i lines\n"
+
 COUNTER = "i=1; while :; do echo $i >>counted; sync counted; echo $i on $(hostname); i=$((i + 1)); sleep 1; done\n"
 
 SMALL_CAPTURE = rf"""mkdir -p {os.path.dirname(RULES_FILE)}; cd /usr/bin; programs="sh sleep sync hostname"
@@ -95,8 +98,8 @@ LETTER = ["Dear reader,", "", "these keys were pressed on n1, and vi runs on n2.
 def start_grid(stage: Stage) -> str:
     """Make the lab."""
     unkind = _other_software(stage)
-    stage.prompt(f"xos lab up --nodes {NODES}{''.join(f' --with {one}' for one in unkind)}{_option(stage)}", "root@host#")
-    for line in lab.up(stage.lab, nodes=NODES, sites=1, unkind=unkind, say=lambda line: stage.say(f"    {line}"))[:1]:
+    stage.prompt(f"xos lab up --nodes {NODES} --core 1{''.join(f' --with {one}' for one in unkind)}{_option(stage)}", "root@host#")
+    for line in lab.up(stage.lab, nodes=NODES, sites=1, core=1, unkind=unkind, say=lambda line: stage.say(f"    {line}"))[:1]:
         stage.say(f"    {line}")
     spaces = {(stage.init_of(f"n{n + 1}") / "ns" / kind).readlink() for n in range(NODES) for kind in ("net", "pid", "mnt")}
     stage.check("no two nodes share a network, a process table or mounts", len(spaces) == 3 * NODES)
@@ -286,6 +289,28 @@ def power_cut(stage: Stage) -> str:
     return f"{lost} lost its power; the program began again on {other} after {began[1][1] - began[0][1]:.0f} s; {lost} came back by itself"
 
 
+def core_reboot(stage: Stage) -> str:
+    """Reboot the only core node, which has the queue and the files' metadata, under a job that writes."""
+
+    def written() -> list[str]:
+        return stage.run("cat lines", show=False).split()
+
+    stage.run("cat > writer; touch lines; sync writer", show=False, stdin=WRITER.encode())
+    stage.run("cat writer")
+    (job,) = _of_program(stage.run("xos sub --on node==n2 -- sh writer"))
+    stage.wait("the job to write", written)
+    _switch_off(stage, "n1")
+    stage.say(f"    n1 stays off for {OUTAGE_S} s")
+    time.sleep(OUTAGE_S)
+    _switch_on(stage, "n1")
+    before = len(written())
+    stage.wait("the job to write again", lambda: len(written()) > before)
+    said, lines = _of_program(stage.run(f"touch enough; xos wait {job} && xos logs {job}")), written()
+    is_whole = said == [f"{len(lines)} lines"] and lines == [str(number + 1) for number in range(len(lines))]
+    stage.check("the job waited, got no error, and every line is in its file", is_whole)
+    return f"the core node was off for {OUTAGE_S} s; a job that was writing paused, and lost none of its {len(lines)} lines"
+
+
 def moving(stage: Stage) -> str:
     """Move a program that counts in its terminal to another system and back, then pull the plug of its node."""
     systems = {row["node"]: row["os"] for row in json.loads(stage.listing("xos nodes --json", show=False))}
@@ -364,6 +389,7 @@ STEPS = (
     ("Detached jobs", detached),
     ("A machine loses its power", power_cut),
     ("A program moves, and outlives its machine", moving),
+    ("The core node reboots under a job that writes", core_reboot),
 )
 
 

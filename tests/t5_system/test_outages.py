@@ -1,0 +1,93 @@
+"""An outage only pauses work: all kinds of job run through it, and their results equal those of an undisturbed run."""
+
+from __future__ import annotations
+
+import os
+import time
+
+import pytest
+
+from kits import years
+from kits.grid import own_lab, until
+from kits.outages import SETTLE_S, unharmed
+from kits.sites import site_lab
+
+pytestmark = [pytest.mark.integrity, pytest.mark.waits, pytest.mark.timeout(1200)]
+OUTAGE_S = 35
+"""Longer than every lease, and than the timeouts of programs outside jobs."""
+LONG_OUTAGE_S = 130
+NIGHT_S = 13 * 3600
+NODES = ("n1", "n2", "n3")
+
+
+def lab_of_three(*options):
+    return own_lab(f"t5-{os.getpid()}-outages", "--nodes", "3", "--core", "1", *options, timeout_s=SETTLE_S)
+
+
+def outage(grid, begin, end, *nodes, lasts_s=LONG_OUTAGE_S):
+    for node in nodes:
+        grid.lab(begin, node)
+    time.sleep(lasts_s)
+    for node in nodes:
+        grid.lab(end, node)
+
+
+@pytest.mark.story
+def test_a_reboot_of_the_core_node_and_a_cut_of_the_jobs_node_change_no_result():
+    with lab_of_three() as grid, unharmed(grid, "story") as jobs:
+        outage(grid, "kill", "start", "n1", lasts_s=OUTAGE_S)
+        jobs.wait_working()
+        grid.lab("cut", "n2")
+        grid.sh(f"timeout {OUTAGE_S} ls -lR ~/story & sleep {OUTAGE_S}", node="n3", timeout_s=SETTLE_S)
+        grid.lab("heal", "n2")
+
+
+@pytest.mark.soak(case="outages")
+def test_a_reboot_of_a_sites_head_and_a_cut_between_sites_change_no_result():
+    with site_lab("outages", nodes=6, sites=2) as grid:
+        grid.out("xos fs home bob --site s2")
+        for user in ("alice", "bob"):  # a home at the core nodes' site, and one at the jobs' site
+            with unharmed(grid, user, node="n4", login="n6", user=user) as jobs:
+                outage(grid, "kill", "start", "n2")
+                jobs.wait_working()
+                outage(grid, "cut", "heal", "n1", "n3", "n5")
+
+
+@pytest.mark.soak(case="outages")
+def test_a_failover_and_a_lost_quorum_of_three_core_nodes_change_no_result():
+    lab = own_lab(f"t5-{os.getpid()}-outages", "--nodes", "5", "--core", "3", timeout_s=SETTLE_S)
+    with lab as grid, unharmed(grid, "cores", node="n4", login="n5") as jobs:
+        outage(grid, "kill", "start", "n1", lasts_s=OUTAGE_S)
+        jobs.wait_working()
+        outage(grid, "cut", "heal", "n2", "n3")
+
+
+@pytest.mark.soak(case="outages")
+def test_a_full_state_disk_of_the_core_node_changes_no_result():
+    with lab_of_three("--with", "small-disk") as grid, unharmed(grid, "full"):
+        assert b"No space left" in grid.sh("dd if=/dev/zero of=/var/lib/xtreemos/others bs=64k", user=None).stderr
+        time.sleep(LONG_OUTAGE_S)
+        grid.out("rm /var/lib/xtreemos/others", user=None)
+
+
+@pytest.mark.soak(case="outages")
+def test_an_overloaded_core_node_changes_no_result():
+    """The node gets the processor only for moments, and its connections stay open."""
+    with lab_of_three() as grid, unharmed(grid, "overload"):
+        for stall_s in (3, 8, 12, 17, 5, 25, 9, 40):
+            outage(grid, "freeze", "thaw", "n1", lasts_s=stall_s)
+
+
+@pytest.mark.soak(case="outages")
+def test_an_outage_of_13_hours_changes_no_result():
+    """The time of day jumps while the core node is off, so certificates, tokens, tickets and capabilities really expire."""
+    with lab_of_three() as grid:
+        years.switch_off(grid, *reversed(NODES))
+        for node in NODES:
+            years.switch_on(grid, node, 0, jumps=True)
+        until(lambda: grid.sh("xos run --node n2 -- touch up", node="n3").returncode == 0, "the grid is up", SETTLE_S)
+        with unharmed(grid, "night"):
+            grid.lab("kill", "n1")
+            years.jump([grid.file(node, "/etc") for node in NODES[1:]], [], NIGHT_S)
+            time.sleep(LONG_OUTAGE_S)
+            years.switch_on(grid, "n1", NIGHT_S)
