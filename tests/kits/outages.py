@@ -147,6 +147,10 @@ class Workload:
         if name == "foreground":
             assert until(lambda: self.out(f"cat /tmp/{self._folder}.code || true"), "`xos run` has ended") == "0\n"
             return [self.out(f"cat /tmp/{self._folder}.log")]
+        if KINDS[name].start.startswith(SBATCH):
+            state = f"$(xos batch path)/sacct -nXP -o State -j {self._jobs[name][0]}"
+            until(lambda: self.out(state) == "COMPLETED\n", f"{name} has completed")
+            return []
         return [self.out(f"xos wait {job} && xos logs {job}") for job in self._jobs[name]]
 
     def _files(self, name: str) -> dict[str, bytes]:

@@ -38,7 +38,7 @@ def test_a_reboot_of_the_core_node_and_a_cut_of_the_jobs_node_change_no_result()
         outage(grid, "kill", "start", "n1", lasts_s=OUTAGE_S)
         jobs.wait_working()
         grid.lab("cut", "n2")
-        grid.sh(f"timeout {OUTAGE_S} ls -lR ~/story & sleep {OUTAGE_S}", node="n3", timeout_s=SETTLE_S)
+        grid.sh(f"for job in ~/story/*; do timeout {OUTAGE_S} ls -lR $job & done; sleep {OUTAGE_S}", node="n3", timeout_s=SETTLE_S)
         grid.lab("heal", "n2")
 
 

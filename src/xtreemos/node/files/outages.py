@@ -25,9 +25,10 @@ from xtreemos.node.files.servers import Files
 from xtreemos.node.images.jobs import image_waits
 from xtreemos.node.images.service import Places
 from xtreemos.node.jobs.detached.launcher import FROZEN_S_MAX
+from xtreemos.node.jobs.fencing import container_of
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
-from xtreemos.node.jobs.running import SANDBOX, Running
+from xtreemos.node.jobs.running import Running
 from xtreemos.node.vo.runtime import VoRuntime
 
 log = logging.getLogger(__name__)
@@ -64,7 +65,7 @@ class FileOutages(JobHook, Component):
             now_s = time.monotonic()
             credited_s = {one.key: credited_s.get(one.key, began_s) for one in live}
             for running in live:
-                wait = waits.get(_group(running))
+                wait = waits.get(container_of(running))
                 if running.exit is None:
                     running.waits(_server(wait) if wait else "")
                 if wait:
@@ -99,12 +100,14 @@ class FileOutages(JobHook, Component):
         return record
 
     async def _deliver(self, running: Running, record: ExitRecord, mark: Path) -> ExitRecord:
-        asked = {"job": _group(running), "wait_s": DRAIN_S, "since_at": running.started_at}
+        asked = {"job": container_of(running), "wait_s": DRAIN_S, "since_at": running.started_at}
         notice_s: float | None = time.monotonic() + NOTICE_S
         while (answer := await self._drain(running.vo, asked)) is not None:
             if answer["lost"]:
                 name = plain(answer["name"])[-NAME_CHARS_MAX:] or "a file"
                 return with_lost_data(record, f"data that it wrote to {name} was lost")
+            if running.lease.is_revoked and running.waits_for == DELIVERY:  # the mount discards the data of such an attempt
+                return with_lost_data(record, "its lease ended before its data had reached the file servers")
             if answer["settled"]:
                 break
             if running.late_signal or running.why or running.key not in self._jobs.live:
@@ -140,11 +143,6 @@ def _write_mark(mark: Path, life: str) -> None:
         write_atomically(mark, life.encode())
     except OSError as error:
         log.warning("a reboot would hide that the data of %s is unsent: %s", mark.parent.name, error)
-
-
-def _group(running: Running) -> str:
-    """Return the control group by which the mount knows a job. The tasks of an array may share one."""
-    return f"{running.array}.{SANDBOX}" if running.array else running.container
 
 
 def _server(wait: dict[str, Any]) -> str:
