@@ -14,7 +14,7 @@ from typing import TypeVar
 import msgspec
 
 from xtreemos.foundation.clocks import boot_clock_s as now_s
-from xtreemos.foundation.reaping import began_s, is_exiting, run_ns
+from xtreemos.foundation.reaping import began_s, is_ending, is_exiting, run_ns
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.client.cache.attributes import Changed
 from xtreemos.xtreemfs.client.cache.inodes import Inode
@@ -623,7 +623,7 @@ class Files:
         handle = self.handles.file(q.fh)
         inode, data = handle.inode, handle.inode.data
         if data is not None and self.client.passthrough.has_news(inode):
-            return self._fsync_stored(handle, inode, data)
+            return self._fsync_stored(handle, inode, data, q.pid)
         if data is None or (
             not inode.unborn
             and not data.is_unsynced
@@ -633,25 +633,28 @@ class Files:
         ):
             session = self.client.session_of(inode.ino)
             return self.handles.keeps_locks(session, handle) if handle.lock_owners and not session.valid_ns() else None
-        return self._fsync_later(handle, inode, data)
+        return self._fsync_later(handle, inode, data, q.pid)
 
-    async def _fsync_stored(self, handle: FileHandle, inode: Inode, data: FileData) -> None:
+    async def _fsync_stored(self, handle: FileHandle, inode: Inode, data: FileData, thread: int) -> None:
         await self.client.passthrough.tell_stored(self.client.session_of(inode.ino), inode)
-        await self._fsync_later(handle, inode, data)
+        await self._fsync_later(handle, inode, data, thread)
 
-    async def _fsync_later(self, handle: FileHandle, inode: Inode, data: FileData) -> None:
+    async def _fsync_later(self, handle: FileHandle, inode: Inode, data: FileData, thread: int) -> None:
         if inode.unborn is not None:
             inode.unborn.prepare_sync(inode.ino)
-        await data.write_back(sync=True)
         try:
+            await data.write_back(sync=True)
             if inode.unborn is not None:
                 inode.unborn.hurry()  # beside the sync of the OSDs, if their write has not included it
             await data.sync()
             if inode.unborn is not None:
                 await inode.unborn.settled()
             await self.client.updates.surely(inode)
+        except asyncio.CancelledError:
+            if handle.errors_synced == data.errors or (thread and is_ending(thread)):
+                raise  # otherwise the call has timed out, and reports the earlier loss instead
         except FuseError as error:
-            # A loss is reported once, so as a loss: a program may retry after another error, and would take the next success for its bytes.
+            # A loss is reported once, so as a loss: a program retries after a timeout, and would take the next success for its bytes.
             failure = FuseError(data.error) if handle.errors_synced != data.errors else of_bytes(error)
             handle.note_synced(data.errors)
             data.note_told()
