@@ -80,6 +80,15 @@ def test_a_submission_has_its_own_copy_and_wait_fetches_its_results(sh):
 
 
 @pytest.mark.integrity
+def test_a_copy_stays_for_a_child_and_a_later_job_continues_in_it(sh):
+    sh("echo 'until [ -e ~/.xos-copies/go-child ]; do sleep 0.1; done; echo kid >kid' >child.sh")
+    first = sh("xos sub --cwd copy -- sh -c 'make; xos sub -- sh child.sh >child'").split()[-1]
+    assert "child jobs still use the copy" in sh(f"xos wait $(xos sub --after {first} -- cp out final)")
+    assert sh("xos run -- sh -c 'touch ~/.xos-copies/go-child'; xos wait $(cat child); cat final kid").endswith("\nONE\nkid\n")
+    assert not [row for row in json.loads(sh("xos copies --json")) if row["job"]]
+
+
+@pytest.mark.integrity
 def test_results_outlive_an_interrupt_and_a_kill(sh):
     script = "mkfifo ready; xos run --cwd copy -- sh -c 'echo {0} >{0}; echo; exec sleep 600' >ready & read <ready; kill -{0} $!; wait; rm ready"
     assert sh(script.format("TERM") + "; cat TERM").endswith("TERM\nTERM\n")

@@ -14,6 +14,7 @@ from xtreemos.aem.agent.ghost.ports import Ended, Hello, Output, Owned
 from xtreemos.aem.agent.outbox.box import Outbox
 from xtreemos.aem.agent.outbox.store import Store, folder_of, users_of
 from xtreemos.aem.agent.runs.copying import Copier
+from xtreemos.aem.agent.runs.copyusers import Queries
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.local import LocalNode
 from xtreemos.aem.discovery.nodes import NodePool
@@ -37,7 +38,7 @@ async def answer(argv: list[str], no_session: XosError) -> int:
     _at, user, vo = max(known) if known else refuse()
     pool = NodePool(grid.vos[vo].trust(), refuse, refuse)
     core = AgentCore(vo=vo, user=user, grid=directory, pool=pool, local=LocalNode(own_node(grid, directory), directory))
-    outbox = Outbox(Store(folder_of(user, grid.vos[vo])), core, Copier(core, refuse), None)
+    outbox = Outbox(Store(folder_of(user, grid.vos[vo])), core, Copier(core, Queries._make(refuse for _ in Queries._fields)), None)
     try:
         args = command.parse(words)
     except HelpWanted as text:  # an abbreviation, such as --he

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import json
 import os
 import shutil
 import subprocess
@@ -67,6 +68,9 @@ class Pair:
         if script:
             self.job(script)
         return self.do(lambda syncer, caller: syncer.fetch(self.record.key, caller, back=back), **how)
+
+    def finish(self, key, back=None):
+        return self.do(lambda syncer, caller: (syncer.fetch(key, caller, back=back), syncer.retire(key, 1)))
 
 
 @pytest.fixture
@@ -189,7 +193,7 @@ def test_a_frozen_folder_is_sent_as_it_was_and_its_copy_expires(pair):
     assert contents(copy) == {"a": "a", "b": "b"}
     os.utime(copy.with_name(".keep"), (0, 0))
     assert pair.do(lambda syncer, caller: caller.say(*syncer.link.call("copy.expired", days_max=9).head["names"])) == key
-    pair.do(lambda syncer, caller: syncer.fetch(key, caller, drop=True))
+    pair.finish(key)
     assert not copy.parent.exists()
 
 
@@ -200,7 +204,7 @@ def test_a_hostile_far_end_neither_reads_nor_changes_anything_outside_the_folder
     pair.send("ln -s ../outside out; ln -s ../outside/key key; echo secret >.env; mkdir v; touch v/pyvenv.cfg")
     paths = ["../outside/key", f"{outside}/key", "out/key", "out/new", ".GIT/hooks/x", "a/.envrc", ".vscode/tasks.json"]
     paths += [".xosignore", ".xos/old/x", ".SSH/config", ".env", "v/x.pth", "\x1b[2J/../x", "n" * 300]
-    heads = [{"kind": kind, "path": path, "target": "x"} for path in paths for kind in ("gone", "file", "folder", "link")]
+    heads = [{"kind": kind, "path": path, "target": "x"} for path in paths for kind in ("gone", "same", "file", "folder", "link")]
     heads += [{"kind": "link", "path": "new", "target": target} for target in ("../outside", str(outside), "out/key", "key", ".")]
     heads += [{"kind": "file", "path": "key", "mode": 0o6777}]
     pair.restart(f"far.FarCopy.changes = lambda *_, **__: map(far.Frame, {heads!r})")
@@ -291,14 +295,14 @@ def test_a_copy_with_an_unfetched_result_stays_however_many_caches_it_has(pair):
     key, copy = submitted(pair)
     (copy / "__pycache__").mkdir()
     (copy / "model").touch()
-    pair.do(lambda syncer, caller: syncer.fetch(key, caller, back=["*.csv"], drop=True))
+    pair.finish(key, back=["*.csv"])
     assert (copy / "model").exists()
 
 
 def test_a_copy_stays_if_its_job_has_written_beside_it(pair):
     key, copy = submitted(pair)
     copy.with_name("up").touch()
-    assert pair.do(lambda syncer, caller: syncer.fetch(key, caller, drop=True)) == "left in the grid: ../up"
+    assert pair.finish(key) == "left in the grid: ../up"
     assert copy.with_name("up").exists()
     assert pair.records.load(key).has_more
 
@@ -317,6 +321,17 @@ def test_tidying_the_copy_removes_nothing_here_and_a_result_that_a_job_removes_i
     assert [path.read_text() for path in pair.root.glob(".xos/old/*/later")] == ["month\n"]
 
 
+def test_a_record_of_release_0_3_with_an_interrupted_sending_is_continued(pair):
+    pair.send("echo mine >a; echo same >b")
+    pair.restart()
+    held = json.loads((path := pair.records.folder / f"{pair.record.key}.json").read_text())
+    held["rows"] = {name: ["?", "", 0, False] for name in "ab"}
+    path.write_text(json.dumps({name: value for name, value in held.items() if name not in ("inputs_ns", "job", "inode")}))
+    pair.job("echo job >a")
+    pair.send()
+    assert contents(pair.root) == contents(pair.copy) == {"a": "mine", "a.from-grid": "job", "b": "same"}
+
+
 def test_an_unreadable_result_does_not_hold_up_the_others(pair):
     pair.send()
     assert pair.fetch("touch a b; mkdir d; chmod 0 b d").endswith(": a; left in the grid: b, d")
@@ -327,7 +342,7 @@ def test_only_paths_in_the_folder_are_rewritten():
 
 
 PATHS = st.lists(st.sampled_from(["a", "b", "a", "out", "..", ".", ".git", ""]) | st.text(max_size=2), max_size=3).map("/".join)
-KINDS = st.sampled_from(["gone", "folder", "link", "chunk", "file", "left"])
+KINDS = st.sampled_from(["gone", "folder", "link", "chunk", "file", "same", "left"])
 
 
 @pytest.mark.soak(case="laptop-copy")

@@ -41,6 +41,7 @@ from xtreemos.aem.agent.outbox.store import Store, folder_of
 from xtreemos.aem.agent.replaying import node_facts, replay_jobs
 from xtreemos.aem.agent.runs.away import Away
 from xtreemos.aem.agent.runs.copying import Copier
+from xtreemos.aem.agent.runs.copyusers import queries_of
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder
@@ -175,7 +176,7 @@ class Agent:
             self.pool, detached, self.session.cda.call, self.session.ask_head, self.local.name, read=self.session.read
         )
         finder = JobFinder(self.core, detached)
-        copier = None if self._attached else Copier(self.core, detached.statuses)
+        copier = None if self._attached else Copier(self.core, queries_of(self.core, detached, finder))
         self.api = JobsApi(
             self.core, detached, finder, whoami=self.whoami, ssh_config=self.ssh_config, services=services, copier=copier
         )

@@ -153,6 +153,8 @@ class JobsApi:
                 await self._core.check_startable(one)
             for line in await startable.warnings(plan.specs, self._core.pool, self._core.registry):
                 await warn(line)
+            if self.copier:
+                await self.copier.repeat(plan.specs, warn)
             await again.remove_checkpoints(plan.checkpoints, self.remove_checkpoint)
             return await self.submit_specs(plan.specs)
         spec, copy = await self._job_and_copy(options, caller)
@@ -450,7 +452,9 @@ class JobsApi:
     async def restore(self, checkpoint: str, caller: Hello, *, node: str | None = None) -> Run | Submitted:
         """Restore a checkpoint as a new job, which is detached if the original job was."""
         restored = await self._moving.restore(checkpoint, node, caller)
-        return Submitted([restored]) if isinstance(restored, str) else restored
+        if isinstance(restored, str):
+            return Submitted([restored])
+        return await self.copier.rejoined(restored, caller) if self.copier else restored
 
     # -- reservations ----------------------------------------------------------------------------------------------------
 

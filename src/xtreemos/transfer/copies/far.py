@@ -2,9 +2,11 @@
 
     TOP/NAME/FOLDER    the copy, under the local folder's own name
     TOP/NAME/.keep     the days for which the copy stays after this file's time; without it, the copy is void
-    TOP/NAME/.hashes   signatures by version; a cache
+    TOP/NAME/.hashes   the version, signature and time of each file; a cache
+    TOP/NAME/.replaced see `replaced`
 
-The client alone knows which entries both sides agree on. It tells each new far end.
+The client alone knows which entries both sides agree on. It tells each new far end, and names the `agreed` signature
+with each change. An entry that differs from that signature is a result, which is neither overwritten nor removed.
 """
 
 from __future__ import annotations
@@ -14,7 +16,6 @@ import errno
 import hashlib
 import json
 import os
-import shutil
 import stat
 import time
 import zlib
@@ -22,8 +23,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from xtreemos.transfer import guard
-from xtreemos.transfer.copies import tree
+from xtreemos.transfer import backups, guard
+from xtreemos.transfer.copies import replaced, tree
 from xtreemos.transfer.errors import PathRefused
 from xtreemos.transfer.wire import Frame
 
@@ -39,7 +40,8 @@ class FarCopy:
         self._cache = self._root.with_name(".hashes")
         self._part = self._root.with_name(guard.PART_PREFIX + os.urandom(8).hex())
         self._known: dict[str, str] = {}
-        self._began_ns = 0
+        self._replaced = replaced.ReplacedFiles(self._root)
+        self._began_ns = self._sent_ns = 0
         try:
             self._hashes: dict[str, list[str]] = json.loads(self._cache.read_bytes())
         except (OSError, ValueError):
@@ -57,7 +59,7 @@ class FarCopy:
 
     def _signature(self, folder: guard.Folder, path: str, status: os.stat_result) -> str:
         if self._hashes.get(path, [""])[0] != tree.version(status):
-            self._hashes[path] = [tree.settled_version(status), tree.signature(folder, path, status)]
+            self._hashes[path] = [tree.settled_version(status), tree.signature(folder, path, status), str(status.st_mtime_ns)]
         return self._hashes[path][1]
 
     def open(self, _data: bytes, digest: str) -> Frame:
@@ -83,40 +85,93 @@ class FarCopy:
                 found.update(os.path.join(above, name) for name in os.listdir(self._root / above))
         return Frame({}, bytes(path not in found for path in sorted(self._known)))
 
-    def begin(self, _data: bytes, is_new: bool, days: int) -> None:
-        """Begin to take files."""
+    def begin(self, _data: bytes, is_new: bool, days: int, sent_ns: int) -> None:
+        """Begin to take files. `sent_ns` is the client's time."""
         if is_new:
             os.makedirs(tree.TOP, 0o700, exist_ok=True)
             self._root.mkdir(parents=True, exist_ok=True)
         else:
             self._check()
         self.keep(b"", days)
-        self._began_ns = time.time_ns()
+        self._began_ns, self._sent_ns = time.time_ns(), sent_ns
 
     def keep(self, _data: bytes, days: int) -> None:
         """Keep the copy for so long from now on."""
         self._keep.write_text(str(days))
 
-    def remove(self, _data: bytes, path: str) -> None:
-        """Remove an entry, with all that it holds."""
+    def _results_at(self, folder: guard.Folder, path: str, agreed: str) -> list[str]:
+        """Return the results that would be lost with an entry. If there are none, prepare the entry for its replacement."""
+        if (status := folder.stat(path)) is None:
+            return []
+        if stat.S_ISDIR(status.st_mode):
+            names = set(os.listdir(self._root / path))
+            if results := sorted(f"{path}/{name}" for name in names - tree.CACHES):
+                return results
+            for name in names:
+                if stat.S_ISDIR((cache := self._root / path / name).lstat().st_mode):
+                    backups.remove_tree(cache)
+                cache.unlink(missing_ok=True)
+            folder.remove(path)
+            return []
+        is_file = stat.S_ISREG(status.st_mode) and status.st_mode & stat.S_IRUSR
+        if not (is_file or stat.S_ISLNK(status.st_mode)) or self._signature(folder, path, status) not in tree.alternatives(agreed):
+            return [path]
+        if is_file:
+            self._replaced.hold(path, status, self._sent_ns)
+        return []
+
+    def _set_aside(self, folder: guard.Folder, source: Path, path: str) -> str:
+        """Rename a result of the name `path`, so that a job that has it open continues to write to it."""
+        free = next((name for name in tree.conflict_names(path) if folder.stat(name) is None), "")
+        with folder.parent(free, create=True) as (fd, name):
+            os.rename(source, name, dst_dir_fd=fd)
+        return free
+
+    def _make_way(self, folder: guard.Folder, path: str, agreed: str) -> Frame:
+        """Prepare a name for a new entry, and answer with the new name of a result that was in the way."""
+        try:
+            if not self._results_at(folder, path, agreed):
+                return Frame({})
+        except PathRefused:  # a job has replaced a parent by a file or a link
+            path = next(one for one in tree.lineage(path) if not stat.S_ISDIR((self._root / one).lstat().st_mode))
+        return Frame({"aside": [self._set_aside(folder, self._root / path, path)]})
+
+    def remove(self, _data: bytes, path: str, agreed: str) -> Frame:
+        """Remove an entry, or answer with the results because of which it stays."""
         with self._folder() as folder, contextlib.suppress(PathRefused):  # a parent is no folder, so the entry is gone
-            if (status := folder.stat(path)) is not None and stat.S_ISDIR(status.st_mode):
-                _remove_tree(self._root / path)
+            if results := self._results_at(folder, path, agreed):
+                return Frame({"stays": results[:LEFT_MAX]})
             folder.remove(path)
         self._hashes.pop(path, None)
+        return Frame({})
 
-    def make(self, _data: bytes, path: str, signature: str) -> None:
+    def follow(self, _data: bytes, old: str, new: str, staying: list[str]) -> Frame:
+        """Move the remaining entries of a folder that the user has renamed, or the next job would overwrite them."""
+        moved = []
+        with self._folder() as folder, contextlib.suppress(PathRefused, FileNotFoundError, NotADirectoryError):  # they stay
+            for name in sorted(set(os.listdir(self._root / old)) - {*staying, *tree.CACHES}):
+                if folder.stat(f"{new}/{name}") is None:
+                    folder.rename(f"{old}/{name}", f"{new}/{name}")
+                    moved.append(f"{new}/{name}")
+        return Frame({"moved": moved[:LEFT_MAX]})
+
+    def make(self, _data: bytes, path: str, signature: str, agreed: str) -> Frame:
         """Make a folder or a link."""
         place = self._root / path
-        if signature != tree.FOLDER or place.is_symlink() or not place.is_dir():
-            self.remove(b"", path)
-            with self._folder() as folder, folder.parent(path, create=True) as (fd, name):
+        if signature == tree.FOLDER and place.is_dir() and not place.is_symlink():
+            return Frame({})
+        with self._folder() as folder:
+            answer = self._make_way(folder, path, agreed)
+            folder.remove(path)
+            with folder.parent(path, create=True) as (fd, name):
                 if signature == tree.FOLDER:
                     os.mkdir(name, dir_fd=fd)
                 else:
                     os.symlink(signature[1:], name, dir_fd=fd)
+        self._hashes.pop(path, None)
+        return answer
 
-    def write(self, data: bytes, offset: int, last: dict[str, Any] | None = None) -> None:
+    def write(self, data: bytes, offset: int, last: dict[str, Any] | None = None) -> Frame | None:
         """Add a chunk to the part file. The `last` one has the arguments of `_finish`."""
         with self._part.open("ab" if offset else "wb") as file:
             if file.tell() != offset:
@@ -125,8 +180,7 @@ class FarCopy:
             if last:
                 file.flush()
                 os.fsync(file.fileno())
-        if last:
-            self._finish(**last)
+        return self._finish(**last) if last else None
 
     def reuse(self, _data: bytes, source: str, last: dict[str, Any]) -> Frame:
         """Take a file from the copy `source`, which may be this one, if it has the wanted content there."""
@@ -142,20 +196,34 @@ class FarCopy:
             return Frame({"lacks": True})  # the client sends it, and then hears of a lasting error
         if tree.file_signature(last["mode"], hashed.hexdigest()) != last["signature"]:
             return Frame({"lacks": True})
-        self._finish(**last)
-        return Frame({})
+        return self._finish(**last)
 
-    def _finish(self, path: str, signature: str, mode: int, rank: int) -> None:
+    def _finish(self, path: str, signature: str, agreed: str, mode: int, rank: int) -> Frame:
         """Files get the present time, in their local order: with its own time, a source could be older than a stale result."""
         self._part.chmod(guard.safe_mode(mode))
-        os.utime(self._part, ns=(self._began_ns + 1000 * rank,) * 2)
-        with self._folder() as folder, folder.parent(path, create=True) as (fd, name):
-            try:
+        os.utime(self._part, ns=(mtime_ns := self._began_ns + 1000 * rank, mtime_ns))
+        with self._folder() as folder:
+            answer = self._make_way(folder, path, agreed)
+            with folder.parent(path, create=True) as (fd, name):
                 os.rename(self._part, name, dst_dir_fd=fd)
-            except IsADirectoryError:
-                self.remove(b"", path)
-                os.rename(self._part, name, dst_dir_fd=fd)
-            self._hashes[path] = [tree.version(os.lstat(name, dir_fd=fd)), signature]
+                status = os.lstat(name, dir_fd=fd)
+        is_untouched = status.st_mtime_ns == mtime_ns  # a job may have written to the file already
+        self._hashes[path] = [tree.version(status) if is_untouched else "", signature, str(mtime_ns)]
+        return answer
+
+    def _recover(self) -> None:
+        """Bring back the replaced files to which a job has written since."""
+        for held, path in self._replaced.changed():
+            with self._folder() as folder:
+                try:
+                    self._set_aside(folder, held, path)
+                except PathRefused:  # its folder has become a file
+                    self._set_aside(folder, held, os.path.basename(path))
+
+    def release(self, _data: bytes, idle_ns: int) -> None:
+        """Free the space of replaced files. At the client's time `idle_ns`, no job used the copy."""
+        self._recover()
+        self._replaced.release(idle_ns)
 
     def commit(self, _data: bytes) -> None:
         """Make the directory entries durable."""
@@ -175,25 +243,34 @@ class FarCopy:
         """Yield how the copy differs from the agreed listing: removals, folders and links, then files from old to new."""
         chosen = tree.Rules(*rules)
         self._check()
+        self._recover()
         found, left = tree.scan(str(self._root), chosen)
         self._check()  # the removal of the whole copy must not look like the work of a job
         hidden = set(left)
         for path in sorted(self._known.keys() - found.keys(), reverse=True):
             is_wanted = chosen.wants_back(path, is_folder=self._known[path] == tree.FOLDER)
-            if is_wanted and self._known[path] != tree.UNKNOWN and hidden.isdisjoint(tree.lineage(path)):
+            if is_wanted and not self._known[path].startswith(tree.UNKNOWN) and hidden.isdisjoint(tree.lineage(path)):
                 yield Frame({"kind": "gone", "path": path})
         files = [path for path, status in found.items() if stat.S_ISREG(status.st_mode)]
         with self._folder() as folder:
             for path in (*sorted(found.keys() - files), *files):
                 status, known = found[path], self._known.get(path)
+                is_wanted = chosen.wants_back(path, is_folder=stat.S_ISDIR(status.st_mode))
+                has_new_time = self._hashes.get(path, [])[2:] not in ([], [str(status.st_mtime_ns)])
                 with contextlib.suppress(FileNotFoundError):  # another job has just removed it
-                    if known and known in (tree.UNKNOWN, self._signature(folder, path, status)):
-                        continue
-                    if chosen.wants_back(path, is_folder=stat.S_ISDIR(status.st_mode)):
+                    if known and self._signature(folder, path, status) in tree.alternatives(known):
+                        if is_wanted and has_new_time and stat.S_ISREG(status.st_mode):
+                            yield Frame({"kind": "same", "path": path})
+                    elif is_wanted:
                         yield from self._entry(folder, path, status)
                     elif not stat.S_ISDIR(status.st_mode):
                         left.append(path)
-        beside = set(os.listdir(self._root.parent)) - {self._root.name, self._keep.name, self._cache.name}
+        beside = set(os.listdir(self._root.parent)) - {
+            self._root.name,
+            self._keep.name,
+            self._cache.name,
+            self._replaced.folder.name,
+        }
         left[:0] = sorted(f"../{name}" for name in beside if not name.startswith(guard.PART_PREFIX))
         for path in tree.remarkable(left)[:LEFT_MAX]:
             yield Frame({"kind": "left", "path": path})
@@ -207,16 +284,8 @@ class FarCopy:
         for chunk in tree.chunks(folder, path):
             hashed.update(chunk)
             yield Frame({"kind": "chunk", "path": path, "size": status.st_size}, zlib.compress(chunk, 1))
-        self._hashes[path] = [version, tree.file_signature(status.st_mode, hashed.hexdigest())]
+        self._hashes[path] = [version, tree.file_signature(status.st_mode, hashed.hexdigest()), str(status.st_mtime_ns)]
         yield Frame({"kind": "file", "path": path, "mode": status.st_mode})
-
-
-def _remove_tree(top: Path) -> None:
-    for above, names, _files in os.walk(top):
-        for place in (above, *(f"{above}/{name}" for name in names)):
-            if not os.path.islink(place) and not os.access(place, os.R_OK | os.W_OK | os.X_OK):
-                os.chmod(place, 0o700)
-    shutil.rmtree(top)
 
 
 _copies: dict[str, FarCopy] = {}
@@ -232,20 +301,32 @@ def _drop(_data: bytes, name: str) -> None:
     [name] = guard.steps(name, ())
     Path(tree.TOP, name, ".keep").unlink(missing_ok=True)
     with contextlib.suppress(FileNotFoundError):
-        _remove_tree(Path(tree.TOP, name))
+        backups.remove_tree(Path(tree.TOP, name))
+
+
+def _has_expired(folder: Path, days_max: int) -> bool:
+    try:
+        since_at, days = (folder / ".keep").stat().st_mtime, int((folder / ".keep").read_text() or days_max)
+    except (FileNotFoundError, ValueError):
+        since_at, days = folder.stat().st_mtime, days_max
+    return time.time() > since_at + days * 86400
 
 
 def _expired(_data: bytes, days_max: int) -> Frame:
-    names = []
-    for folder in filter(Path.is_dir, Path(tree.TOP).glob("*")):
-        try:
-            since_at, days = (folder / ".keep").stat().st_mtime, int((folder / ".keep").read_text())
-        except (FileNotFoundError, ValueError):
-            since_at, days = folder.stat().st_mtime, days_max
-        if time.time() > since_at + days * 86400:
-            names.append(folder.name)
+    names = [folder.name for folder in Path(tree.TOP).glob("*") if folder.is_dir() and _has_expired(folder, days_max)]
     return Frame({"names": names[:LEFT_MAX]})
 
 
-OPERATIONS: Final = {"copy": _on_copy, "copy.drop": _drop, "copy.expired": _expired}
-MODULES: Final = (guard.__name__, tree.__name__, __name__)
+def _expire(_data: bytes, name: str, days_max: int) -> None:
+    """Remove a copy, unless it has been used since it was listed as expired."""
+    if _has_expired(Path(tree.TOP, name), days_max):
+        _drop(b"", name)
+
+
+def _renew(_data: bytes, name: str, days: int) -> None:
+    if (keep := Path(tree.TOP, name, ".keep")).exists():
+        keep.write_text(str(days))
+
+
+OPERATIONS: Final = {"copy": _on_copy, "copy.drop": _drop, "copy.expired": _expired, "copy.expire": _expire, "copy.renew": _renew}
+MODULES: Final = (guard.__name__, backups.__name__, replaced.__name__, tree.__name__, __name__)

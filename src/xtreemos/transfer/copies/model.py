@@ -63,6 +63,12 @@ def names_text(paths: Sequence[str]) -> str:
     return ", ".join(shown(path, 100) for path in paths[:NAMES_SHOWN]) + (f" and {more:,} more" if more > 0 else "")
 
 
+def rivals_text(earlier: str, later: str) -> str:
+    """Return the title for the files that two jobs have both written; "" stands for a foreground job."""
+    first, second = (f"job {job}" if job else "`xos run`" for job in (earlier, later))
+    return f"{first} and the later {second} wrote the same files; the earlier result is in"
+
+
 def line(first: str, lists: dict[str, Sequence[str]]) -> str:
     """Join a statement and the lists that are not empty."""
     return "; ".join(filter(None, (first, *(f"{title} {names_text(paths)}" for title, paths in lists.items() if paths))))

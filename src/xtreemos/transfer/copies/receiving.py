@@ -4,35 +4,33 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import hashlib
 import itertools
 import os
-import shutil
 import stat
 import time
 import zlib
 from collections import defaultdict
-from collections.abc import Iterable
-from typing import Annotated, Final, Literal
+from collections.abc import Callable, Iterable
+from typing import Annotated, Literal
 
 import msgspec
 
-from xtreemos.transfer import guard
+from xtreemos.transfer import backups, guard
 from xtreemos.transfer.copies import model, tree
 from xtreemos.transfer.copies.model import Fate
-from xtreemos.transfer.copies.records import KEPT_DAYS, Record, Row
+from xtreemos.transfer.copies.records import Origin, Record, Row
 from xtreemos.transfer.errors import FarEndMisbehaves, PathRefused
 from xtreemos.transfer.wire import Frame
 
-OWN: Final = ".xos"
-OLD: Final = f"{OWN}/old"
 _Text = Annotated[str, msgspec.Meta(max_length=guard.PATH_BYTES_MAX)]
 
 
 class _Change(msgspec.Struct, frozen=True):
-    """A `file` consists of the chunks before it."""
+    """A `file` consists of the chunks before it. `same`: a job has written a file again, with the agreed content."""
 
-    kind: Literal["gone", "folder", "link", "chunk", "file", "left"]
+    kind: Literal["gone", "folder", "link", "chunk", "file", "same", "left"]
     path: _Text
     target: _Text = ""
     mode: int = 0
@@ -42,18 +40,25 @@ class _Change(msgspec.Struct, frozen=True):
 class Receiver:
     """One pass; `close` it, and then store the record."""
 
-    def __init__(self, record: Record, rules: tree.Rules, *, bytes_max: int, removes: bool) -> None:
+    def __init__(
+        self, record: Record, rules: tree.Rules, *, bytes_max: int, removes: bool, origins: Callable[[], dict[str, Origin]] = dict
+    ) -> None:
         """Unless it `removes`, no job has run, and an entry that the copy has lost is sent again."""
+        self.new_origins: dict[str, Origin] = {}
+        self.needs_second_run = False
+        self._origins = functools.cache(origins)
+        self._origin = Origin("", record.key, record.job, record.inputs_ns or record.sent_ns)
+        self._rivals = defaultdict[str, list[str]](list)
         self._rows = record.rows
         self._rules = rules
         self._bytes_max = bytes_max
         self._removes = removes
         # Results are dated just after the job's inputs, so a source that was edited meanwhile is newer, and make sees that.
-        self._times_ns = itertools.count(record.sent_ns or time.time_ns(), 1000)
+        self._times_ns = itertools.count(record.sent_ns or record.inputs_ns or time.time_ns(), 1000)
         self._folder = guard.Folder(record.root)
         self._own = guard.Folder(record.root, ())
-        self._part = f"{OWN}/{record.name}.part"
-        self._old = f"{OLD}/{time.strftime('%Y%m%d-%H%M%S')}-{int.from_bytes(os.urandom(3)):08}"
+        self._part = f"{backups.OWN}/{record.name}.part"
+        self._old = f"{backups.OLD}/{backups.new_name()}"
         self._hashed, self._part_bytes = hashlib.sha256(), 0
         self._frames = self._read_bytes = self._taken_bytes = 0
         self._lists = defaultdict[str, list[str]](list)
@@ -65,6 +70,7 @@ class Receiver:
     def run(self, frames: Iterable[Frame]) -> bool:
         """Take all changes, and tell whether no result is left in the copy. Raises FarEndMisbehaves, CopyTooLarge, OSError."""
         self._own.remove(self._part)
+        self._lists["left"], self._lists["refused"] = [], []
         for frame in frames:
             try:
                 change = msgspec.convert(frame.head, _Change)
@@ -81,7 +87,7 @@ class Receiver:
             else:
                 self._try(change)
         self._sync_names()
-        self._prune()
+        backups.prune(self._own)
         return not (self._lists["left"] or self._lists["refused"])
 
     def lines(self) -> list[str]:
@@ -92,17 +98,14 @@ class Receiver:
             model.line("", {title: lists["taken"], "removed": lists["removed"], "left in the grid:": lists["left"]}),
             model.line("", {f"{self._old} has your earlier": lists["old"]}),
             model.line("", {"your own version has changed too, so the result is in": lists["beside"]}),
+            model.line("", {**self._rivals}),
             model.line("", {"refused as unsafe or impossible here:": lists["refused"]}),
         ]
         return list(filter(None, lines))
 
-    def _prepare(self) -> None:
-        if self._own.stat(f"{OWN}/.gitignore") is None:
-            self._own.write(f"{OWN}/.gitignore", b"*\n")
-
     def _append(self, chunk: bytes, mode: int | None = None) -> None:
         """With a `mode`, the file is complete."""
-        self._prepare()
+        backups.prepare(self._own)
         with open(self._own.open(self._part, os.O_WRONLY | os.O_CREAT | os.O_APPEND), "ab") as file:
             file.write(chunk)
             if mode is not None:
@@ -146,12 +149,17 @@ class Receiver:
     def _take(self, change: _Change) -> None:
         self._check(change)
         path, row = change.path, self._rows.get(change.path, Row(""))
+        if change.kind == "same":
+            self._take_same(path, row)
+            return
         if change.kind == "file":
             self._append(b"", change.mode)
         of_file = tree.file_signature(change.mode, self._hashed.hexdigest())
         result = {"gone": "", "folder": tree.FOLDER, "link": tree.LINK + change.target}.get(change.kind, of_file)
         local = self._local(path)
         fate = model.fate(agreed=row.signature, local=local, result=result, was_result=row.is_result)
+        if fate is not Fate.UNTOUCHED and (rival := self._rival(path, local)) and rival.inputs_ns > self._origin.inputs_ns:
+            fate = Fate.CONFLICT
         if not (result or self._removes):
             fate = Fate.UNTOUCHED
         if fate in (Fate.REPLACED, Fate.BACKED_UP) and local and not self._clear(path, local, result, fate):
@@ -160,13 +168,52 @@ class Receiver:
             self._rows.pop(path, None)
         elif fate is Fate.UNTOUCHED:
             self._rows[path] = Row(result)
-        elif fate is Fate.CONFLICT:
-            self._put_beside(change, result)
+            self._note_origin(path, result)
+        elif fate is Fate.CONFLICT and not self._supersede(path, local):
+            self._put_beside(change, local, result)
             self._rows[path] = Row(result)
         else:
             self._put(change, path)
-            status = self._folder.stat(path)
-            self._rows[path] = Row(result, tree.version(status), status.st_mtime_ns, is_result=True) if status else Row(result)
+            self._note_result(path, result)
+            for above in tree.lineage(path)[:-1]:
+                if self._rows.get(above) == Row(tree.unknown(tree.FOLDER)):  # the user had removed it, but it stayed in the copy
+                    self._note_result(above, tree.FOLDER)
+
+    def _take_same(self, path: str, row: Row) -> None:
+        """Such a file competes with other jobs' results like any other. Its content is fetched only if the folder has lost it."""
+        local = self._local(path)
+        if local == row.signature:
+            self._note_origin(path, local)
+        elif not row.is_unknown and (not local or self._rival(path, local)):
+            self._rows.pop(path, None)
+            self.needs_second_run = True
+
+    def _note_result(self, path: str, result: str) -> None:
+        status = self._folder.stat(path)
+        self._rows[path] = Row(result, tree.version(status), status.st_mtime_ns, is_result=True) if status else Row(result)
+        self._note_origin(path, result)
+
+    def _note_origin(self, path: str, result: str) -> None:
+        rival = self._rival(path, result)
+        if result != tree.FOLDER and (rival is None or rival.inputs_ns < self._origin.inputs_ns):
+            self.new_origins[path] = self._origin._replace(signature=result)
+
+    def _rival(self, path: str, local: str) -> Origin | None:
+        """Return the origin of a local file that is the unedited result of another copy."""
+        origin = self._origins().get(path)
+        return origin if origin and origin.signature == local and origin.key != self._origin.key else None
+
+    def _supersede(self, path: str, local: str) -> bool:
+        """Move the result of a job with older inputs aside; False if the local file is anything else."""
+        rival = self._rival(path, local)
+        if rival is None or rival.inputs_ns > self._origin.inputs_ns:
+            return False
+        self._folder.rename(path, name := self._conflict_name(path, local))
+        self._rivals[model.rivals_text(rival.job, self._origin.job)].append(name)
+        return True
+
+    def _conflict_name(self, path: str, signature: str) -> str:
+        return next((name for name in tree.conflict_names(path) if self._local(name) in ("", signature)), "")
 
     def _clear(self, path: str, local: str, result: str, fate: Fate) -> bool:
         """Make way for a result; False if a folder still holds something."""
@@ -175,7 +222,7 @@ class Receiver:
                 return False
             self._folder.remove(path)
         elif fate is Fate.BACKED_UP and self._own.stat(f"{self._old}/{path}") is None:
-            self._prepare()
+            backups.prepare(self._own)
             if local.startswith(tree.LINK):  # at another depth, it could lead elsewhere
                 self._own.write(f"{self._old}/{path}", os.fsencode(f"a link to {local[1:]}\n"))
                 self._folder.remove(path)
@@ -188,13 +235,12 @@ class Receiver:
             self._lists["removed"].append(path)
         return True
 
-    def _put_beside(self, change: _Change, result: str) -> None:
+    def _put_beside(self, change: _Change, local: str, result: str) -> None:
         if result == tree.FOLDER:
             raise FileExistsError(errno.EEXIST, "the job has made a folder of this name; move your file away")
-        names = (f"{change.path}.from-grid{f'-{number}' * (number > 1)}" for number in range(1, 10_000))
-        name = next((name for name in names if self._local(name) in ("", result)), "")
-        self._put(change, name)
-        self._lists["beside"].append(name)
+        self._put(change, name := self._conflict_name(change.path, result))
+        rival = self._rival(change.path, local)
+        (self._rivals[model.rivals_text(self._origin.job, rival.job)] if rival else self._lists["beside"]).append(name)
 
     def _put(self, change: _Change, path: str) -> None:
         if change.kind == "folder":
@@ -213,9 +259,3 @@ class Receiver:
         for one in {os.path.dirname(one): one for path in paths for one in tree.lineage(path)}.values():
             with contextlib.suppress(FileNotFoundError, PathRefused), self._own.parent(one) as (fd, _name):  # replaced since
                 os.fsync(fd)
-
-    def _prune(self) -> None:
-        if (status := self._own.stat(OLD)) is not None and stat.S_ISDIR(status.st_mode):
-            for entry in list(os.scandir(f"{self._own.root}/{OLD}")):
-                if entry.is_dir(follow_symlinks=False) and time.time() - entry.stat().st_mtime > KEPT_DAYS * 86400:
-                    shutil.rmtree(entry.path)

@@ -2,6 +2,7 @@
 
 KEY.json, KEY.lock   a copy: `folder-HASH` is the one that a folder's foreground jobs share, any other that of one submission
 KEY.frozen/          the files of a submission that has not been sent
+KEY.results          which job has made each fetched result in the folder of this shared copy
 ID.job               a link whose text is the key of a job's copy
 """
 
@@ -40,6 +41,20 @@ class Row(NamedTuple):
     mtime_ns: int = 0
     is_result: bool = False
 
+    @property
+    def is_unknown(self) -> bool:
+        """Whether the sending or the removal of the entry is unfinished."""
+        return self.signature.startswith(tree.UNKNOWN)
+
+
+class Origin(NamedTuple):
+    """The job that has made a fetched result, and the key and `inputs_ns` of its copy. A foreground job has no name."""
+
+    signature: str
+    key: str
+    job: str
+    inputs_ns: int
+
 
 class Record(msgspec.Struct, kw_only=True):
     """One copy of the folder `root`."""
@@ -53,6 +68,12 @@ class Record(msgspec.Struct, kw_only=True):
     """How many detached jobs run in it."""
     sent_ns: int = 0
     """When the folder was looked at for the earliest job whose results are not here yet; 0 if there is none."""
+    inputs_ns: int = 0
+    """The same for the latest job, whether or not its results are here. Records of release 0.3 lack this field and the next two."""
+    job: str = ""
+    """The detached job or the array for which the copy was made."""
+    inode: int = 0
+    """The inode number of `root` at that job's submission."""
     is_removed: bool = False
     has_more: bool = False
     """The latest fetch has left files that only the copy has."""
@@ -74,7 +95,20 @@ class Record(msgspec.Struct, kw_only=True):
 
     def note_sent(self, at_ns: int) -> None:
         """Note that results are to be expected."""
-        self.sent_ns = self.sent_ns or at_ns
+        self.sent_ns, self.inputs_ns = self.sent_ns or at_ns, at_ns
+
+    def note_pending(self, now_ns: int) -> None:
+        """Note that results are to be expected of a submission's copy, whose inputs keep their date."""
+        self.note_sent(self.sent_ns or self.inputs_ns or now_ns)
+
+    def note_submission(self, job: str) -> None:
+        """Note the first job of a submission's copy."""
+        self.job = job
+
+    def add_tasks(self, other: Record) -> None:
+        """Take in a further submission, with its options."""
+        self.tasks += other.tasks
+        self.choose(with_software=other.with_software, back=[*self.back, *other.back] if self.back and other.back else [])
 
     def note_fetched(self, *, has_more: bool = False) -> None:
         """Note that all wanted results are here."""
@@ -143,13 +177,30 @@ class Records:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
 
+    def origins(self, root: str) -> dict[str, Origin]:
+        """Return the origins of a folder's results by path. Without an origin, a result counts as the user's own file."""
+        try:
+            held = json.loads((self.folder / f"{self.key_of(root)}.results").read_bytes())
+            return {path: Origin(*row) for path, row in held.items()}
+        except (FileNotFoundError, ValueError, TypeError, AttributeError):
+            return {}
+
+    def add_origins(self, root: str, new: dict[str, Origin]) -> None:
+        """Store further origins, and forget those of removed files. The caller holds `receiving`."""
+        held = {path: one for path, one in (self.origins(root) | new).items() if os.path.lexists(f"{root}/{path}")}
+        write_atomically(self.folder / f"{self.key_of(root)}.results", json.dumps(held).encode())
+
+    def receiving(self, root: str) -> contextlib.AbstractContextManager[None]:
+        """Exclude the fetches from a folder's other copies: two of them could find the same name free. Take this lock last."""
+        return self.locked(f"{self.key_of(root)}.results")
+
     def frozen(self, key: str) -> Path:
         """Return the folder for the files of a submission that is sent later."""
         return self.folder / f"{key}.frozen"
 
     def remove(self, key: str) -> None:
         """Forget a copy."""
-        for kind in ("json", "lock"):
+        for kind in ("json", "lock", "results", "results.lock"):
             (self.folder / f"{key}.{kind}").unlink(missing_ok=True)
         with contextlib.suppress(FileNotFoundError):
             shutil.rmtree(self.frozen(key))
@@ -167,6 +218,21 @@ class Records:
             with contextlib.suppress(FileNotFoundError):
                 found[link.stem] = os.readlink(link)
         return found
+
+    def names_by_job(self) -> dict[str, str]:
+        """Return the names that copies have in the grid, by job."""
+        jobs = self.jobs()
+        shared = {key: record.name for key in set(jobs.values()) if key.startswith(SHARED) and (record := self.load(key))}
+        return {job: shared.get(key, key) for job, key in jobs.items()}
+
+    def named(self, name: str) -> Record | None:
+        """Return the record of the copy that has this name in the grid."""
+        keys = (path.stem for path in self.folder.glob(f"{SHARED}*.json")) if name.startswith(SHARED) else [name]
+        return next((record for record in map(self.load, keys) if record and record.name == name), None)
+
+    def renew(self, key: str) -> None:
+        """Restart the time after which a submission's record is `old`."""
+        os.utime(self.folder / f"{key}.json")
 
     def old(self) -> list[str]:
         """Return the keys of sent submissions whose copies have expired, and forget equally old jobs."""

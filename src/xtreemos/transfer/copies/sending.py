@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import stat
 import time
 import zlib
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from pathlib import Path
@@ -21,8 +22,15 @@ from xtreemos.transfer.farend import Say
 from xtreemos.transfer.wire import Frame, shown
 
 PROGRESS_S: Final = 10.0
+NAMES_MAX: Final = 100_000
 Request = Callable[..., Future[Frame]]
 """Calls a method of `far.FarCopy`."""
+_TITLES: Final = {
+    "aside": "a job's version has changed too, and is now in",
+    "moved": "moved in the copy with a renamed folder:",
+    "stays": "not removed, because only the copy has them:",
+}
+"""For the lists of paths in the far end's answers."""
 
 
 def _check_size(entries: Mapping[str, os.stat_result], bytes_max: int) -> str:
@@ -58,25 +66,84 @@ def freeze(folder: guard.Folder, rules: tree.Rules, into: Path, bytes_max: int) 
     return model.line(f"set aside {text} to send later", {"left out": tree.remarkable(left)})
 
 
+def _signature(folder: guard.Folder, path: str, status: os.stat_result, row: Row | None) -> str:
+    """Return a local entry's signature, from `row` if that is current; "" if the entry has just been removed."""
+    try:
+        return row.signature if row and row.version == tree.version(status) else tree.signature(folder, path, status)
+    except FileNotFoundError:
+        return ""
+
+
+def signatures(root: str, rules: tree.Rules, rows: Mapping[str, Row]) -> dict[str, str]:
+    """Return the signatures of the entries that would be sent. `rows` spare the reading of unchanged files."""
+    with contextlib.closing(guard.Folder(root)) as folder:
+        return {path: _signature(folder, path, status, rows.get(path)) for path, status in tree.scan(root, rules)[0].items()}
+
+
+def _renamed(rows: Mapping[str, Row], found: Mapping[str, os.stat_result]) -> dict[str, tuple[str, list[str]]]:
+    """Return by old path the new path of each renamed folder, and the names in the folder that has the old path now."""
+    new = {str(status.st_ino): path for path, status in found.items() if path not in rows and stat.S_ISDIR(status.st_mode)}
+    if not new:
+        return {}
+    before, now = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
+    for names, paths in ((before, rows), (now, found)):
+        for above, name in map(os.path.split, paths):
+            names[above].add(name)
+    return {
+        old: (path, sorted(now[old]))
+        for old, row in rows.items()
+        if row.signature == tree.FOLDER and (path := new.get(tree.inode_of(row.version))) and old not in tree.lineage(path)
+        if before[old] & now[path] or before[old] == now[path]  # a new folder may have got the inode of a removed one
+    }
+
+
 class Sender:
     """One pass. The caller stores the record between making and running it, and again afterwards."""
 
-    def __init__(self, folder: guard.Folder, record: Record, rules: tree.Rules, *, seed: Record | None, bytes_max: int) -> None:
+    def __init__(
+        self,
+        folder: guard.Folder,
+        record: Record,
+        rules: tree.Rules,
+        *,
+        seed: Record | None,
+        bytes_max: int,
+        only_new: bool = False,
+    ) -> None:
         """Find the changes, and mark them as unknown in the record. The far end takes equal files from the copy `seed`."""
         self._folder = folder
         self._rows = record.rows
         self._seed_place, self._seed = (seed or record).place, dict((seed or record).rows)
         found, self._left = tree.scan(folder.root, rules)
         ignoring.refuse_nested(self._left)
-        self._gone = sorted(self._rows.keys() - found.keys(), reverse=True)
+        self._renamed = {} if only_new else _renamed(self._rows, found)
+        self._gone = set() if only_new else self._rows.keys() - found.keys()
+        if only_new:
+            found = {path: one for path, one in found.items() if path not in self._rows or self._rows[path].is_unknown}
         self._changed = {path: status for path, status in found.items() if not self._is_current(path, status)}
-        self._total = _check_size(self._changed, bytes_max)
-        self._rows.update(dict.fromkeys((*self._gone, *self._changed), Row(tree.UNKNOWN)))
+        self._total = _check_size({path: one for path, one in self._changed.items() if not self._is_seeded(path, one)}, bytes_max)
+        self.replaced = sorted(path for path in (*self._gone, *self._changed) if self._has_file(path))
+        """The files of the copy that this pass replaces or removes."""
+        self._versions = {path: tree.settled_version(status) for path, status in self._changed.items()}
+        self._signatures = {path: _signature(folder, path, one, self._seed.get(path)) for path, one in self._changed.items()}
+        for path in (*self._gone, *self._changed):
+            self._rows[path] = Row(tree.unknown(self._agreed(path), self._signatures.get(path, "")))
         self._open = deque[tuple[Future[Frame], str, Row | None]]()
         self._lacking: list[str] = []
         self._outward: list[str] = []
+        self._reported: dict[str, list[str]] = {kind: [] for kind in _TITLES}
+        self._staying: set[str] = set()
         self._count = self._sent_bytes = 0
         self._said_s = time.monotonic()
+
+    def _agreed(self, path: str) -> str:
+        return self._rows.get(path, Row("")).signature
+
+    def _has_file(self, path: str) -> bool:
+        return any(one != tree.FOLDER for one in tree.alternatives(self._agreed(path)))
+
+    def _is_seeded(self, path: str, status: os.stat_result) -> bool:
+        return path in self._seed and self._seed[path].version == tree.version(status)
 
     def _is_current(self, path: str, status: os.stat_result) -> bool:
         row = self._rows.get(path)
@@ -84,7 +151,7 @@ class Sender:
             return row is not None
         if stat.S_ISREG(status.st_mode) and row.mtime_ns != status.st_mtime_ns:
             return False  # even with the same content: `touch` must reach make
-        version = tree.settled_version(status)
+        version = tree.version(status) if stat.S_ISDIR(status.st_mode) else tree.settled_version(status)
         if is_same := tree.signature(self._folder, path, status) == row.signature:
             self._rows[path] = row._replace(version=version)
         return is_same
@@ -92,8 +159,12 @@ class Sender:
     def run(self, request: Request, begun: Future[Frame], say: Say) -> str:
         """Send everything without waiting in between; return the line for the user."""
         self._expect(begun)
-        for path in self._gone:
-            self._expect(request("remove", path=path), path)
+        for path in sorted({*self._gone, *self._renamed}, reverse=True):
+            if path in self._renamed:
+                new, staying = self._renamed[path]
+                self._expect(request("follow", old=path, new=new, staying=staying))
+            if path in self._gone:
+                self._expect(request("remove", path=path, agreed=self._agreed(path)), path)
         ranks = {path: rank for rank, (path, status) in enumerate(self._changed.items()) if stat.S_ISREG(status.st_mode)}
         todo, may_reuse = [*sorted(self._changed.keys() - ranks), *ranks], True
         while todo or may_reuse:
@@ -104,12 +175,15 @@ class Sender:
                     else:
                         self._other(request, path)
                 except FileNotFoundError:  # an editor's temporary file
-                    self._expect(request("remove", path=path), path)
+                    self._expect(request("remove", path=path, agreed=self._agreed(path)), path)
             self._expect(request("commit"))
             self._collect(wait=True)
             todo, self._lacking, may_reuse = self._lacking if may_reuse else [], [], False
+        above = set(map(os.path.dirname, self._reported["stays"]))
+        self._reported["stays"] = sorted(set(self._reported["stays"]) - above)
         lists = {
-            "removed from the copy:": self._gone[::-1],
+            "removed from the copy:": sorted(self._gone - self._staying),
+            **{title: self._reported[kind] for kind, title in _TITLES.items()},
             "left out": tree.remarkable(self._left),
             "did not follow": self._outward,
         }
@@ -119,13 +193,14 @@ class Sender:
         signature = tree.signature(self._folder, path, self._changed[path])
         if not f"{os.path.realpath(f'{self._folder.root}/{path}')}/".startswith((f"{self._folder.root}/", "/usr/", "/xos/")):
             self._outward.append(path)
-        self._expect(request("make", path=path, signature=signature), path, Row(signature))
+        row = Row(signature, tree.version(self._changed[path]) if signature == tree.FOLDER else "")
+        self._expect(request("make", path=path, signature=signature, agreed=self._agreed(path)), path, row)
 
     def _file(self, request: Request, path: str, rank: int, say: Say, *, may_reuse: bool) -> None:
         status, there = self._changed[path], self._seed.get(path) if may_reuse else None
-        version = tree.settled_version(status)
-        last: dict[str, Any] = {"path": path, "mode": status.st_mode, "rank": rank}
-        if there and (there.version == tree.version(status) or there.signature == tree.signature(self._folder, path, status)):
+        version = self._versions[path]
+        last: dict[str, Any] = {"path": path, "agreed": self._agreed(path), "mode": status.st_mode, "rank": rank}
+        if there and there.signature == self._signatures[path]:
             answer = request("reuse", source=self._seed_place, last=last | {"signature": there.signature})
             self._expect(answer, path, Row(there.signature, version, status.st_mtime_ns, there.is_result))
             return
@@ -151,9 +226,21 @@ class Sender:
     def _collect(self, *, wait: bool) -> None:
         while self._open and (wait or self._open[0][0].done()):
             answer, path, row = self._open.popleft()
-            if answer.result().head.get("lacks") and row is not None:
+            said = answer.result().head
+            for kind, paths in self._reported.items():
+                if isinstance(said.get(kind), list):
+                    paths.extend(str(one)[:100] for one in said[kind][: NAMES_MAX - len(paths)])
+            if said.get("lacks") and row is not None:
                 self._lacking.append(path)
-            elif row is None:
-                self._rows.pop(path, None)
-            else:
+            elif row is not None:
                 self._rows[path] = row
+            elif said.get("stays"):
+                self._note_staying(path)
+            else:
+                self._rows.pop(path, None)
+
+    def _note_staying(self, path: str) -> None:
+        """A file that stays is fetched as a new result. A folder keeps its row, so that it does not come back empty."""
+        self._staying.add(path)
+        if self._has_file(path) or not set(tree.lineage(path)).isdisjoint(self._left):
+            self._rows.pop(path, None)

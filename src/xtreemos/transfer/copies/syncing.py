@@ -9,21 +9,22 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
 from xtreemos.transfer import guard
 from xtreemos.transfer.blocking import BlockingFarEnd
-from xtreemos.transfer.copies import ignoring, model, tree
+from xtreemos.transfer.copies import ignoring, model, sending, tree
 from xtreemos.transfer.copies.receiving import Receiver
 from xtreemos.transfer.copies.records import KEPT_DAYS, SHARED, UNFETCHED_DAYS, Record, Records, Row
-from xtreemos.transfer.copies.sending import Sender
 from xtreemos.transfer.errors import CopyFailed
 from xtreemos.transfer.farend import Say
 from xtreemos.transfer.wire import Frame, shown
 
 ROWS_PER_FRAME: Final = 64
+_ALL_FROZEN: Final = tree.Rules(with_software=True)
+_NOTHING: Final = [("", False)]
 
 
 class Caller(NamedTuple):
@@ -36,6 +37,21 @@ class Caller(NamedTuple):
 def rules_of(record: Record) -> tree.Rules:
     """Return the present rules of a copy's folder."""
     return ignoring.rules_of(record.root, with_software=record.with_software, back=record.back)
+
+
+def differences(records: Records, record: Record) -> tuple[list[str], list[str]]:
+    """Compare the folder with a submission's copy; return the paths that were changed or removed since, and the new ones."""
+    now, frozen = sending.signatures(record.root, rules_of(record), record.rows), records.frozen(record.key)
+    sent = {path: row.signature for path, row in record.rows.items() if not row.is_unknown}
+    before = sending.signatures(str(frozen), _ALL_FROZEN, {}) if frozen.exists() else sent
+    return sorted(path for path in before if before[path] != now.get(path)), sorted(now.keys() - before.keys())
+
+
+def _resend_edits(shared: Record, since_ns: int, until_ns: int = sys.maxsize) -> None:
+    """Have the next run give a new time to the edits of a period. They would otherwise be older than results that lack them."""
+    for path, row in shared.rows.items():
+        if since_ns < row.mtime_ns <= until_ns and not row.is_result:
+            shared.rows[path] = row._replace(version="", mtime_ns=0)
 
 
 class Syncer:
@@ -65,8 +81,8 @@ class Syncer:
             self._request(record, "know", rows=dict(rows[at : at + ROWS_PER_FRAME]))
         self._told[record.key] = now
 
-    def send(self, wanted: Record, caller: Caller, *, is_in_use: bool = False, for_job: bool = True) -> None:
-        """Bring a folder's shared copy up to date. Results of an interrupted run are fetched first, so that none is overwritten."""
+    def send(self, wanted: Record, caller: Caller, *, is_in_use: bool = False, for_job: bool = True) -> bool:
+        """Bring a folder's shared copy up to date, and tell whether it needs a `release`. An interrupted run's results come first."""
         with self._records.locked(wanted.key):
             stored = self._records.load(wanted.key)
             record, is_cold = stored or wanted, wanted.key not in self._told
@@ -79,45 +95,65 @@ class Syncer:
             find_lost = self._ask_lost(record) if exists and not is_in_use else list[str]
             if for_job:
                 record.note_sent(time.time_ns())
-            caller.say(self._send(record, record.root, rules_of(record), caller, is_new=not exists))
+            line, replaced = self._send(record, caller, is_new=not exists)
+            caller.say(model.line(line, {"a job that still runs in this copy sees the change of": replaced if is_in_use else []}))
             if lost := record.rows.keys() & find_lost():
-                record.rows.update(dict.fromkeys(lost, Row(tree.UNKNOWN)))
-                caller.say(f"the copy had lost files: {self._send(record, record.root, rules_of(record), caller, is_new=False)}")
+                record.rows.update({path: Row(tree.unknown(record.rows[path].signature)) for path in lost})
+                caller.say(f"the copy had lost files: {self._send(record, caller)[0]}")
+            return bool(replaced or lost)
+
+    def release(self, key: str, idle_ns: int) -> None:
+        """Free the files that were replaced in a shared copy, which no job used at the time `idle_ns`."""
+        with self._records.locked(key):
+            if (record := self._records.load(key)) and self._open(record):
+                self._request(record, "release", idle_ns=idle_ns)  # if it fails, the next release frees them
 
     def _ask_lost(self, record: Record) -> Callable[[], list[str]]:
         """Ask which entries were removed from the copy between jobs. The answer is awaited later, so it costs no round trip."""
         self._tell(record)
-        rows, answer = sorted(record.signatures().items()), self._request(record, "lost")
-        return lambda: [path for path, signature in itertools.compress(rows, answer.result().data) if signature != tree.UNKNOWN]
+        rows, answer = sorted(record.rows.items()), self._request(record, "lost")
+        return lambda: [path for path, row in itertools.compress(rows, answer.result().data) if not row.is_unknown]
 
-    def send_own(self, record: Record, caller: Caller) -> None:
-        """Make the copy of a submission, from its frozen files if it has some. Files that the shared copy has are not sent."""
+    def send_own(self, record: Record, caller: Caller) -> str:
+        """Make the copy of a submission, and return the line for the user. Files that the shared copy has are not sent."""
         with self._records.locked(record.key):
+            record = self._records.load(record.key) or record
             frozen, seed = self._records.frozen(record.key), self._records.load(self._records.key_of(record.root))
             if not self._open(record):
                 record.rows.clear()
-            record.note_sent(time.time_ns())
-            source, rules = (str(frozen), tree.Rules(with_software=True)) if frozen.exists() else (record.root, rules_of(record))
-            self._send(record, source, rules, Caller(caller.say, sys.maxsize), is_new=True, seed=seed)
+            record.note_pending(time.time_ns())
+            line, _replaced = self._send(record, caller, is_new=True, seed=seed)
             self._tell(record)
             self._request(record, "rest", days=UNFETCHED_DAYS)
             if frozen.exists():  # half of a frozen folder must never be sent
                 shutil.rmtree(frozen.rename(self._records.frozen(f"sent-{record.key}")))
+            return line
+
+    def send_new(self, key: str, caller: Caller) -> None:
+        """Add the folder's new files to a submission's copy, for a further job. The files of its earlier jobs do not change."""
+        with self._records.locked(key):
+            if (record := self._records.load(key)) is None or not self._open(record):
+                raise CopyFailed(f"the copy ~/{tree.TOP}/{key} is not in the grid any more", "submit the job without --after")
+            caller.say(self._send(record, caller, only_new=True)[0])
 
     def _send(
-        self, record: Record, source: str, rules: tree.Rules, caller: Caller, *, is_new: bool, seed: Record | None = None
-    ) -> str:
+        self, record: Record, caller: Caller, *, is_new: bool = False, seed: Record | None = None, only_new: bool = False
+    ) -> tuple[str, list[str]]:
+        """Send a copy's frozen files, or else its folder; return the line for the user and `Sender.replaced`."""
+        frozen = self._records.frozen(record.key)
+        source, rules = (str(frozen), _ALL_FROZEN) if frozen.exists() else (record.root, rules_of(record))
         with contextlib.closing(guard.Folder(source)) as folder:
-            sender = Sender(folder, record, rules, seed=seed, bytes_max=caller.bytes_max)
+            sender = sending.Sender(folder, record, rules, seed=seed, bytes_max=caller.bytes_max, only_new=only_new)
             self._records.save(record)
             try:
-                begun = self._request(record, "begin", is_new=is_new, days=UNFETCHED_DAYS if record.sent_ns else KEPT_DAYS)
-                return sender.run(functools.partial(self._request, record), begun, caller.say)
+                days = UNFETCHED_DAYS if record.sent_ns else KEPT_DAYS
+                begun = self._request(record, "begin", is_new=is_new, days=days, sent_ns=time.time_ns())
+                return sender.run(functools.partial(self._request, record), begun, caller.say), sender.replaced
             finally:
                 self._records.save(record)
 
-    def fetch(self, key: str, caller: Caller, *, is_last: bool = True, back: list[str] | None = None, drop: bool = False) -> None:
-        """Fetch results. `is_last`: no job runs in the copy any more. With `drop`, it is removed unless it holds further results."""
+    def fetch(self, key: str, caller: Caller, *, is_last: bool = True, back: list[str] | None = None) -> None:
+        """Fetch results. `is_last`: no job runs in the copy any more."""
         with self._records.locked(key):
             record = self._records.load(key)
             if record is None or record.is_removed:
@@ -129,39 +165,59 @@ class Syncer:
                     return
                 raise CopyFailed(f"the copy ~/{tree.TOP}/{record.name} is not in the grid any more, so there are no results")
             record.choose(with_software=False, back=record.back if back is None else back)
-            if not key.startswith(SHARED) and record.sent_ns:
+            if not key.startswith(SHARED):
                 self._keep_edits_newer(record)
-            if self._fetch(record, caller, is_last=is_last) and drop:
-                record.note_removed()
-                self._records.save(record)
-                self.drop(record)
-            elif record.tasks and record.has_more:
+            self._fetch(record, caller, is_last=is_last)
+            if record.tasks and record.has_more:
                 caller.say(f"the rest stays for {KEPT_DAYS} days; to get it: {record.download}")
 
     def _keep_edits_newer(self, own: Record) -> None:
         """A submission's results reach the shared copy with a new time. Later edits must get one too, or make would miss them."""
         with self._records.locked(key := self._records.key_of(own.root)):
-            if shared := self._records.load(key):
-                for path, row in shared.rows.items():
-                    if row.mtime_ns > own.sent_ns and not row.is_result:
-                        shared.rows[path] = row._replace(version="", mtime_ns=0)
+            if (since_ns := own.sent_ns or own.inputs_ns) and (shared := self._records.load(key)):
+                _resend_edits(shared, since_ns)
                 self._records.save(shared)
 
-    def _fetch(self, record: Record, caller: Caller, *, is_last: bool) -> bool:
+    def _fetch(self, record: Record, caller: Caller, *, is_last: bool) -> None:
         rules, bytes_max = rules_of(record), caller.bytes_max * model.RESULTS_FACTOR
-        self._tell(record)
-        with contextlib.closing(Receiver(record, rules, bytes_max=bytes_max, removes=bool(record.sent_ns))) as receiver:
+        origins = functools.partial(self._records.origins, record.root)
+        receiver = Receiver(record, rules, bytes_max=bytes_max, removes=bool(record.sent_ns), origins=origins)
+        with contextlib.closing(receiver), self._records.receiving(record.root):
             try:
-                is_whole = receiver.run(self.link.parts("copy", place=record.place, do="changes", rules=rules))
+                is_whole = receiver.run(self._changes(record, rules))
+                if receiver.needs_second_run:
+                    is_whole = receiver.run(self._changes(record, rules))
                 if is_last:
+                    if 0 < record.sent_ns < record.inputs_ns:  # a run has sent edits while an earlier one was working
+                        _resend_edits(record, record.sent_ns, record.inputs_ns)
                     record.note_fetched(has_more=not is_whole)
             finally:
                 for line in receiver.lines():
                     caller.say(line)
+                if receiver.new_origins:
+                    self._records.add_origins(record.root, receiver.new_origins)
                 self._records.save(record)
         self._tell(record)
         self._request(record, "rest", days=KEPT_DAYS if is_last else UNFETCHED_DAYS)  # if it fails, the copy only stays longer
-        return is_whole
+
+    def _changes(self, record: Record, rules: tree.Rules) -> Iterator[Frame]:
+        self._tell(record)
+        return self.link.parts("copy", place=record.place, do="changes", rules=rules)
+
+    def has_results(self, record: Record) -> bool:
+        """Ask whether a copy holds a file that this machine has not had. The record cannot know about the work of a late job."""
+        if not self._open(record):
+            return False
+        return sum(1 for _left in self._changes(record, rules_of(record)._replace(back=_NOTHING))) > 0
+
+    def retire(self, key: str, tasks: int) -> None:
+        """Remove a submission's copy, of which so many tasks have succeeded, unless it has further tasks or results."""
+        with self._records.locked(key):
+            record = self._records.load(key)
+            if record and not (record.is_removed or record.sent_ns or record.tasks > tasks or self.has_results(record)):
+                record.note_removed()
+                self._records.save(record)
+                self.drop(record)
 
     def drop(self, record: Record) -> None:
         """Remove a copy from the grid."""

@@ -20,8 +20,9 @@ TICK_NS: Final = 20_000_000
 FOLDER: Final = "d"
 LINK: Final = "l"
 UNKNOWN: Final = "?"
-"""In place of a signature: the entry was being sent, so the copy has any version of it, and none is a result."""
-_UNREMARKABLE: Final = frozenset({".xos", ".xosignore", "__pycache__", ".DS_Store"})
+"""Begins the signature of an entry that was being sent; see `unknown`."""
+CACHES: Final = frozenset({"__pycache__", ".DS_Store"})
+_UNREMARKABLE: Final = CACHES | {".xos", ".xosignore"}
 
 Patterns = Sequence[tuple[str, bool]]
 """Rows of (regular expression, verdict). The last match decides. A folder's path ends with a slash."""
@@ -91,6 +92,11 @@ def version(status: os.stat_result) -> str:
     return f"{status.st_size}.{status.st_mtime_ns}.{status.st_ctime_ns}.{status.st_ino}"
 
 
+def inode_of(text: str) -> str:
+    """Return the inode number in a `version`."""
+    return text.rpartition(".")[2]
+
+
 def settled_version(status: os.stat_result) -> str:
     """Call it before reading a file. It returns "" while the file could still change within the same tick of the clock."""
     tick_ns = TICK_NS if status.st_ctime_ns % 10**9 else 2 * 10**9
@@ -124,6 +130,21 @@ def signature(folder: guard.Folder, path: str, status: os.stat_result) -> str:
     for chunk in chunks(folder, path):
         hashed.update(chunk)
     return file_signature(status.st_mode, hashed.hexdigest())
+
+
+def unknown(agreed: str, sent: str = "") -> str:
+    """Return the signature of an entry that may be the agreed version or the sent one. Any other version is a result."""
+    return UNKNOWN + "\0".join(sorted({*alternatives(agreed), sent} - {""}))
+
+
+def alternatives(agreed: str) -> list[str]:
+    """Return the signatures for which an agreed one stands."""
+    return list(filter(None, agreed.removeprefix(UNKNOWN).split("\0")))
+
+
+def conflict_names(path: str) -> Iterator[str]:
+    """Yield the names for a result whose own name is taken."""
+    return (f"{path}.from-grid{f'-{number}' * (number > 1)}" for number in range(1, 10_000))
 
 
 def digest(signatures: Mapping[str, str]) -> str:

@@ -13,6 +13,7 @@ import functools
 import logging
 import math
 import os
+import sys
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -22,8 +23,9 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from xtreemos.aem.agent.ghost.ports import Hello, Run
-from xtreemos.aem.agent.runs import exposed, localfolder, relocating
+from xtreemos.aem.agent.runs import copychains, exposed, localfolder, relocating
 from xtreemos.aem.agent.runs.copiedrun import CopiedRun
+from xtreemos.aem.agent.runs.copyusers import NOTE, CopyUsers, Queries
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.jobspec import JobSpec, is_everywhere
 from xtreemos.aem.options import RunOptions
@@ -39,18 +41,21 @@ from xtreemos.transfer import guard, launch
 from xtreemos.transfer.copies import far, model, sending, tree
 from xtreemos.transfer.copies.keeper import IDLE_S, Keeper, local_errors
 from xtreemos.transfer.copies.records import KEY, UNFETCHED_DAYS, Record, Records
-from xtreemos.transfer.copies.syncing import Caller, Syncer, rules_of
+from xtreemos.transfer.copies.syncing import Caller, Syncer, differences, rules_of
 from xtreemos.transfer.errors import CopyFailed, CopyTooLarge, FarFailed
 from xtreemos.transfer.farend import FarEnd, Say
+from xtreemos.transfer.wire import shown
 
 log = logging.getLogger(__name__)
 
 COPY: Final = "copy"
-NOTE: Final = "copy"
-"""In a detached job's notes: the key of its copy."""
 BRIEF_S: Final = 5.0
 """So long the far end stays after work for a detached job, which may be waiting for its slot."""
 SWEEP_S: Final = 86400.0
+ASK_S: Final = 5.0
+"""Without a listing of jobs in this time, a copy counts as in use."""
+STAYS_IDLE_S: Final = 10.0
+"""A series of submissions asks only so often whether a job uses the shared copy."""
 Warn = Callable[[str], Awaitable[None]]
 _T = TypeVar("_T")
 
@@ -65,6 +70,8 @@ class Plan(NamedTuple):
     bytes_max: int
     warnings: Sequence[str]
     program_words: int
+    follows: bool = False
+    """Whether `record` names the existing copy of the jobs that this job waits for."""
 
 
 def _limit(hello: Hello) -> int:
@@ -84,6 +91,24 @@ def _caller(say: Say, bytes_max: int) -> Caller:
     return Caller(from_thread, bytes_max)
 
 
+def _name_of(job: str, plan: Plan) -> str:
+    return array_of(job) if plan.record.tasks > 1 else job
+
+
+def _count_tasks(jobs: Sequence[JobStatus]) -> int:
+    return sum(not one.ancestors for one in jobs)
+
+
+def _check_same_folder(record: Record, hello: Hello) -> None:
+    """Refuse to fetch into another folder of the same name, unless the user is in it: a restored folder has a new inode, too."""
+    is_replaced = record.inode and os.path.isdir(record.root) and os.stat(record.root).st_ino != record.inode
+    if is_replaced and not Path(os.fsdecode(hello.cwd)).is_relative_to(record.root):
+        raise CopyFailed(
+            f"{shown(record.root)} is no longer the folder from which job {record.job} was submitted",
+            f"repeat the command there to fetch the results into it, or get them with: {record.download}",
+        )
+
+
 async def _on_disk(work: Callable[[], _T]) -> _T:
     with local_errors():
         return await asyncio.to_thread(work)
@@ -101,18 +126,20 @@ async def _saying(warn: Warn) -> AsyncIterator[Say]:
 class Copier:
     """The copies of one log-in."""
 
-    def __init__(self, core: AgentCore, statuses: Callable[[], Awaitable[Sequence[JobStatus]]]) -> None:
-        """`statuses` lists the user's detached jobs."""
+    def __init__(self, core: AgentCore, queries: Queries) -> None:
         self._core = core
-        self._statuses = statuses
         self._node = core.local.name if core.local else ""
         self.top = f"/home/{unix_name(core.user, core.vo)}/{tree.TOP}"
         self._records = Records(user_state_dir() / "copies" / f"{core.user}@{core.vo}" / self._node)
         self._keeper = Keeper(self._records, self._start)
+        self._users = CopyUsers(queries, self.top, lambda: _on_disk(self._records.names_by_job))
         self._is_closed = False
         core.when_full(self._keeper.release)
         self._running = defaultdict[str, set[str]](set)
         """The foreground jobs in each copy."""
+        self._idle_until_s: dict[str, float] = {}
+        self._holding: dict[str, int] = {}
+        """The shared copies that hold replaced files, with the time of the latest replacement."""
         self._swept_at = 0.0
         self._beside = Tasks()
 
@@ -157,18 +184,19 @@ class Copier:
             raise UsageError("--cwd copy takes neither your home, /tmp, nor a folder with xos's own files", "cd to your project")
         back = [one.removeprefix(root) if one.startswith(f"{root}/") else one for one in chosen.back]
         record = shared = msgspec.structs.replace(self._records.shared(root), with_software=is_mine, back=back)
+        followed, lines = copychains.copy_to_follow(self._records, root, chosen.after)
         if detached:
-            key = f"job-{os.urandom(8).hex()}"
-            record = msgspec.structs.replace(shared, key=key, name=key, tasks=chosen.count, rows={})
+            key = followed or f"job-{os.urandom(8).hex()}"
+            record = msgspec.structs.replace(shared, key=key, name=key, tasks=chosen.count, inode=os.stat(root).st_ino, rows={})
             chosen = dataclasses.replace(chosen, notes=chosen.notes | {NOTE: key})
         source, copy = text_of(os.fsencode(root)), text_of(os.fsencode(f"{self.top}/{record.place}"))
-        lines = [] if self._node else relocating.warnings(chosen, hello, source, str(Path.home()), is_mine=is_mine)
+        lines += [] if self._node else relocating.warnings(chosen, hello, source, str(Path.home()), is_mine=is_mine)
         lines += [relocating.FEW_VARIABLES] * (self._records.remembered(root) != root)
         options, caller = relocating.relocated(chosen, hello, source, copy, is_mine=is_mine)
         if not self._node:
             passed = {*caller.environment, *(row.partition("=")[0] for row in options.env)}
             lines += exposed.newly_left_out(hello.environment.keys() - passed)
-        return Plan(options, caller, record, shared, _limit(hello), lines, len(chosen.argv))
+        return Plan(options, caller, record, shared, _limit(hello), lines, len(chosen.argv), bool(followed))
 
     def check_folder(self, spec: JobSpec, hello: Hello) -> None:
         """On a machine that is no node, refuse a detached job that would start in a local folder. Raises UsageError."""
@@ -187,7 +215,8 @@ class Copier:
                 caller.say(line)
 
             def step(syncer: Syncer) -> None:
-                syncer.send(plan.record, caller, is_in_use=bool(self._running[key]))
+                if syncer.send(plan.record, caller, is_in_use=bool(self._running[key])):
+                    self._holding[key] = time.time_ns()
                 self._records.note_job(array_of(spec.job), key)
 
             await self._keeper.do(key, step, caller.say)
@@ -201,21 +230,25 @@ class Copier:
         except BaseException:
             self._running[key].difference_update(jobs)
             raise
-        return self._wrapped(run, key, jobs, plan.bytes_max, plan)
+        return self._wrapped(run, plan.record, jobs, plan.bytes_max, plan)
 
     async def rejoined(self, run: Run, hello: Hello) -> Run:
-        """Return a run that was attached or resumed; if it is in a copy, one that fetches its results."""
+        """Return a run that was attached, resumed or restored; if it is in a copy, one that fetches its results."""
         spec = getattr(run, "spec", None)
-        if spec is None or spec.detached or (self._node and not (spec.cwd or "").startswith(self.top)):
+        if spec is None or spec.detached or not (name := self._users.copy_of(spec)):
             return run
-        if (key := (await _on_disk(self._records.jobs)).get(array_of(spec.job))) is None:
+        if (record := await _on_disk(lambda: self._records.named(name))) is None:
             return run
         mark = f"{spec.job} {id(run)}"  # the ghost that it replaces removes its own
-        self._running[key].add(mark)
-        return self._wrapped(run, key, [mark], _limit(hello), None)
+        self._running[record.key].add(mark)
+        return self._wrapped(run, record, [mark], _limit(hello), None)
 
-    def _wrapped(self, run: Run, key: str, jobs: list[str], bytes_max: int, plan: Plan | None) -> Run:
+    def _wrapped(self, run: Run, record: Record, jobs: list[str], bytes_max: int, plan: Plan | None) -> Run:
+        key = record.key
+
         def leave() -> None:
+            if self._running[key].intersection(jobs):
+                self._idle_until_s.pop(key, None)  # the job may have left children
             self._running[key].difference_update(jobs)
 
         async def fetch(say: Say) -> None:
@@ -229,32 +262,95 @@ class Copier:
             if jobs:
                 await self._keeper.do(key, step, say)
                 leave()
+                if key in self._holding:
+                    self._beside.start(self._release(record), "free the replaced files of a copy")
 
         words = plan.program_words if plan and run.program_words else 0
         return CopiedRun(run, fetch=fetch, on_detach=leave, program_words=words)
+
+    async def _is_idle(self, shared: Record) -> bool:
+        """Tell whether it is certain that no job uses a shared copy: neither a run, nor its child, nor a run without a ghost."""
+        if self._running[shared.key]:
+            return False
+        if time.monotonic() > self._idle_until_s.get(shared.key, 0.0):
+            self._idle_until_s[shared.key] = asked_s = time.monotonic()
+            if not await self._users.is_idle(shared.name, ASK_S) or self._idle_until_s.get(shared.key) != asked_s:
+                return False  # in the second case, a run may have come and gone meanwhile
+            self._idle_until_s[shared.key] = asked_s + STAYS_IDLE_S
+        return True
+
+    async def _release(self, shared: Record) -> None:
+        """A run that begins meanwhile cannot have these files open. So even an unbroken series of runs frees them."""
+        idle_ns = time.time_ns()
+        if not self._running[shared.key] and await self._users.is_idle(shared.name, ASK_S):
+            if self._holding.get(shared.key, idle_ns) < idle_ns:
+                del self._holding[shared.key]
+            try:
+                await self._keeper.do(shared.key, lambda syncer: syncer.release(shared.key, idle_ns), log.info, idle_s=None)
+            except XosError as error:
+                log.info("the replaced files of a copy stay until a later run: %s", error.line())
 
     # -- detached jobs ---------------------------------------------------------------------------------------------------
 
     async def send(self, plan: Plan, job: str, warn: Warn) -> None:
         """Make the copy of a job that is about to be submitted."""
         async with _saying(warn) as say:
-            caller, key = _caller(say, plan.bytes_max), plan.shared.key
+            caller, key = _caller(say, plan.bytes_max), plan.record.key
             for line in plan.warnings:
                 say(line)
-
-            def step(syncer: Syncer) -> None:
-                syncer.send(plan.shared, caller, is_in_use=bool(self._running[key]), for_job=False)
-                syncer.send_own(plan.record, caller)
-                self._records.note_job(array_of(job), plan.record.key)
-
-            await self._keeper.do(key, step, say, idle_s=BRIEF_S)
+            if plan.follows:
+                say(await _on_disk(lambda: copychains.join(self._records, plan.record, may_add=True)))
+                await self._keeper.do(key, lambda syncer: syncer.send_new(key, caller), say, idle_s=BRIEF_S)
+            else:
+                plan.record.note_submission(_name_of(job, plan))
+                await self._send_own(plan, caller)
+            await _on_disk(lambda: self._records.note_job(array_of(job), key))
         self._sweep_soon()
+
+    async def _send_own(self, plan: Plan, caller: Caller) -> None:
+        """Files travel by way of the shared copy, where the next submission finds them, unless a job uses that copy."""
+        key, root = plan.shared.key, plan.shared.root
+        is_idle = await _on_disk(lambda: self._records.remembered(root)) != root or await self._is_idle(plan.shared)
+
+        def step(syncer: Syncer) -> None:
+            if not is_idle or self._running[key]:
+                caller.say(syncer.send_own(plan.record, caller))
+                return
+            if syncer.send(plan.shared, caller, for_job=False):
+                syncer.release(key, time.time_ns())
+            syncer.send_own(plan.record, Caller(caller.say, sys.maxsize))
+
+        await self._keeper.do(key, step, caller.say, idle_s=BRIEF_S)
+
+    async def repeat(self, specs: Sequence[JobSpec], warn: Warn) -> None:
+        """Expect new results of jobs that run again, and warn if their copies lack the user's corrections."""
+
+        def reopen(name: str) -> list[str]:
+            if (found := self._records.named(name)) is None:
+                return []
+            with self._records.locked(found.key):
+                record = self._records.load(found.key) or found
+                record.note_pending(time.time_ns())
+                self._records.save(record)
+                changed, new = differences(self._records, record) if os.path.isdir(record.root) else ([], [])
+            return changed + new
+
+        for name in sorted(set(map(self._users.copy_of, specs)) - {""}):
+            if paths := await _on_disk(functools.partial(reopen, name)):
+                lacking = model.names_text(paths)
+                await warn(f"--again runs in the earlier copy, without your changes of {lacking}; to use them, submit a new job")
 
     async def freeze(self, plan: Plan, job: str, warn: Warn) -> str:
         """In place of `send`: store the folder's present files on this machine. Return the key for `send_frozen` or `discard`."""
         record = plan.record
 
+        def follow() -> str:
+            line = copychains.join(self._records, record, may_add=False)
+            self._records.note_job(array_of(job), record.key)
+            return line
+
         def store() -> str:
+            record.note_submission(_name_of(job, plan))
             record.note_sent(time.time_ns())
             try:
                 with contextlib.closing(guard.Folder(record.root)) as folder:
@@ -268,16 +364,16 @@ class Copier:
                 self._records.save(plan.shared)
             return line
 
-        for line in (*plan.warnings, await _on_disk(store)):
+        for line in (*plan.warnings, await _on_disk(follow if plan.follows else store)):
             await warn(line)
-        return record.key
+        return "" if plan.follows else record.key  # frozen files belong to the first job of a chain
 
     async def send_frozen(self, key: str) -> None:
         """Make the copy of a frozen folder, before its job is submitted. After a success, further calls do nothing."""
 
         def step(syncer: Syncer) -> None:
             if self._records.frozen(key).exists() and (record := self._records.load(key)):
-                syncer.send_own(record, Caller(log.info))
+                syncer.send_own(record, Caller(log.info, sys.maxsize))
 
         if await _on_disk(lambda: self._records.load(key)) is None:
             raise CopyFailed("the files that were set aside for this job are gone", "submit it again")
@@ -290,39 +386,68 @@ class Copier:
             await _on_disk(lambda: self._records.remove(key))
 
     async def fetch_ended(self, ended: Sequence[JobStatus], hello: Hello, warn: Warn) -> None:
-        """Fetch the results of ended jobs. A copy is removed once all its jobs have succeeded; `--again` needs the others."""
-        keys = {} if self._node else await _on_disk(self._records.jobs)  # a manager of an earlier release drops notes
-        by_key = defaultdict[str, dict[str, JobStatus]](dict)
-        for status in ended:
-            if status.detached and KEY.fullmatch(key := keys.get(array_of(status.job)) or status.notes.get(NOTE, "")):
-                by_key[key][status.job] = status
-        failures = []
-        for key, jobs in by_key.items():
+        """Fetch the results of ended jobs, and remove the copies that nothing needs any more."""
+        records = await self._copies_of(ended, warn)
+        if not records:
+            return
+        since_at = min(one.sent_ns or one.inputs_ns for one in records) / 1e9
+        try:
+            jobs = await self._users.detached(since_at)
+        except XosError as error:
+            await warn(f"the copy stays pending, because further jobs may use it: {error.message}")
+            jobs = defaultdict(list)
+        failures, finished = [], []
+        for record in records:
+            live = [one for one in jobs[record.name] if not one.has_ended]
+            is_last = not live and 0 < record.tasks <= _count_tasks(jobs[record.name])
             try:
-                await self._fetch_jobs(key, jobs, hello, warn)
+                await self._fetch(record, hello, warn, is_last=is_last)
+                finished += [record] if is_last and not any(one.shell_code for one in jobs[record.name]) else []
             except (CopyFailed, CopyTooLarge, FarFailed, UsageError) as error:  # the other copies are still fetched
                 failures.append(error)
+            if children := [one.job for one in live if one.ancestors]:
+                await warn(
+                    f"child jobs still use the copy: {model.names_text(children)}; `xos wait` for them fetches their results"
+                )
+        try:
+            await self._retire(finished, since_at, warn)
+        except XosError as error:
+            await warn(f"the copy stays in the grid: {error.message}")
         for failure in failures[:-1]:
             await warn(failure.line())
         if failures:
             raise failures[-1]
 
-    async def _fetch_jobs(self, key: str, jobs: dict[str, JobStatus], hello: Hello, warn: Warn) -> None:
-        record = await _on_disk(functools.partial(self._records.load, key))
-        if record is None:
-            await warn(f"job {min(jobs)} ran in ~/{tree.TOP}/{key}; `xos wait` fetches results where it was submitted")
-        elif record.tasks and not record.is_removed:
-            is_last = len(jobs) >= record.tasks
-            await self._fetch(key, hello, warn, is_last=is_last, drop=is_last and not any(one.shell_code for one in jobs.values()))
+    async def _copies_of(self, ended: Sequence[JobStatus], warn: Warn) -> list[Record]:
+        """On a node the records lie in the grid home, which may be down. So they are read only for a job that ran in a copy."""
+        started = {} if self._node else await _on_disk(self._records.names_by_job)
+        records = []
+        for name, jobs in (await self._users.of_ended([one for one in ended if one.detached], started)).items():
+            if (record := await _on_disk(functools.partial(self._records.named, name))) is None:
+                await warn(f"job {jobs[0].job} ran in ~/{tree.TOP}/{name}; `xos wait` fetches results where it was submitted")
+            elif not record.is_removed:
+                records.append(record)
+        return records
 
-    async def _fetch(
-        self, key: str, hello: Hello, warn: Warn, *, is_last: bool, drop: bool = False, back: list[str] | None = None
-    ) -> None:
+    async def _retire(self, records: Sequence[Record], since_at: float, warn: Warn) -> None:
+        """Remove fetched copies. `--again` needs that of a failed job, and `xos restart` that of a checkpoint."""
+        if not records:
+            return
+        checkpoints = await self._users.checkpoints()
+        jobs = await self._users.detached(since_at)  # a listing is no snapshot: the first one may lack a job's last child
+        for record in records:
+            own = jobs[record.name]
+            if saved := sorted(set(checkpoints[record.name]) - {one.job for one in own}):  # those of --keep end with their jobs
+                await warn(f"the copy stays in the grid for checkpoint {model.names_text(saved)}")
+            elif all(one.has_ended and not one.shell_code for one in own):
+                step = functools.partial(Syncer.retire, key=record.key, tasks=_count_tasks(own))
+                await self._keeper.do(record.key, step, log.info, idle_s=BRIEF_S)
+
+    async def _fetch(self, record: Record, hello: Hello, warn: Warn, *, is_last: bool, back: list[str] | None = None) -> None:
+        await _on_disk(lambda: _check_same_folder(record, hello))
         async with _saying(warn) as say:
-            caller = _caller(say, _limit(hello))
-            await self._keeper.do(
-                key, lambda syncer: syncer.fetch(key, caller, is_last=is_last, drop=drop, back=back), say, idle_s=BRIEF_S
-            )
+            caller, key = _caller(say, _limit(hello)), record.key
+            await self._keeper.do(key, lambda syncer: syncer.fetch(key, caller, is_last=is_last, back=back), say, idle_s=BRIEF_S)
 
     # -- `xos copies` ----------------------------------------------------------------------------------------------------
 
@@ -331,8 +456,8 @@ class Copier:
         jobs = {key: job for job, key in (await _on_disk(self._records.jobs)).items()}
         return await _on_disk(lambda: [(one, jobs.get(one.key, "?") if one.tasks else "") for one in self._records.all()])
 
-    async def _named(self, name: str, hello: Hello) -> tuple[Record, bool]:
-        """Return the copy of a job or a folder, and whether it is in use."""
+    async def _named(self, name: str, hello: Hello) -> Record:
+        """Return the copy of a job or a folder."""
 
         def find() -> Record | None:
             jobs = self._records.jobs()
@@ -345,31 +470,38 @@ class Copier:
             raise NotFound(f"{'this folder' if name == '.' else readable(name)} has no copy", "see `xos copies`")
         if await _on_disk(self._records.frozen(record.key).exists):
             raise TryLater(f"job {name} has not been sent yet", "see `xos ps`")
-        return record, record.key in await self._in_use() if record.tasks else bool(self._running[record.key])
-
-    async def _in_use(self) -> set[str]:
-        keys = await _on_disk(self._records.jobs)
-        return {keys.get(array_of(one.job)) or one.notes.get(NOTE, "") for one in await self._statuses() if not one.has_ended}
+        return record
 
     async def fetch(self, name: str, hello: Hello, warn: Warn) -> None:
         """Fetch all that the copy of a job or a folder has now, whatever `--back` said."""
-        record, is_in_use = await self._named(name, hello)
-        await self._fetch(record.key, hello, warn, is_last=not is_in_use, back=[])
+        record = await self._named(name, hello)
+        is_idle = await self._users.is_idle(record.name, ASK_S) and not self._running[record.key]
+        await self._fetch(record, hello, warn, is_last=is_idle, back=[])
         pending = [job for one, job in await self.listing() if job and one.sent_ns and one.root == record.root]
         if pending and not record.tasks:
             await warn(f"the jobs that you submitted here have copies of their own; to fetch those: xos wait {' '.join(pending)}")
 
     async def forget(self, name: str, hello: Hello, *, force: bool) -> None:
         """Remove the copy of a job or a folder, and the choice for that folder."""
-        record, is_in_use = await self._named(name, hello)
-        if is_in_use:
+        record = await self._named(name, hello)
+        if self._running[record.key] or record.name in await self._users.busy():
             raise TryLater("a job that has not ended uses this copy", "see `xos ps`")
+        unfetched = UsageError("this copy may have results that were not fetched", "use --fetch first, or add --force")
         if record.sent_ns and not force:
-            raise UsageError("this copy may have results that were not fetched", "use --fetch first, or add --force")
+            raise unfetched
         if record.has_more and not force:
             raise UsageError("this copy has files that were left in the grid", f"add --force, or first get them: {record.download}")
-        await self._keeper.do(record.key, lambda syncer: syncer.drop(record), log.info, idle_s=0)
-        await _on_disk(lambda: self._records.remove(record.key))
+        if not force and (saved := (await self._users.checkpoints())[record.name]):
+            hint = "remove the checkpoint with `xos checkpoint --remove`, or add --force"
+            raise UsageError(f"checkpoint {model.names_text(saved)} needs this copy", hint)
+
+        def step(syncer: Syncer) -> None:
+            if self._running[record.key] or (not force and syncer.has_results(record)):
+                raise unfetched
+            syncer.drop(record)
+            self._records.remove(record.key)
+
+        await self._keeper.do(record.key, step, log.info, idle_s=0)
 
     def _sweep_soon(self) -> None:
         if time.time() - self._swept_at > SWEEP_S:
@@ -377,22 +509,26 @@ class Copier:
             self._beside.start(self._sweep(), "remove expired copies")
 
     async def _sweep(self) -> None:
-        """Remove the expired copies of all the user's machines, except those of live jobs."""
+        """Remove the expired copies of all the user's machines, except those of live jobs and of checkpoints."""
 
         def find(syncer: Syncer) -> set[str]:
             names = syncer.link.call("copy.expired", days_max=UNFETCHED_DAYS).head.get("names")
             return set(filter(KEY.fullmatch, map(str, names if isinstance(names, list) else ())))
 
         def drop(syncer: Syncer) -> None:
+            for name in expired & used:  # the results need time to be fetched after the job's end
+                syncer.link.call("copy.renew", name=name, days=UNFETCHED_DAYS)
             for name in expired - used:
-                syncer.link.call("copy.drop", name=name)
+                syncer.link.call("copy.expire", name=name, days_max=UNFETCHED_DAYS)
+            for key in set(old) & used:
+                self._records.renew(key)
             for key in set(old) - used:
                 self._records.remove(key)
 
         try:
             expired, old = await self._keeper.do("", find, log.info, idle_s=None), await _on_disk(self._records.old)
             if expired or old:
-                used = await self._in_use()
+                used = {*await self._users.busy(), *await self._users.checkpoints()}
                 await self._keeper.do("", drop, log.info, idle_s=None)
         except XosError as error:
             log.warning("expired copies were not removed: %s", error.line())

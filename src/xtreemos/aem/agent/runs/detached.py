@@ -133,6 +133,11 @@ class Detached:
             return unknown
         return NoManager(f"site {min(sites)} does not answer, and at the other sites {unknown.message}", "try again soon")
 
+    def check_sites(self) -> None:
+        """Raise NoManager if the latest listing lacks the jobs of a site."""
+        if sites := self._client.absent():
+            raise NoManager(f"site {min(sites)} does not answer", "try again soon")
+
     async def statuses_of(self, jobs: Iterable[str]) -> list[JobStatus]:
         """Return those of `jobs` that are detached jobs of the user."""
         return self._seen(await self._client.known(jobs))

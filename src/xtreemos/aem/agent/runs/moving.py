@@ -170,6 +170,10 @@ class Moving:
         """Return the user's checkpoints."""
         return list(await self._ask("checkpoint.list", {}))
 
+    async def saved_job(self, checkpoint: str) -> JobSpec:
+        """Return the job of a checkpoint."""
+        return from_wire(await self._ask("checkpoint.read", {"id": check_checkpoint(checkpoint)}))
+
     async def remove_checkpoint(self, checkpoint: str) -> None:
         """Remove a checkpoint."""
         await self._ask("checkpoint.remove", {"id": check_checkpoint(checkpoint)})

@@ -64,6 +64,4 @@ def warnings(chosen: RunOptions, hello: Hello, root: str, home: str, *, is_mine:
         if path.startswith((f"{home}/", "../"))
         and not f"{posixpath.normpath(posixpath.join(text_of(hello.cwd), path))}/".startswith(f"{root}/")
     ]
-    lines = [f"{readable(path)} is outside the copied folder, so the job does not find it" for path in outside[:1]]
-    alone = "this job's copy lacks the results of the jobs that it waits for; for a chain, `xos fs cp` the folder and use --cwd DIR"
-    return lines + [alone] * bool(chosen.after)
+    return [f"{readable(path)} is outside the copied folder, so the job does not find it" for path in outside[:1]]

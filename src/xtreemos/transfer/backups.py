@@ -1,0 +1,45 @@
+"""`.xos/old`, where a folder keeps the files that a fetch or a merge has replaced or removed. Standard library only."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import time
+from pathlib import Path
+from typing import Final
+
+from xtreemos.transfer import guard
+
+OWN: Final = ".xos"
+OLD: Final = f"{OWN}/old"
+KEPT_DAYS: Final = 30
+
+
+def new_name() -> str:
+    """Return a name for the backups of one fetch or merge."""
+    return f"{time.strftime('%Y%m%d-%H%M%S')}-{int.from_bytes(os.urandom(3), 'big'):08}"
+
+
+def prepare(folder: guard.Folder) -> None:
+    """Create `.xos`, and hide it from Git."""
+    if folder.stat(f"{OWN}/.gitignore") is None:
+        folder.write(f"{OWN}/.gitignore", b"*\n")
+
+
+def prune(folder: guard.Folder) -> None:
+    """Remove the expired backups, except those of the other users of a shared folder."""
+    if (status := folder.stat(OLD)) is not None and stat.S_ISDIR(status.st_mode):
+        for entry in list(os.scandir(f"{folder.root}/{OLD}")):
+            is_ours = entry.is_dir(follow_symlinks=False) and os.access(entry, os.W_OK)
+            if is_ours and time.time() - entry.stat().st_mtime > KEPT_DAYS * 86400:
+                remove_tree(Path(entry))
+
+
+def remove_tree(top: Path) -> None:
+    """Remove a folder with all its entries, even if some subfolders are read-only."""
+    for above, names, _files in os.walk(top):
+        for place in (above, *(f"{above}/{name}" for name in names)):
+            if not os.path.islink(place) and not os.access(place, os.R_OK | os.W_OK | os.X_OK):
+                os.chmod(place, 0o700)
+    shutil.rmtree(top)

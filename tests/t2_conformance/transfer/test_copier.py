@@ -1,0 +1,162 @@
+"""What becomes of results and copies when several jobs share a folder. test_copy_model.py mixes these cases at random."""
+
+import asyncio
+import dataclasses
+import os
+import subprocess
+
+import pytest
+
+from kits.copier import client_in
+from kits.versions import files_in
+from xtreemos.errors import UsageError
+from xtreemos.transfer.errors import CopyFailed
+
+
+def sh(folder, script):
+    return subprocess.run(["bash", "-ec", script], cwd=folder, check=True, capture_output=True, text=True).stdout.split()
+
+
+def with_client(story):
+    def test(tmp_path):
+        async def play():
+            async with client_in(tmp_path) as client:
+                await story(client)
+
+        asyncio.run(play())
+
+    return test
+
+
+@with_client
+async def test_a_run_overwrites_no_result_even_in_a_file_that_is_still_open(client):
+    sh(client.root, "echo head | tee written open read")
+    first = await client.run()
+    sh(first.folder, "echo result >>written")
+    with (first.folder / "open").open("a") as file:
+        sh(client.root, "echo note | tee -a written open read")
+        await client.end(await client.run())
+        await client.settle()
+        file.write("late\n")
+    sh(first.folder, "touch product")
+    await client.end(first)
+    assert sh(client.root, "cat written.from-grid open.from-grid open") == ["head", "result", "head", "late", "head", "note"]
+    await client.settle()
+    assert os.listdir(first.folder.with_name(".replaced")) == []
+    sh((await client.run()).folder, "test read -nt product")
+
+
+@with_client
+async def test_files_that_were_left_in_the_grid_follow_a_renamed_folder_and_outlive_a_removed_one(client):
+    sh(client.root, "echo '*.ckpt' >.xosignore")
+    for number, then in enumerate(("mv out run0", "mv out run1; mkdir out", "rm -r out")):
+        job = await client.run()
+        sh(job.folder, f"mkdir -p out/d; echo {number} | tee out/metrics out/d/w.ckpt")
+        await client.end(job)
+        sh(client.root, then)
+    await client.end(await client.run())
+    assert sh(job.folder, "cat {run0,run1,out}/d/w.ckpt") == ["0", "1", "2"]
+    assert client.said[-2].endswith("copy: out/metrics; not removed, because only the copy has them: out/d/w.ckpt")
+    assert sh(client.root, "ls") == ["run0", "run1"]
+
+
+@with_client
+async def test_a_copy_stays_for_a_child_and_for_a_checkpoint(client):
+    parent = await client.submit()
+    child = client.child_of(parent)
+    await client.wait(parent)
+    assert child.id in client.said[-1]
+    sh(child.folder, "echo kid >kid")
+    client.checkpoints["c1"] = child
+    await client.wait(child)
+    assert sh(client.root, "cat kid") == sh(child.folder, "cat kid")
+    with pytest.raises(UsageError, match="checkpoint c1"):
+        await client.copier.forget(parent.id, client.hello, force=False)
+    client.checkpoints.clear()
+    await client.wait(child)
+    assert not child.folder.exists()
+
+
+@with_client
+async def test_only_a_copy_to_which_nothing_refers_expires(client):
+    jobs = parent, saved, _unused = [await client.submit() for _ in range(3)]
+    client.checkpoints["c1"] = saved
+    client.child_of(parent)
+    for job in jobs:
+        del client.jobs[job.id]
+    await client.restart()
+    sh(client.root.parent, "find . -name '*.job' -delete; touch -d '100 days ago' grid/.xos-copies/*/.keep")
+    await client.run()
+    await client.settle()
+    assert [job.folder.exists() for job in jobs] == [True, True, False]
+
+
+@with_client
+async def test_late_jobs_in_the_shared_copy_keep_their_inputs_and_deliver_their_results(client):
+    sh(client.root, "echo 1 >p")
+    child = client.child_of(parent := await client.run())
+    await client.end(parent)
+    sh(client.root, "echo 2 >p")
+    await client.submit()
+    sh(child.folder, "cp p kid")
+    await client.end(child)
+    with pytest.raises(UsageError, match="not fetched"):
+        await client.copier.forget(".", client.hello, force=False)
+    await client.wait(child)
+    assert sh(client.root, "test p -nt kid; cat kid") == ["1"]
+    sh((restored := await client.restore(parent)).folder, "echo 3 >kid")
+    await client.end(restored)
+    assert sh(client.root, "cat kid") == ["3"]
+
+
+@with_client
+async def test_the_result_of_the_later_submission_gets_the_name_in_either_order(client):
+    for name, order in (("x", 1), ("y", -1)) * 2:  # the second time, the later job writes the content that its copy has
+        jobs = [await client.submit(), await client.submit()]
+        for number, job in enumerate(jobs):
+            sh(job.folder, f"echo {number} >{name}")
+        await client.wait(*jobs[::order])
+        assert sh(client.root, f"cat {name} {name}.from-grid") == ["1", "0"]
+        assert client.said[-1].startswith(f"job {jobs[0].id} and the later job {jobs[1].id} ")
+
+
+@with_client
+async def test_a_job_with_after_sees_the_earlier_results_or_is_refused(client):
+    sh(client.root, "echo old | tee p middle")
+    first, other = await client.submit(), await client.submit()
+    sh(first.folder, "echo new >middle")
+    sh(client.root, "echo added >script")
+    second = await client.submit(after=[f"{first.id}:any"])
+    with pytest.raises(UsageError, match="separate copies"):
+        await client.submit(after=[f"{first.id},{other.id}"])
+    await client.wait(first)
+    assert sh(second.folder, "cat middle script") == ["new", "added"]
+    sh(client.root, "echo edited >p")
+    with pytest.raises(UsageError, match="your changes of p"):
+        await client.submit(after=[second.id])
+    await client.wait(second)
+    assert not second.folder.exists()
+    assert sh((await client.submit(after=[second.id])).folder, "cat middle p") == ["new", "edited"]
+
+
+@with_client
+async def test_a_repeated_job_names_the_edits_that_it_lacks_and_its_results_are_older_than_those(client):
+    sh(client.root, "echo wrong >script")
+    await client.end(job := await client.submit(), 1)
+    await client.wait(job)
+    sh(client.root, "echo right >script")
+    await client.copier.repeat([job.spec], client.warn)
+    assert "without your changes of script" in client.said[-1]
+    sh(job.folder, "cp script out")
+    await client.wait(job)
+    sh(client.root, "test -e out; test script -nt out")
+
+
+@with_client
+async def test_results_do_not_go_into_another_project_of_the_same_name(client):
+    sh((job := await client.submit()).folder, "touch result")
+    sh(client.root.parent, "mv project renamed; mkdir project")
+    client.hello = dataclasses.replace(client.hello, cwd=os.fsencode(client.root.with_name("renamed")))
+    with pytest.raises(CopyFailed, match="no longer the folder"):
+        await client.wait(job)
+    assert (files_in(client.root), files_in(job.folder)) == ({}, {"result": ""})

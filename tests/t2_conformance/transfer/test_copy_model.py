@@ -1,0 +1,160 @@
+"""A seeded model of `--cwd copy`: a user and jobs change files at random, between commands and kills of the real code."""
+
+import asyncio
+import contextlib
+import math
+
+import pytest
+
+from kits.copier import Client, Job, client_in
+from kits.versions import IGNORED, Versions, files_in, seeds
+from xtreemos.errors import NotFound, TryLater, UsageError
+from xtreemos.transfer import guard
+from xtreemos.transfer.blocking import BlockingFarEnd
+from xtreemos.transfer.copies.records import Records
+from xtreemos.transfer.errors import CopyFailed
+
+STEPS = 60
+DYING_FAR_END = """import os, sys
+def count(event, _args, left=[{}]):
+    left[0] -= event in ("os.rename", "os.link", "os.symlink", "os.remove", "os.mkdir", "os.rmdir")
+    if left[0] < 0:
+        os._exit(9)
+sys.addaudithook(count)"""
+
+
+class Model:
+    def __init__(self, client: Client, versions: Versions) -> None:
+        self.client, self.versions, self.random = client, versions, versions.random
+        self.calls_left = math.inf
+
+    def dying(self, real):
+        def call(*args, **how):
+            self.calls_left -= 1
+            if self.calls_left < 0:  # so no clean-up works either
+                raise CopyFailed("killed")
+            return real(*args, **how)
+
+        return call
+
+    def live(self) -> list[Job]:
+        return [job for job in self.client.jobs.values() if not job.exit]
+
+    def one_of(self, jobs) -> list[Job]:
+        """Return one job, or none if there is none."""
+        chosen = self.random.sample(jobs, min(1, len(jobs)))
+        self.versions.story[-1] += "".join(f" {job.id}" for job in chosen)
+        return chosen
+
+    def options(self) -> dict:
+        options = self.random.choice(({}, {}, {}, {"back": ["*.csv"]}, {"image": "mine"}))
+        self.versions.story[-1] += f" {options}"
+        return options
+
+    def inputs(self, top) -> dict[str, str]:
+        return {path: text for path, text in files_in(top, (".xos",)).items() if ".ckpt/" not in f"{path}/"}
+
+    def begin(self, job: Job) -> None:
+        self.versions.work(job.id, job.folder)
+        self.versions.keep_open(job.id, job.folder)
+
+    async def edit(self):
+        self.versions.work("user", self.client.root)
+
+    async def ignore(self):
+        (self.client.root / ".xosignore").write_text(self.random.choice((IGNORED, IGNORED, "")))
+
+    async def compute(self):
+        for job in self.one_of(self.live()):
+            self.versions.work(job.id, job.folder)
+
+    async def run(self):
+        self.begin(await self.client.run(**self.options()))
+
+    async def submit(self):
+        running = {job.folder: files_in(job.folder) for job in self.live()}
+        job = await self.client.submit(later=self.random.random() < 0.2, **self.options())
+        assert self.inputs(job.folder) == self.inputs(self.client.root), "a submission has other inputs than the folder"
+        assert running == {folder: files_in(folder) for folder in running}, "a submission has changed a running job's files"
+        self.begin(job)
+
+    async def follow(self):
+        for first in self.one_of([job for job in self.live() if job.spec.notes]):
+            with contextlib.suppress(UsageError):  # the folder has changed
+                job = await self.client.submit(after=[first.id], later=self.random.random() < 0.2)
+                assert job.folder == first.folder, "a job does not see the results for which it waits"
+
+    async def fork(self):
+        for job in self.one_of(self.live()):
+            self.begin(self.client.child_of(job))
+
+    async def checkpoint(self):
+        self.client.checkpoints = {f"c{job.id[1:]}": job for job in self.one_of(self.live())}
+
+    async def end(self):
+        for job in self.one_of(self.live()):
+            self.versions.close(job.id)
+            await self.client.end(job, self.random.choice((0, 0, 0, 1)))
+
+    async def wait(self):
+        for job in self.one_of([job for job in self.client.jobs.values() if job.spec.detached]):
+            self.versions.close(job.id)
+            await self.client.wait(job)
+
+    async def fetch(self):
+        with contextlib.suppress(NotFound):
+            await self.client.copier.fetch(".", self.client.hello, self.client.warn)
+
+    async def forget(self):
+        with contextlib.suppress(NotFound, TryLater, UsageError):
+            await self.client.copier.forget(".", self.client.hello, force=False)
+
+    async def kill_agent(self):
+        self.calls_left = self.random.randrange(25)
+
+    async def kill_far_end(self):
+        await self.client.copier.close()
+        self.client.before = DYING_FAR_END.format(self.random.randrange(20))
+
+    async def step(self, action) -> None:
+        client = self.client
+        self.versions.story.append(action.__name__)
+        try:
+            await action()
+        except CopyFailed as error:
+            if not any(words in error.message for words in ("killed", "move your file away", "not in the grid any more")):
+                raise
+            client.said.append(error.message)
+        await client.settle()
+        self.versions.story[-1] += "".join(f"\n    {line}" for line in client.said)
+        client.said.clear()
+        if self.calls_left < 0:
+            self.calls_left = math.inf
+            await client.restart()
+        self.versions.check(client.root, client.home, hidden=(guard.PART_PREFIX,))
+        assert all(job.folder.is_dir() for job in (*self.live(), *client.checkpoints.values())), "a copy in use was removed"
+
+    async def play(self) -> None:
+        weights = {self.edit: 10, self.end: 10, self.run: 7, self.compute: 5, self.wait: 5, self.submit: 4, self.fork: 2}
+        rare = (self.ignore, self.follow, self.checkpoint, self.fetch, self.forget, self.kill_agent, self.kill_far_end)
+        weights |= dict.fromkeys(rare, 1)
+        for action in (self.ignore, *self.random.choices([*weights], [*weights.values()], k=STEPS)):
+            await self.step(action)
+        self.calls_left = math.inf
+        while self.live():
+            await self.step(self.end)
+        await self.step(self.fetch)
+        self.versions.check(self.client.root, self.client.home, hidden=(guard.PART_PREFIX, ".replaced"))
+
+
+@pytest.mark.parametrize("seed", seeds(4))
+def test_copies_lose_no_version_that_nobody_has_replaced(seed, tmp_path, monkeypatch):
+    async def play(versions):
+        async with client_in(tmp_path) as client:
+            model = Model(client, versions)
+            for owner, name in ((Records, "save"), (Records, "note_job"), (guard.Folder, "rename"), (BlockingFarEnd, "send")):
+                monkeypatch.setattr(owner, name, model.dying(getattr(owner, name)))
+            await model.play()
+
+    with (versions := Versions(seed)).reporting():
+        asyncio.run(play(versions))
