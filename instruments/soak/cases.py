@@ -95,6 +95,8 @@ CASES = (
     Case("tree-faults", f"{T5}/test_tree_faults.py", 60),
     Case("service-faults", f"{SOAK_PACKAGES} && {SERVICE_SIZES} {T5}/test_service_faults.py", 90, 30),
     Case("laptop-copy", f"{OWN_T5}/test_laptop_copy.py tests/t2_conformance/transfer/test_copies.py", 30),
+    Case("copy-model", f"XOS_SEEDS=<1000|50> {PYTEST} tests/t2_conformance/transfer/test_copy_model.py", 90, 10),
+    Case("sync-model", f"XOS_SEEDS=<500|25> {PYTEST} tests/t2_conformance/remotefs/test_sync.py -k lose_no_version", 90, 10),
     Case("run-kills", f"XOS_STARTS=<2000|120> {T5}/test_run_kills.py", 60, 15),
     Case("carrier-kills", f"XOS_CARRIER_KILLS=<1000|40> {T5}/test_jobd_carrier.py", 60, 15),
     Case("many-daemons", f"XOS_DAEMONS=${{XOS_DAEMONS:-<60|6>}} {T5}/test_many_daemons.py", 90, 20),

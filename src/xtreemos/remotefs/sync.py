@@ -11,6 +11,7 @@ import contextlib
 import fcntl
 import fnmatch
 import hashlib
+import json
 import os
 import re
 import secrets
@@ -19,7 +20,7 @@ import shutil
 import stat
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, TextIO
 
@@ -30,20 +31,23 @@ from xtreemos.foundation import formats
 from xtreemos.foundation.files import sync_path, write_atomically
 from xtreemos.foundation.paths import user_state_dir
 from xtreemos.foundation.tools import ToolMissing
-from xtreemos.remotefs import confining, mounters
+from xtreemos.remotefs import confining, mounters, settling, unisontext
 from xtreemos.remotefs.errors import SyncIncomplete
 from xtreemos.remotefs.model import GridPath
 from xtreemos.remotefs.session import Session, environment
-from xtreemos.transfer import guard
-from xtreemos.transfer.copies import ignoring, tree
-from xtreemos.transfer.wire import shown
+from xtreemos.transfer import backups, blocking, guard, launch
+from xtreemos.transfer.copies import ignoring, model, tree
+from xtreemos.transfer.wire import DATA_BYTES_MAX, shown
 
 MARK: Final = ".xos-synced"
 """An empty file in both roots. A root without it has vanished or was made anew, and its missing files are no deletions."""
 ARCHIVES: Final = ".xos-sync"
 REFUSED: Final = tuple(sorted({*guard.REFUSED, *ignoring.CREDENTIALS}))
 _IS_REFUSED: Final = re.compile("|".join(map(fnmatch.translate, REFUSED)), re.IGNORECASE).match
+_ANY_CASE: Final = [re.sub("[a-z]", lambda letter: f"[{letter[0]}{letter[0].upper()}]", name) for name in REFUSED]
+_ALWAYS_IGNORED: Final = (*_ANY_CASE, MARK, ARCHIVES, tree.TOP, f"{guard.PART_PREFIX}*")
 _HOST: Final = "grid"
+_PATHS_PER_FRAME: Final = 128
 _HIDDEN_MAX: Final = 500
 _CLOCK_STEP_S: Final = 2  # of the coarsest file systems
 _FATAL_EXIT: Final = 3
@@ -76,6 +80,11 @@ class Pair(msgspec.Struct, frozen=True):
     def archives(self) -> Path:
         """Unison's own folder. The far end can write there, so it holds nothing of ours."""
         return self.state / "unison"
+
+    @property
+    def staging(self) -> str:
+        """The start of the names of Unison's backup folders in both roots. It is the same when the folders are paired anew."""
+        return f"{guard.PART_PREFIX}old-{self.user}-{self.state.name}-"
 
 
 def unison() -> str:
@@ -243,9 +252,9 @@ def arguments(pair: Pair, *, quick: bool) -> list[str]:
     words += ["-times", "-perms", "511", "-copyonconflict", "-prefer", pair.local, "-mountpoint", MARK]
     words += ["-ignorelocks"]  # Unison's locks outlive a kill; ours does not, and no other machine uses these archives
     words += ["-fastcheck", str(quick).lower()]  # it compares whole seconds, and so misses an edit that keeps the size
-    any_case = [re.sub("[a-z]", lambda letter: f"[{letter[0]}{letter[0].upper()}]", name) for name in REFUSED]
-    for name in (*any_case, MARK, ARCHIVES, tree.TOP, f"{guard.PART_PREFIX}*", *pair.ignore):
-        words += ["-ignore", f"Path {name.strip('/')}" if "/" in name.rstrip("/") else f"Name {name.rstrip('/')}"]
+    words += ["-backup", "Regex .*", "-backuploc", "central"]  # `Name *` would leave out the names that begin with a dot
+    for pattern in (*_ALWAYS_IGNORED, *pair.ignore):
+        words += ["-ignore", unisontext.path_spec(pattern)]
     for folder in sorted(_holders(pair.local)):
         pattern = re.sub(r"[^A-Za-z0-9/_-]+", "[^/]+", folder)
         words += ["-nodeletionpartial", f"Regex {pattern} -> {pair.local}"]
@@ -265,28 +274,88 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, quick: b
         raise _vanished(pair, pair.local)
     options = ["--env", f"UNISON={session.path_of(GridPath(inside=ARCHIVES))}", "--env", f"UNISONLOCALHOSTNAME={_HOST}"]
     pinned = ["--node", node or pair.node] if node or pair.node else []
-    options += session.check(["unison", "-version"], package="unison", options=pinned).limits
-    server = session.command(["unison", "-server", "__new-rpc-mode"], options=[*options, *pinned])
+    limits = session.check(["unison", "-version"], package="unison", options=pinned).limits
     with _locked(pair) as lock:
 
         def one_pass() -> tuple[int, str]:
             """Look for the protected names each time, because the far end may have renamed their folders."""
-            return _run(pair, [*_local_end(pair, is_trusted=bool(pinned)), *arguments(pair, quick=quick)], server, show, lock)
+            staging = pair.staging + backups.new_name()
+            variable = ["--env", f"UNISONBACKUPDIR={pair.path}/{staging}"]  # it overrides -backupdir, which both ends get
+            server = session.command(["unison", "-server", "__new-rpc-mode"], options=[*options, *variable, *limits, *pinned])
+            words = [*_local_end(pair, is_trusted=bool(pinned)), *arguments(pair, quick=quick)]
+            return _run(pair, [*words, "-backupdir", f"{pair.local}/{staging}"], server, show, lock)
 
-        began_s = time.time()
+        began_s, settled = time.time(), pair.state / "settled"
+        previous_at = settled.stat().st_mtime if settled.exists() else None
+        settled.unlink(missing_ok=True)
+        far_end = session.command(launch.ARGV, options=[*limits, *pinned])
+        holds = _hold_edited(far_end, pair, previous_at)
         code, said = one_pass()
+        changes = said
         has_written = code < _FATAL_EXIT and " transferred, " in said
         if code < _FATAL_EXIT and f"{_CONFLICT} deleted" in said:
             _restore_names(session, pair, pinned)
         conflicts = len(re.findall(f"{_CONFLICT} (?!deleted|props)", said))
         if code < _FATAL_EXIT and _CONFLICT in said:  # the other version was set aside in the grid: fetch it
             code, said = one_pass()
+            changes += f"\n{said}"
+        if has_written or holds or code >= _FATAL_EXIT or previous_at is None:
+            _settle(far_end if code < _FATAL_EXIT else None, pair, changes, previous_at or began_s, show)
         if has_written:
             _make_durable(session, pair, pinned, began_s)
+        if code < _FATAL_EXIT:
+            settled.touch()
     if conflicts:
         show(f"{conflicts} changed on both sides; the grid's versions have `conflict` in their names")
     if code:
         raise _failure(pair, said)
+
+
+def _started(far_end: list[str]) -> contextlib.AbstractContextManager[blocking.BlockingFarEnd]:
+    return blocking.started(launch.spawn(far_end, launch.program(settling.MODULES), env=environment()))
+
+
+def _hold_edited(far_end: list[str], pair: Pair, previous_at: float | None) -> bool:
+    """Protect the grid's counterparts of the local edits, which jobs may have open; tell whether there are edits."""
+    since_at = previous_at or max((archive.lstat().st_mtime for archive in pair.archives.glob("ar*")), default=0.0)
+    paths = settling.edited_since(pair.local, unisontext.regex([*_ALWAYS_IGNORED, *pair.ignore]), since_at)
+    if paths:
+        with _started(far_end) as link:
+            batches = (paths[at : at + _PATHS_PER_FRAME] for at in range(0, len(paths), _PATHS_PER_FRAME))
+            for answer in [link.send("sync.hold", root=pair.path, staging=pair.staging, paths=batch) for batch in batches]:
+                answer.result()
+    return bool(paths)
+
+
+def _settle(far_end: list[str] | None, pair: Pair, said: str, previous_at: float, show: Callable[[str], None]) -> None:
+    """Complete a merge here, and in the grid unless that is out of reach; see `settling`."""
+    ignored, protected = unisontext.regex([*_ALWAYS_IGNORED, *pair.ignore]), unisontext.regex(_ALWAYS_IGNORED)
+    order = settling.Order(pair.local, pair.staging, ignored, protected, unisontext.arrivals(said, in_grid=False), previous_at)
+    try:
+        _report(pair.local, settling.settle(order), show)
+    except OSError as error:
+        message = f"the backups of this merge cannot be stored: {shown(error.filename)}: {error.strerror}"
+        raise SyncIncomplete(message, "correct that; the same command continues") from error
+    if far_end is None:
+        return
+    order = order._replace(root=pair.path, arrived=unisontext.arrivals(said, in_grid=True))
+    while len(data := json.dumps(order).encode()) > DATA_BYTES_MAX:  # ignored files may then keep their old paths
+        del order.arrived[len(order.arrived) // 2 :]
+    with _started(far_end) as link:
+        _report(pair.path, link.call("sync.settle", data).head, show)
+
+
+def _report(root: str, report: Mapping[str, object], show: Callable[[str], None]) -> None:
+    names = {kind: model.names_text(paths) for kind, paths in report.items() if paths and isinstance(paths, list)}
+    if "backups" in names:
+        show(f"{root}/{backups.OLD} keeps the earlier {names['backups']} for {backups.KEPT_DAYS} days")
+    if "spared" in names:
+        show(f"not removed, because only {root} has them: {names['spared']}")
+    if "edits" in names and "newer" in names:
+        show(
+            f"warning: possibly stale in {root}: {names['newer']}, written without the earlier change of {names['edits']}; "
+            "if that is a source, `touch` it, or make will miss the change"
+        )
 
 
 def _find(pair: Pair, *expression: str) -> list[str]:

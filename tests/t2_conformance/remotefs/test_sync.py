@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import os
+import re
 import subprocess
 from pathlib import Path
 
 import pytest
 
+from kits.versions import IGNORED, Versions, files_in, seeds
 from xtreemos.errors import UsageError
 from xtreemos.foundation.tools import ToolMissing
-from xtreemos.remotefs import doctor, mounters, sync
+from xtreemos.remotefs import doctor, mounters, sync, unisontext
 from xtreemos.remotefs.errors import SyncIncomplete
 from xtreemos.remotefs.model import GridPath
 from xtreemos.remotefs.session import Session
@@ -52,7 +56,7 @@ def _paired(tmp_path, monkeypatch):
 def test_no_edit_is_lost_in_a_conflict():
     sh("echo 1 > here/a; echo 22 > there/a; echo 3 > here/b; echo 4 > there/c; echo 5 > there/sub/d; rm -r there/b here/{c,sub}")
     merge()
-    assert sh("diff -r -x x.o here there; find there -type f -exec cat {} + | sort").split() == ["1", "22", "3", "4", "5"]
+    assert sh("diff -r -x x.o -x .xos here there; find there/* -type f -exec cat {} + | sort").split() == ["1", "22", "3", "4", "5"]
     assert sh("cat there/a") == "1\n"
 
 
@@ -66,6 +70,79 @@ def test_an_edit_of_a_file_that_was_removed_in_the_grid_keeps_its_name_and_its_i
     sh("echo new | tee here/{a,sub/d,sub/y.o}; rm -r there/{a,sub}")
     merge()
     assert sh("cat {here,there}/{a,sub/d} here/sub/y.o; find . -name '*conflict*'") == "new\n" * 5
+
+
+@pytest.mark.parametrize(("changing", "other"), [("here", "there"), ("there", "here")])
+def test_a_merge_removes_only_what_the_other_side_has_had_and_keeps_a_backup(changing, other, capsys):
+    sh(f"cd {other}; mkdir -m 700 gone file; echo only | tee {{sub,gone,file}}/w.o; echo old >.dot")
+    merge()
+    sh(f"cd {changing}; mv sub run1; rm -r gone file a; echo new | tee .dot file")
+    sh(f"cd {other}; mkdir -p .xos/old/expired; touch -d '31 days ago' .xos/old/expired")
+    merge()
+    assert sh(f"cd {other}; cat {{run1,gone,.xos/rescued/*/file}}/w.o .xos/old/*/{{a,.dot,sub/d}}") == "only\n" * 3 + "old\n" * 3
+    assert sh(f"cd {other}; test ! -e sub; stat -c %a gone .xos/old/*") == "700\n700\n"
+    assert "gone/w.o, run1/w.o" in capsys.readouterr().out
+
+
+def test_a_job_that_has_a_replaced_file_open_writes_to_the_backup():
+    with Path("there/sub/d").open("a") as file:
+        sh("echo note >>here/sub/d")
+        merge()
+        file.write("result\n")
+    assert sh("cat there/sub/d there/.xos/old/*/sub/d; find there -name '.xos-part*'").split() == ["old", "note", "old", "result"]
+
+
+def test_a_result_that_lacks_an_earlier_edit_of_the_other_side_is_named(capsys):
+    sh("echo edit | tee here/{a,b}")
+    merge()
+    assert "stale" not in capsys.readouterr().out
+    sh("echo again >here/a; touch -d '1 minute' there/{out,out.o}")
+    merge()
+    assert "there: out, out.o, written without the earlier change of a;" in capsys.readouterr().out
+
+
+def test_patterns_mean_the_same_to_us_as_to_unison():
+    patterns = ["*.o", "{x,y{1,2}}.t?t", "/sub/*.log", "[k-m]z", "[!a]q", "*/tmp", "a+b"]
+    sh("cd here; mkdir .d; touch {.,sub,.d}/{.h.o,.o,x.txt,y2.tat,y3.txt,e.log,.e.log,lz,nz,aq,bq,.q,tmp,a+b,aab}")
+    sync.merge(SESSION, sync.remember(SESSION, Path("here"), GridPath(inside="there"), patterns), print)
+    here, there = (files_in(Path(side), (".xos",)).keys() for side in ("here", "there"))
+    assert {path for path in here if re.fullmatch(unisontext.regex(patterns), path)} == here - there
+
+
+@pytest.mark.parametrize("seed", seeds(1))
+def test_merges_lose_no_version_that_nobody_has_replaced(seed, monkeypatch):
+    """The seeded model: both sides change at random, and some merges are killed. Backups do not count, because they expire."""
+    versions, sides, both_ends = Versions(seed), (Path("here"), Path("there")), sync._both_ends
+    sync.remember(SESSION, sides[0], GridPath(inside="there"), [IGNORED])
+
+    def until_killed(process, messages):
+        for number, line in enumerate(messages):
+            versions.story[-1] += f"\n    {line.rstrip()}"
+            if number == fatal_line:
+                process.kill()
+                raise InterruptedError
+            yield line
+
+    @contextlib.contextmanager
+    def mortal(*args):
+        with both_ends(*args) as (process, messages):
+            yield process, until_killed(process, messages)
+
+    monkeypatch.setattr(sync, "_both_ends", mortal)
+    with versions.reporting():
+        for _ in range(6):
+            for side in versions.random.choices(sides, k=3):
+                versions.work(side.name, side)
+            fatal_line, quick = versions.random.randrange(50), versions.random.random() < 0.2
+            versions.story.append(f"merge, {quick=}, {fatal_line=}")
+            try:
+                merge(quick=quick)
+            except (InterruptedError, SyncIncomplete):
+                with (sync.pair_of(sides[0]).state / "lock").open() as lock:
+                    fcntl.flock(lock, fcntl.LOCK_EX)  # Unison has ended
+                versions.check(*sides)
+            else:
+                versions.check(*sides, hidden=("old", ".xos-part", ".unison"))
 
 
 def test_protected_names_and_set_id_bits_are_not_synchronized():
