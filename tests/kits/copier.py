@@ -11,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
+import msgspec
 import pytest
 
 from kits import farend
@@ -151,6 +152,12 @@ class Client:
         job = self._started(self._job(saved.spec.cwd))
         job.ghost = await self.copier.rejoined(cast("Run", _Run(job)), self.hello)
         return job
+
+    async def resume_ended(self, job: Job) -> None:
+        """Reconnect the ghost of a job that has ended without an agent, and whose directory is therefore unknown."""
+        job.spec = msgspec.structs.replace(job.spec, cwd=None)
+        job.ghost = await self.copier.rejoined(cast("Run", _Run(job)), self.hello)
+        await self.end(job)
 
     async def end(self, job: Job, code: int = 0) -> None:
         job.exit = {"code": code}

@@ -160,3 +160,11 @@ async def test_results_do_not_go_into_another_project_of_the_same_name(client):
     with pytest.raises(CopyFailed, match="no longer the folder"):
         await client.wait(job)
     assert (files_in(client.root), files_in(job.folder)) == ({}, {"result": ""})
+
+
+@with_client
+async def test_a_run_that_has_ended_without_an_agent_delivers_its_results(client):
+    sh((job := await client.run()).folder, "echo done >result")
+    await client.restart()
+    await client.resume_ended(job)
+    assert sh(client.root, "cat result") == ["done"]

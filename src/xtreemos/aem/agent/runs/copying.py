@@ -235,9 +235,12 @@ class Copier:
     async def rejoined(self, run: Run, hello: Hello) -> Run:
         """Return a run that was attached, resumed or restored; if it is in a copy, one that fetches its results."""
         spec = getattr(run, "spec", None)
-        if spec is None or spec.detached or not (name := self._users.copy_of(spec)):
+        if spec is None or spec.detached:
             return run
-        if (record := await _on_disk(lambda: self._records.named(name))) is None:
+        name = self._users.copy_of(spec)
+        if not (name or self._node):  # the node does not describe a job that has ended meanwhile
+            name = (await _on_disk(self._records.names_by_job)).get(array_of(spec.job), "")
+        if not name or (record := await _on_disk(lambda: self._records.named(name))) is None:
             return run
         mark = f"{spec.job} {id(run)}"  # the ghost that it replaces removes its own
         self._running[record.key].add(mark)
