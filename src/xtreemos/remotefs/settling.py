@@ -151,10 +151,11 @@ class _Side:
         """
         edited = {path for path, one in self._arrived.items() if one.st_mtime > self._order.previous_at}
         edited |= self._files.keys() & self.report["backups"]
-        times = {path: one.st_mtime_ns for path, one in self._files.items() if stat.S_ISREG(one.st_mode)}
+        times = {
+            path: one.st_mtime_ns for path, one in self._files.items() if stat.S_ISREG(one.st_mode) and " (conflict" not in path
+        }
         edits = {path: at for path, at in times.items() if path in edited}
         own = {path: at for path, at in times.items() if path not in edited and path not in self._arrived}
-        own = {path: at for path, at in own.items() if " (conflict" not in path}
         if edits and own:
             first, last = min(edits.values()), max(own.values())
             self.report["edits"] = sorted(path for path, at in edits.items() if at < last)
