@@ -487,7 +487,8 @@ class Copier:
     async def forget(self, name: str, hello: Hello, *, force: bool) -> None:
         """Remove the copy of a job or a folder, and the choice for that folder."""
         record = await self._named(name, hello)
-        if self._running[record.key] or record.name in await self._users.busy():
+        asks_grid = record.tasks or not force  # a run that the user has given up must not keep its folder's copy
+        if self._running[record.key] or (asks_grid and record.name in await self._users.busy()):
             raise TryLater("a job that has not ended uses this copy", "see `xos ps`")
         unfetched = UsageError("this copy may have results that were not fetched", "use --fetch first, or add --force")
         if record.sent_ns and not force:
