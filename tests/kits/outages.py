@@ -11,7 +11,7 @@ import tarfile
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from kits import file_work, images
 from kits.grid import USER, Grid, until
@@ -81,7 +81,7 @@ class Workload:
 
     def __init__(self, grid: Grid, folder: str, *, node: str, login: str, user: str) -> None:
         self._grid, self._folder, self._node, self._login = grid, folder, node, login
-        self._session = {"node": login, "user": user, "timeout_s": SETTLE_S}
+        self._session: dict[str, Any] = {"node": login, "user": user, "timeout_s": SETTLE_S}
         self._jobs: dict[str, list[str]] = {}
         self._pids: dict[str, list[str]] = {}
 

@@ -52,8 +52,10 @@ def late_writer(name):
     return f"sh -c 'exec 3>{name}; echo first >&3; sync {name}; {PAUSE}; echo last >&3'"
 
 
-def test_a_waiting_job_names_its_server_and_keeps_its_time(lab):
+def test_a_waiting_job_names_its_server_keeps_its_time_and_fails_no_health_check(lab):
     limit_s = 20
+    beats = "while :; do echo >>beats; sync beats; touch /tmp/beat; sleep 0.5; done"
+    service = lab.out(f"xos sub --node n2 --always --check 'rm /tmp/beat' --check-every 4s -- sh -c '{beats}'").strip()
     job = lab.out(f"xos sub --node n2 --time {limit_s}s -- sh -c '{PAUSE}; echo done >timed; sync timed'").strip()
     pausing(lab)
     over_s = time.monotonic() + limit_s + 2
@@ -62,6 +64,8 @@ def test_a_waiting_job_names_its_server_and_keeps_its_time(lab):
         until(lambda: "waits for the storage server on n" in lab.out("xos ps"), "the listing names the server")
         time.sleep(max(0, over_s - time.monotonic()))
     assert lab.out(f"xos wait {job} && cat timed") == "done\n"
+    assert lab.row(service)["restarts"] == 0
+    lab.sh(f"xos kill -9 {service}; xos wait {service}")
 
 
 def test_the_end_of_a_job_waits_for_its_data_unless_the_job_is_killed(lab):

@@ -676,18 +676,21 @@ static int is_well(const struct options *o, const sigset_t *child, int64_t end_m
 /* Fork the doctor. He hears no signals: those for all processes of the job are not meant for him. */
 static pid_t call_doctor(const struct options *o, const sigset_t *child, pid_t job)
 {
-    sigset_t all;
+    sigset_t all, excuse;
     pid_t doctor = fork();
     if (doctor < 0) die("fork");
     if (doctor) return doctor;
     sigfillset(&all);
     sigprocmask(SIG_BLOCK, &all, NULL);
+    sigemptyset(&excuse);
+    sigaddset(&excuse, SIGURG);
     int64_t next_ms = now_ms() + o->check_ms;
     for (int failed = 0; failed < CHECKS_FAILED;) {
         int64_t left = next_ms - now_ms();
         if (left > 0) poll(NULL, 0, (int)(left < o->check_ms ? left : o->check_ms)); /* after a move the clock may be another */
         next_ms = now_ms() + o->check_ms;
         failed = is_well(o, child, next_ms, failed == CHECKS_FAILED - 1) ? 0 : failed + 1;
+        if (sigtimedwait(&excuse, NULL, &(struct timespec){0, 0}) > 0) failed = 0; /* xosd: the job waits for a file server */
     }
     tell(o, "unwell\n");
     kill(-job, SIGTERM);

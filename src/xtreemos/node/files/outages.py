@@ -8,7 +8,9 @@ attempt counts as lost, whatever the program's exit code.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import os
 import signal
 import time
 from pathlib import Path
@@ -19,6 +21,7 @@ from xtreemos.aem.verdict import SENT, plain
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric.rpc import NoSuchMethod
 from xtreemos.foundation.files import write_atomically
+from xtreemos.foundation.proctree import look_at
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.files.servers import Files
@@ -71,6 +74,15 @@ class FileOutages(JobHook, Component):
                 if wait:
                     await self._credit(running, min(wait["for_s"], now_s - credited_s[running.key]))
                     credited_s[running.key] = now_s
+            for sandbox in filter(None, map(self._jobs.live.get, waits)):
+                self._excuse_checks(sandbox)
+
+    def _excuse_checks(self, sandbox: Running) -> None:
+        """Tell the forks of init that run `--check` not to count the present failures. Its other forks ignore the signal."""
+        for pid in self._jobs.cgroups.pids(self._jobs.group_of(sandbox)):
+            if (process := look_at(pid)) is not None and process.is_ours:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGURG)
 
     async def _waits(self, vo: str) -> dict[str, Any]:
         try:
