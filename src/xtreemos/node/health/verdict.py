@@ -195,7 +195,7 @@ class _Verdict:
             elif "outdated" in site.heads.values():
                 self._add("queue", "unknown", f"the job manager of site {name} may run an earlier release", f"upgrade {heads}")
             else:
-                remedy = f"start {heads}, or read `xos status` and xosd.log there"
+                remedy = f"start the machines that do not answer, or read `xos status` and xosd.log on {heads}"
                 self._add("queue", "fail", f"no job manager of site {name} answers", remedy)
         states = self._states.values()
         jobs = (
