@@ -245,3 +245,22 @@ Jobs().wait([xosaga.restart(saved)])
 """
     said = run(grid, f"cat >program.py; {COUNTER} {grid.python} program.py; echo $(cat log)", stdin=program.encode())
     assert said == "0 1 2 3 4 5\n"
+
+
+@pytest.mark.integrity
+def test_a_migrated_or_restored_job_has_exactly_its_own_tmp_and_leaves_that_of_other_jobs(grid):
+    script = r"""
+        t=/tmp/${PWD##*/}; after() { echo "until [ -e $1 ]; do sleep 0.05; done"; }
+        xos sub --node n2 -- sh -c "mkdir $t; echo A >$t/old; echo \$XOS_JOB >job; $(after go)
+            echo more >>$t/old; mv $t/old $t/new; touch renamed; $(after end); echo \$(ls $t; cat $t/*)" >/dev/null
+        job=$(job_of); saved=$(xos checkpoint $job)
+        xos run -n --node n1 -- sh -c "mkdir $t; echo B >$t/old"
+        xos migrate $job n1 >&2; touch go; eval "$(after renamed)"
+        xos run -n --into $job -- ls $t
+        xos migrate $job n2 >&2; touch end; xos wait $job; xos logs $job
+        again=$(xos restart --node n1 $saved); xos wait $again; xos logs $again
+        xos run -n --node n1 -- sh -c "ls $t; cat $t/*"
+    """
+    assert run(grid, script).splitlines() == ["new", "new A more", "new A more", "old", "B"]
+    copies = "find /var/lib/xtreemos/node/scratch/*/private -mindepth 1 -maxdepth 1"
+    until(lambda: grid.out(copies, user=None) == "", "the private copies are deleted")

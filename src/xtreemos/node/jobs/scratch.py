@@ -4,6 +4,8 @@ It is made for the first program, stays for `KEEP_S` after the last one, and is 
 in the node's folder and the kernel's list of mounts: `UID.img` is a disk, `UID` is where it is mounted, so a daemon that starts anew goes on
 with what there is, and an image that is not mounted is of before a reboot. All disks are made, unmounted and looked for by one thread, in turn.
 
+A migrated or restored job has directories of its own on that disk: see `privatetmp`.
+
 Where no disk can be had, /tmp is what it was before there were any: memory of the program itself (foundation/sandbox.py).
 """
 
@@ -28,6 +30,7 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.sandbox import Bind
 from xtreemos.node.component import Component
 from xtreemos.node.config import usable_settings
+from xtreemos.node.jobs import privatetmp
 from xtreemos.node.jobs.hooks import JobHook, Start
 
 if TYPE_CHECKING:
@@ -86,7 +89,12 @@ class Scratch(JobHook, Component):
         self._again_s = 0.0
 
     async def prepare(self, start: Start) -> None:
-        start.mount(*await self.binds(start.uid))
+        binds, spec = await self.binds(start.uid), start.spec
+        if binds and spec.into:
+            binds = _binds_of(
+                privatetmp.top_of(disk_of(self._paths, start.uid), self._jobs.find(spec.into, spec.vo, spec.user).key)
+            )
+        start.mount(*binds)
 
     async def binds(self, uid: int) -> tuple[Bind, ...]:
         """Return what a program of this user is shown as /tmp and /var/tmp; nothing: it gets memory. The program counts as live already."""
@@ -101,7 +109,7 @@ class Scratch(JobHook, Component):
                 return ()
             self._ready.add(uid)
         self._used[uid] = time.monotonic()
-        return tuple(Bind(str(self._folder / str(uid) / name), target) for name, target in PLACES)
+        return _binds_of(self._folder / str(uid))
 
     async def _get(self, uid: int) -> bool:
         """Make a user's disk; False: the owner gives none. Two programs that start at once, or a caller that has gone: the second finds it there."""
@@ -177,6 +185,15 @@ class Scratch(JobHook, Component):
         ]
         if over:
             await self.end(over)
+        try:
+            await self._delete_private()
+        except OSError as error:
+            log.warning("the /tmp of an ended job stays: %s", error)
+
+    async def _delete_private(self) -> None:
+        live = {key for key, one in self._jobs.live.items() if one.exit is None}
+        for path in [path for uid in self._ready for path in privatetmp.discard_unused(disk_of(self._paths, uid), live)]:
+            await asyncio.to_thread(privatetmp.delete, path)
 
     async def end(self, uids: Iterable[int]) -> None:
         """Throw away disks, and whatever else is not mounted. A program that starts meanwhile gets a new one."""
@@ -210,6 +227,15 @@ class Scratch(JobHook, Component):
 def folder_of(paths: NodePaths) -> Path:
     """Where the disks are: only root gets there, and no program sees it."""
     return paths.private / "scratch"
+
+
+def disk_of(paths: NodePaths, uid: int) -> Path:
+    """Return where a user's disk is mounted."""
+    return folder_of(paths) / str(uid)
+
+
+def _binds_of(top: Path) -> tuple[Bind, ...]:
+    return tuple(Bind(str(top / name), target) for name, target in PLACES)
 
 
 def remove_all(paths: NodePaths) -> None:

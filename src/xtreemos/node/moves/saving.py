@@ -27,7 +27,7 @@ from xtreemos.foundation.criu import bundle, fitness, obstacles
 from xtreemos.foundation.criu.obstacles import Kind, Obstacle
 from xtreemos.foundation.jobd.model import RESTORE_LOG, NotSaved, Restore, StartFailed
 from xtreemos.foundation.jobd.spool import SPOOL_NAMES
-from xtreemos.node.jobs import notices, scratch
+from xtreemos.node.jobs import notices, privatetmp, scratch
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.jobs.running import IMAGE_FILE, Running
@@ -297,7 +297,7 @@ class Saver:
 
     def _add_files(self, running: Running, uid: int, pids: Sequence[int]) -> tuple[tuple[str, int], ...]:
         """Put the job's /tmp, and the output of a detached one, beside CRIU's images; return all members."""
-        folder, disk = self.folder(running), scratch.folder_of(self.jobs.paths) / str(uid)
+        folder, disk = self.folder(running), privatetmp.top_of(scratch.disk_of(self.jobs.paths, uid), running.key)
         if any((disk / name).is_dir() and any((disk / name).iterdir()) for name in tmpfiles.PLACES):
             with (folder / TMP_NAME).open("wb") as archive:
                 if why := _copy_tmp("pack", disk, uid, pids, running.started_at, stdout=archive.fileno()):
@@ -342,8 +342,7 @@ class Saver:
     async def restoring(self, running: Running, image: Image) -> AsyncIterator[Restore]:
         """Make all ready for jobd to restore an image whose files are in `folder`. Raises CannotRestore, also for jobd's refusal in the block."""
         whose = self.whose_job(running)
-        others = [pid for one in self.jobs.live.values() if (one.user, one.vo) == (running.user, running.vo) for pid in self.pids(one)]
-        await threads.for_user(whose.uid, self._lay_out, running, image, whose, others)
+        await threads.for_user(whose.uid, self._lay_out, running, image, whose)
         if image.moment:
             self.note_moment(running, image.moment)
             await (self.moments.follow_others if running.part else self.moments.follow)(whose, image.moment, running.container)
@@ -364,7 +363,7 @@ class Saver:
             if image.locks:
                 await self._locks.settle(whose, running.job, running.attempt)
 
-    def _lay_out(self, running: Running, image: Image, whose: Whose, others: Sequence[int]) -> None:
+    def _lay_out(self, running: Running, image: Image, whose: Whose) -> None:
         folder = self.folder(running)
         if running.arrives and image.roster is not None:
             layout.note(folder.parent, image.roster)
@@ -373,14 +372,23 @@ class Saver:
         for name in COMPANIONS:
             with contextlib.suppress(FileNotFoundError):
                 (folder / name).replace(folder.parent / name)
-        if (folder / TMP_NAME).exists():
-            with (folder / TMP_NAME).open("rb") as archive:
-                disk = scratch.folder_of(self.jobs.paths) / str(whose.uid)
-                if why := _copy_tmp("unpack", disk, whose.uid, others, stdin=archive.fileno()):
-                    raise CannotRestore(why)
+        self._unpack_tmp(running, whose.uid)
         drop = image.spec.drop_connections and running.part is None
         in_image = self._is_in_image(running)
         bundle.write_restore_config(self.jobs.bundle_of(running), folder, drop_connections=drop, in_image=in_image)
+
+    def _unpack_tmp(self, running: Running, uid: int) -> None:
+        """Give a job a private /tmp with the files that were saved with it, if any."""
+        top = privatetmp.make(scratch.disk_of(self.jobs.paths, uid), running.key, self.jobs.bundle_of(running))
+        packed = self.folder(running) / TMP_NAME
+        if top is None or not packed.exists():
+            return
+        disk, size_bytes = shutil.disk_usage(top), packed.stat().st_size
+        if size_bytes > max(disk.free // 2, disk.free - disk.total // 10):  # the user's other jobs need the rest
+            raise CannotRestore(f"the job has {size_bytes >> 20} MiB in /tmp, and your /tmp there has only {disk.free >> 20} MiB free")
+        with packed.open("rb") as archive:
+            if why := _copy_tmp("unpack", top, uid, (), stdin=archive.fileno()):
+                raise CannotRestore(why)
 
 
 def _members(folder: Path) -> tuple[tuple[str, int], ...]:

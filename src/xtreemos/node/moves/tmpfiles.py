@@ -2,14 +2,12 @@
 
 A process of its own, shut into the user's disk and with the user's rights: what is in there is the user's, links included. It needs nothing of our package.
 
-The disk is shared by all programs of the user on a node, and nobody knows which file is whose. So all of it goes along. Where the other node has a file of the same
-name, that is replaced only by one that the job has open, or may have written later: it may be the old copy of a file whose program has moved on.
+The disk is shared by all programs of the user on a node, and nobody knows which file is whose. So all of it goes along, and is unpacked
+into empty directories that only this job sees (`node.jobs.privatetmp`).
 """
 
 from __future__ import annotations
 
-import contextlib
-import copy
 import json
 import os
 import resource
@@ -22,9 +20,8 @@ PLACES = {"tmp": "/tmp", "var-tmp": "/var/tmp"}  # noqa: S108  # folders of the 
 BYTES_MAX = 1 << 30
 CPU_S_MAX = 600
 OWN = "XTREEMOS.own"
+"""Nodes of releases 0.2 and 0.3 merge the archive into the shared /tmp, where only members with this header replace a file."""
 OPEN = "open"
-COMING = "/.xos-coming-"
-SAME_S = 1e-5  # an archive rounds times
 
 
 def shown(name: str) -> str:
@@ -40,7 +37,7 @@ def pack(since_at: float, open_files: set[str]) -> None:
         for name in [f"{folder}/{entry}" for top in PLACES for folder, folders, files in os.walk(top) for entry in (*folders, *files)]:
             try:
                 status = os.lstat(name)
-                if stat.S_ISSOCK(status.st_mode) or COMING in name:
+                if stat.S_ISSOCK(status.st_mode):
                     continue  # CRIU makes the job's sockets
                 member = archive.gettarinfo(name)
                 file = open(name, "rb") if member.isreg() else None  # noqa: SIM115  # closed below
@@ -54,56 +51,11 @@ def pack(since_at: float, open_files: set[str]) -> None:
                 file.close()
 
 
-def replaces(member: tarfile.TarInfo, there: os.stat_result) -> bool:
-    """Tell whether what comes takes the place of what is there."""
-    if member.isdir() or stat.S_ISDIR(there.st_mode) or OWN not in member.pax_headers:
-        return False
-    return member.pax_headers[OWN] == OPEN or member.mtime > there.st_mtime + SAME_S
-
-
-def _status(name: str) -> os.stat_result | None:
-    try:
-        return os.lstat(name)
-    except FileNotFoundError:
-        return None
-
-
-def _called(name: str, member: tarfile.TarInfo) -> tarfile.TarInfo:
-    """Return the member under another name. `TarInfo.replace` needs Python 3.11.4."""
-    other = copy.copy(member)
-    other.name = name
-    return other
-
-
-def _place(archive: tarfile.TarFile, member: tarfile.TarInfo, open_files: set[str]) -> bool:
-    """Bring one file, whole or not at all, unless one that is there stays; tell which. Other programs make and remove files meanwhile."""
-    there = _status(member.name)
-    if there is not None and not replaces(member, there):
-        return False
-    if there is not None and shown(member.name) in open_files:
-        sys.exit(f"another program of yours uses {shown(member.name)} there")
-    if member.isdir():
-        archive.extract(member, set_attrs=False)
-        return True
-    coming = f"{member.name.partition('/')[0]}{COMING}{os.getpid()}"
-    archive.extract(_called(coming, member))
-    there = _status(member.name)
-    if there is not None and not replaces(member, there):
-        os.unlink(coming)
-        return False
-    os.makedirs(os.path.dirname(member.name), exist_ok=True)
-    os.rename(coming, member.name)
-    return True
-
-
-def unpack(open_files: set[str]) -> None:
-    """Add what comes to what is there. `open_files`: what other programs of the user have open here."""
+def unpack() -> None:
+    """Extract the archive into empty directories."""
     with tarfile.open(fileobj=sys.stdin.buffer, mode="r|") as archive:
-        archive.extraction_filter = lambda member, _path: member  # there is no way out of the disk
-        folders = [member for member in archive if _place(archive, member, open_files) and member.isdir()]
-        for member in reversed(folders):  # only now: some may not be written
-            with contextlib.suppress(FileNotFoundError):  # another program has removed it
-                os.chmod(member.name, member.mode)
+        archive.extraction_filter = lambda member, _path: member
+        archive.extractall()  # noqa: S202  # there is no way out of the root directory
 
 
 def main() -> None:
@@ -120,7 +72,7 @@ def main() -> None:
     os.setgid(int(uid))
     os.setuid(int(uid))
     try:
-        pack(facts["since_at"], set(facts["open"])) if what == "pack" else unpack(set(facts["open"]))
+        pack(facts["since_at"], set(facts["open"])) if what == "pack" else unpack()
     except (OSError, tarfile.TarError) as error:
         sys.exit(f"has files in /tmp that cannot be copied: {error}")
 
