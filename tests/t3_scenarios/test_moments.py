@@ -16,6 +16,7 @@ from instruments.fsgrid import wait_for
 from kits.fsgrid import on_mounts
 from kits.membermounts import ALICE, BOB, Groups, two_nodes
 from xtreemos.errors import PermissionRefused
+from xtreemos.node.moves import writers
 from xtreemos.node.moves.moments import Moments
 from xtreemos.node.moves.undoing import FilesCannotGoBack
 from xtreemos.node.moves.volume import acting_as, folder_of
@@ -81,12 +82,12 @@ class Job:
     def take(self, name=""):
         return asyncio.run(Moments(self.node.paths).take(ALICE, self.name, self.groups.pids(self.name), name=name))
 
-    def go_back(self, moment):
+    def go_back(self, moment, **how):
         self.groups.kill(self.name)
         Moments(self.node.paths).forget(self.name)
         self.attempt += 1
         self.does("true")
-        return asyncio.run(Moments(self.node.paths).go_back(ALICE, moment, self.name))
+        return asyncio.run(Moments(self.node.paths).go_back(ALICE, moment, self.name, **how))
 
     def drop(self, moment):
         asyncio.run(Moments(self.node.paths).drop(ALICE, moment))
@@ -96,7 +97,11 @@ class Job:
         return self.groups.sh(self.node.top / "checkpoints-alice", script)
 
     def snapshots(self):
-        return [row["name"] for row in self.node.ask("snapshots", name="home-alice")["snapshots"]]
+        return [
+            row["name"]
+            for row in self.node.ask("snapshots", name="home-alice")["snapshots"]
+            if row["name"].startswith("checkpoint-")
+        ]
 
 
 @pytest.fixture
@@ -196,13 +201,13 @@ def test_a_large_file_of_a_volume_with_disks_goes_back_from_a_snapshot_that_goes
 
 def test_a_restart_that_cannot_keep_a_file_in_its_volume_or_decrypt_a_note_is_refused(confined):
     job = confined
-    job.does("echo 1 > f")
+    job.does("echo 1 > f; mkdir a; echo 1 > a/first")
     moment = job.take()
-    job.does("echo 2 > f")
+    job.does("echo 2 > f; echo 2 > a/first")
     job.other("chmod 500 . ..")
     with pytest.raises(FilesCannotGoBack, match="f cannot be kept before it is replaced: its volume has --disks"):
         job.go_back(moment)
-    assert job.other("cat f; chmod 700 .") == "2\n"
+    assert job.other("cat a/first f; chmod 700 .") == "2\n2\n"
     job.go_back(moment)
     assert job.other(f"cat f .replaced-{job.name}/f") == "1\n2\n"
 
@@ -224,19 +229,75 @@ def test_a_folder_that_the_job_has_made_stays_for_the_files_of_others(job):
 
 
 def test_files_that_other_programs_have_written_to_are_left_as_they_are_and_the_user_is_told(job):
-    job.does("for f in between after near inplace replaced rotated own; do echo 0 > $f; done")
+    job.does("for f in between after near open own; do echo 0 > $f; done; mkdir .cache")
+    step = job.start("sh", "-c", "exec 3>> open; while echo; read _; do echo A >&3; done")
     moment = job.take()
-    job.does("for f in between after near made own; do echo A >> $f; done; echo A 1<> inplace; echo A > new; mv new replaced")
-    job.does("mv rotated rotated.1; echo A > rotated")
-    job.far("for f in between after made rotated; do echo B >> $f; done; echo B 1<> inplace; echo B > other; mv other replaced")
+    step()
+    job.does("touch made; for f in between after near made own; do echo A >> $f; done; echo A > new; mv new .cache/x")
+    job.far("for f in between after made open; do echo B >> $f; done; echo B > other; mv other .cache/x")
     job.other("echo B >> near")
     job.does("echo A >> between; echo A >> near; echo A >> own")
     said = job.go_back(moment)
-    assert job.other("for f in *; do echo $f $(cat $f); done").splitlines() == [
-        "after 0 A B", "between 0 A B A", "inplace B", "made A B", "near 0 A B A", "own 0", "replaced B", "rotated A B", "rotated.1 0",
+    assert job.other("for f in * .cache/x; do echo $f $(cat $f); done").splitlines() == [
+        "after 0 A B", "between 0 A B A", "made A B", "near 0 A B A", "open 0 A B", "own 0", ".cache/x B",
     ]  # fmt: skip
     spared = sorted(line.partition(" is not rolled back, because another program")[0].rpartition("/")[2] for line in said[1:])
-    assert spared == ["after", "between", "inplace", "made", "near", "replaced", "rotated"]
+    assert spared == ["after", "between", "made", "near", "open", "x"]
+    job.far("echo B >> own")
+    job.go_back(moment)
+    assert job.other("cat own") == "0\nB\n", "the first rollback's truncation is no change of the job"
+
+
+def test_if_others_have_built_on_the_changes_of_a_job_nothing_goes_back_unless_that_is_forced(job):
+    job.does("for f in inplace replaced rotated open taken own; do echo 0 > $f; done; mkdir out")
+    job.start("sh", "-c", "exec 3<> open; echo; read _")
+    moment = job.take()
+    job.does("echo A >> inplace; echo A 1<> inplace; echo A > new; mv new replaced; mv rotated rotated.1; echo A >> rotated")
+    job.does("echo A > own; echo A > made; mv taken given; mv out old; mkdir out")
+    job.far("for f in inplace rotated open made out/f; do echo B >> $f; done; echo B > other; mv other replaced; rm given")
+    since = job.files()
+    with pytest.raises(FilesCannotGoBack, match=r"another program have changed \S+/inplace, \S+/made, \S+/open and 4 more since"):
+        job.go_back(moment)
+    assert job.files() == since
+    job.go_back(moment, force=True)
+    assert job.other("cat inplace replaced rotated open own; test ! -e made") == "0\n" * 5
+    assert (
+        job.kept(f"cd replaced/{job.name}/{job.below}; echo $(cat inplace made open.* replaced rotated)") == "A A B A B B B A B\n"
+    )
+
+
+TRANSACTION = """
+import sqlite3, sys
+db = sqlite3.connect("db")
+db.execute("create table if not exists t(who)")
+db.execute("insert into t values (?)", sys.argv[1:])
+print(flush=True), input(), db.commit(), print(flush=True)
+"""
+
+
+def test_a_rollback_sees_the_open_transaction_of_another_program_and_never_undoes_its_row(job):
+    commit = job.start("python3", "-c", TRANSACTION, "job")
+    moment = job.take()
+    commit()
+    other = job.groups.start(job.node.top / job.below, "python3", "-c", TRANSACTION, "other")
+    other.stdout.readline()
+    with acting_as(ALICE), contextlib.ExitStack() as held:
+        assert writers.keep_out(held, [db := bytes(job.node.top / job.below / "db")], wait_s=0) == db
+    other.communicate("\n")
+    since = job.files()
+    with pytest.raises(FilesCannotGoBack, match="/db since the checkpoint"):
+        job.go_back(moment)
+    assert job.files() == since
+
+
+def test_notes_of_release_0_3_are_judged_by_the_content_of_the_files(job):
+    job.does("echo 0 > log; echo 0 > db")
+    moment = job.take()
+    job.does("echo A >> log; echo A 1<> db")
+    job.far("echo B >> log; echo B 1<> db")
+    job.kept("""for f in moments/*/*.notes; do sed 's/"rewrites"/"whatever"/' $f > copy; cat copy 1<> $f; done; rm copy""")
+    with pytest.raises(FilesCannotGoBack, match=r"changed \S+/db since"):
+        job.go_back(moment)
 
 
 def test_the_claims_of_a_busy_job_leave_out_the_files_that_it_appended_to_earlier(job):

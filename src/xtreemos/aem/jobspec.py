@@ -286,6 +286,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The site at which a detached job was submitted. Other sites accept the job only from that site's heads."""
     spreads: bool = False
     """It runs in a grid shell. `where` then asks for `spread.FACT`: earlier releases ignore this field."""
+    forced: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    """The checkpoint whose rollback may undo the work of other programs (`xos restart --force`). Nodes of earlier releases ignore it."""
     local_shm: bool = False
     """It spreads, but has no volume for shared memory."""
     file_timeouts: bool = False

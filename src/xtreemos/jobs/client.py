@@ -224,9 +224,9 @@ class Jobs:
         if failures := [error for error in errors if error.code not in (reports.JOB_ENDED, reports.NO_PROCESS)]:
             raise failures[-1]
 
-    def restart(self, checkpoint: str) -> str:
-        """Go on from the checkpoint of a job that was submitted; return the id of the new one."""
-        return self._run("restart", [checkpoint]).strip()
+    def restart(self, checkpoint: str, *, force: bool = False) -> str:
+        """Go on from the checkpoint of a job that was submitted; return the id of the new one. `force`: as `xos restart --force`."""
+        return self._run("restart", ["--force"] * force + [checkpoint]).strip()
 
     def nodes(self) -> list[str]:
         """Return the names of the VO's nodes that answer."""

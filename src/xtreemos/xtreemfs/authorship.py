@@ -1,4 +1,4 @@
-"""Tells whether only a job has written to a file since a moment, so that a rollback spares the files that other programs write too. No I/O.
+"""Tells whether only a job has written to a file since a moment, so that a rollback never undoes the writes of other programs. No I/O.
 
 Every write gives its file a later mtime. A job's mount records the mtimes that the job's changes have produced, as *runs*: series of changes
 between which nobody else wrote. A file is the job's alone if its present mtime, and the mtime that each run began with, lie in some run.

@@ -72,6 +72,8 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     """Its mount also records the job's changes (`xtreemfs.authorship`). Those of earlier versions do not."""
     activity: Activity | None = None
     """Such a record. The note then says nothing else, so earlier versions pass over it."""
+    rewrites: bool | None = None
+    """Whether the job may do more to this name or file than append to it or change its attributes. Release 0.3 does not say."""
 
     @property
     def path(self) -> bytes:
@@ -117,6 +119,9 @@ class Then:
         self.lengths: dict[int, Old] = {}
         self.contents: dict[int, tuple[int, Note]] = {}
         """Segment and note that have the bytes: they may be more than its length was."""
+        self._rewritten: set[Name | int] = set()
+        self._unclassified: set[Name | int] = set()
+        """Names and inodes with a note whose `rewrites` is True, and None."""
         self.authorship = Authorship()
         self._is_tracked = True
 
@@ -140,6 +145,9 @@ class Then:
             if old.depth == Depth.BYTES:
                 self.contents.setdefault(old.ino, (segment, note))
         self.passed.update(note.way[:-1])
+        if note.rewrites is not False:
+            marked = self._rewritten if note.rewrites else self._unclassified
+            marked.update(note.way[-1:], [old.ino] if old is not None and old.ino in self.inodes else [])
         return self._count() != before or was_tracked != self._is_tracked
 
     def is_shared(self, ino: int, mtime_ns: int) -> bool:
@@ -147,5 +155,11 @@ class Then:
         noted_ns = [olds[ino].mtime_ns for olds in (self.attributes, self.lengths) if ino in olds]
         return self._is_tracked and self.authorship.is_shared(ino, mtime_ns, noted_ns)
 
+    def is_rewritten(self, *keys: Name | int) -> bool | None:
+        """Tell whether the job may have done more than append to a file with one of these names or inodes; None if the notes do not say."""
+        if not self._rewritten.isdisjoint(keys):
+            return True
+        return False if self._unclassified.isdisjoint(keys) else None
+
     def _count(self) -> int:
-        return sum(map(len, (self.names, self.passed, self.inodes, self.attributes, self.lengths, self.contents)))
+        return sum(map(len, (self.names, self.passed, self.inodes, self.attributes, self.lengths, self.contents, self._rewritten)))

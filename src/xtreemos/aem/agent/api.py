@@ -449,9 +449,9 @@ class JobsApi:
         """Remove a checkpoint."""
         await self._moving.remove_checkpoint(checkpoint)
 
-    async def restore(self, checkpoint: str, caller: Hello, *, node: str | None = None) -> Run | Submitted:
+    async def restore(self, checkpoint: str, caller: Hello, *, node: str | None = None, force: bool = False) -> Run | Submitted:
         """Restore a checkpoint as a new job, which is detached if the original job was."""
-        restored = await self._moving.restore(checkpoint, node, caller)
+        restored = await self._moving.restore(checkpoint, node, caller, force=force)
         if isinstance(restored, str):
             return Submitted([restored])
         return await self.copier.rejoined(restored, caller) if self.copier else restored

@@ -286,7 +286,8 @@ class Checkpoints:
                 if label.id != spec.job:
                     await threads.locally(_reset_time_used, self._saver.folder(running) / SAVED_NAME)
             if not index:  # part 0 comes first, and takes the files of all back
-                running.notes.extend([_goes_on(label), *await self._saver.moments.go_back(whose, image.moment, running.container)])
+                told = await self._saver.moments.go_back(whose, image.moment, running.container, force=spec.forced == label.id)
+                running.notes.extend([_goes_on(label), *told])
             self._saver.note_moment(running, image.moment)
             async with self._saver.restoring(running, image) if image.members else contextlib.nullcontext() as restore:
                 self._begins(running, shelf.checkpoint_of(label.id) if image.members else "")

@@ -111,8 +111,10 @@ class Moments:
         if followed is None or followed.line != line:
             await self._tell(whose, group, await self._begin(whose, line))
 
-    async def go_back(self, whose: Whose, moment: bytes, group: str) -> list[str]:
+    async def go_back(self, whose: Whose, moment: bytes, group: str, *, force: bool = False) -> list[str]:
         """Undo what a job has changed since a moment, and `follow` it. Return lines for the user. It may be cut off, and done again.
+
+        `force`: see `Undoing`.
 
         Raises:
             FilesCannotGoBack: the job must not be restored.
@@ -123,7 +125,7 @@ class Moments:
             raise FilesCannotGoBack("the notes of what the job has changed since its checkpoint are gone", "run the job anew")
         await self._tell(whose, group, await self._begin(whose, at.line))
         anywhere = frozenset(row["name"] for row in await ask(self._paths, whose, "volumes") if row.get("disks") == "")
-        task = msgspec.structs.replace(_task("undo", whose, folder, at), aside=f"{folder.name}/{ASIDE}/{group}", anywhere=anywhere)
+        task = msgspec.structs.replace(_task("undo", whose, folder, at), aside=f"{folder.name}/{ASIDE}/{group}", anywhere=anywhere, force=force)
         # Later moments need what is replaced now: the job may be restarted from one of those next.
         async with _program() as program, self._as_job(whose, group, program.pid, whole=moments[-1] > at.number):
             done = await _do(program, task)
@@ -203,7 +205,11 @@ def _written(whose: Whose, pids: Sequence[int]) -> dict[str, object]:
     opened: dict[int, bool] = {}
     for one in _regular(whose, written):
         opened[one.ino] = opened.get(one.ino, False) or one.access == os.O_RDWR
-    return {"open": list(opened.items()), "mapped": list({one.ino for one in written if one.fd == MAPPED} & opened.keys())}
+    return {
+        "open": list(opened.items()),
+        "mapped": list({one.ino for one in written if one.fd == MAPPED} & opened.keys()),
+        "appended": list(opened.keys() - {one.ino for one in written if not one.appends}),
+    }
 
 
 def _regular(whose: Whose, opened: list[Opened]) -> list[Opened]:

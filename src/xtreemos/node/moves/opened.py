@@ -28,6 +28,7 @@ class Opened:
     """Its path as the job sees it."""
     path: str
     """Its path on this node."""
+    appends: bool = False
 
 
 def opened_by(pids: Sequence[int]) -> list[Opened]:
@@ -37,23 +38,25 @@ def opened_by(pids: Sequence[int]) -> list[Opened]:
     for pid in pids:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has been killed
             mounts = [row for row in mount_rows(mount_list(Path(f"/proc/{pid}"))) if row.device in tops]
-            for fd, access, ino, link, rows in (*_descriptors(pid, mounts), *_mappings(pid, mounts)):
+            for fd, flags, ino, link, rows in (*_descriptors(pid, mounts), *_mappings(pid, mounts)):
                 shown = os.readlink(link)
                 row = max(rows, key=lambda row: len(row.place) if f"{shown}/".startswith(f"{row.place}/") else 0)
                 top = tops[row.device]
                 path = os.path.normpath(f"{top}/{row.root}/{shown.removeprefix(row.place)}")
-                found.append(Opened(pid, fd, access, os.path.basename(top), ino, shown, path))
+                found.append(
+                    Opened(pid, fd, flags & os.O_ACCMODE, os.path.basename(top), ino, shown, path, bool(flags & os.O_APPEND))
+                )
     return found
 
 
 def _descriptors(pid: int, mounts: list[MountRow]) -> Iterator[tuple[int, int, int, str, list[MountRow]]]:
-    """Yield rows of (descriptor, access, inode, its link in /proc, the mounts that it may be in)."""
+    """Yield rows of (descriptor, flags, inode, its link in /proc, the mounts that it may be in)."""
     for fd in os.listdir(f"/proc/{pid}/fdinfo"):
         with open(f"/proc/{pid}/fdinfo/{fd}", "rb") as file:
             said = dict(file.readline().split() for _line in ("pos", "flags", "mnt_id", "ino"))
         flags, rows = int(said[b"flags:"], 8), [row for row in mounts if row.id == said[b"mnt_id:"].decode()]
         if rows and not flags & os.O_PATH:
-            yield int(fd), flags & os.O_ACCMODE, int(said[b"ino:"]), f"/proc/{pid}/fd/{fd}", rows
+            yield int(fd), flags, int(said[b"ino:"]), f"/proc/{pid}/fd/{fd}", rows
 
 
 def _mappings(pid: int, mounts: list[MountRow]) -> Iterator[tuple[int, int, int, str, list[MountRow]]]:

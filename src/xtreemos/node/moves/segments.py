@@ -42,6 +42,7 @@ class Task(msgspec.Struct, frozen=True):
     aside: str = ""
     anywhere: frozenset[str] = frozenset()
     """The volumes without `--disks`. Only their files may be copied to `aside`."""
+    force: bool = False
 
 
 class Done(msgspec.Struct, frozen=True):
@@ -81,7 +82,9 @@ def _undo(task: Task) -> Done:
     while then.authorship.claimed_until_ns > time.time_ns() and time.monotonic() < end_s:
         time.sleep(LOOK_AGAIN_S)
         then = _then(task)
-    return Done(lines=Undoing(then, os.fsencode(task.line), Aside(os.fsencode(task.aside), task.anywhere), task.top).run())
+    return Done(
+        lines=Undoing(then, os.fsencode(task.line), Aside(os.fsencode(task.aside), task.anywhere), task.top, force=task.force).run()
+    )
 
 
 def _then(task: Task) -> Then:
@@ -156,7 +159,7 @@ def main() -> None:
     try:
         done = _undo(task) if task.what == "undo" else _drop(task)
     except FilesCannotGoBack as error:
-        done = Done((error.message, error.hint))
+        done = Done((error.message, error.hint), is_lasting=error.is_lasting)
     except OSError as error:
         name = f"{task.top}/{os.fsdecode(error.filename)}" if isinstance(error.filename, str | bytes) else "a file"
         done = Done((f"{name!a}: {error.strerror}", "mend that and try again"), is_lasting=isinstance(error, PermissionError))

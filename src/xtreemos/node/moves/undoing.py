@@ -1,8 +1,9 @@
 """Brings back what a job has changed since a moment, by its notes (`xtreemfs.notes`). Runs with the user's rights, in the folder of volumes.
 
-First it looks where the noted inodes are now, and whether all can be had again: else nothing is changed. Then it goes down from the top
-folders and gives each noted name what it had, moving out of the way what is there. Last it takes away, from the bottom up, what was not there then.
-A file that another program has written to since the moment is left as it is (`xtreemfs.authorship`).
+A rollback is whole, or it changes nothing. First it looks where the noted inodes are now, whether all can be had again, and whether other
+programs have built on the job's changes (`xtreemfs.authorship`). Then it copies aside all that it will replace. Only then does it go down from
+the top folders and give each noted name what it had, moving out of the way what is there. Last it takes away, from the bottom up, what was not
+there then. A file that others have written to, and that the job has only appended to, is left as it is.
 Its own changes are noted as the job's, so it can be killed and begun again at any time.
 """
 
@@ -15,10 +16,11 @@ import os
 import secrets
 import stat
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 from zlib import crc32
 
 from xtreemos.errors import XosError
+from xtreemos.node.moves import writers
 from xtreemos.node.moves.aside import Aside
 from xtreemos.xtreemfs import sealing
 from xtreemos.xtreemfs.model import NUMBER_BITS, make_ino, volume_of
@@ -26,6 +28,9 @@ from xtreemos.xtreemfs.notes import TAIL_BYTES, Name, Note, Old, Then, bytes_nam
 
 PART_BYTES: Final = 1 << 20
 LINES_MAX: Final = 10
+NAMED_MAX: Final = 3
+CACHES: Final = frozenset({b"__pycache__", b".cache"})
+"""Jobs that run side by side replace each other's files in these directories, and any version will do."""
 
 
 class FilesCannotGoBack(XosError):
@@ -47,11 +52,29 @@ def _stat(path: bytes) -> os.stat_result | None:
         return None
 
 
+class _Entry(NamedTuple):
+    """A noted name before the rollback: what it has now, what it had then, and `Then.is_rewritten`."""
+
+    path: bytes
+    found: os.stat_result | None
+    old: Old | None
+    is_rewritten: bool | None
+
+    @property
+    def file(self) -> os.stat_result | None:
+        """What it has now, if that is a file with bytes."""
+        return self.found if self.found is not None and stat.S_ISREG(self.found.st_mode) and self.found.st_size else None
+
+
 class Undoing:
     """One going back. Paths are relative to the folder of volumes; `top` is how people call that."""
 
-    def __init__(self, then: Then, line: bytes, aside: Aside, top: str) -> None:
-        """`line`: the folder of the segments. `aside`: where what is replaced goes."""
+    def __init__(self, then: Then, line: bytes, aside: Aside, top: str, *, force: bool = False) -> None:
+        """`line`: the folder of the segments. `aside`: where what is replaced goes. `force`: conflicts with other programs are no obstacle."""
+        self._force = force
+        self._never_spared: set[int] = set()
+        self._kept: dict[tuple[int, int, int], int] = {}
+        """(Inode, mtime, size) of a file -> the byte from which on it has been copied aside."""
         self._then, self._line, self._aside, self._top = then, line, aside, top
         self._order = {name: turn for turn, name in enumerate(then.names)}
         self._in: dict[int, set[bytes]] = {}
@@ -80,10 +103,12 @@ class Undoing:
         for top in tops:
             self._look(top)
         self._check(tops)
-        for top in tops:
-            self._fill(top)
-        for name in reversed(self._surplus):
-            self._take_away(name)
+        with contextlib.ExitStack() as locks:
+            self._prepare(tops, locks)
+            for top in tops:
+                self._fill(top)
+            for name in reversed(self._surplus):
+                self._take_away(name)
         for ino in reversed(self._folders):
             self._set_mode(self._path(self._heirs.get(ino, ino)), ino)
         return self._told()
@@ -177,6 +202,87 @@ class Undoing:
             file.seek(at + start)
             yield lambda count: decrypt(file.read(count))
 
+    # --------------------------------------------------------------------------------------------------------- preparing
+
+    def _prepare(self, tops: list[int], locks: contextlib.ExitStack) -> None:
+        """Refuse a rollback that could not be whole, and copy aside all that it will replace. No file of the job changes yet."""
+
+        def entries() -> list[_Entry]:
+            return [one for top in tops for one in self._entries(self._path(top), (top, top))]
+
+        older_first = sorted(entries(), key=lambda one: one.old is None)
+        busy = writers.keep_out(locks, [one.path for one in older_first if one.file and one.is_rewritten is not False])
+        if busy is not None and not self._force:
+            raise FilesCannotGoBack(f"another program has locked {self._said(busy)}", "try again later", is_lasting=False)
+        planned = [(one, self._replaced_from(one)) for one in entries()]
+        self._never_spared = {one.file.st_ino for one, start in planned if one.file and not self._may_spare(one, start)}
+        conflicts = sorted(one.path for one, start in planned if self._is_conflict(one, start))
+        if conflicts and not self._force:
+            more = f" and {len(conflicts) - NAMED_MAX} more" if conflicts[NAMED_MAX:] else ""
+            raise FilesCannotGoBack(
+                f"both the job and another program have changed {', '.join(map(self._said, conflicts[:NAMED_MAX]))}{more} "
+                "since the checkpoint, so no file was rolled back",
+                "run the job anew, or undo the other program's changes too with `xos restart --force`, which keeps a copy of them",
+            )
+        planned = [(one, start) for one, start in planned if not (one.file and start is not None and self._is_spared(one.file))]
+        for one, _start in planned:
+            is_renamed = (one.found and one.found.st_ino) != (one.old and one.old.ino)
+            if is_renamed and one.is_rewritten and not os.access(folder := os.path.dirname(one.path), os.W_OK):
+                raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), folder)
+        for one, start in planned:
+            if start is not None:
+                self._keep_aside(one.path, one.path, start)
+
+    def _entries(self, path: bytes, both: tuple[int, int]) -> Iterator[_Entry]:
+        """Yield the noted names below a folder. `both`: its inode, and that of the removed folder for which it will stand."""
+        for name in {name for one in both for name in self._in.get(one, ())}:
+            below, noted = b"%b/%b" % (path, name), self._first_noted(both, name)
+            found, old = _stat(below), self._then.names[noted].old if noted is not None else None
+            ino = found.st_ino if found is not None else 0
+            if noted is not None:
+                yield _Entry(below, found, old, self._then.is_rewritten(ino, *((one, name) for one in both)))
+            if found is not None and stat.S_ISDIR(found.st_mode):
+                gone = old.ino if old is not None and old.ino not in self._places and not self._is_wanted(ino) else ino
+                yield from self._entries(below, (ino, gone))
+
+    def _replaced_from(self, one: _Entry) -> int | None:
+        """Return from which byte on the rollback would destroy the content of a file; None if it would not."""
+        if one.file is None:
+            return None
+        if self._is_wanted(one.file.st_ino):
+            old = self._then.lengths.get(one.file.st_ino)
+        elif one.old is not None and one.old.ino not in self._places and self._may_stand_for(one.file, one.path, one.old):
+            old = self._then.lengths.get(one.old.ino)
+        else:
+            return 0
+        return None if old is None else self._changed_from(one.path, old)
+
+    def _may_spare(self, one: _Entry, start: int | None) -> bool:
+        """Tell whether the job can go on with a file that is not rolled back. `start`: see `_replaced_from`."""
+        if one.file and not self._is_wanted(one.file.st_ino) and not CACHES.isdisjoint(one.path.split(b"/")):
+            return True
+        if one.is_rewritten is None:  # only the content can tell
+            return start != 0 or one.old is None or not one.old.size
+        return not one.is_rewritten
+
+    def _is_conflict(self, one: _Entry, start: int | None) -> bool:
+        """Tell whether another program has built on what the job did to a name."""
+        found, old = one.found, one.old
+        if found is None:  # the job has renamed it, and another program has taken it from there
+            return bool(one.is_rewritten) and old is not None and old.ino not in self._places and old.ino not in self._then.lengths
+        if stat.S_ISDIR(found.st_mode):
+            is_in_the_way = old is not None and (old.ino in self._places or not stat.S_ISDIR(old.mode))
+            return is_in_the_way and self._has_foreign_names(one.path, found.st_ino)
+        return start is not None and found.st_ino in self._never_spared and self._then.is_shared(found.st_ino, found.st_mtime_ns)
+
+    def _has_foreign_names(self, path: bytes, ino: int) -> bool:
+        """Tell whether a folder was made since the moment, and other programs have put something below it."""
+        return not self._is_wanted(ino) and any(
+            (ino, one.name) not in self._order
+            or (one.is_dir(follow_symlinks=False) and self._has_foreign_names(one.path, one.inode()))
+            for one in list(os.scandir(path))
+        )
+
     # ------------------------------------------------------------------------------------------------------------- names
 
     def _fill(self, folder: int) -> None:
@@ -184,7 +290,7 @@ class Undoing:
         both = folder, self._stands_for.get(folder, folder)
         self._folders.append(both[1])
         for name in sorted({name for one in both for name in self._in.get(one, ())}):
-            noted = min((key for one in both if (key := (one, name)) in self._order), key=self._order.__getitem__, default=None)
+            noted = self._first_noted(both, name)
             old = self._then.names[noted].old if noted is not None else None
             if old is not None:
                 self._bring((folder, name), old)
@@ -198,6 +304,9 @@ class Undoing:
             ):
                 self._places[found.st_ino] = folder, name
                 self._fill(found.st_ino)
+
+    def _first_noted(self, folders: tuple[int, int], name: bytes) -> Name | None:
+        return min((key for one in folders if (key := (one, name)) in self._order), key=self._order.__getitem__, default=None)
 
     def _is_wanted(self, ino: int) -> bool:
         return ino in self._then.inodes
@@ -229,13 +338,16 @@ class Undoing:
 
     def _spares(self, path: bytes, found: os.stat_result) -> bool:
         """Tell whether a file is left as it is because another program has written to it; the user is told so."""
-        if not stat.S_ISREG(found.st_mode) or not found.st_size or not self._then.is_shared(found.st_ino, found.st_mtime_ns):
+        if not stat.S_ISREG(found.st_mode) or not found.st_size or not self._is_spared(found):
             return False
         self._lines.append(
             f"{self._said(path)} is not rolled back, because another program has written to it too; "
             "it may get the job's output since the checkpoint a second time"
         )
         return True
+
+    def _is_spared(self, file: os.stat_result) -> bool:
+        return file.st_ino not in self._never_spared and self._then.is_shared(file.st_ino, file.st_mtime_ns)
 
     def _may_stand_for(self, found: os.stat_result, path: bytes, old: Old) -> bool:
         """Whether what has the name of an inode that is gone can be made as that was. A folder stays so with what others have put into it."""
@@ -297,22 +409,25 @@ class Undoing:
 
     def _restore(self, path: bytes, ino: int) -> None:
         """Make a file's bytes, mode and time as those of an inode were."""
-        old, is_changed = self._then.lengths.get(ino), False
+        old = self._then.lengths.get(ino)
         if old is not None and (found := os.lstat(path)).st_ino == ino and self._spares(path, found):
             return
-        if old is not None:
-            differs = ino in self._then.contents and next(self._differences(path, old), None) is not None
-            is_changed = differs or os.lstat(path).st_size != old.size
-            if is_changed:
-                self._keep_aside(path, path, 0 if differs else old.size)
-                if (found := os.lstat(path)).st_ino == ino and self._spares(path, found):  # the copy has taken time
-                    return
-                self._rewrite(path, old)
-                self._changed.add(path)
+        if old is not None and (start := self._changed_from(path, old)) is not None:
+            self._keep_aside(path, path, start)
+            if (found := os.lstat(path)).st_ino == ino and self._spares(path, found):  # the copy has taken time
+                return
+            self._rewrite(path, old)
+            self._changed.add(path)
         attributes = self._then.attributes.get(ino)
         if attributes is not None and (found := os.lstat(path)).st_uid == os.getuid() and found.st_mtime_ns != attributes.mtime_ns:
             os.utime(path, ns=(found.st_atime_ns, attributes.mtime_ns))
         self._set_mode(path, ino)
+
+    def _changed_from(self, path: bytes, old: Old) -> int | None:
+        """Return the old length of a file that has only grown, 0 if it has changed otherwise, and None if it has its old bytes."""
+        if old.ino in self._then.contents and next(self._differences(path, old), None) is not None:
+            return 0
+        return old.size if os.lstat(path).st_size != old.size else None
 
     def _differences(self, path: bytes, old: Old) -> Iterator[tuple[int, bytes]]:
         """Yield rows of (offset, old bytes) where a file has others, or none."""
@@ -340,8 +455,11 @@ class Undoing:
 
     def _keep_aside(self, path: bytes, called: bytes, start: int = 0) -> None:
         """Copy a file from byte `start` on to where the user finds it."""
-        if os.lstat(path).st_size <= start:
+        found = os.lstat(path)
+        version = found.st_ino, found.st_mtime_ns, found.st_size
+        if self._kept.get(version, found.st_size) <= start:
             return
+        self._kept[version] = start
         if not os.access(path, os.R_OK):
             os.chmod(path, 0o600)
         if not self._aside.keep(path, called, start):

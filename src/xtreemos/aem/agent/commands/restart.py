@@ -25,6 +25,11 @@ def parser() -> options.Parser:
     )
     made.add_argument("id", metavar="ID", help="a checkpoint, as `xos checkpoint` lists it")
     made.add_argument("--node", metavar="NAME", help="restore the job on this node")
+    made.add_argument(
+        "--force",
+        action="store_true",
+        help="also roll back files that other programs have changed since; their present versions are kept",
+    )
     return made
 
 
@@ -35,5 +40,5 @@ def checkpoint_of(text: str) -> str:
 
 async def start(api: JobsApi, args: Namespace, hello: Hello) -> Run | Done:
     """Restore the job; print its id if it is detached."""
-    restored = await api.restore(checkpoint_of(args.id), hello, node=args.node)
+    restored = await api.restore(checkpoint_of(args.id), hello, node=args.node, force=args.force)
     return Done(0, f"{restored.jobs[0]}\n".encode()) if isinstance(restored, Submitted) else restored

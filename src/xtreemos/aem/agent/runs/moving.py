@@ -197,12 +197,12 @@ class Moving:
             lambda error: error.fault != "caller" or error.code in ("EACCES", UsageError.code),  # the user has no files there
         )
 
-    async def restore(self, checkpoint: str, node: str | None, hello: Hello) -> Run | str:
+    async def restore(self, checkpoint: str, node: str | None, hello: Hello, *, force: bool = False) -> Run | str:
         """Restore a checkpoint; return the run of a foreground job, or the id of a detached one."""
         read = await self._ask("checkpoint.read", {"id": check_checkpoint(checkpoint)})
         saved = from_wire(read)
         await self._check_over(saved)
-        spec = await within_standing(self._core.registry, _restarted(saved, checkpoint, node, hello))
+        spec = await within_standing(self._core.registry, _restarted(saved, checkpoint, node, hello, force=force))
         if saved.part is not None:
             if node:
                 raise UsageError(f"checkpoint {checkpoint} is of a parallel job, which takes no --node")
@@ -241,13 +241,14 @@ class Moving:
             )
 
 
-def _restarted(saved: JobSpec, checkpoint: str, node: str | None, hello: Hello) -> JobSpec:
+def _restarted(saved: JobSpec, checkpoint: str, node: str | None, hello: Hello, *, force: bool = False) -> JobSpec:
     """Return the job that goes on from a checkpoint of `saved`. A node that does not know checkpoints would run it from its beginning."""
     saved = holds.outside(saved)
     return msgspec.structs.replace(
         saved,
         job=job_id(os.urandom(8)),
         resume=checkpoint,
+        forced=checkpoint if force else "",
         course=by_itself(saved.course),
         where=saved.where if saved.keep_s is not None or saved.resume else both(saved.where, "checkpoints"),
         node=node,

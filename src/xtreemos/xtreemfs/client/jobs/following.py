@@ -4,7 +4,7 @@ A change waits for its note, and fails if that cannot be written. Each name and 
 programs none. A file that is opened for reading and writing is noted whole, for stores into a mapping of it are told to nobody in time.
 The mtimes that the job's changes produce are recorded too, which tells its writes from those of others (`xtreemfs.authorship`).
 
-Methods of the control socket: `fs.presync {uid}`; `fs.follow {job, followed, moment, open, mapped}`; `fs.undoing {job, pid, bytes}`.
+Methods of the control socket: `fs.presync {uid}`; `fs.follow {job, followed, moment, open, mapped, appended}`; `fs.undoing {job, pid, bytes}`.
 """
 
 from __future__ import annotations
@@ -119,7 +119,9 @@ class Following:
         if isinstance(q, m.Write):
             inode = self._handles.file(q.fh).inode
             if q.write_flags & c.WRITE_CACHE or (
-                segment.covers(inode.ino, place_of(inode, q)) and segment.recording.has_claim(inode.ino)
+                segment.covers(inode.ino, place_of(inode, q))
+                and (q.flags & os.O_APPEND or segment.is_rewritten(inode.ino))
+                and segment.recording.has_claim(inode.ino)
             ):
                 return True
         node = _target(q)
@@ -153,7 +155,7 @@ class Following:
         if makes:
             made = answer.entry if isinstance(answer, m.Created) else answer
             if not made.attr.size or not isinstance(q, m.Create):  # else another node has made it in this moment
-                segment.made(made.nodeid)
+                segment.made(made.nodeid, rewrites=_rewrites(q, deepest))
         return answer
 
     def _is_passed(self, ino: int) -> bool:
@@ -188,13 +190,15 @@ class Following:
             yield
 
     async def _note(self, segment: Segment, q: Any, deepest: Depth) -> None:
+        rewrites = _rewrites(q, deepest)
+
         async def name(name: Name, depth: Depth) -> int:
             ino = await segment.within.named(*name)
-            await segment.note_name(name, ino, min(depth, deepest))
+            await segment.note_name(name, ino, min(depth, deepest), rewrites=rewrites)
             return ino
 
         async def inode(ino: int, depth: Depth) -> None:
-            await segment.note_inode(ino, min(depth, deepest))
+            await segment.note_inode(ino, min(depth, deepest), rewrites=rewrites)
 
         match q:
             case m.Rename():
@@ -206,7 +210,7 @@ class Following:
                 await name((q.nodeid, q.name), Depth.BYTES)
             case m.Link():  # it may be changed by its new name
                 await inode(q.oldnodeid, Depth.NAME)
-                await segment.note_name((q.nodeid, q.name), 0, Depth.NAME)
+                await segment.note_name((q.nodeid, q.name), 0, Depth.NAME, rewrites=rewrites)
             case m.Open():
                 await inode(q.nodeid, Depth.LENGTH if q.flags & (os.O_ACCMODE | os.O_TRUNC) == os.O_WRONLY else Depth.BYTES)
             case m.SetAttr():
@@ -220,7 +224,7 @@ class Following:
                 if not segment.covers(written.ino, offset):
                     await inode(written.ino, Depth.BYTES)
             case _:  # a name is made: the kernel has seen that there is none
-                await segment.note_name((q.nodeid, q.name), 0, Depth.NAME)
+                await segment.note_name((q.nodeid, q.name), 0, Depth.NAME, rewrites=rewrites)
 
     async def _is_dropped(self, job: str, segment: Segment) -> bool:
         """Whether the notes have been removed with the job's last checkpoint: then it is followed no more."""
@@ -243,19 +247,21 @@ class Following:
     async def _follow(self, call: ServerCall) -> None:
         """Note a job's changes in a new segment from now on.
 
-        With `moment` the job stands still, and has these files `open`, rows of (inode, whether for reading too), some of them `mapped`.
+        With `moment` the job stands still, and has these files `open`, rows of (inode, whether for reading too), some `mapped` or only `appended` to.
         They are noted, and all that it has written so far is brought to the disks. If that fails it writes its former segment on.
         """
         job, followed = call.params["job"], msgspec.convert(call.params["followed"], Followed)
         segment = Segment(followed, Within(self._operations, followed.uid))
         if call.params.get("moment"):
-            await _for_checkpoint(self._begin(segment, dict(call.params["open"]), call.params["mapped"]), segment.within)
+            opened = dict(call.params["open"])
+            appended = call.params.get("appended", [ino for ino, whole in opened.items() if not whole])  # release 0.3 does not say
+            await _for_checkpoint(self._begin(segment, opened, call.params["mapped"], appended), segment.within)
         self._roll.put(job, followed)
         self._segments[job] = segment
         self._inherited.discard(job)
         self.sweep()
 
-    async def _begin(self, segment: Segment, opened: dict[int, bool], mapped: list[int]) -> None:
+    async def _begin(self, segment: Segment, opened: dict[int, bool], mapped: list[int], appended: list[int]) -> None:
         for ino in mapped:
             await segment.within.fetch_stored(await segment.within.inode(ino))
         await self._syncing.sync(segment.within)
@@ -263,7 +269,7 @@ class Following:
             inode = await segment.within.inode(ino)
             if inode.data is not None and inode.data.errors > inode.data.told:
                 raise FuseError(inode.data.error)
-            await segment.note_inode(ino, Depth.BYTES if whole else Depth.LENGTH)
+            await segment.note_inode(ino, Depth.BYTES if whole else Depth.LENGTH, rewrites=ino not in appended)
             if not whole:
                 segment.recording.appends_to(ino)
             elif self._is_passed(ino):
@@ -284,6 +290,20 @@ class Following:
 def _target(q: Any) -> int:
     """Return the inode that a request changes, or the folder in which it changes a name."""
     return int(q.nodeid_out if isinstance(q, m.CopyFileRange) else q.nodeid)
+
+
+def _rewrites(q: m.Request, deepest: Depth) -> bool:
+    """Return `Note.rewrites` for a request. A rollback to the last moment (`deepest` is NAME) only undoes what is noted already."""
+    match q:
+        case _ if deepest == Depth.NAME:
+            return False
+        case m.Open() | m.Create():  # the mount sees each write, but no store into a mapping
+            return bool(q.flags & (os.O_TRUNC | os.O_EXCL)) or q.flags & (os.O_ACCMODE | os.O_APPEND) == os.O_RDWR
+        case m.Write():
+            return not q.flags & os.O_APPEND
+        case m.SetAttr():
+            return q.size is not None
+    return True
 
 
 def _may_set_mtime(q: m.Request) -> bool:

@@ -51,6 +51,8 @@ class Segment:
         self._names: set[Name] = set()
         self._depths: dict[int, Depth] = {}
         self._lengths: dict[int, int] = {}
+        self._rewritten: set[Name | int] = set()
+        """Names and inodes that have a note with `Note.rewrites`."""
         self._snapshots: dict[int, ps.SnapshotRow] = {}
         """The newest of each volume, while the job's names are as in it."""
         self._snapshots_left = SEGMENT_SNAPSHOTS_MAX
@@ -70,38 +72,44 @@ class Segment:
         """Whether a file may be written from an offset on without a further note."""
         return self.has(ino, Depth.BYTES) or self._lengths.get(ino, offset + 1) <= offset
 
-    def made(self, ino: int) -> None:
+    def is_rewritten(self, key: Name | int) -> bool:
+        """Tell whether the notes say that the job does more than append to a name or an inode."""
+        return key in self._rewritten
+
+    def made(self, ino: int, *, rewrites: bool) -> None:
         """The job has made an inode: nobody will want it back."""
         self._depths[ino] = Depth.BYTES
+        if rewrites:
+            self._rewritten.add(ino)
 
     def folder_moves(self) -> None:
         """Files may have other paths than in the snapshots so far."""
         self._snapshots.clear()
 
-    async def note_name(self, name: Name, ino: int, depth: Depth) -> None:
+    async def note_name(self, name: Name, ino: int, depth: Depth, *, rewrites: bool) -> None:
         """Note what a name stands for (0: nothing), and so much of that."""
         async with self._turn:
-            if not self.has_name(name) or (ino and not self.has(ino, depth)):
-                await self._note(volume_of(name[0]), await self.within.way_to(*name), ino, depth)
+            if not self.has_name(name) or (ino and not self.has(ino, depth)) or (rewrites and not self.is_rewritten(name)):
+                await self._note(volume_of(name[0]), await self.within.way_to(*name), ino, depth, rewrites=rewrites)
 
-    async def note_inode(self, ino: int, depth: Depth) -> None:
+    async def note_inode(self, ino: int, depth: Depth, *, rewrites: bool) -> None:
         """Note so much of an inode, and the name by which it was found."""
         async with self._turn:
-            if not self.has(ino, depth):
+            if not self.has(ino, depth) or (rewrites and not self.is_rewritten(ino)):
                 name = await self.within.name_of(ino)
                 if name is None and (await self.within.inode(ino)).attr.is_dir:
                     way = (await self.within.way_to(ino, b""))[:-1]
                 else:
                     way = await self.within.way_to(*name) if name is not None else ()
-                await self._note(volume_of(ino), way, ino, depth)
+                await self._note(volume_of(ino), way, ino, depth, rewrites=rewrites)
 
-    async def _note(self, volume: int, way: tuple[Name, ...], ino: int, depth: Depth) -> None:
+    async def _note(self, volume: int, way: tuple[Name, ...], ino: int, depth: Depth, *, rewrites: bool) -> None:
         record = self.within.client.directory.state.volume_by_id(volume)
         if record is None:
             return
         inode = await self.within.inode(ino) if ino else None
         if inode is not None and not inode.attr.nlink:  # open, and removed: CRIU saves it
-            self.made(ino)
+            self.made(ino, rewrites=True)
             return
         is_secret = bool(disks.query_of(record, self.within.client.directory.state))
         old = (
@@ -109,12 +117,14 @@ class Segment:
             if inode is not None
             else None
         )
-        note = Note(record.name, way, old, tracked=True)
+        note = Note(record.name, way, old, tracked=True, rewrites=rewrites)
         if is_secret:
             self._key = self._key or await self.within.attribute(self.followed.notes, sealing.KEY_ATTRIBUTE, sealing.new_key())
             note = sealing.sealed(note, volume, self._key)
         await self._append(note)
         self._remember(way, old)
+        if rewrites:
+            self._rewritten.update(way[-1:], [ino])
 
     def _now_ns(self) -> int:
         return self.within.client.session_of(self.followed.notes).clock.now_ns(0)
@@ -131,7 +141,7 @@ class Segment:
 
     def _remember(self, way: tuple[Name, ...], old: Old | None) -> None:
         if len(self._names) + len(self._depths) > REMEMBERED_MAX:
-            self._names, self._depths, self._lengths = set(), {}, {}
+            self._names, self._depths, self._lengths, self._rewritten = set(), {}, {}, set()
         self._names.update(way[-1:])
         if old is not None:
             self._depths[old.ino] = max(old.depth, self._depths.get(old.ino, Depth.NAME))
