@@ -415,19 +415,24 @@ def test_a_moment_whose_image_was_never_stored_ends_with_the_restart(job):
     assert job.kept("ls moments") == ""
 
 
-def test_a_change_that_cannot_be_noted_is_refused(job):
-    job.does("head -c 300000 /dev/urandom > data; : > empty")
-    moment, then = job.take(), job.files()
+def test_a_full_volume_of_checkpoints_fails_no_change_and_voids_only_the_moments_before_it(job):
+    job.does("head -c 300000 /dev/urandom > data")
+    moment, between = job.take(), job.take()
     job.kept("rm -rf replaced")
     job.node.ask("setquota", name="checkpoints-alice", bytes_max=100_000, files_max=0)
     try:
-        assert "quota" in job.does("rm data 2>&1 || true")
+        job.does("rm data; echo 1 > new")
     finally:
         job.node.ask("setquota", name="checkpoints-alice", bytes_max=0, files_max=0)
-    assert job.files() == then
-    job.does("rm data")
-    job.go_back(moment)
-    assert job.files() == then
+    assert [Moments(job.node.paths).take_gaps() for _look in range(2)] == [{job.name}, set()]
+    later, since = job.take(), job.files()
+    job.drop(between)
+    job.does("echo 2 > new")
+    with pytest.raises(FilesCannotGoBack, match="the volume of checkpoints was full"):
+        job.go_back(moment)
+    job.go_back(later)
+    assert job.files() == since
+    assert job.go_back(moment, force=True)[0].startswith("not all files can be rolled back")
 
 
 @pytest.mark.guard

@@ -264,3 +264,19 @@ def test_a_migrated_or_restored_job_has_exactly_its_own_tmp_and_leaves_that_of_o
     assert run(grid, script).splitlines() == ["new", "new A more", "new A more", "old", "B"]
     copies = "find /var/lib/xtreemos/node/scratch/*/private -mindepth 1 -maxdepth 1"
     until(lambda: grid.out(copies, user=None) == "", "the private copies are deleted")
+
+
+def test_a_full_volume_refuses_a_checkpoint_by_its_sizes_and_fails_no_write_of_the_job(grid):
+    script = r"""
+        head -c 2000000 /dev/zero >data
+        xos sub -- sh -ec 'echo $XOS_JOB >job; until [ -e go ]; do sleep 0.05; done; echo new >data; sleep 1000' >/dev/null
+        job=$(job_of); saved=$(xos checkpoint $job)
+        trap 'xos fs quota checkpoints-alice --bytes none >&2' EXIT; xos fs quota checkpoints-alice --bytes 1M >&2
+        xos checkpoint $job 2>&1 || touch go
+        until xos logs $job 2>&1 | grep -o 'is full'; do sleep 0.2; done; until grep -a new data; do sleep 0.05; done
+        xos kill $job; xos wait $job 2>/dev/null || xos wait $(xos restart --node n2 $saved) 2>&1 || true
+    """
+    said = run(grid, script)
+    assert re.search(
+        r"needs \d+ MiB, and volume checkpoints-alice can spare only 0 MiB.*is full\nnew\n.*--force", said, re.DOTALL
+    ), said

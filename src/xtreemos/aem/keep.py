@@ -19,6 +19,8 @@ GONE_MEANWHILE: Final = "has moved or ended meanwhile"
 """The end of a node's refusal to save or move a job. Agents know it by these words, because it has no code of its own."""
 AGAIN_S: Final = 10.0
 """After a save has failed."""
+BACKOFF_S_MAX: Final = 3600.0
+DOUBLINGS_MAX: Final = 7
 SAY_AFTER: Final = 2
 """Failures in a row: a signal or a short connection is no news."""
 LEAD_S: Final = 5.0
@@ -26,6 +28,11 @@ LEAD_COSTS: Final = 3
 """The last save begins LEAD_S and so many times its expected duration before the time limit, but not in the first half of the job's time."""
 SAVED_BYTES_A_SECOND: Final = 20 << 20
 """The guess for a job that was never saved."""
+
+
+def backoff_s(failures: int, paused_s: float) -> float:
+    """Return how long to leave a job alone after so many failed saves or moves in a row, the last of which froze it for `paused_s`."""
+    return min(paused_s * (1 << min(failures, DOUBLINGS_MAX)), BACKOFF_S_MAX)
 
 
 @dataclass(slots=True)
@@ -39,6 +46,8 @@ class Schedule:
     _saved_s: float = -math.inf
     _failed_s: float = -math.inf
     _failures: int = 0
+    _wasted: int = 0
+    """Those of the failures that came after a freeze."""
 
     def is_last_due(self, now_s: float, memory_bytes: Callable[[], int]) -> bool:
         """Tell whether it is time for the save before the time limit. `memory_bytes` is called only near that limit."""
@@ -51,11 +60,13 @@ class Schedule:
     def saved(self, now_s: float, cost_s: float, every_s: float) -> None:
         """A save has succeeded, and took `cost_s`."""
         self.due_s, self._saved_s, self._cost_s, self._failures = now_s + every_s, now_s, cost_s, 0
+        self._wasted = 0
 
-    def failed(self, now_s: float, every_s: float | None) -> bool:
+    def failed(self, now_s: float, every_s: float | None, paused_s: float = 0.0) -> bool:
         """A save has failed; return whether the user should know."""
-        self.due_s, self._failed_s = now_s + min(every_s or AGAIN_S, AGAIN_S), now_s
         self._failures += 1
+        self._wasted += paused_s > 0
+        self.due_s, self._failed_s = now_s + max(min(every_s or AGAIN_S, AGAIN_S), backoff_s(self._wasted, paused_s)), now_s
         return self._failures >= SAY_AFTER
 
 
@@ -81,6 +92,11 @@ def how_to_go_on(checkpoint: str) -> str:
 def not_saved(job: str, why: str) -> str:
     """Return the warning about a job that runs without new checkpoints."""
     return f"job {job} cannot be saved: {why}. If its node dies, it goes back further"
+
+
+def lost_notes(job: str, volume: str) -> str:
+    """Return the warning about a job whose files can no longer be rolled back."""
+    return f"volume {volume} is full, so the files of job {job} cannot be rolled back to its checkpoints so far; free some space"
 
 
 def saved_again(job: str) -> str:

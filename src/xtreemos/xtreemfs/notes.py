@@ -22,6 +22,8 @@ TAIL_BYTES: Final = 4096
 CHECKPOINT_SNAPSHOTS: Final = "checkpoint-"
 COPIED_BYTES: Final = 8 << 20
 """Old bytes of larger files are left to a snapshot, if one can be made."""
+GAP_ATTRIBUTE: Final = "user.xos.gap"
+"""Marks a file of notes that lacks some, because its volume was full. An attribute needs neither quota nor space on an OSD."""
 
 Name = tuple[int, bytes]
 """The inode of a folder, and a name in it."""

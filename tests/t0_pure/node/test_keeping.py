@@ -85,3 +85,14 @@ def test_notices_that_another_node_has_forged_are_dropped_or_made_harmless(tmp_p
     assert notices.read(tmp_path) == []
     details = JobDetails(notices=(Notice(0.0, "\x1b[2J"),))
     assert "\x1b" not in stat.page(JobStatus(job="jaaaaaaaaaaaa"), details, 0.0)
+
+
+def test_only_failures_that_have_paused_the_job_make_the_next_try_later():
+    schedule, delays = keep.Schedule(due_s=0), []
+    for paused_s in (0, 0, 0, 20, 20, 20, 0, 1000):
+        schedule.failed(0, 600, paused_s)
+        delays.append(schedule.due_s)
+    assert delays == [10, 10, 10, 40, 80, 160, 10, keep.BACKOFF_S_MAX]
+    schedule.saved(0, cost_s=20, every_s=600)
+    schedule.failed(0, 600, 20)
+    assert schedule.due_s == 40

@@ -149,8 +149,9 @@ class Arriving:
     async def _received(self, running: Running, call: ServerCall, about: Image, restoring: asyncio.Event) -> AsyncIterator[Restore]:
         self._saver.check_fit(running, about)
         self._spec_path(running).write_bytes(msgspec.msgpack.encode(about.spec))
-        call.send_event({"type": "ready"})
         async with self._saver.turn(running):
+            self._saver.book_restore(running, about.expected_bytes, about.memory_bytes)
+            call.send_event({"type": "ready"})
             image = await self._receive(running, call)
             restoring.set()
             async with self._saver.restoring(running, image) as restore:

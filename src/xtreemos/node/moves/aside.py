@@ -13,6 +13,8 @@ from collections.abc import Container, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
+from xtreemos.node.moves import expiry
+
 PART_BYTES: Final = 1 << 20
 
 
@@ -41,6 +43,8 @@ class Aside:
             return False
         wanted = b"%b/%b%b" % (*place, b".from-byte-%d" % start if start else b"")
         os.makedirs(os.path.dirname(wanted), exist_ok=True)
+        if place[0] == self._folder and place[0] not in self.folders:
+            os.setxattr(self._folder, expiry.MARK, expiry.UNANNOUNCED)
         free = next(one for one in _numbered(wanted) if not os.path.lexists(one))
         with open(path, "rb") as source, open(free, "xb") as copy:
             source.seek(start)

@@ -39,6 +39,7 @@ FOR_CHECKPOINTS_S: Final = 3600.0
 """The same for checkpoints, as long as the fingerprint stays."""
 SILENT_S: Final = 300.0
 """A capture without progress is given up. Its user can hold the store's lock, and other users' captures and moves wait for it."""
+CLEAN_UP_S: Final = 20.0
 
 Tell = Callable[[str], None]
 
@@ -57,6 +58,8 @@ class _Capture:
     stamp: str = field(default_factory=stamps.stamp)
     """Unlike the fingerprint, this also changes with the owner's rules for captures."""
     listeners: list[Tell] = field(default_factory=list)
+    wanted_by: set[str] = field(default_factory=set)
+    """The attempts that have asked for it while it ran."""
     over: asyncio.Event = field(default_factory=asyncio.Event)
     ended_s: float = math.inf
     digest: str = ""
@@ -80,7 +83,7 @@ class Captures:
         return await threads.locally(self.fingerprint.refresh)
 
     async def run(self) -> None:
-        """Notice updates of the software, and end the captures of users who have no job here any more; for ever."""
+        """Notice updates of the software, and end the captures whose jobs have ended or left; for ever."""
         while True:
             await asyncio.sleep(LOOK_S)
             await self.refresh()
@@ -88,8 +91,8 @@ class Captures:
                 self._end_unwanted()
 
     def _end_unwanted(self) -> None:
-        here = {(one.vo, one.user) for one in self._jobs.live.values() if one.exit is None}
-        for key in self._latest.keys() - here:
+        here = {key for key, one in self._jobs.live.items() if one.exit is None}
+        for key in [key for key, capture in self._latest.items() if capture.wanted_by.isdisjoint(here)]:
             if (task := self._latest[key].task) is not None and not task.done():
                 task.cancel()
                 self._latest.pop(key).over.set()
@@ -110,11 +113,14 @@ class Captures:
         before = self._latest.get(key)
         is_fresh = before is not None and before.fingerprint == now and time.monotonic() - before.ended_s < fresh_s
         is_fresh = is_fresh and before is not None and before.stamp == stamps.stamp()
-        if self.obstacle(running) or is_fresh or (before is not None and not before.over.is_set()):
+        if before is not None and not before.over.is_set():
+            before.wanted_by.add(running.key)
+            return False
+        if self.obstacle(running) or is_fresh:
             return False
         uid, gids = self._jobs.accounts.uid_for(running.user, running.vo), self._jobs.guests.gids(running.user, running.vo)
         whose = Whose(running.user, running.vo, uid, gids, volume_of(running.user))
-        capture = self._latest[key] = _Capture(now)
+        capture = self._latest[key] = _Capture(now, wanted_by={running.key})
         capture.task = self._beside.start(self._run(whose, capture), f"capture for {running.user}")
         return True
 
@@ -195,8 +201,18 @@ class Captures:
         except TimeoutError:
             raise NotCaptured(f"volume {folder.name} is locked, or does not answer") from None
         finally:
-            with contextlib.suppress(ProcessLookupError):  # it has ended
-                process.kill()
+            await _stop(process)
         if process.returncode or not DIGEST.fullmatch(last):
             raise NotCaptured(last if process.returncode == 1 else f"its process ended with {process.returncode}")
         return last
+
+
+async def _stop(process: asyncio.subprocess.Process) -> None:
+    """End `capturing`, if it still runs. It gets some time to remove what it has stored."""
+    try:
+        with contextlib.suppress(ProcessLookupError, TimeoutError):
+            process.terminate()
+            await asyncio.wait_for(process.wait(), CLEAN_UP_S)
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()

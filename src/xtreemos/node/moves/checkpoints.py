@@ -18,6 +18,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import short_name
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation import filescope
+from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.criu import fitness
 from xtreemos.foundation.criu.wire import BadImage
@@ -26,7 +27,7 @@ from xtreemos.node.jobs.hooks import Start
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import CannotRestore, NeverRestored
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves import progress, shelf, software, threads, volume
+from xtreemos.node.moves import expiry, progress, shelf, software, threads, volume
 from xtreemos.node.moves.captures import AGAIN_S, FOR_CHECKPOINTS_S, NotCaptured, Tell
 from xtreemos.node.moves.model import CannotMove, Image
 from xtreemos.node.moves.saving import Saver
@@ -107,6 +108,8 @@ class Checkpoints:
         self._trust = trust
         self._failures: collections.OrderedDict[str, int] = collections.OrderedDict()
         """How often the restore of a detached job has failed here, for the latest FAILING_MAX jobs."""
+        self._swept_s: dict[Path, float] = {}
+        self._beside = Tasks()
 
     async def shelf(self, whose: Whose) -> Shelf:
         """Return where a user's checkpoints are put."""
@@ -161,6 +164,16 @@ class Checkpoints:
             except NotCaptured as error:
                 tell(f"{error.message}; the checkpoint needs a node of the same distribution")
 
+    async def prepare(self, running: Running, spec: JobSpec) -> tuple[Shelf, Image]:
+        """Do all that needs no freeze, in the job's turn. Return where its checkpoint will be, and its description. Raises XosError."""
+        whose = self._saver.whose_job(running)
+        place = await self.shelf(whose)
+        self._sweep_daily(running, whose, place)
+        await self._saver.moments.presync(whose)
+        about = await self._saver.measured(running, spec, is_checkpoint=True)
+        await _blocking(whose, place.check_space, about.expected_bytes)
+        return place, about
+
     async def save(self, running: Running, name: str, *, drop: bool = False) -> tuple[Label, int]:
         """Save a job under a name; it goes on. Returns the label, and how much of its standard input the checkpoint has. Raises XosError."""
         if running.part is not None:
@@ -169,10 +182,9 @@ class Checkpoints:
         spec = replace(spec, drop_connections=drop or spec.drop_connections)
         whose = self._saver.whose_job(running)
         async with self._saver.saving_turn(running, drop=spec.drop_connections):
-            place = await self.shelf(whose)
-            await self._saver.moments.presync(whose)
+            place, about = await self.prepare(running, spec)
             self._jobs.spares.discard(lambda spare: spare.name == running.spare)  # the changes of a next job in it would be noted as this one's
-            async with self._saver.held(running, self._saver.describe(running, spec)) as held:
+            async with self._saver.held(running, about) as held:
                 image = await self._saver.with_originals(held)
                 image = replace(image, moment=await self._saver.moments.take(whose, running.container, held.pids, name=name))
             return await self.store(place, running, name, image), held.stdin
@@ -184,7 +196,7 @@ class Checkpoints:
             id=name, job=running.job, attempt=running.attempt, user=running.user, vo=running.vo, node=self._jobs.node,
             command=short_name([image.spec.command]) or running.name,
             made_at=time.time(), size_bytes=image.size_bytes, moment=image.moment, parts=_parts_in_label(image),
-            software=image.software,
+            software=image.software, memory_bytes=image.memory_bytes,
         )  # fmt: skip
         self._saver.note_moment(running, image.moment)
         before = await _blocking(whose, place.record, name)
@@ -279,6 +291,7 @@ class Checkpoints:
             label = self._verify(found[1], whose)
             if not label.size_bytes and label.id != spec.job:  # its description would simply start, and any node may sign such a label
                 raise NoCheckpoint(f"{label.id} is no checkpoint: its job had not been saved", "see `xos checkpoint`")
+            self._saver.book_restore(running, label.size_bytes, label.memory_bytes)
             image = await _blocking(whose, found[0].get, label, self._saver.folder(running))
             if image.members:
                 _check_same_job(image.spec, spec)
@@ -314,13 +327,36 @@ class Checkpoints:
 
     # -- keeping house ---------------------------------------------------------------------------------------------------
 
+    def _sweep_daily(self, running: Running, whose: Whose, place: Shelf) -> None:
+        """A node can use a volume only while it runs a job of the volume's user, and that job gets the notice."""
+        now_s = time.monotonic()
+        self._swept_s = {folder: at_s for folder, at_s in self._swept_s.items() if now_s - at_s < expiry.DAY_S}
+        if place.folder not in self._swept_s:
+            self._swept_s[place.folder] = now_s
+            self._beside.start(self._sweep(running, whose, place), f"sweep {place.folder}")
+
+    async def _sweep(self, running: Running, whose: Whose, place: Shelf) -> None:
+        try:
+            announced, expired = await _blocking(whose, place.sweep, time.time())
+            if announced:
+                self._jobs.say(running, expiry.notice(place.folder, announced))
+            for name in expired:
+                await self.remove(whose, name)
+                log.info("checkpoint %s of %s has expired", name, whose.user)
+        except XosError as error:
+            log.info("%s is not swept today: %s", place.folder, error)
+
     async def rows(self, whose: Whose) -> list[dict[str, Any]]:
         """Return a user's checkpoints, the oldest first."""
         labels: list[Label] = []
+        ends: dict[str, float] = {}
         for one in await volume.shelves_of(self._jobs.paths, whose):
             folder = await volume.folder_of(self._jobs.paths, one, make=False)
-            labels += await _blocking(whose, Shelf(folder, one).labels) if folder else []
-        return rows_of(sorted(labels, key=lambda label: label.made_at))
+            if folder is not None:
+                labels += (its := await _blocking(whose, Shelf(folder, one).labels))
+                ends |= await _blocking(whose, Shelf(folder, one).expiring, its, time.time())
+        rows = rows_of(sorted(labels, key=lambda label: label.made_at))
+        return [row | {"expires_at": ends[row["id"]]} if row["id"] in ends else row for row in rows]
 
     async def locate(self, whose: Whose, name: str) -> Whose:
         """Return `whose` with the volume that holds a checkpoint; as it is if none does."""

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+from xtreemos.aem import keep
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.fit import fits
@@ -81,6 +82,8 @@ class Handing:
         self._policy: tuple[str, Policy] = ("", Stay())
         self._pauses: dict[str, tuple[float, float]] = {}
         """By VO, the length and the end of the pause."""
+        self._backoffs: dict[str, tuple[int, float]] = {}
+        """By attempt, how many moves have frozen it in vain, and when the next one may be tried."""
         self._clearing = asyncio.Lock()
         self._beside = Tasks()
 
@@ -97,7 +100,7 @@ class Handing:
             await self._measure()
             try:
                 if wishes.is_paused(self._jobs.paths) or self._evicts():
-                    await self.clear()
+                    await self.clear(is_retry=True)
                 elif not self._saver.trouble:
                     await self._balance(time.monotonic())
             except XosError as error:
@@ -111,13 +114,27 @@ class Handing:
         counts = await threads.locally(lambda: {key: runnable(group) for key, group in groups.items()}) if groups else {}
         self._busy = {key: NEW_PART * count + (1 - NEW_PART) * self._busy.get(key, count) for key, count in counts.items()}
         self._since_s = {key: self._since_s.get(key, time.monotonic()) for key in counts}
+        self._backoffs = {key: row for key, row in self._backoffs.items() if key in self._jobs.live}
+
+    def _backs_off(self, running: Running) -> bool:
+        return time.monotonic() < self._backoffs.get(running.key, (0, 0.0))[1]
+
+    async def _move(self, running: Running, node: str | None = None, *, must: bool = True) -> dict[str, Any]:
+        self._saver.take_pause_s(running)
+        try:
+            return await self._leaving.move(running, node, must=must)
+        except XosError:
+            if paused_s := self._saver.take_pause_s(running):
+                failures = self._backoffs.get(running.key, (0, 0.0))[0] + 1
+                self._backoffs[running.key] = failures, time.monotonic() + keep.backoff_s(failures, paused_s)
+            raise
 
     # -- all of them -----------------------------------------------------------------------------------------------------
 
-    async def clear(self, vo: str | None = None) -> list[dict[str, Any]]:
+    async def clear(self, vo: str | None = None, *, is_retry: bool = False) -> list[dict[str, Any]]:
         """Try once to move each job away, or those of one VO. Returns rows `{job, user, node, stays}`: where it is, and why if that is here."""
         async with self._clearing:
-            jobs = [one for one in self._here() if one.attempt != SANDBOX and vo in (None, one.vo)]
+            jobs = [one for one in self._here() if one.attempt != SANDBOX and vo in (None, one.vo) and not (is_retry and self._backs_off(one))]
             return [await self._send_away(one) for one in jobs if _is_here(one)]  # a job may move or end while those before it move
 
     def begin_clearing(self, vo: str) -> asyncio.Task[None]:
@@ -126,7 +143,7 @@ class Handing:
 
     async def _clear_for_ever(self, vo: str) -> None:
         while True:
-            await self.clear(vo)
+            await self.clear(vo, is_retry=True)
             await asyncio.sleep(CLEAR_AGAIN_S)
 
     async def _send_away(self, running: Running) -> dict[str, Any]:
@@ -134,7 +151,7 @@ class Handing:
         try:
             if self._jobs.spec_of(running).named_node == self._jobs.node:
                 return row | {"stays": "its user has asked for this machine"}
-            return row | {"node": (await self._leaving.move(running))["node"]}
+            return row | {"node": (await self._move(running))["node"]}
         except XosError as error:
             if self._evicts():
                 await self._tell_stays(running, error)
@@ -156,6 +173,7 @@ class Handing:
 
     async def _balance(self, now_s: float) -> None:
         settled = [one for one in self._here() if one.attempt != SANDBOX and not one.part and now_s - self._since_s.get(one.key, now_s) >= SETTLED_S]
+        settled = [one for one in settled if not self._backs_off(one)]
         for vo in {one.vo for one in settled}:
             facts = self._jobs.facts(vo)
             own = _site(Candidate(self._jobs.node, "", 0, self._jobs.free, facts=dict(facts)))
@@ -179,7 +197,7 @@ class Handing:
         chosen = self._policy_now().choose(own, work, [_site(one) for one in others])
         if chosen is not None:
             self._since_s[chosen[0].key] = time.monotonic()
-            await self._leaving.move(free[chosen[0].key], chosen[1].node, must=False)
+            await self._move(free[chosen[0].key], chosen[1].node, must=False)
         return chosen is not None
 
     def _work(self, running: Running, spec: JobSpec, others: Iterable[Candidate]) -> Work:

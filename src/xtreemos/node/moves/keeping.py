@@ -53,6 +53,8 @@ class _Kept:
     is_saving: bool = False
     lacks_capture: bool = False
     """Its last checkpoint was made before this node's software was stored."""
+    is_void: bool = False
+    """Its files cannot be rolled back to its last checkpoint."""
 
 
 class Keeping(JobHook):
@@ -80,12 +82,21 @@ class Keeping(JobHook):
         for key in wanted.keys() - self._kept.keys():
             self._beside.start(self._checkpoints.begin_capture(wanted[key]), f"capture for {key}")
         self._kept = {key: self._kept.get(key) or _Kept(self._schedule(one)) for key, one in wanted.items()}
+        self._report_gaps()
         for key, kept in sorted(self._kept.items(), key=lambda row: row[1].schedule.due_s):
             is_captured = kept.lacks_capture and bool(self._saver.captures.stored(wanted[key]).digest)
-            is_due = (kept.schedule.due_s <= now_s or is_captured) and len(self._saving) < AT_ONCE_MAX
+            is_due = (kept.schedule.due_s <= now_s or is_captured or kept.is_void) and len(self._saving) < AT_ONCE_MAX
             if not kept.is_saving and (is_due or self._is_last_due(wanted[key], kept.schedule, now_s)):
                 kept.is_saving = True
                 self._saving.start(self._save(wanted[key], kept), f"save {key}")
+
+    def _report_gaps(self) -> None:
+        """Warn the users of all jobs, with or without `--keep`, whose changes the mount has stopped noting."""
+        groups = self._saver.moments.take_gaps() if self._jobs.live else ()
+        for running in [one for one in self._jobs.live.values() if one.container in groups and one.exit is None]:
+            self._jobs.say(running, keep.lost_notes(running.job, self._saver.whose_job(running).shelf))
+            if running.key in self._kept:
+                self._kept[running.key].is_void = True
 
     def _schedule(self, running: Running) -> keep.Schedule:
         now_s, now_at = time.monotonic(), time.time()
@@ -110,7 +121,8 @@ class Keeping(JobHook):
 
     async def _save(self, running: Running, kept: _Kept) -> None:
         self._beside.start(self._checkpoints.begin_capture(running), f"capture for {running.key}")
-        began_s, kept.lacks_capture = time.monotonic(), False
+        began_s, kept.lacks_capture, kept.is_void = time.monotonic(), False, False
+        self._saver.take_pause_s(running)
         try:
             label, stdin = await self._checkpoints.save(running, running.job)
             kept.lacks_capture = label.software is not None and not label.software.digest
@@ -133,7 +145,7 @@ class Keeping(JobHook):
 
     def _failed(self, running: Running, kept: _Kept, why: str) -> None:
         log.info("%s is not saved: %s", running.key, why)
-        is_news = kept.schedule.failed(time.monotonic(), self._wanted_s(running))
+        is_news = kept.schedule.failed(time.monotonic(), self._wanted_s(running), self._saver.take_pause_s(running))
         if is_news and not kept.trouble and running.exit is None:
             kept.trouble = why
             self._jobs.say(running, keep.not_saved(running.job, why))

@@ -146,7 +146,7 @@ class Leaving:
                 try:
                     await pool.verify(one, spec.where)
                     async with files_at(self._vos[running.vo], running, one):
-                        about = self._saver.describe(running, spec)
+                        about = await self._saver.measured(running, spec, is_checkpoint=False)
                         about = replace(about, software=software or about.software)
                         return await self._move_to(pool, one, running, about, captures=captures)
                 except (RemoteError, Unreachable, NotAttested) as error:

@@ -70,6 +70,10 @@ class Image(msgspec.Struct, frozen=True, kw_only=True):
     roster: Roster | None = None
     ranges: Ranges = DEFAULTS
     software: Software | None = None
+    expected_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """The estimate of `size_bytes` from before the freeze; 0 from releases 0.2 and 0.3."""
+    memory_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """The memory that the job used then; 0 from those releases."""
 
     @property
     def size_bytes(self) -> int:

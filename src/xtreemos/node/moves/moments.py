@@ -24,17 +24,17 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import modules
 from xtreemos.node.jobs.lease import file_operation
 from xtreemos.node.moves import segments, threads
+from xtreemos.node.moves.expiry import REPLACED
 from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
 from xtreemos.node.moves.segments import Done, Task, numbers
 from xtreemos.node.moves.undoing import FilesCannotGoBack
 from xtreemos.node.moves.volume import Whose, acting_as, ask, ask_mount, control_of, folder_of
-from xtreemos.xtreemfs.client.jobs.following import FilesNotKept
+from xtreemos.xtreemfs.client.jobs.following import GAP_SUFFIX, FilesNotKept
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 from xtreemos.xtreemfs.client.jobs.segment import Followed
 from xtreemos.xtreemfs.notes import bytes_name, snapshot_prefix
 
 LINES: Final = "moments"
-ASIDE: Final = "replaced"
 _FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
@@ -125,7 +125,7 @@ class Moments:
             raise FilesCannotGoBack("the notes of what the job has changed since its checkpoint are gone", "run the job anew")
         await self._tell(whose, group, await self._begin(whose, at.line))
         anywhere = frozenset(row["name"] for row in await ask(self._paths, whose, "volumes") if row.get("disks") == "")
-        task = msgspec.structs.replace(_task("undo", whose, folder, at), aside=f"{folder.name}/{ASIDE}/{group}", anywhere=anywhere, force=force)
+        task = msgspec.structs.replace(_task("undo", whose, folder, at), aside=f"{folder.name}/{REPLACED}/{group}", anywhere=anywhere, force=force)
         # Later moments need what is replaced now: the job may be restarted from one of those next.
         async with _program() as program, self._as_job(whose, group, program.pid, whole=moments[-1] > at.number):
             done = await _do(program, task)
@@ -159,8 +159,16 @@ class Moments:
     def forget(self, group: str) -> None:
         """A job does not run here any more."""
         for control in (self._paths.run / "fs").glob("*/mount.sock"):
-            for suffix in (".followed", ".heir"):
+            for suffix in (".followed", ".heir", GAP_SUFFIX):
                 (folder_beside(control) / f"{group}{suffix}").unlink(missing_ok=True)
+
+    def take_gaps(self) -> set[str]:
+        """Return the groups whose changes the mounts have stopped noting since the last call, because a volume was full."""
+        controls = (self._paths.run / "fs").glob("*/mount.sock")
+        found = [path for control in controls for path in folder_beside(control).glob(f"[!.]*{GAP_SUFFIX}")]
+        for path in found:
+            path.unlink(missing_ok=True)
+        return {path.stem for path in found}
 
     def _followed(self, whose: Whose, group: str) -> Followed | None:
         try:

@@ -9,6 +9,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,7 +32,7 @@ from xtreemos.node.jobs import notices, privatetmp, scratch
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.jobs.running import IMAGE_FILE, Running
-from xtreemos.node.moves import originals, progress, software, threads, tmpfiles
+from xtreemos.node.moves import originals, progress, software, space, threads, tmpfiles
 from xtreemos.node.moves.captures import Captures
 from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import CannotMove, Image
@@ -86,6 +87,8 @@ class Saver:
         self.moments = Moments(jobs.paths)
         self.captures = Captures(jobs)
         self._locks = Locks(jobs.paths)
+        self._bookings = space.Bookings(jobs.node)
+        self._paused_s: dict[str, float] = {}
         self._trouble = "it is just starting"
         self._busy: dict[str, asyncio.Event] = {}
         """Attempt -> set when the save, move or restore that is under way has ended."""
@@ -229,6 +232,7 @@ class Saver:
             try:
                 await threads.locally(shutil.rmtree, self.folder(running), ignore_errors=True)  # the job's folder may be gone
             finally:
+                self._bookings.release(self.folder(running))
                 self._busy.pop(running.key).set()
 
     @contextlib.asynccontextmanager
@@ -248,6 +252,37 @@ class Saver:
             machine=replace(machine, os=software.IN_IMAGE) if spec.image or captured else machine,
             software=None if spec.image else captured or self.captures.stored(running),
         )  # fmt: skip
+
+    async def measured(self, running: Running, spec: JobSpec, *, is_checkpoint: bool) -> Image:
+        """Return `describe` with the job's sizes, and book the space to save it for the rest of its `turn`. Raises NoSpaceForJob, CannotMove."""
+        about, folder = self.describe(running, spec), self.folder(running)
+        dumped = await threads.locally(space.memory_in_image, self.pids(running))
+        tmp = await threads.for_user(about.uid, space.tmp_in_image, self._tmp_of(running, about.uid))
+        if tmp > tmpfiles.BYTES_MAX:
+            raise CannotMove(tmpfiles.TOO_LARGE)
+        self._book(running, dumped + tmp, space.DAEMONS_BYTES if is_checkpoint else 0, is_saving=True)
+        output = space.bytes_in(folder.with_name("spool"))
+        return replace(about, expected_bytes=dumped + tmp + output, memory_bytes=min(dumped, self.jobs.usage(running).memory_bytes))
+
+    def book_restore(self, running: Running, disk_bytes: int, memory_bytes: int) -> None:
+        """Book the space to restore a job for the rest of its `turn`. Raises CannotRestore, after which agents try another node."""
+        try:
+            self._book(running, disk_bytes, memory_bytes, is_saving=False)
+        except space.NoSpaceForJob as error:
+            raise CannotRestore(error.message) from error
+
+    def _book(self, running: Running, disk_bytes: int, memory_bytes: int, *, is_saving: bool) -> None:
+        free = int(self.jobs.facts(running.vo)["memory_free"])
+        self._bookings.book(
+            self.folder(running), disk_bytes=disk_bytes, memory_bytes=memory_bytes, free_memory_bytes=free, is_saving=is_saving
+        )
+
+    def take_pause_s(self, running: Running) -> float:
+        """Return how long a job has been frozen to be saved since the last call."""
+        return self._paused_s.pop(running.key, 0.0)
+
+    def _tmp_of(self, running: Running, uid: int) -> Path:
+        return privatetmp.top_of(scratch.disk_of(self.jobs.paths, uid), running.key)
 
     def is_plain(self, running: Running, spec: JobSpec) -> bool:
         """Tell whether a job has no image to go on with. One with `--image mine` has, even while it runs on this node's own files."""
@@ -277,7 +312,7 @@ class Saver:
 
     @contextlib.asynccontextmanager
     async def _held(self, running: Running, about: Image, folder: Path) -> AsyncIterator[Held]:
-        peer = await rpc.connect_unix(self.jobs.paths.jobd_socket)
+        peer, began_s = await rpc.connect_unix(self.jobs.paths.jobd_socket), time.monotonic()
         try:
             call = peer.open("hold", {"job": running.key, "images": str(folder), "uid": about.uid})
             try:
@@ -294,10 +329,12 @@ class Saver:
             yield Held(running, replace(about, members=members, locks=locks, moment=self.moment_of(running)), pids, stdin, call)
         finally:
             peer.close()
+            self._paused_s = {key: paused_s for key, paused_s in self._paused_s.items() if key in self.jobs.live}
+            self._paused_s[running.key] = self.take_pause_s(running) + time.monotonic() - began_s
 
     def _add_files(self, running: Running, uid: int, pids: Sequence[int]) -> tuple[tuple[str, int], ...]:
         """Put the job's /tmp, and the output of a detached one, beside CRIU's images; return all members."""
-        folder, disk = self.folder(running), privatetmp.top_of(scratch.disk_of(self.jobs.paths, uid), running.key)
+        folder, disk = self.folder(running), self._tmp_of(running, uid)
         if any((disk / name).is_dir() and any((disk / name).iterdir()) for name in tmpfiles.PLACES):
             with (folder / TMP_NAME).open("wb") as archive:
                 if why := _copy_tmp("pack", disk, uid, pids, running.started_at, stdout=archive.fileno()):

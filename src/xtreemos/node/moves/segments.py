@@ -24,10 +24,11 @@ from xtreemos.node.moves.aside import Aside
 from xtreemos.node.moves.undoing import FilesCannotGoBack, Undoing
 from xtreemos.xtreemfs import sealing
 from xtreemos.xtreemfs.authorship import CLAIM_NS, Authorship
-from xtreemos.xtreemfs.notes import COPIED_BYTES, Note, Then, line_of, notes_in
+from xtreemos.xtreemfs.notes import COPIED_BYTES, GAP_ATTRIBUTE, Note, Then, line_of, notes_in
 
 MEMORY_BYTES: Final = 4 << 30  # some millions of names
 LOOK_AGAIN_S: Final = 0.2
+GAP: Final = "not all files can be rolled back, because the volume of checkpoints was full when the job changed them"
 
 
 class Task(msgspec.Struct, frozen=True):
@@ -76,14 +77,27 @@ def _notes(line: Path, number: int) -> Iterator[Note]:
         yield from (sealing.opened(note, key) for note in notes_in(file))
 
 
+def _has_gap(line: Path, number: int) -> bool:
+    try:
+        return GAP_ATTRIBUTE in os.listxattr(line / f"{number}.notes")
+    except FileNotFoundError:
+        return False
+
+
 def _undo(task: Task) -> Done:
     """A claim that is still open may be of a mount that lives, and is about to say exactly which changes were the job's."""
     then, end_s = _then(task), time.monotonic() + CLAIM_NS / 10**9
     while then.authorship.claimed_until_ns > time.time_ns() and time.monotonic() < end_s:
         time.sleep(LOOK_AGAIN_S)
         then = _then(task)
+    has_gap = any(_has_gap(Path(task.line), one) for one in numbers(os.listdir(task.line), ".notes") if one >= task.number)
+    if has_gap and not task.force:
+        raise FilesCannotGoBack(
+            GAP, "run the job anew, or accept files that are newer than the job's memory: `xos restart --force`"
+        )
     return Done(
-        lines=Undoing(then, os.fsencode(task.line), Aside(os.fsencode(task.aside), task.anywhere), task.top, force=task.force).run()
+        lines=[GAP] * has_gap
+        + Undoing(then, os.fsencode(task.line), Aside(os.fsencode(task.aside), task.anywhere), task.top, force=task.force).run()
     )
 
 
@@ -136,7 +150,7 @@ def _drop(task: Task) -> Done:
         if not any(note.old is not None and note.old.at >= 0 for note in needed):
             for path in line.glob(f"{number}.*bytes"):
                 path.unlink(missing_ok=True)
-        if not needed and number not in moments:
+        if not needed and number not in moments and not (then is not None and _has_gap(line, number)):
             if then is not None:
                 _keep_records(notes, line / f"{max(one for one in moments if one < number)}.notes")
             (line / f"{number}.notes").unlink(missing_ok=True)

@@ -177,7 +177,7 @@ class MoveService(JobHook, Component):
         return checkpoints.row_of(label) | {"usual_s": await self.keeping.usual_s(running.vo, time.monotonic() - began_s)}
 
     async def listing(self, call: ServerCall) -> Any:
-        """`checkpoint.list` of a user: their checkpoints, the oldest first: rows `{id, job, command, node, made_at, bytes, incomplete?}`."""
+        """`checkpoint.list` of a user: their checkpoints, the oldest first: rows `{id, job, command, node, made_at, bytes, incomplete?, expires_at?}`."""
         return await self.checkpoints.rows(self._whose(call))
 
     async def read(self, call: ServerCall) -> Any:

@@ -4,6 +4,7 @@
     user.xos.key   the key, which is used once
     user.xos.label the `Label`, signed by the node that has saved the job; it has the SHA-256 of what was encrypted
     user.xos.image the digest of the software image that it needs, if any: see `images.pins`
+    user.xos.expiry see `expiry`
 
 Attributes lie with the names, on core nodes. So the owners of the disks that hold the file cannot read it, and its user can. Its user can change it, too:
 only what a trusted node has signed is given to CRIU.
@@ -27,7 +28,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from xtreemos.errors import NotFound
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.images import pins
-from xtreemos.node.moves import members
+from xtreemos.node.moves import expiry, members, space
 from xtreemos.node.moves.model import Image, Software, read_image
 from xtreemos.node.moves.volume import Whose, acting_as
 from xtreemos.vo.statement import Statement, read_statement
@@ -36,6 +37,7 @@ DOMAIN = b"xos-checkpoint-v1|"
 SUFFIX = ".image"
 KEY, LABEL = "user.xos.key", "user.xos.label"
 KEY_BYTES = 32
+PIECES_A_CHECK = 16
 LABEL_BYTES_MAX = 64 * 1024
 HEAD_BYTES_MAX = 16 << 20
 
@@ -49,7 +51,7 @@ class NoCheckpoint(NotFound):
 class Label(msgspec.Struct, frozen=True, kw_only=True):
     """What is signed of a checkpoint. `made_at`: seconds since 1970. `size_bytes` 0: it has only the moment of the files in which its job began.
 
-    `parts`: the numbers of all that were saved together, of a parallel job. `software`: as in its `Image`.
+    `parts`: the numbers of all that were saved together, of a parallel job. `software`, `memory_bytes`: as in its `Image`.
     """
 
     id: str
@@ -65,6 +67,7 @@ class Label(msgspec.Struct, frozen=True, kw_only=True):
     sha256: bytes = b""
     parts: tuple[int, ...] = ()
     software: Software | None = None
+    memory_bytes: int = 0
 
 
 def part_name(checkpoint: str, index: int) -> str:
@@ -96,18 +99,18 @@ class Shelf:
     """One user's checkpoints in `folder`. OSError is the file system's own word."""
 
     def __init__(self, folder: Path, whose: Whose) -> None:
-        self._folder = folder
+        self.folder = folder
         self._whose = whose
 
     def put(self, label: Label, image: Image, files: Path, sign: Callable[[bytes], bytes]) -> None:
         """Store an image whose members are in `files`, in the place of one of the same id. It is there whole and on the disks, or not at all."""
-        fresh, key, digest = self._folder / f".{label.id}.new", os.urandom(KEY_BYTES), hashlib.sha256()
+        fresh, key, digest = self.folder / f".{label.id}.new", os.urandom(KEY_BYTES), hashlib.sha256()
         head, cipher = msgspec.msgpack.encode(image), _cipher(key).encryptor()
         with acting_as(self._whose):
             fresh.unlink(missing_ok=True)
             file = open(fresh, "xb", opener=lambda path, flags: os.open(path, flags, 0o600))  # noqa: SIM115  # closed below
         try:
-            for piece in itertools.chain([len(head).to_bytes(4, "big") + head], members.pieces(files, image)):
+            for piece in itertools.chain([len(head).to_bytes(4, "big") + head], self._while_space_lasts(files, image)):
                 digest.update(piece)
                 with acting_as(self._whose):
                     file.write(cipher.update(piece))
@@ -116,6 +119,7 @@ class Shelf:
                 file.flush()
                 os.setxattr(file.fileno(), KEY, key)
                 os.setxattr(file.fileno(), LABEL, record)
+                os.setxattr(file.fileno(), expiry.MARK, expiry.UNANNOUNCED)
                 if needed := image.spec.image or image.software:
                     pins.pin(file.fileno(), needed.digest)
                 os.fsync(file.fileno())
@@ -126,11 +130,43 @@ class Shelf:
                 fresh.unlink(missing_ok=True)
                 file.close()
 
+    def check_space(self, size_bytes: int) -> None:
+        """Raise NoSpaceForJob if the volume's quota or its disks cannot take so much."""
+        with acting_as(self._whose):
+            found = os.statvfs(self.folder)
+        if found.f_blocks:  # else its server has not heard of any disk yet
+            hint = "remove old checkpoints, or see `xos fs quota` and `xos fs osds`"
+            space.check(size_bytes, found.f_bavail * found.f_frsize, f"volume {self.folder.name}", hint)
+
+    def _while_space_lasts(self, files: Path, image: Image) -> Iterator[bytes]:
+        """Yield the pieces of an image. Other checkpoints may be written meanwhile, and a replica may share the disk with `files`."""
+        left, margin_bytes = image.size_bytes, space.free_on(files.parent.parent) // space.MARGIN_PART
+        for number, piece in enumerate(members.pieces(files, image)):
+            if not number % PIECES_A_CHECK:
+                self.check_space(left)
+            if space.free_on(files) < margin_bytes:
+                raise space.NoSpaceForJob(f"the node's disk cannot hold both its image of {image.size_bytes >> 20} MiB and a replica")
+            left -= len(piece)
+            yield piece
+
+    def sweep(self, now_at: float) -> tuple[list[str], list[str]]:
+        """Return the paths that have got their notice of expiry just now, and the checkpoints that are to be removed."""
+        images = {self._path(name).name: name for name in self.names() if name == checkpoint_of(name)}
+        with acting_as(self._whose):
+            found = expiry.sweep(self.folder, list(images), now_at)
+        return found.announced, [images[path] for path in found.expired if path in images]
+
+    def expiring(self, labels: list[Label], now_at: float) -> dict[str, float]:
+        """Return from when on those of these checkpoints that have a notice may be deleted."""
+        old = [label.id for label in labels if now_at - label.made_at >= expiry.UNUSED_DAYS * expiry.DAY_S]
+        with acting_as(self._whose):
+            return {name: at for name in old if (at := expiry.expires_at(self.folder, self._path(name).name))}
+
     def _path(self, name: str) -> Path:
-        return self._folder / f"{name}{SUFFIX}"
+        return self.folder / f"{name}{SUFFIX}"
 
     def _sync(self) -> None:
-        folder = os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY)
+        folder = os.open(self.folder, os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(folder)
         finally:
@@ -149,7 +185,7 @@ class Shelf:
     def names(self) -> list[str]:
         """Return those of all images."""
         with acting_as(self._whose):
-            return [name.removesuffix(SUFFIX) for name in os.listdir(self._folder) if name.endswith(SUFFIX)]
+            return [name.removesuffix(SUFFIX) for name in os.listdir(self.folder) if name.endswith(SUFFIX)]
 
     def labels(self) -> list[Label]:
         """Return what the checkpoints say of themselves, the oldest first. Files that are none are left out."""
@@ -186,6 +222,8 @@ class Shelf:
                 unpacker.put(piece)
         if digest.digest() != label.sha256:
             raise BadImage(f"checkpoint {label.id} is damaged")
+        with acting_as(self._whose):
+            os.utime(self._path(label.id), follow_symlinks=False)  # it expires by the time of its last use
         return image
 
     @contextlib.contextmanager

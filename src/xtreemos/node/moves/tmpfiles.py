@@ -18,6 +18,7 @@ from typing import Any
 
 PLACES = {"tmp": "/tmp", "var-tmp": "/var/tmp"}  # noqa: S108  # folders of the disk, and where programs see them
 BYTES_MAX = 1 << 30
+TOO_LARGE = f"has more than {BYTES_MAX >> 30} GiB in /tmp"
 CPU_S_MAX = 600
 OWN = "XTREEMOS.own"
 """Nodes of releases 0.2 and 0.3 merge the archive into the shared /tmp, where only members with this header replace a file."""
@@ -44,7 +45,7 @@ def pack(since_at: float, open_files: set[str]) -> None:
             except (FileNotFoundError, PermissionError):
                 continue  # another program has just removed it, or nobody can read it
             if (left := left - member.size) < 0:
-                sys.exit(f"has more than {BYTES_MAX >> 30} GiB in /tmp")
+                sys.exit(TOO_LARGE)
             member.pax_headers = {OWN: OPEN} if shown(name) in open_files else {OWN: "1"} if status.st_ctime >= since_at else {}
             archive.addfile(member, file)
             if file is not None:

@@ -64,10 +64,9 @@ class PartSaving:
         if self._part.is_late:
             raise CannotMove("was added to the job", "end it first")
         async with saver.saving_turn(running, drop=False):
-            place = await self._checkpoints.shelf(self._whose)
-            await saver.moments.presync(self._whose)
+            place, about = await self._checkpoints.prepare(running, saver.jobs.spec_of(running))
             await self._step(type="ready")
-            async with saver.held(running, saver.describe(running, saver.jobs.spec_of(running))) as held:
+            async with saver.held(running, about) as held:
                 image = await self._with_moment(held)
             return await self._checkpoints.store(place, running, part_name(self._name, self._part.index), image)
 

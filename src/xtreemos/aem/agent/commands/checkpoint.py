@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from xtreemos.aem import options
 from xtreemos.aem.agent.commands import listings
 from xtreemos.errors import UsageError
+from xtreemos.foundation.clocks import moment
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -51,6 +52,10 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
         for name in (one["id"] for one in found if one.get("incomplete")):
             remedy = f"unless it is still being written: xos checkpoint --remove {name}"
             await call.warn(f"checkpoint {name} is incomplete and cannot be restored; {remedy}")
+        for one in (one for one in found if "expires_at" in one):
+            await call.warn(
+                f"checkpoint {one['id']} expires on {moment(one['expires_at'])}, unless you restore it or touch its file"
+            )
         complete = [one for one in found if not one.get("incomplete")]
         await (call.write_json(found) if args.json else call.write(listings.checkpoints_table(complete)))
     return 0

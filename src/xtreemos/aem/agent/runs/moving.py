@@ -59,6 +59,7 @@ class Checkpoint(TypedDict):
     made_at: float
     bytes: int
     incomplete: NotRequired[bool]
+    expires_at: NotRequired[float]
 
 
 async def wait_end(pool: NodePool, job: str, node: str, *, lost_after_s: float, warn: Warn) -> ExitRecord:

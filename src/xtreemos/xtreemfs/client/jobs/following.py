@@ -1,6 +1,7 @@
 """Before a job that has a checkpoint changes a name or a file, what was there is noted on other machines (see `xtreemfs.notes`).
 
-A change waits for its note, and fails if that cannot be written. Each name and file costs one note from a checkpoint to the next, and other
+A change waits for its note. If the volume of the notes is full, they are marked as incomplete, and the change goes ahead.
+Each name and file costs one note from a checkpoint to the next, and other
 programs none. A file that is opened for reading and writing is noted whole, for stores into a mapping of it are told to nobody in time.
 The mtimes that the job's changes produce are recorded too, which tells its writes from those of others (`xtreemfs.authorship`).
 
@@ -28,7 +29,7 @@ from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.jobs.roll import Roll, job_of
 from xtreemos.xtreemfs.client.jobs.segment import Followed, Segment
 from xtreemos.xtreemfs.client.jobs.syncing import Syncing, unless_stalled
-from xtreemos.xtreemfs.client.jobs.within import Within
+from xtreemos.xtreemfs.client.jobs.within import FULL, Within
 from xtreemos.xtreemfs.client.operations.files import locked_by, place_of
 from xtreemos.xtreemfs.client.operations.names import EXCHANGE
 from xtreemos.xtreemfs.client.operations.table import Operations
@@ -43,6 +44,7 @@ log = logging.getLogger(__name__)
 MAKING: Final = ("create", "mkdir", "mknod", "symlink")
 OTHERS: Final = ("link", "unlink", "rmdir", "rename", "open", "setattr", "write", "fallocate", "copy_file_range")
 THREADS_MAX: Final = 4096
+GAP_SUFFIX: Final = ".gap"
 
 
 class FilesNotKept(XosError):
@@ -59,6 +61,8 @@ class Following:
         self._operations, self._client, self._handles = operations, operations.client, operations.handles
         self._roll = Roll(folder, ".followed", Followed)
         self._segments: dict[str, Segment] = {}
+        self._gaps = Roll(folder, GAP_SUFFIX, bool)
+        """Jobs whose notes have become incomplete, until xosd has told their users."""
         self._syncing = Syncing()
         self._uids: set[int] = set()
         self._undoing: dict[int, tuple[str, Depth]] = {}
@@ -78,6 +82,7 @@ class Following:
     def sweep(self) -> None:
         """Follow those that are on the roll, and no others."""
         self._roll.sweep()
+        self._gaps.sweep()
         kept = {job: one for job, one in self._segments.items() if one.followed is self._roll.entries.get(job)}
         self._segments = {
             job: kept.get(job) or Segment(one, Within(self._operations, one.uid)) for job, one in self._roll.entries.items()
@@ -98,7 +103,7 @@ class Following:
                 return handler(q)
             job, deepest = self._undoing.get(q.pid) or (self._job_of(q), Depth.BYTES)
             segment = self._segments.get(job)
-            if segment is None or segment.followed.uid != q.uid or self._is_plain(segment, q):
+            if segment is None or segment.has_gap or segment.followed.uid != q.uid or self._is_plain(segment, q):
                 return handler(q)
             return self._noted(job, segment, q, deepest, handler, makes=makes)
 
@@ -138,7 +143,11 @@ class Following:
                 if (isinstance(q, m.Write) or _may_set_mtime(q)) and not segment.recording.has_claim(_target(q)):
                     await segment.recording.claim(_target(q))
         except FuseError as error:
-            if not await self._is_dropped(job, segment):
+            if error.errno in FULL and q.pid not in self._undoing:
+                with self._waiting(q):
+                    await segment.give_up()
+                self._gaps.put(job, entry=True)
+            elif not await self._is_dropped(job, segment):
                 log.warning("a change of job %s is refused, for what was there cannot be noted: %r", job, error)
                 raise
         inode = await segment.within.inode(_target(q)) if _may_set_mtime(q) else None

@@ -19,7 +19,7 @@ from xtreemos.xtreemfs.client.jobs.within import Within
 from xtreemos.xtreemfs.client.session.connection import NONE
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import volume_of
-from xtreemos.xtreemfs.notes import COPIED_BYTES, TAIL_BYTES, Depth, Name, Note, Old, line_of, snapshot_prefix
+from xtreemos.xtreemfs.notes import COPIED_BYTES, GAP_ATTRIBUTE, TAIL_BYTES, Depth, Name, Note, Old, line_of, snapshot_prefix
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +58,7 @@ class Segment:
         self._snapshots_left = SEGMENT_SNAPSHOTS_MAX
         self._turn = asyncio.Lock()
         self._key = b""
+        self.has_gap = False
         self.recording = Recording(self._record, self._now_ns, within.client.start)
 
     def has_name(self, name: Name) -> bool:
@@ -81,6 +82,12 @@ class Segment:
         self._depths[ino] = Depth.BYTES
         if rewrites:
             self._rewritten.add(ino)
+
+    async def give_up(self) -> None:
+        """Durably mark the notes as incomplete. The job's further changes need none then."""
+        await self.within.attribute(self.followed.notes, GAP_ATTRIBUTE.encode(), b"1")
+        await self.within.client.session_of(self.followed.notes).outbox.settled()
+        self.has_gap = True
 
     def folder_moves(self) -> None:
         """Files may have other paths than in the snapshots so far."""

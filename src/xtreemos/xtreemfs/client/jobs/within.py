@@ -17,6 +17,7 @@ from xtreemos.xtreemfs.model import Level, make_ino, volume_of
 from xtreemos.xtreemfs.notes import Name
 
 PAGE_NAMES: Final = 512
+FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
 class Within:
@@ -189,11 +190,11 @@ class Within:
         return at
 
     async def keep(self, inode: Inode, errors: int) -> None:
-        """Bring what was appended to the disks. EIO: bytes were lost since `FileData.errors` was `errors`."""
+        """Bring what was appended to the disks. EIO or FULL: bytes were lost since `FileData.errors` was `errors`."""
         data = self.client.data_of(inode)
         await data.sync()
         self.client.updates.later(inode)  # if we die before, the OSDs tell its length
         if inode.kernel.lookups:
             await self.client.recall.invalidate(inode.ino, Level.NONE, (), again=False)
         if data.errors != errors:
-            raise FuseError(errno.EIO)
+            raise FuseError(data.error if data.error in FULL else errno.EIO)

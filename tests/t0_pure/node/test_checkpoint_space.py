@@ -1,0 +1,74 @@
+"""Saved jobs and captures leave space for others, and old checkpoints expire only after a notice."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+from types import SimpleNamespace
+
+import pytest
+
+from xtreemos.node.moves import expiry, space
+from xtreemos.node.moves.capturing import SparingStore
+
+MIB = 1 << 20
+
+
+def test_concurrent_restores_cannot_book_the_same_space(tmp_path, monkeypatch):
+    monkeypatch.setattr(space, "free_on", lambda *_args, **_how: 1000 * MIB)
+    bookings = space.Bookings("n1")
+
+    def book(name, disk, memory):
+        bookings.book(
+            tmp_path / name, disk_bytes=disk * MIB, memory_bytes=memory * MIB, free_memory_bytes=500 * MIB, is_saving=False
+        )
+
+    book("a", 600, 300)
+    with pytest.raises(space.NoSpaceForJob, match="needs 400 MiB, and the disk of node n1 can spare only 360 MiB"):
+        book("b", 400, 0)
+    with pytest.raises(space.NoSpaceForJob, match="needs 300 MiB of memory, and node n1 has only 200 MiB free"):
+        book("b", 1, 300)
+    bookings.release(tmp_path / "a")
+    book("b", 900, 500)
+
+
+def test_a_small_job_can_leave_a_node_that_takes_no_job(tmp_path, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(total=1000 * MIB, free=80 * MIB))
+    assert (space.free_on(tmp_path), space.free_on(tmp_path, is_saving=True)) == (0, 10 * MIB)
+
+
+def test_the_estimate_counts_the_memory_of_each_process():
+    held = b"x" * (32 * MIB)
+    assert space.memory_in_image([os.getpid()] * 3) >= 3 * len(held)
+
+
+def test_a_capture_stops_before_the_volume_is_full_and_removes_its_packs(tmp_path, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(free=4 * MIB))
+    store = SparingStore(tmp_path)
+    store.put_pack(bytes(32), bytes(2 * MIB))
+    with pytest.raises(OSError, match="more than the 3 MiB") as raised, store.importing("mine", lambda: None):
+        store.put_pack(b"1" * 32, bytes(2 * MIB))
+    assert (raised.value.errno, os.listdir(tmp_path / "packs")) == (errno.ENOSPC, [])
+
+
+def test_only_marked_files_expire_and_only_after_a_notice_that_a_use_withdraws(tmp_path):
+    images = ["old.image", "used.image", "released.image"]
+    for name in (*images, "replaced/job.1/file", "replaced/released.1/file", "outside/file"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    (tmp_path / "replaced/link").symlink_to("../outside")
+    for name in (marked := ["old.image", "used.image", "replaced/job.1"]) + ["outside"]:
+        os.setxattr(tmp_path / name, expiry.MARK, expiry.UNANNOUNCED)
+    began_at = int(tmp_path.stat().st_mtime)
+
+    def day(number):
+        return began_at + number * expiry.DAY_S
+
+    assert expiry.sweep(tmp_path, images, day(89)) == expiry.Sweep()
+    assert expiry.sweep(tmp_path, images, day(400)) == expiry.Sweep(announced=marked)
+    os.utime(tmp_path / "used.image", (day(401), day(401)))
+    assert [expiry.expires_at(tmp_path, name) for name in images] == [day(414), None, None]
+    assert expiry.sweep(tmp_path, images, day(413)) == expiry.Sweep()
+    assert expiry.sweep(tmp_path, images, day(500)) == expiry.Sweep(["used.image"], ["old.image", "replaced/job.1"])
+    assert sorted(path.parent.name for path in tmp_path.glob("replaced/*/file")) == ["link", "released.1"]
