@@ -68,7 +68,7 @@ install -Dm 644 packaging/needrestart.conf "$root/etc/needrestart/conf.d/xtreemo
 echo /etc/needrestart/conf.d/xtreemos.conf >"$root/DEBIAN/conffiles"
 cp README.md "$root/usr/share/doc/xtreemos/"
 cp LICENSE "$root/usr/share/doc/xtreemos/copyright"
-install -m 755 packaging/{postinst,prerm,postrm} "$root/DEBIAN/"
+install -m 755 packaging/{preinst,postinst,prerm,postrm} "$root/DEBIAN/"
 sed "s/@VERSION@/$version/; s/@ARCHITECTURE@/$architecture/" packaging/control >"$root/DEBIAN/control"
 echo "Installed-Size: $(du -sk "$root" | cut -f1)" >>"$root/DEBIAN/control"
 rm -f build/xtreemos_*_"$architecture".deb

@@ -96,6 +96,10 @@ install_python() {
 compile() { # compile SOURCE TARGET: static, since it starts faster and runs in any container and mount namespace
 	[ "$2" -nt "$1" ] && [ -z "$(find src/xtreemos/native \( -name '*.h' -o -name 'part*.c' \) -newer "$2")" ] && return
 	gcc -O2 -s -Wall -Wextra -Werror -static "$1" -o "$2.new" || gcc -O2 -s -Wall -Wextra -Werror "$1" -o "$2.new" || die "cannot compile $1"
+	case $2 in */init | */part*) # checkpoints of releases 0.2 and 0.3 need the build that their jobs ran
+		local kept=build/bin/earlier/${2##*/}
+		[ ! -e "$2" ] || [ -e "$kept" ] || cmp -s "$2" "$2.new" || install -D -m 644 "$2" "$kept" ;;
+	esac
 	mv -f "$2.new" "$2" # by rename: the old program may be running
 }
 build_native() {

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
+
 from kits.grid import Grid
+from xtreemos.foundation.jobd.launch import init_path
 
 PRELUDE = r"""
 set -e
@@ -14,3 +18,20 @@ job_of() { until [ -s job ]; do sleep 0.05; done; cat job; }  # the program writ
 def run(grid: Grid, script: str, **how) -> str:
     """Run a script that must succeed in each of its commands; return what it printed."""
     return grid.out(PRELUDE + script, timeout_s=100, **how)
+
+
+@contextlib.contextmanager
+def rebuilt(grid: Grid, node: str, *, keeps_earlier: bool = False) -> Iterator[None]:
+    """Give init and `part` other build IDs on one node, as an upgrade does."""
+    script = rf"""
+        set -e; new=$(mktemp -dp /run); cp -a {init_path().parent}/. $new; cd $new; rm -rf earlier
+        {"mkdir earlier; cp init part earlier; cp part earlier/init.wrong" * keeps_earlier}
+        LC_ALL=C sed -i 's/\(\x14\x00\x00\x00\x03\x00\x00\x00GNU\x00\)../\1xx/' init part
+        cmp -s init {init_path()} && exit 1
+        mount --bind $new {init_path().parent}
+    """
+    grid.out(script, user=None, node=node)
+    try:
+        yield
+    finally:
+        grid.out(f"umount --lazy {init_path().parent}", user=None, node=node)

@@ -51,6 +51,7 @@ class Vo:
             self.runtime.nodes.clear()
             self.runtime.nodes.update({node.name: node for node in asyncio.run(self.world.registry.public_nodes.all())})
             for key, entry in self.world.pub.items.items():
+                self.runtime.public[key] = entry.value
                 if is_revocation(key):
                     self.runtime.revoked.apply(key, Revocation.from_bytes(entry.value))
 
@@ -70,8 +71,8 @@ class Vo:
         """Another certificate for a name, as its machine gets one at a renewal, and as root of a core node can make one."""
         return asyncio.run(self._client(Caller("node", vo=self.world.vo, name=node)).renew_node(node))
 
-    def remove(self, node):
-        asyncio.run(self.world.cda.call("remove_node", ROOT, {"node": node}))
+    def remove(self, node, **how):
+        asyncio.run(self.world.cda.call("remove_node", ROOT, {"node": node, **how}))
         self._follow()
 
 
@@ -198,7 +199,7 @@ def test_a_label_by_a_revoked_key_is_refused_also_after_the_revocation_is_forgot
     stolen = n1.demo.join("n3", owner)
     n1.wish(word)
     assert n1.verify(stolen) == "n3"
-    n1.demo.remove("n3")
+    n1.demo.remove("n3", compromised=True)
     with pytest.raises(BadImage, match="node n3, which has left VO demo"):
         n1.verify(stolen)
     fresh = n1.demo.join("n3", owner)
@@ -207,6 +208,33 @@ def test_a_label_by_a_revoked_key_is_refused_also_after_the_revocation_is_forgot
     with pytest.raises(BadImage, match="node n3, which has left VO demo"):
         n1.verify(stolen)
     assert n1.verify(fresh) == "n3"
+
+
+@pytest.mark.parametrize("word", ["all", "n3"])
+def test_the_labels_of_a_node_that_joined_again_or_was_removed_count_until_it_is_called_compromised(n1, word):
+    owner = ed25519.Ed25519PrivateKey.generate()
+    first = n1.demo.join("n3", owner)
+    n1.wish(word)
+    second = n1.demo.join("n3", owner)
+    assert n1.verify(first) == "n3"
+    n1.demo.remove("n3")
+    assert [n1.verify(first), n1.verify(second)] == ["n3", "n3"]
+    n1.demo.remove("n3", compromised=True)
+    third = n1.demo.join("n3", owner)
+    n1.demo.remove("n3")
+    assert n1.verify(third) == "n3"
+    for stolen in (first, second):
+        with pytest.raises(BadImage, match="as compromised"):
+            n1.verify(stolen)
+
+
+def test_trust_in_a_name_does_not_extend_to_the_machine_that_had_it_before(n1):
+    stranger = n1.demo.join("n3")
+    n1.demo.remove("n3")
+    n1.demo.join("n3")
+    n1.wish("n3")
+    with pytest.raises(NotTrusted, match="former node n3"):
+        n1.verify(stranger)
 
 
 def test_a_name_that_no_machine_has_yet_means_the_first_to_join(n1):

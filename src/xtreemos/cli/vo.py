@@ -500,11 +500,15 @@ def resource_remove(
     node: Annotated[str, typer.Argument(metavar="NODE", help="The node to remove.")],
     force: Annotated[bool, typer.Option("--force", help="Also a core node that the grid needs, as another one does not answer.")] = False,
     vo: Vo = None,
+    compromised: Annotated[bool, typer.Option("--compromised", help="Its keys may be stolen: refuse its checkpoints, too. This also works after its removal.")] = False,
 ) -> None:
     """Take a machine out of the VO (administrators)."""
-    answer = _cda("remove_node", {"node": node, "force": True} if force else {"node": node}, vo)  # earlier core nodes do not know `force`
+    given = {name: True for name, value in (("force", force), ("compromised", compromised)) if value}  # earlier core nodes know neither
+    answer = _cda("remove_node", {"node": node, **given}, vo)
     volumes = answer.get("volumes")  # a core node of an earlier version does not tell
     print(f"{node} is no longer a resource of the VO")
+    if not compromised:
+        print("if its keys may be stolen, repeat this with --compromised, so that its checkpoints are refused", file=sys.stderr)
     if answer.get("core"):
         print("it was a core node: give its place to another machine, or to itself with a new disk, by: xos vo resource invite --core")
     if volumes:

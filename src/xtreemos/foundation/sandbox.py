@@ -23,7 +23,7 @@ import msgspec
 
 from xtreemos.errors import UsageError
 from xtreemos.foundation.gpus import Device
-from xtreemos.foundation.jobd.model import FDS_FROM, FIFO_NAME, PARK_NAME
+from xtreemos.foundation.jobd.model import FDS_FROM, FIFO_NAME, PARK_NAME, SOFTWARE
 from xtreemos.foundation.resolver import ResolverFile, find_resolver
 from xtreemos.foundation.seccomp import seccomp_profile
 from xtreemos.foundation.words import bytes_of
@@ -53,8 +53,6 @@ SYSTEM = (
     "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/opt", "/nix", "/gnu", "/snap",
     "/var/lib", "/var/cache",
 )  # fmt: skip
-SOFTWARE = ("/usr", "/opt", "/nix", "/gnu")
-"""Shown with all that is mounted below, as a site's programs may have a disk of their own. Not /var/lib: container engines mount their guests' files there."""
 RUN_LINKS = (("/var/run", "/run"), ("/var/lock", "/run/lock"))
 
 RLIMITS = {

@@ -19,7 +19,7 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.foundation.attested import Attested, checked
 from xtreemos.names import check_node
-from xtreemos.vo import pop, sites
+from xtreemos.vo import former, pop, sites
 from xtreemos.vo.credentials import check_proofs
 from xtreemos.vo.desk import Desk, Method, add_node_issue, kinds
 from xtreemos.vo.errors import AlreadyThere, BadCredential, BadToken, NoSuchMember, NotAllowed, Replayed, Revoked
@@ -87,9 +87,10 @@ class NodeParams(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class RemoveParams(NodeParams, forbid_unknown_fields=True):
-    """`force`: also a core node that the grid needs."""
+    """`force`: also a core node that the grid needs. `compromised`: its checkpoints become void, even if it has left already."""
 
     force: bool = False
+    compromised: bool = False
 
 
 class AttestParams(NodeParams, forbid_unknown_fields=True):
@@ -178,10 +179,19 @@ class Machines:
             issues=(issue,),
             attested=msgspec.structs.replace(token.record.attested or before, cluster=before.cluster),
         )
+        if held:
+            await self._note_leaving(held.record)
         await self._enter(node, held)
         credentials = desk.issuer.issue_node(node, params.keys, serial=serial, now=now)
         await self.publish(node.name, params.keys.ssh)
         return {"credentials": credentials.to_bytes(), "document": desk.keys.secrets.document, "core": node.core, "extra": extra}
+
+    async def _note_leaving(self, node: Node) -> None:
+        await self.desk.registry.former_nodes.change(node.name, functools.partial(former.after_leaving, node, self.desk.now()))
+
+    async def _note_compromised(self, name: str, joined_at: int = 0) -> None:
+        void = former.FormerNode(compromised_at=max(self.desk.now(), joined_at))
+        await self.desk.registry.former_nodes.change(name, lambda _before: void)
 
     async def _extra(self, name: str, addresses: tuple[str, ...], params: JoinParams, *, core: bool) -> dict[str, Any]:
         """Let the fabric add what a (core) node needs of it, and make room there."""
@@ -324,6 +334,9 @@ class Machines:
         if caller.kind == "node" and caller.name != name:
             raise NotAllowed(f"{caller} may only leave by itself")
         held = await desk.registry.nodes.get(name)
+        if held is None and params.compromised and await desk.registry.former_nodes.get(name):
+            await self._note_compromised(name)
+            return {"node": name, "core": False, "volumes": []}
         if held is None:
             hint = f"for a personal node: xos vo personal remove {name}" if names.member_of(name) else "see `xos nodes`"
             raise NoSuchMember(f"VO {desk.vo} has no node {name}", hint)
@@ -331,6 +344,7 @@ class Machines:
         if core and not params.force:
             await self._check_spared(name)
         await self._strike_head(name, may_end_site=params.force or caller.kind == "node")
+        await (self._note_compromised(name, held.record.joined_at) if params.compromised else self._note_leaving(held.record))
         while held is not None:
             await desk.revoke(subject_key("node", name), held.record.issues, str(caller))
             try:

@@ -16,6 +16,7 @@ from xtreemos import names
 from xtreemos.errors import TryLater
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.fabric.kv import Deleted
+from xtreemos.vo import former
 from xtreemos.vo.model import (
     Accepted,
     Application,
@@ -233,6 +234,7 @@ class Registry:
         self.public_users = Shelf(pub, "user", PublicUser)
         self.accepted = Shelf(pub, "accepted", Accepted)
         self.public_nodes = Shelf(pub, "node", PublicNode)
+        self.former_nodes = Shelf(pub, former.KIND, former.FormerNode)
         self.personal_nodes = Shelf(pub, "personal", PublicNode)
         self.clusters = Shelf(pub, "cluster", Cluster)
         self.cluster_names = Shelf(pub, "clusters", ClusterNames)

@@ -44,6 +44,9 @@ def _files_images(folder: str, names: list[str], work: str) -> dict[str, bytes]:
     """Return the images of the job's files, and link the originals that it needs into `work` as deleted files."""
     files, remaps = _read(folder, "files.img"), _read(folder, "remap-fpath.img") if "remap-fpath.img" in names else b""
     deleted, kept = images.deleted_files(remaps), [name for name in names if name.startswith(originals.PREFIX)]
+    kept += [
+        name for name in names if name.startswith(originals.OFFERED_PREFIX) and originals.is_saved_build(f"{folder}/{name}", files)
+    ]
     readers = originals.readers(files, deleted) if kept else {}
     ghosts: dict[int, int] = {}
     compared: set[int] = set()

@@ -15,6 +15,8 @@ from xtreemos.foundation.criu import wire
 from xtreemos.foundation.criu.wire import SIZED, VARINT, Field
 
 PREFIX = "original-"
+OFFERED_PREFIX = "offered-"
+"""An original that the restoring node adds. It is used only if it `is_saved_build`."""
 REPORT = "Original used: "
 """Begins a line in the restore's log; the file's path follows."""
 PIECE_BYTES = 1 << 20
@@ -26,6 +28,7 @@ FIRST_GHOST_ID = 1 << 24  # CRIU counts its own from 1
 _PATH, _IS_MAPPED = 1000, 1001  # ours, in ghost_file_entry
 _REGULAR = 3  # file_entry
 _ID, _FLAGS, _NAME, _SIZE, _MODE, _SUMS = 1, 2, 6, 8, 10, (11, 12, 13, 14)  # reg_file_entry
+_BUILD_ID, _BUILD_ID_WORDS = 11, 5  # reg_file_entry; the linker's default has 160 bits
 _GHOST = 1  # a remap_type
 
 
@@ -40,14 +43,32 @@ def _framed(fields: list[Field]) -> bytes:
     return len(message).to_bytes(4, "little") + message
 
 
+def _read_head(kept: io.BufferedReader) -> list[Field]:
+    length = int.from_bytes(kept.read(len(GHOST_MAGIC) + 4)[-4:], "little")
+    return wire.decode(kept.read(min(length, HEAD_BYTES_MAX)))
+
+
+def is_saved_build(original: str, files: bytes) -> bool:
+    """Tell whether an original has the build ID that `files.img` names for its path. Raises BadImage, OSError."""
+    with open(original, "rb") as kept:
+        path, beginning = wire.string(_read_head(kept), _PATH), kept.read(HEAD_BYTES_MAX)  # ELF notes follow the program headers
+    for entry in wire.messages(files):
+        if wire.string(entry, _REGULAR, _NAME) == path:
+            fields = wire.decode(wire.string(entry, _REGULAR))
+            words = [value & 0xFFFFFFFF for number, _kind, value in fields if number == _BUILD_ID and isinstance(value, int)]
+            build_id = b"".join(word.to_bytes(4, "little") for word in words[:_BUILD_ID_WORDS])
+            if build_id and b"GNU\0" + build_id in beginning:
+                return True
+    return False
+
+
 def compare(original: str) -> tuple[bytes, bool | None]:
     """Return the path of an original's file, and whether the job needs the original; None if the user may not look at that file.
 
     A file that is only read and has only grown is not needed: the job would have seen it grow. Raises BadImage, OSError.
     """
     with open(original, "rb") as kept:
-        length = int.from_bytes(kept.read(len(GHOST_MAGIC) + 4)[-4:], "little")
-        fields = wire.decode(kept.read(min(length, HEAD_BYTES_MAX)))
+        fields = _read_head(kept)
         path = wire.string(fields, _PATH)
         try:
             with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as now:

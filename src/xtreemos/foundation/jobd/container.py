@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from xtreemos.foundation.frames import CHUNK_BYTES
-from xtreemos.foundation.jobd.model import FDS_FROM, RESTORE_CONFIG, StartFailed, StartRequest, Stdio
+from xtreemos.foundation.jobd.model import FDS_FROM, RESTORE_CONFIG, SOFTWARE, StartFailed, StartRequest, Stdio
 from xtreemos.foundation.jobd.sealed import SealedProgram
 
 PROGRAM_FD = 15  # the runtime's program in the child
@@ -79,7 +79,7 @@ class Runtime:
     def save_env(self, request: StartRequest, pid: int) -> dict[str, str]:
         """Return the environment in which crun saves the container of `request`, whose init is `pid`."""
         config = job_folder(request) / "criu.conf"
-        config.write_text(f"ghost-limit {GHOST_BYTES_MAX}\n")
+        config.write_bytes(b"ghost-limit %d\n" % GHOST_BYTES_MAX + external_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes()))
         return {
             "PATH": f"{self.crun.folder}:{CRUN_PATH}",
             "LD_PRELOAD": str(self.init.with_name(PRELOAD)),
@@ -221,6 +221,14 @@ def complaint(stderr: int, status: int) -> str:
     code = os.waitstatus_to_exitcode(status)
     end = f"exit code {code}" if code >= 0 else f"killed by signal {-code}"
     return f"{lines[-1][:300]} ({end})" if lines else f"the container runtime gave no reason ({end})"
+
+
+def external_mounts(mountinfo: bytes) -> bytes:
+    """Return the lines of CRIU's configuration for the mounts below a job's recursive binds. crun declares only the binds themselves."""
+    places = {row.split(b" ")[4].replace(rb"\040", b" ") for row in mountinfo.split(b"\n") if row}
+    below = tuple(f"{folder}/".encode() for folder in SOFTWARE)
+    quotable = sorted(place for place in places if place.startswith(below) and b"\\" not in place and b'"' not in place)
+    return b"".join(b'external "mnt[%b]:below%d"\n' % (place, number) for number, place in enumerate(quotable))
 
 
 def remove_tree(folder: Path) -> None:

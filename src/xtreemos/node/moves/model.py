@@ -74,6 +74,8 @@ class Image(msgspec.Struct, frozen=True, kw_only=True):
     """The estimate of `size_bytes` from before the freeze; 0 from releases 0.2 and 0.3."""
     memory_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
     """The memory that the job used then; 0 from those releases."""
+    init_protocol: int = 0
+    """See `builds.PROTOCOL`. Those releases speak protocol 1, but have 0 here, and do not store their init."""
 
     @property
     def size_bytes(self) -> int:

@@ -25,6 +25,8 @@ READ_BYTES_MAX: Final = 1 << 20
 NAMED_MAX: Final = 3
 NOT_THE_USERS: Final = ("/dev/", "/proc/", "/sys/", "/run/", "/tmp/", "/var/tmp/", "/memfd:", "/SYSV")  # noqa: S108
 """Files that are the node's, or are in the image anyway."""
+NODES_OWN: Final = "/run/xos/"
+"""See `builds`."""
 SYSTEM: Final = ("/usr/", "/lib", "/bin/", "/sbin/", "/opt/", "/etc/")
 _CHANGED: Final = re.compile(r"File (.+) has bad (?:size|build-ID)")
 _CLOSED: Final = re.compile(r"Can't open file (.+) on restore: (No such file or directory|Not a directory|Permission denied)")
@@ -80,7 +82,7 @@ def _copy(source: BinaryIO, copy: BinaryIO, left: int) -> None:
 def _candidates(whose: Whose, pids: Sequence[int]) -> Iterator[Candidate]:
     read = [f"/proc/{one.pid}/fd/{one.fd}" for one in opened_by(pids) if one.fd != MAPPED and one.access == os.O_RDONLY]
     seen: set[str] = set()
-    for link, is_mapped in (*((link, True) for pid in pids for link in _mappings(pid)), *((link, False) for link in read)):
+    for link, is_mapped in (*((link, True) for pid in pids for link in mappings(pid)), *((link, False) for link in read)):
         with contextlib.suppress(OSError):  # it is not copied, and CRIU's own check applies
             path = os.readlink(link).removesuffix(" (deleted)")  # see native/preload/criu.c
             if path in seen or not path.startswith("/") or path.startswith(NOT_THE_USERS):
@@ -93,7 +95,7 @@ def _candidates(whose: Whose, pids: Sequence[int]) -> Iterator[Candidate]:
                 yield Candidate(path, link, found.st_size, is_mapped)
 
 
-def _mappings(pid: int) -> Iterator[str]:
+def mappings(pid: int) -> Iterator[str]:
     """Yield the links of a process's private mappings of files."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has been killed
         for line in Path(f"/proc/{pid}/maps").read_bytes().split(b"\n")[:-1]:
@@ -105,6 +107,7 @@ def _mappings(pid: int) -> Iterator[str]:
 def used(restore_log: str) -> list[str]:
     """Return the message about the originals that a restore has used, if it has. Pure."""
     paths = sorted(line.removeprefix(originals.REPORT) for line in restore_log.splitlines() if line.startswith(originals.REPORT))
+    paths = [path for path in paths if not path.startswith(NODES_OWN)]
     if not paths:
         return []
     named = ", ".join(paths[:NAMED_MAX]) + (f" and {len(paths) - NAMED_MAX} more" if paths[NAMED_MAX:] else "")

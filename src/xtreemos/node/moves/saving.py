@@ -32,7 +32,7 @@ from xtreemos.node.jobs import notices, privatetmp, scratch
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.jobs.running import IMAGE_FILE, Running
-from xtreemos.node.moves import originals, progress, software, space, threads, tmpfiles
+from xtreemos.node.moves import builds, originals, progress, software, space, threads, tmpfiles
 from xtreemos.node.moves.captures import Captures
 from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import CannotMove, Image
@@ -250,7 +250,7 @@ class Saver:
         return Image(
             spec=spec, sid=running.sid, uid=uid, places=self._places(running), ranges=self.jobs.ranges,
             machine=replace(machine, os=software.IN_IMAGE) if spec.image or captured else machine,
-            software=None if spec.image else captured or self.captures.stored(running),
+            software=None if spec.image else captured or self.captures.stored(running), init_protocol=builds.PROTOCOL,
         )  # fmt: skip
 
     async def measured(self, running: Running, spec: JobSpec, *, is_checkpoint: bool) -> Image:
@@ -333,7 +333,7 @@ class Saver:
             self._paused_s[running.key] = self.take_pause_s(running) + time.monotonic() - began_s
 
     def _add_files(self, running: Running, uid: int, pids: Sequence[int]) -> tuple[tuple[str, int], ...]:
-        """Put the job's /tmp, and the output of a detached one, beside CRIU's images; return all members."""
+        """Put the job's /tmp, its init, and the output of a detached one, beside CRIU's images; return all members."""
         folder, disk = self.folder(running), self._tmp_of(running, uid)
         if any((disk / name).is_dir() and any((disk / name).iterdir()) for name in tmpfiles.PLACES):
             with (folder / TMP_NAME).open("wb") as archive:
@@ -344,6 +344,7 @@ class Saver:
         for name in COMPANIONS:
             with contextlib.suppress(FileNotFoundError):
                 os.link(folder.parent / name, folder / name)
+        builds.add(folder, uid, pids)
         return _members(folder)
 
     async def with_originals(self, held: Held) -> Image:
@@ -370,6 +371,8 @@ class Saver:
         lacking = [place.partition(" ")[2] for place in sorted(places - here.places)]
         if self.restore_trouble:
             raise CannotRestore(self.restore_trouble)
+        if image.init_protocol > builds.PROTOCOL:
+            raise CannotRestore("the job was started by a newer version of XtreemOS", "upgrade this node", is_lasting=True)
         why = fitness.misfit(machine, here.machine)
         why = why or jobranges.misfit(image.ranges, self.jobs.ranges, is_part=running.part is not None)
         if why or lacking:
@@ -410,6 +413,8 @@ class Saver:
             with contextlib.suppress(FileNotFoundError):
                 (folder / name).replace(folder.parent / name)
         self._unpack_tmp(running, whose.uid)
+        if not image.init_protocol:
+            builds.offer_earlier(folder, whose.uid)
         drop = image.spec.drop_connections and running.part is None
         in_image = self._is_in_image(running)
         bundle.write_restore_config(self.jobs.bundle_of(running), folder, drop_connections=drop, in_image=in_image)

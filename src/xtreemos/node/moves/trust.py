@@ -23,6 +23,7 @@ from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import check_node, check_vo
+from xtreemos.vo import former
 
 if TYPE_CHECKING:
     from xtreemos.node.vo.runtime import VoRuntime
@@ -220,6 +221,14 @@ class Trust:
             word = f"{name}@{vo}" if len(self._vos) > 1 else name
             raise NotTrusted(f"node {self._own} takes no running programs from node {name}", f"its owner can say: xos trust {word}")
 
+    def _check_former(self, signer: Caller, period: former.Period) -> None:
+        wish, root = read_wish(self._paths), self._vos[signer.vo].issued.trust.root_sha256.hex()
+        machine = Member(name=signer.name, vo=signer.vo, root=root, key=period.owner_key, joined_at=period.joined_at)
+        if ALL not in wish.words and not any(machine.is_same(one) for named in self._bound(wish).values() for one in named):
+            raise NotTrusted(
+                f"node {self._own} takes no running programs from the former node {signer.name}", "see `xos trust --help`"
+            )
+
     def is_typed(self) -> bool:
         """Tell whether the owner has named the accepted machines. Only those are believed without the user's consent, which earlier versions do not give."""
         return not read_wish(self._paths).is_default
@@ -234,7 +243,7 @@ class Trust:
         """Check the node that has signed a checkpoint with the key of `certificate`.
 
         The signer chooses the date of a label, and a revocation is forgotten when the certificate has expired. So the certificate
-        must belong to a machine that has been in the VO ever since it was issued.
+        must belong to a present membership, or to a former one that the VO still vouches for.
 
         Raises:
             BadImage: the key is void, on every node.
@@ -243,9 +252,15 @@ class Trust:
         runtime = self._vos[signer.vo]
         node = runtime.nodes.get(signer.name)
         is_member = node is not None and issued_at >= node.joined_at
-        if runtime.revoked.is_revoked("", signer.name, issued_at, "node") or (runtime.synced.is_set() and not is_member):
+        is_revoked = runtime.revoked.is_revoked("", signer.name, issued_at, "node")
+        record = runtime.public.get(f"{former.KIND}.{signer.name}") if is_revoked or not is_member else None
+        if record and (period := former.FormerNode.from_bytes(record).period_of(issued_at)):
+            if not runtime.has_held(certificate):
+                self._check_former(signer, period)
+            return
+        if is_revoked or (runtime.synced.is_set() and not is_member):
             raise BadImage(
-                f"the checkpoint was saved by node {signer.name}, which has left VO {signer.vo} since or was removed from it"
+                f"the checkpoint was saved by node {signer.name}, which has left VO {signer.vo} as compromised, or before release 0.4"
             )
         if runtime.has_held(certificate):
             return

@@ -92,6 +92,8 @@ class KeptParallelRun:
         self.token = first.job
         self.wants_tty = first.tty is not None and not no_stdin
         self.program_words = 0 if first.resume else len(first.argv)
+        self._frozen_s = math.inf
+        """When the present save froze the parts."""
         self.reads_input = not no_stdin
         self.replay_bytes_max = KEPT_BYTES_MAX
         self._specs, self._pool, self._start, self._own_node = specs, pool, start, own_node
@@ -214,11 +216,13 @@ class KeptParallelRun:
             now_s = time.monotonic()
             if run.is_ending or not (schedule.due_s <= now_s or schedule.is_last_due(now_s, lambda: 0)):
                 continue
+            self._frozen_s = math.inf
             try:
                 every_s = await self._save(run.living(), ran_s + now_s - began_s)
             except XosError as error:
                 log.info("%s is not saved: %s", run.token, error)
-                if schedule.failed(time.monotonic(), self._every_s) and not has_warned and not run.is_ending:
+                paused_s = max(0.0, time.monotonic() - self._frozen_s)
+                if schedule.failed(time.monotonic(), self._every_s, paused_s) and not has_warned and not run.is_ending:
                     has_warned = True
                     await self._warn(keep.not_saved(self._driver.job if self._driver else run.token, error.line()))
             else:
@@ -233,13 +237,16 @@ class KeptParallelRun:
         name = self._names[before is not None and before.name == self._names[0]]
         node = parts[min(parts)].node
         await self._remove(node, name)  # what an interrupted save has left
-        made = await settled(lambda: save_parts(self._pool, parts, name, lambda left: self._remove(node, left)))
+        made = await settled(lambda: save_parts(self._pool, parts, name, lambda left: self._remove(node, left), self._freezing))
         self._saved, self._is_told_to_end = Saved(name, tuple(sorted(parts)), ran_s), False
         await self._events.put(InputSaved(made.stdin))
         if before is not None:
             with contextlib.suppress(XosError):  # the next save tries again
                 await self._remove(node, before.name)
         return self._every_s or made.usual_s or USUAL_S
+
+    def _freezing(self) -> None:
+        self._frozen_s = time.monotonic()
 
     async def _remove(self, node: str, name: str) -> None:
         """Remove a checkpoint if it exists, by a node that has the user's files."""

@@ -41,8 +41,16 @@ async def settled(work: Callable[[], Awaitable[T]]) -> T:
     return await work()
 
 
-async def save_parts(pool: NodePool, parts: Mapping[int, JobStatus], name: str, remove: Callable[[str], Awaitable[Any]]) -> Made:
+async def save_parts(
+    pool: NodePool,
+    parts: Mapping[int, JobStatus],
+    name: str,
+    remove: Callable[[str], Awaitable[Any]],
+    freezing: Callable[[], None] = lambda: None,
+) -> Made:
     """Save the parts that run, by their numbers, as the checkpoint `name`. `remove` takes away what a failure has left of it.
+
+    `freezing` is called before the parts are frozen.
 
     Raises:
         XosError: there is no such checkpoint, and all parts go on. So they do if this is cancelled.
@@ -56,6 +64,7 @@ async def save_parts(pool: NodePool, parts: Mapping[int, JobStatus], name: str, 
 
         calls = dict(zip(parts, await side_by_side(begin, parts.values()), strict=True))
         await _step(calls, None)  # ready
+        freezing()
         all_held = await _step(calls, {})
         for held in all_held.values():
             if missing := _living(held) ^ parts.keys():
