@@ -22,7 +22,7 @@ from xtreemos.foundation import sandbox
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.grouppaths import Account
 from xtreemos.foundation.jobd.container import remove_tree
-from xtreemos.foundation.jobd.model import SPARES
+from xtreemos.foundation.jobd.model import SOFTWARE, SPARES
 from xtreemos.foundation.mountinfo import MountsBelow, identity
 from xtreemos.foundation.paths import GRID_FILES, NodePaths
 from xtreemos.foundation.resolver import find_resolver
@@ -51,7 +51,7 @@ class Kind:
     mounted: tuple[object, ...]
 
 
-_software = functools.cache(lambda: MountsBelow(sandbox.SOFTWARE))
+_software = functools.cache(lambda: MountsBelow(SOFTWARE))
 
 
 def kind_of(vo: str, user: str, described: SandboxSpec) -> Kind:

@@ -273,7 +273,7 @@ class Undoing:
         if stat.S_ISDIR(found.st_mode):
             is_in_the_way = old is not None and (old.ino in self._places or not stat.S_ISDIR(old.mode))
             return is_in_the_way and self._has_foreign_names(one.path, found.st_ino)
-        return start is not None and found.st_ino in self._never_spared and self._then.is_shared(found.st_ino, found.st_mtime_ns)
+        return start is not None and found.st_ino in self._never_spared and self._is_shared(found)
 
     def _has_foreign_names(self, path: bytes, ino: int) -> bool:
         """Tell whether a folder was made since the moment, and other programs have put something below it."""
@@ -347,7 +347,11 @@ class Undoing:
         return True
 
     def _is_spared(self, file: os.stat_result) -> bool:
-        return file.st_ino not in self._never_spared and self._then.is_shared(file.st_ino, file.st_mtime_ns)
+        return file.st_ino not in self._never_spared and self._is_shared(file)
+
+    def _is_shared(self, file: os.stat_result) -> bool:
+        """The job may have set any mtime just before its node failed, as `cp -p` does. Then only the ctime lies in its last claim."""
+        return all(self._then.is_shared(file.st_ino, time_ns) for time_ns in (file.st_mtime_ns, file.st_ctime_ns))
 
     def _may_stand_for(self, found: os.stat_result, path: bytes, old: Old) -> bool:
         """Whether what has the name of an inode that is gone can be made as that was. A folder stays so with what others have put into it."""
