@@ -190,3 +190,26 @@ def test_a_machine_with_more_to_do_than_cores_hands_a_job_over_by_itself(three):
     until(lambda: nodes().count("n2") < count, "one has moved", 200)
     assert len(nodes()) == count
     three.kill_all()
+
+
+COMMITTER = """
+import os, sqlite3, time
+db, count = sqlite3.connect("db"), 0
+db.execute("create table t(number)")
+while not os.path.exists("end"):
+    db.execute("insert into t values (?)", [count])
+    time.sleep(0.3)
+    db.commit()
+    count += 1
+    assert not os.system(f"cp -p /etc/passwd copy{count}")
+assert [number for (number,) in db.execute("select * from t")] == list(range(count))
+"""
+
+
+@pytest.mark.timeout(600)
+def test_neither_the_locks_nor_the_last_changes_of_a_failed_node_pass_for_those_of_another_program(three):
+    three.out("mkdir commits; cat >commits/program.py", stdin=COMMITTER.encode())
+    job = three.out("cd commits; xos sub --keep 10s --on 'node!=n1' -- python3 program.py").strip()
+    wait_checkpoint(three, time.time())
+    power_cut(three, job, three.row(job)["node"])
+    three.out(f"touch commits/end; xos wait {job}", timeout_s=BACK_S)

@@ -1,0 +1,153 @@
+"""A seeded model: a job uses /tmp, SQLite, git and a shared log beside a bystander, while it is migrated, saved and restored at random.
+
+The job's result equals the undisturbed one, or its restore is refused and changes no file. The bystander never notices any of that.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+
+import pytest
+
+from kits.grid import Grid, until
+
+pytestmark = [pytest.mark.integrity, pytest.mark.timeout(600)]
+
+SEEDS = int(os.environ.get("XOS_UNDISTURBED_SEEDS", "10"))
+WORK = r"""
+import json, os, sqlite3, subprocess, sys, time
+from pathlib import Path
+who, store, verb = sys.argv[1:]
+tmp = Path("/tmp", Path.cwd().name)  # the job and the bystander begin on different nodes, and use the same names
+def git(*words):
+    return subprocess.check_output(["git", "-C", store, "-c", "user.name=a", "-c", "user.email=a@b", *words], text=True)
+def step(number, wait=lambda: None):
+    row, db = f"{who}{number}", sqlite3.connect(f"{store}.db")
+    if store == "shared":
+        wait()
+    db.execute("create table if not exists t(row)")
+    db.execute("insert into t values (?)", [row])
+    wait()  # with its own database, the job is saved inside a transaction
+    db.commit(), db.close(), tmp.mkdir(exist_ok=True)
+    for path in (tmp / str(number), "log", f"{store}/{who}"):
+        with open(path, "a") as file:
+            print(row, file=file)
+    (tmp / str(number)).rename(tmp / str(number + 1))
+    git("add", who), git("commit", "-qm", row)
+def wait():
+    Path("at").write_text(str(number))
+    while not os.path.exists(f"allow.{number}"):
+        time.sleep(0.05)
+if verb.isdigit():
+    sys.exit(step(int(verb)))
+for number in range(1000 * (verb == "loop")):
+    step(number, wait)
+    if os.path.exists(f"last.{number}"):
+        break
+git("fsck", "--full")
+db = sqlite3.connect(f"{store}.db")
+assert db.execute("pragma integrity_check").fetchall() == [("ok",)]
+found = {"db": [row for (row,) in db.execute("select * from t")], "git": git("log", "--reverse", "--format=%s").split()}
+found["log"] = list(dict.fromkeys(Path("log").read_text().split()))  # a restored job may append a line twice
+found = {kind: [row for row in rows if row.startswith(who)] for kind, rows in found.items()}
+print(json.dumps(found | {"tmp": {path.name: path.read_text().split() for path in tmp.iterdir()}}))
+"""
+LISTING = "find . -type f -exec md5sum {} + | sort"
+
+
+def undisturbed(who: str, steps: int) -> dict:
+    rows = [f"{who}{number}" for number in range(steps)]
+    return {"db": rows, "git": rows, "log": rows, "tmp": {str(steps): rows}}
+
+
+class Scene:
+    """The job and the bystander. `store` names the job's database and repository; the bystander's are `shared`."""
+
+    def __init__(self, grid: Grid, store: str) -> None:
+        self.grid, self.store, self.folder = grid, store, grid.out("mktemp -dp ~").strip()
+        self.steps = self.others_steps = 0
+        self.is_refused = False
+        self.out("cat >work.py; git init -q --template= own; git init -q --template= shared", stdin=WORK.encode())
+        self.job = self.out(f"xos sub --node n2 -- python3 work.py job {store} loop").strip()
+        assert self._keeps_running()
+        self.save()
+
+    def out(self, script: str, **how) -> str:
+        return self.grid.out(f"set -e; cd {self.folder}; {script}", timeout_s=100, **how)
+
+    def _keeps_running(self) -> bool:
+        """Wait until the job has done the allowed steps, or has ended."""
+
+        def has_caught_up():
+            return self.out("cat at || true") == str(self.steps)
+
+        until(lambda: has_caught_up() or self.job not in self.out("xos ps"), "the job's next step", 100)
+        return has_caught_up()
+
+    def _allow(self) -> None:
+        self.out(f"touch allow.{self.steps}")
+        self.steps += 1
+
+    def step(self) -> None:
+        self._allow()
+        assert self._keeps_running(), self.out(f"xos logs {self.job} 2>&1")
+
+    def bystander(self) -> None:
+        self.out(f"xos run -n --node n1 -- python3 work.py other shared {self.others_steps}")
+        self.others_steps += 1
+
+    def move(self) -> None:
+        self.out(f"xos migrate {self.job}")
+
+    def save(self) -> None:
+        self.saved, self.others_steps_then = self.out(f"xos checkpoint {self.job}").strip(), self.others_steps
+
+    def restore(self, node: str) -> None:
+        self.out(f"xos kill {self.job}; xos wait {self.job} || true")
+        self._allow()
+        before = self.out(LISTING)
+        self.job = self.out(f"xos restart --node {node} {self.saved}").strip()
+        self.is_refused = not self._keeps_running()
+        if self.is_refused:
+            assert "both the job and another program have changed" in self.out(f"xos wait {self.job} 2>&1 || true")
+            assert (self.store, self.others_steps > self.others_steps_then) == ("shared", True), "nobody has built on its changes"
+            assert self.out(LISTING) == before
+
+    def check(self) -> None:
+        if not self.is_refused:
+            said = self.out(f"touch last.{self.steps} allow.{self.steps}; xos wait {self.job}; xos logs {self.job}")
+            assert json.loads(said) == undisturbed("job", self.steps + 1)
+        self.bystander()
+        said = self.out("xos run -n --node n1 -- python3 work.py other shared report")
+        assert json.loads(said) == undisturbed("other", self.others_steps)
+
+
+def play(grid: Grid, seed: int, store: str, rounds: int) -> None:
+    chance = random.Random(seed)
+    try:
+        scene = Scene(grid, store)
+        for _round in range(rounds):
+            for action in chance.sample([scene.step, scene.step, scene.bystander, scene.move, scene.save], 5):
+                print(action.__name__)
+                action()
+            scene.restore(chance.choice(("n1", "n2")))
+            print("refused" if scene.is_refused else "restored")
+            if scene.is_refused:
+                break
+        scene.check()
+    finally:
+        grid.kill_all()
+        grid.out("for one in $(xos checkpoint | awk 'NR>1 {print $1}'); do xos checkpoint --remove $one; done")
+
+
+@pytest.mark.parametrize("store", ["own", "shared"])
+def test_a_disturbed_job_gives_the_undisturbed_result_or_is_refused_and_the_bystander_notices_nothing(grid, store):
+    play(grid, 3, store, rounds=1)  # with this seed, both work between the checkpoint and the restore
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_the_same_with_many_seeds_and_restores(grid, seed):
+    play(grid, seed, ("own", "shared")[seed % 2], rounds=4)
