@@ -256,7 +256,7 @@ def test_if_others_have_built_on_the_changes_of_a_job_nothing_goes_back_unless_t
     job.does("echo A > own; echo A > made; mv taken given; mv out old; mkdir out")
     job.far("for f in inplace rotated open made out/f; do echo B >> $f; done; echo B > other; mv other replaced; rm given")
     since = job.files()
-    with pytest.raises(FilesCannotGoBack, match=r"another program have changed \S+/inplace, \S+/made, \S+/open and 4 more since"):
+    with pytest.raises(FilesCannotGoBack, match=r"another program have changed \S+/inplace and 6 more since"):
         job.go_back(moment)
     assert job.files() == since
     job.go_back(moment, force=True)

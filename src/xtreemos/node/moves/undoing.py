@@ -28,7 +28,7 @@ from xtreemos.xtreemfs.notes import TAIL_BYTES, Name, Note, Old, Then, bytes_nam
 
 PART_BYTES: Final = 1 << 20
 LINES_MAX: Final = 10
-NAMED_MAX: Final = 3
+PATH_CHARS_MAX: Final = 80  # the manager keeps 300 characters of a refusal, and the remedy comes last
 CACHES: Final = frozenset({b"__pycache__", b".cache"})
 """Jobs that run side by side replace each other's files in these directories, and any version will do."""
 
@@ -218,11 +218,11 @@ class Undoing:
         self._never_spared = {one.file.st_ino for one, start in planned if one.file and not self._may_spare(one, start)}
         conflicts = sorted(one.path for one, start in planned if self._is_conflict(one, start))
         if conflicts and not self._force:
-            more = f" and {len(conflicts) - NAMED_MAX} more" if conflicts[NAMED_MAX:] else ""
+            first, more = self._said(conflicts[0]), f" and {len(conflicts) - 1} more" if conflicts[1:] else ""
+            first = first if len(first) <= PATH_CHARS_MAX else f"...{first[-PATH_CHARS_MAX:]}"
             raise FilesCannotGoBack(
-                f"both the job and another program have changed {', '.join(map(self._said, conflicts[:NAMED_MAX]))}{more} "
-                "since the checkpoint, so no file was rolled back",
-                "run the job anew, or undo the other program's changes too with `xos restart --force`, which keeps a copy of them",
+                f"both the job and another program have changed {first}{more} since the checkpoint",
+                "run the job anew, or undo the changes of both with `xos restart --force`",
             )
         planned = [(one, start) for one, start in planned if not (one.file and start is not None and self._is_spared(one.file))]
         for one, _start in planned:
