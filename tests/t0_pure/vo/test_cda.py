@@ -691,7 +691,7 @@ def test_with_a_node_its_file_servers_go_and_the_volumes_that_were_there_are_nam
 
     assert run(scene()) == {"node": "n2", "core": False, "volumes": ["home-alice", "v"]}
     left = {key for key in world.pub.items if not key.startswith("revoked.")}
-    assert left == {"node.n1", "mrc.n1", "osd.n1", "volume.v", "volume.home-alice", "volume.old", "volume.w"}
+    assert left == {"node.n1", "former.n2", "mrc.n1", "osd.n1", "volume.v", "volume.home-alice", "volume.old", "volume.w"}
 
 
 def test_administrators_write_the_rules_of_the_vo_and_everybody_reads_them(world):

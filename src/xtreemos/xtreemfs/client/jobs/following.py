@@ -144,7 +144,7 @@ class Following:
                     await segment.recording.claim(_target(q))
         except FuseError as error:
             if error.errno in FULL and q.pid not in self._undoing:
-                with self._waiting(q):
+                with self.waiting(q):
                     await segment.give_up()
                 self._gaps.put(job, entry=True)
             elif not await self._is_dropped(job, segment):
