@@ -285,9 +285,7 @@ def test_a_full_volume_refuses_a_checkpoint_by_its_sizes_and_fails_no_write_of_t
 @pytest.fixture
 def disk_below_usr(grid):
     """An ext4 disk on n2, below a directory that jobs get by a recursive bind, as they get /opt."""
-    script = (
-        "set -e; mount -t tmpfs site /usr/src; cd /usr/src; mkdir 'a disk'; mkfs.ext4 -q image 4M; mount -o loop image 'a disk'"
-    )
+    script = "set -e; mount -t tmpfs site /usr/src; cd /usr/src; mkdir disk; mkfs.ext4 -q image 4M; mount -o loop image disk"
     grid.out(script, user=None, node="n2")
     yield
     grid.out("umount --lazy /usr/src", user=None, node="n2")
@@ -296,7 +294,7 @@ def disk_below_usr(grid):
 @pytest.mark.usefixtures("disk_below_usr")
 def test_a_job_is_saved_beside_a_mounted_disk_and_goes_on_where_init_is_another_build(grid):
     script = r"""
-        program='ls /usr/src/a\ disk; echo $XOS_JOB >job; until [ -e go ]; do sleep 0.05; done; hostname'
+        program='ls /usr/src/disk; echo $XOS_JOB >job; until [ -e go ]; do sleep 0.05; done; hostname'
         xos sub --node n2 -- sh -c "$program" >/dev/null; job=$(job_of)
         first=$(xos checkpoint $job); xos migrate $job n1 >&2; second=$(xos checkpoint $job); touch go; xos wait $job
         for saved in $first $second; do again=$(xos restart --node n1 $saved); xos wait $again; xos logs $again 2>&1 | grep -v 'as it was'; done

@@ -225,10 +225,11 @@ def complaint(stderr: int, status: int) -> str:
 
 def external_mounts(mountinfo: bytes) -> bytes:
     """Return the lines of CRIU's configuration for the mounts below a job's recursive binds. crun declares only the binds themselves."""
-    places = {row.split(b" ")[4].replace(rb"\040", b" ") for row in mountinfo.split(b"\n") if row}
+    places = {row.split(b" ")[4] for row in mountinfo.split(b"\n") if row}
     below = tuple(f"{folder}/".encode() for folder in SOFTWARE)
-    quotable = sorted(place for place in places if place.startswith(below) and b"\\" not in place and b'"' not in place)
-    return b"".join(b'external "mnt[%b]:below%d"\n' % (place, number) for number, place in enumerate(quotable))
+    # The kernel escapes white space with a backslash, and CRIU 4.2 misreads quoted values in a file of several lines.
+    plain = sorted(place for place in places if place.startswith(below) and set(place).isdisjoint(b'\\"#]\r\v\f'))
+    return b"".join(b"external mnt[%b]:below%d\n" % (place, number) for number, place in enumerate(plain))
 
 
 def remove_tree(folder: Path) -> None:
