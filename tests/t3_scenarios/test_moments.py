@@ -266,6 +266,14 @@ def test_if_others_have_built_on_the_changes_of_a_job_nothing_goes_back_unless_t
     )
 
 
+def test_a_new_file_whose_later_mtimes_were_lost_with_its_node_is_still_the_jobs(job):
+    moment = job.take()
+    created_at = job.does(": > new; stat -c %.9Y new; echo A >> new").strip()
+    job.far(f"touch -d @{created_at} new")
+    job.go_back(moment)
+    assert job.files() == ""
+
+
 TRANSACTION = """
 import sqlite3, sys
 db = sqlite3.connect("db")

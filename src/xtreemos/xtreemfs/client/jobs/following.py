@@ -16,6 +16,7 @@ import errno
 import inspect
 import logging
 import os
+import stat
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -152,8 +153,9 @@ class Following:
                 raise
         inode = await segment.within.inode(_target(q)) if _may_set_mtime(q) else None
         found_ns = inode.size and inode.mtime_ns if inode is not None else 0
-        answer = handler(q)
-        answer = await answer if inspect.isawaitable(answer) else answer
+        with segment.recording.changing():
+            answer = handler(q)
+            answer = await answer if inspect.isawaitable(answer) else answer
         if inode is not None and inode.attr.is_file:
             is_set = isinstance(q, m.SetAttr) and q.mtime_ns is not None
             segment.recording.changed(inode.ino, found_ns, inode.mtime_ns, is_set=is_set)
@@ -165,6 +167,8 @@ class Following:
             made = answer.entry if isinstance(answer, m.Created) else answer
             if not made.attr.size or not isinstance(q, m.Create):  # else another node has made it in this moment
                 segment.made(made.nodeid, rewrites=_rewrites(q, deepest))
+                if stat.S_ISREG(made.attr.mode):  # if this node fails, the MRC may get the file's size, but no later mtime
+                    segment.recording.changed(made.nodeid, 0, made.attr.mtime_ns, is_set=True)
         return answer
 
     def _is_passed(self, ino: int) -> bool:

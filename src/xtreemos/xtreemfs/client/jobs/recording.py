@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import logging
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
 from xtreemos.xtreemfs.authorship import CLAIM_NS, IDLE_NS, Activity, Tracker
@@ -31,6 +32,7 @@ class Recording:
         self._idle: set[int] = set()
         """The files that the latest record, or one under way, leaves out of its claim."""
         self._is_ticking = self._is_gone = False
+        self._under_way_ns: list[int] = []
 
     def appends_to(self, ino: int) -> None:
         """See `Tracker.appends_to`."""
@@ -48,6 +50,15 @@ class Recording:
             if not self.has_claim(ino):
                 await self._record(is_open=True)
         self._tick_soon(EVERY_S)
+
+    @contextlib.contextmanager
+    def changing(self) -> Iterator[None]:
+        """A change is under way whose mtime is not known yet, so claims reach back to its beginning."""
+        self._under_way_ns.append(began_ns := self._now_ns())
+        try:
+            yield
+        finally:
+            self._under_way_ns.remove(began_ns)
 
     def changed(self, ino: int, found_ns: int, left_ns: int, *, is_set: bool = False) -> None:
         """See `Tracker.changed`. Stores into a mapping come without a claim, and are recorded at once."""
@@ -79,7 +90,8 @@ class Recording:
 
     async def _record(self, *, is_open: bool) -> None:
         now_ns = self._now_ns()
-        activity = self._tracker.record(now_ns, now_ns + CLAIM_NS if is_open else 0)
+        from_ns = max(now_ns - CLAIM_NS, min(self._under_way_ns, default=now_ns))
+        activity = self._tracker.record(from_ns, now_ns + CLAIM_NS if is_open else 0)
         self._until_ns = min(self._until_ns, activity.until_ns)
         self._idle.update(activity.idle)
         try:
