@@ -62,3 +62,15 @@ def test_foreground_and_parallel_jobs_outlast_a_cut_unless_their_user_gives_up(g
         assert (code, lines, last) == ("0", [str(n + 1) for n in range(len(lines))], f"{len(lines)} in all"), name
     assert sorted(grid.out(f"{here} cat began; rm -r $PWD").split()) == names, "none has started again"
     until(lambda: not sleepers(grid), "the jobs that were given up have ended")
+
+
+def test_nobody_waits_for_a_job_that_the_shutdown_of_its_node_has_killed(grid, own_shell):
+    own_shell.begin("exec sleep 573")
+    try:
+        grid.out("xos down", user=None, node="n2")
+        own_shell.expect_exact("no contact with node n2; waiting up to 15 s")
+    finally:
+        grid.out("xos up", user=None, node="n2")
+    own_shell.answer(60)
+    assert own_shell.code() == 75
+    until(lambda: grid.sh("r -- true").returncode == 0, "n2 is back", 60)

@@ -250,7 +250,7 @@ def test_a_dead_node_ends_programs_with_75_and_retried_ones_start_elsewhere(grid
         finally:
             grid.lab("start", "n2")
             until(lambda: len(json.loads(grid.out("xos nodes --json"))) == 2, "n2 is back", 60)
-        assert "node n2 died while it ran" in terminal.answer(LOST_WAIT_S)
+        assert "while it ran job" in terminal.answer(LOST_WAIT_S)
         assert (terminal.code(), terminal.settings()) == (75, before)
         assert grid.out("xos run --node n2 -- hostname") == "n2\n"
         assert [row for row in grid.ps() if row["node"] == "n2" and row["state"] == "running"] == []

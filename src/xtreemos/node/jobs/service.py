@@ -26,6 +26,7 @@ from xtreemos.node.jobs.links import Links
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import NoSuchJob
 from xtreemos.node.jobs.running import SANDBOX, Running
+from xtreemos.node.supervisor.supervise import SELF, read_pids
 
 log = logging.getLogger(__name__)
 
@@ -98,6 +99,13 @@ class JobService(Component):
 
     async def run(self) -> None:
         await asyncio.gather(self.jobs.follow(), orphans.reap(self.jobs), self.jobs.sweep())
+
+    def close(self) -> None:
+        """If the whole node stops, tell the agents: they would wait for jobs that jobd is about to kill."""
+        if read_pids(str(self.jobs.paths.run)).get(SELF, {}).get("stopping"):
+            for running in self.jobs.live.values():
+                if running.follower is not None:
+                    running.follower.send_event({"type": "node-stops"})
 
     def _find(self, call: ServerCall) -> Running:
         attempt = call.params.get("attempt")
@@ -185,11 +193,18 @@ class JobService(Component):
         return await self.jobs.attach(running, call, params)
 
     async def signal(self, call: ServerCall) -> Any:
-        """`job.signal {job, attempt?, signal, tree?}` of a user: sends a signal to a job's program, or with `tree` to all its processes."""
+        """`job.signal {job, attempt?, signal, tree?, abandoned?}` of a user: sends a signal to a job's program, or with `tree` to all its processes.
+
+        With `abandoned` it spares a job without retries to which another login has attached.
+        """
         number = call.params.get("signal")
         if not isinstance(number, int) or not 0 < number <= 64:
             raise UsageError(f"{number!r} is no signal")
-        await self.jobs.signal(self._find(call), number, tree=call.params.get("tree") is True)
+        running = self._find(call)
+        is_taken_over = running.follower is not None and running.follower.caller.sid != call.caller.sid
+        if call.params.get("abandoned") and is_taken_over and not running.leased:
+            return {}
+        await self.jobs.signal(running, number, tree=call.params.get("tree") is True)
         return {}
 
     async def list(self, call: ServerCall) -> Any:

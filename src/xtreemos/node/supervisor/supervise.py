@@ -129,8 +129,9 @@ class Supervisor:
                     self._read_list()
                 elif number in {signal.SIGTERM, signal.SIGINT}:
                     _say("stopping")
-                    self._perform(self._core.on_stop(time.monotonic()))
-                    self._write_pids()
+                    effects = self._core.on_stop(time.monotonic())
+                    self._write_pids()  # first: xosd reads there whether its jobs will end, too
+                    self._perform(effects)
 
     def _adopt(self) -> None:
         """Take over what an earlier supervisor started and is still alive."""

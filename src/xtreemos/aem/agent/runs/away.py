@@ -170,7 +170,7 @@ class Away:
         task.add_done_callback(self._ending.discard)
 
     async def _end(self, spec: JobSpec, node: str, attempt: int | None) -> None:
-        began_at, named = time.time(), {"job": spec.job, "attempt": attempt}
+        began_at, named = time.time(), {"job": spec.job, "attempt": attempt, "abandoned": True}
         pause_s_max = ROAMING_END_AGAIN_S_MAX if self.roams else END_AGAIN_S_MAX
         while (waited_s := time.time() - began_at) < self.policy.away_s(spec):
             try:

@@ -99,7 +99,7 @@ class Outage:
         """Return why the wait ends, or "". `tried_s`: when the latest attempt to attach began; the machine may have slept since."""
         timeouts, waited_s = self._timeouts, now_s - self._began_s
         is_leased = timeouts.replace_s < math.inf and now_s - self._lease_began_s < LOST_S
-        if tried_s - self._began_s >= timeouts.total_s:
+        if tried_s - self._began_s >= timeouts.total_s + is_leased * 2 * LOST_S:
             return f"no contact with node {self._node} for {span(timeouts.total_s)}"
         if is_leased:
             return ""

@@ -186,7 +186,7 @@ class RemoteRun:
         self._long_way: LongWay | None = None
         self._broken: set[int] = set()
         self._killed_by: int | None = None
-        self._away = self._told_left = False
+        self._away = self._told_left = self._node_stops = False
         self.outage = ""
         """What the job waits for, once its user has been told that its node is unreachable."""
         self._ending_signal = 0, -math.inf  # the latest signal that ends programs, and when it was sent
@@ -412,6 +412,8 @@ class RemoteRun:
         elif kind == "left" and (body.get("ended") or not self._told_left):
             self._told_left = True  # what is left may change with each process that a build starts
             await self._events.put(Message(left_line(body), for_person=True))
+        elif kind == "node-stops":
+            self._node_stops = True
         elif kind == "message":
             await self._events.put(Message(f"xos: {body.get('text', '')}"))
 
@@ -477,6 +479,8 @@ class RemoteRun:
         """Find the job again on its node, or start it elsewhere, or end it; return whether to go on following."""
         began_s, ran_s = time.monotonic(), time.time() - self._attempt_began_at
         timeouts = self._absence.timeouts(self.spec, self.node, ran_s=ran_s, can_repeat=self._has_retry and self._has_input)
+        if self._node_stops:
+            timeouts, self._node_stops = Timeouts(LOST_S), False
         self._away, is_down = True, True
         telling = asyncio.create_task(self._tell_away(timeouts), name=f"tell that {self.spec.job} is away")
         try:
