@@ -78,7 +78,7 @@ def test_a_terminal_a_mount_a_program_and_the_login_outlive_13_hours_and_a_new_a
 
 def test_the_jobs_of_a_login_on_a_node_outlive_their_tickets_and_certificates(lab):
     grid, laptop = lab
-    grid.renew("alice")  # no lasting ticket of the laptop is left
+    laptop.out("xos logout")  # no lasting ticket of the laptop is left
     work = "exec 3>$1; flock 3; echo early >&3; tail -f /dev/null; echo late >&3 && sync $1 && cp $1 $1.copy"
     grid.home("n1", "work").write_text(work)
     grid.out("(r -n -- sh work plain; echo $? >/tmp/code) &>/tmp/said &")
@@ -95,7 +95,6 @@ def test_the_jobs_of_a_login_on_a_node_outlive_their_tickets_and_certificates(la
     code = grid.file("n1", "/tmp/code")
     assert until(lambda: code.exists() and code.read_text(), "the job ends", 120) == "0\n", grid.out("cat /tmp/said")
     assert grid.out(f"xos wait {parent} && cat plain.copy child.copy", timeout_s=120) == "early\nlate\n" * 2
-    laptop.sh("xos logout")
     laptop.login()
 
 

@@ -217,6 +217,8 @@ class KeptParallelRun:
             if run.is_ending or not (schedule.due_s <= now_s or schedule.is_last_due(now_s, lambda: 0)):
                 continue
             self._frozen_s = math.inf
+            if run.is_in_outage:
+                continue
             try:
                 every_s = await self._save(run.living(), ran_s + now_s - began_s)
             except XosError as error:

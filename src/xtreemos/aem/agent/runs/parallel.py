@@ -288,6 +288,11 @@ class ParallelRun:
         return any(record.get("lost") for record in self._records.values())
 
     @property
+    def is_in_outage(self) -> bool:
+        """Whether the job waits for the node of a part."""
+        return any(run.outage for run in self._runs.values())
+
+    @property
     def first_node(self) -> str:
         """The node of part 0; "" if it was never placed."""
         return self._runs[0].node if self._runs else ""
