@@ -68,9 +68,8 @@ def test_nobody_waits_for_a_job_that_the_shutdown_of_its_node_has_killed(grid, o
     own_shell.begin("exec sleep 573")
     try:
         grid.out("xos down", user=None, node="n2")
-        own_shell.expect_exact("no contact with node n2; waiting up to 15 s")
+        assert "while it ran job" in own_shell.answer(60)
     finally:
         grid.out("xos up", user=None, node="n2")
-    own_shell.answer(60)
     assert own_shell.code() == 75
     until(lambda: grid.sh("r -- true").returncode == 0, "n2 is back", 60)

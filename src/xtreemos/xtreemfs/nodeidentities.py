@@ -112,7 +112,8 @@ class NodeIdentities:
 
     def _awaits(self, user: str) -> bool:
         ends = [ticket.expires_at for ticket, _record in self._tickets.get(user, []) if not (ticket.job or ticket.admin)]
-        has_lapsed = bool(ends) and -SKEW_S < self._clock() - max(ends) < AWAY_S_MAX  # the server's clock may be ahead
+        # The server's clock may be ahead. The grid's time is only extrapolated during an outage, so the machine's counts too.
+        has_lapsed = bool(ends) and any(-SKEW_S < now - max(ends) < AWAY_S_MAX for now in (self._clock(), time.time()))
         return has_lapsed and (self._folder.with_name(AWAITED) / user).exists()
 
     def is_last(self, user: str, sid: str) -> bool:

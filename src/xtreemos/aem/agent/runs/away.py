@@ -19,7 +19,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import GONE_S
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.model import Request
-from xtreemos.errors import Unreachable, XosError
+from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.foundation import releases
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import span
@@ -32,6 +32,8 @@ REGISTRY_EVERY_S: Final = 30.0
 END_AGAIN_S_MAX: Final = 2.0  # a frozen attempt may hold up its node's mount until then
 ROAMING_END_AGAIN_S_MAX: Final = 600.0
 HANG_UP_S: Final = 2.0
+PASSING: Final = frozenset({"connection-lost", "no-connection"})
+"""A node that answers with one of these errors has lost jobd, perhaps only for a moment."""
 
 
 class Away:
@@ -104,6 +106,8 @@ class Away:
             except XosError as error:
                 if not error.retry:
                     raise
+                if isinstance(error, RemoteError) and error.code in PASSING:
+                    outage.note_jobd_down(clock_s())
                 if not error.definite:
                     outage.note_possible_contact(clock_s())
             else:

@@ -41,7 +41,7 @@ from xtreemos.aem.agent.runs.parallel import Driver, ParallelRun, add_part, part
 from xtreemos.aem.agent.runs.patience import AWAY, FULL, Patience, Refusals
 from xtreemos.aem.agent.runs.placing import Placing
 from xtreemos.aem.agent.runs.queueing import Place, Queueing
-from xtreemos.aem.agent.runs.remote import ANSWER_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
+from xtreemos.aem.agent.runs.remote import ANSWER_S, RECONNECT_EVERY_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
 from xtreemos.aem.agent.runs.reserving import Reserving
 from xtreemos.aem.agent.runs.within import entered
 from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode, in_order, is_for_bursts
@@ -440,12 +440,19 @@ class AgentCore:
         startable.check_personal(spec, self.registry)
         patience = Patience(time.monotonic(), round(UPLINK.allow(LOST_S, CONNECT_TRIPS)), lost=avoid)
         placing = run.placing if (run := self.runs.get(spec.job)) is not None else Placing()
+        # A script would fail with its child. A spreading job runs the program itself instead.
+        waits = self.own_job is not None and not self.own_job.spreads and wait_for_room
+        outage_ends_s = time.monotonic() + (self.away.policy.lost_after_s(spec) if waits else 0)
         while True:
             if place.node and (placement := await self._take_turn(spec, attempt, say, place)) is not None:
                 placing.note_start(placement.node, [one for one in patience.refusals if one[0] != placement.node])
                 return placement
             found, silence = ([offer], None) if offer else await self._look(spec, avoid, placing)
             offer = None
+            if isinstance(silence, Unreachable) and time.monotonic() < outage_ends_s:
+                placing.note_wait("the grid does not answer")
+                await asyncio.sleep(RECONNECT_EVERY_S)
+                continue
             unable = {node: error for node, error in patience.refusals if error.code in NOT_EXECUTED}
             if silence is not None:
                 placement, refusals = None, await self._silence(spec, silence, patience)

@@ -76,10 +76,15 @@ class Outage:
         self._began_s = self._lease_began_s = now_s
         self._missing_since_s = self._replaceable_since_s = math.inf
         self._missing_count = 0
+        self._jobd_down_s = math.inf
 
     def note_possible_contact(self, now_s: float) -> None:
         """A request may have reached the node, and renewed the attempt's lease."""
         self._lease_began_s = now_s
+
+    def note_jobd_down(self, now_s: float) -> None:
+        """The node has answered that it cannot reach jobd. Jobs die with jobd, which `xos down` stops first."""
+        self._jobd_down_s = min(self._jobd_down_s, now_s)
 
     def note_grid(self, now_s: float, *, is_missing: bool, is_replaceable: bool) -> None:
         """Note whether the grid answers without the node, and whether other nodes can run the job."""
@@ -103,6 +108,8 @@ class Outage:
             return f"no contact with node {self._node} for {span(timeouts.total_s)}"
         if is_leased:
             return ""
+        if tried_s - self._jobd_down_s >= LOST_S:
+            return f"node {self._node} went down"
         if self._missing_count >= GONE_QUERIES and now_s - self._missing_since_s >= timeouts.gone_s:
             return f"node {self._node} is gone: the grid answers, but that node has not for {span(timeouts.gone_s)}"
         if waited_s >= timeouts.replace_s and now_s - self._replaceable_since_s >= SETTLE_S:

@@ -39,7 +39,7 @@ from xtreemos.aem.agent.ghost.ports import (
     Stopped,
     TerminalAway,
 )
-from xtreemos.aem.agent.runs.away import Away
+from xtreemos.aem.agent.runs.away import PASSING, Away
 from xtreemos.aem.agent.runs.lines import STREAM_KINDS, LongWay
 from xtreemos.aem.agent.runs.outage import LOST_S, Timeouts
 from xtreemos.aem.agent.runs.placing import Placing
@@ -80,9 +80,6 @@ SAID_ALREADY = frozenset(
     {REASON_NO_FOLDER, REASON_NOT_FOUND, REASON_NOT_EXECUTABLE}
 )  # by the far side on standard error, as a shell would
 ENDING_SIGNALS = frozenset({1, 2, 3, 6, 9, 13, 14, 15})
-
-PASSING = frozenset({"connection-lost", "no-connection"})
-"""A node that says this has lost jobd for a moment, one of the two is just starting anew: the streams go on by their offsets."""
 
 
 class NodeDied(TryLater):
