@@ -55,8 +55,9 @@ def runs_on(grid: Grid, node: str) -> bool:
     return grid.sh("pgrep -fx 'python3 ../../program.py'", user=None, node=node).returncode == 0
 
 
-def is_frozen_on(grid: Grid, node: str, job: str) -> bool:
-    return grid.out(f"find /sys/fs/cgroup -path '*/xtreemos-{node}/*{job}.*/cgroup.freeze' -exec cat {{}} +", user=None, node=node) == "1\n"
+def is_frozen_on(grid: Grid, node: str) -> bool:
+    """The node has one job, whose control group may be named after a spare sandbox."""
+    return "1" in grid.out(f"find /sys/fs/cgroup -path '*/xtreemos-{node}/*/cgroup.freeze' -exec cat {{}} +", user=None, node=node)
 
 
 @pytest.mark.timeout(600)
@@ -80,7 +81,7 @@ def test_a_kept_program_ends_with_the_result_that_it_has_without_faults(three, s
     hit_s = time.monotonic()
     until(lambda: runs_on(grid, left) and [grid.row(job).get(name) for name in ("node", "state")] == [left, "running"], "it goes on", BACK_S)
     print(f"{fault}: goes on after {time.monotonic() - hit_s:.1f} s")
-    assert fault != "cut" or not runs_on(grid, victim) or is_frozen_on(grid, victim, job), "it runs twice"
+    assert fault != "cut" or not runs_on(grid, victim) or is_frozen_on(grid, victim), "it runs twice"
     grid.lab("heal" if fault == "cut" else "start", victim)
     until(lambda: victim in grid.out("xos nodes"), "the node is back", BACK_S)
     until(lambda: not runs_on(grid, victim), "the superseded attempt is killed")
