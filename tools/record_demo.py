@@ -15,7 +15,7 @@ MEDIA = ROOT / "docs" / "media"
 LINE_PX = 17
 CHAR_PX = 8.0
 CUT = 112
-SHOWN = ("6.", "7.", "12.")  # sections of the picture, by how their first line begins
+SHOWN = ("6.", "7.", "12.", "13.")  # sections of the picture, by how their first line begins
 
 
 def sections(text: str) -> list[list[str]]:

@@ -300,7 +300,8 @@ def test_a_node_with_undelivered_writes_stays_in_the_vo_before_a_purge(paths):
 )
 def test_a_delivered_file_whose_writer_has_logged_out_is_no_loss_at_leaving(number, at_stake, failed):
     data = MagicMock(at_stake=at_stake, errors=0, told=0, sync=AsyncMock(side_effect=FuseError(number)))
-    control = Control(MagicMock(flush_all=AsyncMock()), None, None, None, None)
+    outages = MagicMock(bounded=lambda _ino, work: work)
+    control = Control(MagicMock(flush_all=AsyncMock(), outages=outages), None, None, None, None)
     control._files = lambda: [MagicMock(data=data, ino=2)]
     assert asyncio.run(control._part(None))["failed"] == failed
     assert asyncio.run(control.sync())["failed"] == 1, "a sync promises the disks"
