@@ -62,7 +62,7 @@ class Modules(build_py):
             subprocess.run([sys.executable, "-I", str(SOURCES.parent / "console/assets.py")], check=True)
         super().run()
         if compiles() and not self.editable_mode:
-            for name in ("init", "part", "part_ranged", "part_wide", "sshfront", "tether", "xsave"):
+            for name in ("init", "earlier/init-0.3", "part", "part_ranged", "part_wide", "sshfront", "tether", "xsave"):
                 build(name, Path(self.build_lib) / "xtreemos/native" / name)
             build("ghost", Path(self.build_lib) / "xtreemos/native/xos")  # for jobs, wherever the command is installed
             for name in ("node", "session"):

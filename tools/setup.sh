@@ -110,6 +110,8 @@ build_native() {
 		[ "$name" = ghost ] && name=xos # the ghost is the fast front of the command as well
 		compile "$source" "build/bin/$name"
 	done
+	mkdir -p build/bin/earlier
+	compile src/xtreemos/native/earlier/init-0.3.c build/bin/earlier/init-0.3
 	for source in src/xtreemos/native/carrier/*.c; do # not static: they load OpenSSL
 		name=build/bin/$(basename "$source" .c)-carrier
 		[ -e "$name" ] && [ -z "$(find "$source" src/xtreemos/native/{carrier/links,streams}.h -newer "$name")" ] && continue

@@ -21,11 +21,10 @@ def run(grid: Grid, script: str, **how) -> str:
 
 
 @contextlib.contextmanager
-def rebuilt(grid: Grid, node: str, *, keeps_earlier: bool = False) -> Iterator[None]:
+def rebuilt(grid: Grid, node: str) -> Iterator[None]:
     """Give init and `part` other build IDs on one node, as an upgrade does."""
     script = rf"""
         set -e; new=$(mktemp -dp /run); cp -a {init_path().parent}/. $new; cd $new; rm -rf earlier
-        {"mkdir earlier; cp init part earlier; cp part earlier/init.wrong" * keeps_earlier}
         LC_ALL=C sed -i 's/\(\x14\x00\x00\x00\x03\x00\x00\x00GNU\x00\)../\1xx/' init part
         cmp -s init {init_path()} && exit 1
         mount --bind $new {init_path().parent}

@@ -188,9 +188,10 @@ def check_checkpoint(grid: Grid, node: str, maker: Maker) -> None:
     here = this_maker()
     if why := fitness.misfit(maker.machine, here.machine):
         pytest.skip(f"this machine cannot restore the kept checkpoint: {why}")
-    if here.init_sha256 != maker.init_sha256 and here.toolchain != maker.toolchain:
+    has_init = maker.init_sha256 == _sha256(ROOT / "build/bin/earlier/init-0.3")
+    if not has_init and here.toolchain != maker.toolchain:
         pytest.skip(f"the kept checkpoint needs an init that was built by {maker.toolchain}; this machine has {here.toolchain}")
-    assert here.init_sha256 == maker.init_sha256, "init has changed, so CRIU refuses the release's checkpoints"
+    assert has_init, "native/earlier/init-0.3.c has changed, so CRIU refuses the release's checkpoints"
     script = f"cd saved; test ! -e word && touch go && job=$(xos restart {row['id']}) && xos wait $job && xos logs $job"
     assert grid.out(script, node=node) == "ready\nonly in memory\n"
 

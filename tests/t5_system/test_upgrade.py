@@ -10,7 +10,6 @@ import pytest
 
 from kits import released
 from kits.grid import ROOT, Grid, until
-from kits.moves import rebuilt
 from kits.released import KeptGrid
 from kits.years import DAY_S, switch_off
 from xtreemos.foundation.releases import Feature, can
@@ -103,10 +102,6 @@ def test_the_snapshot_has_the_files_as_they_were(upgraded):
 @needs(Feature.CHECKPOINTS)
 def test_the_checkpoint_is_restored_with_its_memory(upgraded):
     released.check_checkpoint(upgraded, "n2", upgraded.maker())
-    [row] = json.loads(upgraded.out("xos checkpoint --json"))
-    with rebuilt(upgraded, "n2", keeps_earlier=True):
-        again = upgraded.out(f"job=$(xos restart --node n2 {row['id']}) && xos wait $job && xos logs $job")
-    assert again == "ready\nonly in memory\n"
 
 
 @needs(Feature.FLOWS)

@@ -22,7 +22,7 @@ PROTOCOL: Final = 1
 """Of init towards jobd, and of `part` towards other parts. Raise it when a node that knows only this one could not serve the new programs."""
 BYTES_MAX: Final = 8 << 20  # of one program
 EARLIER: Final = "earlier"
-"""The directory beside init in which an upgrade keeps the builds of releases 0.2 and 0.3, whose saved jobs bring none."""
+"""The directory beside init with the builds of releases 0.2 and 0.3, whose saved jobs bring none."""
 _PLACES: Final = (("init*", INNER_INIT), ("part*", layout.PROGRAM), ("part*", layout.RSH))
 
 
