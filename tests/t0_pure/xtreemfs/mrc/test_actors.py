@@ -43,7 +43,14 @@ def people_with(*tickets, name=None, plain=False):
     async def found(_uid):
         return tickets
 
-    return SimpleNamespace(plain=plain, tickets=found, at_work=tuple, name_of=lambda *_row: name, local_id=lambda *_row: 7001)
+    return SimpleNamespace(
+        plain=plain,
+        tickets=found,
+        awaits_ticket=lambda _uid: False,
+        at_work=tuple,
+        name_of=lambda *_row: name,
+        local_id=lambda *_row: 7001,
+    )
 
 
 def shown(mrc, *tickets):
