@@ -21,7 +21,8 @@ SINGLE_JOBS = JOBS // ROUNDS // 20
 TASKS = JOBS // ROUNDS - SINGLE_JOBS - LARGE_JOBS
 NODES = ("n1", "n2")
 STATE = "/var/lib/xtreemos/node"
-SLACK_MB = 8
+SLACK_MB = 16
+"""nats-server frees the space of some deleted submissions only every two minutes."""
 ROUND = f"""set -e; {SUBMIT_LARGE}
 for _ in $(seq {LARGE_JOBS}); do job=$(submit_large --after $service); xos kill $job; done
 for _ in $(seq {SINGLE_JOBS}); do xos sub -n -- echo single; done >/tmp/jobs
