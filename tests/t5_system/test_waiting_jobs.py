@@ -71,10 +71,13 @@ def test_a_waiting_job_names_its_server_keeps_its_time_and_fails_no_health_check
 def test_the_end_of_a_job_waits_for_its_data_unless_the_job_is_killed(lab):
     kept, killed = (lab.out(f"xos sub --node n2 -- {late_writer(name)}").strip() for name in ("kept", "killed"))
     lab.out(f"(r -- {late_writer('front')} & echo $! >/tmp/ghost; wait $!; echo $? >/tmp/code) </dev/null >/dev/null 2>&1 &")
+    lab.out("xos whoami", node="n2")
     pausing(lab, 3)
     with stopped(lab, "osd.demo", *NODES):
         go_on(lab, 3)
         until(lambda: len(waiting(lab)) == 3, "the ends wait")
+        (front,) = waiting(lab).keys() - {kept, killed}
+        assert lab.sh(f"cd /; timeout 3 xos wait {front}", node="n2").returncode == 124, "another login waits, too"
         assert lab.sh(f"kill $(cat /tmp/ghost); xos kill {killed}; xos wait {killed}").returncode == 143
         assert until(lambda: lab.sh("cat /tmp/code").stdout, "`xos run` ends") == b"143\n"
         assert list(waiting(lab)) == [kept]

@@ -10,21 +10,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import signal
 import time
 from pathlib import Path
 from typing import Any, Final
 
-from xtreemos.aem.status import ExitRecord, has_lost_data, with_lost_data
+from xtreemos.aem.status import ExitRecord, with_lost_data
 from xtreemos.aem.verdict import SENT, plain
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric.rpc import NoSuchMethod
 from xtreemos.foundation.files import write_atomically
+from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_NODE_MEMORY, REASON_TIME, REASON_UNWELL
 from xtreemos.foundation.proctree import look_at
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.files.servers import Files
+from xtreemos.node.files.shared import SharedVolumes
 from xtreemos.node.images.jobs import image_waits
 from xtreemos.node.images.service import Places
 from xtreemos.node.jobs.detached.launcher import FROZEN_S_MAX
@@ -43,6 +46,9 @@ NOTICE_S: Final = 15.0
 NAME_CHARS_MAX: Final = 120
 SERVERS: Final = {"mrc": "the metadata server", "osd": "the storage server", "image": "the volume of its image"}
 DELIVERY: Final = "its written data to reach the file servers"
+GIVEN_UP: Final = "its written data had not reached the file servers yet"
+CUT_SHORT: Final = frozenset({REASON_TIME, REASON_MEMORY, REASON_NODE_MEMORY, REASON_UNWELL})
+"""A job that ends for one of these reasons may just have written the file from which it restarts."""
 UNDELIVERED: Final = "undelivered"
 """In the folder of an attempt whose end waits for its data. The file names jobd's life: after a reboot, the mount knows of no loss."""
 
@@ -54,6 +60,7 @@ class FileOutages(JobHook, Component):
         self._node = node
         self._jobs = jobs
         self._files = files
+        self._shared = SharedVolumes(node.vos)
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
         self._node.spawn(self._follow_waits(runtime.vo), f"file waits {runtime.vo}")
@@ -64,7 +71,9 @@ class FileOutages(JobHook, Component):
         while True:
             await asyncio.sleep(POLL_S)
             live = [one for one in self._jobs.live.values() if one.vo == vo and one.is_attempt and one.exit is None]
-            waits = await image_waits(Places.of(self._node.paths, vo)) | await self._waits(vo) if live else {}
+            waits = await image_waits(Places.of(self._node.paths, vo)) if live else {}
+            for mount in self._vos_seen_by(vo) if live else ():
+                waits |= await self._waits(mount)
             now_s = time.monotonic()
             credited_s = {one.key: credited_s.get(one.key, began_s) for one in live}
             for running in live:
@@ -101,37 +110,56 @@ class FileOutages(JobHook, Component):
             log.debug("the time limit of %s is not extended: %s", running.key, error)
 
     async def review(self, running: Running, record: ExitRecord) -> ExitRecord:
-        if record.get("reason") or record.get("signal") in SENT:  # the job has failed or moved, and must not be retried for a loss
+        reason = record.get("reason")
+        if reason not in CUT_SHORT and (reason or record.get("signal") in SENT):  # it was killed, has moved, or never ran
             return record
         mark = self._jobs.paths.jobs / running.key / UNDELIVERED
         if mark.exists() and mark.read_text() != self._jobs.life:
-            return with_lost_data(record, f"node {self._jobs.node} went down before the job's data had reached the file servers")
-        record = await self._deliver(running, record, mark)
-        if not has_lost_data(record) and mark.exists():
-            mark.unlink()
-        return record
+            loss = f"node {self._jobs.node} went down before the job's data had reached the file servers"
+        else:
+            loss = await self._deliver(running, mark)
+        if not loss:
+            if mark.exists():
+                mark.unlink()
+            return record
+        if reason:  # the job has failed anyway, and a retry would meet the same limit
+            self._jobs.say(running, f"job {running.job}: {loss}")
+            return record
+        if loss == GIVEN_UP:
+            return record | {"code": None, "signal": running.late_signal or int(signal.SIGKILL), "reason": loss}
+        return with_lost_data(record, loss)
 
-    async def _deliver(self, running: Running, record: ExitRecord, mark: Path) -> ExitRecord:
+    async def _deliver(self, running: Running, mark: Path) -> str:
+        """Wait until a job's data is at the servers. Return "" then, else the reason why it is not."""
         asked = {"job": container_of(running), "wait_s": DRAIN_S, "since_at": running.started_at}
-        notice_s: float | None = time.monotonic() + NOTICE_S
-        while (answer := await self._drain(running.vo, asked)) is not None:
-            if answer["lost"]:
-                name = plain(answer["name"])[-NAME_CHARS_MAX:] or "a file"
-                return with_lost_data(record, f"data that it wrote to {name} was lost")
-            if running.lease.is_revoked and running.waits_for == DELIVERY:  # the mount discards the data of such an attempt
-                return with_lost_data(record, "its lease ended before its data had reached the file servers")
-            if answer["settled"]:
-                break
-            if running.late_signal or running.why or running.key not in self._jobs.live:
-                reason = "its written data had not reached the file servers yet"
-                return record | {"code": None, "signal": running.late_signal or int(signal.SIGKILL), "reason": reason}
-            if running.waits_for != DELIVERY:
-                await asyncio.to_thread(_write_mark, mark, self._jobs.life)
-                running.waits(DELIVERY)
-            if notice_s is not None and time.monotonic() > notice_s:
-                notice_s = None
-                running.say(f"job {running.job} has ended; waiting for {DELIVERY} (`xos kill {running.job}` gives up)")
-        return record
+        notice_s = time.monotonic() + NOTICE_S
+        for vo in self._mounts_of(running):
+            while (answer := await self._drain(vo, asked)) is not None:
+                if answer["lost"]:
+                    return f"data that it wrote to {plain(answer['name'])[-NAME_CHARS_MAX:] or 'a file'} was lost"
+                if running.lease.is_revoked and running.waits_for == DELIVERY:  # the mount discards the data of such an attempt
+                    return "its lease ended before its data had reached the file servers"
+                if answer["settled"]:
+                    break
+                if running.late_signal or running.why or running.key not in self._jobs.live:
+                    return GIVEN_UP
+                if running.waits_for != DELIVERY:
+                    await asyncio.to_thread(_write_mark, mark, self._jobs.life)
+                    running.waits(DELIVERY)
+                if time.monotonic() > notice_s:
+                    notice_s = math.inf
+                    running.say(f"job {running.job} has ended; waiting for {DELIVERY} (`xos kill {running.job}` gives up)")
+        return ""
+
+    def _mounts_of(self, running: Running) -> set[str]:
+        """Return the VOs whose files a job can use."""
+        if running.volumes is not None:
+            return {running.vo} if running.volumes else set()
+        return self._vos_seen_by(running.vo)
+
+    def _vos_seen_by(self, vo: str) -> set[str]:
+        shared = self._shared.agreed(vo) if len(self._node.vos) > 1 else ()
+        return {vo, *(owner for owner, _volume, _share in shared)}
 
     async def _drain(self, vo: str, asked: dict[str, Any]) -> dict[str, Any] | None:
         """Return the answer to `fs.drain`; None if the node has left the VO, or the mount process is of an earlier release."""

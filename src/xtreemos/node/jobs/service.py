@@ -236,9 +236,9 @@ class JobService(Component):
             if (record := self._former_exit(call)) is None:
                 raise
             return record
-        while running.exit is None:
+        while running.verdict is None:
             await self.jobs.wait_change()
-        return running.exit
+        return running.verdict
 
     async def logs(self, call: ServerCall) -> Any:
         """`job.logs {job, streams?, follow?}` of a user: DATA of a detached job's output, which the caller acknowledges; with `follow` until the job has ended here: `{moved}`."""

@@ -273,13 +273,13 @@ class SshLogins:
         running.attach(call, streams=False)
         signals = asyncio.create_task(self._signals(running, call), name=f"signals {running.key}")
         try:
-            while running.exit is None:
+            while running.verdict is None:
                 await self._jobs.wait_change()
         finally:
             signals.cancel()
             running.detach(call)
         await self._jobs.forget(running)
-        return {"exit": running.exit}
+        return {"exit": running.verdict}
 
     async def _signals(self, running: Running, call: ServerCall) -> None:
         while True:
