@@ -299,11 +299,12 @@ def test_a_socket_is_named_as_not_kept_by_each_of_its_names(tmp_path):
 
 def test_many_small_files_are_found_while_they_are_copied(tmp_path, monkeypatch):
     monkeypatch.setattr(fs_copy, "WAITING_MAX", 4)
+    threads = threading.active_count()
     (tmp_path / "source").mkdir()
     for number in range(50):
         (tmp_path / "source" / str(number)).write_bytes(b"%d" % number)
     assert copied(tmp_path / "source", tmp_path / "copy").tally.files == 50
-    assert threading.active_count() < 10
+    assert threading.active_count() <= threads
 
 
 @pytest.mark.parametrize("what", ["source", "source/log"], ids=["folder", "file"])
