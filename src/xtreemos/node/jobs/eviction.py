@@ -23,10 +23,10 @@ async def end_jobs(jobs: LocalJobs, vo: str) -> None:
 
 async def wait_ended(jobs: LocalJobs, vo: str) -> None:
     """Wait until no job of a VO runs here."""
-    while any(one.vo == vo and one.exit is None for one in jobs.live.values()):
+    while any(one.vo == vo and one.verdict is None for one in jobs.live.values()):
         await jobs.wait_change()
 
 
 async def _signal_all(jobs: LocalJobs, vo: str, number: int) -> None:
-    for running in [one for one in jobs.live.values() if one.vo == vo and one.exit is None]:
+    for running in [one for one in jobs.live.values() if one.vo == vo and one.verdict is None]:
         await jobs.signal(running, number, tree=True)
