@@ -105,7 +105,7 @@ class Shelf:
                 try:
                     column.drop_lost_append()
                 except OSError as error:  # a read-only disk, or the other blocks of a failing one, are served on
-                    log.warning("the end of column %d of file %x was not checked after a crash: %s", key.column, key.ino, error)
+                    log.info("the end of column %d of file %x was not checked after a crash: %s", key.column, key.ino, error)
             opened.pop_all()
         return column
 
