@@ -283,7 +283,7 @@ def test_the_owner_s_policy_refuses_with_77_and_a_reason(grid):
         line = done.stderr.decode()
         assert line.count("\n") == 1
         assert line.startswith("xos: the node's owner refuses run on n2: policy0: no games here"), line
-        [told] = grid.audit("n2", "policy.run")[earlier:]
+        [told] = until(lambda: grid.audit("n2", "policy.run")[earlier:], "the refusal is audited")
         assert (told["who"], told["allowed"]) == ("user alice@demo", False)
         assert grid.out("xos run --node n2 -- echo fine", user="bob") == "fine\n"
         assert grid.out("xos run -- hostname") == "n1\n"
