@@ -5,9 +5,10 @@ which the other side never had (Unison's manual, "Keeping Backups" and "Caveats 
 the rest becomes a backup. After a kill, the next merge finds the staging folder and continues.
 
 Unison backs up a replaced file by copying it, so a job that has the file open would go on writing to a deleted one. Hence `_hold`
-links such files before the merge, and the links take the place of Unison's copies.
+links such files in the grid before the merge, and the links take the place of Unison's copies.
 
-The far end can write to the local staging folder, so every change goes through `guard.Folder`.
+The far end can write to the local staging folder, and can give any local folder such a name. So every change goes through
+`guard.Folder`, and the local side removes nothing but expired backups.
 """
 
 from __future__ import annotations
@@ -83,7 +84,8 @@ def _renames(removed: Entries, arrived: Entries) -> dict[str, str]:
 class _Side:
     """One folder of a pair after a merge."""
 
-    def __init__(self, folder: guard.Folder, order: Order) -> None:
+    def __init__(self, folder: guard.Folder, order: Order, *, in_grid: bool) -> None:
+        self._in_grid = in_grid
         self._folder = folder
         self._order = order
         self._is_ignored, self._is_protected = re.compile(order.ignored).fullmatch, re.compile(order.protected).fullmatch
@@ -101,10 +103,13 @@ class _Side:
             if self._is_ignored(path):
                 moved = [renames[old] + path.removeprefix(old) for old in _parents(path) if old in renames]
                 places = [*filter(self._is_ignored, moved[:1]), path, f"{RESCUED}/{name}/{path}"]
+                if self._is_protected(path) and not self._in_grid:  # the far end must not choose its place
+                    del places[:-1]
                 self._put_back(staging, path, next(filter(self._is_free, places), ""))
             else:
                 self.report["backups"].append(path)
-                self._use_held(staging, path)
+                if self._in_grid:
+                    self._use_held(staging, path)
         for own in (backups.OWN, backups.OLD):
             self._make_folder(own, os.stat(self._folder.root).st_mode)  # in a shared volume, other users need them, too
         backups.prepare(self._folder)
@@ -162,18 +167,19 @@ class _Side:
             self.report["newer"] = sorted(path for path, at in own.items() if at > first)
 
 
-def settle(order: Order) -> dict[str, list[str]]:
+def settle(order: Order, *, in_grid: bool) -> dict[str, list[str]]:
     """Complete a merge, and return the paths that the user should know about. Raises OSError, PathRefused."""
     with contextlib.closing(guard.Folder(order.root, ())) as folder:
-        backups.prune(folder)
-        side = _Side(folder, order)
+        backups.prune(folder, re.compile(order.protected).fullmatch)
+        side = _Side(folder, order, in_grid=in_grid)
         names = {
             one.name for one in os.scandir(folder.root) if one.name.startswith(order.staging) and one.is_dir(follow_symlinks=False)
         }
-        for name in sorted(names - {order.staging + HELD}):
+        held = names & {order.staging + HELD} if in_grid else set()
+        for name in sorted(names - held):
             side.settle(name)
-        if order.staging + HELD in names:
-            backups.remove_tree(Path(folder.root, order.staging + HELD))
+        for name in held:
+            backups.remove_tree(Path(folder.root, name))
         side.find_stale()
     return {kind: paths[:NAMES_MAX] for kind, paths in side.report.items()}
 
@@ -196,7 +202,7 @@ def _hold(_data: bytes, root: str, staging: str, paths: list[str]) -> None:
 
 
 def _settle(data: bytes) -> Frame:
-    return Frame(settle(Order(*json.loads(data))))
+    return Frame(settle(Order(*json.loads(data)), in_grid=True))
 
 
 OPERATIONS: Final = {"sync.hold": _hold, "sync.settle": _settle}

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import fnmatch
 import hashlib
 import json
 import os
@@ -42,8 +41,7 @@ from xtreemos.transfer.wire import DATA_BYTES_MAX, shown
 MARK: Final = ".xos-synced"
 """An empty file in both roots. A root without it has vanished or was made anew, and its missing files are no deletions."""
 ARCHIVES: Final = ".xos-sync"
-REFUSED: Final = tuple(sorted({*guard.REFUSED, *ignoring.CREDENTIALS}))
-_IS_REFUSED: Final = re.compile("|".join(map(fnmatch.translate, REFUSED)), re.IGNORECASE).match
+REFUSED: Final = ignoring.PROTECTED
 _ANY_CASE: Final = [re.sub("[a-z]", lambda letter: f"[{letter[0]}{letter[0].upper()}]", name) for name in REFUSED]
 _ALWAYS_IGNORED: Final = (*_ANY_CASE, MARK, ARCHIVES, tree.TOP, f"{guard.PART_PREFIX}*")
 _HOST: Final = "grid"
@@ -179,8 +177,8 @@ def _refused_in(local: str, on_error: Callable[[OSError], None] | None = None) -
     """Return the entries with a refused name, the outer ones first."""
     found: list[Path] = []
     for parent, folders, files in os.walk(local, onerror=on_error):
-        found += [Path(parent, name) for name in (*folders, *files) if _IS_REFUSED(name)]
-        folders[:] = [name for name in folders if not _IS_REFUSED(name)]
+        found += [Path(parent, name) for name in (*folders, *files) if ignoring.is_protected(name)]
+        folders[:] = [name for name in folders if not ignoring.is_protected(name)]
     return sorted(found, key=lambda path: len(path.parts))
 
 
@@ -332,7 +330,7 @@ def _settle(far_end: list[str] | None, pair: Pair, said: str, previous_at: float
     ignored, protected = unisontext.regex([*_ALWAYS_IGNORED, *pair.ignore]), unisontext.regex(_ALWAYS_IGNORED)
     order = settling.Order(pair.local, pair.staging, ignored, protected, unisontext.arrivals(said, in_grid=False), previous_at)
     try:
-        _report(pair.local, settling.settle(order), show)
+        _report(pair.local, settling.settle(order, in_grid=False), show)
     except OSError as error:
         message = f"the backups of this merge cannot be stored: {shown(error.filename)}: {error.strerror}"
         raise SyncIncomplete(message, "correct that; the same command continues") from error

@@ -6,6 +6,7 @@ import os
 import shutil
 import stat
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -27,13 +28,22 @@ def prepare(folder: guard.Folder) -> None:
         folder.write(f"{OWN}/.gitignore", b"*\n")
 
 
-def prune(folder: guard.Folder) -> None:
-    """Remove the expired backups, except those of the other users of a shared folder."""
+def prune(folder: guard.Folder, is_protected: Callable[[str], object]) -> None:
+    """Remove the expired backups, except those of the other users of a shared folder, and those that hold a protected name.
+
+    The far end of a merge cannot remove such a name, but it can move the folder above the name into the backups.
+    """
     if (status := folder.stat(OLD)) is not None and stat.S_ISDIR(status.st_mode):
         for entry in list(os.scandir(f"{folder.root}/{OLD}")):
             is_ours = entry.is_dir(follow_symlinks=False) and os.access(entry, os.W_OK)
-            if is_ours and time.time() - entry.stat().st_mtime > KEPT_DAYS * 86400:
+            if is_ours and time.time() - entry.stat().st_mtime > KEPT_DAYS * 86400 and not _may_hold(Path(entry), is_protected):
                 remove_tree(Path(entry))
+
+
+def _may_hold(top: Path, is_protected: Callable[[str], object]) -> bool:
+    errors: list[OSError] = []
+    names = (name for _above, folders, files in os.walk(top, onerror=errors.append) for name in (*folders, *files))
+    return any(map(is_protected, names)) or bool(errors)
 
 
 def remove_tree(top: Path) -> None:

@@ -178,6 +178,14 @@ def test_a_vanished_root_is_no_deletion(accident, says):
     assert sh("cat {here,there}/sub/d") == "old\nold\n"
 
 
+@pytest.mark.parametrize("place", ["{}held", "{}other", ".xos/old/expired"])
+def test_a_protected_name_outlives_a_move_of_its_folder_among_the_backups(place):
+    place = place.format(sync.pair_of(Path("here")).staging)
+    sh(f"echo new >there/a; cd here; mkdir -p {place}/.git; echo only >{place}/.git/config; touch -d '31 days ago' {place}")
+    merge()
+    assert sh("cat here/.xos/*/*/.git/config") == "only\n"
+
+
 def test_credentials_stay_here():
     sh("touch here/{.env.local,.netrc,sub/id_rsa}")
     merge()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import os
 import re
 import unicodedata
@@ -12,12 +13,15 @@ from pathspec import PathSpec
 
 from xtreemos.errors import UsageError
 from xtreemos.foundation import documents
+from xtreemos.transfer import guard
 from xtreemos.transfer.copies.tree import Rules
 from xtreemos.transfer.wire import shown
 
 FILE: Final = ".xosignore"
 _SSH_KEYS: Final = ("id_rsa", "id_dsa", "id_ecdsa", "id_ecdsa_sk", "id_ed25519", "id_ed25519_sk")
 CREDENTIALS: Final = (".env", ".env.*", ".ssh", ".aws", ".gnupg", ".netrc", ".pypirc", ".git-credentials", *_SSH_KEYS)
+PROTECTED: Final = tuple(sorted({*guard.REFUSED, *CREDENTIALS}))
+is_protected: Final = re.compile("|".join(map(fnmatch.translate, PROTECTED)), re.IGNORECASE).match
 _NAMES: Final = "|".join(map(re.escape, (*CREDENTIALS, "__pycache__", ".DS_Store"))).replace(r"\*", "[^/]*")
 _USUAL: Final = rf"(?i:(^|/)(?!\.env/)({_NAMES})/?$)"  # a folder .env is a virtual environment
 

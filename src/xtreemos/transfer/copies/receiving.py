@@ -18,7 +18,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from xtreemos.transfer import backups, guard
-from xtreemos.transfer.copies import model, tree
+from xtreemos.transfer.copies import ignoring, model, tree
 from xtreemos.transfer.copies.model import Fate
 from xtreemos.transfer.copies.records import Origin, Record, Row
 from xtreemos.transfer.errors import FarEndMisbehaves, PathRefused
@@ -63,6 +63,10 @@ class Receiver:
         self._frames = self._read_bytes = self._taken_bytes = 0
         self._lists = defaultdict[str, list[str]](list)
 
+    def date_before(self, at_ns: int) -> None:
+        """Make the results older than the files of that time, even on a file system that counts in steps of two seconds."""
+        self._times_ns = itertools.count(at_ns - 3 * 10**9, 1000)
+
     def close(self) -> None:
         with contextlib.closing(self._folder), contextlib.closing(self._own):
             self._own.remove(self._part)
@@ -87,7 +91,7 @@ class Receiver:
             else:
                 self._try(change)
         self._sync_names()
-        backups.prune(self._own)
+        backups.prune(self._own, ignoring.is_protected)
         return not (self._lists["left"] or self._lists["refused"])
 
     def lines(self) -> list[str]:
