@@ -134,14 +134,16 @@ class Client:
         job.ghost = ghost
         return job
 
-    async def submit(self, *, later: bool = False, **options) -> Job:
-        plan = await self.copier.plan(RunOptions(["true"], cwd="copy", **options), self.hello, detached=True)
-        assert plan
-        job = self._job(plan.options.cwd, detached=True, notes=plan.options.notes)
-        if not later:
-            await self.copier.send(plan, job.id, self.warn)
-        elif key := await self.copier.freeze(plan, job.id, self.warn):
-            await self.copier.send_frozen(key)
+    async def submit(self, *, later: bool = False, error: Exception | None = None, **options) -> Job:
+        async with self.copier.submission(RunOptions(["true"], cwd="copy", later=later, **options), self.hello) as plan:
+            assert plan
+            job = self._job(plan.options.cwd, detached=True, notes=plan.options.notes)
+            if not later:
+                await self.copier.send(plan, job.id, self.warn)
+            elif key := await self.copier.freeze(plan, job.id, self.warn):
+                await self.copier.send_frozen(key)
+            if error:
+                raise error
         return self._started(job)
 
     def child_of(self, parent: Job) -> Job:

@@ -9,7 +9,8 @@ import pytest
 
 from kits.copier import client_in
 from kits.versions import files_in
-from xtreemos.errors import UsageError
+from xtreemos.errors import Unreachable, UsageError
+from xtreemos.names import array_of
 from xtreemos.transfer.errors import CopyFailed
 
 
@@ -121,22 +122,74 @@ async def test_the_result_of_the_later_submission_gets_the_name_in_either_order(
 
 
 @with_client
-async def test_a_job_with_after_sees_the_earlier_results_or_is_refused(client):
-    sh(client.root, "echo old | tee p middle")
-    first, other = await client.submit(), await client.submit()
-    sh(first.folder, "echo new >middle")
+async def test_a_chain_continues_in_one_copy(client):
+    sh(client.root, "echo old >middle")
+    sh((first := await client.submit()).folder, "echo new >middle")
     sh(client.root, "echo added >script")
     second = await client.submit(after=[f"{first.id}:any"])
-    with pytest.raises(UsageError, match="separate copies"):
-        await client.submit(after=[f"{first.id},{other.id}"])
+    third = await client.submit(after=[f"{first.id},{second.id}"], later=True)
+    await client.wait(first, second)
+    assert sh(third.folder, "cat middle script") == ["new", "added"]
+    await client.wait(third)
+    assert not third.folder.exists()
+    assert sh((await client.submit(after=[third.id])).folder, "cat middle") == ["new"]
+
+
+@with_client
+async def test_jobs_that_may_run_side_by_side_share_no_copy(client):
+    first = await client.submit()
+    jobs = await asyncio.gather(*(client.submit(after=[first.id]) for _ in range(3)))
+    for number, job in enumerate(jobs):
+        sh(job.folder, f"echo {number} >out")
+    await client.wait(first, *jobs)
+    assert sh(client.root, "sort out*") == ["0", "1", "2"]
+    task = await client.submit(count=2)
+    assert (await client.submit(after=[task.id])).folder != task.folder
+    assert (await client.submit(after=[array_of(task.id)])).folder == task.folder
+
+
+@with_client
+async def test_the_results_of_a_job_that_has_missed_awaited_ones_are_named_as_stale_and_are_older(client):
+    for order in (1, -1):
+        sh(client.root, "rm -f out; echo old | tee middle jobs")
+        first, idle = await client.submit(), await client.submit()
+        both = await client.submit(after=[f"{first.id},{idle.id}"])
+        sh(client.root, "echo id >>jobs")
+        fresh, last = await client.submit(after=[idle.id]), await client.submit(after=[both.id])
+        sh(first.folder, "echo new >middle")
+        assert sh(last.folder, "cp middle out; cat jobs") == ["old", "id"]
+        client.said.clear()
+        for job in (first, idle, both, fresh, last)[::order]:
+            await client.wait(job)
+        stale = [line for line in client.said if "stale" in line][::order]
+        for job, line in zip((both, last), stale, strict=True):
+            assert f"{job.id} may be stale: it ran without the changes of middle in the copy of {first.id};" in line
+        sh(client.root, "test -e out; test middle -nt out")
+
+
+@with_client
+async def test_a_failed_submission_keeps_no_copy_unless_the_job_may_exist(client):
+    first = await client.submit()
+    for after in ([], [first.id]):
+        with pytest.raises(UsageError):
+            await client.submit(after=after, error=UsageError("refused"))
+    killed = await client.submit(after=[first.id], later=True)
+    assert killed.folder == first.folder
+    await client.copier.discard("", client.jobs.pop(killed.id).id)
     await client.wait(first)
-    assert sh(second.folder, "cat middle script") == ["new", "added"]
-    sh(client.root, "echo edited >p")
-    with pytest.raises(UsageError, match="your changes of p"):
-        await client.submit(after=[second.id])
-    await client.wait(second)
-    assert not second.folder.exists()
-    assert sh((await client.submit(after=[second.id])).folder, "cat middle p") == ["new", "edited"]
+    assert not list(client.home.glob("*/job-*"))
+    first = await client.submit()
+    with pytest.raises(Unreachable):
+        await client.submit(after=[first.id], error=Unreachable("no answer"))
+    await client.wait(first)
+    assert first.folder.exists()
+
+
+@with_client
+async def test_a_backup_with_a_protected_name_does_not_expire(client):
+    sh(client.root, "mkdir -p .xos/old/{a/sub/.ssh,b/sub}; touch -d '31 days ago' .xos/old/*")
+    await client.end(await client.run())
+    assert sh(client.root, "ls .xos/old") == ["a"]
 
 
 @with_client

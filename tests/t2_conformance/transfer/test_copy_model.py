@@ -80,9 +80,9 @@ class Model:
 
     async def follow(self):
         for first in self.one_of([job for job in self.live() if job.spec.notes]):
-            with contextlib.suppress(UsageError):  # the folder has changed
-                job = await self.client.submit(after=[first.id], later=self.random.random() < 0.2)
-                assert job.folder == first.folder, "a job does not see the results for which it waits"
+            job = await self.client.submit(after=[first.id], later=self.random.random() < 0.2)
+            is_warned = any("gets its own copy" in line for line in self.client.said)
+            assert (job.folder == first.folder) != is_warned, "a job silently lacks the results for which it waits"
 
     async def fork(self):
         for job in self.one_of(self.live()):

@@ -157,18 +157,21 @@ class JobsApi:
                 await self.copier.repeat(plan.specs, warn)
             await again.remove_checkpoints(plan.checkpoints, self.remove_checkpoint)
             return await self.submit_specs(plan.specs)
-        spec, copy = await self._job_and_copy(options, caller)
-        notices = await self.notices(options.notify, spec, spec.tasks())
-        if isinstance(stdin, Input):
-            spec = msgspec.structs.replace(spec, input=stdin)
-        elif stdin is not None and not options.no_stdin and spec.input is None:
-            spec = msgspec.structs.replace(spec, input=await input_for(stdin, caller.pid, spec.user, spec.vo, warn, spec.volumes))
-        await self.check(spec)
-        if self.copier and copy:
-            await self.copier.send(copy, spec.job, warn)
-        if options.name:
-            spec = await self.services.claim(spec, options)
-        await submitting.submit(self._detached, spec, warn)
+        async with self.copier.submission(options, caller) if self.copier else contextlib.nullcontext() as copy:
+            spec = await self._job_in(copy, options, caller)
+            notices = await self.notices(options.notify, spec, spec.tasks())
+            if isinstance(stdin, Input):
+                spec = msgspec.structs.replace(spec, input=stdin)
+            elif stdin is not None and not options.no_stdin and spec.input is None:
+                spec = msgspec.structs.replace(
+                    spec, input=await input_for(stdin, caller.pid, spec.user, spec.vo, warn, spec.volumes)
+                )
+            await self.check(spec)
+            if self.copier and copy:
+                await self.copier.send(copy, spec.job, warn)
+            if options.name:
+                spec = await self.services.claim(spec, options)
+            await submitting.submit(self._detached, spec, warn)
         secrets = self.secrets_warning(spec, caller)
         of_nodes = await startable.warnings([spec], self._core.pool, self._core.registry)
         for line in filter(
@@ -189,14 +192,13 @@ class JobsApi:
             await self.copier.send_frozen(entry.copy)
         return [await self.services.claim(spec, options) if options.name else spec, *notices]
 
-    async def _job_and_copy(self, options: RunOptions, caller: Hello) -> tuple[JobSpec, Plan | None]:
-        copy = await self.copier.plan(options, caller, detached=True) if self.copier else None
+    async def _job_in(self, copy: Plan | None, options: RunOptions, caller: Hello) -> JobSpec:
         if copy is not None:
             options, caller = await self.with_image(copy.options, caller), copy.caller
         spec = await self.job_of(options, caller)
         if self.copier:
             self.copier.check_folder(spec, caller)
-        return spec, copy
+        return spec
 
     async def fetch_results(self, finished: Sequence[Finished], caller: Hello, *, warn: Warn) -> None:
         """Fetch the results of those jobs that ran in a copy of one of this machine's folders."""

@@ -275,6 +275,19 @@ class FarCopy:
         for path in tree.remarkable(left)[:LEFT_MAX]:
             yield Frame({"kind": "left", "path": path})
 
+    def changed_paths(self, _data: bytes, rules: list[Any]) -> Frame:
+        """Answer with the paths that differ from the agreed listing. The cache stays as it is, because `changes` needs its times."""
+        self._check()
+        found, left = tree.scan(str(self._root), tree.Rules(*rules))
+        paths, cache = {*tree.remarkable(left), *(self._known.keys() ^ found.keys())}, dict(self._hashes)
+        with self._folder() as folder:
+            for path in found.keys() - paths:
+                with contextlib.suppress(FileNotFoundError):  # a later job has just removed it
+                    if self._signature(folder, path, found[path]) not in tree.alternatives(self._known[path]):
+                        paths.add(path)
+        self._hashes = cache
+        return Frame({"paths": sorted(paths)[:LEFT_MAX]})
+
     def _entry(self, folder: guard.Folder, path: str, status: os.stat_result) -> Iterator[Frame]:
         if not stat.S_ISREG(status.st_mode):
             signature = self._signature(folder, path, status)

@@ -69,6 +69,14 @@ def rivals_text(earlier: str, later: str) -> str:
     return f"{first} and the later {second} wrote the same files; the earlier result is in"
 
 
+def stale_text(job: str, awaited: Sequence[str], paths: Sequence[str]) -> str:
+    """Return the warning for a job that has not seen the results for which it waited."""
+    return (
+        f"warning: the results of job {job} may be stale: it ran without the changes of {names_text(paths)} in the copy of "
+        f"{names_text(awaited)}; if it reads those files, fetch them with `xos wait` and submit it anew"
+    )
+
+
 def line(first: str, lists: dict[str, Sequence[str]]) -> str:
     """Join a statement and the lists that are not empty."""
     return "; ".join(filter(None, (first, *(f"{title} {names_text(paths)}" for title, paths in lists.items() if paths))))

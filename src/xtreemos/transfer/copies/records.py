@@ -29,6 +29,7 @@ from xtreemos.transfer.errors import CopyFailed
 
 KEPT_DAYS: Final = 30
 UNFETCHED_DAYS: Final = 90
+FETCHED_MAX: Final = 100
 SHARED: Final = "folder-"
 KEY: Final = re.compile(r"[a-z]+-[0-9a-f]{16}")
 
@@ -69,11 +70,17 @@ class Record(msgspec.Struct, kw_only=True):
     sent_ns: int = 0
     """When the folder was looked at for the earliest job whose results are not here yet; 0 if there is none."""
     inputs_ns: int = 0
-    """The same for the latest job, whether or not its results are here. Records of release 0.3 lack this field and the next two."""
+    """The same for the latest job, whether or not its results are here. Records of release 0.3 lack this field and the next five."""
     job: str = ""
     """The detached job or the array for which the copy was made."""
     inode: int = 0
     """The inode number of `root` at that job's submission."""
+    followers: dict[str, int] = {}
+    """The numbers of tasks of the later submissions, in order, by array. Until a submission has an id, a random name stands for it."""
+    awaited: dict[str, str] = {}
+    """By the keys of their copies, the jobs for which this copy's job waits without getting their results."""
+    fetched_ns: dict[str, int] = {}
+    """When the latest changes of a submission's copy were fetched, by path."""
     is_removed: bool = False
     has_more: bool = False
     """The latest fetch has left files that only the copy has."""
@@ -89,6 +96,11 @@ class Record(msgspec.Struct, kw_only=True):
         """The command that gets the whole copy, with the files that jobs wrote beside it."""
         return f"xos fs cp -r home:{tree.TOP}/{self.name} DIR"
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether the copy has or will have results that the folder lacks."""
+        return not self.is_removed and bool(self.sent_ns or self.has_more)
+
     def signatures(self) -> dict[str, str]:
         """Return the listing on which both sides agree."""
         return {path: row.signature for path, row in self.rows.items()}
@@ -102,13 +114,23 @@ class Record(msgspec.Struct, kw_only=True):
         self.note_sent(self.sent_ns or self.inputs_ns or now_ns)
 
     def note_submission(self, job: str) -> None:
-        """Note the first job of a submission's copy."""
+        """Note the name of a submission."""
         self.job = job
 
     def add_tasks(self, other: Record) -> None:
         """Take in a further submission, with its options."""
         self.tasks += other.tasks
+        self.followers[other.job] = other.tasks
         self.choose(with_software=other.with_software, back=[*self.back, *other.back] if self.back and other.back else [])
+
+    def remove_tasks(self, follower: str) -> None:
+        """Forget a further submission that has failed."""
+        self.tasks -= self.followers.pop(follower, 0)
+
+    def note_changes(self, before: dict[str, str], now_ns: int) -> None:
+        """Note the paths whose signatures a fetch has changed."""
+        times = self.fetched_ns | {path: now_ns for path, _signature in sorted(before.items() ^ self.signatures().items())}
+        self.fetched_ns = dict(sorted(times.items(), key=lambda row: -row[1])[:FETCHED_MAX])
 
     def note_fetched(self, *, has_more: bool = False) -> None:
         """Note that all wanted results are here."""

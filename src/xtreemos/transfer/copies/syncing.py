@@ -132,6 +132,8 @@ class Syncer:
     def send_new(self, key: str, caller: Caller) -> None:
         """Add the folder's new files to a submission's copy, for a further job. The files of its earlier jobs do not change."""
         with self._records.locked(key):
+            if self._records.frozen(key).exists():  # the outbox will send the copy, and the folder has no new files
+                return
             if (record := self._records.load(key)) is None or not self._open(record):
                 raise CopyFailed(f"the copy ~/{tree.TOP}/{key} is not in the grid any more", "submit the job without --after")
             caller.say(self._send(record, caller, only_new=True)[0])
@@ -165,23 +167,50 @@ class Syncer:
                     return
                 raise CopyFailed(f"the copy ~/{tree.TOP}/{record.name} is not in the grid any more, so there are no results")
             record.choose(with_software=False, back=record.back if back is None else back)
+            missed, missed_ns = self._check_awaited(record, caller)
             if not key.startswith(SHARED):
-                self._keep_edits_newer(record)
-            self._fetch(record, caller, is_last=is_last)
+                self._keep_edits_newer(record, missed)
+            self._fetch(record, caller, is_last=is_last, before_ns=missed_ns)
             if record.tasks and record.has_more:
                 caller.say(f"the rest stays for {KEPT_DAYS} days; to get it: {record.download}")
 
-    def _keep_edits_newer(self, own: Record) -> None:
+    def _check_awaited(self, record: Record, caller: Caller) -> tuple[set[str], int]:
+        """Warn of the awaited results that a copy lacks; return their paths, and the earliest date that they get here or 0."""
+        missed, dates_ns = set[str](), {}
+        for key, job in record.awaited.items():
+            with self._records.locked(key):  # always an older copy, so the locks form no cycle
+                if (other := self._records.load(key)) and (paths := self._changed_since(other, record.inputs_ns)):
+                    missed |= paths
+                    dates_ns[job] = other.inputs_ns or other.sent_ns
+        if missed:
+            caller.say(model.stale_text(record.job, [*dates_ns], sorted(missed)))
+        return missed, min(dates_ns.values(), default=0)
+
+    def _changed_since(self, record: Record, since_ns: int) -> set[str]:
+        """Return the paths of a copy's changes that had not been fetched at a time."""
+        paths = {path for path, at_ns in record.fetched_ns.items() if at_ns > since_ns}
+        if record.is_pending and self._open(record):
+            self._tell(record)
+            said = self._request(record, "changed_paths", rules=rules_of(record)).result().head.get("paths")
+            paths.update(map(str, said if isinstance(said, list) else ()))
+        return paths
+
+    def _keep_edits_newer(self, own: Record, missed: set[str]) -> None:
         """A submission's results reach the shared copy with a new time. Later edits must get one too, or make would miss them."""
         with self._records.locked(key := self._records.key_of(own.root)):
             if (since_ns := own.sent_ns or own.inputs_ns) and (shared := self._records.load(key)):
                 _resend_edits(shared, since_ns)
+                for path in missed & shared.rows.keys():
+                    shared.rows[path] = shared.rows[path]._replace(version="", mtime_ns=0)
                 self._records.save(shared)
 
-    def _fetch(self, record: Record, caller: Caller, *, is_last: bool) -> None:
+    def _fetch(self, record: Record, caller: Caller, *, is_last: bool, before_ns: int = 0) -> None:
         rules, bytes_max = rules_of(record), caller.bytes_max * model.RESULTS_FACTOR
         origins = functools.partial(self._records.origins, record.root)
         receiver = Receiver(record, rules, bytes_max=bytes_max, removes=bool(record.sent_ns), origins=origins)
+        if before_ns:
+            receiver.date_before(before_ns)
+        agreed = record.signatures()
         with contextlib.closing(receiver), self._records.receiving(record.root):
             try:
                 is_whole = receiver.run(self._changes(record, rules))
@@ -194,6 +223,8 @@ class Syncer:
             finally:
                 for line in receiver.lines():
                     caller.say(line)
+                if record.tasks:
+                    record.note_changes(agreed, time.time_ns())
                 if receiver.new_origins:
                     self._records.add_origins(record.root, receiver.new_origins)
                 self._records.save(record)

@@ -66,29 +66,31 @@ class Outbox:
         if options.again or submitting.names_document(options):
             raise UsageError("--later takes a program, and neither --again nor a JSDL document", "leave out --later")
         command = short_name([options.command] if options.command else options.argv or [options.image])
-        plan = await self._copier.plan(options, hello, detached=True)
-        options, caller = (plan.options, plan.caller) if plan else (options, hello)
-        spec = describe(
-            dataclasses.replace(options, argv=options.argv or [command]), caller, self._core.vo, self.user, detached=True
-        )
-        self._copier.check_folder(spec, caller)
-        submitting.check_targets(options.notify, spec)
-        given = (
-            None if stdin is None or options.no_stdin else await input_for(stdin, hello.pid, self.user, spec.vo, warn, spec.volumes)
-        )
-        withheld = excluded(hello.environment)
-        secrets = {name for name, value in hello.environment.items() if looks_secret(name, value)}
-        request = Request(
-            dataclasses.replace(options, job=spec.job, later=False),
-            _to_keep(caller, withheld - set(options.env)),
-            given,
-            _to_keep(hello, withheld | secrets) if plan else None,
-        )
-        copy = await self._copier.freeze(plan, spec.job, warn) if plan else ""
-        entry = Entry(
-            job=spec.job, count=spec.count, command=command, label=spec.label, made_at=time.time(), copy=copy, request=request
-        )
-        await asyncio.to_thread(self._store.add, entry)
+        async with self._copier.submission(options, hello) as plan:
+            options, caller = (plan.options, plan.caller) if plan else (options, hello)
+            spec = describe(
+                dataclasses.replace(options, argv=options.argv or [command]), caller, self._core.vo, self.user, detached=True
+            )
+            self._copier.check_folder(spec, caller)
+            submitting.check_targets(options.notify, spec)
+            given = (
+                None
+                if stdin is None or options.no_stdin
+                else await input_for(stdin, hello.pid, self.user, spec.vo, warn, spec.volumes)
+            )
+            withheld = excluded(hello.environment)
+            secrets = {name for name, value in hello.environment.items() if looks_secret(name, value)}
+            request = Request(
+                dataclasses.replace(options, job=spec.job, later=False),
+                _to_keep(caller, withheld - set(options.env)),
+                given,
+                _to_keep(hello, withheld | secrets) if plan else None,
+            )
+            copy = await self._copier.freeze(plan, spec.job, warn) if plan else ""
+            entry = Entry(
+                job=spec.job, count=spec.count, command=command, label=spec.label, made_at=time.time(), copy=copy, request=request
+            )
+            await asyncio.to_thread(self._store.add, entry)
         self.wake()
         for line in filter(
             None, (submitting.output_warning(options, spec), options.remark, self._core.secrets_warning(spec, caller))
@@ -128,6 +130,6 @@ class Outbox:
         """Withdraw or dismiss an entry. Return it as it was; None if it has been sent meanwhile."""
         before, _after = await asyncio.to_thread(self._store.change, job, lambda now: now.killed(int(signal), time.time()))
         if before is not None and not before.specs:
-            await self._copier.discard(before.copy)
+            await self._copier.discard(before.copy, before.job)
         self.wake()
         return before

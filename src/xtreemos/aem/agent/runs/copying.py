@@ -54,6 +54,8 @@ BRIEF_S: Final = 5.0
 SWEEP_S: Final = 86400.0
 ASK_S: Final = 5.0
 """Without a listing of jobs in this time, a copy counts as in use."""
+DROP_S: Final = 15.0
+"""So long the error of a failed submission waits for the removal of its copy."""
 STAYS_IDLE_S: Final = 10.0
 """A series of submissions asks only so often whether a job uses the shared copy."""
 Warn = Callable[[str], Awaitable[None]]
@@ -70,6 +72,8 @@ class Plan(NamedTuple):
     bytes_max: int
     warnings: Sequence[str]
     program_words: int
+    ready: asyncio.Event
+    """Set when a detached job's files are in place. Before that, the job has certainly not been submitted."""
     follows: bool = False
     """Whether `record` names the existing copy of the jobs that this job waits for."""
 
@@ -164,7 +168,9 @@ class Copier:
             return None  # without a look at the records: on a node they lie in the grid home, which may be down
         return await _on_disk(lambda: self._plan(chosen, hello, detached=detached, is_shared=is_shared))
 
-    def _plan(self, chosen: RunOptions, hello: Hello, *, detached: bool, is_shared: bool) -> Plan | None:
+    def _plan(
+        self, chosen: RunOptions, hello: Hello, *, detached: bool, is_shared: bool = False, followed: str = ""
+    ) -> Plan | None:
         here = os.fsdecode(hello.cwd)
         if is_shared:
             if os.path.isdir(f"{here}/{COPY}"):
@@ -184,19 +190,18 @@ class Copier:
             raise UsageError("--cwd copy takes neither your home, /tmp, nor a folder with xos's own files", "cd to your project")
         back = [one.removeprefix(root) if one.startswith(f"{root}/") else one for one in chosen.back]
         record = shared = msgspec.structs.replace(self._records.shared(root), with_software=is_mine, back=back)
-        followed, lines = copychains.copy_to_follow(self._records, root, chosen.after)
         if detached:
             key = followed or f"job-{os.urandom(8).hex()}"
             record = msgspec.structs.replace(shared, key=key, name=key, tasks=chosen.count, inode=os.stat(root).st_ino, rows={})
             chosen = dataclasses.replace(chosen, notes=chosen.notes | {NOTE: key})
         source, copy = text_of(os.fsencode(root)), text_of(os.fsencode(f"{self.top}/{record.place}"))
-        lines += [] if self._node else relocating.warnings(chosen, hello, source, str(Path.home()), is_mine=is_mine)
+        lines = [] if self._node else relocating.warnings(chosen, hello, source, str(Path.home()), is_mine=is_mine)
         lines += [relocating.FEW_VARIABLES] * (self._records.remembered(root) != root)
         options, caller = relocating.relocated(chosen, hello, source, copy, is_mine=is_mine)
         if not self._node:
             passed = {*caller.environment, *(row.partition("=")[0] for row in options.env)}
             lines += exposed.newly_left_out(hello.environment.keys() - passed)
-        return Plan(options, caller, record, shared, _limit(hello), lines, len(chosen.argv), bool(followed))
+        return Plan(options, caller, record, shared, _limit(hello), lines, len(chosen.argv), asyncio.Event(), bool(followed))
 
     def check_folder(self, spec: JobSpec, hello: Hello) -> None:
         """On a machine that is no node, refuse a detached job that would start in a local folder. Raises UsageError."""
@@ -295,6 +300,41 @@ class Copier:
 
     # -- detached jobs ---------------------------------------------------------------------------------------------------
 
+    @contextlib.asynccontextmanager
+    async def submission(self, chosen: RunOptions, hello: Hello) -> AsyncIterator[Plan | None]:
+        """Yield the plan of a detached job. If the block certainly fails to submit the job, no copy goes on waiting for it."""
+        if (own := await self.plan(chosen, hello, detached=True)) is None:
+            yield None
+            return
+        plan, name = own, own.record.key
+        own.record.note_submission(name)
+        choice = await _on_disk(lambda: copychains.join(self._records, own.record, chosen.after, may_add=not chosen.later))
+        try:
+            if choice.followed:
+                plan = await _on_disk(lambda: self._plan(chosen, hello, detached=True, followed=choice.followed) or own)
+            record = msgspec.structs.replace(plan.record, job=name, awaited=choice.awaited)
+            plan = plan._replace(record=record, warnings=[*own.warnings, *choice.lines])
+            yield plan
+        except BaseException as error:
+            if not plan.ready.is_set() or (isinstance(error, XosError) and error.definite):
+                await self._withdraw(plan, choice.followed)
+            raise
+
+    async def _withdraw(self, plan: Plan, followed: str) -> None:
+        record = plan.record
+
+        def drop(syncer: Syncer) -> None:
+            syncer.drop(record)
+            self._records.remove(record.key)
+
+        try:
+            if followed:
+                await _on_disk(lambda: copychains.leave(self._records, followed, record.job))
+            elif plan.ready.is_set():
+                await asyncio.wait_for(self._keeper.do(record.key, drop, log.info, idle_s=BRIEF_S), DROP_S)
+        except (XosError, TimeoutError) as error:
+            log.warning("the copy of a failed submission stays until it expires: %r", error)
+
     async def send(self, plan: Plan, job: str, warn: Warn) -> None:
         """Make the copy of a job that is about to be submitted."""
         async with _saying(warn) as say:
@@ -302,12 +342,13 @@ class Copier:
             for line in plan.warnings:
                 say(line)
             if plan.follows:
-                say(await _on_disk(lambda: copychains.join(self._records, plan.record, may_add=True)))
                 await self._keeper.do(key, lambda syncer: syncer.send_new(key, caller), say, idle_s=BRIEF_S)
+                await _on_disk(lambda: copychains.rename(self._records, plan.record, job))
             else:
                 plan.record.note_submission(_name_of(job, plan))
                 await self._send_own(plan, caller)
-            await _on_disk(lambda: self._records.note_job(array_of(job), key))
+                await _on_disk(lambda: self._records.note_job(array_of(job), key))
+        plan.ready.set()
         self._sweep_soon()
 
     async def _send_own(self, plan: Plan, caller: Caller) -> None:
@@ -347,11 +388,6 @@ class Copier:
         """In place of `send`: store the folder's present files on this machine. Return the key for `send_frozen` or `discard`."""
         record = plan.record
 
-        def follow() -> str:
-            line = copychains.join(self._records, record, may_add=False)
-            self._records.note_job(array_of(job), record.key)
-            return line
-
         def store() -> str:
             record.note_submission(_name_of(job, plan))
             record.note_sent(time.time_ns())
@@ -367,8 +403,13 @@ class Copier:
                 self._records.save(plan.shared)
             return line
 
-        for line in (*plan.warnings, await _on_disk(follow if plan.follows else store)):
+        for line in plan.warnings:
             await warn(line)
+        if plan.follows:
+            await _on_disk(lambda: copychains.rename(self._records, record, job))
+        else:
+            await warn(await _on_disk(store))
+        plan.ready.set()
         return "" if plan.follows else record.key  # frozen files belong to the first job of a chain
 
     async def send_frozen(self, key: str) -> None:
@@ -383,8 +424,10 @@ class Copier:
         if await _on_disk(self._records.frozen(key).exists):
             await self._keeper.do(key, step, log.info, idle_s=BRIEF_S)
 
-    async def discard(self, key: str) -> None:
-        """Remove the frozen files of a job that will never be submitted."""
+    async def discard(self, key: str, job: str) -> None:
+        """Remove the frozen files of a job that will never be submitted, or take the job out of the copy that it has joined."""
+        if not key and (followed := (await _on_disk(self._records.jobs)).get(array_of(job))):
+            await _on_disk(lambda: copychains.leave(self._records, followed, array_of(job)))
         if KEY.fullmatch(key) is not None and await _on_disk(self._records.frozen(key).exists):
             await _on_disk(lambda: self._records.remove(key))
 
