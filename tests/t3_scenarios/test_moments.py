@@ -274,6 +274,18 @@ def test_a_new_file_whose_later_mtimes_were_lost_with_its_node_is_still_the_jobs
     assert job.files() == ""
 
 
+def test_the_version_of_another_program_counts_even_if_the_job_has_replaced_it_again(job):
+    update = "(cat results; echo {}) > new; mv new results".format
+    job.does(": > results")
+    moment = job.take()
+    job.does(update("A"))
+    job.far(update("B"))
+    job.does(update("A"))
+    with pytest.raises(FilesCannotGoBack, match="/results since the checkpoint"):
+        job.go_back(moment)
+    assert job.other("cat results") == "A\nB\nA\n"
+
+
 TRANSACTION = """
 import sqlite3, sys
 db = sqlite3.connect("db")

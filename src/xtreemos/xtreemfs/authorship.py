@@ -132,11 +132,16 @@ class Authorship:
             for at, (name, (from_ns, until_ns, idle)) in enumerate(self._claims.items())
         ]
 
-    def is_shared(self, ino: int, mtime_ns: int, noted_ns: Iterable[int] = ()) -> bool:
-        """Tell whether another program has written to a file whose mtime is now `mtime_ns`. `noted_ns`: the mtimes to which it would go back."""
+    def is_shared(self, ino: int, mtime_ns: int, noted_ns: Iterable[int] = (), *, claims: bool = True) -> bool:
+        """Tell whether another program has written to a file whose mtime is now `mtime_ns`. `noted_ns`: the mtimes to which it would go back.
+
+        Without `claims` only runs count, since later records may withdraw a claim.
+        """
         runs = self._runs.get(ino, {}).values()
         spans = [(run.first_ns, run.last_ns) for run in runs] + [(one, one) for one in (0, *noted_ns)]
-        spans += [(from_ns, until_ns) for from_ns, until_ns, idle in self._claims.values() if until_ns and ino not in idle]
+        spans += [
+            (from_ns, until_ns) for from_ns, until_ns, idle in self._claims.values() if claims and until_ns and ino not in idle
+        ]
         starts, ends = _merged(spans)
         times = (mtime_ns, *(run.found_ns for run in runs))
         return not all((at := bisect.bisect_right(starts, one)) and one <= ends[at - 1] for one in times)

@@ -124,6 +124,8 @@ class Then:
         self._rewritten: set[Name | int] = set()
         self._unclassified: set[Name | int] = set()
         """Names and inodes with a note whose `rewrites` is True, and None."""
+        self._overwritten: dict[int, Note] = {}
+        """Files that were made since the moment, perhaps by another program, and that the job has then replaced or changed."""
         self.authorship = Authorship()
         self._is_tracked = True
 
@@ -146,6 +148,8 @@ class Then:
                 self.lengths.setdefault(old.ino, old)
             if old.depth == Depth.BYTES:
                 self.contents.setdefault(old.ino, (segment, note))
+        elif old is not None and old.size and note.rewrites and self.authorship.is_shared(old.ino, old.mtime_ns, claims=False):
+            self._overwritten.setdefault(old.ino, note)
         self.passed.update(note.way[:-1])
         if note.rewrites is not False:
             marked = self._rewritten if note.rewrites else self._unclassified
@@ -157,6 +161,10 @@ class Then:
         noted_ns = [olds[ino].mtime_ns for olds in (self.attributes, self.lengths) if ino in olds]
         return self._is_tracked and self.authorship.is_shared(ino, mtime_ns, noted_ns)
 
+    def overwritten(self) -> list[bytes]:
+        """Return the paths at which another program has put a file between two changes of the job. A record may follow its note."""
+        return [note.path for note in self._overwritten.values() if note.old and self.is_shared(note.old.ino, note.old.mtime_ns)]
+
     def is_rewritten(self, *keys: Name | int) -> bool | None:
         """Tell whether the job may have done more than append to a file with one of these names or inodes; None if the notes do not say."""
         if not self._rewritten.isdisjoint(keys):
@@ -164,4 +172,18 @@ class Then:
         return False if self._unclassified.isdisjoint(keys) else None
 
     def _count(self) -> int:
-        return sum(map(len, (self.names, self.passed, self.inodes, self.attributes, self.lengths, self.contents, self._rewritten)))
+        return sum(
+            map(
+                len,
+                (
+                    self.names,
+                    self.passed,
+                    self.inodes,
+                    self.attributes,
+                    self.lengths,
+                    self.contents,
+                    self._rewritten,
+                    self._overwritten,
+                ),
+            )
+        )

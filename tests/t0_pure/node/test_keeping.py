@@ -1,6 +1,8 @@
 """How often a job with `--keep` is saved, with which files, and when its checkpoint goes."""
 
+import asyncio
 import contextlib
+from unittest import mock
 
 import msgspec
 import pytest
@@ -10,9 +12,10 @@ from xtreemos.aem.agent.commands import stat
 from xtreemos.aem.agent.runs.details import JobDetails
 from xtreemos.aem.status import JobStatus
 from xtreemos.aem.trail import Notice
+from xtreemos.errors import XosError
 from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_TIME
 from xtreemos.node.jobs import notices
-from xtreemos.node.moves import originals
+from xtreemos.node.moves import originals, saving
 from xtreemos.node.moves.keeping import EVERY_S, interval_s
 from xtreemos.node.moves.volume import Whose
 
@@ -96,3 +99,10 @@ def test_only_failures_that_have_paused_the_job_make_the_next_try_later():
     schedule.saved(0, cost_s=20, every_s=600)
     schedule.failed(0, 600, 20)
     assert schedule.due_s == 40
+
+
+@pytest.mark.parametrize(("lost", "settled", "why"), [(True, True, "has lost data"), (False, False, "has not reached")])
+def test_a_job_is_not_saved_over_lost_or_unsent_data(monkeypatch, lost, settled, why):
+    monkeypatch.setattr(saving, "ask_mount", mock.AsyncMock(return_value={"lost": lost, "settled": settled}))
+    with pytest.raises(XosError, match=why):
+        asyncio.run(saving.Saver(mock.Mock(), contextlib.nullcontext).check_no_loss(mock.Mock(), wait_s=1))

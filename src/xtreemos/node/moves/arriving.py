@@ -154,6 +154,7 @@ class Arriving:
             call.send_event({"type": "ready"})
             image = await self._receive(running, call)
             restoring.set()
+            await self._saver.restore_tmp(running)
             async with self._saver.restoring(running, image) as restore:
                 yield restore
 

@@ -201,6 +201,8 @@ class Checkpoints:
         self._saver.note_moment(running, image.moment)
         before = await _blocking(whose, place.record, name)
         try:
+            if image.members:  # the syncs of its moment may have found a loss
+                await self._saver.check_no_loss(running)
             await _blocking(
                 whose, place.put, label, image, self._saver.folder(running),
                 lambda body: sign_statement(shelf.DOMAIN, body, issued.credentials.x509, issued.keys.x509),
@@ -298,13 +300,22 @@ class Checkpoints:
                 self._saver.check_fit(running, image)
                 if label.id != spec.job:
                     await threads.locally(_reset_time_used, self._saver.folder(running) / SAVED_NAME)
+                await self._saver.restore_tmp(running)
             if not index:  # part 0 comes first, and takes the files of all back
-                told = await self._saver.moments.go_back(whose, image.moment, running.container, force=spec.forced == label.id)
-                running.notes.extend([_goes_on(label), *told])
+                running.notes.extend([_goes_on(label), *await self._roll_back(running, spec, label, image)])
             self._saver.note_moment(running, image.moment)
             async with self._saver.restoring(running, image) if image.members else contextlib.nullcontext() as restore:
                 self._begins(running, shelf.checkpoint_of(label.id) if image.members else "")
                 yield restore
+
+    async def _roll_back(self, running: Running, spec: JobSpec, label: Label, image: Image) -> list[str]:
+        try:
+            return await self._saver.moments.go_back(self._saver.whose_job(spec), image.moment, running.container, force=spec.forced == label.id)
+        except FilesCannotGoBack as error:
+            if image.members or not error.is_lasting:
+                raise
+            again = f"`xos sub --again {spec.job}`" if spec.detached else "the job again"
+            raise NoCheckpoint(f"it had not been saved yet, and {error.message}", f"check its files, and run {again}") from error
 
     def _begins(self, running: Running, checkpoint: str) -> None:
         if running.keep_s is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import contextlib
 import json
 import os
@@ -37,7 +38,7 @@ from xtreemos.node.moves.captures import Captures
 from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import CannotMove, Image
 from xtreemos.node.moves.moments import Moments
-from xtreemos.node.moves.volume import Whose
+from xtreemos.node.moves.volume import Whose, ask_mount
 from xtreemos.node.parts import layout, packets
 from xtreemos.node.tree.shells import shell_of
 
@@ -46,6 +47,7 @@ AGENT_SOCKET = "ghost.sock"
 COMPANIONS = (notices.FILE, progress.FILE)
 """Files of an attempt's folder that go with the job."""
 WAITING_MAX = 2  # requests for one job: a periodic checkpoint, and one of its user
+DELIVERY_S = 15.0
 LOOKED_AT_MAX = 256  # jobs of one listing: each look takes about a millisecond
 
 
@@ -88,6 +90,7 @@ class Saver:
         self.captures = Captures(jobs)
         self._locks = Locks(jobs.paths)
         self._bookings = space.Bookings(jobs.node)
+        self._tmp_turns = collections.defaultdict[int, asyncio.Lock](asyncio.Lock)
         self._paused_s: dict[str, float] = {}
         self._trouble = "it is just starting"
         self._busy: dict[str, asyncio.Event] = {}
@@ -255,6 +258,7 @@ class Saver:
 
     async def measured(self, running: Running, spec: JobSpec, *, is_checkpoint: bool) -> Image:
         """Return `describe` with the job's sizes, and book the space to save it for the rest of its `turn`. Raises NoSpaceForJob, CannotMove."""
+        await self.check_no_loss(running)
         about, folder = self.describe(running, spec), self.folder(running)
         dumped = await threads.locally(space.memory_in_image, self.pids(running))
         tmp = await threads.for_user(about.uid, space.tmp_in_image, self._tmp_of(running, about.uid))
@@ -263,6 +267,22 @@ class Saver:
         self._book(running, dumped + tmp, space.DAEMONS_BYTES if is_checkpoint else 0, is_saving=True)
         output = space.bytes_in(folder.with_name("spool"))
         return replace(about, expected_bytes=dumped + tmp + output, memory_bytes=min(dumped, self.jobs.usage(running).memory_bytes))
+
+    async def check_no_loss(self, running: Running, *, wait_s: float = 0.0) -> None:
+        """Raise CannotMove if data that a job wrote was lost. Only this node knows that, so a copy of the job could end with success.
+
+        With `wait_s`, raise TryLater unless all of the job's data reaches the file servers in that time.
+        """
+        try:
+            said = await ask_mount(self.jobs.paths, running.vo, "fs.drain", job=running.container, wait_s=wait_s, since_at=running.started_at)
+        except RemoteError as error:
+            if error.code == rpc.NoSuchMethod.code:  # the mount process is still of an earlier release
+                return
+            raise
+        if said["lost"]:
+            raise CannotMove("has lost data that it wrote to a file", "end it, and restore an earlier checkpoint or run it anew")
+        if wait_s and not said["settled"]:
+            raise TryLater("its data has not reached the file servers", "try again")
 
     def book_restore(self, running: Running, disk_bytes: int, memory_bytes: int) -> None:
         """Book the space to restore a job for the rest of its `turn`. Raises CannotRestore, after which agents try another node."""
@@ -323,6 +343,7 @@ class Saver:
                 await self.check(running, drop=about.spec.drop_connections)  # our words are plainer than CRIU's
                 raise NotSaved(error.message) from error
             await self.check(running, drop=about.spec.drop_connections)
+            await self.check_no_loss(running, wait_s=DELIVERY_S)
             pids = self.pids(running)
             locks = await self._locks.lend(self.whose_job(running), pids, folder)
             members = await threads.for_user(about.uid, self._add_files, running, about.uid, pids)
@@ -412,15 +433,19 @@ class Saver:
         for name in COMPANIONS:
             with contextlib.suppress(FileNotFoundError):
                 (folder / name).replace(folder.parent / name)
-        self._unpack_tmp(running, whose.uid)
         if not image.init_protocol:
             builds.offer_earlier(folder, whose.uid)
         drop = image.spec.drop_connections and running.part is None
         in_image = self._is_in_image(running)
         bundle.write_restore_config(self.jobs.bundle_of(running), folder, drop_connections=drop, in_image=in_image)
 
+    async def restore_tmp(self, running: Running) -> None:
+        """Give a job a private /tmp with the files that were saved with it, before `restoring`. Raises CannotRestore, OSError."""
+        uid = self.whose_job(running).uid
+        async with self._tmp_turns[uid]:  # each must see how much space the others have left
+            await threads.for_user(uid, self._unpack_tmp, running, uid)
+
     def _unpack_tmp(self, running: Running, uid: int) -> None:
-        """Give a job a private /tmp with the files that were saved with it, if any."""
         top = privatetmp.make(scratch.disk_of(self.jobs.paths, uid), running.key, self.jobs.bundle_of(running))
         packed = self.folder(running) / TMP_NAME
         if top is None or not packed.exists():

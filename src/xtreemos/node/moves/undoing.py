@@ -29,7 +29,7 @@ from xtreemos.xtreemfs.notes import TAIL_BYTES, Name, Note, Old, Then, bytes_nam
 PART_BYTES: Final = 1 << 20
 LINES_MAX: Final = 10
 PATH_CHARS_MAX: Final = 80  # the manager keeps 300 characters of a refusal, and the remedy comes last
-CACHES: Final = frozenset({b"__pycache__", b".cache"})
+CACHES: Final = frozenset({b"__pycache__", b".cache", b".nv", b".triton"})
 """Jobs that run side by side replace each other's files in these directories, and any version will do."""
 
 
@@ -216,7 +216,8 @@ class Undoing:
             raise FilesCannotGoBack(f"another program has locked {self._said(busy)}", "try again later", is_lasting=False)
         planned = [(one, self._replaced_from(one)) for one in entries()]
         self._never_spared = {one.file.st_ino for one, start in planned if one.file and not self._may_spare(one, start)}
-        conflicts = sorted(one.path for one, start in planned if self._is_conflict(one, start))
+        overwritten = {path for path in self._then.overwritten() if CACHES.isdisjoint(path.split(b"/"))}
+        conflicts = sorted(overwritten | {one.path for one, start in planned if self._is_conflict(one, start)})
         if conflicts and not self._force:
             first, more = self._said(conflicts[0]), f" and {len(conflicts) - 1} more" if conflicts[1:] else ""
             first = first if len(first) <= PATH_CHARS_MAX else f"...{first[-PATH_CHARS_MAX:]}"
