@@ -22,7 +22,7 @@ def to_keep(rows: Iterable[Row], sizes: Mapping[int, int], bytes_max: int) -> se
     """Return the submissions that stay. `sizes` has the bytes of each stored submission, by its sequence number."""
     kept, failed, users = set[int](), set[int](), dict[int, str]()
     for row in rows:
-        if row.guest is not None or row.seq not in sizes:
+        if row.guest is not None or (row.state is State.ENDED and row.seq not in sizes):
             continue
         users[row.seq] = row.user
         if row.state is not State.ENDED:
@@ -37,7 +37,7 @@ def to_keep(rows: Iterable[Row], sizes: Mapping[int, int], bytes_max: int) -> se
     for (_has_failed, user), seqs in sorted(latest.items(), reverse=True):
         for seq in seqs[:ENDED_MAX]:
             ranks[seq] = used[user] = used.get(user, 0) + sizes[seq]
-    room = ENDED_PART * (bytes_max - sum(sizes[seq] for seq in kept))
+    room = ENDED_PART * (bytes_max - sum(sizes.get(seq, 0) for seq in kept))
     for seq in sorted(ranks, key=ranks.__getitem__):
         if sizes[seq] <= room:
             room -= sizes[seq]

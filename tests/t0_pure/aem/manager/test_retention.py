@@ -26,6 +26,10 @@ def test_one_unfinished_task_keeps_its_submission_in_a_full_log():
     assert kept([row(1, 0), row(1), row(1, 1), row(2, 1), row(3)], 20) == {1, 3}
 
 
+def test_an_unfinished_job_keeps_a_submission_whose_size_is_unknown():
+    assert retention.to_keep([row(1), row(2, 1)], {}, 100) == {1}
+
+
 def test_users_share_the_space_for_ended_jobs_and_spend_it_on_failures_first():
     rows = [row(1, 0, "bob"), row(2, 1), *(row(seq, 0) for seq in range(3, 50))]
     assert kept(rows, 160) == {1, 2, 48, 49}
