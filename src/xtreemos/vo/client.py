@@ -23,7 +23,7 @@ from xtreemos.names import member_of
 from xtreemos.vo import lapsed, obituary
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.document import Trust, open_document
-from xtreemos.vo.errors import VoDissolved
+from xtreemos.vo.errors import Revoked, VoDissolved
 from xtreemos.vo.grid import VoEntry, split_endpoint
 from xtreemos.vo.model import Consent, Credentials
 from xtreemos.vo.tls import Identity, chain_pem, client_context, identify_node
@@ -174,6 +174,20 @@ class CdaClient:
     async def call(self, method: str, params: Mapping[str, Any] | None = None) -> Any:
         """Make one call of the CDA on a connection of its own."""
         return await self.ask(f"cda.{method}", params)
+
+    async def revoke_own(self, method: str, params: Mapping[str, Any] | None = None) -> None:
+        """Make a call that revokes the caller's credentials; return when they are revoked, by this call or before it.
+
+        The revocation may close the connection before the answer is sent. The refusal of a second call then confirms it.
+        """
+        try:
+            try:
+                await self.call(method, params)
+            except rpc.ConnectionLost:
+                await self.call(method, params)
+        except XosError as error:
+            if error.code != Revoked.code:
+                raise
 
     async def ask(self, method: str, params: Mapping[str, Any] | None = None, *, timeout_s: float = CALL_S) -> Any:
         """Call any method of a core node on a connection of its own. Raises Unreachable or what it answered."""

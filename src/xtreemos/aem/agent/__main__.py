@@ -78,7 +78,7 @@ from xtreemos.foundation.tools import native
 from xtreemos.infra.keeper import Keeper
 from xtreemos.names import FIRST_GRID_UID, ISOLATION_FACT
 from xtreemos.vo.client import client_for
-from xtreemos.vo.errors import Revoked, VoDissolved
+from xtreemos.vo.errors import VoDissolved
 from xtreemos.vo.grid import VoEntry, load_grid, own_node
 from xtreemos.vo.topics import TopicTokens
 from xtreemos.xtreemfs.errors import NoFilesHere
@@ -528,10 +528,10 @@ class Agent:
         if not self._is_refused():
             await self.pool.tell_all(self.tickets.leave)
         try:
-            await self.session.cda.call("logout", {})
+            await self.session.cda.revoke_own("logout")
         except XosError as error:
             log.warning("log-out: %s", error)
-            return error.code == Revoked.code
+            return False
         return True
 
     def _end(self) -> None:
@@ -630,7 +630,7 @@ async def run(args: argparse.Namespace, secret: str) -> None:
         except XosError:
             if not (args.resume or args.given):  # nobody will hold this session's keys: it must not stay open for its lifetime
                 with contextlib.suppress(XosError):
-                    await session.cda.call("logout", {})
+                    await session.cda.revoke_own("logout")
             raise
     except XosError as error:
         wire = error.to_wire() if not isinstance(error, RemoteError) else error.wire

@@ -17,7 +17,6 @@ from xtreemos.fabric import diskroom, rpc, stream
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import ApiError
 from xtreemos.fabric.natsserver import DISK_BYTES_MAX
-from xtreemos.fabric.rpc import ConnectionLost
 from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.paths import NodePaths
@@ -30,7 +29,6 @@ from xtreemos.vo.cda import Cda
 from xtreemos.vo.client import CdaClient, Issued
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.document import Trust, open_document
-from xtreemos.vo.errors import Revoked
 from xtreemos.vo.founding import GridSecrets, VoSecrets, issue_server, load_vo, new_server_key
 from xtreemos.vo.grid import GridFile, VoEntry
 from xtreemos.vo.model import Consent, Credentials
@@ -146,15 +144,8 @@ async def leave(runtime: VoRuntime, node: str) -> None:
     client = CdaClient(runtime.issued.trust, runtime.entry.endpoints, lambda: runtime.issued.identity)
     method = "personal_remove" if member_of(node) else "remove_node"
     try:
-        try:
-            await client.call(method, {"node": node})
-        except (
-            ConnectionLost
-        ):  # with this node's credentials its connections end, at times before the answer is sent: then this is refused
-            await client.call(method, {"node": node})
+        await client.revoke_own(method, {"node": node})
     except XosError as error:
-        if error.code == Revoked.code:
-            return  # it is out already, by the call before or by an administrator
         raise TryLater(f"the VO could not be told: {error.message}", "try `xos leave` again") from error
 
 
