@@ -209,7 +209,11 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     assert json.loads(new.out("xos usage --here --json", user=None, node="n3"))["total"]["core_hours"] > 0
     _check_old_manager(new, release)
     if can(release, Feature.CHECKPOINTS):
-        assert old.out(f"set n3 n2\n{MOVE}", node="n2") == "n3\nn2\n"
+        if can(release, Feature.ORIGINALS):
+            assert old.out(f"set n3 n2\n{MOVE}", node="n2") == "n3\nn2\n"
+        else:
+            stayed = old.sh(f"set n3 n2\n{MOVE}touch moved; xos wait $job; xos logs $job | head -n 2", node="n2")
+            assert (stayed.stdout, b"node n2 runs release 0.2" in stayed.stderr) == (b"n3\nn3\n", True), stayed
         if not can(release, Feature.NODE_GUARDS):
             _upgrade(new, "n3")  # replaces its jobd, now that the node is idle
         assert old.out(f"set n2 n3\n{MOVE}", node="n2") == "n2\nn3\n"

@@ -42,6 +42,7 @@ class Feature(enum.Enum):
     ISOLATION = Release(0, 3), "enforces temporary and isolated VOs"
     JOB_LABELS = Release(0, 3), "stores the label of a job"
     NODE_GUARDS = Release(0, 3), "protects tickets, placement and restored programs from hostile nodes"
+    ORIGINALS = Release(0, 3), "restores a job with the builds of its programs that it brings along"
     PACKS = Release(0, 3), "stores small files in packs"
     PERSONAL_NODES = Release(0, 3), "accepts the personal nodes of members"
     REPLY_GUARD = Release(0, 3), "restricts the reply subjects on the core's fabric"

@@ -16,6 +16,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import PermissionRefused, TryLater, XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import ServerCall
+from xtreemos.foundation import releases
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.criu import fitness
@@ -65,7 +66,7 @@ class Arriving:
     async def take(self, call: ServerCall) -> Any:
         """`move.take {attempt, arrives, image, submission?, captures?}` of a node that runs a job, if the owner accepts that node: makes a frozen copy of the job, and answers `{store}` when that is complete.
 
-        `image` is without files. After the EVENT `{type: "ready"}` the caller sends the whole one as an EVENT, and its files as DATA.
+        `image` is without files. After the EVENT `{type: "ready", release}` the caller sends the whole one as an EVENT, and its files as DATA.
         With `captures` the caller offers to store its software, and OtherSoftware asks for that.
         """
         self._trust.check_sender(call.caller)
@@ -151,7 +152,7 @@ class Arriving:
         self._spec_path(running).write_bytes(msgspec.msgpack.encode(about.spec))
         async with self._saver.turn(running):
             self._saver.book_restore(running, about.expected_bytes, about.memory_bytes)
-            call.send_event({"type": "ready"})
+            call.send_event({"type": "ready", releases.FACT: str(releases.CURRENT)})
             image = await self._receive(running, call)
             restoring.set()
             await self._saver.restore_tmp(running)

@@ -24,6 +24,7 @@ from xtreemos.aem.scheduling.fit import explain, fits
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric.rpc import ClientCall
+from xtreemos.foundation import releases
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.images import model as images
@@ -44,6 +45,7 @@ TRIES_MAX = 3  # nodes for which a job stands still
 FOLLOW_S = 10.0
 DROP_AGAIN_S = 5.0
 COMPARE_AGAIN_S = 60.0
+TOO_OLD = "runs release 0.2, which cannot restore the jobs of this release"
 
 
 class Quiet(Protocol):
@@ -158,6 +160,8 @@ class Leaving:
         request, found = Request.of(spec), await self.others(pool, spec.where, Need.of(Request.of(spec)))
         reasons = {one.node: f"it {refusal.reason}" for one in found if (refusal := fits(request, one.state())) is not None}
         for one in found:
+            if _is_too_old(one):
+                reasons[one.node] = f"it {TOO_OLD}"
             if not one.free:  # it may be paused, and a lent slot is no reason to move there
                 reasons.setdefault(one.node, "it has no free job slot")
         if len(reasons) == len(found):
@@ -175,7 +179,10 @@ class Leaving:
         shown = {"submission": submission_of(self._saver.jobs, running)} if running.detached else {}
         call = await pool.open(node, "move.take", {**copy, **shown, "captures": captures, "image": msgspec.msgpack.encode(about)})
         try:
-            await call.receive()  # it would take it, and the sandbox is ready
+            ready = (await call.receive()).body  # it would take it, and the sandbox is ready
+            is_numbered = isinstance(ready, dict) and releases.FACT in ready
+            if not is_numbered and any(map(_is_too_old, await pool.ask(f"node=='{node}'", 1, GATHER_S))):
+                raise NotMoved(f"node {node} {TOO_OLD}", "upgrade that node")
             began_s = time.monotonic()
             async with self._saver.held(running, about) as held:
                 await _send(call, self._saver.folder(running), held.image)
@@ -238,6 +245,11 @@ class Leaving:
                 return
             else:
                 return
+
+
+def _is_too_old(node: Candidate) -> bool:
+    """Tell whether a node would need the job's init to be the same build as its own (see `builds`)."""
+    return node.release is not None and not releases.can(node.release, releases.Feature.ORIGINALS)
 
 
 def _naming(node: str, error: XosError) -> str:
