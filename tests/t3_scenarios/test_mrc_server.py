@@ -695,7 +695,7 @@ def test_a_file_is_not_taken_for_empty_while_the_node_that_wrote_it_has_left(tmp
         a.cut()
         b = await grid.client(b"local:alice")
         renewing = asyncio.create_task(_renew(b))
-        await refused(errno.ETIMEDOUT, b.acquire(inos[0], 1, "r"))
+        await refused(errno.EIO, b.acquire(inos[0], 1, "r"))
         await b.unlink(root, "g")
         await b.call("mrc.rename", protocol.Rename(b.who, root, b"h", root, b"i", 0, time.time_ns()), protocol.Renamed)
         record.write_bytes(kept)
