@@ -80,7 +80,8 @@ def test_a_program_that_may_have_run_counts_as_started_and_lost(kit):
     async def work():
         dying(kit, noted={"state": "exited", "exit": DIED})
         running = await kit.jobs.run(SPEC, attempt=1, sid="s")
-        assert (running.exit, states(kit)) == (DIED, [("ended", "lost")])
+        assert running.exit == DIED
+        await until(lambda: states(kit) == [("ended", "lost")])  # every end is recorded in the background, after its review
         peer = await kit.as_user()
         answer = await peer.call("job.attach", {"job": JOB, "offsets": {}})
         peer.close()
