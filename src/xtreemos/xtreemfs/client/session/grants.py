@@ -122,6 +122,9 @@ class Grants:
         epoch = session.holder.epoch(inode.ino)
         if inode.layout is None or inode.capability("w" if epoch else "r", epoch) is None:
             await self.ask_anew(inode)
+        elif refused:  # after an outage, our idea of the grid's time may lag behind the OSD's
+            with contextlib.suppress(FuseError):  # the OSD then judges the old capability once more
+                await self.ask_anew(inode)
 
     async def ask_anew(self, inode: Attributes) -> None:
         """Also while the lease is being recalled: what it covers the MRC answers at once."""
