@@ -37,6 +37,7 @@ def wrong_clock(grid, tmp_path):
     try:
         restarted(grid, "LD_PRELOAD=/run/wrongclock.so CLOCK_OFF_S=600")
         until(lambda: off(grid).get("n2"), "n2's clock is known to be wrong")
+        until(lambda: grid.sh("cd", node="n2").returncode == 0, "the login's agent has had the home mounted again")
         yield
     finally:
         restarted(grid)
