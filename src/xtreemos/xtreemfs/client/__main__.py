@@ -26,6 +26,7 @@ from xtreemos.xtreemfs.client.data.osds import Dialer
 from xtreemos.xtreemfs.client.data.passthrough import SMALLEST_BYTES
 from xtreemos.xtreemfs.client.identity import Identities, PlainIdentities
 from xtreemos.xtreemfs.client.jobs.service import JobService
+from xtreemos.xtreemfs.client.jobs.writers import Writers
 from xtreemos.xtreemfs.client.ledger import Ledger
 from xtreemos.xtreemfs.client.mount import Client, tidy, watch_osds, watch_recalls, watch_unwritten
 from xtreemos.xtreemfs.client.operations.table import Operations
@@ -218,6 +219,8 @@ async def _serve(found: argparse.Namespace, place: _Place, client: Client, house
         passthrough=client.passthrough.is_wanted,
     )
     operations = Operations(client)
+    if found.users and found.control:
+        client.stakes.publish(Writers(found.control))
     jobs = JobService(operations, found.control, housekeeping).methods() if found.users and found.control else {}
     guard = _guard(client, operations)
     try:

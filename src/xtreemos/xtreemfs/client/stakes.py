@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from xtreemos.xtreemfs.client.cache.inodes import Inode, Inodes
 from xtreemos.xtreemfs.client.data.file import FileData
 from xtreemos.xtreemfs.client.jobs.roll import job_of
+from xtreemos.xtreemfs.client.jobs.writers import Writers
 from xtreemos.xtreemfs.client.ledger import Ledger, job_key
 from xtreemos.xtreemfs.client.session.ahead import Made
 from xtreemos.xtreemfs.client.session.outbox import Bar, What
@@ -74,7 +75,14 @@ class Stakes:
         self._inherited = ledger.stakes()
         """Job's key -> the files that it had open under an earlier mount process."""
         self._losses = {key: Loss(at, name) for key, at, name in ledger.inherit_losses(time.time())}
+        self._writers: Writers | None = None
         directory.on_change(self._look_for_reboots)
+
+    def publish(self, writers: Writers) -> None:
+        """Mark the jobs that have stakes from now on."""
+        self._writers = writers
+        for job in self._active:
+            writers.add(job)
 
     # ------------------------------------------------------------------------------------------------------------ changes
 
@@ -117,6 +125,8 @@ class Stakes:
         active = self._active.setdefault(job, set())
         if ino not in active:
             active.add(ino)
+            if self._writers is not None:
+                self._writers.add(job)
             inode = self._inodes.get(ino)
             self._ledger.note_stake(job, ino, inode.kernel.known_as[1] if inode is not None and inode.kernel.known_as else b"")
 
@@ -270,6 +280,9 @@ class Stakes:
         self._inherited = {key: busy for key, inos in self._inherited.items() if (busy := set(filter(self._is_busy, inos)))}
         if not self._written:
             self._rebooted.clear()
+        if self._writers is not None:
+            recent = set(self._active).union(*self._written.values())
+            self._writers.keep_only(lambda job: job in recent or job_key(job) in self._losses or job_key(job) in self._inherited)
 
     def _retire(self, job: str) -> None:
         active = self._active.pop(job, set())
