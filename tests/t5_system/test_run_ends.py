@@ -272,6 +272,9 @@ def test_what_cannot_be_is_refused_in_one_line_and_not_started(grid, words, code
 
 
 def test_the_owner_s_policy_refuses_with_77_and_a_reason(grid):
+    # A daemon audits one refusal of a kind each minute, and an earlier test in this lab may have provoked one.
+    grid.out("xos up --restart", user=None, node="n2")
+    until(lambda: not grid.sh("r -- true").returncode, "n2 takes programs")
     policy = grid.file("n2", "/var/lib/xtreemos/node/policy.cedar")
     before = policy.read_text() if policy.exists() else None
     grid.home("n2", "started").unlink(missing_ok=True)
@@ -283,7 +286,7 @@ def test_the_owner_s_policy_refuses_with_77_and_a_reason(grid):
         line = done.stderr.decode()
         assert line.count("\n") == 1
         assert line.startswith("xos: the node's owner refuses run on n2: policy0: no games here"), line
-        [told] = until(lambda: grid.audit("n2", "policy.run")[earlier:], "the refusal is audited")
+        [told] = grid.audit("n2", "policy.run")[earlier:]
         assert (told["who"], told["allowed"]) == ("user alice@demo", False)
         assert grid.out("xos run --node n2 -- echo fine", user="bob") == "fine\n"
         assert grid.out("xos run -- hostname") == "n1\n"

@@ -307,7 +307,7 @@ def test_the_owner_refuses_log_ins_and_with_them_tunnels(grid, config, site, pol
     done = grid.sh(tunnel)
     assert (done.returncode, done.stdout) == (255, b"")
     assert b"Permission denied" in done.stderr
-    [line] = until(lambda: [one for one in grid.audit("n2", "policy.login") if "people" in one["why"]])
+    [line] = [one for one in grid.audit("n2", "policy.login") if "people" in one["why"]]
     assert (line["allowed"], line["who"]) == (False, "user alice@demo")
 
 
@@ -319,7 +319,7 @@ def test_the_owner_refuses_forwarding_and_lets_programs_run(grid, config, site, 
     assert done.stdout == b""
     assert b"administratively prohibited" in done.stderr
     assert b"remote port forwarding failed" in grid.sh(f"ssh {config} -o ExitOnForwardFailure=yes -R 9125:localhost:1 n2 true").stderr
-    [line] = until(lambda: [one for one in grid.audit("n2", "policy.forward") if "no tunnels" in one["why"]])
+    [line] = [one for one in grid.audit("n2", "policy.forward") if "no tunnels" in one["why"]]
     assert not line["allowed"]
 
 
