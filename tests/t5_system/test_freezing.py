@@ -10,8 +10,8 @@ from kits.grid import until
 
 BACK_S = 150.0
 WRITER = r"""
-exec 3>>$1; n=0
-until [ -e /tmp/end ]; do n=$((n + 1)); echo $n >&3 || exit 1; sleep 0.1; trap ': >/tmp/end' USR1; done
+exec 3>>$1; n=0; end=; trap end=yes USR1
+until [ "$end" ]; do n=$((n + 1)); echo $n >&3 || exit 1; sleep 0.1; done
 """
 """Its only file operation is a write, so that is the call which waits when its node is cut off."""
 

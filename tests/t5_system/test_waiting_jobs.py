@@ -40,7 +40,8 @@ def pausing(lab, count=1):
 
 
 def go_on(lab, count=1):
-    lab.out(f"kill {b' '.join(pausing(lab, count)).decode()}", user=None, node="n2")
+    """End the pauses. A shell would report SIGTERM on stderr, which the node later writes to the home."""
+    lab.out(f"kill -PIPE {b' '.join(pausing(lab, count)).decode()}", user=None, node="n2")
 
 
 def waiting(lab):
@@ -91,9 +92,10 @@ def test_a_job_whose_data_is_lost_with_its_node_is_no_success_and_is_retried(lab
     with stopped(lab, "osd.demo", *NODES):
         go_on(lab, 2)
         until(lambda: len(waiting(lab)) == 2, "the ends wait")
-        assert b"warning: 10 written bytes" in lab.sh("xos down", user=None, node="n2", timeout_s=120).stderr
+        down = lab.sh("xos down", user=None, node="n2", timeout_s=120)
         lab.lab("kill", "n2")
         lab.lab("start", "n2")
+    assert b"warning: 10 written bytes" in down.stderr
     assert lab.sh(f"xos wait {plain}").returncode == 75
     assert "data had reached the file servers (the node's fault)" in lab.out(f"xos stat {plain}")
     go_on(lab)
