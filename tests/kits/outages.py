@@ -54,7 +54,7 @@ KINDS = {
     "retry-idle": Kind(f"{SUB} --retry -- {{run}}", f"{WORK} idle"),
     "retry": Kind(f"{SUB} --retry -- {{run}}", f"{WORK} append"),
     "keep": Kind(f"{SUB} --keep 20s -- {{run}}", f"{WORK} append"),
-    "standby": Kind(f"{SUB} --name paced --port 8080 --standby -- sh -c '{{run}} > out; exec sleep 9999'", LOOP),
+    "standby": Kind(f"{SUB} --name {{folder}} --port 8080 --standby -- sh -c '{{run}} > out; exec sleep 9999'", LOOP),
     "array": Kind(f"{SUB} --count 2 --retry -- {{run}}", f"{WORK} prints", processes=2),
     "image": Kind(f"{SUB} --image paced -- sh -c '{{run}} > out'", LOOP),
     "parallel": Kind("xos sub --nodes 2 --on 'node=={node} or node=={login}' -- {run}", f"{WORK} idle"),
