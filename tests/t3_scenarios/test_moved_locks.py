@@ -16,7 +16,6 @@ from kits.fsgrid import on_mounts
 from kits.membermounts import ALICE, Groups, two_nodes
 from xtreemos.node.moves import locks
 from xtreemos.node.moves.locks import Locks
-from xtreemos.node.moves.volume import control_of
 from xtreemos.xtreemfs.client.jobs.heirs import LocksStay
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 
@@ -147,7 +146,7 @@ def test_the_records_of_release_0_2_hand_on_a_lock_without_pids(nodes, groups, t
     [(vo, lent)] = msgspec.msgpack.decode(lend(nodes[0], groups, "older.1", tmp_path)).items()
     del lent["pids"]
     asyncio.run(Locks(nodes[1].paths).inherit(ALICE, msgspec.msgpack.encode({vo: lent}), "older", 2))
-    (folder_beside(control_of(nodes[1].paths, vo)) / "older.2.heir").write_text(json.dumps(lent["lenders"]))
+    (folder_beside(nodes[1].paths.mount_socket(vo)) / "older.2.heir").write_text(json.dumps(lent["lenders"]))
     nodes[1].mount.kill_and_restart()
     assert program(groups, nodes[1], "older.2")(take) is None
     asyncio.run(Locks(nodes[1].paths).settle(ALICE, "older", 2))

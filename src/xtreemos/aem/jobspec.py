@@ -121,6 +121,11 @@ class Part(msgspec.Struct, frozen=True):
         """Whether its job is wide. That holds for added parts, too: a narrow job never grows beyond NARROW_PARTS_MAX."""
         return self.count > NARROW_PARTS_MAX
 
+    @property
+    def is_expendable(self) -> bool:
+        """Whether its job goes on when this part fails."""
+        return self.index > 0 and (self.lose_part or self.is_late)
+
 
 def parallel_fact(count: int) -> str:
     """Return the attribute of the nodes that can run a part of a job with `count` parts."""

@@ -15,6 +15,7 @@ from xtreemos.foundation import releases
 from xtreemos.foundation.checks import Check
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.dayclock import off_line
+from xtreemos.foundation.namelists import first_names
 from xtreemos.foundation.paths import NodePaths
 
 NAMED_MAX = 10
@@ -97,7 +98,7 @@ def _outdated(vo: str, machines: Sequence[Mapping[str, Any]]) -> list[Check]:
 
 
 def _listed(names: Sequence[str]) -> str:
-    return ", ".join(names[:NAMED_MAX]) + (f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else "")
+    return first_names(names, NAMED_MAX)
 
 
 def line(row: Check) -> str:

@@ -99,6 +99,10 @@ class NodePaths:
         """Where xosd takes descriptors from agents of this machine; anybody may connect."""
         return self.run / "guests.sock"
 
+    def mount_socket(self, vo: str) -> Path:
+        """Return the socket on which a VO's mount process serves root."""
+        return self.run / "fs" / vo / "mount.sock"
+
     @property
     def console_socket(self) -> Path:
         """Where xosd listens for the front of the shared console, for uid 0 only."""

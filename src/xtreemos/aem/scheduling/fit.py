@@ -24,6 +24,7 @@ from xtreemos.aem.scheduling.model import (
 )
 from xtreemos.aem.scheduling.pilots import check_login_node, check_pilots_suit, check_time
 from xtreemos.aem.scheduling.rootless import check_rootless
+from xtreemos.foundation.namelists import first_names
 from xtreemos.names import login_node_of
 
 BESIDE_SPARE: Final = 4
@@ -185,5 +186,4 @@ def explain(reasons: Iterable[tuple[str, str]]) -> str:
 
 def names_text(nodes: Sequence[str]) -> str:
     """Return the first few names, and how many more there are."""
-    more = len(nodes) - NAMES_SHOWN
-    return ", ".join(nodes[:NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
+    return first_names(nodes, NAMES_SHOWN)

@@ -385,7 +385,7 @@ def end_all(paths: NodePaths, say: Callable[[str], None]) -> None:
 async def unsent_warning(paths: NodePaths, vo: str) -> str:
     """Give a VO's own mount a moment to send its data before the node stops. Return a warning about the rest; "" if there is none."""
     try:
-        peer = await rpc.connect_unix(paths.run / "fs" / vo / "mount.sock")
+        peer = await rpc.connect_unix(paths.mount_socket(vo))
     except Unreachable:  # the node has no mount process
         return ""
     try:

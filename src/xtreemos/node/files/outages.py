@@ -35,7 +35,6 @@ from xtreemos.node.jobs.fencing import container_of
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves.volume import control_of
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.xtreemfs.client.jobs.writers import writer_mark
 
@@ -156,7 +155,7 @@ class FileOutages(JobHook, Component):
     def _mounts_of(self, running: Running) -> set[str]:
         """Return the VOs whose files a job has changed lately."""
         paths, job = self._node.paths, container_of(running)
-        return {vo for vo in self._node.config.vos if writer_mark(control_of(paths, vo), job).exists()}
+        return {vo for vo in self._node.config.vos if writer_mark(paths.mount_socket(vo), job).exists()}
 
     def _vos_seen_by(self, vo: str) -> set[str]:
         shared = self._shared.agreed(vo) if len(self._node.vos) > 1 else ()

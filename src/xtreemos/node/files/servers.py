@@ -215,7 +215,7 @@ class Files:
         if usable_settings(self._paths).files != "grid":
             return ""
         try:
-            peer = await rpc.connect_unix(self._paths.run / "fs" / vo / "mount.sock")
+            peer = await rpc.connect_unix(self._paths.mount_socket(vo))
             try:
                 return unwritten(await peer.call("fs.part", timeout_s=PART_S))
             finally:
@@ -291,7 +291,7 @@ class Files:
     async def _peer(self, vo: str) -> Peer:
         peer = self._peers.get(vo)
         if peer is None or peer.is_lost:
-            peer = await rpc.connect_unix(self._paths.run / "fs" / vo / "mount.sock")
+            peer = await rpc.connect_unix(self._paths.mount_socket(vo))
             await self._give_late(peer, vo)
             self._peers[vo] = peer
         return peer

@@ -10,7 +10,6 @@ from xtreemos.errors import TryLater
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves.volume import control_of
 from xtreemos.xtreemfs.client.callers import timeouts_mark
 
 log = logging.getLogger(__name__)
@@ -24,7 +23,7 @@ class FileTimeouts(JobHook):
         self._vos = vos
 
     def _marks(self, running: Running) -> list[Path]:
-        return [timeouts_mark(control_of(self._paths, vo), running.key) for vo in self._vos]
+        return [timeouts_mark(self._paths.mount_socket(vo), running.key) for vo in self._vos]
 
     async def prepare(self, start: Start) -> None:
         if not start.spec.file_timeouts:

@@ -11,6 +11,7 @@ from xtreemos.aem.manager.ports import Fill
 from xtreemos.aem.manager.retention import queue_warning
 from xtreemos.fabric import subjects
 from xtreemos.foundation.clocks import span
+from xtreemos.foundation.namelists import first_names
 from xtreemos.node.health.model import AREAS, SEVERITIES, Area, AreaState, Figure, HeadReport, Problem, Report, Severity, SiteState
 from xtreemos.node.health.troubles import OTHER, SEE_STATUS, TROUBLES, Trouble
 from xtreemos.vo.sites import CORE_SITE
@@ -66,8 +67,7 @@ def judge(facts: Facts) -> Report:
 
 
 def _named(names: Collection[str]) -> str:
-    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
-    return ", ".join(sorted(names)[:NAMED_MAX]) + more
+    return first_names(sorted(names), NAMED_MAX)
 
 
 def _percent(used_bytes: int, bytes_max: int) -> int:

@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from xtreemos.foundation.namelists import first_names
+
 MARK: Final = "user.xos.expiry"
 UNANNOUNCED: Final = b"0"
 REPLACED: Final = "replaced"
@@ -54,7 +56,7 @@ def sweep(folder: Path, images: list[str], now_at: float) -> Sweep:
 
 def notice(folder: Path, names: list[str]) -> str:
     """Return the message about the paths that a sweep has announced. Pure."""
-    listed = ", ".join(map(ascii, names[:NAMED_MAX])) + (f" and {len(names) - NAMED_MAX} more" if names[NAMED_MAX:] else "")
+    listed = first_names([ascii(name) for name in names], NAMED_MAX)
     return f"{listed} in {folder} will be deleted in {NOTICE_DAYS} days, after {UNUSED_DAYS} days without use; `touch` keeps them"
 
 

@@ -21,7 +21,7 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import check_vo
 from xtreemos.node.moves import threads
 from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
-from xtreemos.node.moves.volume import Whose, ask_mount, control_of
+from xtreemos.node.moves.volume import Whose, ask_mount
 from xtreemos.xtreemfs.client.jobs.heirs import WHOSE_AT, LocksStay, tag
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX
@@ -106,7 +106,7 @@ class Locks:
     async def settle(self, whose: Whose, job: str, attempt: int) -> None:  # noqa: ARG002  # as in `lend`
         """The restore is over, well or not: the job's locks are as anybody's. Unreachable: then it must not run."""
         for vo in (path.parent.name for path in (self._paths.run / "fs").glob("*/mount.sock")):
-            if (folder_beside(control_of(self._paths, vo)) / f"{job}.{attempt}.heir").exists():
+            if (folder_beside(self._paths.mount_socket(vo)) / f"{job}.{attempt}.heir").exists():
                 await ask_mount(self._paths, vo, "fs.settle", job=f"{job}.{attempt}")
 
 

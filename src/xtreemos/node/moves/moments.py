@@ -28,7 +28,7 @@ from xtreemos.node.moves.expiry import REPLACED
 from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
 from xtreemos.node.moves.segments import Done, Task, numbers
 from xtreemos.node.moves.undoing import FilesCannotGoBack
-from xtreemos.node.moves.volume import Whose, acting_as, ask, ask_mount, control_of, folder_of
+from xtreemos.node.moves.volume import Whose, acting_as, ask, ask_mount, folder_of
 from xtreemos.xtreemfs.client.jobs.following import GAP_SUFFIX, FilesNotKept
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 from xtreemos.xtreemfs.client.jobs.segment import Followed
@@ -173,7 +173,7 @@ class Moments:
     def _followed(self, whose: Whose, group: str) -> Followed | None:
         try:
             return msgspec.json.decode(
-                (folder_beside(control_of(self._paths, whose.vo)) / f"{group}.followed").read_bytes(), type=Followed
+                (folder_beside(self._paths.mount_socket(whose.vo)) / f"{group}.followed").read_bytes(), type=Followed
             )
         except FileNotFoundError:
             return None
@@ -193,7 +193,7 @@ class Moments:
     @contextlib.asynccontextmanager
     async def _as_job(self, whose: Whose, group: str, pid: int, *, whole: bool) -> AsyncIterator[None]:
         """Have the changes of a process noted as a job's. Unreachable: the mount process has ended meanwhile, so some may not have been."""
-        with contextlib.closing(await rpc.connect_unix(control_of(self._paths, whose.vo))) as peer:
+        with contextlib.closing(await rpc.connect_unix(self._paths.mount_socket(whose.vo))) as peer:
             await anext(aiter(peer.open("fs.undoing", {"job": group, "pid": pid, "bytes": whole}).events()))
             yield
             if peer.is_lost:

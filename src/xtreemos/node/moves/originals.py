@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
 from xtreemos.foundation.criu import originals
+from xtreemos.foundation.namelists import first_names
 from xtreemos.node.moves.opened import MAPPED, opened_by
 from xtreemos.node.moves.volume import Whose, acting_as
 
@@ -110,7 +111,7 @@ def used(restore_log: str) -> list[str]:
     paths = [path for path in paths if not path.startswith(NODES_OWN)]
     if not paths:
         return []
-    named = ", ".join(paths[:NAMED_MAX]) + (f" and {len(paths) - NAMED_MAX} more" if paths[NAMED_MAX:] else "")
+    named = first_names(paths, NAMED_MAX)
     verb, old = ("have", "versions") if paths[1:] else ("has", "version")
     return [f"{named} {verb} changed since the checkpoint; the job goes on with the old {old}"]
 

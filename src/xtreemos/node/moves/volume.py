@@ -59,14 +59,9 @@ async def ask(paths: NodePaths, whose: Whose, method: str, **params: Any) -> Any
         peer.close()
 
 
-def control_of(paths: NodePaths, vo: str) -> Path:
-    """Return the socket on which a VO's mount process serves root."""
-    return paths.run / "fs" / vo / "mount.sock"
-
-
 async def ask_mount(paths: NodePaths, vo: str, method: str, *, timeout_s: float | None = ASK_S, **params: Any) -> Any:
     """Make a call of `mount.sock`. RemoteError: it is refused. Unreachable."""
-    peer = await rpc.connect_unix(control_of(paths, vo))
+    peer = await rpc.connect_unix(paths.mount_socket(vo))
     try:
         return await peer.call(method, params, timeout_s=timeout_s)
     finally:

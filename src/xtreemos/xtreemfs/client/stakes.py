@@ -88,7 +88,7 @@ class Stakes:
 
     def opened(self, thread: int, ino: int, fh: int) -> None:
         """A thread opens a file for writing. Its job is not cached: it may be about to enter one."""
-        job = self._threads[thread] if thread in self._threads else self._job_of(thread)
+        job = self._threads[thread] if thread in self._threads else self.job_of(thread)
         self._note(job, ino)
         if job:
             self._handles[fh] = job, ino
@@ -109,11 +109,12 @@ class Stakes:
             return ""
         job = self._threads.get(thread)
         if job is None:
-            job = self._threads[thread] = self._job_of(thread)
+            job = self._threads[thread] = self.job_of(thread)
         self._note(job, ino)
         return job
 
-    def _job_of(self, thread: int) -> str:
+    def job_of(self, thread: int) -> str:
+        """Return the job that a thread belongs to, or changes files for."""
         return self.helpers.get(thread) or job_of(thread)
 
     def _note(self, job: str, ino: int) -> None:
@@ -244,7 +245,7 @@ class Stakes:
 
     def _holders_of(self, lock: LockRow) -> Collection[str]:
         """Return the jobs that may hold a lock. The process that took it may have ended, as flock(1) does."""
-        job = self._job_of(lock.pid)
+        job = self.job_of(lock.pid)
         return (job,) if job else ("", *self._written.get(lock.ino, ()))
 
     def _files_of(self, job: str) -> set[int]:

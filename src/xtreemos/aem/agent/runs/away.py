@@ -80,7 +80,7 @@ class Away:
         if not spec.stands_alone and self._is_old(node):
             return Timeouts(LOST_S)
         if spec.part is not None and self._repeats_parts:
-            can_repeat = not (spec.part.is_late or (spec.part.lose_part and spec.part.index))
+            can_repeat = not spec.part.is_expendable
         return self.policy.timeouts(spec, node, ran_s=ran_s, can_repeat=can_repeat)
 
     def _is_old(self, node: str) -> bool:

@@ -47,7 +47,7 @@ class Policy:
 
     def lost_after_s(self, spec: JobSpec) -> float:
         """Return after which silence of its node a job is lost."""
-        is_expendable = spec.part is not None and spec.part.index > 0 and (spec.part.lose_part or spec.part.is_late)
+        is_expendable = spec.part is not None and spec.part.is_expendable
         return min(spec.lost_after_s or (PROMPT_S if is_expendable else self.default_s), AWAY_S_MAX)
 
     def away_s(self, spec: JobSpec) -> float:

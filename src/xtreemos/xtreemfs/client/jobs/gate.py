@@ -62,6 +62,7 @@ class Gate:
 
     def __init__(self, operations: Operations, following: Following, folder: Path) -> None:
         self._client, self._handles = operations.client, operations.handles
+        self._job_of = self._client.stakes.job_of
         self._following = following
         self._folder = folder
         self._expired: set[str] = set()
@@ -125,9 +126,6 @@ class Gate:
             del self._held[q.unique]
         answer = handler(q)
         return await answer if inspect.isawaitable(answer) else answer
-
-    def _job_of(self, thread: int) -> str:
-        return self._client.stakes.helpers.get(thread) or job_of(thread)
 
     def _is_killed(self, thread: int) -> bool:
         """Tell a revoked task's threads from those of the other tasks in its sandbox. A rollback ends with its attempt."""
