@@ -9,7 +9,7 @@ import pytest
 
 from kits.simjobs import Plan, World, _record, _record_with, simulate
 from xtreemos.aem.course import Course
-from xtreemos.aem.manager import client, driver, history, model, retention
+from xtreemos.aem.manager import cleaner, client, driver, history, model, retention
 from xtreemos.aem.manager.client import QueueFull, SubmitUnknown
 from xtreemos.aem.manager.ports import LOG_STREAM
 from xtreemos.aem.manager.signed import peek_spec
@@ -67,6 +67,25 @@ def test_a_queue_full_of_waiting_jobs_says_so_and_opens_when_one_ends():
             await world.client.submit(record(3))
         await world.client.kill(jobs[1], 9)
         assert await outcomes(world, await world.client.submit(record(3))) == ["exited"]
+
+    play(story)
+
+
+def test_one_member_cannot_close_the_queue_for_another(monkeypatch):
+    monkeypatch.setattr(client, "UNASKED_BYTES_MAX", 0)
+
+    async def story(world):
+        world.fabric.streams[SUBMIT_STREAM].bytes_max = 10.5 * (len(record(0, "nowhere")) + cleaner.OVERHEAD_BYTES)
+        jobs = [await world.client.submit(record(number, "nowhere")) for number in range(8)]
+        restart_managers(world)
+        await asyncio.sleep(20)
+        with pytest.raises(QueueFull, match="your share"):
+            await world.client.submit(record(8))
+        bob = client.JobsClient(world.client._port, "bob", clock_s=world.client._clock_s)
+        job = await bob.submit(_record(9, "bob", 0, None, 1))
+        assert [view["outcome"] async for view in bob.wait_jobs([job])] == ["exited"]
+        await world.client.kill(jobs[1], 9)
+        assert await outcomes(world, await world.client.submit(record(8))) == ["exited"]
 
     play(story)
 

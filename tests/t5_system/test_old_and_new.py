@@ -377,7 +377,8 @@ def test_the_upgrade_opens_a_queue_that_release_0_3_has_closed():
         new.out("xos logout")
         filled = new.sh(f"{SUBMIT_LARGE}; fill_queue --after {first}", timeout_s=400)
         assert (filled.returncode, b"the job queue is full" in filled.stderr) == (69, True), filled.stderr
-        assert "VO demo: the job queue is 99% full" in new.out("xos status")
+        assert "% full" in new.out("xos status | grep 'VO demo: the job queue is'")
+        new.out(f"{SUBMIT_LARGE}; job=$(submit_large) && xos wait $job", user="bob")
         new.out(f"xos kill {first}; {SUBMIT_LARGE}; job=$(submit_large) && xos wait $job")
     finally:
         old.lab("down")

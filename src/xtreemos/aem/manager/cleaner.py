@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final, Never
 
@@ -17,7 +18,7 @@ from xtreemos.aem.manager.model import Row
 from xtreemos.aem.manager.ports import Stored, Streams
 from xtreemos.errors import XosError
 from xtreemos.fabric.errors import Unreachable
-from xtreemos.fabric.subjects import SUBMIT_STREAM
+from xtreemos.fabric.subjects import SUBMIT_STREAM, part
 
 logger = logging.getLogger(__name__)
 
@@ -40,11 +41,19 @@ class Cleaner:
         self._committed = committed
         self._clock_s = clock_s
         self._sizes: dict[int, int] = {}
+        self._used = Counter[str]()
+        """By user: the bytes of unfinished jobs at the last pass, and of all submissions since."""
+        self._bytes_max: int | None = None
         self._has_changes = True
 
     def add(self, message: Stored) -> None:
         """Note a submission before the manager takes it."""
-        self._sizes[message.seq] = len(message.data) + OVERHEAD_BYTES
+        self._sizes[message.seq] = size = len(message.data) + OVERHEAD_BYTES
+        self._used[part(message.subject, 2)] += size
+
+    def room_bytes(self, user: str) -> int | None:
+        """Return how much more a user may submit; None before the first pass."""
+        return None if self._bytes_max is None else retention.room_bytes(self._used, user, self._bytes_max)
 
     def note_change(self) -> None:
         """Note that the job log has changed. The cleaner of an idle VO sends no messages."""
@@ -71,6 +80,7 @@ class Cleaner:
 
     async def _clean(self, bytes_max: int) -> None:
         taken, rows = await self._committed()
+        self._used, self._bytes_max = retention.unfinished_bytes(rows, self._sizes), bytes_max
         kept = retention.to_keep(rows, self._sizes, bytes_max)
         unused = sorted(seq for seq in self._sizes if seq <= taken and seq not in kept)
         first = min(kept | {taken + 1})

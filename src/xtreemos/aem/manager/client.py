@@ -40,12 +40,15 @@ IN_DOUBT_S_MAX = 600.0
 """A submission that may have been stored is repeated for so long, which outlasts the reboot of a core node."""
 FULL_S_MAX = 10.0
 """A full queue has so long to free the space of ended jobs."""
+FULL_HINT = "wait until some jobs have ended, or end some: see `xos ps`"
 ASK_S_MAX = 10.0
 ASK_ONCE_S = 3.0
 ROOM_ASK_S = 1.0
 TURN_ASK_S = 2.0
 UNASKED_JOBS_MAX = 1000
 """A session submits this many jobs between two questions for its user's room in the queue."""
+UNASKED_BYTES_MAX = 500_000
+"""The same for the size of its submissions."""
 WAIT_S = 15.0
 RETRY_S = 0.25
 Hear = Callable[[list[dict[str, Any]]], Awaitable[None]]
@@ -70,7 +73,7 @@ class SubmitUnknown(Unreachable):
 
 
 class QueueFull(Unreachable):
-    """The submissions of unfinished jobs fill the queue; nothing was submitted. Submit again when some jobs have ended."""
+    """The submissions of unfinished jobs fill the queue, or your share of it; nothing was submitted. Submit again later."""
 
     code = "queue-full"
 
@@ -78,8 +81,7 @@ class QueueFull(Unreachable):
 def _not_stored(job: str, error: Unreachable, *, is_certain: bool) -> Unreachable:
     """Return the error for a submission whose last try has failed with `error`."""
     if isinstance(error, StreamFull) and is_certain:
-        hint = "wait until some jobs have ended, or end some: see `xos ps`"
-        return QueueFull("the job queue is full, and nothing was submitted", hint, definite=True)
+        return QueueFull("the job queue is full, and nothing was submitted", FULL_HINT, definite=True)
     if is_certain and not isinstance(error, CannotStore):
         return SubmitUnknown(f"job {job} was not submitted: {error.message}", "see `xos status`, and submit it again", definite=True)
     message = error.message if isinstance(error, CannotStore) else f"job {job} was not acknowledged: {error.message}"
@@ -107,28 +109,44 @@ class JobsClient:
         self.has_sites = False
         """The manager has said that the VO has other sites."""
         self._unasked = UNASKED_JOBS_MAX // 10  # a session's first few jobs need no question
+        self._unasked_bytes = UNASKED_BYTES_MAX
 
     async def check_room(self, count: int) -> None:
         """Raise TooManyWaiting if the manager would reject `count` more jobs. The manager has the last word, and need not be up."""
         if count > self._unasked:
-            question = encode(Query(method="flow", params={"flow": ""}, after_seq=self._seen_seq))
-            try:
-                reply = decode(await self._port.ask_manager(subjects.question(self._user, "flow"), question, ROOM_ASK_S), QueryReply)
-            except Unreachable:
-                reply = QueryReply()
-            room = (reply.result or {}).get("room", count + UNASKED_JOBS_MAX)  # managers of earlier releases have no limit
+            room = (await self._ask_room()).get("room", count + UNASKED_JOBS_MAX)  # managers of earlier releases have no limit
             if why := why_too_many(count, room):
                 self._unasked = 0
                 raise TooManyWaiting(why, "wait until some have started, or end some: see `xos ps`")
             self._unasked = min(room, count + UNASKED_JOBS_MAX)
         self._unasked -= count
 
+    async def _ask_room(self) -> dict[str, Any]:
+        question = encode(Query(method="flow", params={"flow": ""}, after_seq=self._seen_seq))
+        try:
+            reply = decode(await self._port.ask_manager(subjects.question(self._user, "flow"), question, ROOM_ASK_S), QueryReply)
+        except Unreachable:  # the log takes submissions without a manager
+            return {}
+        return dict(reply.result or {})
+
+    async def _check_share(self, size: int) -> None:
+        """Raise QueueFull if so many more bytes exceed the user's share of the queue."""
+        deadline_s = self._clock_s() + FULL_S_MAX
+        while size > self._unasked_bytes:
+            room = (await self._ask_room()).get("room_bytes")
+            self._unasked_bytes = size + UNASKED_BYTES_MAX if room is None else min(room, size + UNASKED_BYTES_MAX)
+            if size > self._unasked_bytes:
+                if self._clock_s() >= deadline_s:
+                    raise QueueFull("your share of the job queue is full, and nothing was submitted", FULL_HINT, definite=True)
+                await asyncio.sleep(RETRY_S)
+        self._unasked_bytes -= size
+
     async def submit(self, record: bytes) -> str:
         """Publish a signed submission; return the job id when it is durable.
 
         Raises:
             SubmitUnknown: not acknowledged in time; `definite` if it certainly was not taken.
-            QueueFull: the log has no room. Definite.
+            QueueFull: the log, or the user's share of it, has no room. Definite.
             BadSubmission, BadSpec: the record is none. Definite.
         """
         spec = peek_spec(record)
@@ -136,6 +154,7 @@ class JobsClient:
         # The log drops a message whose id it has just seen from anybody, so others must not be able to guess the id.
         once = hashlib.sha256(record).hexdigest() if spec.course and spec.course.replaces else job
         subject = subjects.submit(self._user, job)
+        await self._check_share(len(record))
         began_s = self._clock_s()
         certainly_not = True
         while True:

@@ -159,6 +159,7 @@ class _Leader:
             members=self._owner.members,
             usage=self._usage,
             peers=self._owner.peers,
+            room_bytes=self._cleaner.room_bytes,
         )
         for job, reason in rejected.items():
             logger.warning("job %s of the log cannot be read any more: %s", job, reason)

@@ -178,6 +178,7 @@ class Machine:
         erased: Collection[str] = (),
         members: Callable[[], Collection[str]] = tuple,
         peers: Peers = NO_PEERS,
+        room_bytes: Callable[[str], int | None] = lambda _user: None,
     ) -> None:
         """Start from the log: `seq` = submissions taken so far; `records` holds those of all rows that have not ended.
 
@@ -186,7 +187,9 @@ class Machine:
         attested values permit a query. `now_at` tells the time of day, for start times and for the age of `usage`, the
         last one in the log. `share` returns the share under which a user is served. Nodes can charge only who `is_member`.
         The ended jobs of the users in `erased`, which only grows, are forgotten at once. For `members` see `Directory`.
+        `room_bytes` tells how much more a user may submit.
         """
+        self._room_bytes = room_bytes
         self._allows, self._is_member, self._lost_after_s = allows, is_member, lost_after_s
         self._erased, self._erased_count = erased, 0
         self.epoch, self._first_epoch, self.seq, self._since_s = epoch, epoch, seq, now_s
@@ -512,7 +515,7 @@ class Machine:
         node.changed()
         self._due[node.name] = None
         want_facts, wanted = node.facts_id != report.facts_id, self._demand_on(node)
-        message = ReportReply(self.epoch, acks, want_facts=want_facts, ahead_s=self._most_ahead_s(), moves=True, wanted=wanted, credits_freezes=True, knows_programs=True)
+        message = ReportReply(self._epoch_for(node), acks, want_facts=want_facts, ahead_s=self._most_ahead_s(), moves=True, wanted=wanted, credits_freezes=True, knows_programs=True)
         message = msgspec.structs.replace(message, is_large=self.directory.is_large(self._now_s), superseded=self._superseded(node, live))
         asked = report.anchors[: model.ANCHORS_MAX]
         anchors = [parallel.anchor_silence_s(self._jobs.get(job), attempt, self._nodes, self._now_s) for job, attempt in asked]
@@ -520,9 +523,17 @@ class Machine:
 
     def _pass_fence(self, node: NodeView, fence: int) -> None:
         """Take an epoch above a node's fence. If we are deposed, this turn's append fails. Otherwise the log was restored from a backup."""
-        if fence > self.epoch and not node.member:
-            self.epoch = min(fence + 1, self._first_epoch + int(EPOCHS_PER_S * (1 + self._now_s - self._since_s)))
-            self._send.append(Fence())
+        if fence <= self._epoch_for(node):
+            return
+        epoch = min(fence + 1, self._first_epoch + int(EPOCHS_PER_S * (1 + self._now_s - self._since_s)))
+        if node.member:
+            node.own_epoch = epoch
+        else:
+            self.epoch = epoch
+        self._send.append(Fence())
+
+    def _epoch_for(self, node: NodeView) -> int:
+        return max(self.epoch, node.own_epoch)
 
     def _take_back(self, node: NodeView, job_id: str, attempt: int) -> None:
         """Undo the loss of an attempt whose node has returned before the job was placed again."""
@@ -572,7 +583,7 @@ class Machine:
         node.last_s, node.reported = self._now_s, True
         node.capacity, node.draining, node.book = report.capacity, report.draining, report.book
         node.charge_foreground({user: held for user, held in report.capacity.foreground.items() if self._is_member(user)})
-        node.ahead_s = report.ahead[1] if report.ahead is not None and report.ahead[0] == self.epoch else None
+        node.ahead_s = report.ahead[1] if report.ahead is not None and report.ahead[0] == self._epoch_for(node) else None
         self._dirty |= node.take_facts(report)
         self.table.set_live(node, not node.member)
 
@@ -1013,7 +1024,7 @@ class Machine:
             self._send.append(SendOrders(node.name, self._orders(node, starts, kills)))
 
     def _orders(self, node: NodeView, starts: list[Start], kills: list[Kill]) -> Orders:
-        return Orders(fence=self.epoch, store=node.store, clock_id=node.clock_id, seen_s=node.clock_s, starts=starts, kills=kills)
+        return Orders(fence=self._epoch_for(node), store=node.store, clock_id=node.clock_id, seen_s=node.clock_s, starts=starts, kills=kills)
 
     # ------------------------------------------------------------------ questions
 
@@ -1062,7 +1073,8 @@ class Machine:
             case "flow":  # an older manager has no such method, by which agents know it
                 start = params.get("start")
                 jobs = self._steps.page(event.user, str(params.get("flow")), max(0, start) if isinstance(start, int) else 0, model.FLOW_ROWS_MAX)
-                return {"jobs": [self.view(job) for job in jobs], "features": model.FEATURES, "room": self._room(event.user)}
+                room = {"room": self._room(event.user), "room_bytes": self._room_bytes(event.user)}
+                return {"jobs": [self.view(job) for job in jobs], "features": model.FEATURES, **room}
             case "service":
                 return {"nodes": sorted({job.row.node for job in self._serving(event.user, str(params.get("name")))})}
             case "submission":

@@ -261,6 +261,8 @@ class NodeView:
     store: str = ""
     member: str = ""
     """The only user whom it serves, if it is a personal node."""
+    own_epoch: int = 0
+    """The epoch for a personal node whose fence was above the manager's. A member's node must not change the epoch of others."""
     former: dict[str, float] = field(default_factory=dict)
     """Stores that it had before it was set up anew, and until when a report of each counts as one that was long on its way."""
     clock_id: str = ""

@@ -6,6 +6,7 @@ and the description of a job, so they get a part of the space that unfinished jo
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final
 
@@ -16,6 +17,8 @@ ENDED_MAX: Final = 1000
 """A user keeps so many submissions with a failed job, and as many successful ones."""
 ENDED_PART: Final = 0.25
 """The submissions of ended jobs take at most this part of the free space."""
+USER_PART: Final = 0.8
+"""One user's unfinished jobs take at most this part of the space that the others leave, so that those can still submit."""
 
 
 def to_keep(rows: Iterable[Row], sizes: Mapping[int, int], bytes_max: int) -> set[int]:
@@ -43,6 +46,19 @@ def to_keep(rows: Iterable[Row], sizes: Mapping[int, int], bytes_max: int) -> se
             room -= sizes[seq]
             kept.add(seq)
     return kept
+
+
+def unfinished_bytes(rows: Iterable[Row], sizes: Mapping[int, int]) -> Counter[str]:
+    """Return the size of the submissions that have unfinished jobs, by user."""
+    used = Counter[str]()
+    for user, seq in {(row.user, row.seq) for row in rows if row.guest is None and row.state is not State.ENDED}:
+        used[user] += sizes.get(seq, 0)
+    return used
+
+
+def room_bytes(used: Counter[str], user: str, bytes_max: int) -> int:
+    """Return how much more a user may submit, given `unfinished_bytes`."""
+    return int(USER_PART * (bytes_max - used.total() + used[user])) - used[user]
 
 
 def queue_warning(fill: Fill) -> str:

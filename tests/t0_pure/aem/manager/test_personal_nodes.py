@@ -48,6 +48,12 @@ def test_a_personal_node_neither_deposes_the_manager_nor_sets_the_clock():
     assert bench.machine.epoch == 1
 
 
+def test_a_personal_node_gets_jobs_after_a_restore_of_the_log():
+    bench = Bench()
+    bench.beat("box_alice", fence=99)
+    assert orders_of(bench.submit(1))[0].fence == 100
+
+
 def test_jobs_on_personal_nodes_count_for_the_bound_but_not_for_the_share(monkeypatch):
     monkeypatch.setattr(model, "USER_JOBS_MAX", 1)
     bench = Bench()
