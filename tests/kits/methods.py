@@ -476,6 +476,7 @@ MRC = (
     Row("mrc.testlock",         "P E + E + E E E E", lambda s: p.TestLock(s.who, _lock(s))),
     Row("mrc.lock",             "P E + E + E E E E", lambda s: p.SetLock(s.who, _lock(s))),
     Row("mrc.inherit",          "P E + E + E E E E", lambda s: p.Inherit(s.who, _lock(s))),
+    Row("mrc.offerlocks",       "P + + + + + + + +", lambda s: p.OfferLocks((_lock(s),))),
     Row("mrc.unlock",           "P + + + + + + + +", lambda s: p.Unlock(s.who, s.file, "p", 1, all_of_owner=True)),
     Row("mrc.update",           "P S + S + S S S S", _update, leased=True),
     Row("mrc.updates",          "P 0 + 0 + 0 0 0 0", lambda s: p.Updates((_update(s),)), leased=True, shows=lambda s: "[0]"),

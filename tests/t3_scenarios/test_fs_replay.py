@@ -147,7 +147,7 @@ def test_a_cut_loses_only_what_another_node_has_written_or_another_attempt_has_s
             assert (worker.result(), mover.result()) == ("ok", "ok")
             worker.do("os.write(log, b'3'); pages.flush(); os.fsync(hidden); assert os.pread(hidden, 9, 0) == b'12'")
             assert worker.drain() == mover.drain() == WHOLE
-            assert [job.drain()["name"] for job in (loser, late)] == ["d/journal", "d/reused"]
+            assert [job.drain()["name"] for job in (loser, late)] == ["d/loser.1", "d/reused"]
             assert loser.drain(since_at=time.time()) == WHOLE, "the next job in the same sandbox"
             del before["gone"], before["first"]
             wanted = before | theirs | {"worker.1": b"123", "mapped": b"12", "e/new": b"2", "second": b"1"}

@@ -32,6 +32,7 @@ from xtreemos.node.files.binds import place_of
 from xtreemos.node.files.directory import DirService
 from xtreemos.node.files.folder_homes import FolderHomes, ensure_home
 from xtreemos.node.files.home_rule import HomeRule
+from xtreemos.node.files.lostlocks import LostLocks
 from xtreemos.node.files.outages import FileOutages
 from xtreemos.node.files.scoped import ScopedVolumes
 from xtreemos.node.files.servers import Files
@@ -157,6 +158,7 @@ class Features:
             # Jobs.
             self.service,
             AwaitedTickets(jobs),
+            *([LostLocks(jobs, node.vos)] if self._has_grid_files else []),  # names the cause before a loss of data does
             *([FileOutages(node, jobs, self.files)] if self._has_grid_files else []),
             self.moves.keeping,  # adds a line to a job's output before the job's end is reported
             *([Spreading(jobs)] if self._has_grid_files else []),  # removes a volume while the job's ticket holds
@@ -297,11 +299,7 @@ class Features:
             away_bounds=lambda: AwayBounds(node.config.away_s, node.config.away_output_bytes),
             reserve_bytes=self.machine.reserve_bytes,
         )
-        self.fencing = Fencing(
-            self.jobs,
-            has_freezer=config.rootless is None,
-            holds_lock=lambda running: self.moves.saver.holds_lock(running),  # noqa: PLW0108  # built later
-        )
+        self.fencing = Fencing(self.jobs, has_freezer=config.rootless is None)
 
     def _build_addresses(self) -> None:
         node = self._node

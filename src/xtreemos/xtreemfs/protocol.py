@@ -555,6 +555,15 @@ class Unlock(Message, frozen=True, array_like=True):
     all_of_owner: bool = False
 
 
+class OfferLocks(Message, frozen=True, array_like=True):
+    """`mrc.offerlocks` -> [LockRow]: offers the locks of frozen jobs; returns a row for each owner whose lock another client wants.
+
+    The locks stay held. For 5 s, requests that meet them and do not wait get EAGAIN, and are repeated while the client kills the job.
+    """
+
+    rows: tuple[LockRow, ...]
+
+
 class TestLock(Message, frozen=True, array_like=True):
     """`mrc.testlock` -> LockRow | None: a lock that stands in the way."""
 

@@ -132,7 +132,7 @@ class FileOutages(JobHook, Component):
 
     async def _deliver(self, running: Running, mark: Path) -> str:
         """Wait until a job's data is at the servers. Return "" then, else the reason why it is not."""
-        asked = {"job": container_of(running), "wait_s": DRAIN_S, "since_at": running.started_at}
+        asked = {"job": running.task, "wait_s": DRAIN_S, "since_at": running.started_at}
         notice_s = time.monotonic() + NOTICE_S
         for vo in self._mounts_of(running):
             while (answer := await self._drain(vo, asked)) is not None:

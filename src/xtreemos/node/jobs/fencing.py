@@ -13,7 +13,7 @@ import logging
 import math
 import signal
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from typing import Any, Final
 
 from xtreemos.aem.manager.model import LEASE_S, Cause
@@ -37,7 +37,7 @@ STARTING_S: Final = 1.0  # a task that is starting delays the freezing of its ar
 REWRITE_S: Final = 0.5  # a smaller extension of a lease is not written at once
 UNFREEZABLE: Final = "it cannot freeze jobs"
 WAITED_FOR: Final = "other programs waited behind the frozen job's file operations"
-LOCKING: Final = "the frozen job held a file lock"
+LOCKING: Final = "another node asked for a file lock that the frozen job held"
 
 
 def container_of(running: Running) -> str:
@@ -46,12 +46,11 @@ def container_of(running: Running) -> str:
 
 
 class Fencing(JobHook):
-    """Enforces the leases of one node's attempts. `holds_lock` tells whether a container has a lock on a file of the grid."""
+    """Enforces the leases of one node's attempts."""
 
-    def __init__(self, jobs: LocalJobs, *, has_freezer: bool, holds_lock: Callable[[Running], Awaitable[bool]]) -> None:
+    def __init__(self, jobs: LocalJobs, *, has_freezer: bool) -> None:
         self._jobs = jobs
         self._has_freezer = has_freezer
-        self._holds_lock = holds_lock
         self._folder = jobs.paths.run / "fs"
         self._published = jobleases.read(self._folder)
         self._recovered_s = math.inf
@@ -68,27 +67,29 @@ class Fencing(JobHook):
                 running.lease.renew(ends_s)
             self._publish()
 
-    async def freeze(self, keys: Iterable[Key], *, spares_locks: bool = False, is_manager_down: bool = False) -> dict[Key, str]:
+    async def freeze(
+        self, keys: Iterable[Key], *, spares_locks: bool = False, is_manager_down: bool = False, yields: bool = False
+    ) -> dict[Key, str]:
         """Freeze attempts whose leases have expired. Return those that must be killed instead, each with the reason.
 
         `spares_locks`: no other attempt can be waiting for a file lock yet.
-        `is_manager_down`: the fabric answers and no manager does. Other programs then wait for the end of that outage, too.
+        `is_manager_down`: the fabric answers and no manager does, so no other attempt begins.
+        `yields`: the node itself has no outage, so its other programs must not wait behind these attempts.
         """
         attempts = self._find(keys)
         if not self.can_freeze:
             return {(one.job, one.attempt): UNFREEZABLE for one in attempts if one.exit is None}
-        groups = _by_container(attempts)
-        for members in groups.values():
+        for members in _by_container(attempts).values():
             if not any(one.state == "starting" and boot_clock_s() < one.lease.ends_s + STARTING_S for one in members):
                 await self._set_frozen(members, on=True)
         if not attempts or boot_clock_s() < self._recovered_s + DRAIN_S:  # a new daemon first tries to renew the leases
             return {}
         try:
-            reasons = await self._obstacles(groups, spares_locks=spares_locks or is_manager_down, may_block=is_manager_down)
+            return await self._obstacles(attempts, spares_locks=spares_locks or is_manager_down, yields=yields)
         except XosError as error:
             log.info("a mount does not report on frozen jobs: %s", error.line())
-            reasons = dict.fromkeys(groups, UNFREEZABLE) if error.code == NoSuchMethod.code else {}  # an older mount has no gate
-        return {(one.job, one.attempt): why for name, why in reasons.items() for one in groups[name]}
+            has_no_gate = error.code == NoSuchMethod.code  # the mount is of an earlier release
+            return {(one.job, one.attempt): UNFREEZABLE for one in attempts if has_no_gate}
 
     async def thaw(self, keys: Iterable[Key]) -> None:
         """Let attempts continue whose leases were renewed."""
@@ -103,8 +104,7 @@ class Fencing(JobHook):
         try:
             for running in attempts:
                 await self._signal(running)
-            for name, members in _by_container(attempts).items():
-                await self._discard(name, members)
+            await self._discard(attempts)
         except XosError as error:
             log.warning("superseded attempts are not removed yet: %s", error.line())
         await self._thaw(attempts)  # the init of an array has to report the end of its tasks
@@ -205,18 +205,16 @@ class Fencing(JobHook):
                 answers.append(await ask_mount(self._jobs.paths, control.parent.name, method, timeout_s=ASK_S, **params))
         return answers
 
-    async def _obstacles(self, groups: dict[str, list[Running]], *, spares_locks: bool, may_block: bool) -> dict[str, str]:
-        threads = [thread for members in groups.values() for one in members for thread in one.lease.threads]
-        answers = await self._ask_mounts("fs.gate", threads=threads)
-        kinds = ("endangering",) if may_block else ("endangering", "obstructing")
-        found = {name: WAITED_FOR for answer in answers for kind in kinds for name in answer[kind] if name in groups}
-        lockers = set() if spares_locks else {uid for answer in answers for uid in answer["lockers"]}
-        for name, members in groups.items():
-            sandbox = self._sandbox(members[0])
-            if sandbox is None or self._jobs.accounts.uid_for(sandbox.user, sandbox.vo) not in lockers:
-                continue
-            if any(map(self._may_be_replaced, members)) and await self._holds_lock(sandbox):
-                found[name] = LOCKING
+    async def _obstacles(self, attempts: list[Running], *, spares_locks: bool, yields: bool) -> dict[Key, str]:
+        threads = [thread for one in attempts for thread in one.lease.threads]
+        offered = [one.task for one in attempts if not spares_locks and self._may_be_replaced(one)]
+        found = {}
+        for answer in await self._ask_mounts("fs.gate", threads=threads, offered=offered):
+            for one in attempts:
+                if one.task in answer["locking"]:
+                    found[one.job, one.attempt] = LOCKING
+                elif yields and container_of(one) in answer["obstructing"]:
+                    found[one.job, one.attempt] = WAITED_FOR
         return found
 
     def _may_be_replaced(self, running: Running) -> bool:
@@ -229,12 +227,12 @@ class Fencing(JobHook):
             timeout_s = spec.lost_after_s or retry_after_s(ran_s, loses_little=spec.loses_little)
         return expired_s > timeout_s - SAFE_S + DRAIN_S
 
-    async def _discard(self, container: str, revoked: list[Running]) -> None:
+    async def _discard(self, revoked: list[Running]) -> None:
         """Remove the calls and unsent data of revoked attempts from the mounts."""
         threads = [thread for one in revoked for thread in one.lease.threads]
-        if any(one.lease.has_expired for one in revoked):
+        for task in {one.task for one in revoked if one.lease.has_expired}:
             try:
-                await self._ask_mounts("fs.supersede", job=container, threads=threads)
+                await self._ask_mounts("fs.supersede", job=task, threads=threads)
             except RemoteError as error:
                 if error.code != NoSuchMethod.code:
                     raise

@@ -115,15 +115,24 @@ class ForegroundLeases(JobHook, Component):
             if (ends_s := min(one.agent_s, one.anchor_s)) != one.running.lease.ends_s:
                 self._fencing.renew([key], ends_s)
         doomed = [key for key, one in leases.items() if self._has_unfenced_children(one, now_s)]
-        expired = {key: self._spares_locks(one, now_s) for key, one in leases.items() if one.running.lease.has_expired}
-        for spares in set(expired.values()):
-            doomed += await self._fencing.freeze([key for key in expired if expired[key] == spares], spares_locks=spares)
+        expired = {
+            key: (self._spares_locks(one, now_s), self._hears_manager(one, now_s))
+            for key, one in leases.items()
+            if one.running.lease.has_expired
+        }
+        for spares, yields in set(expired.values()):
+            keys = [key for key in expired if expired[key] == (spares, yields)]
+            doomed += await self._fencing.freeze(keys, spares_locks=spares, yields=yields)
         await self._kill(doomed, REASON_FENCED)
         await self._fencing.thaw(leases.keys() - expired.keys())
 
     def _has_unfenced_children(self, one: _Leases, now_s: float) -> bool:
         """Children do not share an agent's lease, and end only when their ghosts die. A new daemon first lets the agent attach."""
         return now_s > max(one.agent_s, self._began_s + FENCE_S) and self._jobs.ledger.is_driver(one.running)
+
+    def _hears_manager(self, one: _Leases, now_s: float) -> bool:
+        """Tell whether the manager has answered lately, and since the lease expired. It then places further jobs on this node."""
+        return self._heard_s.get(one.running.vo, -math.inf) > max(one.running.lease.ends_s, now_s - LEASE_S)
 
     def _spares_locks(self, one: _Leases, now_s: float) -> bool:
         would_hear = now_s <= one.agent_s and now_s - self._heard_s.get(one.running.vo, -math.inf) < LEASE_S

@@ -19,6 +19,7 @@ from xtreemos.foundation.clocks import boot_clock_s, span
 from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.jobd.model import SuspendedFor, Suspension
 from xtreemos.foundation.jobd.reasons import HUNG_UP, REASON_FENCED, REASON_ORPHANED
+from xtreemos.foundation.tasknames import task_name
 from xtreemos.node.jobs.lease import Lease
 from xtreemos.vo.model import AWAY_S_MAX
 
@@ -164,6 +165,11 @@ class Running:
     def container(self) -> str:
         """The name of its container and its control group."""
         return self.spare or self.key
+
+    @property
+    def task(self) -> str:
+        """The name by which the mounts tell this attempt's processes from all others."""
+        return task_name(f"{self.array}.{SANDBOX}", self.keeper) if self.array else self.container
 
     def pin_to(self, cores: tuple[int, ...]) -> None:
         """See `cores`. This has an effect only before its start."""

@@ -9,6 +9,7 @@
     proof   what an MRC that has started again wants to see of an open file (`Grant.proof`)
     stake   a job may have unsent changes in an inode (`stakes`)
     loss    a job has lost changes
+    locker  the job that takes locks through an open file
 
 Rows have one size; the kind is its last byte and is written last (and cleared first), so that a row that is there is whole, wherever
 the kill comes. Slot 0 is the head. The memory is shared: another process maps it and reads the rows.
@@ -52,6 +53,7 @@ class _Kind(IntEnum):
     LOST_LOCK = 7
     STAKE = 8
     LOSS = 9
+    LOCKER = 10
 
 
 @functools.lru_cache(maxsize=1024)
@@ -193,6 +195,11 @@ class Ledger:
     def close(self, fh: int) -> None:
         """It was closed."""
         self._remove(_Kind.FILE, fh)
+        self._remove(_Kind.LOCKER, fh)
+
+    def note_locker(self, fh: int, job: str) -> None:
+        """A job takes locks through an open file; "" stands for a program outside jobs."""
+        self._add(_Kind.LOCKER, fh, job_key(job) if job else 0)
 
     def prove(self, ino: int, proof: bytes) -> None:
         """This is the proof for an open file from now on; b"": it is not open any more. One for more than two users has no room and is not kept."""
@@ -255,6 +262,11 @@ class Ledger:
     def files(self) -> list[tuple[int, int, int, int]]:
         """Return rows of (handle, inode, flags of the open, uid that opened it)."""
         return [(row[0], row[1], row[5], row[2]) for row in self._all(_Kind.FILE)]
+
+    def locker(self, fh: int) -> int | None:
+        """Return the `job_key` of the job that locks through an open file; 0 for another program, None if none is noted."""
+        slot = self._slots.get((_Kind.LOCKER, fh))
+        return _ROW.unpack_from(self._memory, slot * _BYTES)[1] if slot else None
 
     def proofs(self) -> dict[int, bytes]:
         """Return the proofs for open files, by inode."""

@@ -1,7 +1,8 @@
 """Tracks which jobs have changes at stake in which inodes, and which jobs have lost some.
 
 A job's end waits for its unsent changes, a loss fails the job, and the changes of a superseded attempt are never replayed. Bytes are not
-told apart within a file: a loss counts for every job that has written the file lately. Jobs are named as by `job_of`.
+told apart within a file: a loss counts for every job that has written the file lately. Jobs are named as by `task_of`; the name
+of a shared sandbox covers all its tasks.
 """
 
 from __future__ import annotations
@@ -10,9 +11,10 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final, NamedTuple
 
+from xtreemos.foundation.tasknames import container_in, covers, task_of
 from xtreemos.xtreemfs.client.cache.inodes import Inode, Inodes
 from xtreemos.xtreemfs.client.data.file import FileData
 from xtreemos.xtreemfs.client.jobs.roll import job_of
@@ -56,7 +58,7 @@ class Stakes:
         """`sessions`: by MRC; `start` does something on the side."""
         self._directory, self._inodes, self._ledger, self._sessions, self._start = directory, inodes, ledger, sessions, start
         self._threads: dict[int, str] = {}
-        """Caches `job_of` until the next sweep."""
+        """Caches `task_of` until the next sweep."""
         self.helpers: dict[int, str] = {}
         """Processes outside a job that change files for it."""
         self._notes: Mapping[str, Collection[int]] = {}
@@ -76,27 +78,33 @@ class Stakes:
         """Job's key -> the files that it had open under an earlier mount process."""
         self._losses = {key: Loss(at, name) for key, at, name in ledger.inherit_losses(time.time())}
         self._writers: Writers | None = None
+        self._on_lost_lock: Callable[[int, str], None] = lambda _key, _path: None
         directory.on_change(self._look_for_reboots)
 
     def publish(self, writers: Writers) -> None:
         """Mark the jobs that have stakes from now on."""
         self._writers = writers
         for job in self._active:
-            writers.add(job)
+            writers.add(container_in(job))
+
+    def report_lost_locks(self, hear: Callable[[int, str], None]) -> None:
+        """Name the function that gets the `job_key` of each job that loses a lock, and the file's path."""
+        self._on_lost_lock = hear
 
     # ------------------------------------------------------------------------------------------------------------ changes
 
     def opened(self, thread: int, ino: int, fh: int) -> None:
         """A thread opens a file for writing. Its job is not cached: it may be about to enter one."""
-        job = self._threads[thread] if thread in self._threads else self.job_of(thread)
+        job = self._threads[thread] if thread in self._threads else self.task_of(thread)
         self._note(job, ino)
         if job:
             self._handles[fh] = job, ino
-            self._opens[job, ino] += 1
+            self._opens.update({(job, ino), (container_in(job), ino)})
 
     def closed(self, fh: int) -> None:
         """An open file has ended, and with it the mappings by which a job could change it unseen."""
-        if (stake := self._handles.pop(fh, None)) is not None:
+        job, ino = self._handles.pop(fh, ("", 0))
+        for stake in {(job, ino), (container_in(job), ino)} if job else ():
             self._opens[stake] -= 1
             if not self._opens[stake]:
                 del self._opens[stake]
@@ -109,13 +117,17 @@ class Stakes:
             return ""
         job = self._threads.get(thread)
         if job is None:
-            job = self._threads[thread] = self.job_of(thread)
+            job = self._threads[thread] = self.task_of(thread)
         self._note(job, ino)
         return job
 
     def job_of(self, thread: int) -> str:
-        """Return the job that a thread belongs to, or changes files for."""
+        """Return the container that a thread belongs to, or changes files for."""
         return self.helpers.get(thread) or job_of(thread)
+
+    def task_of(self, thread: int) -> str:
+        """As `job_of`, but the tasks of a shared sandbox have different names."""
+        return self.helpers.get(thread) or task_of(thread)
 
     def _note(self, job: str, ino: int) -> None:
         if ino in self._barred and self._is_held(ino):
@@ -123,11 +135,16 @@ class Stakes:
         if not job:
             return
         self._written.setdefault(ino, {})[job] = time.time()
+        self._activate(job, ino)
+        if (container := container_in(job)) != job:
+            self._activate(container, ino)
+
+    def _activate(self, job: str, ino: int) -> None:
         active = self._active.setdefault(job, set())
         if ino not in active:
             active.add(ino)
             if self._writers is not None:
-                self._writers.add(job)
+                self._writers.add(container_in(job))
             inode = self._inodes.get(ino)
             self._ledger.note_stake(job, ino, inode.kernel.known_as[1] if inode is not None and inode.kernel.known_as else b"")
 
@@ -168,15 +185,20 @@ class Stakes:
         """Bytes of a file are lost. Nobody misses those of a file that is removed and closed."""
         inode = self._inodes.get(ino)
         if inode is not None and (inode.attr.nlink or inode.opened.handles):
-            times = {key: time.time() for key, inos in self._inherited.items() if ino in inos and key not in self._losses}
-            times |= {job_key(job): written_at for job, written_at in self._written.get(ino, {}).items()}
-            for key, written_at in times.items():
-                self._lose(key, Loss(written_at, self._inodes.path_of(ino)))
+            name = self._inodes.path_of(ino)
+            for key in [key for key, inos in self._inherited.items() if ino in inos and key not in self._losses]:
+                self._lose(key, Loss(time.time(), name))
+            for job, written_at in self._written.get(ino, {}).items():
+                self._lose_for(job, Loss(written_at, name))
 
     def lost_change(self, job: str, ino: int, name: bytes) -> None:
         """A job's asynchronous change of an inode, or of a name in that directory, is lost."""
         if job:
-            self._lose(job_key(job), Loss(self._written.get(ino, {}).get(job, time.time()), self._inodes.path_of(ino, name)))
+            self._lose_for(job, Loss(self._written.get(ino, {}).get(job, time.time()), self._inodes.path_of(ino, name)))
+
+    def _lose_for(self, job: str, loss: Loss) -> None:
+        for name in dict.fromkeys((job, container_in(job))):
+            self._lose(job_key(name), loss)
 
     def _lose(self, key: int, loss: Loss) -> None:
         loss = self._losses[key] = max(loss, self._losses.pop(key, loss))
@@ -231,21 +253,29 @@ class Stakes:
         self._barred |= dict.fromkeys((*self._files_of(job), *self._notes.get(job, ()), *checkpoints), Bar.SUPERSEDED)
 
         def is_superseded(made: Made[What]) -> bool:
-            return made.what.job == job or (not made.what.job and volume_of(made.under[0]) in volumes)
+            return covers(job, made.what.job) or (not made.what.job and volume_of(made.under[0]) in volumes)
 
         for session in self._sessions.values():
             session.outbox.bar(is_superseded, Bar.SUPERSEDED)
             session.outbox.drop_barred()
 
-    def lost_locks(self, session: Session, locks: Iterable[LockRow]) -> None:
-        """Bar the changes of the holders of lost locks: a database's journal must not arrive after the next holder's commits."""
-        jobs = {job for row in locks for job in self._holders_of(row)}
+    def lost_locks(self, session: Session, locks: Mapping[LockRow, int]) -> None:
+        """Fail the holders of lost locks, and bar their changes: a journal must not arrive after the next holder's commits.
+
+        `locks` maps each lock to `LockBook.holder_of`.
+        """
+        paths = {key: self._inodes.path_of(row.ino) for row, key in locks.items() if key}
+        for key, path in paths.items():
+            self._lose(key, Loss(time.time(), path))
+            self._on_lost_lock(key, path)
+        jobs = {job for job in self._active if job_key(job) in paths}
+        jobs.update(job for row, key in locks.items() if not key for job in self._holders_of(row))
         self._barred = {ino: Bar.LOCK_LOST for job in jobs for ino in self._files_of(job)} | self._barred
         session.outbox.bar(lambda made: made.what.job in jobs, Bar.LOCK_LOST)
 
     def _holders_of(self, lock: LockRow) -> Collection[str]:
-        """Return the jobs that may hold a lock. The process that took it may have ended, as flock(1) does."""
-        job = self.job_of(lock.pid)
+        """Return the jobs that may have held a lock for which no job is on record, for example because it was just released."""
+        job = self.task_of(lock.pid)
         return (job,) if job else ("", *self._written.get(lock.ino, ()))
 
     def _files_of(self, job: str) -> set[int]:
@@ -282,7 +312,7 @@ class Stakes:
         if not self._written:
             self._rebooted.clear()
         if self._writers is not None:
-            recent = set(self._active).union(*self._written.values())
+            recent = set(map(container_in, set(self._active).union(*self._written.values())))
             self._writers.keep_only(lambda job: job in recent or job_key(job) in self._losses or job_key(job) in self._inherited)
 
     def _retire(self, job: str) -> None:

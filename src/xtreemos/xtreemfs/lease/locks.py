@@ -143,6 +143,26 @@ class Locks:
         found = _blocker(file, client, row) if file else None
         return LockRow(row.ino, row.kind, found[1][1], *found[0]) if found else None
 
+    def holders(self, client: str, row: LockRow) -> Iterator[Owner]:
+        """Yield the owners whose locks are in the way of a request."""
+        if (file := self._files.get((row.ino, row.kind))) is not None:
+            yield from (owner for _span, owner in _blockers(file, client, row))
+
+    def absent_holders(self, row: LockRow) -> set[str]:
+        """Return the clients with expired sessions that would lose a lock to a request."""
+        file = self._files.get((row.ino, row.kind))
+        return {owner[0] for _span, owner in file.gone.blockers(row.start, row.end, write=row.write)} if file else set()
+
+    def holds(self, client: str, row: LockRow) -> bool:
+        """Tell whether the owner of a row has a lock on its file."""
+        file = self._files.get((row.ino, row.kind))
+        return file is not None and (client, row.owner) in file.held.by_owner
+
+    def is_awaited(self, client: str, row: LockRow) -> bool:
+        """Tell whether another client waits for a lock that the owner of a row has on its file."""
+        file = self._files.get((row.ino, row.kind))
+        return file is not None and any(wait.event.client != client for wait in file.behind([(client, row.owner)], 0, END))
+
     def rows(self, client: str | None = None) -> list[tuple[str, LockRow]]:
         """Return all held locks, or those of one client, as (client, row)."""
         return [

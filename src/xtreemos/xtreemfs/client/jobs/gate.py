@@ -9,7 +9,9 @@ So until xosd renews the job's lease or supersedes the attempt:
 
 The gate goes by the clock and by `jobleases`, so it also closes while xosd is down, and after the machine has slept.
 
-Methods of the control socket: `fs.gate {threads}` -> {obstructing, endangering, lockers}; `fs.supersede {job, threads}`.
+The gate also refuses the changes of a job that has lost a file lock (`lockholders`), and holds them back while that is uncertain.
+
+Methods of the control socket: `fs.gate {threads, offered}` -> {obstructing, locking}; `fs.supersede {job, threads}`.
 Both fail the calls of `threads`, with which xosd writes a checkpoint of such a job.
 """
 
@@ -29,10 +31,12 @@ from xtreemos.errors import RemoteError
 from xtreemos.fabric.rpc import Handler, Peer, ServerCall
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.reaping import is_ending, is_exiting
+from xtreemos.foundation.tasknames import covers
 from xtreemos.xtreemfs import jobleases
 from xtreemos.xtreemfs.calls import params
 from xtreemos.xtreemfs.client.access import CHANGES
 from xtreemos.xtreemfs.client.jobs.following import Following
+from xtreemos.xtreemfs.client.jobs.lockholders import LockHolders
 from xtreemos.xtreemfs.client.jobs.roll import job_of
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.client.session.connection import is_session_over
@@ -58,13 +62,14 @@ _OPCODES: Final = frozenset(op for op, (name, _encode) in ROUTES.items() if name
 
 
 class Gate:
-    """Stands before the operations that change something, and before each connection to an MRC. `folder`: see `jobleases.read`."""
+    """Stands before the operations that change something, and before each connection to an MRC. `control`: the mount's socket."""
 
-    def __init__(self, operations: Operations, following: Following, folder: Path) -> None:
-        self._client, self._handles = operations.client, operations.handles
+    def __init__(self, operations: Operations, following: Following, control: Path) -> None:
+        self._client = operations.client
         self._job_of = self._client.stakes.job_of
         self._following = following
-        self._folder = folder
+        self._folder = control.parent.parent
+        self._holders = LockHolders(self._client, control)
         self._expired: set[str] = set()
         self._barred: set[str] = set()
         """The expired jobs whose DRAIN_S is over, too."""
@@ -77,6 +82,7 @@ class Gate:
         for name in _CHANGES:
             setattr(operations, name, self._gated(getattr(operations, name)))
         self._client.gate_sessions(self._wait_open)
+        self._client.stakes.report_lost_locks(self._stop_holder)
 
     def methods(self) -> dict[str, Handler]:
         """Return those of the control socket."""
@@ -87,6 +93,7 @@ class Gate:
         while True:
             await asyncio.sleep(LOOK_S if self._expired else IDLE_LOOK_S)
             self._read_leases()
+            self._holders.sweep()
             held = set(self._held.values())
             for mrc in {self._mrc_of(call.nodeid) for _job, call in self._changes_of(self._barred) if call.pid not in held}:
                 if (session := self._client.sessions.get(mrc)) is not None and session.link.peer is not None:
@@ -103,18 +110,33 @@ class Gate:
 
     def _gated(self, handler: Callable[[Any], Any]) -> Callable[[Any], Any]:
         def gated(q: Any) -> Any:
-            return self._hold(q, handler) if (self._barred or self._revoked) and self._must_wait(q) else handler(q)
+            return self._hold(q, handler) if self._must_wait(q) else handler(q)
 
         return gated
 
     def _must_wait(self, q: m.Request) -> bool:
-        """FuseError: the caller is superseded. A killed process may make one more call, if it has waited for a lock of the kernel."""
+        """FuseError: the caller has lost a lock, or is superseded.
+
+        A killed process may make one more call, if it has waited for a lock of the kernel.
+        """
         if isinstance(q, m.Open) and not q.flags & (os.O_ACCMODE | os.O_TRUNC):
             return False
-        job = self._job_of(q.pid)
+        if self._holders.has_lost(q.pid):
+            raise FuseError(errno.EIO)
+        job = self._job_of(q.pid) if self._barred or self._revoked else ""
         if job in self._revoked and self._is_killed(q.pid):
             raise FuseError(errno.EIO)
-        return job in self._barred
+        return job in self._barred or self._has_uncertain_lock(q)
+
+    def _has_uncertain_lock(self, q: m.Request) -> bool:
+        """A change at the lock's own MRC needs no check, because it waits for the session."""
+        lapsed = self._holders.lapsed_for(q.pid) if len(self._client.sessions) > 1 else None
+        return bool(lapsed and lapsed != {self._mrc_of(q.nodeid)})
+
+    def _stop_holder(self, key: int, path: str) -> None:
+        """Fail the waiting changes of a job that has lost a lock, before the reopened session would carry them out."""
+        self._holders.mark(key, path)
+        self._abort(lambda request: request.opcode in _OPCODES and self._holders.has_lost(request.pid))
 
     async def _hold(self, q: m.Request, handler: Callable[[Any], Any]) -> Any:
         self._held[q.unique] = q.pid
@@ -201,27 +223,27 @@ class Gate:
     # -------------------------------------------------------------------------------------------------------------- xosd
 
     async def _report(self, call: ServerCall) -> dict[str, Any]:
-        """Name the expired jobs that make others wait or endanger their locks, and the users with locks in standing sessions."""
+        """Name the expired jobs that make others wait or endanger their locks, and the `offered` jobs whose locks are wanted."""
         self._read_leases()
         self._abort(lambda request: request.pid in call.params["threads"])
         sessions = self._client.sessions
         standing = {mrc for mrc, session in sessions.items() if session.link.peer is not None and session.valid_ns()}
-        obstructing = {job for mrc in sessions if self._is_needed(mrc) for job in self._pending_at(mrc)}
+        needed = [mrc for mrc in sessions if self._is_needed(mrc) or self._endangers_locks(mrc)]
+        obstructing = {job for mrc in needed for job in self._pending_at(mrc)}
         # A held change keeps its file or folder locked in the kernel, where the mount cannot see who waits.
         obstructing |= {
             job for job, one in self._changes_of(self._barred) if one.age_s >= VERDICT_S and self._mrc_of(one.nodeid) in standing
         }
-        lockers = {one.uid for one in self._handles.files.values() if one.lock_owners and self._mrc_of(one.inode.ino) in standing}
-        endangering = {job for mrc in sessions if self._endangers_locks(mrc) for job in self._pending_at(mrc)}
-        return {"obstructing": sorted(obstructing), "endangering": sorted(endangering), "lockers": sorted(lockers)}
+        locking = await self._holders.offer(call.params["offered"], [sessions[mrc] for mrc in standing])
+        return {"obstructing": sorted(obstructing), "locking": sorted(locking)}
 
     async def _supersede(self, call: ServerCall) -> None:
         """Return when nothing of a killed attempt can take effect. Its exit is not awaited, because that may need the gate to open."""
         job = call.params["job"]
 
         def is_its(request: SlowRequest) -> bool:
-            is_change = request.opcode in _OPCODES and self._job_of(request.pid) == job and self._is_killed(request.pid)
-            return is_change or request.pid in call.params["threads"]
+            is_change = request.opcode in _OPCODES and covers(job, self._client.stakes.task_of(request.pid))
+            return (is_change and self._is_killed(request.pid)) or request.pid in call.params["threads"]
 
         self._read_leases()
         while tasks := self._abort(is_its):

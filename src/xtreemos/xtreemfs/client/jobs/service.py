@@ -22,7 +22,7 @@ class JobService:
 
     def __init__(self, operations: Operations, control: Path, housekeeping: Housekeeping) -> None:
         self._parts = Heirs(operations, folder_beside(control)), Following(operations, folder_beside(control))
-        self._gate = Gate(operations, self._parts[1], control.parent.parent)
+        self._gate = Gate(operations, self._parts[1], control)
         housekeeping.keep("following the leases of jobs", self._gate.run)
         housekeeping.keep("forgetting jobs that have ended", self._sweep)
 

@@ -79,6 +79,8 @@ class Locks:
         if q.type == fcntl.F_UNLCK:
             await self._give_back(session, row, q.fh)
             return
+        if self.client.ledger.locker(q.fh) is None:
+            self.client.ledger.note_locker(q.fh, self.client.stakes.task_of(q.pid))
         handle.lock_owners.add((row.kind, q.owner))
         if not await self._ask(session, q, row):
             raise FuseError(errno.EAGAIN)

@@ -74,6 +74,10 @@ class LockBook:
         file = self._files.get((mrc, ino, kind))
         return file is not None and (mrc, owner) in file.by_owner
 
+    def holder_of(self, row: LockRow) -> int:
+        """Return the `job_key` of the job that holds a lock, or 0. The process that took the lock may have ended, as flock(1) does."""
+        return self._ledger.locker(self._through.get((row.ino, row.kind, row.owner), 0)) or 0
+
     def within(self, mrc: str, row: LockRow) -> tuple[LockRow, ...]:
         """Return what the owner of a row has in its range."""
         if not self.has(mrc, row.ino, row.kind, row.owner):

@@ -276,7 +276,7 @@ class Recall:
             self.fail_dirty(ino)
             self.disown(ino)
         if locks:
-            self._core.stakes.lost_locks(session, locks)
+            self._core.stakes.lost_locks(session, {row: self._core.locks.holder_of(row) for row in locks})
         for row in locks:
             log.warning("a lock on inode %x was given to others while %s was away", row.ino, session.link.label)
             self._core.locks.lose(session.mrc, row)

@@ -1,10 +1,11 @@
-"""Methods about file locks: `mrc.lock`, `inherit`, `unlock`, `testlock`; the driver of `lease.locks`."""
+"""Methods about file locks: `mrc.lock`, `inherit`, `unlock`, `testlock`, `offerlocks`; the driver of `lease.locks`."""
 
 from __future__ import annotations
 
 import asyncio
 import errno
 import itertools
+import time
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
@@ -12,6 +13,7 @@ from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.errors import FsError, HostileRequest
 from xtreemos.xtreemfs.lease import locks
+from xtreemos.xtreemfs.lease.contention import Contention
 from xtreemos.xtreemfs.lease.locks_model import NO_LENDERS, Lenders
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX
 from xtreemos.xtreemfs.mrc.machine import rights
@@ -28,6 +30,7 @@ class Locking:
     ) -> None:
         self._core, self._on_contested = core, on_contested
         self.locks = locks.Locks(grace=grace, lapsed=lapsed)
+        self._contention = Contention(self.locks)
         self._requests = itertools.count(1)
         self._waiting: dict[int, asyncio.Future[bool]] = {}
         self._grace_over = asyncio.Event()
@@ -36,13 +39,23 @@ class Locking:
 
     def handlers(self) -> dict[str, Handler]:
         """Return method -> handler."""
-        return {"mrc.lock": self.lock, "mrc.inherit": self.inherit, "mrc.unlock": self.unlock, "mrc.testlock": self.testlock}
+        return {
+            "mrc.lock": self.lock,
+            "mrc.inherit": self.inherit,
+            "mrc.unlock": self.unlock,
+            "mrc.testlock": self.testlock,
+            "mrc.offerlocks": self.offer,
+        }
 
     def feed(self, event: locks.Event) -> tuple[p.LockRow, ...]:
         """Feed the machine and give out its answers; returns what a Reclaim lost."""
         lost: tuple[p.LockRow, ...] = ()
         if isinstance(event, locks.GraceOver):
             self._grace_over.set()
+        elif isinstance(event, locks.ClientGone):
+            self._contention.note_gone(event.client, time.monotonic(), forever=event.forever)
+        elif isinstance(event, locks.Reclaim):
+            self._contention.note_back(event.client, time.monotonic())
         for effect in self.locks.on(event):
             match effect:
                 case locks.Got(request, got):
@@ -89,6 +102,7 @@ class Locking:
     async def _lock(self, call: ServerCall, client: str, m: p.SetLock, lenders: Lenders = NO_LENDERS) -> bool:
         self._core.leasing.require_live(client)
         self._check(call, client, m.row, m.who)
+        self._check_turn(client, m.row)
         request = next(self._requests)
         future = self._waiting[request] = asyncio.get_running_loop().create_future()
         self.feed(locks.Lock(request, client, m.row, m.wait, lenders))
@@ -101,7 +115,22 @@ class Locking:
             else:
                 self.feed(locks.Cancel(request))
             raise
+        if not got:
+            self._check_offers(client, m.row)
         return await self._core.leasing.ordered(got, call)
+
+    def _check_turn(self, client: str, row: p.LockRow) -> None:
+        if self._contention.is_too_early(client, row, time.monotonic()):
+            raise FsError(errno.EAGAIN, "the holder of the lock may be about to reconnect")
+
+    def _check_offers(self, client: str, row: p.LockRow) -> None:
+        if self._contention.request(client, row, time.monotonic()):
+            raise FsError(errno.EAGAIN, "the frozen holder of the lock is being killed")
+
+    async def offer(self, call: ServerCall) -> tuple[p.LockRow, ...]:
+        """Take a client's offer of its own locks. Other rows are ignored."""
+        m, client = self._core.opened(call, p.OfferLocks)
+        return await self._core.leasing.ordered(self._contention.offer(client, m.rows, time.monotonic()), call)
 
     def _give_back(self, client: str, row: p.LockRow) -> None:
         self.feed(locks.Unlock(client, row.ino, row.kind, row.owner, row.start, row.end))
@@ -122,6 +151,8 @@ class Locking:
         m, client = self._core.opened(call, p.TestLock)
         self._check(call, client, m.row, m.who)
         await self._grace_over.wait()
+        self._check_turn(client, m.row)
+        self._check_offers(client, m.row)
         return await self._core.leasing.ordered(self.locks.blocker(client, m.row), call)
 
 

@@ -1,0 +1,48 @@
+"""Which requests for locks are postponed because of an outage."""
+
+import pytest
+
+from xtreemos.xtreemfs.lease.contention import OFFER_S, RECLAIM_S, Contention
+from xtreemos.xtreemfs.lease.locks import ClientGone, Lock, Locks
+from xtreemos.xtreemfs.protocol import LockRow
+
+HELD, WANTED = (LockRow(7, "p", owner, 0, 9, True, 1) for owner in (1, 2))
+
+
+@pytest.fixture
+def locks():
+    table = Locks()
+    table.on(Lock(1, "holder", HELD, False))
+    return table
+
+
+def test_an_offer_postpones_the_requests_of_other_clients_until_it_expires(locks):
+    contention = Contention(locks)
+    assert contention.offer("holder", [HELD], 0) == ()
+    assert not contention.request("holder", WANTED, 0)
+    assert contention.request("other", WANTED, 0)
+    assert contention.offer("holder", [HELD], 0) == (HELD,)
+    assert not contention.request("other", WANTED, OFFER_S)
+
+
+def test_a_client_cannot_offer_the_lock_of_another(locks):
+    contention = Contention(locks)
+    contention.offer("stranger", [HELD], 0)
+    assert not contention.request("other", WANTED, 0)
+
+
+@pytest.mark.parametrize(("waiter", "requested"), [("other", (HELD,)), ("holder", ())])
+def test_only_a_waiter_on_another_node_counts_as_a_request(locks, waiter, requested):
+    locks.on(Lock(2, waiter, WANTED, True))
+    assert Contention(locks).offer("holder", [HELD], 0) == requested
+
+
+@pytest.mark.parametrize(("lapsed_s", "asked_s", "is_early"), [(1, 100, True), (1, 100 + RECLAIM_S, False), (50, 100, False)])
+def test_a_client_leaves_time_to_a_holder_that_was_cut_off_together_with_it(locks, lapsed_s, asked_s, is_early):
+    contention = Contention(locks)
+    locks.on(ClientGone("holder"))
+    contention.note_gone("holder", 0, forever=False)
+    contention.note_gone("other", lapsed_s, forever=False)
+    contention.note_back("other", 100)
+    assert contention.is_too_early("other", WANTED, asked_s) == is_early
+    assert not contention.is_too_early("present", WANTED, asked_s)
