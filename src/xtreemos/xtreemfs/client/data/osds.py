@@ -121,14 +121,13 @@ class _NotShown(Exception):  # not an error of ours: they have to be sent
 
 
 class _Lane:
-    """What goes to one OSD."""
+    """What goes to one OSD for one volume. An idle lane is dropped."""
 
-    def __init__(self) -> None:
+    def __init__(self, volume: int) -> None:
+        self.volume = volume
         self.waiting: deque[Parcel] = deque()
         self.flying: set[asyncio.Task[None]] = set()
         self.woken = False
-        self.single = False
-        """It is of a version that takes one write at a time."""
 
     def take(self) -> list[Parcel]:
         """Return what the next message carries."""
@@ -152,6 +151,8 @@ class Parcels:
         self._osds = osds
         self._lanes: dict[tuple[str, int], _Lane] = {}
         """By OSD and volume: whether an OSD knows the MRC that signed their rights is one question for all that a message carries."""
+        self._single: set[str] = set()
+        """The OSDs of a version that takes one write at a time."""
 
     def parts_max(self, osd: str, data: Buffer) -> int:
         """Return how many parts like this one a parcel may have; 0: it goes alone."""
@@ -163,7 +164,7 @@ class Parcels:
         """Have a parcel go to the OSD on a node, together with what else of the volume is sent in this moment."""
         lane = self._lanes.get((osd, volume))
         if lane is None:
-            lane = self._lanes[osd, volume] = _Lane()
+            lane = self._lanes[osd, volume] = _Lane(volume)
         lane.waiting.append(parcel)
         if not lane.woken and len(lane.flying) < MESSAGES_MAX:
             lane.woken = True
@@ -188,9 +189,11 @@ class Parcels:
     def _go(self, osd: str, lane: _Lane) -> None:
         lane.woken = False
         while lane.waiting and len(lane.flying) < MESSAGES_MAX:
-            task = asyncio.ensure_future(self._carry(osd, lane, lane.take()))
+            task = asyncio.ensure_future(self._carry(osd, lane.take()))
             lane.flying.add(task)
             task.add_done_callback(lambda task: self._arrived(osd, lane, task))
+        if not lane.flying and self._lanes.get((osd, lane.volume)) is lane:
+            del self._lanes[osd, lane.volume]
 
     def _arrived(self, osd: str, lane: _Lane, task: asyncio.Task[None]) -> None:
         lane.flying.discard(task)
@@ -198,14 +201,14 @@ class Parcels:
             log.error("sending to the OSD on %s failed inside", osd, exc_info=error)
         self._go(osd, lane)
 
-    async def _carry(self, osd: str, lane: _Lane, parcels: list[Parcel]) -> None:
+    async def _carry(self, osd: str, parcels: list[Parcel]) -> None:
         outcomes: dict[int, Outcome] = {}
         try:
-            singly = lane.single
+            singly = osd in self._single
             if not singly:
                 try:
-                    outcomes = await self._together(osd, lane, parcels)
-                    singly = lane.single
+                    outcomes = await self._together(osd, parcels)
+                    singly = osd in self._single
                 except _NotShown:
                     singly = True
             if singly:
@@ -214,7 +217,7 @@ class Parcels:
             for number, parcel in enumerate(parcels):
                 parcel.done(outcomes.get(number, errno.EIO))
 
-    async def _together(self, osd: str, lane: _Lane, parcels: Sequence[Parcel]) -> dict[int, Outcome]:
+    async def _together(self, osd: str, parcels: Sequence[Parcel]) -> dict[int, Outcome]:
         """Send parcels in one message; return what became of each by its place."""
         sent: list[int] = []
         kept: dict[int, Outcome] = {}
@@ -247,7 +250,8 @@ class Parcels:
             call = await self._osds.call(osd, "osd.writes", message, shown=shown)
             return kept | dict(zip(sent, answer_of(call.value, tuple[OsdWritten | int, ...]), strict=True))
         except (FuseError, FsError) as failure:
-            lane.single = getattr(failure.__cause__, "code", "") == NoSuchMethod.code
+            if getattr(failure.__cause__, "code", "") == NoSuchMethod.code:
+                self._single.add(osd)
             return dict.fromkeys(range(len(parcels)), failure.errno) | kept
 
     async def _singly(self, osd: str, parcel: Parcel) -> Outcome:

@@ -218,6 +218,12 @@ class Numbers(Generic[T]):
         """Use none of these any more."""
         self._blocks.pop(volume, None)
         self._until_s.pop(volume, None)
+        self._low.pop(volume, None)
+
+    def keep_only(self, volumes: set[int]) -> None:
+        """Drop the numbers of all other volumes."""
+        for volume in self._blocks.keys() - volumes:
+            self.drop(volume)
 
     def left(self, volume: int) -> int:
         """How many there are."""

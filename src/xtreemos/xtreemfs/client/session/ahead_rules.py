@@ -144,6 +144,8 @@ class Reserve:
             self._silences, self.numbers = silences, Numbers()
         if state is not self._seen:
             self._seen, self._volumes = state, {row.id for row in state.volumes.values() if row.policy.ahead}
+            self.numbers.keep_only(self._volumes)
+            self._limited = {one: uid for one, uid in self._limited.items() if one in self._volumes}
             away = {osd.node for osd in state.osds.values() if osd.state == "away"}
             if away - self._away:
                 self.numbers = Numbers()  # the places that came with them may be there

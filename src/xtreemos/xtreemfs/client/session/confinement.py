@@ -6,6 +6,7 @@ A mount has one table of inodes for all volumes. Without this check, a head coul
 from __future__ import annotations
 
 import errno
+from collections import OrderedDict
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -20,6 +21,8 @@ from xtreemos.xtreemfs.model import Attr, Layout, SessionToken, make_ino, volume
 from xtreemos.xtreemfs.protocol_ahead import Block
 
 _token: Final = msgspec.msgpack.Decoder(SessionToken).decode
+OWN_MAX: Final = 65_536
+"""Remembered volumes: more than the inodes that a mount caches."""
 
 
 def inos_in(answer: object) -> Iterator[int]:
@@ -47,8 +50,8 @@ class Confinement:
         self._directory, self._authority, self._mrc = directory, authority, mrc
         self._is_on_head = mrc in directory.state.mrcs and bool(directory.state.mrcs[mrc].site)
         """Stays true when the site is removed, which a connection may outlast."""
-        self._own: set[int] = set()
-        """Volumes and snapshots that the server has had: it still recalls the inodes of removed ones."""
+        self._own: OrderedDict[int, None] = OrderedDict()
+        """Volumes and snapshots that the server has named, the latest last: it still recalls the inodes of removed ones."""
 
     def is_on_head(self) -> bool:
         """Tell whether the server runs on a site's head."""
@@ -73,7 +76,10 @@ class Confinement:
             return volume in self._own or (volume > 0 and ino == make_ino(volume, 1))
         if record.mrc != self._mrc or not record.site:
             return False
-        self._own.add(volume)
+        self._own[volume] = None
+        self._own.move_to_end(volume)
+        if len(self._own) > OWN_MAX:
+            self._own.popitem(last=False)
         return True
 
     def _check_token(self, token: bytes) -> None:
