@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import json
 import os
 import sys
 
@@ -23,6 +24,8 @@ from xtreemos.xtreemfs.client.session import connection
 connection.DEADLINE_S, connection.DOUBT_S = 4.0, 1.0
 from xtreemos.xtreemfs.client.data import file
 file.RELOCATE_S = 2.0
+from xtreemos.xtreemfs.client.session import session
+session.CHANGES_MAX = 16
 from xtreemos.xtreemfs.client.__main__ import main
 sys.exit(main(sys.argv[sys.argv.index("-m") + 2 :]))
 """
@@ -97,6 +100,22 @@ def test_jobs_wait_for_an_absent_osd_and_can_be_killed_while_work_on_other_files
     assert (writer.wait(), mapper.communicate()[0]) == (0, "old\n")
     assert (there / "big").read_bytes() == bytes(80 << 20)
     assert waiting(grid) == {}
+
+
+def test_a_new_file_waits_while_all_osds_are_shut_down_and_other_changes_go_on(grid, jobs):
+    here = grid.paths[0]
+    jobs.sh(here, "mkdir a b", job="bystander.1")
+    for osd in grid.osds:
+        osd.kill()
+    for record in grid.directory.glob("osd.*.json"):
+        (grid.folder / "record").write_text(json.dumps(json.loads(record.read_text()) | {"state": "away"}))
+        os.replace(grid.folder / "record", record)
+    wait_for(lambda: not os.statvfs(here).f_bavail, "the MRC has heard of it")
+    creator = jobs.start(here / "a", "sh", "-ec", "echo new >new; sync new", job="creator.1")
+    wait_for(lambda: waiting(grid).get("creator.1", ("",))[0] == "osd", "the job waits")
+    jobs.sh(here / "b", "seq 20 | xargs mkdir", job="bystander.1")
+    grid.osds[0].start()
+    assert creator.wait() == 0
 
 
 def test_jobs_wait_for_an_absent_mrc_and_other_programs_time_out(grid, jobs, tmp_path):

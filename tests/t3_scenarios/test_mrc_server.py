@@ -1074,6 +1074,10 @@ def test_without_room_on_osds_no_file_is_made(tmp_path):
         a, root = await world(grid)
         assert (await a.create(root, "f")).entry.layout.replicas[0].osds == ("n2",)
         await grid.beat("n2", free_bytes=0)
+        await refused(errno.ETIMEDOUT, a.create(root, "g"))  # clients wait for n1
+        await grid.beat("n1", free_bytes=1 << 40, state="away")
+        await refused(errno.ETIMEDOUT, a.create(root, "g"))
+        await grid.beat("n1", free_bytes=0)
         await refused(errno.ENOSPC, a.create(root, "g"))
         assert (await a.create(root, "d", DIR | 0o755)).entry.attr.is_dir
 

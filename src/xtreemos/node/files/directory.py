@@ -163,11 +163,14 @@ class DirService:
             if (beats := self._heartbeats_of(runtime.vo)).are_sent:
                 await beats.send(msgspec.json.decode(value, type=OsdRecord))
         if self._is_news(runtime.vo, key, value):
+            told = self._told.pop((runtime.vo, key), None)  # if the write fails, the next heartbeat repeats it
             if runtime.secrets is not None:
                 await _check_node(runtime, self._node)
                 await write(runtime, key, value)
             else:
                 await runtime.ask_core("dir.put", {"key": key, "value": value})
+            if told is not None:
+                self._told.setdefault((runtime.vo, key), told)
         return {}
 
     def _as_others_see(self, runtime: VoRuntime, value: bytes) -> bytes:

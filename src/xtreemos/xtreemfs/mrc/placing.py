@@ -52,6 +52,12 @@ def candidates(osds: Iterable[OsdRecord], silent: Container[str]) -> list[OsdRec
     return sorted((record for record in osds if usable(record) and record.node not in silent), key=lambda record: record.node)
 
 
+def awaited(osds: Iterable[OsdRecord], silent: Container[str]) -> list[str]:
+    """Return the OSDs that have room for new files, but are unreachable or shut down."""
+    roomy = (record for record in osds if record.has_room and not record.leaving)
+    return sorted(one.node for one in roomy if one.state == "away" or (one.state == "online" and one.node in silent))
+
+
 class Pool:
     """Candidates for a volume's new files, indexed so that a file costs no more among thousands of them than among SAMPLE."""
 

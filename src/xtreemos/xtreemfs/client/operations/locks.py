@@ -19,7 +19,7 @@ from xtreemos.xtreemfs.client.operations.attributes import Attrs
 from xtreemos.xtreemfs.client.operations.handles import FileHandle, Handler, Handles
 from xtreemos.xtreemfs.client.session.connection import AGAIN_S, NONE, is_busy, is_session_over
 from xtreemos.xtreemfs.client.session.session import Session, asker
-from xtreemos.xtreemfs.errors import errno_of
+from xtreemos.xtreemfs.errors import ActorUnknown, errno_of
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.lease.locks_model import Lenders
@@ -167,6 +167,7 @@ class Locks:
     async def _wait_for(self, session: Session, q: m.Lock, row: p.LockRow) -> bool:
         """Wait for a lock as long as it takes; a signal gives up. A connection that breaks is no reason to give up."""
         await session.outbox.wait_told((row.ino,))
+        is_shown = False
         while True:
             await session.link.wait_up()
             peer = session.link.peer
@@ -175,12 +176,18 @@ class Locks:
             try:
                 who = await session.who(peer, self._asker(q), row.ino)
                 call = peer.open("mrc.lock", calls.params(p.SetLock(who, row, wait=True)))
-            except (RemoteError, Unreachable):
+            except (RemoteError, Unreachable) as error:
+                if is_shown and errno_of(error) == errno.EACCES:
+                    raise FuseError(errno.EACCES) from None
                 await asyncio.sleep(AGAIN_S)
                 continue
             try:
                 return bool(calls.answer_of(await call.result(), bool))
             except RemoteError as error:
+                if error.code == ActorUnknown.code and not is_shown:  # the MRC may have lost contact with the job manager
+                    is_shown = True
+                    session.actors.forget()
+                    continue
                 if is_busy(error):
                     await asyncio.sleep(AGAIN_S)
                     continue

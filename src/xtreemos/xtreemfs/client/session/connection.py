@@ -238,7 +238,7 @@ class Link:
             kind: type of the answer; `NONE` if nothing is answered.
             deadline_s: seconds until it fails with ETIMEDOUT.
             again: ask again if the connection breaks before the answer; only right for what may be done twice, or
-            change: whose number lets the server do it once.
+            change: whose number lets the server do it once. If the server postpones a change, the caller repeats it.
             thread: the caller on whose behalf it is made; see `postponed`.
 
         Raises:
@@ -248,7 +248,7 @@ class Link:
         def send(peer: Peer, message: msgspec.Struct, *, uncertain: bool) -> ClientCall:
             return peer.open(method, calls.params(message, change.once(uncertain=uncertain) if change is not None else None))
 
-        done = await self._made(method, message, send, deadline_s=deadline_s, again=again, thread=thread)
+        done = await self._made(method, message, send, deadline_s=deadline_s, again=again, thread=thread, is_change=bool(change))
         return self.checked(calls.answer_of(done.body, kind))
 
     def checked(self, answer: M) -> M:
@@ -290,10 +290,18 @@ class Link:
                 params["tail"] = True
             return peer.open(method, params, tail=tail, shown=shown)
 
-        return await self._made(method, lambda _peer: message(), send, deadline_s=math.inf, again=True, thread=0)
+        return await self._made(method, lambda _peer: message(), send, deadline_s=math.inf, again=True, thread=0, is_change=False)
 
     async def _made(
-        self, method: str, message: msgspec.Struct | Make, send: Send, *, deadline_s: float, again: bool, thread: int
+        self,
+        method: str,
+        message: msgspec.Struct | Make,
+        send: Send,
+        *,
+        deadline_s: float,
+        again: bool,
+        thread: int,
+        is_change: bool,
     ) -> Done:
         self._on_use()
         loop, key = asyncio.get_running_loop(), object()
@@ -301,12 +309,20 @@ class Link:
         if self._watching is None and self._probe is not None:
             self._watching = loop.call_later(DOUBT_S, self._watch, self._probe)
         try:
-            return await self._make(method, message, send, deadline_s=deadline_s, again=again, thread=thread)
+            return await self._make(method, message, send, deadline_s=deadline_s, again=again, thread=thread, is_change=is_change)
         finally:
             del self._under_way[key]
 
     async def _make(
-        self, method: str, message: msgspec.Struct | Make, send: Send, *, deadline_s: float, again: bool, thread: int
+        self,
+        method: str,
+        message: msgspec.Struct | Make,
+        send: Send,
+        *,
+        deadline_s: float,
+        again: bool,
+        thread: int,
+        is_change: bool,
     ) -> Done:
         loop = asyncio.get_running_loop()
         end = loop.time() + deadline_s
@@ -332,7 +348,8 @@ class Link:
                     continue
                 if error.code == NoSuchMethod.code:
                     self.unknown.add(method)
-                if is_busy(error) or is_postponed(error):
+                if is_busy(error) or (is_postponed(error) and not is_change):
+                    shown = False  # a long wait may outlast several actors
                     await self.back_off(error, [thread])
                     continue
                 if self._ungreeted is None or not self._ungreeted(error):

@@ -426,6 +426,9 @@ class Session:
             except (FuseError, asyncio.CancelledError) as error:
                 if not isinstance(error, FuseError) or error.errno == errno.EIO:
                     await asyncio.shield(self._start(self._caches.doubt({ino, *others})))  # a second cancellation must not skip it
+                if isinstance(error.__cause__, RemoteError) and is_postponed(error.__cause__):
+                    await self.link.back_off(error.__cause__, [_thread_of(request)])
+                    continue  # with a new number, because an open one would stop all changes after CHANGES_MAX more
                 if not (_is_store_full(error) and self._is_patient(_thread_of(request))):
                     raise
             await asyncio.sleep(NO_ROOM_S)

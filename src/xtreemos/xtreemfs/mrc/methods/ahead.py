@@ -201,7 +201,13 @@ class Making:
         count = share.files // PARTS
         if not count:
             return ()
-        epoch, layouts = core.leasing.new_epoch(), tuple(self._layout(volume, near or node, client) for _ in range(PARTS))
+        try:
+            layouts = tuple(self._layout(volume, near or node, client) for _ in range(PARTS))
+        except FsError as error:
+            if error.errno != errno.ETIMEDOUT:
+                raise
+            return ()  # only the creation of a regular file waits for an OSD
+        epoch = core.leasing.new_epoch()
         first = core.execute(do.Reserve(client, volume, epoch, layouts))
         blocks = []
         for at, layout in enumerate(layouts):

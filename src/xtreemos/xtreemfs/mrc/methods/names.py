@@ -280,7 +280,10 @@ class Files(Changing):
         return Plan((Give(m.dir),), finish)
 
     def layout(self, volume: int, near: str, client: str, wish: int = 0) -> Layout:
-        """Choose OSDs for a new file of a client; `wish`: for so many copies, not as many as the volume says. FsError(ENOSPC)."""
+        """Choose OSDs for a new file of a client; `wish`: for so many copies, not as many as the volume says.
+
+        FsError: ENOSPC; ETIMEDOUT if only absent OSDs have room, after which the client asks again.
+        """
         state = self._core.directory.state
         if state is not self._seen:
             self._seen, self._pools = state, {}
@@ -292,6 +295,10 @@ class Files(Changing):
         barred = self._core.zones(volume).closed
         if (pool := self._pools.get(barred)) is None:
             pool = self._pools[barred] = placing.Pool([record for record in self._candidates if record.node not in barred])
+        if not pool.records and (absent := set(placing.awaited(state.osds.values(), self._beats.silent())) - barred):
+            raise FsError(
+                errno.ETIMEDOUT, f"the object server on {min(absent)} is down, and no other has room", "see `xos fs osds`"
+            )
         if barred and not pool.records:
             record = self._core.volumes[volume]
             reason = f"no machine with room matches {disks.query_of(record, state)!r}, the disks of volume {record.name}"
