@@ -32,6 +32,7 @@ SLURM_PACKAGES = INSTALLS_PACKAGES.replace("installs", "slurm")
 SOAK_PACKAGES = INSTALLS_PACKAGES.replace("installs", "soak")
 MPICH_PACKAGES = INSTALLS_PACKAGES.replace("installs", "mpich")
 SPREAD_PACKAGES = INSTALLS_PACKAGES.replace("installs", "spread")
+LAMMPS_PACKAGES = INSTALLS_PACKAGES.replace("installs", "lammps")
 WITH_RCLONE = (
     "micromamba create -q -y -p $PWD/build/rclone -c conda-forge rclone && PATH=$PATH:$PWD/build/rclone/bin"  # Debian's is too old
 )
@@ -69,6 +70,7 @@ CASES = (
     Case("cluster", f"{OWN_T5}/test_cluster.py", 15),
     Case("cluster-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t0_pure/vo/test_clusters.py tests/t0_pure/aem/test_spread.py -k fuzz", 10),
     Case("moved-programs", f"<XOS_ALL_PROGRAMS=1|> {T5}/test_moved_programs.py", 60, 15),
+    Case("real-software", f"{LAMMPS_PACKAGES} && tools/torch-wheels.sh && {T5}/test_real_software.py -s", 90),
 
     # `pip install` on other platforms.
     Case("install-crun", f"{INSTALLS_PACKAGES} && {INSTALLS}", 20),
