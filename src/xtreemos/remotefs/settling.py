@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from xtreemos.transfer import backups, guard
+from xtreemos.transfer import backups, databases, guard
 from xtreemos.transfer.copies import tree
 from xtreemos.transfer.errors import PathRefused
 from xtreemos.transfer.wire import Frame
@@ -49,7 +49,7 @@ class Order(NamedTuple):
     """The time of the previous merge."""
 
 
-def _walk(top: str, is_leaf: Callable[[str], object]) -> Iterator[tuple[str, os.stat_result]]:
+def walk(top: str, is_leaf: Callable[[str], object]) -> Iterator[tuple[str, os.stat_result]]:
     """Yield all entries but the folders that are entered."""
     todo = [""]
     while todo:
@@ -89,7 +89,7 @@ class _Side:
         self._folder = folder
         self._order = order
         self._is_ignored, self._is_protected = re.compile(order.ignored).fullmatch, re.compile(order.protected).fullmatch
-        self._files = {path: one for path, one in _walk(folder.root, self._is_protected) if not self._is_protected(path)}
+        self._files = {path: one for path, one in walk(folder.root, self._is_protected) if not self._is_protected(path)}
         named = set(order.arrived)
         self._arrived = {path: one for path, one in self._files.items() if not named.isdisjoint((path, *_parents(path)))}
         self.report: dict[str, list[str]] = {"backups": [], "spared": [], "edits": [], "newer": []}
@@ -97,7 +97,7 @@ class _Side:
     def settle(self, staging: str) -> None:
         """Put the ignored entries of a staging folder back, and make it a backup."""
         name = staging.removeprefix(self._order.staging)
-        staged = dict(_walk(f"{self._folder.root}/{staging}", self._is_ignored))
+        staged = dict(walk(f"{self._folder.root}/{staging}", self._is_ignored))
         renames = _renames(staged, self._arrived)
         for path in sorted(staged):
             if self._is_ignored(path):
@@ -187,7 +187,7 @@ def settle(order: Order, *, in_grid: bool) -> dict[str, list[str]]:
 def edited_since(root: str, ignored: str, since_at: float) -> list[str]:
     """Return the files of one side that a merge may replace on the other side."""
     is_ignored = re.compile(ignored).fullmatch
-    return [path for path, status in _walk(root, is_ignored) if status.st_ctime >= since_at and not is_ignored(path)]
+    return [path for path, status in walk(root, is_ignored) if status.st_ctime >= since_at and not is_ignored(path)]
 
 
 def _hold(_data: bytes, root: str, staging: str, paths: list[str]) -> None:
@@ -206,4 +206,4 @@ def _settle(data: bytes) -> Frame:
 
 
 OPERATIONS: Final = {"sync.hold": _hold, "sync.settle": _settle}
-MODULES: Final = (guard.__name__, backups.__name__, tree.__name__, __name__)
+MODULES: Final = (guard.__name__, backups.__name__, databases.__name__, tree.__name__, __name__)

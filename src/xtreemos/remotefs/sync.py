@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import hashlib
+import itertools
 import json
 import os
 import re
@@ -19,7 +20,7 @@ import shutil
 import stat
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, TextIO
 
@@ -30,11 +31,11 @@ from xtreemos.foundation import formats
 from xtreemos.foundation.files import sync_path, write_atomically
 from xtreemos.foundation.paths import user_state_dir
 from xtreemos.foundation.tools import ToolMissing
-from xtreemos.remotefs import confining, mounters, settling, unisontext
+from xtreemos.remotefs import confining, dbconflicts, mounters, settling, unisontext
 from xtreemos.remotefs.errors import SyncIncomplete
 from xtreemos.remotefs.model import GridPath
 from xtreemos.remotefs.session import Session, environment
-from xtreemos.transfer import backups, blocking, guard, launch
+from xtreemos.transfer import backups, blocking, databases, guard, launch
 from xtreemos.transfer.copies import ignoring, model, tree
 from xtreemos.transfer.wire import DATA_BYTES_MAX, shown
 
@@ -47,7 +48,9 @@ _ALWAYS_IGNORED: Final = (*_ANY_CASE, MARK, ARCHIVES, tree.TOP, f"{guard.PART_PR
 _HOST: Final = "grid"
 _PATHS_PER_FRAME: Final = 128
 _HIDDEN_MAX: Final = 500
+_LOGS_MAX: Final = 100_000
 _CLOCK_STEP_S: Final = 2  # of the coarsest file systems
+_SKIPPED_EXIT: Final = 1
 _FATAL_EXIT: Final = 3
 _CHATTER: Final = re.compile(r"$|\[(BGN|END)\]|(local|grid) +:|Shortcut: |Donations |http|Unison .* (started|finished) propagating")
 _CONFLICT: Final = "====>"
@@ -78,6 +81,16 @@ class Pair(msgspec.Struct, frozen=True):
     def archives(self) -> Path:
         """Unison's own folder. The far end can write there, so it holds nothing of ours."""
         return self.state / "unison"
+
+    @property
+    def remote_root(self) -> str:
+        """Unison's name for the grid's folder."""
+        return f"ssh://{_HOST}/{self.path}"
+
+    @property
+    def ignored(self) -> str:
+        """A regular expression for all paths that Unison ignores."""
+        return unisontext.regex([*_ALWAYS_IGNORED, *self.ignore])
 
     @property
     def staging(self) -> str:
@@ -237,7 +250,7 @@ def arguments(pair: Pair, *, quick: bool) -> list[str]:
     """Return Unison's arguments. It must run in the pair's state folder, where `bash grid` reaches the far end."""
     words = [
         pair.local,
-        f"ssh://{_HOST}/{pair.path}",
+        pair.remote_root,
         "-ui",
         "text",
         "-sshcmd",
@@ -275,22 +288,30 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, quick: b
     limits = session.check(["unison", "-version"], package="unison", options=pinned).limits
     with _locked(pair) as lock:
 
-        def one_pass() -> tuple[int, str]:
-            """Look for the protected names each time, because the far end may have renamed their folders."""
+        def one_pass(*extra: str) -> tuple[int, str]:
+            """Look for the protected names each time, because the far end may have renamed their folders.
+
+            A pass with `extra` arguments is an internal step, and shows nothing.
+            """
             staging = pair.staging + backups.new_name()
             variable = ["--env", f"UNISONBACKUPDIR={pair.path}/{staging}"]  # it overrides -backupdir, which both ends get
             server = session.command(["unison", "-server", "__new-rpc-mode"], options=[*options, *variable, *limits, *pinned])
-            words = [*_local_end(pair, is_trusted=bool(pinned)), *arguments(pair, quick=quick)]
-            return _run(pair, [*words, "-backupdir", f"{pair.local}/{staging}"], server, show, lock)
+            words = [*_local_end(pair, is_trusted=bool(pinned)), *arguments(pair, quick=quick), *extra]
+            return _run(
+                pair, [*words, "-backupdir", f"{pair.local}/{staging}"], server, (lambda _line: None) if extra else show, lock
+            )
 
         began_s, settled = time.time(), pair.state / "settled"
         previous_at = settled.stat().st_mtime if settled.exists() else None
         settled.unlink(missing_ok=True)
         far_end = session.command(launch.ARGV, options=[*limits, *pinned])
-        holds = _hold_edited(far_end, pair, previous_at)
+        with _started(far_end) as link:
+            holds = _hold_edited(link, pair, previous_at)
+            mains, logs = _find_databases(link, pair)
+        changes = "".join(_resolve_databases(far_end, pair, batch, logs, one_pass=one_pass, show=show) for batch in _batches(mains))
         code, said = one_pass()
-        changes = said
-        has_written = code < _FATAL_EXIT and " transferred, " in said
+        changes += said
+        has_written = code < _FATAL_EXIT and " transferred, " in changes
         if code < _FATAL_EXIT and f"{_CONFLICT} deleted" in said:
             _restore_names(session, pair, pinned)
         conflicts = len(re.findall(f"{_CONFLICT} (?!deleted|props)", said))
@@ -310,24 +331,78 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, quick: b
 
 
 def _started(far_end: list[str]) -> contextlib.AbstractContextManager[blocking.BlockingFarEnd]:
-    return blocking.started(launch.spawn(far_end, launch.program(settling.MODULES), env=environment()))
+    return blocking.started(launch.spawn(far_end, launch.program(dbconflicts.MODULES), env=environment()))
 
 
-def _hold_edited(far_end: list[str], pair: Pair, previous_at: float | None) -> bool:
+def _batches(paths: Sequence[str]) -> Iterator[Sequence[str]]:
+    return (paths[at : at + _PATHS_PER_FRAME] for at in range(0, len(paths), _PATHS_PER_FRAME))
+
+
+def _find_databases(link: blocking.BlockingFarEnd, pair: Pair) -> tuple[list[str], tuple[set[str], set[str]]]:
+    """Return the main files that have logs on either side, and the ignored ones among the local logs and among the grid's."""
+    ignored, mains = pair.ignored, list[str]()
+    frames = itertools.islice(link.parts("sync.logs", root=pair.path, ignored=ignored), _LOGS_MAX)
+    here, there = dbconflicts.logs_in(pair.local, ignored), [str(one.head.get("path"))[: guard.PATH_BYTES_MAX] for one in frames]
+    if len(there) == _LOGS_MAX:
+        raise SyncIncomplete(f"{pair.path} has {_LOGS_MAX:,} or more logs of databases", "leave their folder out with --ignore")
+    for batch in _batches(
+        sorted(one for one in databases.mains({*here, *there}) if dbconflicts.can_conflict(pair.local, one, ignored))
+    ):
+        mains += itertools.compress(batch, link.call("sync.can_conflict", root=pair.path, mains=batch, ignored=ignored).data)
+    is_ignored = re.compile(ignored).fullmatch
+    return mains, (set(filter(is_ignored, here)), set(filter(is_ignored, there)))
+
+
+def _resolve_databases(
+    far_end: list[str],
+    pair: Pair,
+    mains: Sequence[str],
+    ignored_logs: tuple[set[str], set[str]],
+    *,
+    one_pass: Callable[..., tuple[int, str]],
+    show: Callable[[str], None],
+) -> str:
+    """Treat a database of which both sides have changed any members as one conflict; return Unison's list of changes.
+
+    Only Unison knows the state at the last merge, so a pass that may change nothing lists the changes. An ignored log counts as one.
+    """
+
+    def partial_pass(chosen: Iterable[str], options: list[str], code_max: int) -> str:
+        paths = [path for main in chosen for path in databases.members(main).values() if not re.fullmatch(pair.ignored, path)]
+        code, said = one_pass(
+            "-confirmbigdel=false", "-copyonconflict=false", *options, *(word for one in paths for word in ("-path", one))
+        )
+        if code > code_max:
+            for line in said.splitlines():
+                show(shown(line, 2000))
+            raise _failure(pair, said)
+        return f"{said}\n"
+
+    bans = itertools.product(("-nocreation", "-noupdate", "-nodeletion"), (pair.local, pair.remote_root))
+    said = partial_pass(mains, [*itertools.chain(*bans)], _SKIPPED_EXIT)
+    here, there = (set(map(databases.main_of, unisontext.skipped(said, in_grid=side))) for side in (False, True))
+    both = here & there | here & databases.mains(ignored_logs[1]) | there & databases.mains(ignored_logs[0])
+    if not (contested := [main for main in mains if main in both]):
+        return ""
+    with _started(far_end) as link:
+        for main in contested:
+            if name := link.call("sync.set_aside", root=pair.path, main=main, ignored=pair.ignored).head.get("name"):
+                show(f"{shown(main)} or its logs changed on both sides; the grid's version is now {shown(str(name))}")
+    return partial_pass(contested, ["-force", pair.local], 0)
+
+
+def _hold_edited(link: blocking.BlockingFarEnd, pair: Pair, previous_at: float | None) -> bool:
     """Protect the grid's counterparts of the local edits, which jobs may have open; tell whether there are edits."""
     since_at = previous_at or max((archive.lstat().st_mtime for archive in pair.archives.glob("ar*")), default=0.0)
-    paths = settling.edited_since(pair.local, unisontext.regex([*_ALWAYS_IGNORED, *pair.ignore]), since_at)
-    if paths:
-        with _started(far_end) as link:
-            batches = (paths[at : at + _PATHS_PER_FRAME] for at in range(0, len(paths), _PATHS_PER_FRAME))
-            for answer in [link.send("sync.hold", root=pair.path, staging=pair.staging, paths=batch) for batch in batches]:
-                answer.result()
+    paths = settling.edited_since(pair.local, pair.ignored, since_at)
+    for answer in [link.send("sync.hold", root=pair.path, staging=pair.staging, paths=batch) for batch in _batches(paths)]:
+        answer.result()
     return bool(paths)
 
 
 def _settle(far_end: list[str] | None, pair: Pair, said: str, previous_at: float, show: Callable[[str], None]) -> None:
     """Complete a merge here, and in the grid unless that is out of reach; see `settling`."""
-    ignored, protected = unisontext.regex([*_ALWAYS_IGNORED, *pair.ignore]), unisontext.regex(_ALWAYS_IGNORED)
+    ignored, protected = pair.ignored, unisontext.regex(_ALWAYS_IGNORED)
     order = settling.Order(pair.local, pair.staging, ignored, protected, unisontext.arrivals(said, in_grid=False), previous_at)
     try:
         _report(pair.local, settling.settle(order, in_grid=False), show)

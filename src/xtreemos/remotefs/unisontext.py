@@ -9,6 +9,7 @@ from typing import Final
 _PIECE: Final = re.compile(r"\\.|\[[!^]?\]?[^]]*\]|.", re.DOTALL)
 _CHOICE: Final = re.compile(r"(?<!\\)\{([^{}]*)\}")
 _CHANGE: Final = re.compile(r"^[a-z ]{0,9}(?:<[-=]{4}|[-=]{4}>) .{8}   (.+)$", re.MULTILINE)
+_SKIPPED: Final = re.compile(r"^([a-z ]{0,9})<[-=]\?[-=]> (.{8})   (.+)$", re.MULTILINE)
 
 
 def path_spec(pattern: str) -> str:
@@ -38,6 +39,11 @@ def _glob(glob: str) -> str:
             text += re.escape(piece.removeprefix("\\"))
         previous = piece
     return text
+
+
+def skipped(said: str, *, in_grid: bool) -> set[str]:
+    """Return the skipped paths whose content one side has changed, created or deleted."""
+    return {path for here, there, path in _SKIPPED.findall(said) if (there if in_grid else here).strip() not in ("", "props")}
 
 
 def arrivals(said: str, *, in_grid: bool) -> list[str]:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from kits import sqlite
 from kits.versions import IGNORED, Versions, files_in, seeds
 from xtreemos.errors import UsageError
 from xtreemos.foundation.tools import ToolMissing
@@ -84,6 +85,20 @@ def test_a_merge_removes_only_what_the_other_side_has_had_and_keeps_a_backup(cha
     assert "gone/w.o, run1/w.o" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("ignore", [[], ["*-wal", "*-shm"]])
+def test_a_database_and_its_logs_conflict_as_one(ignore):
+    sync.remember(SESSION, Path("here"), GridPath(inside="there"), ignore)
+    for name in ("x.db", "-é y.db"):
+        sqlite.commit(Path("here", name), 0)
+    merge()
+    for name, is_killed_here in (("x.db", False), ("-é y.db", True)):
+        sqlite.commit(Path("here", name), 1, is_killed=is_killed_here)
+        sqlite.commit(Path("there", name), 2, is_killed=not is_killed_here)
+    merge()
+    assert [sqlite.rows(Path(path)) for path in ("here/x.db", "there/x.db", "here/-é y.db")] == [[0, 1]] * 3
+    assert [sqlite.rows(path) for path in Path("there" if ignore else "here").glob("*conflict*.db")] == [[0, 2]] * 2
+
+
 def test_a_job_that_has_a_replaced_file_open_writes_to_the_backup():
     with Path("there/sub/d").open("a") as file:
         sh("echo note >>here/sub/d")
@@ -130,9 +145,12 @@ def test_merges_lose_no_version_that_nobody_has_replaced(seed, monkeypatch):
 
     monkeypatch.setattr(sync, "_both_ends", mortal)
     with versions.reporting():
+        is_midway = False
         for _ in range(6):
             for side in versions.random.choices(sides, k=3):
                 versions.work(side.name, side)
+                if not is_midway:
+                    versions.use_database(side.name, side)
             fatal_line, quick = versions.random.randrange(50), versions.random.random() < 0.2
             versions.story.append(f"merge, {quick=}, {fatal_line=}")
             try:
@@ -140,8 +158,9 @@ def test_merges_lose_no_version_that_nobody_has_replaced(seed, monkeypatch):
             except (InterruptedError, SyncIncomplete):
                 with (sync.pair_of(sides[0]).state / "lock").open() as lock:
                     fcntl.flock(lock, fcntl.LOCK_EX)  # Unison has ended
-                versions.check(*sides)
+                versions.check(*sides, is_midway=(is_midway := True))
             else:
+                is_midway = False
                 versions.check(*sides, hidden=("old", ".xos-part", ".unison"))
 
 

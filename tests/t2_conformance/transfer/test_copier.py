@@ -7,6 +7,7 @@ import subprocess
 
 import pytest
 
+from kits import sqlite
 from kits.copier import client_in
 from kits.versions import files_in
 from xtreemos.errors import Unreachable, UsageError
@@ -59,6 +60,32 @@ async def test_files_that_were_left_in_the_grid_follow_a_renamed_folder_and_outl
     assert sh(job.folder, "cat {run0,run1,out}/d/w.ckpt") == ["0", "1", "2"]
     assert client.said[-2].endswith("copy: out/metrics; not removed, because only the copy has them: out/d/w.ckpt")
     assert sh(client.root, "ls") == ["run0", "run1"]
+
+
+@with_client
+async def test_a_database_and_its_logs_conflict_as_one_in_both_directions(client):
+    for name, start in (("fetched", client.submit), ("sent", client.run)):
+        cases = {f"{name}{here}{there}.db": (here, there) for here, there in ((False, True), (True, False), (True, True))}
+        for path in cases:
+            sqlite.commit(client.root / path, 0)
+        job = await start(back=["*.db", "*.from-grid"])
+        for path, (here, there) in cases.items():
+            sqlite.commit(client.root / path, 1, is_killed=here)
+            sqlite.commit(job.folder / path, 2, is_killed=there)
+        await (client.wait(job) if job.spec.detached else client.end(await client.run()))
+        for path in cases:
+            assert [sqlite.rows(client.root / one) for one in (path, f"{path}.from-grid")] == [[0, 1], [0, 2]]
+
+
+@with_client
+async def test_a_replaced_database_that_a_job_still_has_open_comes_back_with_its_log(client):
+    sh(client.root, "echo main >db; echo old >db-wal")
+    with ((job := await client.run()).folder / "db-wal").open("a") as log:
+        sh(client.root, "rm db-wal; echo mine >db")
+        await client.end(await client.run())
+        log.write("late\n")
+    await client.end(job)
+    assert sh(client.root, "cat db db.from-grid{,-wal}") == ["mine", "main", "old", "late"]
 
 
 @with_client

@@ -56,10 +56,16 @@ class Model:
 
     def begin(self, job: Job) -> None:
         self.versions.work(job.id, job.folder)
+        self.versions.use_database(job.id, job.folder)
         self.versions.keep_open(job.id, job.folder)
 
     async def edit(self):
         self.versions.work("user", self.client.root)
+
+    async def commit(self):
+        self.versions.use_database(
+            *self.random.choice([("user", self.client.root), *((job.id, job.folder) for job in self.live()[:1])])
+        )
 
     async def ignore(self):
         (self.client.root / ".xosignore").write_text(self.random.choice((IGNORED, IGNORED, "")))
@@ -137,7 +143,7 @@ class Model:
     async def play(self) -> None:
         weights = {self.edit: 10, self.end: 10, self.run: 7, self.compute: 5, self.wait: 5, self.submit: 4, self.fork: 2}
         rare = (self.ignore, self.follow, self.checkpoint, self.fetch, self.forget, self.kill_agent, self.kill_far_end)
-        weights |= dict.fromkeys(rare, 1)
+        weights |= dict.fromkeys(rare, 1) | {self.commit: 8}
         for action in (self.ignore, *self.random.choices([*weights], [*weights.values()], k=STEPS)):
             await self.step(action)
         self.calls_left = math.inf

@@ -19,11 +19,11 @@ import os
 import stat
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from xtreemos.transfer import backups, guard
+from xtreemos.transfer import backups, databases, guard
 from xtreemos.transfer.copies import replaced, tree
 from xtreemos.transfer.errors import PathRefused
 from xtreemos.transfer.wire import Frame
@@ -42,6 +42,8 @@ class FarCopy:
         self._known: dict[str, str] = {}
         self._replaced = replaced.ReplacedFiles(self._root)
         self._began_ns = self._sent_ns = 0
+        self._is_new = False
+        self._cleared: set[str] = set()
         try:
             self._hashes: dict[str, list[str]] = json.loads(self._cache.read_bytes())
         except (OSError, ValueError):
@@ -94,10 +96,15 @@ class FarCopy:
             self._check()
         self.keep(b"", days)
         self._began_ns, self._sent_ns = time.time_ns(), sent_ns
+        self._is_new, self._cleared = is_new, set()
 
     def keep(self, _data: bytes, days: int) -> None:
         """Keep the copy for so long from now on."""
         self._keep.write_text(str(days))
+
+    def _is_agreed(self, folder: guard.Folder, path: str, status: os.stat_result, agreed: str) -> bool:
+        is_readable = stat.S_ISLNK(status.st_mode) or (stat.S_ISREG(status.st_mode) and status.st_mode & stat.S_IRUSR)
+        return bool(agreed and is_readable) and self._signature(folder, path, status) in tree.alternatives(agreed)
 
     def _results_at(self, folder: guard.Folder, path: str, agreed: str) -> list[str]:
         """Return the results that would be lost with an entry. If there are none, prepare the entry for its replacement."""
@@ -113,32 +120,64 @@ class FarCopy:
                 cache.unlink(missing_ok=True)
             folder.remove(path)
             return []
-        is_file = stat.S_ISREG(status.st_mode) and status.st_mode & stat.S_IRUSR
-        if not (is_file or stat.S_ISLNK(status.st_mode)) or self._signature(folder, path, status) not in tree.alternatives(agreed):
+        if not self._is_agreed(folder, path, status, agreed):
             return [path]
-        if is_file:
+        if stat.S_ISREG(status.st_mode):
             self._replaced.hold(path, status, self._sent_ns)
         return []
 
-    def _set_aside(self, folder: guard.Folder, source: Path, path: str) -> str:
-        """Rename a result of the name `path`, so that a job that has it open continues to write to it."""
-        free = next((name for name in tree.conflict_names(path) if folder.stat(name) is None), "")
-        with folder.parent(free, create=True) as (fd, name):
-            os.rename(source, name, dst_dir_fd=fd)
-        return free
+    def _set_aside(self, folder: guard.Folder, sources: Mapping[str, Path], path: str) -> str:
+        """Rename a result of the name `path` and its logs, by suffix, so that a job that has them open continues to write to them."""
+        free = next((name for name in tree.conflict_names(path) if databases.is_free(folder, name)), "")
+        return self._move(folder, sources, free)
 
-    def _make_way(self, folder: guard.Folder, path: str, agreed: str) -> Frame:
+    def _move(self, folder: guard.Folder, sources: Mapping[str, Path], new: str) -> str:
+        first, *logs = sorted(sources)
+        with folder.parent(new, create=True) as (fd, name):
+            for suffix in logs:
+                os.link(sources[suffix], name + suffix, dst_dir_fd=fd)
+            os.rename(sources[first], name + first, dst_dir_fd=fd)
+        for suffix in logs:
+            sources[suffix].unlink(missing_ok=True)
+        return new + first
+
+    def clear(self, _data: bytes, main: str, agreed: dict[str, str], is_replaced: bool) -> Frame:
+        """Remove a database, whose `agreed` signatures go by suffix. If one member is a result, all stay or are set aside."""
+        self._cleared.add(main)
+        with self._folder() as folder:
+            found = databases.present(folder, main)
+            if all(self._is_agreed(folder, main + suffix, status, agreed.get(suffix, "")) for suffix, status in found.items()):
+                for suffix, status in found.items():
+                    self._replaced.hold(main + suffix, status, self._sent_ns)
+                for suffix in reversed(found):
+                    folder.remove(main + suffix)
+                return Frame({})
+            if is_replaced:
+                return Frame({"aside": [self._set_aside(folder, {suffix: self._root / (main + suffix) for suffix in found}, main)]})
+        return Frame({"stays": [main + suffix for suffix in found]})
+
+    def _has_new_logs(self, folder: guard.Folder, path: str, *, needs_main: bool) -> bool:
+        """Tell whether a job has left logs at a path for which the client knows of none, and so has not called `clear`."""
+        found = {} if self._is_new or path in self._cleared else databases.present(folder, path)
+        return any(found) and ("" in found or not needs_main)
+
+    def _make_way(self, folder: guard.Folder, path: str, agreed: str, *, for_file: bool = False) -> Frame:
         """Prepare a name for a new entry, and answer with the new name of a result that was in the way."""
+        answer = Frame({})
+        if self._has_new_logs(folder, path, needs_main=not for_file):
+            answer = self.clear(b"", path, {"": agreed}, is_replaced=True)
         try:
             if not self._results_at(folder, path, agreed):
-                return Frame({})
+                return answer
         except PathRefused:  # a job has replaced a parent by a file or a link
             path = next(one for one in tree.lineage(path) if not stat.S_ISDIR((self._root / one).lstat().st_mode))
-        return Frame({"aside": [self._set_aside(folder, self._root / path, path)]})
+        return Frame({"aside": [self._set_aside(folder, {"": self._root / path}, path)]})
 
     def remove(self, _data: bytes, path: str, agreed: str) -> Frame:
         """Remove an entry, or answer with the results because of which it stays."""
         with self._folder() as folder, contextlib.suppress(PathRefused):  # a parent is no folder, so the entry is gone
+            if self._has_new_logs(folder, path, needs_main=True):
+                return self.clear(b"", path, {"": agreed}, is_replaced=False)
             if results := self._results_at(folder, path, agreed):
                 return Frame({"stays": results[:LEFT_MAX]})
             folder.remove(path)
@@ -149,10 +188,12 @@ class FarCopy:
         """Move the remaining entries of a folder that the user has renamed, or the next job would overwrite them."""
         moved = []
         with self._folder() as folder, contextlib.suppress(PathRefused, FileNotFoundError, NotADirectoryError):  # they stay
-            for name in sorted(set(os.listdir(self._root / old)) - {*staying, *tree.CACHES}):
-                if folder.stat(f"{new}/{name}") is None:
-                    folder.rename(f"{old}/{name}", f"{new}/{name}")
-                    moved.append(f"{new}/{name}")
+            taken = os.listdir(self._root / new) if folder.stat(new) else []
+            kept = set(map(databases.main_of, (*staying, *taken, *tree.CACHES)))
+            for name in sorted(os.listdir(self._root / old)):
+                if databases.main_of(name) not in kept and folder.stat(path := f"{old}/{name}"):  # a log has gone with its database
+                    sources = {suffix: self._root / (path + suffix) for suffix in ("", *databases.present(folder, path))}
+                    moved.append(self._move(folder, sources, f"{new}/{name}"))
         return Frame({"moved": moved[:LEFT_MAX]})
 
     def make(self, _data: bytes, path: str, signature: str, agreed: str) -> Frame:
@@ -203,7 +244,7 @@ class FarCopy:
         self._part.chmod(guard.safe_mode(mode))
         os.utime(self._part, ns=(mtime_ns := self._began_ns + 1000 * rank, mtime_ns))
         with self._folder() as folder:
-            answer = self._make_way(folder, path, agreed)
+            answer = self._make_way(folder, path, agreed, for_file=True)
             with folder.parent(path, create=True) as (fd, name):
                 os.rename(self._part, name, dst_dir_fd=fd)
                 status = os.lstat(name, dir_fd=fd)
@@ -247,13 +288,20 @@ class FarCopy:
         found, left = tree.scan(str(self._root), chosen)
         self._check()  # the removal of the whole copy must not look like the work of a job
         hidden = set(left)
-        for path in sorted(self._known.keys() - found.keys(), reverse=True):
+        groups = self._databases(found, hidden, chosen)
+        grouped = {path for paths in groups.values() for path in paths}
+        for main in sorted(groups.keys() - found.keys()):
+            yield from self._database(groups[main], found)
+        for path in sorted(self._known.keys() - found.keys() - grouped, reverse=True):
             is_wanted = chosen.wants_back(path, is_folder=self._known[path] == tree.FOLDER)
             if is_wanted and not self._known[path].startswith(tree.UNKNOWN) and hidden.isdisjoint(tree.lineage(path)):
                 yield Frame({"kind": "gone", "path": path})
         files = [path for path, status in found.items() if stat.S_ISREG(status.st_mode)]
         with self._folder() as folder:
             for path in (*sorted(found.keys() - files), *files):
+                if path in grouped:
+                    yield from self._database(groups.get(path, []), found)
+                    continue
                 status, known = found[path], self._known.get(path)
                 is_wanted = chosen.wants_back(path, is_folder=stat.S_ISDIR(status.st_mode))
                 has_new_time = self._hashes.get(path, [])[2:] not in ([], [str(status.st_mtime_ns)])
@@ -265,15 +313,37 @@ class FarCopy:
                         yield from self._entry(folder, path, status)
                     elif not stat.S_ISDIR(status.st_mode):
                         left.append(path)
-        beside = set(os.listdir(self._root.parent)) - {
-            self._root.name,
-            self._keep.name,
-            self._cache.name,
-            self._replaced.folder.name,
-        }
+        own = (self._root, self._keep, self._cache, self._replaced.folder)
+        beside = set(os.listdir(self._root.parent)) - {path.name for path in own}
         left[:0] = sorted(f"../{name}" for name in beside if not name.startswith(guard.PART_PREFIX))
         for path in tree.remarkable(left)[:LEFT_MAX]:
             yield Frame({"kind": "left", "path": path})
+
+    def _databases(self, found: Mapping[str, os.stat_result], hidden: set[str], rules: tree.Rules) -> dict[str, list[str]]:
+        """Return the present and the removed members of each wanted database that has or had logs, by main file."""
+        files = {path for path, status in found.items() if stat.S_ISREG(status.st_mode)}
+        gone = self._known.keys() - found.keys()
+        files |= {path for path in gone if tree.is_file(self._known[path]) and hidden.isdisjoint(tree.lineage(path))}
+        wanted = (main for main in databases.mains(files) & files if rules.wants_back(main, is_folder=False))
+        return {main: [path for path in databases.members(main).values() if path in files] for main in wanted}
+
+    def _database(self, paths: list[str], found: Mapping[str, os.stat_result]) -> Iterator[Frame]:
+        """Yield all members if one has changed. The frame of the main file completes them."""
+
+        def is_agreed(path: str) -> bool:
+            known = self._known.get(path, "")
+            return self._is_agreed(folder, path, found[path], known) if path in found else known.startswith(tree.UNKNOWN)
+
+        with self._folder() as folder:
+            try:
+                if all(map(is_agreed, paths)):
+                    return
+                *logs, main = paths
+                for path in found.keys() & logs:
+                    yield from self._entry(folder, path, found[path], "log")
+                yield from self._entry(folder, main, found[main]) if main in found else [Frame({"kind": "gone", "path": main})]
+            except FileNotFoundError:  # a running job has just ended a transaction
+                yield Frame({"kind": "left", "path": paths[-1]})
 
     def changed_paths(self, _data: bytes, rules: list[Any]) -> Frame:
         """Answer with the paths that differ from the agreed listing. The cache stays as it is, because `changes` needs its times."""
@@ -288,7 +358,7 @@ class FarCopy:
         self._hashes = cache
         return Frame({"paths": sorted(paths)[:LEFT_MAX]})
 
-    def _entry(self, folder: guard.Folder, path: str, status: os.stat_result) -> Iterator[Frame]:
+    def _entry(self, folder: guard.Folder, path: str, status: os.stat_result, kind: str = "file") -> Iterator[Frame]:
         if not stat.S_ISREG(status.st_mode):
             signature = self._signature(folder, path, status)
             yield Frame({"kind": "folder" if signature == tree.FOLDER else "link", "path": path, "target": signature[1:]})
@@ -298,7 +368,7 @@ class FarCopy:
             hashed.update(chunk)
             yield Frame({"kind": "chunk", "path": path, "size": status.st_size}, zlib.compress(chunk, 1))
         self._hashes[path] = [version, tree.file_signature(status.st_mode, hashed.hexdigest()), str(status.st_mtime_ns)]
-        yield Frame({"kind": "file", "path": path, "mode": status.st_mode})
+        yield Frame({"kind": kind, "path": path, "mode": status.st_mode})
 
 
 _copies: dict[str, FarCopy] = {}
@@ -342,4 +412,4 @@ def _renew(_data: bytes, name: str, days: int) -> None:
 
 
 OPERATIONS: Final = {"copy": _on_copy, "copy.drop": _drop, "copy.expired": _expired, "copy.expire": _expire, "copy.renew": _renew}
-MODULES: Final = (guard.__name__, backups.__name__, replaced.__name__, tree.__name__, __name__)
+MODULES: Final = (guard.__name__, backups.__name__, databases.__name__, replaced.__name__, tree.__name__, __name__)

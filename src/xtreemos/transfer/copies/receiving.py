@@ -17,7 +17,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from xtreemos.transfer import backups, guard
+from xtreemos.transfer import backups, databases, guard
 from xtreemos.transfer.copies import ignoring, model, tree
 from xtreemos.transfer.copies.model import Fate
 from xtreemos.transfer.copies.records import Origin, Record, Row
@@ -28,9 +28,12 @@ _Text = Annotated[str, msgspec.Meta(max_length=guard.PATH_BYTES_MAX)]
 
 
 class _Change(msgspec.Struct, frozen=True):
-    """A `file` consists of the chunks before it. `same`: a job has written a file again, with the agreed content."""
+    """A `file` consists of the chunks before it. `same`: a job has written a file again, with the agreed content.
 
-    kind: Literal["gone", "folder", "link", "chunk", "file", "same", "left"]
+    A `log` is a file that waits for the `file` or the `gone` of its database's main file.
+    """
+
+    kind: Literal["gone", "folder", "link", "chunk", "file", "log", "same", "left"]
     path: _Text
     target: _Text = ""
     mode: int = 0
@@ -58,6 +61,9 @@ class Receiver:
         self._folder = guard.Folder(record.root)
         self._own = guard.Folder(record.root, ())
         self._part = f"{backups.OWN}/{record.name}.part"
+        self._stage = f"{backups.OWN}/{record.name}.database"
+        self._staged: dict[str, str] = {}
+        """The signatures of the received members of one database, by path; "" if a member was refused."""
         self._old = f"{backups.OLD}/{backups.new_name()}"
         self._hashed, self._part_bytes = hashlib.sha256(), 0
         self._frames = self._read_bytes = self._taken_bytes = 0
@@ -69,11 +75,13 @@ class Receiver:
 
     def close(self) -> None:
         with contextlib.closing(self._folder), contextlib.closing(self._own):
-            self._own.remove(self._part)
+            for path in (self._part, *databases.members(self._stage).values()):
+                self._own.remove(path)
 
     def run(self, frames: Iterable[Frame]) -> bool:
         """Take all changes, and tell whether no result is left in the copy. Raises FarEndMisbehaves, CopyTooLarge, OSError."""
         self._own.remove(self._part)
+        self._staged.clear()
         self._lists["left"], self._lists["refused"] = [], []
         for frame in frames:
             try:
@@ -120,6 +128,10 @@ class Receiver:
         self._part_bytes += len(chunk)
 
     def _try(self, change: _Change) -> None:
+        main = databases.main_of(change.path)
+        self._staged = {path: one for path, one in self._staged.items() if databases.main_of(path) == main}
+        if change.kind == "log":
+            self._staged[change.path] = ""
         try:
             self._take(change)
         except (PathRefused, OSError) as error:
@@ -156,16 +168,31 @@ class Receiver:
         if change.kind == "same":
             self._take_same(path, row)
             return
-        if change.kind == "file":
+        if change.kind in ("file", "log"):
             self._append(b"", change.mode)
         of_file = tree.file_signature(change.mode, self._hashed.hexdigest())
         result = {"gone": "", "folder": tree.FOLDER, "link": tree.LINK + change.target}.get(change.kind, of_file)
-        local = self._local(path)
+        if change.kind == "log":
+            self._stage_member(path, result)
+        elif self._staged or (tree.is_file(result or row.signature) and self._has_logs(path)):
+            if tree.is_file(result):
+                self._stage_member(path, result)
+            self._take_database(databases.main_of(path))
+        else:
+            self._take_entry(change, row, result)
+
+    def _fate(self, path: str, row: Row, local: str, result: str) -> Fate:
         fate = model.fate(agreed=row.signature, local=local, result=result, was_result=row.is_result)
-        if fate is not Fate.UNTOUCHED and (rival := self._rival(path, local)) and rival.inputs_ns > self._origin.inputs_ns:
+        if fate is Fate.UNTOUCHED or not (result or self._removes):
+            return Fate.UNTOUCHED
+        rival = self._rival(path, local)
+        return Fate.CONFLICT if rival and rival.inputs_ns > self._origin.inputs_ns else fate
+
+    def _take_entry(self, change: _Change, row: Row, result: str) -> None:
+        path, local = change.path, self._local(change.path)
+        fate = self._fate(path, row, local, result)
+        if fate is not Fate.UNTOUCHED and (tree.is_file(local) or tree.is_file(result)) and self._splits_database(path):
             fate = Fate.CONFLICT
-        if not (result or self._removes):
-            fate = Fate.UNTOUCHED
         if fate in (Fate.REPLACED, Fate.BACKED_UP) and local and not self._clear(path, local, result, fate):
             fate = Fate.CONFLICT
         if not result:
@@ -173,15 +200,96 @@ class Receiver:
         elif fate is Fate.UNTOUCHED:
             self._rows[path] = Row(result)
             self._note_origin(path, result)
-        elif fate is Fate.CONFLICT and not self._supersede(path, local):
+        elif fate is Fate.CONFLICT and (self._splits_database(path) or not self._supersede(path, local)):
             self._put_beside(change, local, result)
             self._rows[path] = Row(result)
         else:
             self._put(change, path)
-            self._note_result(path, result)
-            for above in tree.lineage(path)[:-1]:
-                if self._rows.get(above) == Row(tree.unknown(tree.FOLDER)):  # the user had removed it, but it stayed in the copy
-                    self._note_result(above, tree.FOLDER)
+            self._note_placed(path, result)
+            self._note_origin(path, result)
+
+    def _has_logs(self, main: str) -> bool:
+        return any(databases.present(self._folder, main)) or any(self._agreed_members(main))
+
+    def _splits_database(self, path: str) -> bool:
+        """Tell whether a change of this entry alone would pair a local main file with other logs than its own."""
+        found = databases.present(self._folder, main := databases.main_of(path))
+        return "" in found and (path != main or any(found))
+
+    def _members(self, main: str) -> dict[str, str]:
+        """Return the signatures of a local database by suffix. A folder or a link in the place of the main file counts, too."""
+        found = {suffix: self._local(main + suffix) for suffix in databases.present(self._folder, main) if suffix}
+        return found | ({"": local} if (local := self._local(main)) else {})
+
+    def _agreed_members(self, main: str) -> dict[str, str]:
+        rows = {suffix: self._rows[path] for suffix, path in databases.members(main).items() if path in self._rows}
+        return {suffix: row.signature for suffix, row in rows.items() if tree.is_file(row.signature)}
+
+    def _stage_member(self, path: str, result: str) -> None:
+        self._own.rename(self._part, self._stage + path.removeprefix(databases.main_of(path)))
+        self._staged[path] = result
+
+    def _take_database(self, main: str) -> None:
+        """Give the staged members one fate. They replace all local members, or none."""
+        results, self._staged = {path.removeprefix(main): one for path, one in self._staged.items()}, {}
+        if not all(results.values()):
+            raise PathRefused("one of its logs was refused")
+        members, agreed = self._members(main), self._agreed_members(main)
+        local, result = databases.signature(members), databases.signature(results)
+        was_result = all(self._rows[main + suffix].is_result for suffix in agreed) and "" in results
+        fate = self._fate(main, Row(databases.signature(agreed), is_result=was_result), local, result)
+        if not self._removes and results.items() <= agreed.items():
+            fate = Fate.UNTOUCHED
+        elif fate is not Fate.UNTOUCHED and not all(self._may_replace(main + suffix) for suffix in members | results):
+            fate = Fate.CONFLICT
+        elif fate is Fate.CONFLICT and "" not in members and members.items() <= agreed.items() | results.items():
+            fate = Fate.REPLACED  # a kill has left these logs
+        elif fate is Fate.CONFLICT and results and self._supersede(main, local):
+            fate = Fate.REPLACED
+        if is_placed := fate in (Fate.REPLACED, Fate.BACKED_UP):
+            self._clear_database(main, fate)
+            self._lists["removed"] += [main + suffix for suffix in members if suffix not in results]
+            self._put_staged(results, main)
+        elif fate is Fate.CONFLICT and results:
+            self._put_staged(results, name := self._conflict_name(main, result))
+            self._note_beside(main, local, name + min(results))
+        for suffix in agreed:
+            del self._rows[main + suffix]
+        for suffix, signature in results.items():
+            self._rows[main + suffix] = Row(signature)
+            if is_placed:
+                self._note_placed(main + suffix, signature)
+        if results and (is_placed or local == result):
+            self._note_origin(main, result)
+
+    def _may_replace(self, member: str) -> bool:
+        status = self._folder.stat(member)
+        return not status or (
+            stat.S_ISREG(status.st_mode) and not self._rules.leaves_out(self._folder.root, member, is_folder=False)
+        )
+
+    def _clear_database(self, main: str, fate: Fate) -> None:
+        if fate is Fate.BACKED_UP and databases.is_free(self._own, backup := f"{self._old}/{main}"):
+            self._move(main, backup)
+            self._lists["old"].append(main)
+        for suffix in reversed(databases.present(self._folder, main)):
+            self._folder.remove(main + suffix)
+
+    def _move(self, path: str, new: str) -> None:
+        """Rename an entry with its logs. Copies of the logs go ahead, since a laptop's file system may lack hard links."""
+        backups.prepare(self._own)
+        logs = [suffix for suffix in databases.present(self._folder, path) if suffix]
+        for suffix in logs:
+            with open(self._own.open(new + suffix, os.O_WRONLY | os.O_CREAT), "wb") as file:
+                file.writelines(tree.chunks(self._folder, path + suffix))
+        for suffix in ["", *logs] if self._folder.stat(path) else logs:
+            self._own.rename(path + suffix, new + suffix)
+
+    def _put_staged(self, suffixes: Iterable[str], main: str) -> None:
+        for suffix in sorted(suffixes, reverse=True):
+            self._taken_bytes += os.lstat(f"{self._own.root}/{self._stage}{suffix}").st_size
+            self._folder.rename(self._stage + suffix, main + suffix, self._own)
+            self._lists["taken"].append(main + suffix)
 
     def _take_same(self, path: str, row: Row) -> None:
         """Such a file competes with other jobs' results like any other. Its content is fetched only if the folder has lost it."""
@@ -192,10 +300,12 @@ class Receiver:
             self._rows.pop(path, None)
             self.needs_second_run = True
 
-    def _note_result(self, path: str, result: str) -> None:
+    def _note_placed(self, path: str, result: str) -> None:
         status = self._folder.stat(path)
         self._rows[path] = Row(result, tree.version(status), status.st_mtime_ns, is_result=True) if status else Row(result)
-        self._note_origin(path, result)
+        for above in tree.lineage(path)[:-1]:
+            if self._rows.get(above) == Row(tree.unknown(tree.FOLDER)):  # the user had removed it, but it stayed in the copy
+                self._note_placed(above, tree.FOLDER)
 
     def _note_origin(self, path: str, result: str) -> None:
         rival = self._rival(path, result)
@@ -212,12 +322,12 @@ class Receiver:
         rival = self._rival(path, local)
         if rival is None or rival.inputs_ns > self._origin.inputs_ns:
             return False
-        self._folder.rename(path, name := self._conflict_name(path, local))
+        self._move(path, name := self._conflict_name(path, local))
         self._rivals[model.rivals_text(rival.job, self._origin.job)].append(name)
         return True
 
     def _conflict_name(self, path: str, signature: str) -> str:
-        return next((name for name in tree.conflict_names(path) if self._local(name) in ("", signature)), "")
+        return next((name for name in tree.conflict_names(path) if databases.signature(self._members(name)) in ("", signature)), "")
 
     def _clear(self, path: str, local: str, result: str, fate: Fate) -> bool:
         """Make way for a result; False if a folder still holds something."""
@@ -243,7 +353,10 @@ class Receiver:
         if result == tree.FOLDER:
             raise FileExistsError(errno.EEXIST, "the job has made a folder of this name; move your file away")
         self._put(change, name := self._conflict_name(change.path, result))
-        rival = self._rival(change.path, local)
+        self._note_beside(change.path, local, name)
+
+    def _note_beside(self, path: str, local: str, name: str) -> None:
+        rival = self._rival(path, local)
         (self._rivals[model.rivals_text(self._origin.job, rival.job)] if rival else self._lists["beside"]).append(name)
 
     def _put(self, change: _Change, path: str) -> None:

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
 from pathlib import Path
+
+from xtreemos.transfer import databases
 
 
 def _stamp(status: os.stat_result) -> str:
@@ -31,12 +32,18 @@ class ReplacedFiles:
         with contextlib.suppress(FileNotFoundError):  # a job has just removed the file
             os.link(self._root / path, held)
 
-    def changed(self) -> Iterator[tuple[Path, str]]:
-        """Yield each held file to which a job has written since, with its former path."""
+    def changed(self) -> list[tuple[dict[str, Path], str]]:
+        """Return each held file to which a job has written since, as a database: its members by suffix, and its former path."""
+        groups: dict[tuple[str, str], dict[str, Path]] = {}
+        written = set()
         for note in list(self.folder.glob("*.note")):
             stamp, _, path = os.readlink(note).partition("/")
-            if (held := note.with_suffix("")).exists() and _stamp(held.stat()) != stamp:
-                yield held, path
+            if (held := note.with_suffix("")).exists():
+                key = note.name.partition("-")[0], (main := databases.main_of(path))
+                groups.setdefault(key, {})[path.removeprefix(main)] = held
+                if _stamp(held.stat()) != stamp:
+                    written.add(key)
+        return [(groups[key], key[1]) for key in sorted(written)]
 
     def release(self, before_ns: int) -> None:
         """Remove the files that were replaced before a time at which no job used the copy."""

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from xtreemos.foundation.files import sync_path
-from xtreemos.transfer import guard
+from xtreemos.transfer import databases, guard
 from xtreemos.transfer.copies import ignoring, model, tree
 from xtreemos.transfer.copies.records import Record, Row
 from xtreemos.transfer.farend import Say
@@ -118,9 +118,17 @@ class Sender:
         ignoring.refuse_nested(self._left)
         self._renamed = {} if only_new else _renamed(self._rows, found)
         self._gone = set() if only_new else self._rows.keys() - found.keys()
+        files = {path for path, status in found.items() if stat.S_ISREG(status.st_mode)}
+        files |= {path for path, row in self._rows.items() if tree.is_file(row.signature)}
         if only_new:
-            found = {path: one for path, one in found.items() if path not in self._rows or self._rows[path].is_unknown}
-        self._changed = {path: status for path, status in found.items() if not self._is_current(path, status)}
+            sent = {path for path, row in self._rows.items() if not row.is_unknown}
+            sent |= {path for path in files if databases.main_of(path) in sent and databases.main_of(path) in files}
+            found = {path: one for path, one in found.items() if path not in sent}
+        changed = {path for path, status in found.items() if not self._is_current(path, status)}
+        touched = databases.mains(files) & set(map(databases.main_of, (changed | self._gone) & files))
+        self._databases = {main: files.intersection(databases.members(main).values()) for main in sorted(touched)}
+        changed.update(*self._databases.values())
+        self._changed = {path: status for path, status in found.items() if path in changed}
         self._total = _check_size({path: one for path, one in self._changed.items() if not self._is_seeded(path, one)}, bytes_max)
         self.replaced = sorted(path for path in (*self._gone, *self._changed) if self._has_file(path))
         """The files of the copy that this pass replaces or removes."""
@@ -159,14 +167,16 @@ class Sender:
     def run(self, request: Request, begun: Future[Frame], say: Say) -> str:
         """Send everything without waiting in between; return the line for the user."""
         self._expect(begun)
+        self._clear(request, is_replaced=False)
         for path in sorted({*self._gone, *self._renamed}, reverse=True):
             if path in self._renamed:
                 new, staying = self._renamed[path]
                 self._expect(request("follow", old=path, new=new, staying=staying))
-            if path in self._gone:
+            if path in self._gone and path not in self._databases.get(databases.main_of(path), ()):
                 self._expect(request("remove", path=path, agreed=self._agreed(path)), path)
+        self._clear(request, is_replaced=True)
         ranks = {path: rank for rank, (path, status) in enumerate(self._changed.items()) if stat.S_ISREG(status.st_mode)}
-        todo, may_reuse = [*sorted(self._changed.keys() - ranks), *ranks], True
+        todo, may_reuse = [*sorted(self._changed.keys() - ranks), *sorted(ranks, key=lambda path: path in self._databases)], True
         while todo or may_reuse:
             for path in todo:
                 try:
@@ -183,11 +193,20 @@ class Sender:
         self._reported["stays"] = sorted(set(self._reported["stays"]) - above)
         lists = {
             "removed from the copy:": sorted(self._gone - self._staying),
-            **{title: self._reported[kind] for kind, title in _TITLES.items()},
+            **{title: sorted(set(self._reported[kind])) for kind, title in _TITLES.items()},
             "left out": tree.remarkable(self._left),
             "did not follow": self._outward,
         }
         return model.line(f"sent {model.files_text(self._count, self._sent_bytes) if self._count else 'no files'}", {**lists})
+
+    def _clear(self, request: Request, *, is_replaced: bool) -> None:
+        """Take the databases out of the copy that this pass sends anew, or else those that it only removes."""
+        for main, paths in self._databases.items():
+            if is_replaced != (paths <= self._gone):
+                agreed = {path.removeprefix(main): self._agreed(path) for path in paths}
+                answer = request("clear", main=main, agreed=agreed, is_replaced=is_replaced)
+                for path in paths & self._gone or {""}:
+                    self._expect(answer, path)
 
     def _other(self, request: Request, path: str) -> None:
         signature = tree.signature(self._folder, path, self._changed[path])

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
-from xtreemos.transfer import guard
+from xtreemos.transfer import databases, guard
 from xtreemos.transfer.blocking import BlockingFarEnd
 from xtreemos.transfer.copies import ignoring, model, sending, tree
 from xtreemos.transfer.copies.receiving import Receiver
@@ -44,7 +44,8 @@ def differences(records: Records, record: Record) -> tuple[list[str], list[str]]
     now, frozen = sending.signatures(record.root, rules_of(record), record.rows), records.frozen(record.key)
     sent = {path: row.signature for path, row in record.rows.items() if not row.is_unknown}
     before = sending.signatures(str(frozen), _ALL_FROZEN, {}) if frozen.exists() else sent
-    return sorted(path for path in before if before[path] != now.get(path)), sorted(now.keys() - before.keys())
+    new = {path for path in now.keys() - before.keys() if not tree.is_file(before.get(databases.main_of(path), ""))}
+    return sorted(path for path in {*before, *now} - new if before.get(path) != now.get(path)), sorted(new)
 
 
 def _resend_edits(shared: Record, since_ns: int, until_ns: int = sys.maxsize) -> None:

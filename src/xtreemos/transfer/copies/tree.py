@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from xtreemos.transfer import guard
+from xtreemos.transfer import databases, guard
 
 TOP: Final = ".xos-copies"
 """Holds the copies, in the grid home."""
@@ -47,8 +47,9 @@ class Rules(NamedTuple):
         return bool(said)
 
     def wants_back(self, path: str, *, is_folder: bool) -> bool:
-        """Tell whether `--back` selects an entry."""
-        return not self.back or bool(verdict(self.back, path + "/" * is_folder))
+        """Tell whether `--back` selects an entry. A database brings its logs."""
+        names = [f"{path}/"] if is_folder else [path, databases.main_of(path)]
+        return not self.back or any(verdict(self.back, name) for name in names)
 
 
 def verdict(patterns: Patterns, path: str) -> bool | None:
@@ -140,6 +141,11 @@ def unknown(agreed: str, sent: str = "") -> str:
 def alternatives(agreed: str) -> list[str]:
     """Return the signatures for which an agreed one stands."""
     return list(filter(None, agreed.removeprefix(UNKNOWN).split("\0")))
+
+
+def is_file(agreed: str) -> bool:
+    """Tell whether a signature may stand for a regular file."""
+    return any(not one.startswith((FOLDER, LINK)) for one in alternatives(agreed))
 
 
 def conflict_names(path: str) -> Iterator[str]:
