@@ -33,6 +33,7 @@ class Job:
     folder: Path
     exit: dict | None = None
     ghost: Run | None = None
+    started_at: float | None = None
 
     @property
     def id(self) -> str:
@@ -41,7 +42,14 @@ class Job:
     def status(self) -> JobStatus:
         spec, state = self.spec, "ended" if self.exit else "running"
         return JobStatus(
-            job=self.id, state=state, exit=self.exit, detached=spec.detached, notes=spec.notes, ancestors=spec.ancestors
+            job=self.id,
+            state=state,
+            attempt=1,
+            started_at=self.started_at,
+            exit=self.exit,
+            detached=spec.detached,
+            notes=spec.notes,
+            ancestors=spec.ancestors,
         )
 
 

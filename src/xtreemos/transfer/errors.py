@@ -44,6 +44,13 @@ class CopyTooLarge(XosError):
     code = "copy-too-large"
 
 
+class ResultsStale(XosError):
+    """All files were transferred, but some results were made beside an old version of a file that may be their input."""
+
+    fault = "caller"
+    code = "results-stale"
+
+
 class CopyFailed(XosError):
     """A local file of `--cwd copy` cannot be read or written, or the folder's copy in the grid is gone."""
 

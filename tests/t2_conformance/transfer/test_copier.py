@@ -1,9 +1,11 @@
 """What becomes of results and copies when several jobs share a folder. test_copy_model.py mixes these cases at random."""
 
 import asyncio
+import contextlib
 import dataclasses
 import os
 import subprocess
+import time
 
 import pytest
 
@@ -12,7 +14,7 @@ from kits.copier import client_in
 from kits.versions import files_in
 from xtreemos.errors import Unreachable, UsageError
 from xtreemos.names import array_of
-from xtreemos.transfer.errors import CopyFailed
+from xtreemos.transfer.errors import CopyFailed, ResultsStale
 
 
 def sh(folder, script):
@@ -187,11 +189,40 @@ async def test_the_results_of_a_job_that_has_missed_awaited_ones_are_named_as_st
         assert sh(last.folder, "cp middle out; cat jobs") == ["old", "id"]
         client.said.clear()
         for job in (first, idle, both, fresh, last)[::order]:
-            await client.wait(job)
+            with pytest.raises(ResultsStale, match="of middle;") if job in (both, last) else contextlib.nullcontext():
+                await client.wait(job)
         stale = [line for line in client.said if "stale" in line][::order]
         for job, line in zip((both, last), stale, strict=True):
             assert f"{job.id} may be stale: it ran without the changes of middle in the copy of {first.id};" in line
         sh(client.root, "test -e out; test middle -nt out")
+
+
+@with_client
+async def test_the_files_of_a_killed_job_are_out_of_date_everywhere_until_they_are_made_again(client):
+    sh(client.root, r"printf 'out done: in\n\tcp in $@\n' >Makefile; echo whole >in")
+    for start in (client.submit, client.run):
+        sh(client.root, "rm -f out done")
+        sh((job := await start()).folder, "cp in done; echo part >out")
+        await client.copier.fetch(job.id, client.hello, client.warn)
+        await client.end(job, 137)
+        await client.wait(job)
+        assert "killed or lost: done, out;" in client.said[-1]
+        sh(client.root, "test in -nt out")
+        sh(job.folder, "test in -nt out")
+        sh((again := await client.run()).folder, "make out done")
+        await client.end(again)
+        await client.wait(job)
+        assert sh(client.root, "make -sq out done; cat out") == ["whole"]
+
+
+@with_client
+async def test_a_lost_job_casts_no_doubt_on_the_results_from_before_its_start(client):
+    first = await client.submit()
+    second = await client.submit(after=[first.id])
+    second.started_at, second.exit = time.time(), {"code": None, "signal": None, "reason": "lost"}
+    sh(first.folder, "touch -d '1 hour ago' early; touch late")
+    await client.wait(first)
+    assert "killed or lost: late;" in client.said[-1]
 
 
 @with_client

@@ -12,7 +12,7 @@ from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.transfer import guard
 from xtreemos.transfer.blocking import BlockingFarEnd
 from xtreemos.transfer.copies.records import Records
-from xtreemos.transfer.errors import CopyFailed
+from xtreemos.transfer.errors import CopyFailed, ResultsStale
 
 STEPS = 60
 DYING_FAR_END = """import os, sys
@@ -100,12 +100,13 @@ class Model:
     async def end(self):
         for job in self.one_of(self.live()):
             self.versions.close(job.id)
-            await self.client.end(job, self.random.choice((0, 0, 0, 1)))
+            await self.client.end(job, self.random.choice((0, 0, 0, 1, 137)))
 
     async def wait(self):
         for job in self.one_of([job for job in self.client.jobs.values() if job.spec.detached]):
             self.versions.close(job.id)
-            await self.client.wait(job)
+            with contextlib.suppress(ResultsStale):
+                await self.client.wait(job)
 
     async def fetch(self):
         with contextlib.suppress(NotFound):

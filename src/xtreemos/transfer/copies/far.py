@@ -239,10 +239,11 @@ class FarCopy:
             return Frame({"lacks": True})
         return self._finish(**last)
 
-    def _finish(self, path: str, signature: str, agreed: str, mode: int, rank: int) -> Frame:
+    def _finish(self, path: str, signature: str, agreed: str, mode: int, rank: int, *, is_suspect: bool) -> Frame:
         """Files get the present time, in their local order: with its own time, a source could be older than a stale result."""
         self._part.chmod(guard.safe_mode(mode))
-        os.utime(self._part, ns=(mtime_ns := self._began_ns + 1000 * rank, mtime_ns))
+        mtime_ns = tree.SUSPECT_NS[rank] if is_suspect else self._began_ns + 1000 * rank
+        os.utime(self._part, ns=(mtime_ns, mtime_ns))
         with self._folder() as folder:
             answer = self._make_way(folder, path, agreed, for_file=True)
             with folder.parent(path, create=True) as (fd, name):
@@ -344,6 +345,16 @@ class FarCopy:
                 yield from self._entry(folder, main, found[main]) if main in found else [Frame({"kind": "gone", "path": main})]
             except FileNotFoundError:  # a running job has just ended a transaction
                 yield Frame({"kind": "left", "path": paths[-1]})
+
+    def backdate(self, _data: bytes, path: str, since_at: float, rank: int) -> Frame:
+        """Mark a file as possibly incomplete if it was written after a time, and say whether it has that mark."""
+        with self._folder() as folder, contextlib.suppress(FileNotFoundError, PathRefused), folder.parent(path) as (fd, name):
+            status = os.lstat(name, dir_fd=fd)
+            if stat.S_ISREG(status.st_mode) and (status.st_mtime >= since_at or status.st_mtime_ns in tree.SUSPECT_NS):
+                os.utime(name, ns=(tree.SUSPECT_NS[rank],) * 2, dir_fd=fd)
+                self._hashes[path] = ["", self._known.get(path, ""), str(tree.SUSPECT_NS[rank])]
+                return Frame({"is_suspect": True})
+        return Frame({})
 
     def changed_paths(self, _data: bytes, rules: list[Any]) -> Frame:
         """Answer with the paths that differ from the agreed listing. The cache stays as it is, because `changes` needs its times."""

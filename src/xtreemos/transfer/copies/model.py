@@ -77,6 +77,14 @@ def stale_text(job: str, awaited: Sequence[str], paths: Sequence[str]) -> str:
     )
 
 
+def suspect_text(paths: Sequence[str]) -> str:
+    """Return the warning for the results of a job that could not clean up."""
+    return (
+        f"warning: possibly incomplete, because a job was killed or lost: {names_text(paths)}; "
+        "these files are dated 1980, so that make builds them again; `touch` those that are complete"
+    )
+
+
 def line(first: str, lists: dict[str, Sequence[str]]) -> str:
     """Join a statement and the lists that are not empty."""
     return "; ".join(filter(None, (first, *(f"{title} {names_text(paths)}" for title, paths in lists.items() if paths))))

@@ -51,6 +51,7 @@ class Receiver:
         self.needs_second_run = False
         self._origins = functools.cache(origins)
         self._origin = Origin("", record.key, record.job, record.inputs_ns or record.sent_ns)
+        self._pending_ns = record.sent_ns or record.inputs_ns
         self._rivals = defaultdict[str, list[str]](list)
         self._rows = record.rows
         self._rules = rules
@@ -112,6 +113,7 @@ class Receiver:
             model.line("", {"your own version has changed too, so the result is in": lists["beside"]}),
             model.line("", {**self._rivals}),
             model.line("", {"refused as unsafe or impossible here:": lists["refused"]}),
+            model.suspect_text(lists["suspect"]) if lists["suspect"] else "",
         ]
         return list(filter(None, lines))
 
@@ -198,6 +200,7 @@ class Receiver:
         if not result:
             self._rows.pop(path, None)
         elif fate is Fate.UNTOUCHED:
+            self._confirm(path)
             self._rows[path] = Row(result)
             self._note_origin(path, result)
         elif fate is Fate.CONFLICT and (self._splits_database(path) or not self._supersede(path, local)):
@@ -295,10 +298,36 @@ class Receiver:
         """Such a file competes with other jobs' results like any other. Its content is fetched only if the folder has lost it."""
         local = self._local(path)
         if local == row.signature:
+            self._confirm(path)
             self._note_origin(path, local)
         elif not row.is_unknown and (not local or self._rival(path, local)):
             self._rows.pop(path, None)
             self.needs_second_run = True
+
+    def _confirm(self, path: str) -> None:
+        """End the suspicion of a file that another job has written with the same content."""
+        if (status := self._folder.stat(path)) and status.st_mtime_ns in tree.SUSPECT_NS:
+            self._set_time(path, next(self._times_ns))
+
+    def _set_time(self, path: str, at_ns: int) -> None:
+        with self._folder.parent(path) as (fd, name):
+            os.utime(name, ns=(at_ns, at_ns), dir_fd=fd, follow_symlinks=False)
+
+    def results(self) -> list[str]:
+        """Return the files that the copy's pending jobs have made, in this fetch or an earlier one, from old to new."""
+        origins = self._origins() | self.new_origins
+        own = {path for path, one in origins.items() if one.key == self._origin.key and one.inputs_ns >= self._pending_ns}
+        rows = {path: self._rows[path] for path in own & self._rows.keys()}
+        return sorted((path for path, row in rows.items() if tree.is_file(row.signature)), key=lambda path: rows[path].mtime_ns)
+
+    def backdate(self, path: str, rank: int) -> None:
+        """Mark one of the `results` as possibly incomplete, unless the user has changed it."""
+        with contextlib.suppress(PathRefused):  # its folder has become a file
+            if self._local(path) == (row := self._rows[path]).signature:
+                self._set_time(path, tree.SUSPECT_NS[rank])
+                self._lists["suspect"].append(path)
+                if row.is_result:
+                    self._note_placed(path, row.signature)
 
     def _note_placed(self, path: str, result: str) -> None:
         status = self._folder.stat(path)

@@ -30,6 +30,7 @@ from xtreemos.transfer.errors import CopyFailed
 KEPT_DAYS: Final = 30
 UNFETCHED_DAYS: Final = 90
 FETCHED_MAX: Final = 100
+MARKED_MAX: Final = 100
 SHARED: Final = "folder-"
 KEY: Final = re.compile(r"[a-z]+-[0-9a-f]{16}")
 
@@ -70,7 +71,7 @@ class Record(msgspec.Struct, kw_only=True):
     sent_ns: int = 0
     """When the folder was looked at for the earliest job whose results are not here yet; 0 if there is none."""
     inputs_ns: int = 0
-    """The same for the latest job, whether or not its results are here. Records of release 0.3 lack this field and the next five."""
+    """The same for the latest job, whether or not its results are here. Records of release 0.3 lack this field and the next seven."""
     job: str = ""
     """The detached job or the array for which the copy was made."""
     inode: int = 0
@@ -81,6 +82,10 @@ class Record(msgspec.Struct, kw_only=True):
     """By the keys of their copies, the jobs for which this copy's job waits without getting their results."""
     fetched_ns: dict[str, int] = {}
     """When the latest changes of a submission's copy were fetched, by path."""
+    killed: dict[str, float] = {}
+    """The starts of the killed or lost attempts whose results are not yet marked as possibly incomplete; 0 if unknown."""
+    marked: list[str] = []
+    """The attempts for which that is done."""
     is_removed: bool = False
     has_more: bool = False
     """The latest fetch has left files that only the copy has."""
@@ -135,6 +140,10 @@ class Record(msgspec.Struct, kw_only=True):
     def note_fetched(self, *, has_more: bool = False) -> None:
         """Note that all wanted results are here."""
         self.sent_ns, self.has_more = 0, has_more
+
+    def note_marked(self) -> None:
+        """Note that the results of the `killed` attempts are marked. A shared copy lives long, so it forgets old attempts."""
+        self.marked, self.killed = [*self.marked, *self.killed][-(self.tasks + MARKED_MAX) :], {}
 
     def note_removed(self) -> None:
         """Note that the copy is about to be removed."""
@@ -198,6 +207,13 @@ class Records:
         with (self.folder / f"{key}.lock").open("a") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
+
+    def note_killed(self, key: str, starts: dict[str, float]) -> None:
+        """Add to `Record.killed`. It is stored before the fetch, which may fail for the same reason as the job."""
+        with self.locked(key):
+            if (record := self.load(key)) and (new := starts.keys() - set(record.marked)):
+                record.killed |= {attempt: starts[attempt] for attempt in new}
+                self.save(record)
 
     def origins(self, root: str) -> dict[str, Origin]:
         """Return the origins of a folder's results by path. Without an origin, a result counts as the user's own file."""

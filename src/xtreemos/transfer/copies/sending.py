@@ -219,6 +219,7 @@ class Sender:
         status, there = self._changed[path], self._seed.get(path) if may_reuse else None
         version = self._versions[path]
         last: dict[str, Any] = {"path": path, "agreed": self._agreed(path), "mode": status.st_mode, "rank": rank}
+        last["is_suspect"] = status.st_mtime_ns in tree.SUSPECT_NS
         if there and there.signature == self._signatures[path]:
             answer = request("reuse", source=self._seed_place, last=last | {"signature": there.signature})
             self._expect(answer, path, Row(there.signature, version, status.st_mtime_ns, there.is_result))

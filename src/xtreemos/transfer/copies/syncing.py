@@ -23,6 +23,7 @@ from xtreemos.transfer.farend import Say
 from xtreemos.transfer.wire import Frame, shown
 
 ROWS_PER_FRAME: Final = 64
+CLOCK_SKEW_S: Final = 2.0
 _ALL_FROZEN: Final = tree.Rules(with_software=True)
 _NOTHING: Final = [("", False)]
 
@@ -90,7 +91,7 @@ class Syncer:
             if not (exists := self._open(record)):
                 record.rows.clear()
                 record.note_fetched()
-            elif stored and not is_in_use and (record.sent_ns or is_cold):
+            elif stored and not is_in_use and (record.sent_ns or record.killed or is_cold):
                 self._fetch(record, caller, is_last=True)
             record.choose(with_software=wanted.with_software, back=wanted.back if for_job else record.back)
             find_lost = self._ask_lost(record) if exists and not is_in_use else list[str]
@@ -155,25 +156,27 @@ class Syncer:
             finally:
                 self._records.save(record)
 
-    def fetch(self, key: str, caller: Caller, *, is_last: bool = True, back: list[str] | None = None) -> None:
-        """Fetch results. `is_last`: no job runs in the copy any more."""
+    def fetch(self, key: str, caller: Caller, *, is_last: bool = True, back: list[str] | None = None) -> list[str]:
+        """Fetch results; return the awaited files of which the copy had an old version. `is_last`: no job runs in it any more."""
         with self._records.locked(key):
             record = self._records.load(key)
             if record is None or record.is_removed:
-                return
+                return []
             if not os.path.isdir(record.root):
                 raise CopyFailed(f"the folder {shown(record.root)} is gone", f"to get the results: {record.download}")
             if not self._open(record):
                 if not (record.rows or record.sent_ns or record.tasks):  # only `xos sub --later` has used the folder
-                    return
+                    return []
                 raise CopyFailed(f"the copy ~/{tree.TOP}/{record.name} is not in the grid any more, so there are no results")
             record.choose(with_software=False, back=record.back if back is None else back)
             missed, missed_ns = self._check_awaited(record, caller)
+            outdated = sorted(path for path in missed & record.rows.keys() if tree.is_file(record.rows[path].signature))
             if not key.startswith(SHARED):
                 self._keep_edits_newer(record, missed)
             self._fetch(record, caller, is_last=is_last, before_ns=missed_ns)
             if record.tasks and record.has_more:
                 caller.say(f"the rest stays for {KEPT_DAYS} days; to get it: {record.download}")
+            return outdated
 
     def _check_awaited(self, record: Record, caller: Caller) -> tuple[set[str], int]:
         """Warn of the awaited results that a copy lacks; return their paths, and the earliest date that they get here or 0."""
@@ -217,6 +220,8 @@ class Syncer:
                 is_whole = receiver.run(self._changes(record, rules))
                 if receiver.needs_second_run:
                     is_whole = receiver.run(self._changes(record, rules))
+                if record.killed:
+                    self._backdate(record, receiver)
                 if is_last:
                     if 0 < record.sent_ns < record.inputs_ns:  # a run has sent edits while an earlier one was working
                         _resend_edits(record, record.sent_ns, record.inputs_ns)
@@ -231,6 +236,16 @@ class Syncer:
                 self._records.save(record)
         self._tell(record)
         self._request(record, "rest", days=KEPT_DAYS if is_last else UNFETCHED_DAYS)  # if it fails, the copy only stays longer
+
+    def _backdate(self, record: Record, receiver: Receiver) -> None:
+        """A killed make cannot remove its unfinished targets. Any file that was written since the job's start may be one."""
+        self._tell(record)
+        paths, since_at = receiver.results(), min(record.killed.values()) - CLOCK_SKEW_S
+        answers = [self._request(record, "backdate", path=path, since_at=since_at, rank=rank) for rank, path in enumerate(paths)]
+        for rank, answer in enumerate(answers):
+            if answer.result().head.get("is_suspect"):
+                receiver.backdate(paths[rank], rank)
+        record.note_marked()
 
     def _changes(self, record: Record, rules: tree.Rules) -> Iterator[Frame]:
         self._tell(record)

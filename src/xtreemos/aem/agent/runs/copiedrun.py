@@ -22,7 +22,7 @@ class CopiedRun:
         self,
         run: Run,
         *,
-        fetch: Callable[[Say], Coroutine[Any, Any, None]],
+        fetch: Callable[[Say, dict[str, Any]], Coroutine[Any, Any, None]],
         on_detach: Callable[[], None],
         program_words: int = 0,
     ) -> None:
@@ -53,7 +53,7 @@ class CopiedRun:
         if event.is_given_up:
             return [Message(STAYS), event]
         self._exit = event.exit
-        self._fetching = asyncio.create_task(self._fetch(self._lines.put_nowait), name=f"results of {self.token}")
+        self._fetching = asyncio.create_task(self._fetch(self._lines.put_nowait, event.exit), name=f"results of {self.token}")
         self._fetching.add_done_callback(lambda _task: self._lines.put_nowait(None))
         return [InputRefused(), RawMode(False)] if self._was_raw else []
 

@@ -13,12 +13,13 @@ import functools
 import logging
 import math
 import os
+import signal
 import sys
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -42,7 +43,7 @@ from xtreemos.transfer.copies import far, model, sending, tree
 from xtreemos.transfer.copies.keeper import IDLE_S, Keeper, local_errors
 from xtreemos.transfer.copies.records import KEY, UNFETCHED_DAYS, Record, Records
 from xtreemos.transfer.copies.syncing import Caller, Syncer, differences, rules_of
-from xtreemos.transfer.errors import CopyFailed, CopyTooLarge, FarFailed
+from xtreemos.transfer.errors import CopyFailed, CopyTooLarge, FarFailed, ResultsStale
 from xtreemos.transfer.farend import FarEnd, Say
 from xtreemos.transfer.wire import shown
 
@@ -101,6 +102,25 @@ def _name_of(job: str, plan: Plan) -> str:
 
 def _count_tasks(jobs: Sequence[JobStatus]) -> int:
     return sum(not one.ancestors for one in jobs)
+
+
+def _was_killed(exit_record: Mapping[str, Any]) -> bool:
+    """Tell whether a job has ended without the chance to remove unfinished files."""
+    code, number = exit_record.get("code"), exit_record.get("signal")
+    return bool(exit_record.get("lost")) or (code, number) in ((None, None), (None, signal.SIGKILL), (128 + signal.SIGKILL, None))
+
+
+def _killed_attempts(jobs: Sequence[JobStatus]) -> dict[str, float]:
+    """Return entries for `Record.killed`. A job that has moved or was repeated has written files before its latest start."""
+    killed = (one for one in jobs if one.attempt and one.exit and one.outcome != "rejected" and _was_killed(one.exit))
+    return {f"{one.job} {one.seq} {one.attempt}": 0.0 if one.moves or one.attempt > 1 else one.started_at or 0.0 for one in killed}
+
+
+def _stale_error(record: Record, outdated: Sequence[str]) -> ResultsStale:
+    return ResultsStale(
+        f"job {record.job} ran with an old version of {model.names_text(outdated)}; its results were fetched, but may be stale",
+        "`xos wait` for the jobs of its --after, and submit it anew",
+    )
 
 
 def _check_same_folder(record: Record, hello: Hello) -> None:
@@ -259,7 +279,7 @@ class Copier:
                 self._idle_until_s.pop(key, None)  # the job may have left children
             self._running[key].difference_update(jobs)
 
-        async def fetch(say: Say) -> None:
+        async def fetch(say: Say, exit_record: dict[str, Any]) -> None:
             caller, back = _caller(say, bytes_max), plan.record.back if plan else None
 
             def step(syncer: Syncer) -> None:
@@ -268,6 +288,8 @@ class Copier:
                     self._records.note_job(array_of(jobs[0].split()[0]), None)
 
             if jobs:
+                if _was_killed(exit_record):
+                    await _on_disk(lambda: self._records.note_killed(key, {jobs[0]: 0.0}))
                 await self._keeper.do(key, step, say)
                 leave()
                 if key in self._holding:
@@ -442,13 +464,17 @@ class Copier:
         except XosError as error:
             await warn(f"the copy stays pending, because further jobs may use it: {error.message}")
             jobs = defaultdict(list)
-        failures, finished = [], []
+        failures, finished = list[XosError](), []
         for record in records:
             live = [one for one in jobs[record.name] if not one.has_ended]
             is_last = not live and 0 < record.tasks <= _count_tasks(jobs[record.name])
             try:
-                await self._fetch(record, hello, warn, is_last=is_last)
-                finished += [record] if is_last and not any(one.shell_code for one in jobs[record.name]) else []
+                await self._note_killed(record, jobs[record.name])
+                outdated = await self._fetch(record, hello, warn, is_last=is_last)
+                if outdated and not any(one.shell_code for one in ended):  # a failed job's own exit code says more
+                    failures.append(_stale_error(record, outdated))
+                elif is_last and not outdated and not any(one.shell_code for one in jobs[record.name]):
+                    finished.append(record)
             except (CopyFailed, CopyTooLarge, FarFailed, UsageError) as error:  # the other copies are still fetched
                 failures.append(error)
             if children := [one.job for one in live if one.ancestors]:
@@ -473,7 +499,12 @@ class Copier:
                 await warn(f"job {jobs[0].job} ran in ~/{tree.TOP}/{name}; `xos wait` fetches results where it was submitted")
             elif not record.is_removed:
                 records.append(record)
+                await self._note_killed(record, jobs)
         return records
+
+    async def _note_killed(self, record: Record, jobs: Sequence[JobStatus]) -> None:
+        if starts := _killed_attempts(jobs):
+            await _on_disk(lambda: self._records.note_killed(record.key, starts))
 
     async def _retire(self, records: Sequence[Record], since_at: float, warn: Warn) -> None:
         """Remove fetched copies. `--again` needs that of a failed job, and `xos restart` that of a checkpoint."""
@@ -489,11 +520,13 @@ class Copier:
                 step = functools.partial(Syncer.retire, key=record.key, tasks=_count_tasks(own))
                 await self._keeper.do(record.key, step, log.info, idle_s=BRIEF_S)
 
-    async def _fetch(self, record: Record, hello: Hello, warn: Warn, *, is_last: bool, back: list[str] | None = None) -> None:
+    async def _fetch(self, record: Record, hello: Hello, warn: Warn, *, is_last: bool, back: list[str] | None = None) -> list[str]:
         await _on_disk(lambda: _check_same_folder(record, hello))
         async with _saying(warn) as say:
             caller, key = _caller(say, _limit(hello)), record.key
-            await self._keeper.do(key, lambda syncer: syncer.fetch(key, caller, is_last=is_last, back=back), say, idle_s=BRIEF_S)
+            return await self._keeper.do(
+                key, lambda syncer: syncer.fetch(key, caller, is_last=is_last, back=back), say, idle_s=BRIEF_S
+            )
 
     # -- `xos copies` ----------------------------------------------------------------------------------------------------
 
@@ -522,6 +555,11 @@ class Copier:
         """Fetch all that the copy of a job or a folder has now, whatever `--back` said."""
         record = await self._named(name, hello)
         is_idle = await self._users.is_idle(record.name, ASK_S) and not self._running[record.key]
+        if record.tasks and record.sent_ns:
+            try:
+                await self._note_killed(record, (await self._users.detached(record.sent_ns / 1e9))[record.name])
+            except XosError as error:
+                await warn(f"the results may be incomplete, because the state of their jobs is unknown: {error.message}")
         await self._fetch(record, hello, warn, is_last=is_idle, back=[])
         pending = [job for one, job in await self.listing() if job and one.sent_ns and one.root == record.root]
         if pending and not record.tasks:
