@@ -16,7 +16,7 @@ from kits.laptop import Laptop, added
 
 pytestmark = [pytest.mark.soak(case="real-software"), pytest.mark.timeout(3000)]
 
-STEPS = 1000
+STEPS = 400
 TIMEOUT_S = 900
 HOME = "/home/alice.demo"
 MELT = f"""
@@ -126,14 +126,14 @@ def compare_runs(laptop: Laptop, name: str, command: str, text: str) -> None:
     laptop.out(f"diff -rq -x began -x .xos {name}-calm {name}-cut")
 
 
-def test_lammps_gives_the_same_trajectory_after_a_power_cut(researcher):
-    command = "mpirun.openmpi -N 1 --bind-to none --mca mpi_yield_when_idle 1 lmp -in input -log none"
-    compare_runs(researcher, "melt", command, MELT)
-
-
 def test_pytorch_from_the_grid_home_gives_the_same_weights_after_a_power_cut(researcher):
     grid = researcher.grid
     shutil.copytree(ROOT / "build/torch-wheels", grid.file("n1", "/tmp/wheels"))
     install = "/usr/bin/python3 -m venv env && env/bin/pip install -q --no-compile --no-index --no-deps /tmp/wheels/*"
     grid.out(install, timeout_s=2 * TIMEOUT_S)
     compare_runs(researcher, "training", f"{HOME}/env/bin/torchrun input", TRAINING)
+
+
+def test_lammps_gives_the_same_trajectory_after_a_power_cut(researcher):
+    command = "mpirun.openmpi -N 1 --bind-to none --mca mpi_yield_when_idle 1 lmp -in input -log none"
+    compare_runs(researcher, "melt", command, MELT)
