@@ -62,7 +62,8 @@ class Modules(build_py):
             subprocess.run([sys.executable, "-I", str(SOURCES.parent / "console/assets.py")], check=True)
         super().run()
         if compiles() and not self.editable_mode:
-            for name in ("init", "earlier/init-0.3", "part", "part_ranged", "part_wide", "sshfront", "tether", "xsave"):
+            earlier = [f"earlier/{source.stem}" for source in SOURCES.glob("earlier/*.c")]
+            for name in ("init", "part", "sshfront", "tether", "xsave", *earlier):
                 build(name, Path(self.build_lib) / "xtreemos/native" / name)
             build("ghost", Path(self.build_lib) / "xtreemos/native/xos")  # for jobs, wherever the command is installed
             for name in ("node", "session"):

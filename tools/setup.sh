@@ -94,7 +94,7 @@ install_python() {
 
 # --- native programs -------------------------------------------------------------------------------------------------------
 compile() { # compile SOURCE TARGET: static, since it starts faster and runs in any container and mount namespace
-	[ "$2" -nt "$1" ] && [ -z "$(find src/xtreemos/native \( -name '*.h' -o -name 'part*.c' \) -newer "$2")" ] && return
+	[ "$2" -nt "$1" ] && [ -z "$(find src/xtreemos/native -name '*.h' -newer "$2")" ] && return
 	gcc -O2 -s -Wall -Wextra -Werror -static "$1" -o "$2.new" || gcc -O2 -s -Wall -Wextra -Werror "$1" -o "$2.new" || die "cannot compile $1"
 	case $2 in */init | */part*) # checkpoints of releases 0.2 and 0.3 need the build that their jobs ran
 		local kept=build/bin/earlier/${2##*/}
@@ -111,7 +111,8 @@ build_native() {
 		compile "$source" "build/bin/$name"
 	done
 	mkdir -p build/bin/earlier
-	compile src/xtreemos/native/earlier/init-0.3.c build/bin/earlier/init-0.3
+	for name in build/bin/part_{ranged,wide}; do [ ! -e $name ] || mv -f $name build/bin/earlier/; done # of release 0.3
+	for source in src/xtreemos/native/earlier/*.c; do compile "$source" "build/bin/earlier/$(basename "$source" .c)"; done
 	for source in src/xtreemos/native/carrier/*.c; do # not static: they load OpenSSL
 		name=build/bin/$(basename "$source" .c)-carrier
 		[ -e "$name" ] && [ -z "$(find "$source" src/xtreemos/native/{carrier/links,streams}.h -newer "$name")" ] && continue

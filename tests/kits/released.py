@@ -183,15 +183,16 @@ def check_usage(grid: Grid, node: str, before: dict) -> None:
 
 
 def check_checkpoint(grid: Grid, node: str, maker: Maker) -> None:
-    """The program prints a word that only its saved memory has. Skips on a machine that cannot restore what `maker` saved."""
+    """The program prints a word that only its saved memory has. Skips if this machine's processor, kernel or system is unfit."""
     [row] = json.loads(grid.out("xos checkpoint --json", node=node))
     here = this_maker()
     if why := fitness.misfit(maker.machine, here.machine):
         pytest.skip(f"this machine cannot restore the kept checkpoint: {why}")
-    has_init = maker.init_sha256 == _sha256(ROOT / "build/bin/earlier/init-0.3")
-    if not has_init and here.toolchain != maker.toolchain:
-        pytest.skip(f"the kept checkpoint needs an init that was built by {maker.toolchain}; this machine has {here.toolchain}")
-    assert has_init, "native/earlier/init-0.3.c has changed, so CRIU refuses the release's checkpoints"
+    earlier = ROOT / "build/bin/earlier"
+    if here.toolchain == maker.toolchain:
+        assert _sha256(earlier / "init-0.3") == maker.init_sha256, "native/earlier/init-0.3.c has changed"
+    else:  # the machine that made the checkpoint would have kept its init at the upgrade
+        (earlier / "init-released").write_bytes(lzma.decompress((KEPT / "init-0.3.xz").read_bytes()))
     script = f"cd saved; test ! -e word && touch go && job=$(xos restart {row['id']}) && xos wait $job && xos logs $job"
     assert grid.out(script, node=node) == "ready\nonly in memory\n"
 

@@ -9,7 +9,6 @@ EXPECTED = (
     "the kernel has no prune",
     "the kernel cannot be asked to prune directories",
     "this machine cannot restore the kept checkpoint",
-    "the kept checkpoint needs an init that was built by",
     "needs userfaultfd on x86-64",
     "no IPv6",
     "this checkout is not readable for a plain user",

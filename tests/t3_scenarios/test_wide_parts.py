@@ -33,7 +33,7 @@ SID = "0123456789abcdef" * 2
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs namespaces")
 @pytest.mark.parametrize("count", [300, pytest.param(PARTS_MAX, marks=pytest.mark.soak(case="wide-jobs"))])
 def test_parts_meet_along_their_tree_and_the_first_reaches_the_last(tmp_path, count):
-    (tmp_path / "rsh").symlink_to(program := native("part_wide"))
+    (tmp_path / "rsh").symlink_to(program := native("part"))
     script = f"""
         ip link set lo name xg0; ip addr add 172.21.16.1/20 dev xg0; ip link set xg0 up; ip addr del 127.0.0.1/8 dev xg0
         {program} 0 {count} each ./rsh -n p{count - 1} 'echo reached $PART' &

@@ -33,7 +33,7 @@ def two():
             path.write_text(json.dumps(json.loads(path.read_text()) | {"private_networks": ["10.78.0.0/16"]}))
             grid.out("xos up --restart", user=None, node=node, timeout_s=200)
         until(lambda: grid.sh("xos run --nodes 2 -- true").returncode == 0, "both are back", 100)
-        grid.out(f"cp {native('part_wide')} rsh")  # a program beside a part has its network, but not its files
+        grid.out(f"cp {native('part')} rsh")  # a program beside a part has its network, but not its files
         start_agent(grid, FIVE_PARTS)
         begin(grid, f"xos run -n --nodes 4093 --each --lose-part -- sh -c '{PROGRAM}'")
         yield grid

@@ -14,24 +14,20 @@
 #include <arpa/inet.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <net/if.h>
 #include <netinet/tcp.h>
 #include <poll.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/ioctl.h>
 #include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
-#ifndef FIRST_ADDRESS /* see part_ranged.c */
-#define FIRST_ADDRESS 0x0AF50001u
-#endif
-#ifndef PARTS_MAX /* see part_wide.c */
-#define PARTS_MAX 254
-#endif
-
+enum { PARTS_MAX = 4094, NARROW_PARTS_MAX = 254, WIDE_CHILDREN_MAX = 16 };
 enum { SHELL_PORT = 7698, MEETING_PORT = 7699, PIECE_BYTES = 65535, COMMAND_BYTES_MAX = 131072, AGAIN_US = 2000 };
 enum { EXIT_NO_CONNECTION = 255, EXIT_TRY_LATER = 75 };
 
@@ -51,10 +47,22 @@ static int all_of(ssize_t (*move)(int, void *, size_t), int fd, void *data, size
 
 static ssize_t put(int fd, void *data, size_t n) { return write(fd, data, n); }
 
+/* Return the address or the netmask of the part's tun device. */
+static unsigned of_device(unsigned long request)
+{
+    struct ifreq device = {.ifr_name = "xg0"};
+    int fd = socket(AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0);
+    if (ioctl(fd, request, &device))
+        die(EXIT_TRY_LATER, "the job has no network of its own");
+    close(fd);
+    return ntohl(((struct sockaddr_in *)&device.ifr_addr)->sin_addr.s_addr);
+}
+
 /* A listener of this part, or a connection to another one; -1 if that fails. */
 static int socket_at(int part, int port, int listens)
 {
-    struct sockaddr_in at = {.sin_family = AF_INET, .sin_port = htons((uint16_t)port), .sin_addr = {htonl(FIRST_ADDRESS + (unsigned)part)}};
+    unsigned first = (of_device(SIOCGIFADDR) & of_device(SIOCGIFNETMASK)) + 1;
+    struct sockaddr_in at = {.sin_family = AF_INET, .sin_port = htons((uint16_t)port), .sin_addr = {htonl(first + (unsigned)part)}};
     int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0), yes = 1;
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &yes, sizeof yes);
     if (listens ? !bind(fd, (struct sockaddr *)&at, sizeof at) && !listen(fd, PARTS_MAX) : !connect(fd, (struct sockaddr *)&at, sizeof at))
@@ -138,7 +146,7 @@ static int remote_shell(char **words)
     for (; *words && **words == '-'; words++)
         if (!strcmp(*words, "-n") && !freopen("/dev/null", "r", stdin))
             die(EXIT_NO_CONNECTION, "/dev/null");
-    if (!*words || !words[1] || sscanf(*words, "p%d%c", &part, &more) != 1 || part < 0 || part >= PARTS_MAX)
+    if (!*words || !words[1] || sscanf(*words, "p%d%c", &part, &more) != 1 || part < 0 || (unsigned)part + 1 >= ~of_device(SIOCGIFNETMASK))
         return dprintf(2, "xos: write: rsh pN COMMAND, where N is the number of a part\n"), 2;
     int line = socket_at(part, SHELL_PORT, 0);
     if (line < 0)
@@ -160,30 +168,30 @@ static int remote_shell(char **words)
 
 /* ---- a part ---- */
 
-#ifndef MEETS_IN_TREE
-/* Return when all parts serve remote shells. No packet flows before all are placed, so no program of the job runs before that. */
+/* Return when all parts serve remote shells. No packet flows before all are placed, so no program of the job runs before that.
+ * A part calls its parent when all its children have called, and passes the answer down. In a narrow job, part 0 is the only parent. */
 static void meet(int index, int count)
 {
-    int lines[PARTS_MAX], line;
+    int fan_out = count > NARROW_PARTS_MAX ? WIDE_CHILDREN_MAX : NARROW_PARTS_MAX;
+    int lines[NARROW_PARTS_MAX], line, children = count - 1 - index * fan_out;
     char go = 1;
-    if (index) {
-        while ((line = socket_at(0, MEETING_PORT, 0)) < 0)
-            usleep(AGAIN_US);
-        if (read(line, &go, 1) != 1)
-            die(EXIT_TRY_LATER, "part 0 has gone");
-        close(line);
-        return;
-    }
-    if ((line = socket_at(0, MEETING_PORT, 1)) < 0)
+    children = children < fan_out ? children : fan_out;
+    if ((line = socket_at(index, MEETING_PORT, 1)) < 0)
         die(EXIT_TRY_LATER, "the job has no network of its own");
-    for (int i = 1; i < count; i++)
+    for (int i = 0; i < children; i++)
         if ((lines[i] = accept4(line, NULL, NULL, SOCK_CLOEXEC)) < 0)
             die(EXIT_TRY_LATER, "the parts cannot meet");
-    for (int i = 1; i < count; i++)
-        send(lines[i], &go, 1, MSG_NOSIGNAL), close(lines[i]);
     close(line);
+    if (index) {
+        while ((line = socket_at((index - 1) / fan_out, MEETING_PORT, 0)) < 0)
+            usleep(AGAIN_US);
+        if (read(line, &go, 1) != 1)
+            die(EXIT_TRY_LATER, "another part has gone");
+        close(line);
+    }
+    for (int i = 0; i < children; i++)
+        send(lines[i], &go, 1, MSG_NOSIGNAL), close(lines[i]);
 }
-#endif
 
 int main(int argc, char **argv)
 {

@@ -11,7 +11,7 @@ import msgspec
 
 from xtreemos.aem.jobspec import Part
 from xtreemos.aem.roster import Roster
-from xtreemos.foundation.jobranges import DEFAULTS, Ranges
+from xtreemos.foundation.jobranges import Ranges
 from xtreemos.foundation.sandbox import Bind
 from xtreemos.foundation.tools import native
 
@@ -26,9 +26,9 @@ def ranges_of(part: Part, of_node: Ranges) -> Ranges:
     return of_node.widened() if part.is_wide else of_node
 
 
-def program(ranges: Ranges) -> Path | None:
+def program() -> Path | None:
     """Return the native program with which a part begins; None if it was not built."""
-    return native("part" if ranges.parts == DEFAULTS.parts else "part_wide" if ranges == ranges.widened() else "part_ranged")
+    return native("part")
 
 
 def addresses_begin(ranges: Ranges) -> tuple[str, ...]:
@@ -93,7 +93,7 @@ def binds(part: Part, folder: Path, hosts: str, ranges: Ranges, slots: int = 0) 
     for name, text in {"hosts": names, **_host_files(range(part.count), slots)}.items():
         (folder / name).write_text(text, encoding="utf-8")
         (folder / name).chmod(0o444)
-    built = str(program(ranges))
+    built = str(program())
     shown = {PROGRAM: built, RSH: built, "/etc/hosts": str(folder / "hosts"), HOSTFILE: str(folder / "hostfile")}
     shown |= {SLOTS_FILE: str(folder / "slots")} if slots else {}
     return tuple(Bind(source, target, writable=False) for target, source in shown.items())

@@ -60,8 +60,8 @@ class Parts(JobHook, Component):
         """Parts that have ended, and whose last packets are carried."""
         self._carriers_changed = asyncio.Condition()
         self._beside = Tasks()
-        self.is_possible = layout.program(jobs.ranges) is not None and os.access(netsockets.TUN, os.W_OK)
-        self._can_widen = jobs.ranges.can_widen and layout.program(jobs.ranges.widened()) is not None
+        self.is_possible = layout.program() is not None and os.access(netsockets.TUN, os.W_OK)
+        self._can_widen = jobs.ranges.can_widen
 
     def methods(self) -> dict[str, Handler]:
         """Return the table for the TLS listener."""

@@ -4,7 +4,7 @@
 #define NETWORK_MASK 0xFFFFF000u
 #define MEETS_IN_TREE
 static void meet(int index, int count);
-#include "part_ranged.c"
+#include "part_ranged-0.3.c"
 
 enum { CHILDREN_MAX = 16 };
 

@@ -2,7 +2,7 @@
  * It is a program of its own, because checkpoints refer to `part` by its build ID, which must therefore stay the same. */
 static unsigned first_address(void);
 #define FIRST_ADDRESS first_address()
-#include "part.c"
+#include "part-0.3.c"
 
 #include <net/if.h>
 #include <sys/ioctl.h>
