@@ -153,6 +153,20 @@ def test_keep_saves_while_the_software_is_stored_and_the_job_restarts_on_another
     job.out(f"xos kill -9 {job.id}")
 
 
+def test_a_kept_job_is_told_that_its_software_does_not_fit_and_no_pack_stays(lab):
+    store = "/xos/demo/images-bob"
+    lab.out(f"[ -e {store} ] || xos fs mkvol images-bob; mkdir -p {store}/packs", user="bob")
+    before = lab.out(f"ls {store}/packs; echo crashed >{store}/packs/{'0' * 64}", user="bob")
+    lab.out("xos fs quota images-bob --bytes 1M")
+    try:
+        job = Job(lab, "--keep 1h --node n1", user="bob")
+        logs = f"xos logs {job.id} 2>&1 || true"
+        until(lambda: "the quota and the disks can spare; the checkpoints of job" in job.out(logs), "the user is told", 120)
+        assert job.out(f"xos kill -9 {job.id} >&2; ls {store}/packs") == before
+    finally:
+        lab.out("xos fs quota images-bob --bytes none")
+
+
 def test_a_job_whose_files_exclude_the_images_stays_and_is_told_why(lab):
     job = Job(lab, "--node n1 --files home:rw")
     assert job.ask("1") == "n1 1"

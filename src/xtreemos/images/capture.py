@@ -14,6 +14,7 @@ import contextlib
 import hashlib
 import os
 import platform
+import random
 import stat
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -25,6 +26,7 @@ import msgspec
 
 from xtreemos.foundation.files import write_atomically
 from xtreemos.images import catalog, packs
+from xtreemos.images.budget import Budget
 from xtreemos.images.convert import IMAGE_BYTES_MAX
 from xtreemos.images.errors import BadImage, ImportFailed
 from xtreemos.images.layout import layout_of
@@ -38,6 +40,7 @@ from xtreemos.images.store import Named, Store
 THREADS_MAX: Final = 8
 BATCH_BYTES: Final = 4 << 20
 PASSES_MAX: Final = 4
+SAMPLES: Final = 200
 PROGRESS_S: Final = 2.0
 TICK_NS: Final = 20_000_000
 """A file that was changed this recently can change again without a new ctime, so its hashes are not remembered."""
@@ -70,6 +73,7 @@ def capture(
     shared: Store | None = None,
     if_changed: bool = False,
     afresh: bool = False,
+    is_automatic: bool = False,
     links: Mapping[str, str] | None = None,
     say: Say = lambda _line: None,
 ) -> Named:
@@ -83,6 +87,7 @@ def capture(
         shared: the VO's store. The pieces of its named images are not uploaded.
         if_changed: keep a stored image of that name if it has the present stamp.
         afresh: read and upload everything, which repairs a damaged image.
+        is_automatic: no user has asked for the capture, so it leaves more space free.
         links: further links of the image, as path and target.
         say: hears the progress.
 
@@ -95,10 +100,11 @@ def capture(
             if if_changed and (found := store.find(name)) is not None and found.stamp == before:
                 return found
             say("looking at this machine's software")
-            packer = Packer(store.put_pack)
+            budget = Budget(store, is_automatic=is_automatic)
+            packer = Packer(budget.put_pack)
             if not afresh:
                 packer.places.update((shared.places(named_only=True) if shared else {}) | store.places())
-            scan = _Reader(packer, None if afresh else memory, say).read(root)
+            scan = _Reader(packer, budget, None if afresh else memory, say).read(root)
             _add_links(scan.root, links or {})
             config = Config(platform.machine(), has_sh=True, size_bytes=sum(one.node.size for one in scan.files), is_capture=True)
             data = catalog.encode(scan.root, config, packer.places)
@@ -127,8 +133,9 @@ def _add_links(root: catalog.Node, links: Mapping[str, str]) -> None:
 class _Reader:
     """Gives the files of a scan their hashes, and the packer their pieces."""
 
-    def __init__(self, packer: Packer, memory: Path | None, say: Say) -> None:
+    def __init__(self, packer: Packer, budget: Budget, memory: Path | None, say: Say) -> None:
         self._packer = packer
+        self._budget = budget
         self._memory = memory
         self._say = say
         self._hashes = _remembered(memory)
@@ -143,7 +150,9 @@ class _Reader:
                     f"this machine's software is larger than {IMAGE_BYTES_MAX >> 30} GiB",
                     f"its owner can leave directories out in {RULES_FILE}",
                 )
-            failed = self._fill([one for one in scan.files if not self._recall(one)])
+            unknown = [one for one in scan.files if not self._recall(one)]
+            self._check_space(unknown)
+            failed = self._fill(unknown)
             self._packer.flush()
             self._remember(
                 {_key(one): one.node.hashes for one in scan.files if one.path not in failed and _is_settled(one, began_ns)}
@@ -151,6 +160,18 @@ class _Reader:
             if not failed:
                 return scan
         raise ImportFailed(f"{min(failed)} keeps changing", f"try again later, or leave it out in {RULES_FILE}")
+
+    def _check_space(self, files: Sequence[File]) -> None:
+        """Fail before anything is written if a sample shows that the files cannot fit. Equal files may halve the estimated size."""
+        sizes = [one.node.size for one in files]
+        if self._budget.allows(sum(sizes)):
+            return
+        dice, ratio = random.Random(0), 0.0
+        for file in dice.choices(files, sizes, k=SAMPLES):
+            offset = dice.randrange(file.node.size) // PIECE_BYTES * PIECE_BYTES
+            if not isinstance(read := self._piece(file, offset), OSError):
+                ratio += len(read[1] or b"") / min(PIECE_BYTES, file.node.size - offset) / SAMPLES
+        self._budget.check(int(sum(sizes) * ratio / 2))
 
     def _recall(self, file: File) -> bool:
         hashes = self._hashes.get(_key(file), [])

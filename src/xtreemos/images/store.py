@@ -204,6 +204,18 @@ class Store:
                 if pack not in used and (pack in freed or not keeps_leftovers or now - written_at > LEFTOVER_S):
                     self._files.unlink(PACKS, pack)
 
+    def remove_leftovers(self) -> bool:
+        """Delete the packs that no catalog names, and no image. Return False, with nothing deleted, while an import runs."""
+        with contextlib.ExitStack() as held:
+            try:
+                self._lock(held, "store", fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return False
+            used = {pack for digest in filter(DIGEST.fullmatch, self._written(CATALOGS)) for pack in self._packs_of(digest)}
+            for pack in self._written(PACKS).keys() - used:
+                self._files.unlink(PACKS, pack)
+            return True
+
     def _lock(self, held: contextlib.ExitStack, name: str, operation: int) -> None:
         held.callback(self._files.unlock, self._files.lock(name, operation))
 

@@ -40,6 +40,8 @@ FOR_CHECKPOINTS_S: Final = 3600.0
 SILENT_S: Final = 300.0
 """A capture without progress is given up. Its user can hold the store's lock, and other users' captures and moves wait for it."""
 CLEAN_UP_S: Final = 20.0
+CLEAN_UP_PAUSES_S: Final = (15.0, *[60.0] * 10, *[600.0] * 144)
+"""The pauses before the tries to remove the packs of a failed capture. The volume may be unreachable for a day."""
 
 Tell = Callable[[str], None]
 
@@ -54,6 +56,7 @@ class NotCaptured(TryLater):
 class _Capture:
     """One run of `capturing`. It has either `digest` or `trouble` when it is `over`."""
 
+    whose: Whose
     fingerprint: str
     stamp: str = field(default_factory=stamps.stamp)
     """Unlike the fingerprint, this also changes with the owner's rules for captures."""
@@ -75,6 +78,9 @@ class Captures:
         self._jobs = jobs
         self._latest: dict[tuple[str, str], _Capture] = {}
         self._stored: dict[tuple[str, str], _Capture] = {}
+        self._informed: set[str] = set()
+        """The attempts that wait for a first capture in the background, or have been told of its failure."""
+        self._cleaning: dict[tuple[str, str], asyncio.Task[None]] = {}
         self._turns = asyncio.Semaphore(AT_ONCE_MAX)
         self._beside = Tasks()
 
@@ -92,9 +98,11 @@ class Captures:
 
     def _end_unwanted(self) -> None:
         here = {key for key, one in self._jobs.live.items() if one.exit is None}
+        self._informed &= here
         for key in [key for key, capture in self._latest.items() if capture.wanted_by.isdisjoint(here)]:
             if (task := self._latest[key].task) is not None and not task.done():
                 task.cancel()
+                self._clean_up_later(self._latest[key].whose)
                 self._latest.pop(key).over.set()
 
     def obstacle(self, running: Running) -> str:
@@ -120,9 +128,30 @@ class Captures:
             return False
         uid, gids = self._jobs.accounts.uid_for(running.user, running.vo), self._jobs.guests.gids(running.user, running.vo)
         whose = Whose(running.user, running.vo, uid, gids, volume_of(running.user))
-        capture = self._latest[key] = _Capture(now, wanted_by={running.key})
-        capture.task = self._beside.start(self._run(whose, capture), f"capture for {running.user}")
+        capture = self._latest[key] = _Capture(whose, now, wanted_by={running.key})
+        capture.task = self._beside.start(self._run(capture), f"capture for {running.user}")
         return True
+
+    def keep_current(self, running: Running) -> None:
+        """Capture the software for a job's later checkpoints. The job's user is told once of a first capture, and of its failure."""
+        has_begun = self.begin(running, FOR_CHECKPOINTS_S)
+        capture = self._latest.get((running.vo, running.user))
+        if self.stored(running).digest:
+            self._informed.discard(running.key)
+        elif capture is not None and running.key not in self._informed:
+            self._informed.add(running.key)
+            if has_begun:
+                self._jobs.say(running, self.announcement(running))
+            self._beside.start(self._report_failure(running, capture), f"report the capture to {running.key}")
+
+    async def _report_failure(self, running: Running, capture: _Capture) -> None:
+        await capture.over.wait()
+        if not capture.digest and running.exit is None:
+            self._jobs.say(
+                running,
+                f"the software of node {self._jobs.node} cannot be stored: {capture.trouble}; the checkpoints of job {running.job} "
+                "need a node of the same distribution, and the capture is tried again every hour",
+            )
 
     async def wait(self, running: Running, fresh_s: float, tell: Tell) -> Software:
         """Return a capture that is at most `fresh_s` old; `tell` hears how it gets on. Cancelled, it leaves that running.
@@ -154,20 +183,42 @@ class Captures:
             "where the software differs; the first time this can take minutes, and the job runs meanwhile"
         )
 
-    async def _run(self, whose: Whose, capture: _Capture) -> None:
+    async def _run(self, capture: _Capture) -> None:
+        whose = capture.whose
         try:
             async with self._turns:
                 folder = await volume.folder_of(self._jobs.paths, whose, make=True)
                 assert folder is not None
                 with self._memory(whose) as memory:
-                    capture.digest, capture.trouble = await self._as_user(whose, folder, memory, capture.listeners), ""
+                    digest = await self._as_user(whose, folder, memory, capture.listeners)
+            if not DIGEST.fullmatch(digest):
+                raise NotCaptured("its process has named no image")
+            capture.digest, capture.trouble = digest, ""
             self._stored[whose.vo, whose.user] = capture
         except (XosError, OSError) as error:
             capture.trouble = error.message if isinstance(error, XosError) else str(error)
             log.warning("the software is not stored for %s: %s", whose.user, capture.trouble)
+            self._clean_up_later(whose)
         finally:
             capture.ended_s = time.monotonic()
             capture.over.set()
+
+    def _clean_up_later(self, whose: Whose) -> None:
+        """Remove the packs of a failed capture. Its own process cannot if it is killed, or if the volume is unreachable."""
+        if (earlier := self._cleaning.get((whose.vo, whose.user))) is not None:
+            earlier.cancel()
+        self._cleaning[whose.vo, whose.user] = self._beside.start(self._clean_up(whose), f"remove packs of {whose.user}")
+
+    async def _clean_up(self, whose: Whose) -> None:
+        for pause_s in CLEAN_UP_PAUSES_S:
+            await asyncio.sleep(pause_s)
+            try:
+                if (folder := await volume.folder_of(self._jobs.paths, whose, make=False)) is not None:
+                    await self._as_user(whose, folder, None, [])
+            except (XosError, OSError) as error:
+                log.info("the packs of a failed capture for %s are not removed yet: %s", whose.user, error)
+            else:
+                return
 
     @contextlib.contextmanager
     def _memory(self, whose: Whose) -> Iterator[int]:
@@ -182,12 +233,14 @@ class Captures:
         finally:
             os.close(fd)
 
-    async def _as_user(self, whose: Whose, folder: Path, memory: int, listeners: list[Tell]) -> str:
+    async def _as_user(self, whose: Whose, folder: Path, memory: int | None, listeners: list[Tell]) -> str:
+        """Run `capturing`, which only cleans up without `memory`; return its last line. Raises NotCaptured."""
         # It runs outside any sandbox, so `-s` keeps out the Python packages in the user's home.
-        argv = [sys.executable, "-sP", "-m", "xtreemos.node.moves.capturing", str(folder), self._jobs.node, str(memory)]
+        argv = [sys.executable, "-sP", "-m", "xtreemos.node.moves.capturing", str(folder)]
+        argv += [] if memory is None else [self._jobs.node, str(memory)]
         process = await asyncio.create_subprocess_exec(
             *tools.as_user(whose.uid), *tools.ending_with_us("KILL"), *argv,
-            env={"PYTHONPATH": str(tools.modules()), "PATH": tools.SYSTEM_PATH}, cwd="/", pass_fds=[memory],
+            env={"PYTHONPATH": str(tools.modules()), "PATH": tools.SYSTEM_PATH}, cwd="/", pass_fds=[] if memory is None else [memory],
             stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
         )  # fmt: skip
         assert process.stdout is not None
@@ -202,7 +255,7 @@ class Captures:
             raise NotCaptured(f"volume {folder.name} is locked, or does not answer") from None
         finally:
             await _stop(process)
-        if process.returncode or not DIGEST.fullmatch(last):
+        if process.returncode:
             raise NotCaptured(last if process.returncode == 1 else f"its process ended with {process.returncode}")
         return last
 

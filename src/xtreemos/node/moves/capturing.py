@@ -1,14 +1,13 @@
 """`python -m xtreemos.node.moves.capturing STORE NODE MEMORY`: captures this machine's software. xosd starts it with a user's rights.
 
 MEMORY is the descriptor of a directory that only this process can reach. Lines of progress begin with `xos: `. The last line is the
-digest, or with exit code 1 the reason.
+digest, or with exit code 1 the reason. With STORE alone, the process only removes the packs of failed captures.
 """
 
 from __future__ import annotations
 
-import errno
+import contextlib
 import os
-import shutil
 import signal
 import sys
 from pathlib import Path
@@ -19,47 +18,43 @@ from xtreemos.images.model import name_of_capture
 from xtreemos.images.store import Store
 
 NICE = 10
-MARGIN_PART, MARGIN_BYTES_MAX = 4, 4 << 30
 
 
-class SparingStore(Store):
-    """A store that counts as full while others can still write. Equal and compressible files make a capture's size unknown beforehand."""
+def _clean_up(store: Store) -> bool:
+    """Remove the packs of failed captures; return whether that was possible. xosd tries again after a failed capture."""
+    with contextlib.suppress(XosError, OSError):
+        return store.remove_leftovers()
+    return False
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
-        free_bytes = shutil.disk_usage(folder).free
-        self._margin_bytes = min(free_bytes // MARGIN_PART, MARGIN_BYTES_MAX)
-        self._allowed_bytes = self._left_bytes = free_bytes - self._margin_bytes
 
-    def put_pack(self, key: bytes, data: bytes) -> None:
-        self._left_bytes -= len(data)  # the disks report their free space with a delay
-        if self._left_bytes < 0 or shutil.disk_usage(self.folder).free - len(data) < self._margin_bytes:
-            raise OSError(
-                errno.ENOSPC, f"it needs more than the {self._allowed_bytes >> 20} MiB that the quota and the disks can spare"
-            )
-        super().put_pack(key, data)
+def _capture(store: Store, node: str, memory: str) -> str:
+    _clean_up(store)  # a node may have crashed during a capture
+    return capture(
+        store,
+        name_of_capture(node),
+        memory=Path(f"/proc/self/fd/{memory}/hashes"),
+        is_automatic=True,
+        say=lambda line: print("xos:", line.replace("this machine's software", f"the software of node {node}"), flush=True),
+    ).digest
 
 
 def main() -> int:
     """Return the exit code."""
-    store, node, memory = sys.argv[1:]
+    store = Store(Path(sys.argv[1]))
     os.nice(NICE)
+    if not sys.argv[2:]:
+        return 0 if _clean_up(store) else 1
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        named = capture(
-            SparingStore(Path(store)),
-            name_of_capture(node),
-            memory=Path(f"/proc/self/fd/{memory}/hashes"),
-            say=lambda line: print("xos:", line.replace("this machine's software", f"the software of node {node}"), flush=True),
-        )
+        print(_capture(store, *sys.argv[2:]))
     except KeyboardInterrupt:  # no job needs the capture any more
-        Store(Path(store)).collect(keeps_leftovers=False)
-        return 1
+        print("it was broken off", flush=True)
     except XosError as error:
-        print(error.message.removeprefix("cannot store this machine's software in "))
-        return 1
-    print(named.digest)
-    return 0
+        print(error.message.removeprefix("cannot store this machine's software in "), flush=True)
+    else:
+        return 0
+    _clean_up(store)
+    return 1
 
 
 if __name__ == "__main__":

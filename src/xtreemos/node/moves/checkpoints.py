@@ -28,7 +28,7 @@ from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import CannotRestore, NeverRestored
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import expiry, progress, shelf, software, threads, volume
-from xtreemos.node.moves.captures import AGAIN_S, FOR_CHECKPOINTS_S, NotCaptured, Tell
+from xtreemos.node.moves.captures import AGAIN_S, NotCaptured, Tell
 from xtreemos.node.moves.model import CannotMove, Image
 from xtreemos.node.moves.saving import Saver
 from xtreemos.node.moves.shelf import Label, NoCheckpoint, Shelf
@@ -150,9 +150,8 @@ class Checkpoints:
 
     async def begin_capture(self, running: Running) -> None:
         """Have this node's software stored for a job's later checkpoints, if they need that. The user is told of a first capture."""
-        captures = self._saver.captures
-        if await self._needs_capture(running) and captures.begin(running, FOR_CHECKPOINTS_S) and not captures.stored(running).digest:
-            self._jobs.say(running, captures.announcement(running))
+        if await self._needs_capture(running):
+            self._saver.captures.keep_current(running)
 
     async def wait_captured(self, running: Running, tell: Tell, *, drop: bool) -> None:
         """Wait until this node's software is stored, if a job's checkpoints need that and it can be done."""

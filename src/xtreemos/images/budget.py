@@ -1,0 +1,52 @@
+"""Limits the space that a capture takes in its volume, so that other users of the same disks can still write."""
+
+from __future__ import annotations
+
+import errno
+import math
+import shutil
+from typing import Final
+
+from xtreemos.images.store import Store
+
+RESERVE_BYTES: Final = 1 << 30
+
+
+def usable_bytes(free_bytes: int, *, is_automatic: bool) -> int:
+    """Return how much of a volume's free space a capture may take. Pure.
+
+    A capture that no user has asked for leaves much more. The free space is a sum of delayed reports, and includes the last
+    64 MiB of each object server, which take no new files.
+    """
+    return max(free_bytes // 4, (free_bytes - RESERVE_BYTES) * 3 // 4) if is_automatic else free_bytes * 9 // 10
+
+
+class Budget:
+    """The space of one capture. A laptop cannot see the free space, so its capture has no limit."""
+
+    def __init__(self, store: Store, *, is_automatic: bool) -> None:
+        self._store = store
+        self._usable_bytes = self._reserve_bytes = 0
+        self._left_bytes = math.inf
+        if not store.is_far and (disk := shutil.disk_usage(store.folder)).total:  # else its server has not heard of any disk yet
+            self._left_bytes = self._usable_bytes = usable_bytes(disk.free, is_automatic=is_automatic)
+            self._reserve_bytes = disk.free - self._usable_bytes
+
+    def allows(self, size_bytes: int) -> bool:
+        """Tell whether so many more bytes fit. Other programs may have used the space meanwhile."""
+        if self._reserve_bytes and size_bytes > max(0, shutil.disk_usage(self._store.folder).free - self._reserve_bytes):
+            return False
+        return size_bytes <= self._left_bytes
+
+    def check(self, size_bytes: int) -> None:
+        """Raise ENOSPC unless so many more bytes fit."""
+        if not self.allows(size_bytes):
+            raise OSError(
+                errno.ENOSPC, f"it needs more than the {self._usable_bytes >> 20} MiB that the quota and the disks can spare"
+            )
+
+    def put_pack(self, key: bytes, data: bytes) -> None:
+        """Store a pack if it fits."""
+        self.check(len(data))
+        self._left_bytes -= len(data)
+        self._store.put_pack(key, data)
