@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from kits.grid import until
+from kits.grid import ROOT, until
 from kits.moves import rebuilt, run
 
 COUNTER = r"""
@@ -264,6 +264,20 @@ def test_a_migrated_or_restored_job_has_exactly_its_own_tmp_and_leaves_that_of_o
     assert run(grid, script).splitlines() == ["new", "new A more", "new A more", "old", "B"]
     copies = "find /var/lib/xtreemos/node/scratch/*/private -mindepth 1 -maxdepth 1"
     until(lambda: grid.out(copies, user=None) == "", "the private copies are deleted")
+
+
+@pytest.mark.integrity
+def test_files_in_tmp_and_in_memory_arrive_with_their_times_attributes_links_holes_and_modes(grid):
+    script = r"""
+        cat >odd.py; t=/tmp/${PWD##*/}; show="python3 odd.py show $t /dev/shm/odd; ls -Ub $t"
+        trap 'xos run -n --node n2 -- sh -c "chmod -R u+rwX $t; rm -r $t"' EXIT
+        xos sub --node n2 -- sh -ec "trap 'echo failed >job' EXIT; python3 odd.py make $t /dev/shm/odd; ($show) >before
+            echo \$XOS_JOB >job; until [ -e go ]; do sleep 0.05; done; $show" >/dev/null
+        job=$(job_of); saved=$(xos checkpoint $job); xos migrate $job n1 >&2; touch go
+        xos wait $job; xos logs $job | diff before - >&2
+        again=$(xos restart --node n1 $saved); xos wait $again; xos logs $again | diff before - >&2; cat before
+    """
+    assert run(grid, script, stdin=(ROOT / "tests/kits/oddfiles.py").read_bytes()).count("'secret' 0o100000 2") == 2
 
 
 def test_a_full_volume_refuses_a_checkpoint_by_its_sizes_and_fails_no_write_of_the_job(grid):

@@ -43,6 +43,20 @@ until [ -e begun ]; do sleep 0.1; done
 xos migrate $job $2 >&2 && touch moved && xos wait $job && xos logs -f $job
 """
 """The job must see no other job's control group afterwards. A release's `wait` can return before its manager knows the end."""
+MOVE_TMP = """
+t=/tmp/moved; rm -f begun moved
+job=$(xos sub -n --node n3 -- sh -c "echo own >$t; touch -d @1.5 $t; touch begun; until [ -e moved ]; do sleep 0.1; done
+    hostname; cat $t; stat -c %.1Y $t")
+until [ -e begun ]; do sleep 0.1; done
+xos run -n --node n2 -- sh -c "echo other >$t"
+xos migrate $job n2 2>&1 | grep -o "cannot keep the job's $t"
+xos run -n --node n2 -- sh -c "cat $t; rm $t"
+xos run -n --node n3 -- setfattr -n user.note $t
+xos migrate $job n2 2>&1 | grep -o "would lose the extended attributes"
+xos run -n --node n3 -- setfattr -x user.note $t
+xos migrate $job n2 >&2; touch moved; xos wait $job; xos logs -f $job
+"""
+"""The old node n2 takes a job with a file in /tmp only if that file, and every other one, stays as it is."""
 SERVICE = """
 get="curl -sS --max-time 30 at-$1:8080"
 xos services | grep -q at-$1 || xos sub --node $1 --name at-$1 --port 8080 -- python3 server.py >/dev/null
@@ -209,11 +223,10 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     assert json.loads(new.out("xos usage --here --json", user=None, node="n3"))["total"]["core_hours"] > 0
     _check_old_manager(new, release)
     if can(release, Feature.CHECKPOINTS):
-        if can(release, Feature.ORIGINALS):
-            assert old.out(f"set n3 n2\n{MOVE}", node="n2") == "n3\nn2\n"
-        else:
-            stayed = old.sh(f"set n3 n2\n{MOVE}touch moved; xos wait $job; xos logs $job | head -n 2", node="n2")
-            assert (stayed.stdout, b"node n2 runs release 0.2" in stayed.stderr) == (b"n3\nn3\n", True), stayed
+        assert old.out(f"set n3 n2\n{MOVE}", node="n2") == "n3\nn2\n"
+        if not can(release, Feature.EXACT_TMP):
+            refusals = ["cannot keep the job's /tmp/moved", "other", "would lose the extended attributes"]
+            assert old.out(MOVE_TMP, node="n2", timeout_s=120).splitlines() == [*refusals, "n2", "own", "1.5"]
         if not can(release, Feature.NODE_GUARDS):
             _upgrade(new, "n3")  # replaces its jobd, now that the node is idle
         assert old.out(f"set n2 n3\n{MOVE}", node="n2") == "n2\nn3\n"

@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from kits.grid import LABS, own_lab
+from kits.moves import run
 
 pytestmark = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")]
 
@@ -114,6 +115,24 @@ def test_a_dead_file_server_below_the_software_keeps_no_job_from_starting(grid):
 
 def test_the_node_s_state_lies_on_a_small_disk(grid):
     assert grid.out("df --output=size -BM /var/lib/xtreemos | tail -1", user=None).strip() == "512M"
+
+
+def test_a_save_that_exceeds_its_estimate_stops_before_the_disk_is_full(grid):
+    """The estimate misses a memfd that is not mapped."""
+    script = r"""
+        cat >hidden.py <<E
+import os, time
+fd = os.memfd_create("hidden")
+for _ in range(300): os.write(fd, b"x" * 2**20)
+print(os.environ["XOS_JOB"], file=open("job", "w"), flush=True)
+while not os.path.exists("go"): time.sleep(0.05)
+print(os.fstat(fd).st_size >> 20)
+E
+        xos sub --node n1 --files home:rw -- python3 hidden.py >/dev/null; job=$(job_of)
+        xos checkpoint $job 2>&1 || true; touch go; xos wait $job; xos logs $job
+    """
+    said = run(grid, script)
+    assert ("the disk of node n1 cannot spare that" in said, said.splitlines()[-1]) == (True, "300"), said
 
 
 def test_file_data_stops_before_the_metadata_server_s_reserve_so_that_a_full_home_can_be_tidied(grid):

@@ -24,6 +24,9 @@ from xtreemos.foundation.checks import Check, ok
 from xtreemos.foundation.tools import SYSTEM_PATH
 
 BLOCK_BYTES: Final = 4096  # of the device too: direct I/O works on disks whose sectors are that large
+INODE_BYTES: Final = 256  # smaller inodes store whole seconds
+HASH_SEED: Final = "7b1d5c0e-3f62-4a89-9d47-58c2e6a1f034"
+"""All disks list a directory in the same order, so that a job can migrate in the middle of a listing."""
 TRIAL_BYTES: Final = 1 << 20
 FEATURES: Final = (
     "none", "64bit", "dir_index", "dir_nlink", "ext_attr", "extent", "extra_isize", "filetype", "flex_bg", "huge_file", "large_file",
@@ -74,7 +77,8 @@ def _format(image: int, size_bytes: int) -> None:
     draft = portable.memfd_create("disk")
     try:
         os.truncate(draft, size_bytes)
-        words = [program, "-q", "-b", str(BLOCK_BYTES), "-m", "0", "-O", ",".join(FEATURES), "-E", "lazy_itable_init=1,nodiscard"]
+        words = [program, "-q", "-b", str(BLOCK_BYTES), "-m", "0", "-O", ",".join(FEATURES), "-I", str(INODE_BYTES)]
+        words += ["-E", f"lazy_itable_init=1,nodiscard,hash_seed={HASH_SEED}"]
         done = subprocess.run(
             [*words, f"/proc/self/fd/{draft}"], stdin=subprocess.DEVNULL, capture_output=True, check=False, pass_fds=(draft,)
         )

@@ -50,6 +50,7 @@ class Feature(enum.Enum):
     USAGE = Release(0, 3), "counts the resources that jobs use"
     WIDE_PARALLEL = Release(0, 3), "runs parallel jobs of more than 254 parts"
 
+    EXACT_TMP = Release(0, 4), "restores a job with a private /tmp, exact times and extended attributes"
     PATIENT_PARTS = Release(0, 4), "keeps parts, children and jobs with retries while their agent is unreachable"
 
     def __init__(self, since: Release, description: str) -> None:

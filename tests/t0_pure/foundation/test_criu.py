@@ -1,6 +1,9 @@
 """What we read and change in CRIU's images, and what is seen to keep a job where it is."""
 
 import contextlib
+import os
+import subprocess
+import tempfile
 
 import msgspec
 import pytest
@@ -141,3 +144,15 @@ def test_this_version_and_a_released_one_accept_each_others_processor():
 def test_the_register_area_of_this_machine_agrees_with_its_flags():
     here = fitness.this_machine()
     assert (here.xsave_bytes >= 576, bool(here.xsave_mask & 0x4)) == ("xsave" in here.flags, "avx" in here.flags)
+
+
+def test_a_job_is_not_saved_in_the_middle_of_listing_a_directory_in_memory():
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        for number in range(300):
+            os.mkdir(f"{folder}/{number:0200}")
+        fd = os.open(folder, os.O_RDONLY)
+        with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=fd, stderr=fd) as job, os.scandir(fd) as entries:
+            os.close(fd)
+            assert obstacles.obstacle([job.pid]) is None
+            next(entries)
+            assert f"listing {folder}" in obstacles.obstacle([job.pid]).text

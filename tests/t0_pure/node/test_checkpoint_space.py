@@ -9,8 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from xtreemos.node.moves import expiry, space
-from xtreemos.node.moves.capturing import SparingStore
+from xtreemos.foundation.releases import Release
+from xtreemos.images.budget import Budget
+from xtreemos.images.capture import capture
+from xtreemos.images.errors import ImportFailed
+from xtreemos.images.store import Store
+from xtreemos.node.moves import downgrade, expiry, space
 
 MIB = 1 << 20
 
@@ -44,12 +48,52 @@ def test_the_estimate_counts_the_memory_of_each_process():
 
 
 def test_a_capture_stops_before_the_volume_is_full_and_removes_its_packs(tmp_path, monkeypatch):
-    monkeypatch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(free=4 * MIB))
-    store = SparingStore(tmp_path)
-    store.put_pack(bytes(32), bytes(2 * MIB))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(total=12 * MIB, free=12 * MIB))
+    budget = Budget(store := Store(tmp_path), is_automatic=True)
+    budget.put_pack(bytes(32), bytes(2 * MIB))
     with pytest.raises(OSError, match="more than the 3 MiB") as raised, store.importing("mine", lambda: None):
-        store.put_pack(b"1" * 32, bytes(2 * MIB))
+        budget.put_pack(b"1" * 32, bytes(2 * MIB))
     assert (raised.value.errno, os.listdir(tmp_path / "packs")) == (errno.ENOSPC, [])
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch):
+    """The root of a machine with 2 MiB of software. Its store `tmp_path` can spare 1 MiB."""
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(total=4 * MIB, free=4 * MIB))
+    (tmp_path / "root/usr").mkdir(parents=True)
+    (tmp_path / "root/usr/zeros").write_bytes(bytes(2 * MIB))
+    return tmp_path / "root"
+
+
+def test_a_capture_that_cannot_fit_writes_nothing(tmp_path, machine, monkeypatch):
+    monkeypatch.setattr("xtreemos.images.packs.PACK_BYTES", 1)
+    monkeypatch.setattr(Store, "put_pack", lambda *_args: pytest.fail("a pack was written"))
+    for number in range(40):
+        (machine / f"usr/random{number}").write_bytes(os.urandom(MIB // 10))
+    with pytest.raises(ImportFailed, match="more than the 1 MiB"):
+        capture(Store(tmp_path), "mine", root=machine, is_automatic=True)
+
+
+def test_the_packs_of_a_failed_capture_are_removed_but_none_of_an_image_or_a_running_import(tmp_path, machine):
+    capture(store := Store(tmp_path), "mine", root=machine, is_automatic=True)
+    [needed] = os.listdir(tmp_path / "packs")
+    with store.importing("other", lambda: None):
+        store.put_pack(bytes(32), b"left")
+        assert (store.remove_leftovers(), len(os.listdir(tmp_path / "packs"))) == (False, 2)
+    assert (store.remove_leftovers(), os.listdir(tmp_path / "packs")) == (True, [needed])
+
+
+def test_an_old_node_gets_no_job_whose_files_in_memory_it_would_change(tmp_path, monkeypatch):
+    monkeypatch.setattr(space, "places_in_memory", lambda _pid: [str(tmp_path)])
+    for name, mtime_s in (("out", 1.25), ("in", 1.5)):
+        (tmp_path / name).touch()
+        os.utime(tmp_path / name, (0, mtime_s))
+    with pytest.raises(downgrade.TargetTooOld, match="modification time"):
+        downgrade.adapt(tmp_path, [os.getpid()], Release(0, 2))
+    downgrade.adapt(tmp_path, [os.getpid()], Release(0, 3))
+    os.setxattr(tmp_path / "in", "user.note", b"")
+    with pytest.raises(downgrade.TargetTooOld, match="extended attributes"):
+        downgrade.adapt(tmp_path, [os.getpid()], Release(0, 3))
 
 
 def test_only_marked_files_expire_and_only_after_a_notice_that_a_use_withdraws(tmp_path):

@@ -10,7 +10,6 @@ import contextlib
 import json
 import os
 import re
-import shutil
 import sys
 import time
 from collections.abc import Mapping
@@ -71,16 +70,13 @@ def find_programs() -> Programs:
 
 
 def with_libraries(programs: Programs) -> Programs:
-    """Return the programs with this machine's loader, libraries, tar and gzip: an image may have other ones, or none. Raises ToolMissing."""
+    """Return the programs with this machine's loader and libraries: an image may have other ones, or none. Raises ToolMissing."""
     found = re.search(r"/\S*/ld-[^/\s]*\.so[.\d]*", Path("/proc/self/maps").read_text())
-    unpackers = {name: Path(path) for name in ("tar", "gzip") if (path := shutil.which(name, path=tools.SYSTEM_PATH))}
-    if found is None or len(unpackers) < 2:
-        raise tools.ToolMissing(
-            "restoring a job in an image needs tar, gzip and a dynamically linked Python", tools.remedy("tar gzip")
-        )
+    if found is None:
+        raise tools.ToolMissing("restoring a job in an image needs a dynamically linked Python")
     loader, here = Path(found[0]), RESTORE_FOLDER
     words = (f"{here}/lib/{loader.name}", "--library-path", f"{here}/python/lib:{here}/lib")
-    return replace(programs, mounts={**programs.mounts, "lib": loader.parent, **unpackers}, loader=words)
+    return replace(programs, mounts={**programs.mounts, "lib": loader.parent}, loader=words)
 
 
 def restore_config(
@@ -109,14 +105,14 @@ def restore_config(
     } | ({"RESTORE_FOREGROUND": str(saved.foreground)} if process["terminal"] else {})
     if programs.loader:  # these programs have a capability, so they get no plug-in, program or locale of the image
         criu.append(f"--libdir={here}/modules")
-        env |= {inside.LOADER: " ".join((*programs.loader, here)), "PATH": f"{here}/modules", "LC_ALL": "C"}
+        env |= {"PATH": f"{here}/modules", "LC_ALL": "C"}
     mounts = [
         sandbox.mount("tmpfs", here, "nosuid", "nodev", "mode=755", "size=1m"),
         sandbox.mount("tmpfs", work, "nosuid", "nodev", "noexec", "mode=700", "size=256m", f"uid={process['user']['uid']}"),
         *(sandbox.bind(str(source), f"{here}/{name}") for name, source in {"images": folder, **programs.mounts}.items()),
     ]
     offsets = {name: dict(zip(("secs", "nanosecs"), divmod(value, 10**9), strict=True)) for name, value in offsets_ns.items()}
-    first = [f"{here}/{programs.python}", "-SP", "-m", inside.__name__, f"{here}/images", work, f"{events}/{RESTORE_LOG}"]
+    first = [f"{here}/{programs.python}", "-SP", "-Xutf8", "-m", inside.__name__, f"{here}/images", work, f"{events}/{RESTORE_LOG}"]
     return {
         **config,
         "process": {

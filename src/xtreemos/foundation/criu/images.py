@@ -72,6 +72,21 @@ def files(image: bytes, deleted: Collection[int] = (), rename: Callable[[int, by
     )
 
 
+def moved_to(image: bytes, ids: Collection[int], place: bytes, mountpoints: bytes) -> bytes:
+    """Return `files.img` with the files of these ids at the top of the saved mount at `place`."""
+    mount = next((wire.integer(one, 2) for one in wire.messages(mountpoints) if wire.string(one, 7) == place), None)
+    if mount is None:
+        raise BadImage(f"the saved job has no mount at {place.decode()}")
+
+    def moved(fields: list[Field]) -> list[Field]:
+        if wire.integer(fields, 1) not in ids:
+            return fields
+        name = b"%b/.xos-%b" % (place, wire.string(fields, _NAME).rpartition(b"/")[2])
+        return [*_without(_NAME, 7)(fields), (_NAME, SIZED, name), (7, VARINT, 2 * mount)]  # the mount's id is a sint32
+
+    return wire.rewrite(image, wire.below((3,), moved))
+
+
 def deleted_files(remaps: bytes) -> set[int]:
     """Return the ids of the files whose content is in the images, out of `remap-fpath.img`."""
     return {wire.integer(one, 1) or 0 for one in wire.messages(remaps) if wire.integer(one, 3) == _GHOST}

@@ -11,14 +11,14 @@ from __future__ import annotations
 import os
 import resource
 import sys
+import zlib
 
 from xtreemos.errors import XosError
 from xtreemos.foundation.criu import images, originals
 from xtreemos.foundation.criu.wire import BadImage
 
 STDERR_FD = 9
-LOADER = "RESTORE_LOADER"
-"""In an image, this variable has the command of the node's loader, and then the directory of the node's tar and gzip."""
+EMPTY_ARCHIVE_BYTES = 3 * 512  # a pax header, its data, and the header of the top directory
 UNSIGNED = (1 << 64) - 1
 
 
@@ -79,21 +79,25 @@ def changed_images(folder: str, names: list[str], work: str) -> dict[str, bytes]
     return changed | ({"seccomp.img": filters.image()} if "seccomp.img" in names else {})
 
 
+def _is_empty(archive: str) -> bool:
+    with open(archive, "rb") as file:
+        head = zlib.decompressobj(wbits=31).decompress(file.read(4096), EMPTY_ARCHIVE_BYTES + 512)
+    return head.startswith(b"./PaxHeaders") and head[EMPTY_ARCHIVE_BYTES:] == bytes(512)
+
+
 def unpack(archive: str, place: str) -> None:
-    """Unpack the content of a file system in memory. Mount points exist already, and stay root's."""
-    node = os.environ.get(LOADER)
-    arguments = [
-        *(f"{node}/tar".split() if node else ["tar"]),
-        "--extract",
-        f"--use-compress-program={node}/gzip" if node else "--gzip",
-        "--numeric-owner",  # a look-up of names would load the NSS modules of a software image
-        "--preserve-permissions",
-        "--skip-old-files",
-        f"--file={archive}",
-        f"--directory={place}",
-    ]
-    if os.waitpid(os.posix_spawnp(arguments[0], arguments, {"PATH": os.environ["PATH"]}), 0)[1]:
-        raise BadImage(f"the job's files in {place} cannot be unpacked")
+    """Unpack the content of a file system in memory. Most are empty, and then the slow imports do not lengthen the pause."""
+    if _is_empty(archive):
+        return
+    import tarfile
+
+    from xtreemos.foundation.criu import archives
+
+    try:
+        with tarfile.open(archive, "r:gz") as opened:
+            archives.extract(opened, place)
+    except (OSError, EOFError, tarfile.TarError) as error:
+        raise BadImage(f"the job's files in {place} cannot be unpacked: {error}") from error
 
 
 def lay_out(folder: str, work: str) -> None:
@@ -120,7 +124,7 @@ def main() -> int:
     try:
         lay_out(folder, work)
         os.execve(criu[0], criu, {**os.environ, "LD_PRELOAD": os.environ["RESTORE_PRELOAD"], "LD_LIBRARY_PATH": ""})  # noqa: S606
-    except (XosError, OSError, ValueError) as error:
+    except (XosError, OSError, ValueError, zlib.error) as error:
         print(f"Error (images): {error}", file=sys.stderr)
     return 1
 

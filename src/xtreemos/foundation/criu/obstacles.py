@@ -1,6 +1,6 @@
 """What keeps a job's processes from going on elsewhere, by a look at /proc: CRIU has no dry run, and of some things it would say nothing until it is too late.
 
-No file system is asked, so a server that is away holds nothing up. Processes may come and go meanwhile.
+No file system but tmpfs is asked, so a server that is away holds nothing up. Processes may come and go meanwhile.
 """
 
 from __future__ import annotations
@@ -9,17 +9,22 @@ import contextlib
 import ipaddress
 import os
 import re
+import stat
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
+from xtreemos.foundation.criu.images import WRITABLE
+from xtreemos.foundation.mountinfo import mount_rows
 from xtreemos.foundation.tcptable import sockets_in
 
 GPU = re.compile(r"/dev/(nvidia|dri/|kfd|accel/)")
 SOCKET = re.compile(r"socket:\[(\d+)\]")
 TCP_OPEN = frozenset({"01", "02", "04", "05", "08"})  # established, connecting, and closed by one side only
 UNIX_CONNECTED = "03"
+ONE_READ_BYTES = 100 * 20  # the C library reads at least 100 entries at once, and tmpfs counts 20 bytes for each
+LISTING_ENDS = (0, 2**31 - 1)
 
 
 class Kind(Enum):
@@ -64,6 +69,9 @@ def obstacle(pids: Sequence[int], *, drop_connections: bool = False, inside: tup
         return Obstacle(Kind.GPU, "holds a GPU")
     if any(re.search(r"^TracerPid:\s*[1-9]", _text(f"/proc/{pid}/status"), re.MULTILINE) for pid in pids):
         return Obstacle(Kind.TRACER, "is being traced")
+    temporary = {name for name in names if os.fsencode(name).startswith(WRITABLE)}
+    if temporary and (listed := next((name for pid in pids for name in _half_listed(pid, temporary)), None)):
+        return Obstacle(Kind.OTHER, f"is in the middle of listing {listed}, which is in memory")
     sockets = {found[1] for name in names if (found := SOCKET.fullmatch(name))}
     if not sockets:
         return None
@@ -72,6 +80,20 @@ def obstacle(pids: Sequence[int], *, drop_connections: bool = False, inside: tup
     peers = [(Kind.TCP, end) for end in far if not end.startswith(inside)]
     peers += [(Kind.UNIX, path) for path in served_outside(_text(f"{net}/unix"), sockets)]
     return next((Obstacle(kind, f"talks to {peer}", peer) for kind, peer in peers), None)
+
+
+def _half_listed(pid: int, names: set[str]) -> Iterator[str]:
+    """Yield those names that are directories in memory which a process has read in part. A restore changes their order."""
+    in_memory = {row.id for row in mount_rows(_text(f"/proc/{pid}/mountinfo")) if row.kind == "tmpfs"}
+    for link in _entries(f"/proc/{pid}/fd"):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            if (name := os.readlink(link)) not in names:
+                continue
+            info = dict(re.findall(r"(pos|mnt_id):\s*(\d+)", _text(link.replace("/fd/", "/fdinfo/"))))
+            if info.get("mnt_id") in in_memory and int(info.get("pos", 0)) not in LISTING_ENDS:
+                status = os.stat(link)
+                if stat.S_ISDIR(status.st_mode) and status.st_size > ONE_READ_BYTES:
+                    yield name
 
 
 def far_ends(table: str, sockets: set[str]) -> Iterator[str]:

@@ -48,6 +48,12 @@ def _read_head(kept: io.BufferedReader) -> list[Field]:
     return wire.decode(kept.read(min(length, HEAD_BYTES_MAX)))
 
 
+def path_of(original: str) -> bytes:
+    """Return the path of an original's file. Raises BadImage, OSError."""
+    with open(original, "rb") as kept:
+        return wire.string(_read_head(kept), _PATH)
+
+
 def is_saved_build(original: str, files: bytes) -> bool:
     """Tell whether an original has the build ID that `files.img` names for its path. Raises BadImage, OSError."""
     with open(original, "rb") as kept:

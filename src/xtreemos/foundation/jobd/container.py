@@ -76,8 +76,11 @@ class Runtime:
         crun = [*self.crun.words, "--root", str(self.state_dir), "--log", log, "--cgroup-manager", "cgroupfs"]
         return [str(self.init), "--launch", "--program", str(PROGRAM_FD), *launch, "--", *crun, *command, request.container]
 
-    def save_env(self, request: StartRequest, pid: int) -> dict[str, str]:
-        """Return the environment in which crun saves the container of `request`, whose init is `pid`."""
+    def save_env(self, request: StartRequest, pid: int, reserve_bytes: int) -> dict[str, str]:
+        """Return the environment in which crun saves the container of `request`, whose init is `pid`.
+
+        The save fails rather than leave less than `reserve_bytes` free on the disk.
+        """
         config = job_folder(request) / "criu.conf"
         config.write_bytes(b"ghost-limit %d\n" % GHOST_BYTES_MAX + external_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes()))
         return {
@@ -85,6 +88,9 @@ class Runtime:
             "LD_PRELOAD": str(self.init.with_name(PRELOAD)),
             "CRIU_CONFIG_FILE": str(config),
             "CRIU_JOB_ROOT": f"/proc/{pid}/root",
+            "CRIU_DISK_RESERVE": f"{config.stat().st_dev} {reserve_bytes}",
+            # CRIU archives file systems in memory with tar, whose default format has whole seconds and no attributes.
+            "TAR_OPTIONS": "--format=posix --xattrs --sparse-version=0.1 --atime-preserve=system",
         }
 
     def spawn(self, argv: list[str], fds: Sequence[int], env: dict[str, str] | None = None, *, is_new: bool = False) -> int:

@@ -35,6 +35,8 @@ class Wanted(msgspec.Struct, frozen=True):
     job: str
     images: str
     uid: int
+    reserve_bytes: int = 0
+    """The space that must stay free on the disk of the images."""
 
 
 class Hold:
@@ -86,7 +88,8 @@ class Hold:
             saved = self._job.saved()
             Path(images, SAVED_NAME).write_bytes(msgspec.msgpack.encode(saved))
             argv = self._runtime.save_argv(request, images, self._wanted.uid, self._job.pid or 0)
-            child = self._runtime.spawn(argv, [said, says, says], self._runtime.save_env(request, self._job.pid or 0))
+            env = self._runtime.save_env(request, self._job.pid or 0, self._wanted.reserve_bytes)
+            child = self._runtime.spawn(argv, [said, says, says], env)
         except (OSError, XosError) as error:
             os.close(said)
             self._fail(str(error))

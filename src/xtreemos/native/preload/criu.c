@@ -6,6 +6,9 @@
  * Files of the grid. When another machine changes a folder, the kernel forgets its names, and /proc calls what is open in it "(deleted)". With
  * CRIU_JOB_ROOT set to the job's root, CRIU is told the plain name if that still leads to the same file.
  *
+ * Disk space. With CRIU_DISK_RESERVE set to "DEVICE BYTES", a write fails with ENOSPC if it would leave less free on that device. CRIU then
+ * releases the job in order, which it could not do if it were killed. The gzip that CRIU starts inherits this library.
+ *
  * Machines that withhold CAP_SYS_RESOURCE, even from root (some virtual machines and containers). There the kernel does not tell the limits of another
  * user's process by prlimit64; the same numbers stand in /proc/PID/limits. And CRIU cannot raise its own limit of open files to fs.nr_open, so it is told
  * that fs.nr_open is the limit which it has.
@@ -24,8 +27,10 @@
 #include <sys/ioctl.h>
 #include <sys/mman.h>
 #include <sys/resource.h>
+#include <sys/sendfile.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
+#include <sys/statfs.h>
 #include <sys/syscall.h>
 #include <sys/sysmacros.h>
 #include <unistd.h>
@@ -93,6 +98,38 @@ static int own_nr_open(void)
     int fd = getrlimit(RLIMIT_NOFILE, &own) ? -1 : memfd_create("nr_open", MFD_CLOEXEC);
     if (fd >= 0 && dprintf(fd, "%llu\n", (unsigned long long)own.rlim_max) > 0) lseek(fd, 0, SEEK_SET);
     return fd;
+}
+
+/* ---- disk space ---- */
+
+enum { UNCHECKED_BYTES = 1024 }; /* the lines of the log must still be written */
+
+static int has_space(int fd, size_t length)
+{
+    const char *setting = length > UNCHECKED_BYTES ? getenv("CRIU_DISK_RESERVE") : NULL;
+    unsigned long long device, reserve;
+    struct stat status;
+    struct statfs disk;
+    if (!setting || sscanf(setting, "%llu %llu", &device, &reserve) != 2) return 1;
+    if (fstat(fd, &status) || !S_ISREG(status.st_mode) || status.st_dev != device || fstatfs(fd, &disk)) return 1;
+    if (disk.f_bavail * disk.f_frsize >= reserve + length) return 1;
+    errno = ENOSPC;
+    return 0;
+}
+
+ssize_t write(int fd, const void *data, size_t length)
+{
+    return has_space(fd, length) ? syscall(SYS_write, fd, data, length) : -1;
+}
+
+ssize_t splice(int from, off64_t *from_offset, int fd, off64_t *offset, size_t length, unsigned flags)
+{
+    return has_space(fd, length) ? syscall(SYS_splice, from, from_offset, fd, offset, length, flags) : -1;
+}
+
+ssize_t sendfile64(int fd, int from, off64_t *from_offset, size_t length)
+{
+    return has_space(fd, length) ? syscall(SYS_sendfile, fd, from, from_offset, length) : -1;
 }
 
 /* ---- the terminal ---- */

@@ -162,6 +162,7 @@ class Arriving:
     async def _receive(self, running: Running, call: ServerCall) -> Image:
         said = (await _next_frame(call, SAVING_S_MAX)).body
         image = read_image(said if isinstance(said, bytes) else b"")
+        self._saver.book_restore(running, image.size_bytes, image.memory_bytes)  # the estimate may have been too low
         unpacker = await threads.locally(members.Unpacker, self._saver.folder(running), image)
         left = image.size_bytes
         while left > 0:

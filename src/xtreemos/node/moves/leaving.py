@@ -30,7 +30,7 @@ from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.images import model as images
 from xtreemos.node.files.placed import files_at
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves import fingerprint, members, originals, threads, trust
+from xtreemos.node.moves import downgrade, fingerprint, members, originals, threads, trust
 from xtreemos.node.moves.arriving import WAITS_S
 from xtreemos.node.moves.captures import AGAIN_S, NotCaptured, Tell
 from xtreemos.node.moves.model import Image, NotMoved, OtherSoftware, Software
@@ -45,7 +45,6 @@ TRIES_MAX = 3  # nodes for which a job stands still
 FOLLOW_S = 10.0
 DROP_AGAIN_S = 5.0
 COMPARE_AGAIN_S = 60.0
-TOO_OLD = "runs release 0.2, which cannot restore the jobs of this release"
 
 
 class Quiet(Protocol):
@@ -151,7 +150,7 @@ class Leaving:
                         about = await self._saver.measured(running, spec, is_checkpoint=False)
                         about = replace(about, software=software or about.software)
                         return await self._move_to(pool, one, running, about, captures=captures)
-                except (RemoteError, Unreachable, NotAttested) as error:
+                except (RemoteError, Unreachable, NotAttested, downgrade.TargetTooOld) as error:
                     refusals.append((one, error))
             why = "; ".join(_naming(one, error) for one, error in refusals)
             raise NotMoved(why, refusals[-1][1].hint if node else "", refusals=[error for _node, error in refusals])
@@ -160,8 +159,6 @@ class Leaving:
         request, found = Request.of(spec), await self.others(pool, spec.where, Need.of(Request.of(spec)))
         reasons = {one.node: f"it {refusal.reason}" for one in found if (refusal := fits(request, one.state())) is not None}
         for one in found:
-            if _is_too_old(one):
-                reasons[one.node] = f"it {TOO_OLD}"
             if not one.free:  # it may be paused, and a lent slot is no reason to move there
                 reasons.setdefault(one.node, "it has no free job slot")
         if len(reasons) == len(found):
@@ -180,11 +177,9 @@ class Leaving:
         call = await pool.open(node, "move.take", {**copy, **shown, "captures": captures, "image": msgspec.msgpack.encode(about)})
         try:
             ready = (await call.receive()).body  # it would take it, and the sandbox is ready
-            is_numbered = isinstance(ready, dict) and releases.FACT in ready
-            if not is_numbered and any(map(_is_too_old, await pool.ask(f"node=='{node}'", 1, GATHER_S))):
-                raise NotMoved(f"node {node} {TOO_OLD}", "upgrade that node")
+            release = await _release_of(pool, node, ready)
             began_s = time.monotonic()
-            async with self._saver.held(running, about) as held:
+            async with self._saver.held(running, about, release) as held:
                 await _send(call, self._saver.folder(running), held.image)
                 to = MovedTo(node, str((await call.result())["store"]), str(copy["arrives"]))
                 self._check_followed(running)
@@ -247,13 +242,16 @@ class Leaving:
                 return
 
 
-def _is_too_old(node: Candidate) -> bool:
-    """Tell whether a node would need the job's init to be the same build as its own (see `builds`)."""
-    return node.release is not None and not releases.can(node.release, releases.Feature.ORIGINALS)
+async def _release_of(pool: NodePool, node: str, ready: object) -> releases.Release:
+    """Return the release of a node that has answered `move.take` with `ready`. Releases 0.2 and 0.3 name none there."""
+    if isinstance(ready, dict) and (named := releases.parse(ready.get(releases.FACT))):
+        return named
+    return next((one.release for one in await pool.ask(f"node=='{node}'", 1, GATHER_S) if one.release), downgrade.OLDEST)
 
 
 def _naming(node: str, error: XosError) -> str:
-    return error.message if f"node {node}" in error.message else f"node {node}: {error.message}"
+    message = downgrade.explain(error.message)
+    return message if f"node {node}" in message else f"node {node}: {message}"
 
 
 async def _send(call: ClientCall, folder: Path, image: Image) -> None:

@@ -14,6 +14,7 @@ from typing import BinaryIO, Final, NamedTuple
 
 from xtreemos.foundation.criu import originals
 from xtreemos.foundation.namelists import first_names
+from xtreemos.node.moves import space
 from xtreemos.node.moves.opened import MAPPED, opened_by
 from xtreemos.node.moves.volume import Whose, acting_as
 
@@ -42,10 +43,10 @@ class Candidate(NamedTuple):
     is_mapped: bool
 
 
-def choose(candidates: Iterable[Candidate]) -> list[Candidate]:
+def choose(candidates: Iterable[Candidate], spare_bytes: int = BYTES_MAX) -> list[Candidate]:
     """Return the files to copy: the user's own before the system's, programs before scripts, and small ones first. Pure."""
     chosen: dict[str, Candidate] = {}
-    left = BYTES_MAX
+    left = min(BYTES_MAX, spare_bytes)
     for one in sorted(candidates, key=lambda one: (one.path.startswith(SYSTEM), not one.is_mapped, one.size_bytes)):
         if one.path not in chosen and one.size_bytes <= (left if one.is_mapped else min(left, READ_BYTES_MAX)):
             chosen[one.path] = one
@@ -55,7 +56,7 @@ def choose(candidates: Iterable[Candidate]) -> list[Candidate]:
 
 def add(folder: Path, whose: Whose, pids: Sequence[int]) -> None:
     """Put the originals of frozen processes into the folder of their image. A file that the user cannot read is left out. Blocks."""
-    for number, one in enumerate(choose(_candidates(whose, pids))):
+    for number, one in enumerate(choose(_candidates(whose, pids), space.free_on(folder, is_saving=True) // 2)):
         target = folder / f"{originals.PREFIX}{number}.img"
         try:
             with acting_as(whose):

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import errno
 import json
 import os
 import shutil
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -24,7 +25,7 @@ from xtreemos.aem.keep import GONE_MEANWHILE
 from xtreemos.aem.roster import Roster, Unsettled
 from xtreemos.errors import RemoteError, TryLater, XosError
 from xtreemos.fabric import rpc
-from xtreemos.foundation import filescope, jobranges, netsockets, portable
+from xtreemos.foundation import filescope, jobranges, netsockets, portable, releases, tools
 from xtreemos.foundation.criu import bundle, fitness, obstacles
 from xtreemos.foundation.criu.obstacles import Kind, Obstacle
 from xtreemos.foundation.jobd.model import RESTORE_LOG, NotSaved, Restore, StartFailed
@@ -33,7 +34,7 @@ from xtreemos.node.jobs import notices, privatetmp, scratch
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.jobs.running import IMAGE_FILE, Running
-from xtreemos.node.moves import builds, originals, progress, software, space, threads, tmpfiles
+from xtreemos.node.moves import builds, downgrade, originals, progress, software, space, threads, tmpfiles
 from xtreemos.node.moves.captures import Captures
 from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import CannotMove, Image
@@ -48,6 +49,7 @@ COMPANIONS = (notices.FILE, progress.FILE)
 """Files of an attempt's folder that go with the job."""
 WAITING_MAX = 2  # requests for one job: a periodic checkpoint, and one of its user
 DELIVERY_S = 15.0
+NO_SPACE = os.strerror(errno.ENOSPC)
 LOOKED_AT_MAX = 256  # jobs of one listing: each look takes about a millisecond
 
 
@@ -318,8 +320,10 @@ class Saver:
         return frozenset(f"{mount['type']} {mount['destination']}" for mount in config["mounts"] if mount["type"] != "cgroup")
 
     @contextlib.asynccontextmanager
-    async def held(self, running: Running, about: Image) -> AsyncIterator[Held]:
+    async def held(self, running: Running, about: Image, target: releases.Release = releases.CURRENT) -> AsyncIterator[Held]:
         """Save a job, in its `turn`. It stands still until the block ends, and goes on then unless it has left.
+
+        `target` is the release of the node that will restore the job.
 
         Raises:
             CannotMove, or what jobd and the grid's files say: it goes on.
@@ -327,45 +331,65 @@ class Saver:
         folder = self.folder(running)
         await threads.locally(shutil.rmtree, folder, ignore_errors=True)  # of a daemon that died
         folder.mkdir(mode=0o700)
-        async with self._cut_off(running), self._held(running, replace(about, roster=self.roster(running)), folder) as held:
+        async with self._cut_off(running), self._held(running, replace(about, roster=self.roster(running)), target) as held:
             yield held
 
     @contextlib.asynccontextmanager
-    async def _held(self, running: Running, about: Image, folder: Path) -> AsyncIterator[Held]:
+    async def _held(self, running: Running, about: Image, target: releases.Release) -> AsyncIterator[Held]:
+        folder = self.folder(running)
+        reserve_bytes = space.reserve_on(folder)
         peer, began_s = await rpc.connect_unix(self.jobs.paths.jobd_socket), time.monotonic()
         try:
-            call = peer.open("hold", {"job": running.key, "images": str(folder), "uid": about.uid})
+            call = peer.open("hold", {"job": running.key, "images": str(folder), "uid": about.uid, "reserve_bytes": reserve_bytes})
             try:
                 stdin = int((await call.receive()).body["stdin"])
             except RemoteError as error:
                 if error.code != NotSaved.code:
                     raise
+                if NO_SPACE in error.message:
+                    raise space.overrun(about.expected_bytes, self.jobs.node) from error
                 await self.check(running, drop=about.spec.drop_connections)  # our words are plainer than CRIU's
                 raise NotSaved(error.message) from error
             await self.check(running, drop=about.spec.drop_connections)
             await self.check_no_loss(running, wait_s=DELIVERY_S)
             pids = self.pids(running)
             locks = await self._locks.lend(self.whose_job(running), pids, folder)
-            members = await threads.for_user(about.uid, self._add_files, running, about.uid, pids)
+            await threads.for_user(about.uid, self._add_tmp, running, about, pids, reserve_bytes=reserve_bytes, target=target)
+            members = await threads.for_user(about.uid, self._add_files, running, about.uid, pids, target)
             yield Held(running, replace(about, members=members, locks=locks, moment=self.moment_of(running)), pids, stdin, call)
         finally:
             peer.close()
             self._paused_s = {key: paused_s for key, paused_s in self._paused_s.items() if key in self.jobs.live}
             self._paused_s[running.key] = self.take_pause_s(running) + time.monotonic() - began_s
 
-    def _add_files(self, running: Running, uid: int, pids: Sequence[int]) -> tuple[tuple[str, int], ...]:
-        """Put the job's /tmp, its init, and the output of a detached one, beside CRIU's images; return all members."""
-        folder, disk = self.folder(running), self._tmp_of(running, uid)
-        if any((disk / name).is_dir() and any((disk / name).iterdir()) for name in tmpfiles.PLACES):
-            with (folder / TMP_NAME).open("wb") as archive:
-                if why := _copy_tmp("pack", disk, uid, pids, running.started_at, stdout=archive.fileno()):
-                    raise CannotMove(why)
+    def _add_tmp(self, running: Running, about: Image, pids: Sequence[int], *, reserve_bytes: int, target: releases.Release) -> None:
+        """Put the job's /tmp beside CRIU's images, unless it is empty or in memory."""
+        disk = self._tmp_of(running, about.uid)
+        if not any((disk / name).is_dir() and any((disk / name).iterdir()) for name in tmpfiles.PLACES):
+            return
+        arguments = {
+            "since_at": running.started_at if disk == scratch.disk_of(self.jobs.paths, about.uid) else 0.0,
+            "open_files": sorted(obstacles.open_files(pids)),
+            "reserve_bytes": reserve_bytes,
+            "is_merged": not releases.can(target, releases.Feature.EXACT_TMP),
+        }
+        with (self.folder(running) / TMP_NAME).open("wb") as archive:
+            why = _copy_tmp("pack", disk, about.uid, arguments, stdout=archive.fileno())
+        if NO_SPACE in why:
+            raise space.overrun(about.expected_bytes, self.jobs.node)
+        if why:
+            raise downgrade.TargetTooOld(why) if why.startswith(tmpfiles.LOSES) else CannotMove(why)
+
+    def _add_files(self, running: Running, uid: int, pids: Sequence[int], target: releases.Release) -> tuple[tuple[str, int], ...]:
+        """Put the job's init, and the output of a detached job, beside CRIU's images; return all members."""
+        folder = self.folder(running)
         for name in SPOOL_NAMES.values() if running.detached else ():
             os.link(folder.parent / "spool" / name, folder / name)
         for name in COMPANIONS:
             with contextlib.suppress(FileNotFoundError):
                 os.link(folder.parent / name, folder / name)
         builds.add(folder, uid, pids)
+        downgrade.adapt(folder, pids, target)
         return _members(folder)
 
     async def with_originals(self, held: Held) -> Image:
@@ -454,7 +478,7 @@ class Saver:
         if size_bytes > max(disk.free // 2, disk.free - disk.total // 10):  # the user's other jobs need the rest
             raise CannotRestore(f"the job has {size_bytes >> 20} MiB in /tmp, and your /tmp there has only {disk.free >> 20} MiB free")
         with packed.open("rb") as archive:
-            if why := _copy_tmp("unpack", top, uid, (), stdin=archive.fileno()):
+            if why := _copy_tmp("unpack", top, uid, {}, stdin=archive.fileno()):
                 raise CannotRestore(why)
 
 
@@ -472,11 +496,14 @@ def _unsettled(netns: str | None, numbers: range) -> Obstacle | None:
     return Obstacle(Kind.UNSETTLED, text.format(min(parts))) if parts else None
 
 
-def _copy_tmp(what: str, disk: Path, uid: int, pids: Iterable[int], since_at: float = 0.0, *, stdin: int = subprocess.DEVNULL, stdout: int = subprocess.DEVNULL) -> str:
-    """Run `tmpfiles`, which is told what `pids` have open; return why it failed, "" if it did not."""
-    with open(portable.memfd_create("told"), "w+", encoding="ascii") as told:
-        json.dump({"since_at": since_at, "open": sorted(obstacles.open_files(pids))}, told)
-        told.seek(0)
-        words = [sys.executable, "-I", "-S", tmpfiles.__file__, what, str(disk), str(uid), str(told.fileno())]
-        done = subprocess.run(words, stdin=stdin, stdout=stdout, stderr=subprocess.PIPE, pass_fds=[told.fileno()], check=False)
+def _copy_tmp(
+    action: str, disk: Path, uid: int, arguments: object, *, stdin: int = subprocess.DEVNULL, stdout: int = subprocess.DEVNULL
+) -> str:
+    """Run `tmpfiles`; return why it failed, "" if it did not."""
+    with open(portable.memfd_create("arguments"), "w+", encoding="ascii") as file:
+        json.dump(arguments, file)
+        file.seek(0)
+        argv = [sys.executable, "-SP", "-Xutf8", "-m", tmpfiles.__name__, action, str(disk), str(uid), str(file.fileno())]
+        env = os.environ | {"PYTHONPATH": str(tools.modules())}
+        done = subprocess.run(argv, env=env, stdin=stdin, stdout=stdout, stderr=subprocess.PIPE, pass_fds=[file.fileno()], check=False)
     return (done.stderr.decode(errors="replace").strip().rpartition("\n")[2] or "its /tmp cannot be copied") if done.returncode else ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import shutil
 import subprocess
@@ -11,6 +12,8 @@ from pathlib import Path
 from typing import Final
 
 from xtreemos.errors import TryLater
+from xtreemos.foundation.criu.images import WRITABLE
+from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.tools import SYSTEM_PATH
 from xtreemos.node.moves.tmpfiles import PLACES
 from xtreemos.xtreemfs.model import free_beside_mrc
@@ -38,10 +41,29 @@ def check(size_bytes: int, free_bytes: int, place: str, hint: str = "") -> None:
         raise NoSpaceForJob(f"it needs {-(-size_bytes >> 20)} MiB, and {place} can spare only {usable >> 20} MiB", hint)
 
 
+def overrun(expected_bytes: int, node: str) -> NoSpaceForJob:
+    """Return the error of a save that was stopped at `reserve_on`."""
+    return NoSpaceForJob(
+        f"it needs more than the estimated {expected_bytes >> 20} MiB, and the disk of node {node} cannot spare that"
+    )
+
+
 def free_on(folder: Path, *, is_saving: bool = False) -> int:
     """Return how many bytes of the node's state disk are free for saved jobs."""
     disk = shutil.disk_usage(folder)
     return max(free_beside_mrc(disk.total, disk.free), disk.free // SMALL_PART if is_saving else 0)
+
+
+def reserve_on(folder: Path) -> int:
+    """Return how many bytes of the state disk a save that begins now must leave free, whatever its estimate was."""
+    spare = free_on(folder, is_saving=True)
+    return shutil.disk_usage(folder).free - spare + spare // MARGIN_PART
+
+
+def places_in_memory(pid: int) -> list[str]:
+    """Return the paths, below /proc, of the file systems in memory that a job's process can write to. Raises OSError."""
+    rows = mount_rows(mount_list(Path(f"/proc/{pid}")))
+    return [f"/proc/{pid}/root{row.place}" for row in rows if row.kind == "tmpfs" and os.fsencode(row.place) in WRITABLE]
 
 
 def memory_in_image(pids: Sequence[int]) -> int:
@@ -52,16 +74,19 @@ def memory_in_image(pids: Sequence[int]) -> int:
             sizes = {name: int(kib) << 10 for name, kib in _SIZES.findall(Path(f"/proc/{pid}/status").read_bytes())}
             private += sizes.get(b"RssAnon", 0) + sizes.get(b"VmSwap", 0)
             shared = max(shared, sizes.get(b"RssShmem", 0))
-            shared = max(shared, shutil.disk_usage(f"/proc/{pid}/root/dev/shm").used)
+    for pid in pids:
+        with contextlib.suppress(OSError):  # the next process has the same mounts
+            return private + max(shared, sum(shutil.disk_usage(place).used for place in places_in_memory(pid)))
     return private + shared
 
 
 def tmp_in_image(top: Path) -> int:
-    """Estimate the size of the archive of the /tmp and /var/tmp below `top`. Blocks."""
+    """Estimate the size of the archive of the /tmp and /var/tmp below `top`, which stores no holes. Blocks."""
     if not top.is_dir() or shutil.disk_usage(top).used < UNCOUNTED_TMP_BYTES:
         return 0
-    counted = subprocess.run(["du", "-sbx", *PLACES], cwd=top, env={"PATH": SYSTEM_PATH}, capture_output=True, check=False)
-    return sum(int(line.split()[0]) for line in counted.stdout.splitlines())  # du fails if a file vanishes, but still counts
+    argv = ["find", *PLACES, "-xdev", "-type", "f", "-printf", r"%i %s %b\n"]  # it fails if a file vanishes, but lists the rest
+    listed = subprocess.run(argv, cwd=top, env={"PATH": SYSTEM_PATH}, capture_output=True, check=False).stdout
+    return sum(min(int(size), int(blocks) * 512) for _inode, size, blocks in map(bytes.split, set(listed.splitlines())))
 
 
 def bytes_in(folder: Path) -> int:
