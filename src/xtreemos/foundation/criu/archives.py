@@ -58,9 +58,11 @@ def _create(archive: tarfile.TarFile, member: tarfile.TarInfo, path: str) -> Non
         os.symlink(member.linkname, path)
     elif member.isfifo():
         os.mkfifo(path)
-    else:
+    elif member.isreg():
         with open(path, "xb") as file:
             _copy(archive, member, file)
+    else:
+        raise tarfile.ExtractError(f"{member.name} is a device or of an unknown type")
 
 
 def _copy(archive: tarfile.TarFile, member: tarfile.TarInfo, file: BinaryIO) -> None:
