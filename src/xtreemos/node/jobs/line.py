@@ -84,6 +84,8 @@ class Lines:
 async def wait_reviewed(running: Running, call: rpc.ServerCall) -> None:
     """Wait for the review of a job whose line is over, and take the caller's signals meanwhile. Raises as `call.receive`."""
     call.forward_to(None)
+    if not running.reviewed.is_set():
+        await asyncio.sleep(0)  # most reviews need no I/O, and are over before the tasks below could start
     while not running.reviewed.is_set():
         reviewed, frame = asyncio.ensure_future(running.reviewed.wait()), asyncio.ensure_future(call.receive())
         try:
