@@ -178,7 +178,7 @@ class Machine:
         erased: Collection[str] = (),
         members: Callable[[], Collection[str]] = tuple,
         peers: Peers = NO_PEERS,
-        room_bytes: Callable[[str], int | None] = lambda _user: None,
+        room_bytes: Callable[[str], int | None] = lambda _user: None,  # see `Cleaner.room_bytes`
     ) -> None:
         """Start from the log: `seq` = submissions taken so far; `records` holds those of all rows that have not ended.
 
@@ -187,15 +187,13 @@ class Machine:
         attested values permit a query. `now_at` tells the time of day, for start times and for the age of `usage`, the
         last one in the log. `share` returns the share under which a user is served. Nodes can charge only who `is_member`.
         The ended jobs of the users in `erased`, which only grows, are forgotten at once. For `members` see `Directory`.
-        `room_bytes` tells how much more a user may submit.
         """
-        self._room_bytes = room_bytes
         self._allows, self._is_member, self._lost_after_s = allows, is_member, lost_after_s
         self._erased, self._erased_count = erased, 0
         self.epoch, self._first_epoch, self.seq, self._since_s = epoch, epoch, seq, now_s
         self._matches, self._withdrawn_at, self._is_removed = matches, withdrawn_at, is_removed
         self._revocations, self._revocations_seen = revocations, 0
-        self._now_s, self._now_at = now_s, now_at
+        self._now_s, self._now_at, self._room_bytes = now_s, now_at, room_bytes
         self._jobs: dict[str, Job] = {}
         self._nodes, self._shared = dict[str, NodeView](), dict[str, NodeView]()  # with and without the personal nodes
         self.table, self._personal = NodeTable(self._shared), PersonalNodes(self._is_live)
@@ -225,8 +223,7 @@ class Machine:
         self._gentle: dict[str, None] = {}  # jobs with `gentle`, perhaps some that have none any more
         self._dirty, self._next_look_s = True, now_s
         self._compared: tuple[float, float | None] = (float("-inf"), None)  # when, and by how much most clocks are ahead of ours
-        self._live_count = 0
-        self._waiting = Counter[str]()  # queued rows, by user
+        self._live_count, self._waiting = 0, Counter[str]()  # the latter counts queued rows, by user
         self._rows, self._forget, self._send = list[Row](), list[str](), list[Effect]()
         self._sites, self._submitters = Desk(self._for_sites(peers), epoch), Counter[str]()  # rows that are no guests, by user
         self._take_over(rows, records, usage)
