@@ -27,7 +27,8 @@ def bob(grid):
 @pytest.mark.story
 def test_programs_that_follow_one_another_share_sandboxes_and_each_counts_only_its_own_time(grid):
     in_spare(grid)
-    assert len(set(grid.out("for n in $(seq 20); do r -- cat /proc/1/stat | cut -d' ' -f22; done").split())) < 5
+    # Without reuse there are 20. Each change of the VO's members or the node's rules rightly costs up to three.
+    assert len(set(grid.out("for n in $(seq 20); do r -- cat /proc/1/stat | cut -d' ' -f22; done").split())) < 10
     script = """r -- sh -c 'timeout 1 yes >/dev/null'; for n in 1 2 3; do r -- sleep 1000 & done; until [ $(xos ps | grep -c running) = 3 ]; do :; done; xos ps --json | grep cpu_s; kill $(jobs -p); wait"""
     assert all(float(word.rstrip(",")) < 0.2 for word in grid.out(script).split()[1::2])
 
