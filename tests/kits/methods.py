@@ -221,6 +221,7 @@ XOSD = (
     Row("job.output",           "F + + + F + F F F", lambda s: {"job": s.job, "attempt": 1, "stream": 3}, then="usage: job.output"),
     Row("job.attach",           "F H + H F H F F F", lambda s: {"job": s.job, "describe": True}, then="job-not-here: has no terminal"),
     Row("job.signal",           "F H + H F H F F F", lambda s: {"job": s.job, "signal": int(signal.SIGCONT)}),
+    Row("job.sublease",         "F + + + + + + F F", lambda s: {"attempt": 1, "ends_s": 0.0}),
     Row("job.signal_one",       "F H + H F H F F F", lambda s: {"job": s.job, "pid": 1, "signal": 0}, then="job-not-here: has no process"),
     Row("job.wait",             "F H + H F H F F F", _job, waits=True),
     Row("job.vouch",            "F H + H F H F F F", _job),

@@ -13,6 +13,7 @@ FILES = {
 FOREGROUND = {
     "plain": "sh count | r -- sh relay plain",
     "retry": "sh count | r --retry -- sh relay retry",
+    "parent": "sh count | r --retry -- xos run --node n1 -- sh relay parent",
     "parallel": "xos run -n --nodes 2 -- sh parts parallel",
 }
 DETACHED = {
@@ -50,6 +51,8 @@ def test_foreground_and_parallel_jobs_outlast_a_cut_unless_their_user_gives_up(g
         until(lambda: grid.sh(f"{here} cat killed.code").stdout == b"143\n", "the killed job's command ends")
         assert "no contact with node n2" in grid.out(f"xos stat {jobs['child']}")
         until(lambda: "no other node can take the job" in grid.out(f"{here} cat retry.err"), "a retry is overdue", 90)
+        frozen = [row["node"] for row in grid.ps() if row["command"] == "sh relay parent" and row.get("frozen")]
+        assert frozen == ["n1"], "a child stands still with its parent"
     finally:
         grid.lab("heal", "n2")
     grid.out(f"{here} touch over")

@@ -254,6 +254,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The job that has started it, last, and those above that one (see `family`)."""
     anchor: Anchor | None = None
     """Of a part or a foreground child, its nearest detached ancestor. Nodes of earlier releases ignore it."""
+    subleased: bool = False
+    """It is a foreground child that is frozen unless its parent's agent renews its lease. Nodes of earlier releases ignore it."""
     adopts: bool = False
     into: str = ""
     """The job beside whose processes it runs."""

@@ -342,8 +342,8 @@ class Features:
         )
         self.cluster = Membership(node, jobs, self.policy.trouble, self._wake_detached)
         self.cluster_logins = ClusterLogins(jobs, self.cluster.cluster_in)
-        self.trees = Trees(jobs, node.vos, self._wake_detached, node.spawn, self.cluster_logins.ticket)
-        self.foreground_leases = ForegroundLeases(jobs, self.fencing)
+        self.foreground_leases = leases = ForegroundLeases(jobs, self.fencing)
+        self.trees = Trees(jobs, node.vos, self._wake_detached, node.spawn, self.cluster_logins.ticket, lease_of=leases.lease_of)
         self.detached = Launcher(
             node,
             jobs=jobs,

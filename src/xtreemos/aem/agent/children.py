@@ -13,6 +13,7 @@ import signal
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -34,6 +35,7 @@ from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder, mark_parents
 from xtreemos.aem.agent.runs.parallel import Driver, charged
 from xtreemos.aem.agent.runs.remote import Placement, RemoteRun
+from xtreemos.aem.agent.runs.subleases import AskLease, Subleases
 from xtreemos.aem.agent.temporary import AskCda, Holder
 from xtreemos.aem.discovery.asking import has_sites, is_large
 from xtreemos.aem.discovery.attendance import Attendance
@@ -117,6 +119,8 @@ class Kin:
 
 
 class _Core(AgentCore):
+    subleases: Subleases | None = None
+
     def __init__(
         self,
         kin: Kin,
@@ -155,6 +159,9 @@ class _Core(AgentCore):
         if await self._tickets.give(node, spec.volumes):
             return spec
         return msgspec.structs.replace(spec, files=self._tickets.for_job(self._kin.parent.spec.job, spec.volumes))
+
+    def lease_on(self, node: str) -> AbstractAsyncContextManager[None]:
+        return self.subleases.starting(node) if self.subleases else super().lease_on(node)
 
     def own(self, wish: JobSpec) -> JobSpec:
         return self._kin.child(charged(wish, of_driver=self.driver is not None))
@@ -283,6 +290,12 @@ class JobAgent:
             await agent.close()
             raise
         return agent
+
+    def give_subleases(self, ask: AskLease) -> None:
+        """Pass the job's lease on to its foreground children from now on."""
+        subleases = self._core.subleases = Subleases(self.pool, self._parent.attempt, ask)
+        renewing = subleases.renew_for_ever(lambda: (run.node for run in self._core.runs.values() if run.node))
+        self._beside.start(renewing, f"subleases of {self._parent.key}")
 
     @property
     def is_void(self) -> bool:

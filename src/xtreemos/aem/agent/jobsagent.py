@@ -7,6 +7,7 @@ connections of ghosts, says whose they are, and is asked for each job's credenti
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import os
 import resource
@@ -117,11 +118,15 @@ class Calling:
         while True:
             try:
                 session = JobSession(load_grid(grid).entry(self._parent.spec.vo), await self._credentials(), self._credentials)
-                return await JobAgent.open(self._parent, session, grid, lambda: self._paused_s)
+                agent = await JobAgent.open(self._parent, session, grid, lambda: self._paused_s)
             except XosError as error:
                 log.info("%s has no agent yet: %s", self._parent.key, error)
                 if not error.retry or time.monotonic() > end_s:
                     raise
+            else:
+                if self._parent.gives_subleases:
+                    agent.give_subleases(functools.partial(self._process.lease_of, self._parent))
+                return agent
             await asyncio.sleep(AGAIN_S)
 
     async def _credentials(self) -> Issued:
@@ -241,6 +246,12 @@ class JobsAgent:
         for key in self._calling.keys() & set(call.params["keys"]):
             self._calling[key].ends()
         return {}
+
+    async def lease_of(self, parent: Parent, is_fenced: bool) -> float:
+        """See `subleases.AskLease`."""
+        if self._xosd is None or self._xosd.is_lost:
+            raise Unreachable(f"xosd of node {self._node} does not answer")
+        return float(await self._xosd.call("lease", {"attempt": parent.key, "is_fenced": is_fenced}, timeout_s=ASK_S))
 
     async def credentials(self, parent: Parent) -> tuple[Issued, float]:
         """Get credentials for a job, on fresh keys; also return by how many seconds they postpone its time limit."""

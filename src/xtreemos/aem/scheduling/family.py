@@ -30,6 +30,8 @@ class Parent(msgspec.Struct, frozen=True):
     node: str = ""
     shell: str = ""
     """The folder of its grid shell, if it has one."""
+    gives_subleases: bool = False
+    """Whether its agent passes its lease on to its foreground children."""
 
     @property
     def key(self) -> str:
@@ -51,6 +53,20 @@ class Parent(msgspec.Struct, frozen=True):
     def line(self) -> tuple[Ancestor, ...]:
         """The ancestors of its children."""
         return (*self.spec.ancestors, Ancestor(self.spec.job, self.attempt, self.spec.adopts))
+
+
+class Sublease(msgspec.Struct, frozen=True):
+    """The parameters of `job.sublease`: the calling job's attempt, and the end of its lease by the receiver's boot clock."""
+
+    attempt: int
+    ends_s: float
+
+
+class SubleaseReply(msgspec.Struct, frozen=True):
+    """The node's boot clock, and whether the caller's children there, and their descendants, freeze when the lease expires."""
+
+    clock_s: float
+    freezes: bool
 
 
 def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
@@ -77,6 +93,7 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
         within=wish.within or own.within,
         ancestors=parent.line,
         anchor=None if wish.detached else parent.anchor,
+        subleased=parent.gives_subleases and not wish.detached,
         volumes=volumes,
         cpus=_least(wish.cpus, own.cpus),
         memory_bytes=_least(wish.memory_bytes, own.memory_bytes),

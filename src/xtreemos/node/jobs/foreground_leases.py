@@ -1,8 +1,9 @@
-"""The leases of foreground jobs and parts that may be replaced. `Fencing` freezes such a job when either of two leases expires.
+"""The leases of foreground jobs and parts that may be replaced. `Fencing` freezes such a job when any of its leases expires.
 
 - A job with `retry` has a lease from its agent, which lasts FENCE_S from the agent's last message. After an expiry only a new
   attachment renews it: the old connection may still deliver messages from before the agent started another attempt.
 - A descendant of a detached job with `retry` shares the lease of that attempt, its *anchor*, as the job manager reports it.
+- A `subleased` child has a *sublease*, which its parent's agent renews up to the end of the parent's own leases.
 
 A descendant whose anchor is over is killed, with or without a lease. It would otherwise keep its cores until `orphans` ends it.
 """
@@ -10,29 +11,54 @@ A descendant whose anchor is over is killed, with or without a lease. It would o
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import math
 import signal
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
+
+import msgspec
 
 from xtreemos.aem.manager.model import ANCHORS_MAX, LEASE_S
 from xtreemos.aem.manager.silence import RETRY_S_MAX
-from xtreemos.fabric.rpc import Peer
+from xtreemos.aem.scheduling.family import Sublease, SubleaseReply
+from xtreemos.errors import TryLater
+from xtreemos.fabric.rpc import Handler, Peer, ServerCall, params_as
+from xtreemos.foundation.accounts import Account
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.jobd.reasons import REASON_FENCED, REASON_ORPHANED
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.fencing import Fencing, Key
-from xtreemos.node.jobs.hooks import JobHook
+from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.orphans import FENCE_S
+from xtreemos.node.jobs.refusals import NoSuchJob
 from xtreemos.node.jobs.running import Running
+from xtreemos.node.jobs.service import guarded
+from xtreemos.vo.limits import bounds_of
 
 log = logging.getLogger(__name__)
 
 LOOK_S: Final = 0.5
+FIRST_SUBLEASE_S: Final = 3.0
+"""For a child that has just migrated here. It is less than the time between the end of a lease and the next attempt."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Parent:
+    """A job that gives subleases. `line` is the end of its children's ancestors, as its certificate has it."""
+
+    vo: str
+    user: str
+    line: tuple[str, ...]
+
+    def has_child(self, running: Running) -> bool:
+        """Tell whether an attempt has its sublease from this job."""
+        line = tuple(one.job for one in running.ancestors[-len(self.line) :])
+        return running.subleased and bool(line) and (running.vo, running.user, line) == (self.vo, self.user, self.line)
 
 
 @dataclass(slots=True)
@@ -42,12 +68,35 @@ class _Leases:
     running: Running
     agent_s: float
     anchor_s: float
+    parent_s: float
     peer: Peer | None = None
     """The connection over which the agent has attached last."""
     is_orphaned: bool = False
+    has_unfenced_children: bool = False
+    """A descendant runs on a node that would not freeze it."""
+
+    @property
+    def ends_s(self) -> float:
+        """The end of the shortest lease."""
+        return min(self.agent_s, self.anchor_s, self.parent_s)
+
+    def hear_parent(self, sublease: Sublease) -> None:
+        """Renew the sublease. A later attempt of the parent ends the children of the earlier ones."""
+        attempt = self.running.ancestors[-1].attempt
+        if sublease.attempt == attempt:
+            self.parent_s = max(self.parent_s, sublease.ends_s)
+        self.is_orphaned |= sublease.attempt > attempt and self.adopter is None
+
+    @property
+    def adopter(self) -> Peer | None:
+        """The connection of the agent that has taken a child over from its parent with `xos attach`."""
+        follower, ancestors = self.running.follower, self.running.ancestors
+        return follower.peer if follower and ancestors and follower.caller.job != ancestors[-1].job else None
 
     def hear_agent(self, now_s: float) -> None:
         """Renew the agent's lease, or make the agent attach again."""
+        if adopter := self.adopter:
+            self.parent_s = max(self.parent_s, adopter.heard_s + FENCE_S)
         if (follower := self.running.follower) is None or self.agent_s == math.inf:
             return
         if follower.peer is self.peer and now_s > self.agent_s:
@@ -72,8 +121,52 @@ class ForegroundLeases(JobHook, Component):
         self._leases: dict[Key, _Leases] = {}
         self._heard_s: dict[str, float] = {}
         """By VO: when the latest answered report was made."""
+        self._subleases: dict[_Parent, Sublease] = {}
+        """The latest of each parent, for children that are about to start."""
         self._began_s = boot_clock_s()
         self._has_work = asyncio.Event()
+
+    def methods(self) -> dict[str, Handler]:
+        return {"job.sublease": guarded(frozenset({"user"}), self.sublease)}
+
+    async def sublease(self, call: ServerCall) -> Any:
+        """`job.sublease {attempt, ends_s}` of a job: renews the lease of its children on this node; `{clock_s, freezes}`."""
+        asked, now_s = params_as(call, Sublease), boot_clock_s()
+        parent = _Parent(call.caller.vo, call.caller.name, bounds_of(call.caller).line)
+        self._subleases = {other: one for other, one in self._subleases.items() if one.ends_s > now_s}
+        sublease = Sublease(asked.attempt, min(now_s + LEASE_S, asked.ends_s))
+        self._subleases[parent] = max(sublease, self._subleases.get(parent, sublease), key=msgspec.structs.astuple)
+        children = [one for one in self._leases.values() if parent.has_child(one.running)]
+        for one in children:
+            one.hear_parent(sublease)
+        freezes = self._fencing.can_freeze and not any(one.has_unfenced_children for one in children)
+        return msgspec.to_builtins(SubleaseReply(now_s, freezes))
+
+    async def lease_of(self, account: Account, call: ServerCall) -> float:
+        """Tell the agent of an account's jobs when the lease of one of them ends. See `subleases.AskLease`."""
+        running = self._jobs.live.get(str(call.params.get("attempt")))
+        if running is None or running.exit or running.lease.is_revoked or (running.user, running.vo) != (account.user, account.vo):
+            raise NoSuchJob("the job has ended")
+        if (key := (running.job, running.attempt)) not in self._leases and _is_concerned(running):
+            self._leases[key] = self._first_leases(running)
+        if one := self._leases.get(key):
+            one.has_unfenced_children = not call.params.get("is_fenced")
+        ends_s = one.ends_s if one else running.lease.ends_s
+        if ends_s == math.inf and running.leased and not running.detached:  # `orphans` kills a job that cannot be frozen
+            return (running.follower.peer.heard_s if running.follower else running.left_s) + FENCE_S
+        return min(ends_s, boot_clock_s() + LEASE_S)
+
+    def _sublease_ends_s(self, running: Running) -> float:
+        given = (one for parent, one in self._subleases.items() if parent.has_child(running))
+        return max((one.ends_s for one in given if one.attempt == running.ancestors[-1].attempt), default=0.0)
+
+    async def prepare(self, start: Start) -> None:
+        if start.running.subleased:
+            start.unless_restored(functools.partial(self._check_sublease, start.running))
+
+    async def _check_sublease(self, running: Running) -> None:
+        if self._sublease_ends_s(running) < boot_clock_s():
+            raise TryLater(f"the lease of the job's parent expired while node {self._jobs.node} prepared the start")
 
     def anchors(self, vo: str) -> list[Key]:
         """Return the attempts that the next report asks about."""
@@ -112,8 +205,8 @@ class ForegroundLeases(JobHook, Component):
         now_s = boot_clock_s()
         for key, one in leases.items():
             one.hear_agent(now_s)
-            if (ends_s := min(one.agent_s, one.anchor_s)) != one.running.lease.ends_s:
-                self._fencing.renew([key], ends_s)
+            if one.ends_s != one.running.lease.ends_s:
+                self._fencing.renew([key], one.ends_s)
         doomed = [key for key, one in leases.items() if self._has_unfenced_children(one, now_s)]
         expired = {
             key: (self._spares_locks(one, now_s), self._hears_manager(one, now_s))
@@ -127,8 +220,8 @@ class ForegroundLeases(JobHook, Component):
         await self._fencing.thaw(leases.keys() - expired.keys())
 
     def _has_unfenced_children(self, one: _Leases, now_s: float) -> bool:
-        """Children do not share an agent's lease, and end only when their ghosts die. A new daemon first lets the agent attach."""
-        return now_s > max(one.agent_s, self._began_s + FENCE_S) and self._jobs.ledger.is_driver(one.running)
+        """Such children end only when their ghosts die. A new daemon first lets the agent attach."""
+        return now_s > max(one.agent_s, self._began_s + FENCE_S) and one.has_unfenced_children
 
     def _hears_manager(self, one: _Leases, now_s: float) -> bool:
         """Tell whether the manager has answered lately, and since the lease expired. It then places further jobs on this node."""
@@ -136,7 +229,7 @@ class ForegroundLeases(JobHook, Component):
 
     def _spares_locks(self, one: _Leases, now_s: float) -> bool:
         would_hear = now_s <= one.agent_s and now_s - self._heard_s.get(one.running.vo, -math.inf) < LEASE_S
-        return would_hear or not one.may_be_replaced(now_s)
+        return (would_hear and now_s <= one.parent_s + RETRY_S_MAX) or not one.may_be_replaced(now_s)
 
     def _track(self) -> None:
         known, self._leases = self._leases, {}
@@ -152,7 +245,12 @@ class ForegroundLeases(JobHook, Component):
             return min(running.lease.ends_s, boot_clock_s() + lease_s) if applies and self._fencing.can_freeze else math.inf
 
         shares = running.anchor is not None and running.anchor.is_leased
-        return _Leases(running, end_s(FENCE_S - LOOK_S, applies=running.leased), end_s(LEASE_S - LOOK_S, applies=shares))
+        return _Leases(
+            running,
+            agent_s=end_s(FENCE_S - LOOK_S, applies=running.leased),
+            anchor_s=end_s(LEASE_S - LOOK_S, applies=shares),
+            parent_s=max(end_s(FIRST_SUBLEASE_S, applies=running.subleased), self._sublease_ends_s(running)),
+        )
 
     async def _kill(self, keys: list[Key], why: str) -> None:
         for running in (self._leases[key].running for key in keys):
@@ -164,7 +262,8 @@ class ForegroundLeases(JobHook, Component):
 
 def _is_concerned(running: Running) -> bool:
     """An agent of an earlier release asks for no wait. A job that has exited keeps its lease until its files are written."""
-    return bool(running.away_s and (running.leased or running.anchor)) and (running.exit is None or running.lease.ends_s < math.inf)
+    is_tied = running.leased or running.anchor or running.subleased
+    return bool(running.away_s and is_tied) and (running.exit is None or running.lease.ends_s < math.inf)
 
 
 def _is_given_up(running: Running) -> bool:

@@ -440,7 +440,7 @@ class LocalJobs:
             has_display=spec.display, volumes=spec.volumes, part=spec.part, service=spec.service, gpus=spec.gpu_count,
             ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives, into=spec.into, use=Use.of(spec, time.time()),
             expected=self.ledger.expected_of(spec), pipes=spec.pipes, cards=self.ledger.cards_for(spec, f"{spec.job}.{attempt}"),
-            within=spec.within, away_s=0.0 if spec.detached else spec.away_s, anchor=spec.anchor,
+            within=spec.within, away_s=0.0 if spec.detached else spec.away_s, anchor=spec.anchor, subleased=spec.subleased,
         )  # fmt: skip
         self.live[running.key] = running
         self.ledger.note_start(running)

@@ -49,7 +49,7 @@ async def reap(jobs: LocalJobs) -> None:
             away_s = boot_clock_s() - running.left_s
             wait_s = max(ORPHAN_S, min(running.away_s, jobs.away_bounds().wait_s))
             freezes = running.lease.ends_s < math.inf
-            if running.anchor and running.anchor.is_leased and not freezes and running.exit is None:
+            if (running.subleased or (running.anchor and running.anchor.is_leased)) and not freezes and running.exit is None:
                 wait_s = ORPHAN_S  # nothing else keeps it from running beside its parent's next attempt
             try:
                 if running.exit is not None:

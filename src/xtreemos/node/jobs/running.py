@@ -99,6 +99,7 @@ class Running:
     """Jobd was told to end it, for it goes on elsewhere."""
     ancestors: tuple[Ancestor, ...] = ()
     anchor: Anchor | None = None
+    subleased: bool = False
     again: bool = False
     """An attempt before it may have run, and it starts from the beginning."""
     into: str = ""
@@ -326,7 +327,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "ancestors": running.ancestors, "again": running.again, "into": running.into, "within": running.within, "spare": running.spare, "cpu_before_s": running.cpu_before_s,
         "use": msgspec.to_builtins(running.use), "volumes": running.volumes, "cores": running.cores, "gpus": running.gpus,
         "cards": running.cards, "expected": (running.expected.cpus, running.expected.memory_bytes), "pipes": msgspec.to_builtins(running.pipes),
-        "away_s": running.away_s, "anchor": msgspec.to_builtins(running.anchor),
+        "away_s": running.away_s, "anchor": msgspec.to_builtins(running.anchor), "subleased": running.subleased,
     }  # fmt: skip
 
 
@@ -359,6 +360,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         arrives=str(meta.get("arrives", "")) if row.get("state") == "held" else "",
         ancestors=ancestors_in(meta.get("ancestors")),
         anchor=msgspec.convert(meta.get("anchor"), Anchor | None),
+        subleased=bool(meta.get("subleased")),
         again=bool(meta.get("again")),
         into=str(meta.get("into", "")),
         within=str(meta.get("within", "")),

@@ -9,7 +9,7 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -25,12 +25,12 @@ Asked = Callable[[Account, rpc.ServerCall], Awaitable[Any]]
 
 
 class Agents:
-    """`credentials` answers what the agent of an account asks."""
+    """`methods` answer the calls of the agent of an account."""
 
-    def __init__(self, paths: NodePaths, node: str, credentials: Asked) -> None:
+    def __init__(self, paths: NodePaths, node: str, methods: Mapping[str, Asked]) -> None:
         self._paths = paths
         self._node = node
-        self._credentials = credentials
+        self._methods = methods
         self._peers: dict[Account, rpc.Peer] = {}
         self._turn = asyncio.Lock()
 
@@ -58,7 +58,8 @@ class Agents:
     async def _connect(self, account: Account) -> rpc.Peer:
         peer = self._peers.pop(account, None)
         if peer is None or peer.is_lost:
-            peer = await rpc.connect_unix(self._socket(account), {"credentials": functools.partial(self._credentials, account)})
+            handlers = {name: functools.partial(method, account) for name, method in self._methods.items()}
+            peer = await rpc.connect_unix(self._socket(account), handlers)
         self._peers[account] = peer
         return peer
 

@@ -30,7 +30,7 @@ from xtreemos.vo.limits import bounds_of
 from xtreemos.vo.model import AWAY_S_MAX, Proofs, PublicKeys
 
 VOUCH_S: Final = 15.0
-OPEN: Final = frozenset({"ping", "grid.facts", "job.list", "reserve.list", "relay.open", "run.carry", "files.delegate", "cda.trust", "cda.node_list", "cda.standing_on", "cda.images", "cda.temporary_vo", "policy.ask", "site.ask", "site.submit", "rss.nodes", "attr.set", "site.token", "site.registry"})
+OPEN: Final = frozenset({"ping", "grid.facts", "job.list", "job.sublease", "reserve.list", "relay.open", "run.carry", "files.delegate", "cda.trust", "cda.node_list", "cda.standing_on", "cda.images", "cda.temporary_vo", "policy.ask", "site.ask", "site.submit", "rss.nodes", "attr.set", "site.token", "site.registry"})
 OWN_TEMPORARY: Final = frozenset({"cda.create_temporary_vo", "cda.renew_temporary_vo", "cda.end_temporary_vo"})
 """The CDA itself keeps a job to the temporary VOs that it has created."""
 ABOUT_ONE: Final = frozenset({"run.void", "job.attach", "job.signal", "job.wait", "job.logs", "job.follow", "job.vouch", "job.stat", "part.join", "part.add", "part.moved", "part.drained", "part.save"})

@@ -16,6 +16,7 @@ import msgspec
 
 from xtreemos.aem import spread
 from xtreemos.aem.agent.ghost import ghostwire
+from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.family import Parent
 from xtreemos.errors import TryLater, Unreachable, XosError
 from xtreemos.fabric.rpc import Handler
@@ -29,7 +30,7 @@ from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import guarded
 from xtreemos.node.jobs.topic_door import folder_of
 from xtreemos.node.tree import door
-from xtreemos.node.tree.agents import Agents
+from xtreemos.node.tree.agents import Agents, Asked
 from xtreemos.node.tree.beside import Beside
 from xtreemos.node.tree.rights import NoChildren, Rights, SessionTicket
 from xtreemos.node.tree.shells import shell_of
@@ -59,12 +60,15 @@ class Trees(Component):
         wake: Callable[[], None],
         spawn: Spawn,
         of_session: SessionTicket | None = None,
+        *,
+        lease_of: Asked,
     ) -> None:
+        self._vos = vos
         self._spawn = spawn
         self._jobs = jobs
         self._wake = wake
         self._rights = Rights(jobs, vos, of_session)
-        self._agents = Agents(jobs.paths, jobs.node, self._rights.credentials)
+        self._agents = Agents(jobs.paths, jobs.node, {"credentials": self._rights.credentials, "lease": lease_of})
         self.beside = Beside(jobs)
         self._drivers: dict[str, Running] = {}
         """Attempts that have called, by key. Each has the file MARK in its folder, for the next daemon."""
@@ -152,7 +156,14 @@ class Trees(Component):
         spec = msgspec.structs.replace(self._jobs.spec_of(running), argv=[running.name or "-"], env={}, input=None, files=b"")
         spec = msgspec.structs.replace(spec, where=spread.scope_of(spec))
         shell = str(folder) if (folder := shell_of(self._jobs.paths, running.key)).exists() else ""
-        return msgspec.msgpack.encode(Parent(spec, running.attempt, running.started_at, running.again, self._jobs.node, shell))
+        parent = Parent(spec, running.attempt, running.started_at, running.again, self._jobs.node, shell)
+        return msgspec.msgpack.encode(msgspec.structs.replace(parent, gives_subleases=self._gives_subleases(spec)))
+
+    def _gives_subleases(self, spec: JobSpec) -> bool:
+        """The manager passes on the lease of a detached job, but only within its site, where the parts of such a job stay."""
+        if not spec.detached:
+            return spec.retry > 0 or spec.subleased
+        return spec.retry > 0 and bool(self._vos[spec.vo].sites) and not (spec.course and spec.course.parts)
 
     def _account(self, running: Running) -> Account:
         return Account(running.user, running.vo, self._jobs.accounts.uid_for(running.user, running.vo))

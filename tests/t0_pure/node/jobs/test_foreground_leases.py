@@ -6,7 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from xtreemos.aem.jobspec import Anchor
+from xtreemos.aem.jobspec import Ancestor, Anchor
+from xtreemos.errors import NotFound, TryLater
 from xtreemos.node.jobs import foreground_leases, lease
 from xtreemos.node.jobs.running import Running
 
@@ -18,13 +19,15 @@ class Node:
 
     can_freeze = True
 
-    def __init__(self, monkeypatch, *, leased=False, anchor=None, is_driver=False):
+    def __init__(self, monkeypatch, *, leased=False, anchor=None, subleased=False):
         self.now_s, self.state = 0.0, "running"
         for module in (foreground_leases, lease):
             monkeypatch.setattr(module, "boot_clock_s", lambda: self.now_s)
         self.job = Running("jaaaaaaaaaaaa", 1, "alice", "demo", "", "", leased, False, False, 0, away_s=3600, anchor=anchor)
+        self.job.subleased, self.job.ancestors = subleased, (Ancestor(*PARENT),) * subleased
+        monkeypatch.setattr(foreground_leases, "bounds_of", lambda caller: SimpleNamespace(line=tuple(caller.job.split())))
         self.job.started.set()
-        jobs = SimpleNamespace(live={self.job.key: self.job}, ledger=SimpleNamespace(is_driver=lambda _one: is_driver))
+        jobs = SimpleNamespace(live={self.job.key: self.job}, node="n2")
         self.leases = foreground_leases.ForegroundLeases(jobs, self)
 
     def at(self, now_s):
@@ -33,8 +36,16 @@ class Node:
         return "killed" if self.job.lease.is_revoked else self.state
 
     def attach(self):
-        self.job.attach(SimpleNamespace(peer=(peer := Mock(heard_s=self.now_s))))
+        self.job.attach(SimpleNamespace(caller=SimpleNamespace(job=""), peer=(peer := Mock(heard_s=self.now_s))))
         return peer
+
+    def sublease(self, ends_s, *, attempt=1, job=PARENT[0], name="alice", vo="demo"):
+        call = Mock(caller=SimpleNamespace(job=job, name=name, vo=vo), params={"attempt": attempt, "ends_s": ends_s})
+        asyncio.run(self.leases.sublease(call))
+
+    def lease_of(self, *, is_fenced=True, user="alice"):
+        call = Mock(params={"attempt": self.job.key, "is_fenced": is_fenced})
+        return asyncio.run(self.leases.lease_of(SimpleNamespace(user=user, vo="demo"), call))
 
     def renew(self, _keys, ends_s):
         self.job.lease.renew(ends_s)
@@ -60,9 +71,44 @@ def test_only_a_new_attachment_thaws_a_job_whose_agent_was_silent(monkeypatch):
     assert node.at(21) == "running"
 
 
-def test_a_job_whose_children_would_run_on_is_killed_instead(monkeypatch):
-    node = Node(monkeypatch, leased=True, is_driver=True)
-    assert [node.at(0), node.at(11)] == ["running", "killed"]
+@pytest.mark.parametrize(("is_fenced", "state"), [(True, "frozen"), (False, "killed")])
+def test_a_parent_is_killed_only_if_its_children_would_run_on(monkeypatch, is_fenced, state):
+    node = Node(monkeypatch, leased=True)
+    assert (node.lease_of(is_fenced=is_fenced), node.at(0), node.at(11)) == (9.5, "running", state)
+    with pytest.raises(NotFound):
+        node.lease_of(user="bob")
+
+
+def test_a_child_runs_only_within_its_parents_lease_and_ends_with_that_attempt(monkeypatch):
+    node = Node(monkeypatch, subleased=True)
+    node.sublease(8)
+    assert (node.at(0), node.lease_of(), node.at(7), node.at(20)) == ("running", 8, "running", "frozen")
+    node.sublease(9)  # delayed
+    assert node.at(20) == "frozen"
+    asyncio.run(node.leases.prepare(start := Mock(running=node.job)))
+    with pytest.raises(TryLater):
+        asyncio.run(start.unless_restored.call_args.args[0]())
+    node.sublease(28)
+    assert node.at(21) == "running"
+    node.sublease(29, attempt=2)
+    assert node.at(22) == "killed"
+
+
+@pytest.mark.parametrize("caller", [{"job": "jcccccccccccc"}, {"job": ""}, {"name": "bob"}, {"vo": "other"}])
+def test_only_its_parent_renews_or_ends_a_child(monkeypatch, caller):
+    node = Node(monkeypatch, subleased=True)
+    node.at(0)
+    for attempt in (1, 2):
+        node.sublease(10, attempt=attempt, **caller)
+    assert node.at(5) == "frozen"
+
+
+def test_a_child_that_a_login_has_attached_does_not_depend_on_its_parent(monkeypatch):
+    node = Node(monkeypatch, subleased=True)
+    assert [node.at(0), node.at(20)] == ["running", "frozen"]
+    node.attach()
+    node.sublease(28, attempt=2)
+    assert node.at(21) == "running"
 
 
 def test_a_new_daemon_does_not_thaw_a_job(monkeypatch):

@@ -243,6 +243,10 @@ class AgentCore:
         """Return what this session starts for a wish."""
         return wish
 
+    def lease_on(self, _node: str, /) -> contextlib.AbstractAsyncContextManager[None]:
+        """Return the context of a start. The agent of a job passes that job's lease on to the node."""
+        return contextlib.nullcontext()
+
     async def check(self, spec: JobSpec) -> None:
         """Refuse at once what no node could ever match because of a slip of the pen."""
         if spec.where:
@@ -559,7 +563,8 @@ class AgentCore:
         with self.tickets.starting(spec.job, node, spec.volumes) if self.tickets is not None else contextlib.nullcontext():
             try:
                 with self.pool.starting(node) if is_for_bursts(spec.where) else contextlib.nullcontext():
-                    return await self._send(spec, attempt, node, say, order, ticket)
+                    async with self.lease_on(node):
+                        return await self._send(spec, attempt, node, say, order, ticket)
             except XosError as error:
                 self.unable.note(spec, node, error)
                 raise

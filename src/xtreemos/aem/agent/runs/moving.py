@@ -260,4 +260,5 @@ def _restarted(saved: JobSpec, checkpoint: str, node: str | None, hello: Hello, 
         count=1,  # the node that saved the job wrote its description, and neither an array nor a job beside another can be saved
         into="",
         anchor=None,
+        subleased=False,
     )
