@@ -170,7 +170,7 @@ def test_an_agent_whose_line_broke_during_a_start_joins_it_when_it_runs_and_repe
         await pool.call("n1", "job.list")  # the node has read what came before
         there.set()
         placement = await starting
-        assert said == ["xos: no contact with node n1; waiting up to 15 s"]
+        assert said == ["xos: no contact with node n1; waiting up to 1 h (Ctrl-C gives up)"]
         assert [method for method, _params, _call in opened] == (["start", "attach"] if joined else ["start"])
         placement.call.send_event("end")
         return placement.first.body if joined else await placement.call.result()

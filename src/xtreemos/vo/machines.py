@@ -19,7 +19,7 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.foundation.attested import Attested, checked
 from xtreemos.names import check_node
-from xtreemos.vo import former, pop, sites
+from xtreemos.vo import former, personal_grants, pop, sites
 from xtreemos.vo.credentials import check_proofs
 from xtreemos.vo.desk import Desk, Method, add_node_issue, kinds
 from xtreemos.vo.errors import AlreadyThere, BadCredential, BadToken, NoSuchMember, NotAllowed, Replayed, Revoked
@@ -392,14 +392,20 @@ class Machines:
                 f"start {silent[0]}, or give its place to another machine first; to take {name} out all the same: --force",
             )
 
-    async def node_list(self, _caller: Caller, params: NodeListParams) -> dict[str, Any]:
-        """Answer `{nodes: [{node, addresses, core, joined_at, ssh_host_key, site, owner, labels}]}`, sorted by name."""
+    async def node_list(self, caller: Caller, params: NodeListParams) -> dict[str, Any]:
+        """Answer `{nodes: [{node, addresses, core, joined_at, ssh_host_key, site, owner, labels}]}`, sorted by name.
+
+        If personal nodes are named, `personal` lists those of them that are the caller's.
+        """
         shelf = self.desk.registry.public_nodes
         if params.nodes is None:
             found = await shelf.all()
         else:
             found = [held.record for name in sorted(set(params.nodes)) if (held := await shelf.get(check_node(name)))]
-        return {"nodes": [node_row(node) for node in found if node.core or not params.core]}
+        answer: dict[str, Any] = {"nodes": [node_row(node) for node in found if node.core or not params.core]}
+        if caller.member and (personal := set(filter(names.member_of, params.nodes or ()))):
+            answer["personal"] = [one.node for one in await personal_grants.of(self.desk, caller.member) if one.node in personal]
+        return answer
 
     async def trust(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer `{vo, document, ca_pem, root_sha256}`; a caller who knows the fingerprint can check the rest."""

@@ -27,6 +27,7 @@ from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation import query
 from xtreemos.foundation.attested import Attested
 from xtreemos.images.model import MINE
+from xtreemos.names import member_of
 from xtreemos.vo.client import CdaClient, Line
 from xtreemos.vo.model import NAMED_NODES_MAX, OfferedImage, TemporaryVo
 from xtreemos.vo.sites import CORE_SITE
@@ -178,6 +179,17 @@ class RegistryView:
         """Tell whether the VO is known to have no such node."""
         known = await self._covering([node]).fresh_or_last()
         return known is not None and node not in known and (bool(known) or self._is_large)
+
+    async def has_removed(self, node: str) -> bool:
+        """As `lacks`, but also for the user's personal nodes. Core nodes of earlier releases name none of those."""
+        if not member_of(node):
+            return await self.lacks(node)
+        try:
+            answer = await self._call_core("cda.node_list", {"nodes": [node]})
+        except NoConnection as error:
+            log.info("nobody says whether node %s is in the VO: %s", node, error)
+            return False
+        return answer is not None and node not in answer.get("personal", ())
 
     async def core_nodes(self) -> list[str]:
         """Return the names of the core nodes. Raises XosError."""

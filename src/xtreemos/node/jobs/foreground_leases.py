@@ -245,9 +245,10 @@ class ForegroundLeases(JobHook, Component):
             return min(running.lease.ends_s, boot_clock_s() + lease_s) if applies and self._fencing.can_freeze else math.inf
 
         shares = running.anchor is not None and running.anchor.is_leased
+        unattended_s = boot_clock_s() - (running.follower.peer.heard_s if running.follower else running.left_s)
         return _Leases(
             running,
-            agent_s=end_s(FENCE_S - LOOK_S, applies=running.leased),
+            agent_s=end_s(FENCE_S - LOOK_S - unattended_s, applies=running.leased),
             anchor_s=end_s(LEASE_S - LOOK_S, applies=shares),
             parent_s=max(end_s(FIRST_SUBLEASE_S, applies=running.subleased), self._sublease_ends_s(running)),
         )

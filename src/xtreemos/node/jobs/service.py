@@ -78,6 +78,7 @@ class JobService(Component):
         self.deposits = deposits
         self.moves = moves
         self.links = Links(jobs.paths)
+        self._unattended = orphans.UnattendedStarts(jobs)
 
     def methods(self) -> dict[str, Handler]:
         """Return the table for users' connections."""
@@ -155,7 +156,8 @@ class JobService(Component):
         order = next((one for one in Order if one == call.params.get("order")), Order.OUTSIDE)
         starting = asyncio.ensure_future(self.jobs.run(spec, attempt=attempt, sid=call.caller.sid, fds=fds, follow={"carry": way}, order=order))
         try:
-            running = await asyncio.shield(starting)
+            with self._unattended.awaiting(call, spec.job, attempt):
+                running = await asyncio.shield(starting)
         except asyncio.CancelledError:
             if call.peer.is_lost:  # the caller asks again what became of it; if not, it ends as an orphan
                 starting.add_done_callback(lambda done: done.cancelled() or done.exception())
@@ -175,7 +177,9 @@ class JobService(Component):
         if call.params.get("arrives") and self.moves is not None:
             await self.moves.take_arrival(call.caller, str(call.params.get("job")), int(call.params.get("attempt") or 0), str(call.params["arrives"]))
         try:
-            await self._find(call).started.wait()
+            running = self._find(call)
+            with self._unattended.awaiting(call, running.job, running.attempt):
+                await running.started.wait()
             running = self._find(call)  # it may have failed to start
         except NoSuchJob:
             record = self._former_exit(call)

@@ -10,18 +10,20 @@ from msgspec.structs import replace
 from kits.virtualtime import run_virtual
 from xtreemos.aem.agent.ghost.ports import Ended
 from xtreemos.aem.agent.runs.away import AGAIN_S_MAX, Away
-from xtreemos.aem.agent.runs.remote import Placement, RemoteRun
+from xtreemos.aem.agent.runs.remote import NodeDied, Placement, RemoteRun
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec, Part
 from xtreemos.errors import RemoteError
 from xtreemos.fabric.roundtrip import TRIP_S_MAX, RoundTrip
 from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation import releases
+from xtreemos.names import personal_node, pilot_label
 from xtreemos.node.jobs.followers import Followers
 from xtreemos.node.jobs.running import UNREAD_MAX, AwayBounds
 
 SPEC = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["true"])
 PART = Part(SPEC.job, 1, 2)
+PILOT = personal_node(pilot_label("hpc", "7"), "alice")
 NEVER = math.inf
 
 
@@ -49,7 +51,7 @@ class Grid:
         await self.confirm()
         return [] if where else self.others
 
-    async def lacks(self, _node):
+    async def has_removed(self, _node):
         return self.now_s() >= self.removed_s
 
     async def call(self, _node, _method, params):
@@ -117,6 +119,38 @@ def test_a_signal_or_a_node_that_returns_without_the_job_ends_the_wait(signal_s,
         return (event.exit["code"], event.exit["signal"]), took_s, world.signals
 
     assert run_virtual(scene()) == (end, pytest.approx(ends_s, abs=AGAIN_S_MAX), later)
+
+
+@pytest.mark.parametrize(("grid", "why"), [({"node_s": 900}, ""), ({"removed_s": 60}, f"pilot {PILOT} ended")])
+def test_a_pilot_is_waited_for_until_its_login_node_has_removed_it(grid, why):
+    async def scene():
+        away = Away(world := Grid(**grid), world.confirm, world)
+        return await away.wait_for(SPEC, PILOT, away.timeouts(SPEC, PILOT, ran_s=9, can_repeat=False), attach=world.reach)
+
+    assert run_virtual(scene()) == why
+
+
+@pytest.mark.parametrize(
+    ("retry", "signal", "attempts", "end"), [(0, 0, [1], 75), (2, 0, [1, 2, 3], 75), (2, 15, [1, 2], None)], ids=str
+)
+def test_a_node_that_is_lost_during_the_start_uses_up_a_retry(retry, signal, attempts, end):
+    tried = []
+
+    async def place(_spec, attempt, _avoid, _say):
+        tried.append(attempt)
+        await asyncio.sleep(15)
+        raise NodeDied.in_start("n2", "no contact")
+
+    async def scene():
+        spec = replace(SPEC, retry=retry)
+        run = RemoteRun(spec, None, place=place, reattach=None, unwanted=None, retryable=True, away=Away(Grid()))
+        await asyncio.sleep(20)
+        await run.signal(signal)
+        while not isinstance(event := await run.read(), Ended):
+            pass
+        return event.exit["code"]
+
+    assert (run_virtual(scene()), tried) == (end, attempts)
 
 
 def test_timeouts_follow_the_round_trip_within_bounds_and_never_on_a_node():

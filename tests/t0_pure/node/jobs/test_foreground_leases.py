@@ -1,14 +1,16 @@
 """When a node freezes, thaws and kills foreground jobs that may be replaced."""
 
 import asyncio
+import contextlib
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
+from kits.virtualtime import run_virtual
 from xtreemos.aem.jobspec import Ancestor, Anchor
 from xtreemos.errors import NotFound, TryLater
-from xtreemos.node.jobs import foreground_leases, lease
+from xtreemos.node.jobs import foreground_leases, lease, orphans
 from xtreemos.node.jobs.running import Running
 
 PARENT = ("jbbbbbbbbbbbb", 1)
@@ -26,6 +28,7 @@ class Node:
         self.job = Running("jaaaaaaaaaaaa", 1, "alice", "demo", "", "", leased, False, False, 0, away_s=3600, anchor=anchor)
         self.job.subleased, self.job.ancestors = subleased, (Ancestor(*PARENT),) * subleased
         monkeypatch.setattr(foreground_leases, "bounds_of", lambda caller: SimpleNamespace(line=tuple(caller.job.split())))
+        self.job.left_s = 0.0
         self.job.started.set()
         jobs = SimpleNamespace(live={self.job.key: self.job}, node="n2")
         self.leases = foreground_leases.ForegroundLeases(jobs, self)
@@ -109,6 +112,29 @@ def test_a_child_that_a_login_has_attached_does_not_depend_on_its_parent(monkeyp
     node.attach()
     node.sublease(28, attempt=2)
     assert node.at(21) == "running"
+
+
+def test_a_start_that_ends_after_its_agent_has_left_gets_no_fresh_lease(monkeypatch):
+    node = Node(monkeypatch, leased=True)
+    assert [node.at(9), node.at(11)] == ["running", "frozen"]
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_a_start_that_outlasts_its_lease_is_revoked_unless_the_agent_has_returned(monkeypatch, returns):
+    monkeypatch.setattr(orphans, "boot_clock_s", float)
+    job = Node(monkeypatch, leased=True).job
+    job.started.clear()
+    starts = orphans.UnattendedStarts(SimpleNamespace(live={job.key: job}))
+    call = SimpleNamespace(caller=SimpleNamespace(vo="demo", name="alice"), peer=SimpleNamespace(is_lost=True, heard_s=0))
+
+    async def scene():
+        with starts.awaiting(call, job.job, 1):
+            await asyncio.sleep(1)
+        with starts.awaiting(call, job.job, 1) if returns else contextlib.nullcontext():
+            await asyncio.sleep(11)
+
+    run_virtual(scene())
+    assert job.lease.is_revoked is not returns
 
 
 def test_a_new_daemon_does_not_thaw_a_job(monkeypatch):

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 import signal
 import time
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final
 
 import msgspec
 
@@ -23,12 +24,14 @@ from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.foundation import releases
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import span
+from xtreemos.names import login_node_of
 
 log = logging.getLogger(__name__)
 
 AGAIN_S: Final = 0.5
 AGAIN_S_MAX: Final = 4.0
 REGISTRY_EVERY_S: Final = 30.0
+PILOT_EVERY_S: Final = 10.0  # the login node removes a pilot that Slurm has ended
 END_AGAIN_S_MAX: Final = 2.0  # a frozen attempt may hold up its node's mount until then
 ROAMING_END_AGAIN_S_MAX: Final = 600.0
 HANG_UP_S: Final = 2.0
@@ -47,7 +50,7 @@ class Away:
         *,
         roams: bool = False,
         repeats_parts: bool = False,
-        notice: Callable[[str], Awaitable[None]] | None = None,
+        notice: Callable[[str], Coroutine[Any, Any, None]] | None = None,
     ) -> None:
         """Keep the agent's means of finding out why a node is silent.
 
@@ -81,7 +84,12 @@ class Away:
             return Timeouts(LOST_S)
         if spec.part is not None and self._repeats_parts:
             can_repeat = not spec.part.is_expendable
-        return self.policy.timeouts(spec, node, ran_s=ran_s, can_repeat=can_repeat)
+        return self.policy.timeouts(spec, ran_s=ran_s, can_repeat=can_repeat)
+
+    def start_timeouts(self, spec: JobSpec, node: str, *, can_repeat: bool) -> Timeouts:
+        """Return the timeouts for a start whose outcome is unknown. A part runs only when all have started, so any may be replaced."""
+        timeouts = self.timeouts(spec, node, ran_s=0.0, can_repeat=can_repeat)
+        return dataclasses.replace(timeouts, replace_s=LOST_S) if spec.part else timeouts
 
     def _is_old(self, node: str) -> bool:
         return any(not releases.can(one.release, releases.Feature.PATIENT_PARTS) for one in self._pool.last_answers([node]))
@@ -93,7 +101,7 @@ class Away:
         timeouts: Timeouts,
         *,
         attach: Callable[[], Awaitable[None]],
-        say: Callable[[str], Awaitable[None]],
+        say: Callable[[str], Awaitable[None]] | None = None,
     ) -> str:
         """Call `attach` until it succeeds, and return ""; or return why the wait has ended. Raises the node's or the VO's refusal."""
         clock_s = asyncio.get_running_loop().time
@@ -117,13 +125,13 @@ class Away:
             outage.note_grid(clock_s(), is_missing=is_missing, is_replaceable=is_replaceable)
             if why := outage.verdict(tried_s, clock_s()):
                 return why
-            if outage.lacks_replacement(clock_s()) and not has_said:
+            if say and outage.lacks_replacement(clock_s()) and not has_said:
                 has_said = True
                 await say(f"no other node can take the job; waiting up to {span(timeouts.gone_s)} for node {node}")
-            if self._registry is not None and clock_s() - looked_s >= REGISTRY_EVERY_S:
+            if self._registry is not None and clock_s() - looked_s >= (PILOT_EVERY_S if login_node_of(node) else REGISTRY_EVERY_S):
                 looked_s = clock_s()
-                if await self._registry.lacks(node):
-                    return f"node {node} was taken out of the VO"
+                if await self._registry.has_removed(node):
+                    return f"pilot {node} ended" if login_node_of(node) else f"node {node} was taken out of the VO"
             await asyncio.sleep(min(max(AGAIN_S, (clock_s() - began_s) / 30), AGAIN_S_MAX))
 
     async def _is_missing(self, node: str) -> bool:

@@ -36,7 +36,7 @@ from xtreemos.aem.agent.runs.lines import Lines
 from xtreemos.aem.agent.runs.local import LocalNode
 from xtreemos.aem.agent.runs.localfolder import folder_hint
 from xtreemos.aem.agent.runs.locating import Locator
-from xtreemos.aem.agent.runs.outage import LOST_S
+from xtreemos.aem.agent.runs.outage import LOST_S, Timeouts
 from xtreemos.aem.agent.runs.parallel import Driver, ParallelRun, add_part, parts_of, tell_moves
 from xtreemos.aem.agent.runs.patience import AWAY, FULL, Patience, Refusals
 from xtreemos.aem.agent.runs.placing import Placing
@@ -55,6 +55,7 @@ from xtreemos.errors import RemoteError, TryLater, Unreachable, UsageError, XosE
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ClientCall, ConnectionLost, NoSuchMethod
 from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.clocks import span
 from xtreemos.foundation.frames import Frame, Kind
 
 log = logging.getLogger(__name__)
@@ -476,6 +477,10 @@ class AgentCore:
                 self._on_full()
                 if not wait_for_room:
                     raise _no_node(refusals, [])
+            elif time.monotonic() < outage_ends_s and (cut := [node for node, error in refusals if isinstance(error, Unreachable)]):
+                placing.note_wait(f"no contact with node {cut[0]}")
+                await asyncio.sleep(RECONNECT_EVERY_S)
+                continue
             if line := patience.look([one.node for one in found]):
                 say(line)
             if not patience.lasts(refusals, time.monotonic()):
@@ -588,13 +593,15 @@ class AgentCore:
                 self.away.end_later(spec, node, attempt)
                 raise
             except ConnectionLost as error:
-                sure = asyncio.ensure_future(self._make_sure(spec, attempt, trial, node))
-                line = f"xos: no contact with node {node}; waiting up to {LOST_S:g} s"
-                telling = asyncio.get_running_loop().call_later(SAY_AFTER_S, say, line)
+                timeouts = Timeouts(LOST_S) if ticket else self.away.start_timeouts(spec, node, can_repeat=self._can_repeat(spec))
+                sure = asyncio.ensure_future(self._make_sure(spec, attempt, trial, node, timeouts))
+                line = f"no contact with node {node}; waiting up to {span(timeouts.total_s)}"
+                telling = asyncio.get_running_loop().call_later(SAY_AFTER_S, self._tell_wait, spec, line, say)
                 try:
                     placement = await asyncio.shield(sure)
                 except asyncio.CancelledError:
                     sure.add_done_callback(lambda done: self._call_off(done, spec))
+                    self.away.end_later(spec, node, attempt)
                     raise
                 finally:
                     telling.cancel()
@@ -605,6 +612,18 @@ class AgentCore:
                 continue
             assert frame.kind is Kind.EVENT, "a start is answered by the event `started` first"
             return Placement(node, call, attempt, has_descriptors=bool(ticket))
+
+    def _can_repeat(self, spec: JobSpec) -> bool:
+        return (run := self.runs.get(spec.job)) is not None and run.has_retry
+
+    def _tell_wait(self, spec: JobSpec, line: str, say: Say) -> None:
+        """Report an outage during a start. The standard error of a calling job is a part of its result, so that job gets a notice."""
+        if (run := self._parallel.get(spec.part.of) if spec.part else self.runs.get(spec.job)) is not None:
+            run.placing.note_wait(line)
+        if self.away.notice is None:
+            say(f"xos: {line} (Ctrl-C gives up)")
+        else:
+            self._beside.start(self.away.notice(line), f"notice of {spec.job}")
 
     async def _first_frame(self, call: ClientCall, spec: JobSpec, node: str) -> Frame:
         """Return a node's first word on a program that is being started: it runs."""
@@ -638,34 +657,29 @@ class AgentCore:
         if not sure.cancelled() and sure.exception() is None and (placement := sure.result()) is not None:
             self.unwanted(placement.call, spec, placement.node)
 
-    async def _make_sure(self, spec: JobSpec, attempt: int, trial: int, node: str) -> Placement | None:
+    async def _make_sure(self, spec: JobSpec, attempt: int, trial: int, node: str, timeouts: Timeouts) -> Placement | None:
         """The line broke before the node said that it started: find the program there (returned), or have it never start (None).
 
         Raises:
             NodeDied: the node does not come back; nobody knows.
         """
-        params = {"job": spec.job, "attempt": attempt, "trial": trial}
-        since = time.monotonic()
-        while time.monotonic() - since < UPLINK.allow(LOST_S, CONNECT_TRIPS):
-            try:
-                answer = await self.pool.call(node, "run.void", params)
-                if not answer["here"]:
-                    return None
-                call = await self.reattach(node, {"job": spec.job, "attempt": attempt, "offsets": {}, "steal": True})
-                return Placement(node, call, attempt, await self._first_frame(call, spec, node))
-            except XosError as error:
-                if error.code == "job-not-here":  # its start has just failed
-                    since = time.monotonic()
-                elif not error.retry:
-                    raise
-                log.info("node %s, is %s there? %s", node, spec.job, error)
-                await asyncio.sleep(LOOK_AGAIN_S)
-        self.away.end_later(spec, node, attempt)
-        if self.away.roams:
-            raise NodeDied(
-                f"the connection to node {node} broke during the start", "check the network; the program may have started"
-            )
-        raise NodeDied(f"node {node} went away while it was being asked to start the program", "it may have started; see `xos ps`")
+        named, placement = {"job": spec.job, "attempt": attempt}, None
+
+        async def find() -> None:
+            nonlocal placement
+            while placement is None and (await self.pool.call(node, "run.void", {**named, "trial": trial}))["here"]:
+                call = await self.reattach(node, {**named, "offsets": {}, "steal": True})
+                try:
+                    placement = Placement(node, call, attempt, await self._first_frame(call, spec, node))
+                except RemoteError as error:
+                    if error.code != "job-not-here":  # else its start has just failed
+                        raise
+                    await asyncio.sleep(LOOK_AGAIN_S)
+
+        if why := await self.away.wait_for(spec, node, timeouts, attach=find):
+            self.away.end_later(spec, node, attempt)
+            raise NodeDied.in_start(node, why)
+        return placement
 
     async def reattach(self, node: str, params: dict[str, Any]) -> ClientCall:
         """Open the streams of a running job on `node` again. A daemon that has started anew there needs the ticket again, for services."""

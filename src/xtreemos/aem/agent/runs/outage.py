@@ -9,7 +9,7 @@ from typing import Final
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.silence import RETRY_S_MAX, SAFE_S
 from xtreemos.foundation.clocks import span
-from xtreemos.names import LOST_AFTER_S, login_node_of
+from xtreemos.names import LOST_AFTER_S
 from xtreemos.vo.model import AWAY_S_MAX
 
 LOST_S: Final = 15.0
@@ -54,7 +54,7 @@ class Policy:
         """Return how long a job's node should keep the job without its agent."""
         return AWAY_S_MAX if self.roams else self.lost_after_s(spec) + NODE_MARGIN_S
 
-    def timeouts(self, spec: JobSpec, node: str, *, ran_s: float, can_repeat: bool) -> Timeouts:
+    def timeouts(self, spec: JobSpec, *, ran_s: float, can_repeat: bool) -> Timeouts:
         """Return the timeouts for an attempt that has run for `ran_s`. `can_repeat`: another attempt would follow its loss."""
         lost_s = self.lost_after_s(spec)
         is_kept = (spec.part or spec).keep_s is not None
@@ -62,7 +62,7 @@ class Policy:
         replace_s = spec.lost_after_s or (earliest_s if is_kept else min(max(earliest_s, ran_s), RETRY_S_MAX))
         return Timeouts(
             total_s=AWAY_S_MAX if self.roams else lost_s,
-            gone_s=PROMPT_S if login_node_of(node) and not spec.lost_after_s else lost_s,  # Slurm ends pilots without notice
+            gone_s=lost_s,
             replace_s=replace_s if can_repeat else math.inf,
         )
 

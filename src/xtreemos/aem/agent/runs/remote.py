@@ -87,6 +87,15 @@ class NodeDied(TryLater):
 
     code = "node-died"
     definite = False
+    given_up = ""
+    """The node of a start that was given up when its lease was over, so that another attempt may follow."""
+
+    @classmethod
+    def in_start(cls, node: str, why: str) -> NodeDied:
+        """Return the error for such a start."""
+        error = cls(f"{why} while it was asked to start the program", "it may have started; see `xos ps`")
+        error.given_up = node
+        return error
 
 
 class _Moved(Exception):
@@ -183,7 +192,7 @@ class RemoteRun:
         self._long_way: LongWay | None = None
         self._broken: set[int] = set()
         self._killed_by: int | None = None
-        self._away = self._told_left = self._node_stops = False
+        self._away = self._told_left = self._node_stops = self._is_placing = False
         self.outage = ""
         """What the job waits for, once its user has been told that its node is unreachable."""
         self._ending_signal = 0, -math.inf  # the latest signal that ends programs, and when it was sent
@@ -245,7 +254,7 @@ class RemoteRun:
 
     async def signal(self, number: int, *, group: bool = False) -> None:
         """Send a signal to the program, or to its whole process group; before it runs, a signal that ends programs calls it off."""
-        if self._placement is None:
+        if self._placement is None or self._is_placing:
             if number in ENDING_SIGNALS:
                 self._killed_by = number
                 self._task.cancel()
@@ -322,7 +331,7 @@ class RemoteRun:
     async def _follow(self) -> None:
         try:
             if self._placement is None:
-                self._placement = await self._place(self.spec, 1, frozenset(), self.say)
+                self._placement = await self._place_from(self.spec, 1, frozenset())
                 self._on_placed()
             while True:
                 try:
@@ -353,6 +362,20 @@ class RemoteRun:
         except Exception:
             log.exception("following %s failed", self.spec.job)
             await self._end_with(1, f"xos: job {self.spec.job}: the agent failed inside; see its log")
+
+    async def _place_from(self, spec: JobSpec, attempt: int, avoid: frozenset[str]) -> Placement:
+        """Start an attempt. If its node is lost during the start, that uses up a retry, and the next attempt is started."""
+        self._is_placing = True
+        try:
+            return await self._place(spec, attempt, avoid, self.say)
+        except NodeDied as error:
+            if not (error.given_up and self.has_retry):
+                raise
+            self._losses += 1
+            self.say(f"xos: {error.message}; trying another node")
+            return await self._place_from(spec, attempt + 1, avoid | {error.given_up})
+        finally:
+            self._is_placing = False
 
     def _on_placed(self) -> None:
         """Tell the node what was said while it was looked for."""
@@ -475,7 +498,7 @@ class RemoteRun:
     async def _recover(self) -> bool:
         """Find the job again on its node, or start it elsewhere, or end it; return whether to go on following."""
         began_s, ran_s = time.monotonic(), time.time() - self._attempt_began_at
-        timeouts = self._absence.timeouts(self.spec, self.node, ran_s=ran_s, can_repeat=self._has_retry and self._has_input)
+        timeouts = self._absence.timeouts(self.spec, self.node, ran_s=ran_s, can_repeat=self.has_retry and self._has_input)
         if self._node_stops:
             timeouts, self._node_stops = Timeouts(LOST_S), False
         self._away, is_down = True, True
@@ -534,7 +557,8 @@ class RemoteRun:
             await notice(text)
 
     @property
-    def _has_retry(self) -> bool:
+    def has_retry(self) -> bool:
+        """Whether the job may lose one more attempt."""
         return self._losses < self.spec.retry
 
     @property
@@ -593,7 +617,7 @@ class RemoteRun:
         self._how = How.ANEW | How.INPUT_BEGINS if is_typed else How.INPUT_GOES_BACK if is_kept else How.ANEW | How.INPUT_GOES_BACK
         if is_kept:
             spec = msgspec.structs.replace(spec, seen=Seen(anew=is_typed))
-        self._placement = await self._place(spec, attempt, frozenset({lost}), self.say)  # no await from here to the last send
+        self._placement = await self._place_from(spec, attempt, frozenset({lost}))  # no await from here to the last send
         self._attempt_began_at = time.time()
         self._signals.clear()
         self._signal_count = 0
