@@ -221,6 +221,8 @@ XOSD = (
     Row("job.output",           "F + + + F + F F F", lambda s: {"job": s.job, "attempt": 1, "stream": 3}, then="usage: job.output"),
     Row("job.attach",           "F H + H F H F F F", lambda s: {"job": s.job, "describe": True}, then="job-not-here: has no terminal"),
     Row("job.signal",           "F H + H F H F F F", lambda s: {"job": s.job, "signal": int(signal.SIGCONT)}),
+    Row("job.running",          "F 0 + 0 F 0 F F F", shows=_job_id),
+    Row("job.cancel",           "F H + H F H F F F", lambda s: {"job": s.job, "signal": 0}, then="usage: does not cancel"),
     Row("job.sublease",         "F + + + + + + F F", lambda s: {"attempt": 1, "ends_s": 0.0}),
     Row("job.signal_one",       "F H + H F H F F F", lambda s: {"job": s.job, "pid": 1, "signal": 0}, then="job-not-here: has no process"),
     Row("job.wait",             "F H + H F H F F F", _job, waits=True),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -32,10 +33,32 @@ def outage(grid, begin, end, *nodes, lasts_s=LONG_OUTAGE_S):
         grid.lab(end, node)
 
 
+def reboot_while_a_user_lists_and_kills(grid):
+    """The killed jobs are of the kinds that would start again."""
+    login = {"node": "n3", "timeout_s": SETTLE_S}
+    doomed = [grid.out(f"xos sub -n --node n3 {how} -- sleep 574", **login).strip() for how in ("--retry", "--always")]
+
+    def sleepers():
+        return grid.sh("pgrep -fx 'sleep 574'", user=None, node="n3").stdout.split()
+
+    until(lambda: len(sleepers()) == len(doomed), "both run", SETTLE_S)
+    grid.lab("kill", "n1")
+    with ThreadPoolExecutor() as pool:
+        pool.submit(time.sleep, OUTAGE_S)
+        table, rows, queue = pool.map(lambda command: grid.sh(f"xos {command}", **login), ("ps", "ps --json", "batch squeue"))
+        assert (table.returncode, rows.returncode, rows.stdout, queue.returncode) == (75, 75, b"", 1)
+        assert b"waits for" in table.stdout
+        assert all(b"n2" in done.stdout and b"incomplete" in done.stderr for done in (table, queue))
+        grid.out(f"xos kill {' '.join(doomed)}", **login)
+        until(lambda: not sleepers(), "both have ended")
+    grid.lab("start", "n1")
+    assert [grid.sh(f"xos wait {job}", **login).returncode for job in doomed] == [137, 137]
+
+
 @pytest.mark.story
 def test_a_reboot_of_the_core_node_and_a_cut_of_the_jobs_node_change_no_result():
     with lab_of_three() as grid, unharmed(grid, "story") as jobs:
-        outage(grid, "kill", "start", "n1", lasts_s=OUTAGE_S)
+        reboot_while_a_user_lists_and_kills(grid)
         jobs.wait_working()
         grid.lab("cut", "n2")
         grid.sh(f"for job in ~/story/*; do timeout {OUTAGE_S} ls -lR $job & done; sleep {OUTAGE_S}", node="n3", timeout_s=SETTLE_S)

@@ -53,6 +53,8 @@ def test_foreground_and_parallel_jobs_outlast_a_cut_unless_their_user_gives_up(g
         until(lambda: "no other node can take the job" in grid.out(f"{here} cat retry.err"), "a retry is overdue", 90)
         frozen = [row["node"] for row in grid.ps() if row["command"] == "sh relay parent" and row.get("frozen")]
         assert frozen == ["n1"], "a child stands still with its parent"
+        listings = f"xos batch squeue; {grid.python} -c 'from xtreemos import xosaga; xosaga.reservations()'"
+        assert grid.sh(listings).stderr.count(b"no answer from n2") == 2
     finally:
         grid.lab("heal", "n2")
     grid.out(f"{here} touch over")

@@ -114,6 +114,16 @@ def _environment(wanted: Wanted) -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if wanted.inherit or name in _SESSION}
 
 
+def _by_id(listing: str | bytes) -> dict[str, Job]:
+    jobs = map(job_of, json.loads(listing))
+    return {job.id: job for job in sorted(jobs, key=lambda job: (job.submitted_at or job.started_at or 0.0, job.id))}
+
+
+def _pass_warnings(stderr: bytes, warn: Callable[[str], None]) -> None:
+    for line in stderr.decode(errors="replace").splitlines():
+        warn(line.removeprefix("xos: "))
+
+
 class Jobs:
     """The jobs of one user in one VO."""
 
@@ -182,12 +192,25 @@ class Jobs:
         """
         while True:
             try:
-                jobs = map(job_of, json.loads(self._run("ps", ["--since", KEPT, "--json"])))
-                break
+                return _by_id(self._run("ps", ["--since", KEPT, "--json"]))
             except XosError as error:  # `xos ps` has tried for some seconds
                 if not patient or error.code != reports.NO_MANAGER:
                     raise
-        return {job.id: job for job in sorted(jobs, key=lambda job: (job.submitted_at or job.started_at or 0.0, job.id))}
+
+    def survey(self, warn: Callable[[str], None], *, partial: bool = False) -> tuple[dict[str, Job], XosError | None]:
+        """Return the jobs of `look`, and tell `warn` of nodes that do not answer.
+
+        With `partial`, return the running jobs that nodes report, and the error, if the job manager does not answer.
+        """
+        words = ["--since", KEPT, "--json"]
+        if (done := self._call("ps", words + ["--partial"] * partial)).returncode == EXIT_USAGE:  # an agent of an earlier release
+            done = self._call("ps", words)
+        if not done.returncode:
+            _pass_warnings(done.stderr, warn)
+            return _by_id(done.stdout), None
+        if (error := reports.last_error(done.returncode, done.stderr)).code != reports.NO_MANAGER or not done.stdout:
+            raise error
+        return _by_id(done.stdout), error
 
     def wait(self, jobs: Iterable[str], timeout_s: float | None = None, *, check: bool = False) -> bool:
         """Wait until all these jobs, or this one, have ended in any way; tell whether they have.
@@ -232,9 +255,9 @@ class Jobs:
         """Return the names of the VO's nodes that answer."""
         return [row["node"] for row in json.loads(self._run("nodes", ["--json"])) if not row.get("silent")]
 
-    def ask(self, verb: str, *words: str) -> Any:
-        """Return what a command of `xos` that lists something prints with `--json`."""
-        return json.loads(self._run(verb, [*words, "--json"]))
+    def ask(self, verb: str, *words: str, warn: Callable[[str], None] | None = None) -> Any:
+        """Return what a command of `xos` that lists something prints with `--json`. `warn` is told if the list may be incomplete."""
+        return json.loads(self._run(verb, [*words, "--json"], warn=warn))
 
     def output(self, job: str) -> tuple[bytes, bytes]:
         """Return what a job has written so far to standard output and standard error, if these are no files. NotFound: it has not begun."""
@@ -255,12 +278,15 @@ class Jobs:
         text: str | None = None,
         env: dict[str, str] | None = None,
         timeout_s: float | None = None,
+        warn: Callable[[str], None] | None = None,
     ) -> str:
         """Run a command of `xos`; return what it printed. The exit code of `wait` is that of the last job, so its output counts."""
         given = b"" if text is None else text.encode(errors="surrogateescape")
         done = self._call(verb, words, given=given, env=env, timeout_s=timeout_s)
         if done.returncode and not (verb == "wait" and done.stdout):
             raise reports.last_error(done.returncode, done.stderr)
+        if warn is not None:
+            _pass_warnings(done.stderr, warn)
         return done.stdout.decode()
 
     def _call(

@@ -50,6 +50,7 @@ from xtreemos.node.jobs.detached.groupcommit import GroupCommit
 from xtreemos.node.jobs.detached.launcher import Launcher
 from xtreemos.node.jobs.detached.nodestore import NodeStore
 from xtreemos.node.jobs.detached.sites import SiteJobs
+from xtreemos.node.jobs.detached.unmanaged import UnmanagedCalls
 from xtreemos.node.jobs.displays import Displays
 from xtreemos.node.jobs.event_door import serve_events
 from xtreemos.node.jobs.fencing import Fencing
@@ -165,6 +166,7 @@ class Features:
             SavedOutput(jobs, has_files=self._has_grid_files),  # may delay that report, which ends the node's access to the home
             self.fencing,
             self.foreground_leases,
+            UnmanagedCalls(self.jobs, self.detached, self._node.vos),
             self.detached,  # records the end of a job before other hooks act on it
             self.networks,
             self.ssh,

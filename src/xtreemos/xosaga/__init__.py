@@ -11,6 +11,7 @@ Topics, shared and replicated objects and overlays are here under their own name
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import time
@@ -160,8 +161,8 @@ def replicate(
 
 
 def reservations(vo: str | None = None) -> list[Reservation]:
-    """Return your reservations that have not ended, the earliest first."""
-    return [Reservation.of(row) for row in Jobs(vo).ask("reserve")]
+    """Return your reservations that have not ended, the earliest first. A warning is logged if a node does not answer."""
+    return [Reservation.of(row) for row in Jobs(vo).ask("reserve", warn=logging.getLogger(__name__).warning)]
 
 
 def give_back(reservation: str, vo: str | None = None) -> None:

@@ -119,6 +119,15 @@ def test_the_end_of_a_fenced_attempt_is_void(store):
     assert [(e.job, e.cause, e.reason) for e in store.outbox(VO, 9)] == [(B, Cause.LOST, "cut off"), (A, Cause.LOST, "cut off")]
 
 
+def test_an_attempt_that_its_user_has_cancelled_is_never_reported_as_lost(store):
+    said(store, offer(A, leased=True))
+    store.hand_over([(A, 1)], "life")
+    store.mark_fenced([(A, 1)], "", 2.0, by_user=True)
+    store.mark_fenced([(A, 1)], "cut off", 3.0)
+    store.ended([Ended(A, 1, Cause.LOST, "the node went down")], 4.0)
+    assert store.outbox(VO, 9) == [Ended(A, 1, Cause.KILLED, by_user=True)]
+
+
 def test_after_a_restart_nothing_is_started_that_may_have_run(store):
     said(store, offer(A), offer(B), offer(C), offer("jdddddddddddd"))
     store.hand_over([(B, 1), (C, 1)], "life1")

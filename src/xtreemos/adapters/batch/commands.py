@@ -30,7 +30,7 @@ from xtreemos.adapters.batch.options import Answered
 from xtreemos.adapters.batch.slurm_looking import Cancellation, Listing
 from xtreemos.adapters.batch.slurm_options import REQUEUE_SIGNAL, SBATCH
 from xtreemos.adapters.batch.words import PARTITION, Grid, Order, both
-from xtreemos.errors import UsageError, XosError
+from xtreemos.errors import Unreachable, UsageError, XosError
 from xtreemos.foundation import documents, signals
 from xtreemos.jobs.client import Jobs
 from xtreemos.jobs.model import Job, State
@@ -48,6 +48,7 @@ exit 0
 """
 """Runs beside a job, sends signal $1 to the running steps of job $2, and prints the mask of the signals that its script catches."""
 _ENDING: Final = frozenset({signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM})
+_WITHOUT_MANAGER: Final = frozenset({"squeue", "scancel", "qdel"})
 
 
 class Call:
@@ -56,11 +57,19 @@ class Call:
     def __init__(self, name: str, words: Sequence[str], vo: str | None) -> None:
         self.name, self.words, self.jobs = name, words, Jobs(vo)
         self.grid = Grid(self.nodes, self.mine, time.time(), socket.gethostname(), self.all_nodes)
+        self.outage: XosError | None = None
+        """Why `known` has only the running jobs that nodes report."""
 
     @functools.cached_property
     def known(self) -> list[Job]:
         """All jobs, with the parts of parallel jobs."""
-        return list(self.jobs.look().values())
+        known, self.outage = self.jobs.survey(self._warn_of_gap, partial=self.name in _WITHOUT_MANAGER)
+        return list(known.values())
+
+    def _warn_of_gap(self, line: str) -> None:
+        """A program that reads both streams as one would take the warning for a row."""
+        if os.isatty(2) or not os.path.sameopenfile(1, 2):
+            self.say(f"warning: {line}")
 
     def mine(self) -> list[Job]:
         """Return one's jobs, as those of the account here: `-u $USER` means oneself, whatever one is called in the VO."""
@@ -92,6 +101,8 @@ class Call:
         """Print a listing, and return the exit code."""
         self.say(*listing.notes)
         sys.stdout.write("".join(f"{line}\n" for line in listing.lines))
+        if self.outage:
+            raise self.outage
         self.say(*(f"Unknown Job Id {name}" for name in listing.unknown))
         return UNKNOWN_JOB if listing.unknown else 0
 
@@ -187,6 +198,9 @@ def _cancel(call: Call, plan: Cancellation, failure: int) -> int:
         by_steps = plan.scope == "steps" and plan.signal not in _TO_ALL
         rest = [job.id for job in plan.jobs if not (by_steps and _signal_steps(call, job, plan.signal))]
         call.jobs.send(plan.signal, rest, main_only=plan.scope == "script")
+    if call.outage and (plan.errors or not plan.jobs or not {tables.job_id(job) for job in plan.jobs} <= set(call.words)):
+        hint = f"{len(plan.jobs)} running jobs were signalled; repeat the command later for any others"
+        raise Unreachable("the job manager does not answer", hint)
     away = [
         f"node {job.node} of job {tables.job_id(job)} does not answer; see `xos ps`" for job in plan.jobs if job.state is State.AWAY
     ]

@@ -38,11 +38,12 @@ from xtreemos.aem.agent.runs.reserving import Reservation, ReservationRequest
 from xtreemos.aem.agent.runs.saved import SavedCopies
 from xtreemos.aem.agent.runs.services import Services
 from xtreemos.aem.agent.runs.signalling import Signalled, Signaller
+from xtreemos.aem.agent.runs.unmanaged import Unmanaged
 from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import LISTING
 from xtreemos.aem.discovery.nodes import GATHER_S, Candidate, with_attested
 from xtreemos.aem.jobspec import Input, JobSpec
-from xtreemos.aem.manager.model import JobUnknown
+from xtreemos.aem.manager.model import JobUnknown, NoManager
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.status import ExitRecord, JobStatus
@@ -108,6 +109,7 @@ class JobsApi:
         self._ssh_config = ssh_config
         self._services = services
         self._signaller = Signaller(core.pool, detached, finder)
+        self._unmanaged = Unmanaged(core, detached)
         self._attacher = Attacher(core, finder)
         self._moving = moving.Moving(core, detached, finder)
         core.locator.ask_manager_by(detached.statuses_of)
@@ -263,6 +265,13 @@ class JobsApi:
         )
         return found if label is None else finding.subtrees(found, (one.job for one in found if one.label == label))
 
+    async def on_nodes(
+        self, names: Sequence[str] = (), *, descendants: bool = False, label: str | None = None
+    ) -> Sequence[JobStatus]:
+        """Return the running jobs that the nodes report, for use after NoManager. A job that is missing here may still live."""
+        found = await self._unmanaged.running(names, descendants=descendants)
+        return found if label is None else finding.subtrees(found, (one.job for one in found if one.label == label))
+
     async def get(self, names: Iterable[str], *, attendance: Attendance | None = None) -> Sequence[JobStatus]:
         """Return the named jobs, live or ended, with one status for each task of an array. Raises JobUnknown."""
         return await self._finder.named(names, attendance)
@@ -406,14 +415,21 @@ class JobsApi:
 
     # -- signals: with `all_processes` to every process of a job, otherwise to its program -------------------------------
 
-    def signal(
+    async def signal(
         self, names: Sequence[str], number: int, *, all_processes: bool = False, all_users: bool = False
     ) -> AsyncIterator[Signalled]:
         """Send a signal to the named jobs while the caller iterates over the results. A queued job is cancelled.
 
         With `all_users`, an administrator may also name the detached jobs of other users, to end them.
+        Without the manager, the user's own running jobs can still be ended.
         """
-        return self._signaller.to_named(names, number, all_processes=all_processes, all_users=all_users and self._is_admin())
+        all_users = all_users and self._is_admin()
+        try:
+            async for result in self._signaller.to_named(names, number, all_processes=all_processes, all_users=all_users):
+                yield result
+        except NoManager as outage:
+            async for result in self._unmanaged.cancel(names, number, outage, all_processes=all_processes):
+                yield result
 
     async def survivors(self, results: Iterable[Signalled], timeout_s: float) -> Sequence[str]:
         """Return the names of the signalled jobs that have not ended within `timeout_s`."""
@@ -421,7 +437,12 @@ class JobsApi:
 
     async def signal_trees(self, names: Iterable[str], number: int, *, all_processes: bool = False) -> Sequence[XosError]:
         """Send a signal to the named jobs and all their descendants; return the failures. Raises NotFound: none is alive."""
-        return await self._signaller.to_trees(ids_of(await self._finder.resolve(names)), number, all_processes=all_processes)
+        names = tuple(names)
+        try:
+            return await self._signaller.to_trees(ids_of(await self._finder.resolve(names)), number, all_processes=all_processes)
+        except NoManager as outage:
+            results = self._unmanaged.cancel(names, number, outage, all_processes=all_processes, descendants=True)
+            return [one.error async for one in results if one.error]
 
     async def signal_listed(self, statuses: Sequence[JobStatus], number: int, *, all_processes: bool = False) -> Sequence[XosError]:
         """Send a signal to jobs of a listing, parents before children, without looking them up again; return the failures."""

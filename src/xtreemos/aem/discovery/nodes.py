@@ -51,6 +51,7 @@ from xtreemos.foundation import attested, attributes, releases
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.cancelling import Tasks, cancel_all
 from xtreemos.foundation.dayclock import off_line
+from xtreemos.foundation.paths import RPC_PORT
 from xtreemos.foundation.query import Query, parse
 from xtreemos.names import check_node, member_of
 from xtreemos.vo import relayed
@@ -532,6 +533,15 @@ class NodePool:
         """Take a node's address as known without asking (this machine's own)."""
         self._own = node
         self._addresses.setdefault(node, Candidate(node, address, port))
+
+    def hint(self, node: str, address: str) -> None:
+        """Take the address that another node has named, unless one is known. TLS will prove the node's name."""
+        if _ADDRESS.fullmatch(node) and _ADDRESS.fullmatch(address):
+            self._addresses.setdefault(node, Candidate(node, address, RPC_PORT))
+
+    def known_nodes(self) -> list[str]:
+        """Return the nodes that can be called without the fabric, the most recently used first."""
+        return sorted(self._addresses, key=lambda node: -self._used_s.get(node, 0.0))
 
     async def ask(
         self,

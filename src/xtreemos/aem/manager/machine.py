@@ -605,8 +605,8 @@ class Machine:
             self._start_again(job, end.exit or {})
         elif end.cause is Cause.EXITED:
             self._end(job, Outcome.EXITED, end.reason, parallel.with_parts(end.exit, job.parts_end))
-        elif end.cause is Cause.KILLED and (job.row.cancelled or not job.always):
-            self._end(job, Outcome.KILLED, end.reason)
+        elif end.cause is Cause.KILLED and (job.row.cancelled or end.by_user or not job.always):
+            self._end(job, Outcome.KILLED, end.reason, end.exit if end.by_user and (end.exit or {}).get("signal") else None)
         elif end.cause in (Cause.LOST, Cause.KILLED):
             self._lose(job, end.reason or f"node {node.name} lost it")
         elif (code := (end.exit or {}).get("refused")) in tuple(model.NOT_EXECUTED) and not (job.row.losses or job.row.restarts):

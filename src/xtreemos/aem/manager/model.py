@@ -439,6 +439,8 @@ class Ended(msgspec.Struct, frozen=True, array_like=True):
     cause: Cause
     reason: str = ""
     exit: dict[str, Any] | None = None
+    by_user: bool = False
+    """The job's user has killed it on the node, without the manager."""
 
 
 class TurnWish(msgspec.Struct, frozen=True, kw_only=True):

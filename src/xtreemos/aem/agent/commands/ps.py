@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Final
 from xtreemos.aem import options
 from xtreemos.aem.agent.commands import listings
 from xtreemos.aem.agent.commands.since import since_at
+from xtreemos.aem.agent.runs.unmanaged import incomplete
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.jobspec import check_label
-from xtreemos.aem.manager.model import JobUnknown
+from xtreemos.aem.manager.model import JobUnknown, NoManager
 from xtreemos.aem.status import JobStatus
 from xtreemos.transfer.launch import is_far_end
 
@@ -51,6 +52,11 @@ def parser() -> options.Parser:
         metavar="JOB",
         help="show what this job needs, and why it has got its node, or why it waits and each node does not take it",
     )
+    made.add_argument(
+        "--partial",
+        action="store_true",
+        help="with --json, print the running jobs even if the job manager does not answer, as the table does; the exit code is then 75",
+    )
     made.set_defaults(unsent=())  # the jobs of the outbox, see `later.py`
     return made
 
@@ -64,7 +70,15 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     by_name = bool(args.jobs) and not args.tree
     if args.jobs and args.label:
         parser().error("give either JOB or --label")
-    found = await (_named(api, args.jobs, call) if by_name else _listing(api, args, call))
+    try:
+        found = await (_named(api, args.jobs, call) if by_name else _listing(api, args, call))
+    except NoManager as outage:
+        if args.json and not args.partial:  # in a pipeline, nobody would see the exit code
+            raise
+        if not (found := await api.on_nodes(args.jobs, descendants=args.tree, label=args.label)):
+            raise
+        await show([*found, *args.unsent], args, call, api.user, by_name=by_name)
+        return await call.fail(incomplete(outage))
     found = [status for status in found if args.all or by_name or not is_far_end(status.command)]
     if by_name and not args.json and any(status.parts for status in found):
         others = [] if all(status.has_ended for status in found) else await api.list()

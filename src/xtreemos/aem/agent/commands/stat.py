@@ -12,6 +12,7 @@ import msgspec
 from xtreemos.aem import options, verdict
 from xtreemos.aem.agent.commands.listings import size_text, with_parts
 from xtreemos.aem.agent.runs.details import why_there
+from xtreemos.aem.manager.model import NoManager
 from xtreemos.aem.status import JobStatus
 from xtreemos.aem.trail import Point, Trail
 from xtreemos.foundation.clocks import moment, span
@@ -50,8 +51,14 @@ def advice(details: JobDetails) -> list[str]:
 
 
 async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
-    """Print the job's page."""
-    status = await api.get_one(args.job, all_users=True)
+    """Print the job's page. Without the manager, only the job's node contributes to it."""
+    try:
+        status = await api.get_one(args.job, all_users=True)
+    except NoManager as outage:
+        if args.json or len(found := await api.on_nodes([args.job])) != 1:
+            raise
+        await call.write(page(found[0], await api.details(found[0]), time.time()))
+        raise NoManager(outage.message, "this page has only what the job's node knows") from outage
     details = await api.details(status)
     if status.parts:
         status = await _with_parts(api, status)

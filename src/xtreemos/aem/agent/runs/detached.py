@@ -133,6 +133,11 @@ class Detached:
             return unknown
         return NoManager(f"site {min(sites)} does not answer, and at the other sites {unknown.message}", "try again soon")
 
+    @property
+    def lacks_sites(self) -> bool:
+        """Whether another site has just failed to answer."""
+        return bool(self._client.absent())
+
     def check_sites(self) -> None:
         """Raise NoManager if the latest listing lacks the jobs of a site."""
         if sites := self._client.absent():

@@ -14,6 +14,7 @@ from xtreemos.aem.agent.runs.locating import JobUnconfirmed, on_each_claimant
 from xtreemos.aem.agent.runs.named import Named, ids_of
 from xtreemos.aem.agent.runs.remote import ENDING_SIGNALS
 from xtreemos.aem.discovery.nodes import NodePool
+from xtreemos.aem.manager.model import NoManager
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, TryLater, Unreachable, XosError
 from xtreemos.foundation.cancelling import cancel_all
@@ -73,7 +74,11 @@ class Signaller:
     async def to_named(
         self, names: Sequence[str], number: int, *, all_processes: bool, all_users: bool = False
     ) -> AsyncIterator[Signalled]:
-        """Send a signal to jobs, and yield a result for each name, in order. One failure does not stop the other names."""
+        """Send a signal to jobs, and yield a result for each name, in order. One failure does not stop the other names.
+
+        Raises:
+            NoManager: the jobs could not be looked up. Nothing was sent.
+        """
         targets = await self._targets(names)
         for name in targets if all_users else ():
             if isinstance(targets[name], NotFound | JobUnconfirmed):
@@ -100,15 +105,21 @@ class Signaller:
             try:
                 [named[name]] = await self._finder.resolve([name])
             except XosError as error:
-                found[name] = error
+                found[name] = self._unless_outage(error)
         listed = await self._finder.listed_together(ids_of(named.values()))
         for name, one in named.items():
             try:
                 statuses = [listed.get(job) or await self._finder.find(job, name) for job in one.jobs]
                 found[name] = _to_signal(statuses)
             except XosError as error:
-                found[name] = error
+                found[name] = self._unless_outage(error)
         return {name: found[name] for name in names}
+
+    def _unless_outage(self, error: XosError) -> XosError:
+        """Return one name's error, or raise it if every other name would wait for the same manager."""
+        if isinstance(error, NoManager) and not self._detached.lacks_sites:
+            raise error
+        return error
 
     async def _send_named(self, name: str, status: JobStatus, number: int, *, all_processes: bool) -> str:
         """As `_send`. Every node that claims the job gets the signal, even if one of them fails."""

@@ -733,11 +733,14 @@ class NodeJobs:
                     await self.give_up([key for key in doomed if doomed[key] == why], f"{self._cut_off}, and {why}")
             await self._kill_given_up([key for key, held in self._held.items() if held.is_given_up], self._cut_off)
 
-    async def give_up(self, keys: list[Key], why: str) -> None:
-        """Kill attempts and report them as lost, so that the manager starts them again if their users allow that."""
+    async def give_up(self, keys: list[Key], why: str, *, by_user: bool = False) -> None:
+        """Kill attempts and report them as lost, so that the manager starts them again if their users allow that.
+
+        Attempts that are given up `by_user` are reported as killed, and never start again.
+        """
         if not keys:
             return
-        running = await self._commit.do(self._store.mark_fenced, keys, why, self._hooks.wall_at())
+        running = await self._commit.do(self._store.mark_fenced, keys, why, self._hooks.wall_at(), by_user)
         for key in keys:
             if key not in running:
                 self._held.pop(key, None)

@@ -53,7 +53,7 @@ CREATE TABLE attempt (
     record      BLOB NOT NULL,              -- signed submission (sub) or MessagePack spec (run); emptied when ended
     leased      INTEGER NOT NULL,           -- 1: somebody may start the job again elsewhere, so it is frozen if the manager is not heard of
     life        TEXT NOT NULL DEFAULT '',   -- the life of jobd it was given to; another life does not know it any more
-    fenced      INTEGER NOT NULL DEFAULT 0, -- 1: its lease ended and we kill it: whatever its exit says, its result is void
+    fenced      INTEGER NOT NULL DEFAULT 0, -- 1: its lease ended and we kill it: whatever its exit says, its result is void. 2: its user has cancelled it here
     accepted_at REAL NOT NULL,              -- seconds since 1970, for people
     started_at  REAL,                       -- the same; NULL: not known to run; may be lost with a power cut
     ended_at    REAL,                       -- the same; NULL: not ended
@@ -340,7 +340,8 @@ class NodeStore:
             for end in ends:
                 done = self._db.execute(
                     "UPDATE attempt SET state = 'ended', record = x'', ended_at = ?, exit = ?, outbox = (origin = 'sub'),"
-                    " cause = CASE WHEN fenced THEN 'lost' ELSE ? END, reason = CASE WHEN fenced THEN reason ELSE ? END"
+                    " cause = CASE fenced WHEN 2 THEN 'killed' WHEN 1 THEN 'lost' ELSE ? END,"
+                    " reason = CASE WHEN fenced THEN reason ELSE ? END"
                     " WHERE job = ? AND attempt = ? AND state IN ('accepted', 'starting')",
                     (
                         now_at, None if end.exit is None else msgspec.msgpack.encode(end.exit),
@@ -386,14 +387,17 @@ class NodeStore:
                 )
             return row is not None and row[0] == AttemptState.STARTING
 
-    def mark_fenced(self, keys: Iterable[tuple[str, int]], reason: str, now_at: float) -> list[tuple[str, int]]:
-        """Void attempts whose lease ended; return those that may be running and must be killed now."""
+    def mark_fenced(
+        self, keys: Iterable[tuple[str, int]], reason: str, now_at: float, by_user: bool = False
+    ) -> list[tuple[str, int]]:
+        """Void attempts whose lease ended, or that their user has cancelled; return those that may be running and must be killed now."""
         running = []
         with self.batch():
             for job, attempt in keys:
                 self._db.execute(
-                    "UPDATE attempt SET fenced = 1, reason = ? WHERE job = ? AND attempt = ? AND state IN ('accepted', 'starting')",
-                    (reason, job, attempt),
+                    "UPDATE attempt SET fenced = ?, reason = ?"
+                    " WHERE job = ? AND attempt = ? AND state IN ('accepted', 'starting') AND fenced != 2",
+                    (2 if by_user else 1, reason, job, attempt),
                 )
                 row = self._db.execute("SELECT state FROM attempt WHERE job = ? AND attempt = ?", (job, attempt)).fetchone()
                 if row and row[0] == AttemptState.STARTING:
@@ -406,11 +410,14 @@ class NodeStore:
         """Return up to `limit` ends that the VO's manager has not confirmed, oldest first."""
         with self._lock:
             rows = self._db.execute(
-                "SELECT job, attempt, cause, reason, exit FROM attempt WHERE outbox = 1 AND vo = ? AND manager = ?"
+                "SELECT job, attempt, cause, reason, exit, fenced FROM attempt WHERE outbox = 1 AND vo = ? AND manager = ?"
                 " ORDER BY ended_at, rowid LIMIT ?",
                 (vo, manager, limit),
             ).fetchall()
-        return [Ended(j, a, Cause(cause), why, None if e is None else msgspec.msgpack.decode(e)) for j, a, cause, why, e in rows]
+        return [
+            Ended(j, a, Cause(cause), why, None if e is None else msgspec.msgpack.decode(e), by_user=fenced == 2)
+            for j, a, cause, why, e, fenced in rows
+        ]
 
     def acknowledge(self, vo: str, keys: Iterable[tuple[str, int]]) -> None:
         """Take a VO's ends off its outbox: they are in its manager's log.
