@@ -1,4 +1,4 @@
-"""A node checks the orders of a VO's job manager before it stores anything of them."""
+"""A node checks the orders of a VO's job manager before it stores anything of them, and answers them promptly."""
 
 import asyncio
 import sqlite3
@@ -7,11 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from kits.manager import job_name
-from xtreemos.aem.manager.model import BadSubmission, Capacity, Kill, Orders, Start, encode
+from xtreemos.aem.manager.model import BadSubmission, Capacity, Cause, Kill, Orders, Start, encode
 from xtreemos.aem.manager.ports import Incoming
+from xtreemos.node.jobs.detached import nodejobs
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
 from xtreemos.node.jobs.detached.nodejobs import NodeJobs
 from xtreemos.node.jobs.detached.nodestore import NodeStore
+from xtreemos.node.jobs.refusals import CannotRestore
 
 JOB = job_name(1)
 MALFORMED = [("../../lib/libc.so", 6), (f"{JOB}\n", 1), (f"/{JOB}", 1), ("", 1), (JOB, 0), (JOB, -1), (JOB, 1 << 63)]
@@ -48,3 +50,29 @@ def stored(path, order):
 def test_malformed_orders_are_refused_before_anything_is_stored(tmp_path, make):
     assert [key for key in MALFORMED if stored(tmp_path, make(*key))] == []
     assert stored(tmp_path, make(JOB, 1))
+
+
+@pytest.mark.parametrize(("error", "expected"), [(None, 15), (CannotRestore("no"), Cause.KILLED)], ids=["restored", "refused"])
+def test_a_signal_during_a_long_launch_is_acknowledged_and_takes_effect_afterwards(monkeypatch, error, expected):
+    monkeypatch.setattr(nodejobs, "LAUNCH_WAIT_S", 0)
+    effects = []
+
+    async def launch(_submission, attempt):
+        assert await jobs._kill(Kill(JOB, attempt, 15))
+        assert not effects
+        if error:
+            raise error
+
+    async def signal(_job, _attempt, number, _tree):
+        effects.append(number)
+
+    async def commit(_ended, ends, _now_at):
+        effects.append(ends[0].cause)
+
+    hooks = SimpleNamespace(launch=launch, signal=signal, clock_s=float, wall_at=float)
+    jobs = NodeJobs(
+        None, "n1", "demo", SimpleNamespace(ended=None), SimpleNamespace(do=commit), hooks, clock_id="boot", contact=None
+    )
+    held = jobs._held[JOB, 1] = nodejobs._Held(object(), "alice", leased=False, launched=True)
+    asyncio.run(jobs._launch((JOB, 1), held, held.submission))
+    assert effects == [expected]

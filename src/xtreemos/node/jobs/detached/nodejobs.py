@@ -63,6 +63,7 @@ logger = logging.getLogger(__name__)
 REPORT_S_MAX = 3.0
 GATHER_S = 0.02  # ends of short jobs are reported together; one that comes alone at once
 ANNOUNCE_S_MAX = 1.0
+LAUNCH_WAIT_S = 1.0  # so long the answer to a signal waits for the job's launch
 FENCE_LOOK_S = 1.0
 IDLE_LOOK_S = 5.0  # while nothing is held; what comes meanwhile comes with a word of the manager, which is good for LEASE_S
 PRUNE_S = 600.0
@@ -140,6 +141,8 @@ class _Held:
     started_at: float | None = None
     settled: asyncio.Event = field(default_factory=asyncio.Event)
     """Its launch has come to an end, whichever."""
+    signals: dict[int, Kill] = field(default_factory=dict)
+    """The signals that were acknowledged during a long launch, such as a restore, by number."""
 
 
 @dataclass(slots=True, eq=False)
@@ -501,7 +504,15 @@ class NodeJobs:
                 self.wake()
                 return True
         if held and held.launched and held.submission:
-            await held.settled.wait()  # before that a signal might come between its note on disk and its first process
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LAUNCH_WAIT_S):
+                    await held.settled.wait()  # before that a signal might come between its note on disk and its first process
+            if not held.settled.is_set():
+                held.signals[kill.signal] = kill
+                return True
+        return await self._signal(kill)
+
+    async def _signal(self, kill: Kill) -> bool:
         try:
             await self._hooks.signal(kill.job, kill.attempt, kill.signal, kill.tree)
         except XosError as error:
@@ -575,12 +586,18 @@ class NodeJobs:
             held.started_at = await self._hooks.launch(submission, key[1])
         except XosError as error:
             cause = Cause.REFUSED if error.definite else Cause.LOST
-            end = Ended(*key, cause, error.line()[:300], {"refused": error.code} if error.definite else None)
+            end = Ended(*key, cause, error.line()[: model.REASON_CHARS_MAX], {"refused": error.code} if error.definite else None)
+            held.settled.set()  # no further signal is acknowledged
+            if error.definite and not held.signals.keys().isdisjoint(model.STOPPING_SIGNALS):  # else another node would start it
+                end = Ended(*key, Cause.KILLED, "killed before it started")
             await self._commit.do(self._store.ended, [end], self._hooks.wall_at())
             self._held.pop(key, None)
             self.wake()
+            return
         finally:
             held.settled.set()
+        for kill in held.signals.values():
+            await self._signal(kill)
 
     # ---- reports
 
