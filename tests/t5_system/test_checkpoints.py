@@ -168,9 +168,11 @@ def test_a_detached_job_that_no_node_can_restore_ends_and_names_the_file(grid):
         head -c 2000000 /dev/zero >input  # too large to go into the checkpoint
         xos sub -- sh -c 'exec 3<input; echo $XOS_JOB >job; sleep 1000' >/dev/null; job=$(job_of)
         saved=$(xos checkpoint $job); xos kill $job; xos wait $job 2>/dev/null || true
-        echo less >input; xos wait $(xos restart --node n2 $saved) 2>&1 || true
+        echo less >input; again=$(xos restart --node n2 $saved); xos wait $again 2>/dev/null || xos logs $again 2>&1 || true
     """
-    assert re.search(r"no node can restore its checkpoint: /\S+/input has changed since the checkpoint", run(grid, script))
+    assert re.search(
+        r"was not restored.*no node can restore its checkpoint: /\S+/input has changed since the checkpoint", run(grid, script)
+    )
 
 
 def test_a_detached_job_that_cannot_be_saved_says_so_in_its_log_and_its_page(grid):

@@ -37,6 +37,8 @@ OF_MANAGER: Final = (
 # fmt: on
 
 
+NOT_RESTORED = "no node can restore its checkpoint"
+"""Begins the manager's reason for such an end, in every release."""
 _LIMIT_CODES: Final = {REASON_TIME: 124, REASON_MEMORY: 137, REASON_NODE_MEMORY: 137}
 """The exit status of a program that a limit has cut short and that still exits with 0: those of timeout(1) and of SIGKILL."""
 
@@ -237,6 +239,11 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     def signal(self) -> int | None:
         """The signal that ended the program."""
         return (self.exit or {}).get("signal")
+
+    @property
+    def was_not_restored(self) -> bool:
+        """Whether the job has ended because all nodes have refused its checkpoint."""
+        return self.outcome == "rejected" and (self.exit_reason or self.reason).startswith(NOT_RESTORED)
 
     @property
     def exit_reason(self) -> str:

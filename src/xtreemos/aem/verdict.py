@@ -45,6 +45,8 @@ def judge(job: JobStatus) -> tuple[str, str]:
     if number := job.signal:
         name = signal_name(number)
         return (f"killed by {name}{more}", "somebody sent that") if number in SENT else (f"it died of {name}{more}", _PROGRAM)
+    if job.was_not_restored:
+        return reason, "it was not restored"
     return reason or "nobody saw its end", _OUTCOMES.get(str(job.outcome), _NODE)
 
 

@@ -53,6 +53,7 @@ from xtreemos.aem.scheduling.rank import (
 )
 from xtreemos.aem.scheduling.tenants import WANTED_MAX, Wanted, clipped
 from xtreemos.aem.scheduling.wire import is_bounded, is_one_job
+from xtreemos.aem.status import NOT_RESTORED
 from xtreemos.foundation.filescope import Scope
 from xtreemos.names import login_node_of, member_of
 
@@ -649,6 +650,6 @@ def why_nowhere(job: Job, nodes: Mapping[str, NodeView]) -> str:
     if refusing := fitting & job.without_image.keys():
         return job.without_image[min(refusing)]
     if refusing := fitting & job.cannot_restore.keys():
-        return f"no node can restore its checkpoint: {job.cannot_restore[min(refusing)]}"
+        return f"{NOT_RESTORED}: {job.cannot_restore[min(refusing)]}"
     said = job.without_folder[min(fitting)]
     return said if len(fitting) == 1 else f"none of {len(fitting)} nodes has its folder: {said}"
