@@ -8,6 +8,7 @@ import contextlib
 import itertools
 import os
 import random
+import shlex
 import signal
 
 import pytest
@@ -16,9 +17,10 @@ from instruments.fsgrid import wait_for
 from kits.fsgrid import on_mounts
 from kits.membermounts import ALICE, BOB, Groups, two_nodes
 from xtreemos.errors import PermissionRefused
-from xtreemos.node.moves import writers
+from xtreemos.names import job_id
+from xtreemos.node.moves import inputs, writers
 from xtreemos.node.moves.moments import Moments
-from xtreemos.node.moves.undoing import FilesCannotGoBack
+from xtreemos.node.moves.undoing import FilesCannotGoBack, Terms
 from xtreemos.node.moves.volume import acting_as, folder_of
 from xtreemos.xtreemfs.client.jobs.following import FilesNotKept
 from xtreemos.xtreemfs.client.jobs.segment import SMALL_BYTES
@@ -26,7 +28,22 @@ from xtreemos.xtreemfs.notes import COPIED_BYTES, notes_in
 
 pytestmark = [*on_mounts(timeout_s=120), pytest.mark.integrity]
 
-LISTING = r"find . -mindepth 1 -printf '%p %y %m %l' \( -type f -printf ' %s %T@ ' -exec sh -c 'md5sum < \"$0\"' {} \; -o -printf '\n' \) | sort"
+LISTING = """
+import os, stat, zlib
+def show(folder):
+    for path in sorted(one.path for one in os.scandir(folder)):
+        found = os.lstat(path)
+        mode, needed = found.st_mode, 0o500 if stat.S_ISDIR(found.st_mode) else 0o400
+        if needed & ~mode:
+            os.chmod(path, mode | needed)
+        about = (found.st_size, found.st_mtime_ns, zlib.crc32(open(path, "rb").read())) if stat.S_ISREG(mode) else ()
+        print(path, stat.filemode(mode), os.readlink(path) if stat.S_ISLNK(mode) else "", *about)
+        if stat.S_ISDIR(mode):
+            show(path)
+        if needed & ~mode:
+            os.chmod(path, mode)
+show(".")
+"""
 SEEDS = int(os.environ.get("XOS_MOMENT_SEEDS", "1"))
 _numbers = itertools.count()
 
@@ -77,7 +94,10 @@ class Job:
         return step
 
     def files(self):
-        return self.other(LISTING.replace(r"\"", '"'))
+        return self.other(f"python3 -Sc {shlex.quote(LISTING)}")
+
+    def inputs(self):
+        return inputs.read_by(ALICE, self.groups.pids(self.name), ())
 
     def take(self, name=""):
         return asyncio.run(Moments(self.node.paths).take(ALICE, self.name, self.groups.pids(self.name), name=name))
@@ -87,7 +107,7 @@ class Job:
         Moments(self.node.paths).forget(self.name)
         self.attempt += 1
         self.does("true")
-        return asyncio.run(Moments(self.node.paths).go_back(ALICE, moment, self.name, **how))
+        return asyncio.run(Moments(self.node.paths).go_back(ALICE, moment, self.name, Terms(**how)))
 
     def drop(self, moment):
         asyncio.run(Moments(self.node.paths).drop(ALICE, moment))
@@ -220,12 +240,79 @@ def test_a_restart_that_cannot_keep_a_file_in_its_volume_or_decrypt_a_note_is_re
     assert job.other("cat f") == "3\n"
 
 
-def test_a_folder_that_the_job_has_made_stays_for_the_files_of_others(job):
+def test_a_new_folder_with_files_of_others_refuses_the_rollback_unless_the_job_accepts_it(job):
     moment = job.take()
-    job.does("mkdir results; echo 1 > results/mine")
-    job.other("echo 2 > results/theirs")
-    assert "other programs have put files there" in job.go_back(moment)[1]
-    assert job.other("ls results") == "theirs\n"
+    job.does("mkdir w logs __pycache__; echo 1 > w/mine; mv w final; echo 1 >> logs/all")
+    job.other("for f in final/theirs logs/all __pycache__/x; do echo 2 >> $f; done")
+    since = job.files()
+    with pytest.raises(FilesCannotGoBack, match="/final/theirs and 1 more in a directory that the job made"):
+        job.go_back(moment)
+    assert job.files() == since
+    assert any("other programs have put files there" in line for line in job.go_back(moment, force=True))
+    assert job.other("ls final; mv final/theirs .") == "theirs\n"
+    job.go_back(moment, shared_folders=frozenset({b"logs"}))
+    assert job.other("echo *") == "__pycache__ logs theirs\n"
+
+
+def test_a_renamed_file_that_another_program_has_taken_refuses_the_rollback_whatever_has_its_old_place(job):
+    job.does("mkdir d; echo 0 > d/f; echo 0 > state")
+    moment = job.take()
+    job.does("mv d/f f; rmdir d; mv state old; echo 1 > state")
+    job.other("rm f old")
+    with pytest.raises(FilesCannotGoBack, match="/d/f and 1 more since"):
+        job.go_back(moment)
+
+
+def test_modes_that_the_job_has_set_hinder_no_rollback_and_those_of_the_user_refuse_it_whole(job):
+    job.does(
+        "mkdir -p old/sub cache/v1 z; for f in old/sub/f cache/v1/f secret; do echo 0 > $f; done; chmod -R a-w cache; chmod 0 secret"
+    )
+    moment, then = job.take(), job.files()
+    job.does("""mkdir -p new/sub; for f in new/sub/f old/sub/f z/log; do echo 1 >> $f; done; chmod 0 */sub/f */sub; chmod 555 new old
+                chmod -R u+w cache; rm -rf cache/v1 secret; mkdir cache/v2; echo 1 > cache/v2/f; chmod -R a-w cache""")
+    job.other("chmod 555 z")
+    since = job.files()
+    with pytest.raises(FilesCannotGoBack, match="/z': Permission denied"):
+        job.go_back(moment)
+    assert job.files() == since
+    job.other("chmod u+w z")
+    job.go_back(moment)
+    assert job.files() == then
+
+
+READER = """
+import ctypes, mmap, os
+kept = [open(name) for name in ("d/read", "removed", "rewritten")]
+ctypes.CDLL(None).mmap(None, 1, mmap.PROT_READ, mmap.MAP_PRIVATE, fd := os.open("mapped", os.O_RDONLY), None)
+os.close(fd), print(flush=True), input()
+"""
+
+
+def test_an_open_input_that_another_program_has_changed_refuses_the_rollback_and_the_jobs_own_changes_do_not(job):
+    job.does("mkdir d; for f in d/read removed rewritten mapped; do echo 0 > $f; done")
+    job.start("python3", "-c", READER)
+    read, moment = job.inputs(), job.take()
+    assert len(read) == 4
+    job.does("mv d e; rm removed; echo 1 > rewritten; touch mapped")
+    job.go_back(moment, inputs=read)
+    job.does("echo 1 > new")
+    job.far("echo 1 1<> mapped; cp -p d/read copy; mv copy d/read")
+    with pytest.raises(FilesCannotGoBack, match="has changed since the checkpoint, and the job has it open"):
+        job.go_back(moment, inputs=read)
+    assert job.other("cat new") == "1\n"
+    assert sum("reads on in the present file" in line for line in job.go_back(moment, inputs=read, force=True)) == 2
+
+
+def test_of_two_restarts_that_have_seen_the_same_last_job_only_one_goes_on(job):
+    moment, (here, there) = job.take(), (Moments(node.paths) for node in job.nodes)
+    first, second, late = (job_id(os.urandom(8)) for _job in range(3))
+    assert asyncio.run(there.last_restored(ALICE, moment)) == (0, "")
+    for generation, winner in enumerate((first, second), 1):
+        for node in (here, there):
+            asyncio.run(node.claim(ALICE, moment, winner, generation))
+        with pytest.raises(FilesCannotGoBack, match=f"job {winner} was restored meanwhile"):
+            asyncio.run(there.claim(ALICE, moment, late, 1))
+        assert asyncio.run(there.last_restored(ALICE, job.take())) == (generation, winner)
 
 
 def test_files_that_other_programs_have_written_to_are_left_as_they_are_and_the_user_is_told(job):
@@ -256,7 +343,7 @@ def test_if_others_have_built_on_the_changes_of_a_job_nothing_goes_back_unless_t
     job.does("echo A > own; echo A > made; mv taken given; mv out old; mkdir out")
     job.far("for f in inplace rotated open made out/f; do echo B >> $f; done; echo B > other; mv other replaced; rm given")
     since = job.files()
-    with pytest.raises(FilesCannotGoBack, match=r"another program have changed \S+/inplace and 6 more since"):
+    with pytest.raises(FilesCannotGoBack, match=r"another program have changed \S+/inplace and 5 more since"):
         job.go_back(moment)
     assert job.files() == since
     job.go_back(moment, force=True)
@@ -471,7 +558,7 @@ def some_changes(chance, count):
         return "/".join(chance.choices("abc", k=chance.choice((1, 1, 2, 2, 3))))
 
     forms = ["echo {2} >> {0}", "echo {2} > {0}", "mkdir -p {0}", "mkdir -p {0}", "rm -f {0}", "rm -rf {0}", "mv -T {0} {1}", "mv -T {0} {1}", "mv {0} {1}",
-             "chmod 7{3}0 {0}", "ln -sT none/{2} {0}", "truncate -c -s {3} {0}", "echo {2} 1<> {0}"]  # fmt: skip
+             "chmod 7{3}0 {0}", "chmod {3}00 {0}", "chmod -R a-w {0}", "chmod -R u+rwx {0}", "ln -sT none/{2} {0}", "truncate -c -s {3} {0}", "echo {2} 1<> {0}"]  # fmt: skip
     return "; ".join(
         f"{{ {chance.choice(forms).format(path(), path(), chance.random(), chance.randrange(8))}; }} 2>&- || :"
         for _ in range(count)
@@ -492,3 +579,23 @@ def test_after_random_changes_a_job_goes_back_and_forth_between_all_its_moments(
             job.go_back(moment := chance.choice(list(moments)))
             assert job.files() == moments[moment]
             job.does(some_changes(chance, 5))
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_beside_a_bystander_a_rollback_is_whole_or_changes_nothing(job, seed):
+    chance = random.Random(seed)
+    job.does(some_changes(chance, 30))
+    for turn in range(3):
+        moment, then, theirs = job.take(), job.files().splitlines(), f"theirs{turn}"
+        job.does(some_changes(chance, 25))
+        folder = chance.choice(sorted(job.other("find . -type d -writable -executable 2>&- || :").split()))
+        job.far(f"echo B > {folder}/{theirs}")
+        since = job.files()
+        try:
+            job.go_back(moment)
+        except FilesCannotGoBack:
+            assert job.files() == since
+            job.far(f"mv {folder}/{theirs} .")
+            job.go_back(moment)
+        now = job.files().splitlines()
+        assert ([line for line in now if theirs not in line], len(now)) == (then, len(then) + 1)

@@ -1,5 +1,6 @@
-"""A seeded model: a job uses /tmp, SQLite, git and a shared log beside a bystander, while it is migrated, saved and restored at random.
+"""A seeded model: a job works beside a bystander, while it is migrated, saved and restored at random.
 
+The job uses /tmp, SQLite, git, a shared log, an open input and read-only folders. Its user may edit the input or add to those folders.
 The job's result equals the undisturbed one, or its restore is refused and changes no file. The bystander never notices any of that.
 """
 
@@ -8,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import random
+from collections.abc import Callable
 
 import pytest
 
@@ -21,6 +23,7 @@ import json, os, sqlite3, subprocess, sys, time
 from pathlib import Path
 who, store, verb = sys.argv[1:]
 tmp = Path("/tmp", Path.cwd().name)  # the job and the bystander begin on different nodes, and use the same names
+source = open("input", "rb", buffering=0)
 def git(*words):
     return subprocess.check_output(["git", "-C", store, "-c", "user.name=a", "-c", "user.email=a@b", *words], text=True)
 def step(number, wait=lambda: None):
@@ -36,6 +39,8 @@ def step(number, wait=lambda: None):
             print(row, file=file)
     (tmp / str(number)).rename(tmp / str(number + 1))
     git("add", who), git("commit", "-qm", row)
+    publish = "mkdir -p $0.w/sub; cat >$0.w/sub/read; chmod -R a-w $0.w/sub; mv $0.w out.$0"
+    subprocess.run(["sh", "-ec", publish, row], input=source.read(1), check=True)
 def wait():
     Path("at").write_text(str(number))
     while not os.path.exists(f"allow.{number}"):
@@ -52,14 +57,15 @@ assert db.execute("pragma integrity_check").fetchall() == [("ok",)]
 found = {"db": [row for (row,) in db.execute("select * from t")], "git": git("log", "--reverse", "--format=%s").split()}
 found["log"] = list(dict.fromkeys(Path("log").read_text().split()))  # a restored job may append a line twice
 found = {kind: [row for row in rows if row.startswith(who)] for kind, rows in found.items()}
+found["out"] = {str(path): path.read_text() for path in Path().glob(f"out.{who}*/**/read")}
 print(json.dumps(found | {"tmp": {path.name: path.read_text().split() for path in tmp.iterdir()}}))
 """
-LISTING = "find . -type f -exec md5sum {} + | sort"
+LISTING = "find . -printf '%p %m\\n' -type f -exec md5sum {} + | sort"
 
 
 def undisturbed(who: str, steps: int) -> dict:
     rows = [f"{who}{number}" for number in range(steps)]
-    return {"db": rows, "git": rows, "log": rows, "tmp": {str(steps): rows}}
+    return {"db": rows, "git": rows, "log": rows, "tmp": {str(steps): rows}, "out": {f"out.{row}/sub/read": "a" for row in rows}}
 
 
 class Scene:
@@ -70,6 +76,7 @@ class Scene:
         self.steps = self.others_steps = 0
         self.is_refused = False
         self.out("cat >work.py; git init -q --template= own; git init -q --template= shared", stdin=WORK.encode())
+        self.out("head -c 1100000 /dev/zero | tr '\\0' a >input")  # too large to go into a checkpoint
         self.job = self.out(f"xos sub --node n2 -- python3 work.py job {store} loop").strip()
         assert self._keeps_running()
         self.save()
@@ -103,9 +110,27 @@ class Scene:
 
     def save(self) -> None:
         self.saved, self.others_steps_then = self.out(f"xos checkpoint {self.job}").strip(), self.others_steps
+        self.steps_then = self.steps
 
-    def restore(self, node: str) -> None:
+    def _meddle(self, node: str, change: str, repair: str, reason: str) -> None:
+        self.out(change)
+        before = self.out(LISTING)
+        assert reason in self.out(f"timeout 60 xos wait $(xos restart --node {node} {self.saved}) 2>&1 || true")
+        assert self.out(LISTING) == before
+        self.out(repair)
+
+    def edit_input(self, node: str) -> None:
+        self._meddle(node, "sed -i.old y/a/b/ input", "mv input.old input", "/input has changed since the checkpoint")
+
+    def add_notes(self, node: str) -> None:
+        if self.steps > self.steps_then:
+            notes = f"out.job{self.steps_then}/notes"
+            self._meddle(node, f"echo mine >{notes}", f"mv {notes} .", "another program")
+
+    def restore(self, node: str, meddling: list[Callable[[str], None]]) -> None:
         self.out(f"xos kill {self.job}; xos wait {self.job} || true")
+        for meddle in meddling:
+            meddle(node)
         self._allow()
         before = self.out(LISTING)
         self.job = self.out(f"xos restart --node {node} {self.saved}").strip()
@@ -114,6 +139,8 @@ class Scene:
             assert "both the job and another program have changed" in self.out(f"xos wait {self.job} 2>&1 || true")
             assert (self.store, self.others_steps > self.others_steps_then) == ("shared", True), "nobody has built on its changes"
             assert self.out(LISTING) == before
+        else:
+            assert f"job {self.job} still runs" in self.out(f"xos restart {self.saved} 2>&1 || true")
 
     def check(self) -> None:
         if not self.is_refused:
@@ -132,7 +159,9 @@ def play(grid: Grid, seed: int, store: str, rounds: int) -> None:
             for action in chance.sample([scene.step, scene.step, scene.bystander, scene.move, scene.save], 5):
                 print(action.__name__)
                 action()
-            scene.restore(chance.choice(("n1", "n2")))
+            scene.restore(
+                chance.choice(("n1", "n2")), chance.sample([scene.edit_input, scene.add_notes], 2 if store == "own" else 0)
+            )
             print("refused" if scene.is_refused else "restored")
             if scene.is_refused:
                 break

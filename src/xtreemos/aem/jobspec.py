@@ -295,6 +295,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """It runs in a grid shell. `where` then asks for `spread.FACT`: earlier releases ignore this field."""
     forced: Annotated[str, msgspec.Meta(max_length=32)] = ""
     """The checkpoint whose rollback may undo the work of other programs (`xos restart --force`). Nodes of earlier releases ignore it."""
+    generation: Annotated[int, msgspec.Meta(ge=0, lt=10**9)] = 0
+    """Its number among the jobs that `xos restart` has restored (`node.moves.succession`). Nodes of earlier releases ignore it."""
     local_shm: bool = False
     """It spreads, but has no volume for shared memory."""
     file_timeouts: bool = False

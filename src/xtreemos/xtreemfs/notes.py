@@ -83,6 +83,15 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
         return b"/".join((self.volume.encode(), *(name for _folder, name in self.way)))
 
 
+class Input(msgspec.Struct, frozen=True, array_like=True):
+    """The version of a file that a job was reading at a moment. `path` is relative to the folder of volumes."""
+
+    path: bytes
+    ino: int
+    size_bytes: int
+    mtime_ns: int
+
+
 def line_of(note: Note) -> bytes:
     """Return what is added to a file of notes. It begins a line: the one before may have been torn."""
     return b"\n" + msgspec.json.encode(note)

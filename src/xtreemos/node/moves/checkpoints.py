@@ -14,6 +14,8 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from xtreemos.aem import redirect
+from xtreemos.aem.flow.disk import MARKS
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import short_name
 from xtreemos.errors import TryLater, XosError
@@ -23,6 +25,7 @@ from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.criu import fitness
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.jobd.model import SAVED_BYTES_MAX, SAVED_NAME, Restore, Saved
+from xtreemos.foundation.words import bytes_of
 from xtreemos.node.jobs.hooks import Start
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import CannotRestore, NeverRestored
@@ -33,7 +36,7 @@ from xtreemos.node.moves.model import CannotMove, Image
 from xtreemos.node.moves.saving import Saver
 from xtreemos.node.moves.shelf import Label, NoCheckpoint, Shelf
 from xtreemos.node.moves.trust import NotTrusted, Trust
-from xtreemos.node.moves.undoing import FilesCannotGoBack
+from xtreemos.node.moves.undoing import FilesCannotGoBack, Terms
 from xtreemos.node.moves.volume import Whose
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.statement import check_signature, sign_statement
@@ -301,20 +304,30 @@ class Checkpoints:
                     await threads.locally(_reset_time_used, self._saver.folder(running) / SAVED_NAME)
                 await self._saver.restore_tmp(running)
             if not index:  # part 0 comes first, and takes the files of all back
-                running.notes.extend([_goes_on(label), *await self._roll_back(running, spec, label, image)])
+                running.notes.extend([_goes_on(label), *await self._roll_back(running, spec, found[0], label, image)])
             self._saver.note_moment(running, image.moment)
             async with self._saver.restoring(running, image) if image.members else contextlib.nullcontext() as restore:
                 self._begins(running, shelf.checkpoint_of(label.id) if image.members else "")
                 yield restore
 
-    async def _roll_back(self, running: Running, spec: JobSpec, label: Label, image: Image) -> list[str]:
+    async def _roll_back(self, running: Running, spec: JobSpec, place: Shelf, label: Label, image: Image) -> list[str]:
+        whose, moments, inputs = self._saver.whose_job(spec), self._saver.moments, set(image.inputs)
+        for index in filter(None, label.parts):
+            inputs.update((await _blocking(whose, place.describe, shelf.part_name(label.id, index))).inputs)
+        of_wrappers = [] if image.members else [MARKS, *redirect.shared_folders(spec.argv, spec.job)]
+        terms = Terms(spec.forced == label.id, tuple(inputs), frozenset(map(bytes_of, of_wrappers)))
         try:
-            return await self._saver.moments.go_back(self._saver.whose_job(spec), image.moment, running.container, force=spec.forced == label.id)
+            await moments.claim(whose, image.moment, spec.job, spec.generation)
+            return await moments.go_back(whose, image.moment, running.container, terms)
         except FilesCannotGoBack as error:
             if image.members or not error.is_lasting:
                 raise
             again = f"`xos sub --again {spec.job}`" if spec.detached else "the job again"
-            raise NoCheckpoint(f"it had not been saved yet, and {error.message}", f"check its files, and run {again}") from error
+            raise NoCheckpoint(
+                f"it had not been saved yet, and {error.message.replace(' the checkpoint', ' its start')}",
+                f"check what the job has written so far, and run {again}, which begins anew with the files as they are; "
+                "--retry in place of --keep does that without a check",
+            ) from error
 
     def _begins(self, running: Running, checkpoint: str) -> None:
         if running.keep_s is not None:

@@ -14,6 +14,7 @@ from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation.criu.fitness import Machine
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.jobranges import DEFAULTS, Ranges
+from xtreemos.xtreemfs.notes import Input
 
 FORMAT = 1
 MEMBER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
@@ -76,6 +77,8 @@ class Image(msgspec.Struct, frozen=True, kw_only=True):
     """The memory that the job used then; 0 from those releases."""
     init_protocol: int = 0
     """See `builds.PROTOCOL`. Those releases speak protocol 1, but have 0 here, and do not store their init."""
+    inputs: tuple[Input, ...] = ()
+    """The files that the job of a checkpoint reads and that are no `originals`. Releases 0.2 and 0.3 record none."""
 
     @property
     def size_bytes(self) -> int:

@@ -12,9 +12,9 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
 
@@ -23,16 +23,18 @@ from xtreemos.fabric import rpc
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import modules
 from xtreemos.node.jobs.lease import file_operation
-from xtreemos.node.moves import segments, threads
+from xtreemos.node.moves import segments, succession, threads
 from xtreemos.node.moves.expiry import REPLACED
 from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
 from xtreemos.node.moves.segments import Done, Task, numbers
-from xtreemos.node.moves.undoing import FilesCannotGoBack
+from xtreemos.node.moves.undoing import FilesCannotGoBack, Terms
 from xtreemos.node.moves.volume import Whose, acting_as, ask, ask_mount, folder_of
 from xtreemos.xtreemfs.client.jobs.following import GAP_SUFFIX, FilesNotKept
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 from xtreemos.xtreemfs.client.jobs.segment import Followed
 from xtreemos.xtreemfs.notes import bytes_name, snapshot_prefix
+
+T = TypeVar("T")
 
 LINES: Final = "moments"
 _FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
@@ -111,10 +113,31 @@ class Moments:
         if followed is None or followed.line != line:
             await self._tell(whose, group, await self._begin(whose, line))
 
-    async def go_back(self, whose: Whose, moment: bytes, group: str, *, force: bool = False) -> list[str]:
-        """Undo what a job has changed since a moment, and `follow` it. Return lines for the user. It may be cut off, and done again.
+    async def last_restored(self, whose: Whose, moment: bytes) -> tuple[int, str]:
+        """Return `succession.latest` for a moment's line."""
+        return await self._in_line(whose, moment, succession.latest) or (0, "")
 
-        `force`: see `Undoing`.
+    async def claim(self, whose: Whose, moment: bytes, job: str, generation: int) -> None:
+        """Do `succession.claim` for a moment's line."""
+        await self._in_line(whose, moment, lambda line: succession.claim(line, job, generation))
+
+    async def _in_line(self, whose: Whose, moment: bytes, work: Callable[[int], T]) -> T | None:
+        """Work on the open folder of a line. None: the line is gone, which `go_back` reports."""
+
+        def as_user(folder: Path) -> T:
+            with acting_as(whose), _line(folder, _moment(moment).line, make=False) as fd:
+                return work(fd)
+
+        folder = await folder_of(self._paths, whose, make=False)
+        try:
+            return await threads.for_user(whose.uid, as_user, folder) if folder is not None else None
+        except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
+            return None
+        except OSError as error:
+            raise FilesCannotGoBack(f"{folder}/{LINES} cannot be used: {error.strerror}", "try again", is_lasting=False) from error
+
+    async def go_back(self, whose: Whose, moment: bytes, group: str, terms: Terms) -> list[str]:
+        """Undo what a job has changed since a moment, and `follow` it. Return lines for the user. It may be cut off, and done again.
 
         Raises:
             FilesCannotGoBack: the job must not be restored.
@@ -125,7 +148,7 @@ class Moments:
             raise FilesCannotGoBack("the notes of what the job has changed since its checkpoint are gone", "run the job anew")
         await self._tell(whose, group, await self._begin(whose, at.line))
         anywhere = frozenset(row["name"] for row in await ask(self._paths, whose, "volumes") if row.get("disks") == "")
-        task = msgspec.structs.replace(_task("undo", whose, folder, at), aside=f"{folder.name}/{REPLACED}/{group}", anywhere=anywhere, force=force)
+        task = msgspec.structs.replace(_task("undo", whose, folder, at), aside=f"{folder.name}/{REPLACED}/{group}", anywhere=anywhere, terms=terms)
         # Later moments need what is replaced now: the job may be restarted from one of those next.
         async with _program() as program, self._as_job(whose, group, program.pid, whole=moments[-1] > at.number):
             done = await _do(program, task)

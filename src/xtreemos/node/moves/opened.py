@@ -16,7 +16,7 @@ MAPPED = -1
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """A descriptor of a process, or (`fd` is MAPPED) a shared mapping that may be written."""
+    """A descriptor of a process, or (`fd` is MAPPED) a mapping."""
 
     pid: int
     fd: int
@@ -29,23 +29,26 @@ class Opened:
     path: str
     """Its path on this node."""
     appends: bool = False
+    below: str = ""
+    """Its path below the folder of volumes."""
+    link: str = ""
+    """Its link in /proc."""
 
 
-def opened_by(pids: Sequence[int]) -> list[Opened]:
-    """Return what these processes have of the grid's files."""
+def opened_by(pids: Sequence[int], *, with_read_mappings: bool = False) -> list[Opened]:
+    """Return what these processes have of the grid's files. `with_read_mappings`: also data files that a mapping cannot change."""
     tops = {row.device: row.place for row in reversed(mount_rows(mount_list())) if row.kind == FS_TYPE and row.root == "/"}
     found: list[Opened] = []
     for pid in pids:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has been killed
             mounts = [row for row in mount_rows(mount_list(Path(f"/proc/{pid}"))) if row.device in tops]
-            for fd, flags, ino, link, rows in (*_descriptors(pid, mounts), *_mappings(pid, mounts)):
+            for fd, flags, ino, link, rows in (*_descriptors(pid, mounts), *_mappings(pid, mounts, read=with_read_mappings)):
                 shown = os.readlink(link)
                 row = max(rows, key=lambda row: len(row.place) if f"{shown}/".startswith(f"{row.place}/") else 0)
                 top = tops[row.device]
                 path = os.path.normpath(f"{top}/{row.root}/{shown.removeprefix(row.place)}")
-                found.append(
-                    Opened(pid, fd, flags & os.O_ACCMODE, os.path.basename(top), ino, shown, path, bool(flags & os.O_APPEND))
-                )
+                access, appends, below = flags & os.O_ACCMODE, bool(flags & os.O_APPEND), os.path.relpath(path, top)
+                found.append(Opened(pid, fd, access, os.path.basename(top), ino, shown, path, appends, below, link))
     return found
 
 
@@ -59,11 +62,16 @@ def _descriptors(pid: int, mounts: list[MountRow]) -> Iterator[tuple[int, int, i
             yield int(fd), flags, int(said[b"ino:"]), f"/proc/{pid}/fd/{fd}", rows
 
 
-def _mappings(pid: int, mounts: list[MountRow]) -> Iterator[tuple[int, int, int, str, list[MountRow]]]:
+def _mappings(pid: int, mounts: list[MountRow], *, read: bool) -> Iterator[tuple[int, int, int, str, list[MountRow]]]:
     """As `_descriptors`. What counts is how the file was opened, for mprotect(2) may come later: its link's mode says that."""
-    for line in Path(f"/proc/{pid}/maps").read_bytes().split(b"\n")[:-1]:
-        span, rights, _offset, device, ino = (word.decode() for word in line.split(maxsplit=5)[:5])
-        if rights.endswith("s") and (rows := [row for row in mounts if "{:02x}:{:02x}".format(*row.device) == device]):
+    lines = Path(f"/proc/{pid}/maps").read_bytes().split(b"\n")[:-1]
+    maps = [[word.decode() for word in line.split(maxsplit=5)[:5]] for line in lines]
+    programs = {(device, ino) for _span, rights, _offset, device, ino in maps if "x" in rights}  # CRIU compares their build IDs
+    for span, rights, _offset, device, ino in maps:
+        is_shared, is_read = rights.endswith("s"), read and (device, ino) not in programs
+        if (is_shared or is_read) and (rows := [row for row in mounts if "{:02x}:{:02x}".format(*row.device) == device]):
             link = f"/proc/{pid}/map_files/" + "-".join(f"{int(end, 16):x}" for end in span.split("-"))
-            if os.lstat(link).st_mode & 0o200:
+            if is_shared and os.lstat(link).st_mode & 0o200:
                 yield MAPPED, os.O_RDWR, int(ino), link, rows
+            elif is_read:
+                yield MAPPED, os.O_RDONLY, int(ino), link, rows

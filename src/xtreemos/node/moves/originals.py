@@ -54,8 +54,9 @@ def choose(candidates: Iterable[Candidate], spare_bytes: int = BYTES_MAX) -> lis
     return list(chosen.values())
 
 
-def add(folder: Path, whose: Whose, pids: Sequence[int]) -> None:
-    """Put the originals of frozen processes into the folder of their image. A file that the user cannot read is left out. Blocks."""
+def add(folder: Path, whose: Whose, pids: Sequence[int]) -> set[str]:
+    """Put the originals of frozen processes into the folder of their image, if the user can read them. Return their paths. Blocks."""
+    copied = set()
     for number, one in enumerate(choose(_candidates(whose, pids), space.free_on(folder, is_saving=True) // 2)):
         target = folder / f"{originals.PREFIX}{number}.img"
         try:
@@ -70,6 +71,9 @@ def add(folder: Path, whose: Whose, pids: Sequence[int]) -> None:
         except OSError as error:
             log.info("%s is not copied into a checkpoint: %s", one.path, error)
             target.unlink(missing_ok=True)
+        else:
+            copied.add(one.path)
+    return copied
 
 
 def _copy(source: BinaryIO, copy: BinaryIO, left: int) -> None:

@@ -34,7 +34,7 @@ from xtreemos.node.jobs import notices, privatetmp, scratch
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.jobs.running import IMAGE_FILE, Running
-from xtreemos.node.moves import builds, downgrade, originals, progress, software, space, threads, tmpfiles
+from xtreemos.node.moves import builds, downgrade, inputs, originals, progress, software, space, threads, tmpfiles
 from xtreemos.node.moves.captures import Captures
 from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import CannotMove, Image
@@ -395,8 +395,9 @@ class Saver:
     async def with_originals(self, held: Held) -> Image:
         """Return the image of a held job with copies of its programs and libraries, which may change before a checkpoint is restored."""
         running, folder = held.running, self.folder(held.running)
-        await threads.for_user(held.image.uid, originals.add, folder, self.whose_job(running), held.pids)
-        return replace(held.image, members=await threads.locally(_members, folder))
+        copied = await threads.for_user(held.image.uid, originals.add, folder, self.whose_job(running), held.pids)
+        read = await threads.for_user(held.image.uid, inputs.read_by, self.whose_job(running), held.pids, copied)
+        return replace(held.image, inputs=read, members=await threads.locally(_members, folder))
 
     def moment_of(self, running: Running) -> bytes:
         """Return the job's last moment, b"" if it has none."""

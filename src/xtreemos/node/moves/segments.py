@@ -21,7 +21,7 @@ from typing import Final, Literal
 import msgspec
 
 from xtreemos.node.moves.aside import Aside
-from xtreemos.node.moves.undoing import FilesCannotGoBack, Undoing
+from xtreemos.node.moves.undoing import FilesCannotGoBack, Terms, Undoing
 from xtreemos.xtreemfs import sealing
 from xtreemos.xtreemfs.authorship import CLAIM_NS, Authorship
 from xtreemos.xtreemfs.notes import COPIED_BYTES, GAP_ATTRIBUTE, Note, Then, line_of, notes_in
@@ -43,7 +43,7 @@ class Task(msgspec.Struct, frozen=True):
     aside: str = ""
     anywhere: frozenset[str] = frozenset()
     """The volumes without `--disks`. Only their files may be copied to `aside`."""
-    force: bool = False
+    terms: Terms = Terms()
 
 
 class Done(msgspec.Struct, frozen=True):
@@ -91,13 +91,13 @@ def _undo(task: Task) -> Done:
         time.sleep(LOOK_AGAIN_S)
         then = _then(task)
     has_gap = any(_has_gap(Path(task.line), one) for one in numbers(os.listdir(task.line), ".notes") if one >= task.number)
-    if has_gap and not task.force:
+    if has_gap and not task.terms.force:
         raise FilesCannotGoBack(
             GAP, "run the job anew, or accept files that are newer than the job's memory: `xos restart --force`"
         )
     return Done(
         lines=[GAP] * has_gap
-        + Undoing(then, os.fsencode(task.line), Aside(os.fsencode(task.aside), task.anywhere), task.top, force=task.force).run()
+        + Undoing(then, os.fsencode(task.line), Aside(os.fsencode(task.aside), task.anywhere), task.top, task.terms).run()
     )
 
 

@@ -181,12 +181,16 @@ class MoveService(JobHook, Component):
         return await self.checkpoints.rows(self._whose(call))
 
     async def read(self, call: ServerCall) -> Any:
-        """`checkpoint.read {id, part?}` of a user: the `spec` that the job of a checkpoint of theirs, or a part of it, was started with; of part 0 also with `roster`."""
+        """`checkpoint.read {id, part?}` of a user: the `spec` that the job of a checkpoint of theirs, or a part of it, was started with; of part 0 also with `roster` and `restored`, the generation and id of the job that was last restored with the same files."""
         name, index = check_checkpoint(str(call.params.get("id"))), call.params.get("part", 0)
         if not isinstance(index, int):
             raise UsageError("a part has a number")
-        image = await self.checkpoints.describe(await self.checkpoints.locate(self._whose(call), name), part_name(name, index))
-        return to_wire(image.spec) | ({"roster": image.roster.to_wire()} if image.roster and not index else {})
+        whose = await self.checkpoints.locate(self._whose(call), name)
+        image = await self.checkpoints.describe(whose, part_name(name, index))
+        if index:
+            return to_wire(image.spec)
+        restored = await self.saver.moments.last_restored(whose, image.moment)
+        return to_wire(image.spec) | {"restored": restored} | ({"roster": image.roster.to_wire()} if image.roster else {})
 
     async def remove(self, call: ServerCall) -> Any:
         """`checkpoint.remove {id}` of a user: removes a checkpoint of theirs."""

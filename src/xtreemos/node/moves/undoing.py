@@ -4,6 +4,7 @@ A rollback is whole, or it changes nothing. First it looks where the noted inode
 programs have built on the job's changes (`xtreemfs.authorship`). Then it copies aside all that it will replace. Only then does it go down from
 the top folders and give each noted name what it had, moving out of the way what is there. Last it takes away, from the bottom up, what was not
 there then. A file that others have written to, and that the job has only appended to, is left as it is.
+Files and folders that the job has made read-only or unreadable get their owner's permissions for the duration of the rollback.
 Its own changes are noted as the job's, so it can be killed and begun again at any time.
 """
 
@@ -19,16 +20,18 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 from zlib import crc32
 
+import msgspec
+
 from xtreemos.errors import XosError
 from xtreemos.node.moves import writers
 from xtreemos.node.moves.aside import Aside
 from xtreemos.xtreemfs import sealing
 from xtreemos.xtreemfs.model import NUMBER_BITS, make_ino, volume_of
-from xtreemos.xtreemfs.notes import TAIL_BYTES, Name, Note, Old, Then, bytes_name
+from xtreemos.xtreemfs.notes import TAIL_BYTES, Input, Name, Note, Old, Then, bytes_name
 
 PART_BYTES: Final = 1 << 20
 LINES_MAX: Final = 10
-PATH_CHARS_MAX: Final = 80  # the manager keeps 300 characters of a refusal, and the remedy comes last
+PATH_CHARS_MAX: Final = 200  # the manager cuts a long refusal, and the remedy comes last
 CACHES: Final = frozenset({b"__pycache__", b".cache", b".nv", b".triton"})
 """Jobs that run side by side replace each other's files in these directories, and any version will do."""
 
@@ -45,11 +48,26 @@ class FilesCannotGoBack(XosError):
         self.is_lasting = is_lasting
 
 
+class Terms(msgspec.Struct, frozen=True):
+    """The conditions of one rollback."""
+
+    force: bool = False
+    """Conflicts with other programs are no obstacle."""
+    inputs: tuple[Input, ...] = ()
+    """Files that must have these versions afterwards."""
+    shared_folders: frozenset[bytes] = frozenset()
+    """Names of folders that may stay, because the job's wrapper makes them only if they are missing."""
+
+
 def _stat(path: bytes) -> os.stat_result | None:
     try:
         return os.lstat(path)
     except (FileNotFoundError, NotADirectoryError):
         return None
+
+
+def _is_cache(path: bytes) -> bool:
+    return not CACHES.isdisjoint(path.split(b"/"))
 
 
 class _Entry(NamedTuple):
@@ -69,9 +87,9 @@ class _Entry(NamedTuple):
 class Undoing:
     """One going back. Paths are relative to the folder of volumes; `top` is how people call that."""
 
-    def __init__(self, then: Then, line: bytes, aside: Aside, top: str, *, force: bool = False) -> None:
-        """`line`: the folder of the segments. `aside`: where what is replaced goes. `force`: conflicts with other programs are no obstacle."""
-        self._force = force
+    def __init__(self, then: Then, line: bytes, aside: Aside, top: str, terms: Terms) -> None:
+        """`line`: the folder of the segments. `aside`: where what is replaced goes."""
+        self._terms = terms
         self._never_spared: set[int] = set()
         self._kept: dict[tuple[int, int, int], int] = {}
         """(Inode, mtime, size) of a file -> the byte from which on it has been copied aside."""
@@ -93,24 +111,26 @@ class Undoing:
         """Files that keep their names, because of what another program has written."""
         self._surplus: list[Name] = []
         self._was_called: dict[Name, bytes] = {}
-        self._folders: list[int] = []
+        self._final_modes: dict[int, int] = {}
+        """Inode -> the mode that it gets when the rollback has ended or was refused."""
         self._changed: set[bytes] = set()
         self._lines: list[str] = []
 
     def run(self) -> list[str]:
         """Do it; return what the user is to be told. FilesCannotGoBack; OSError."""
         tops = [ino for ino, volume in self._tops.items() if (found := _stat(volume)) is not None and found.st_ino == ino]
-        for top in tops:
-            self._look(top)
-        self._check(tops)
-        with contextlib.ExitStack() as locks:
-            self._prepare(tops, locks)
+        with contextlib.ExitStack() as held:
+            held.callback(self._set_final_modes)
+            for top in tops:
+                if top in self._then.attributes:
+                    self._permit(self._path(top))
+                self._look(top)
+            self._check(tops)
+            self._prepare(tops, held)
             for top in tops:
                 self._fill(top)
             for name in reversed(self._surplus):
                 self._take_away(name)
-        for ino in reversed(self._folders):
-            self._set_mode(self._path(self._heirs.get(ino, ino)), ino)
         return self._told()
 
     def _told(self) -> list[str]:
@@ -128,6 +148,10 @@ class Undoing:
         text = f"{self._top}/{path.decode(errors='replace')}"
         return text if text.isprintable() else ascii(text)
 
+    def _first_of(self, paths: set[bytes]) -> str:
+        first, more = self._said(min(paths)), f" and {len(paths) - 1} more" if len(paths) > 1 else ""
+        return (first if len(first) <= PATH_CHARS_MAX else f"...{first[-PATH_CHARS_MAX:]}") + more
+
     def _path(self, ino: int, *below: bytes) -> bytes:
         while ino not in self._tops:
             ino, name = self._places[ino]
@@ -141,6 +165,9 @@ class Undoing:
             found = _stat(self._path(folder, name))
             if found is not None and found.st_ino not in self._places:
                 self._places[found.st_ino] = folder, name
+                is_new = (folder, name) in self._order and not self._is_wanted(found.st_ino)
+                if is_new or found.st_ino in self._then.attributes:  # after a crash, no other mode could be put right
+                    self._permit(self._path(folder, name))
                 if stat.S_ISDIR(found.st_mode):
                     self._look(found.st_ino)
 
@@ -178,6 +205,35 @@ class Undoing:
         if len(tail) < length or crc32(tail) != old.tail:
             raise self._refusal(note, why)
 
+    def _check_input(self, saved: Input, found: Input | None) -> None:
+        if found == saved:
+            return
+        changed = f"{self._first_of({saved.path})} has changed since the checkpoint, and the job has it open for reading"
+        if found is None or found.size_bytes != saved.size_bytes:  # CRIU would refuse it
+            raise FilesCannotGoBack(changed, "put the old file back, or run the job anew")
+        if not self._terms.force:
+            raise FilesCannotGoBack(changed, "run the job anew, or read on in the present file with `xos restart --force`")
+        self._lines.append(f"{changed}; the job reads on in the present file")
+
+    def _after_rollback(self, path: bytes, spared: set[bytes]) -> Input | None:
+        """Return the version of a file that a path will name after the rollback; None if it will name nothing."""
+        ino, now = 0, b"."  # `now`: the present path of `ino`; b"" if the job has removed it
+        for name in path.split(b"/"):
+            now = now and os.path.normpath(b"%b/%b" % (now, name))
+            if now not in spared and (note := self._then.names.get((ino, name))) is not None:
+                ino = note.old.ino if note.old is not None else 0
+                now = self._path(ino) if ino in self._places else b""
+            elif (found := _stat(now)) is not None:
+                ino = found.st_ino
+            else:
+                return None
+        if ino in self._then.lengths and now not in spared:
+            return Input(path, ino, self._then.lengths[ino].size, self._then.attributes[ino].mtime_ns)
+        if (found := _stat(now)) is None:
+            return None
+        is_touched = ino in self._then.attributes and not self._is_shared(found)
+        return Input(path, ino, found.st_size, self._then.attributes[ino].mtime_ns if is_touched else found.st_mtime_ns)
+
     def _refusal(self, note: Note, why: str) -> FilesCannotGoBack:
         return FilesCannotGoBack(
             f"{self._said(note.path)} cannot be made as it was at the checkpoint: {why}", "put it back, or run the job anew"
@@ -212,24 +268,19 @@ class Undoing:
 
         older_first = sorted(entries(), key=lambda one: one.old is None)
         busy = writers.keep_out(locks, [one.path for one in older_first if one.file and one.is_rewritten is not False])
-        if busy is not None and not self._force:
+        if busy is not None and not self._terms.force:
             raise FilesCannotGoBack(f"another program has locked {self._said(busy)}", "try again later", is_lasting=False)
         planned = [(one, self._replaced_from(one)) for one in entries()]
         self._never_spared = {one.file.st_ino for one, start in planned if one.file and not self._may_spare(one, start)}
-        overwritten = {path for path in self._then.overwritten() if CACHES.isdisjoint(path.split(b"/"))}
-        conflicts = sorted(overwritten | {one.path for one, start in planned if self._is_conflict(one, start)})
-        if conflicts and not self._force:
-            first, more = self._said(conflicts[0]), f" and {len(conflicts) - 1} more" if conflicts[1:] else ""
-            first = first if len(first) <= PATH_CHARS_MAX else f"...{first[-PATH_CHARS_MAX:]}"
-            raise FilesCannotGoBack(
-                f"both the job and another program have changed {first}{more} since the checkpoint",
-                "run the job anew, or undo the changes of both with `xos restart --force`",
-            )
-        planned = [(one, start) for one, start in planned if not (one.file and start is not None and self._is_spared(one.file))]
-        for one, _start in planned:
-            is_renamed = (one.found and one.found.st_ino) != (one.old and one.old.ino)
-            if is_renamed and one.is_rewritten and not os.access(folder := os.path.dirname(one.path), os.W_OK):
-                raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), folder)
+        spared = {one.path for one, start in planned if one.file and start is not None and self._is_spared(one.file)}
+        if not self._terms.force:
+            self._check_conflicts(planned)
+            self._check_new_folders([one for one, _start in planned], spared)
+        for saved in self._terms.inputs:
+            self._check_input(saved, self._after_rollback(saved.path, spared))
+        planned = [(one, start) for one, start in planned if one.path not in spared]
+        for one, start in planned:
+            self._check_permitted(one, start)
         for one, start in planned:
             if start is not None:
                 self._keep_aside(one.path, one.path, start)
@@ -260,36 +311,77 @@ class Undoing:
 
     def _may_spare(self, one: _Entry, start: int | None) -> bool:
         """Tell whether the job can go on with a file that is not rolled back. `start`: see `_replaced_from`."""
-        if one.file and not self._is_wanted(one.file.st_ino) and not CACHES.isdisjoint(one.path.split(b"/")):
+        if one.file and not self._is_wanted(one.file.st_ino) and _is_cache(one.path):
             return True
         if one.is_rewritten is None:  # only the content can tell
             return start != 0 or one.old is None or not one.old.size
         return not one.is_rewritten
 
-    def _is_conflict(self, one: _Entry, start: int | None) -> bool:
-        """Tell whether another program has built on what the job did to a name."""
-        found, old = one.found, one.old
-        if found is None:  # the job has renamed it, and another program has taken it from there
-            return bool(one.is_rewritten) and old is not None and old.ino not in self._places and old.ino not in self._then.lengths
-        if stat.S_ISDIR(found.st_mode):
-            is_in_the_way = old is not None and (old.ino in self._places or not stat.S_ISDIR(old.mode))
-            return is_in_the_way and self._has_foreign_names(one.path, found.st_ino)
-        return start is not None and found.st_ino in self._never_spared and self._is_shared(found)
+    def _is_taken(self, ino: int) -> bool:
+        """Tell whether another program has moved or removed an inode of which the notes have no copy."""
+        return ino not in self._places and ino not in self._then.lengths
 
-    def _has_foreign_names(self, path: bytes, ino: int) -> bool:
-        """Tell whether a folder was made since the moment, and other programs have put something below it."""
-        return not self._is_wanted(ino) and any(
-            (ino, one.name) not in self._order
-            or (one.is_dir(follow_symlinks=False) and self._has_foreign_names(one.path, one.inode()))
-            for one in list(os.scandir(path))
-        )
+    def _check_conflicts(self, planned: list[tuple[_Entry, int | None]]) -> None:
+        """Refuse if another program has built on what the job did to a file."""
+        conflicts = {path for path in self._then.overwritten() if not _is_cache(path)}
+        for name, note in self._then.names.items():
+            if note.old is not None and self._is_taken(note.old.ino) and self._then.is_rewritten(name) is not False:
+                conflicts.add(note.path)  # the job has renamed it, and another program has taken it from there
+        for one, start in planned:
+            if one.file and start is not None and one.file.st_ino in self._never_spared and self._is_shared(one.file):
+                conflicts.add(one.path)
+        if conflicts:
+            raise FilesCannotGoBack(
+                f"both the job and another program have changed {self._first_of(conflicts)} since the checkpoint",
+                "run the job anew, or undo the changes of both with `xos restart --force`",
+            )
+
+    def _check_new_folders(self, entries: list[_Entry], spared: set[bytes]) -> None:
+        """Refuse if a folder that the job has made would stay. The job's `mv a b` or `cp -r a b` would then make `b/a`."""
+        foreign: set[bytes] = set()
+        new: set[bytes] = set()
+        for path, found, old, _is_rewritten in entries:  # a folder comes before its content
+            if found is None or not stat.S_ISDIR(found.st_mode) or self._is_wanted(found.st_ino):
+                continue
+            if (self._may_stay(path) and os.path.dirname(path) not in new) or (old is not None and self._is_taken(old.ino)):
+                continue
+            new.add(path)
+            for name in {
+                *os.listdir(path),
+                *(name for name in self._in.get(found.st_ino, ()) if (found.st_ino, name) in self._order),
+            }:
+                note, below = self._then.names.get((found.st_ino, name)), b"%b/%b" % (path, name)
+                if note is None or note.old is not None or below in spared:
+                    foreign.add(below)
+        if foreign:
+            raise FilesCannotGoBack(
+                f"another program has written {self._first_of(foreign)} in a directory that the job made after the checkpoint",
+                "move such files away and restore again, or run the job anew; "
+                "if the job accepts an existing directory, as `mkdir -p` does, use `xos restart --force`",
+            )
+
+    def _may_stay(self, folder: bytes) -> bool:
+        return _is_cache(folder) or os.path.basename(folder) in self._terms.shared_folders
+
+    def _check_permitted(self, one: _Entry, start: int | None) -> None:
+        """Raise the PermissionError that would otherwise stop the rollback halfway."""
+        if one.old is not None and self._is_taken(one.old.ino):
+            return
+        if (one.found and one.found.st_ino) != (one.old and one.old.ino):
+            written = os.path.dirname(one.path)
+        elif one.file and start is not None and one.file.st_uid != os.getuid():
+            written = one.path
+        else:
+            return
+        if not os.access(written, os.W_OK):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), written)
 
     # ------------------------------------------------------------------------------------------------------------- names
 
     def _fill(self, folder: int) -> None:
         """Give the names in a folder what they had, and so on downwards."""
         both = folder, self._stands_for.get(folder, folder)
-        self._folders.append(both[1])
+        self._plan_old_mode(both[1])
         for name in sorted({name for one in both for name in self._in.get(one, ())}):
             noted = self._first_noted(both, name)
             old = self._then.names[noted].old if noted is not None else None
@@ -315,7 +407,7 @@ class Undoing:
     def _bring(self, name: Name, old: Old) -> None:
         path, ino = self._path(*name), self._heirs.get(old.ino, old.ino)
         found = _stat(path)
-        if ino not in self._places and ino not in self._then.lengths:
+        if self._is_taken(ino):
             self._lines.append(f"{self._said(path)} was moved or removed by another program, and is left so")
             return
         if found is not None and found.st_ino != ino and not self._is_wanted(found.st_ino) and self._spares(path, found):
@@ -334,7 +426,7 @@ class Undoing:
         if ino not in self._settled and stat.S_ISREG(old.mode):
             self._restore(path, old.ino)
         elif not stat.S_ISDIR(old.mode) and not stat.S_ISLNK(old.mode):
-            self._set_mode(path, old.ino)
+            self._plan_old_mode(old.ino)
         self._settled.add(ino)
 
     def _spares(self, path: bytes, found: os.stat_result) -> bool:
@@ -400,15 +492,47 @@ class Undoing:
             except OSError as error:
                 if error.errno != errno.ENOTEMPTY:
                     raise
-                self._lines.append(
-                    f"{self._said(path)} was made after the checkpoint, and stays: other programs have put files there"
-                )
+                self._leave_folder(path, called)
                 return
         else:
             if stat.S_ISREG(found.st_mode) and found.st_ino not in self._settled:
                 self._keep_aside(path, called)
             os.unlink(path)
         self._changed.add(called)
+
+    def _leave_folder(self, path: bytes, called: bytes) -> None:
+        if self._may_stay(called):
+            return
+        if not self._terms.force:
+            raise FilesCannotGoBack(
+                f"the rollback is unfinished, because another program has put files into {self._first_of({path})} meanwhile",
+                "move those files away, and restore the job again",
+            )
+        self._lines.append(
+            f"{self._said(path)} was made after the checkpoint, and stays: other programs have put files there; "
+            "the result may be wrong unless the job accepts an existing directory"
+        )
+
+    # ------------------------------------------------------------------------------------------------------------- modes
+
+    def _permit(self, path: bytes) -> None:
+        """Let the owner read a file, or list and change a folder, until the rollback has ended."""
+        found = os.lstat(path)
+        needed = stat.S_IRWXU if stat.S_ISDIR(found.st_mode) else stat.S_IRUSR
+        if needed & ~found.st_mode and found.st_uid == os.getuid():
+            self._final_modes[found.st_ino] = found.st_mode
+            os.chmod(path, stat.S_IMODE(found.st_mode) | needed)
+
+    def _set_final_modes(self) -> None:
+        """A folder comes after its content, which its mode may put out of reach."""
+        for path, ino in sorted(((self._path(ino), ino) for ino in self._final_modes), reverse=True):
+            found, mode = _stat(path), self._final_modes[ino]
+            if found is not None and (found.st_ino, found.st_uid) == (ino, os.getuid()) and found.st_mode != mode:
+                os.chmod(path, stat.S_IMODE(mode))
+
+    def _plan_old_mode(self, ino: int) -> None:
+        if (old := self._then.attributes.get(ino)) is not None:
+            self._final_modes[self._heirs.get(ino, ino)] = old.mode
 
     # ------------------------------------------------------------------------------------------------------------- bytes
 
@@ -426,7 +550,7 @@ class Undoing:
         attributes = self._then.attributes.get(ino)
         if attributes is not None and (found := os.lstat(path)).st_uid == os.getuid() and found.st_mtime_ns != attributes.mtime_ns:
             os.utime(path, ns=(found.st_atime_ns, attributes.mtime_ns))
-        self._set_mode(path, ino)
+        self._plan_old_mode(ino)
 
     def _changed_from(self, path: bytes, old: Old) -> int | None:
         """Return the old length of a file that has only grown, 0 if it has changed otherwise, and None if it has its old bytes."""
@@ -453,11 +577,6 @@ class Undoing:
             file.flush()
             os.fsync(file.fileno())
 
-    def _set_mode(self, path: bytes, ino: int) -> None:
-        old = self._then.attributes.get(ino)
-        if old is not None and os.lstat(path).st_mode != old.mode:
-            os.chmod(path, stat.S_IMODE(old.mode))
-
     def _keep_aside(self, path: bytes, called: bytes, start: int = 0) -> None:
         """Copy a file from byte `start` on to where the user finds it."""
         found = os.lstat(path)
@@ -465,8 +584,7 @@ class Undoing:
         if self._kept.get(version, found.st_size) <= start:
             return
         self._kept[version] = start
-        if not os.access(path, os.R_OK):
-            os.chmod(path, 0o600)
+        self._permit(path)
         if not self._aside.keep(path, called, start):
             raise FilesCannotGoBack(
                 f"{self._said(called)} cannot be kept before it is replaced: its volume has --disks, and you may write to no folder above it",

@@ -63,6 +63,7 @@ def restored(specs: list[JobSpec], saved: Saved | None, job: str) -> list[JobSpe
         msgspec.structs.replace(
             one,
             resume=saved.name if saved else one.resume,
+            generation=0,
             seen=Seen(anew=one.tty is not None),
             wall_s=max(1.0, one.wall_s - saved.ran_s) if one.wall_s and saved else one.wall_s,
         )

@@ -202,8 +202,11 @@ class Moving:
         """Restore a checkpoint; return the run of a foreground job, or the id of a detached one."""
         read = await self._ask("checkpoint.read", {"id": check_checkpoint(checkpoint)})
         saved = from_wire(read)
-        await self._check_over(saved)
+        generation, restored = read.get("restored", (-1, ""))  # a node of an earlier release does not say
+        for job in {saved.job, restored or saved.job}:
+            await self._check_over(job, is_parallel=saved.part is not None)
         spec = await within_standing(self._core.registry, _restarted(saved, checkpoint, node, hello, force=force))
+        spec = msgspec.structs.replace(spec, generation=generation + 1)
         if saved.part is not None:
             if node:
                 raise UsageError(f"checkpoint {checkpoint} is of a parallel job, which takes no --node")
@@ -229,16 +232,16 @@ class Moving:
             return spec
         return msgspec.structs.replace(spec, job=task_id(spec.job, task_index(saved.job)), course=Course(step=step))
 
-    async def _check_over(self, saved: JobSpec) -> None:
+    async def _check_over(self, job: str, *, is_parallel: bool) -> None:
         parts: list[JobStatus] = []
-        if saved.part is not None:
-            parts += (await self._parts(saved.job)).values()
+        if is_parallel:
+            parts += (await self._parts(job)).values()
         else:
             with contextlib.suppress(NotFound):
-                parts.append(await self._finder.find_one(saved.job))
+                parts.append(await self._finder.find_one(job))
         if left := [status.job for status in parts if not status.has_ended]:
             raise UsageError(
-                f"job {saved.job} still runs, and its files would go back under it", f"end it first: xos kill {' '.join(left)}"
+                f"job {job} still runs, and its files would go back under it", f"end it first: xos kill {' '.join(left)}"
             )
 
 

@@ -160,12 +160,16 @@ class Segment:
         old = Old(inode.ino, depth, inode.mode, inode.mtime_ns, link=await self.within.link_of(inode))
         if depth < Depth.LENGTH or not inode.attr.is_file:
             return old
+        async with self.within.readable(inode):
+            return await self._with_bytes(volume, inode, old, is_named, is_secret=is_secret)
+
+    async def _with_bytes(self, volume: str, inode: Inode, old: Old, is_named: bool, *, is_secret: bool) -> Old:
         if inode.size and not await self.within.may_read(inode):
             return msgspec.structs.replace(old, size=inode.size)
         size = inode.size
         tail = crc32(await self.within.read(inode, max(0, size - TAIL_BYTES), min(size, TAIL_BYTES))) if size else 0
         old = msgspec.structs.replace(old, size=size, tail=tail)
-        if depth == Depth.LENGTH and size > SMALL_BYTES:
+        if old.depth == Depth.LENGTH and size > SMALL_BYTES:
             return old
         is_passed = (
             inode.kernel.backing is not None or inode.ino in self.within.client.passthrough.lent

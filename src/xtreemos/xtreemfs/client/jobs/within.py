@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import stat
+from collections.abc import AsyncIterator, Awaitable
 from typing import Final
 
 from xtreemos.xtreemfs import protocol as p
@@ -27,6 +29,7 @@ class Within:
         self.client, self._handles = operations.client, operations.handles
         self._leases, self._files = operations.opening.leases, operations.files
         self._readlink, self._setxattr = operations.readlink, operations.setxattr
+        self._setattr = operations.setattr
         self.asker = m.Request(0, 0, uid, uid, 0)
         self.step_count = 0
         """Counts syncs and appends: a measure of progress."""
@@ -102,6 +105,25 @@ class Within:
         return default
 
     # ------------------------------------------------------------------------------------------------------------- bytes
+
+    @contextlib.asynccontextmanager
+    async def readable(self, inode: Inode) -> AsyncIterator[None]:
+        """Give the user the permission to read a file of their own during a block, if its mode denies that."""
+        mode, owner = inode.mode, self.client.session_of(inode.ino).principals.local("u", inode.attr.uid)
+        if mode & stat.S_IRUSR or owner != self.asker.uid:
+            yield
+            return
+        await self._chmod(inode.ino, mode | stat.S_IRUSR)
+        try:
+            yield
+        finally:
+            await self._chmod(inode.ino, mode)
+
+    async def _chmod(self, ino: int, mode: int) -> None:
+        answer = self._setattr(m.SetAttr(0, ino, self.asker.uid, self.asker.gid, 0, mode=mode))
+        if isinstance(answer, Awaitable):
+            await answer
+        await self.client.session_of(ino).outbox.settled()
 
     async def may_read(self, inode: Inode) -> bool:
         """Ask the MRC, whatever is known here: a capability may be another user's."""
