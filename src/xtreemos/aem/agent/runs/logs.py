@@ -83,7 +83,7 @@ def why_none(status: JobStatus, name: str) -> NotFound | None:
     if status.state in ("queued", "starting"):
         return NotFound(f"job {name} has not started yet", status.reason or f"wait for it: xos logs -f {name}")
     if not status.node and (status.losses or status.before):
-        earlier = f"`xos logs --earlier {name}` shows the output that was saved before"
+        earlier = f"`xos logs --earlier {name}` shows its earlier output, if that was saved"
         return NotFound(f"job {name} did not start again", "; ".join(filter(None, (status.exit_reason, earlier))))
     if not status.node and status.was_not_restored:
         return NotFound(f"job {name} was not restored", status.exit_reason)
