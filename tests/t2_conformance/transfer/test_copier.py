@@ -91,6 +91,15 @@ async def test_a_replaced_database_that_a_job_still_has_open_comes_back_with_its
 
 
 @with_client
+async def test_a_fetch_that_was_killed_between_a_log_and_its_database_is_no_deletion(client):
+    sh(client.root, "echo main >db")
+    sh((await client.run()).folder, "echo log >db-wal")
+    sh(client.root, "rm db; echo log >db-wal")
+    await client.end(await client.run())
+    assert sh(client.root, "cat db.from-grid{,-wal}") == ["main", "log"]
+
+
+@with_client
 async def test_a_copy_stays_for_a_child_and_for_a_checkpoint(client):
     parent = await client.submit()
     child = client.child_of(parent)

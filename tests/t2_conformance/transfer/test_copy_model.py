@@ -154,7 +154,7 @@ class Model:
         self.versions.check(self.client.root, self.client.home, hidden=(guard.PART_PREFIX, ".replaced"))
 
 
-@pytest.mark.parametrize("seed", seeds(4))
+@pytest.mark.parametrize("seed", seeds(5))
 def test_copies_lose_no_version_that_nobody_has_replaced(seed, tmp_path, monkeypatch):
     async def play(versions):
         async with client_in(tmp_path) as client:

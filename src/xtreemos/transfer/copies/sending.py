@@ -204,6 +204,8 @@ class Sender:
         for main, paths in self._databases.items():
             if is_replaced != (paths <= self._gone):
                 agreed = {path.removeprefix(main): self._agreed(path) for path in paths}
+                if is_replaced and main in self._gone:  # a killed fetch has brought only the logs, so this is no deletion
+                    agreed.clear()
                 answer = request("clear", main=main, agreed=agreed, is_replaced=is_replaced)
                 for path in paths & self._gone or {""}:
                     self._expect(answer, path)
