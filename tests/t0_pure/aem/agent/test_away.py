@@ -139,7 +139,7 @@ def test_a_node_that_is_lost_during_the_start_uses_up_a_retry(retry, signal, att
     async def place(_spec, attempt, _avoid, _say):
         tried.append(attempt)
         await asyncio.sleep(15)
-        raise NodeDied.in_start("n2", "no contact")
+        raise NodeDied("no contact", given_up="n2")
 
     async def scene():
         spec = replace(SPEC, retry=retry)

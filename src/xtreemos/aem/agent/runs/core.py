@@ -678,7 +678,7 @@ class AgentCore:
 
         if why := await self.away.wait_for(spec, node, timeouts, attach=find):
             self.away.end_later(spec, node, attempt)
-            raise NodeDied.in_start(node, why)
+            raise NodeDied(f"{why} while it was asked to start the program", "it may have started; see `xos ps`", given_up=node)
         return placement
 
     async def reattach(self, node: str, params: dict[str, Any]) -> ClientCall:

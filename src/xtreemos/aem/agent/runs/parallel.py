@@ -45,6 +45,7 @@ log = logging.getLogger(__name__)
 DRIVER = "/run/xos/app/bin/xos"
 LAST_S = 5.0  # between TERM and KILL for the parts of a job that has ended
 JOIN_S = 15.0
+JOIN_TRIES = 10
 CHOOSE_AGAIN_S = 1.0  # on average: two jobs that took each other's nodes must not try again at the same moment
 TELL_S = 2.0
 REPORT_S = 3.0  # a report that does not decide the job's fate waits no longer for the manager
@@ -321,17 +322,18 @@ class ParallelRun:
             self._is_placed.set()
 
     async def _join(self, index: int, roster: Mapping[str, Any]) -> None:
-        """Tell a part's node where all parts are, for as long as the part's run waits for that node.
+        """Tell a part's node where all parts are. Failed calls do not count while the part's run waits for that node.
 
         A call that may have reached a restored part is not repeated, because only the first one lets the part run.
         """
-        run = self._runs[index]
+        run, tries_left = self._runs[index], JOIN_TRIES
         while True:
             try:
                 await self._pool.call(run.node, "part.join", {"job": run.token, **roster}, JOIN_S)
             except Unreachable as error:
                 await asyncio.sleep(TELL_AGAIN_S)
-                if (run.spec.resume and not error.definite) or self._records.get(index, {}).get("lost"):
+                tries_left -= not run.outage
+                if not tries_left or (run.spec.resume and not error.definite) or self._records.get(index, {}).get("lost"):
                     raise
                 if index in self._living:  # else it has run, and only the answer was lost
                     continue

@@ -87,15 +87,11 @@ class NodeDied(TryLater):
 
     code = "node-died"
     definite = False
-    given_up = ""
-    """The node of a start that was given up when its lease was over, so that another attempt may follow."""
 
-    @classmethod
-    def in_start(cls, node: str, why: str) -> NodeDied:
-        """Return the error for such a start."""
-        error = cls(f"{why} while it was asked to start the program", "it may have started; see `xos ps`")
-        error.given_up = node
-        return error
+    def __init__(self, message: str, hint: str = "", *, given_up: str = "") -> None:
+        """`given_up`: the node of a start that was given up when its lease was over, so that another attempt may follow."""
+        super().__init__(message, hint)
+        self.given_up = given_up
 
 
 class _Moved(Exception):
