@@ -17,9 +17,9 @@ import signal
 import sys
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -30,7 +30,7 @@ from xtreemos.aem.agent.runs.copyusers import NOTE, CopyUsers, Queries
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.jobspec import JobSpec, is_everywhere
 from xtreemos.aem.options import RunOptions
-from xtreemos.aem.status import JobStatus
+from xtreemos.aem.status import ExitRecord, JobStatus, has_lost_data
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 from xtreemos.foundation import query
 from xtreemos.foundation.cancelling import Tasks
@@ -104,15 +104,18 @@ def _count_tasks(jobs: Sequence[JobStatus]) -> int:
     return sum(not one.ancestors for one in jobs)
 
 
-def _was_killed(exit_record: Mapping[str, Any]) -> bool:
-    """Tell whether a job has ended without the chance to remove unfinished files."""
+def _was_killed(exit_record: ExitRecord) -> bool:
+    """Tell whether a job has ended without the chance to remove unfinished files, or has lost written data."""
+    if exit_record.get("lost") or has_lost_data(exit_record):
+        return True
     code, number = exit_record.get("code"), exit_record.get("signal")
-    return bool(exit_record.get("lost")) or (code, number) in ((None, None), (None, signal.SIGKILL), (128 + signal.SIGKILL, None))
+    return (code, number) in ((None, None), (None, signal.SIGKILL), (128 + signal.SIGKILL, None))
 
 
 def _killed_attempts(jobs: Sequence[JobStatus]) -> dict[str, float]:
     """Return entries for `Record.killed`. A job that has moved or was repeated has written files before its latest start."""
-    killed = (one for one in jobs if one.attempt and one.exit and one.outcome != "rejected" and _was_killed(one.exit))
+    started = (one for one in jobs if one.attempt and one.outcome != "rejected")
+    killed = (one for one in started if one.exit and (one.outcome == "lost" or _was_killed(one.exit)))
     return {f"{one.job} {one.seq} {one.attempt}": 0.0 if one.moves or one.attempt > 1 else one.started_at or 0.0 for one in killed}
 
 
@@ -279,7 +282,7 @@ class Copier:
                 self._idle_until_s.pop(key, None)  # the job may have left children
             self._running[key].difference_update(jobs)
 
-        async def fetch(say: Say, exit_record: dict[str, Any]) -> None:
+        async def fetch(say: Say, exit_record: ExitRecord) -> None:
             caller, back = _caller(say, bytes_max), plan.record.back if plan else None
 
             def step(syncer: Syncer) -> None:
