@@ -242,6 +242,7 @@ XOSD = (
     Row("part.join",            "F H + H F H F F F", _job, then=NO_PART),
     Row("part.add",             "F H + H F H F F F", _job, then=NO_PART),
     Row("part.moved",           "F H + H F H F F F", _job, then=NO_PART),
+    Row("part.waits",           "F H + H F H F F F", _job, then=NO_PART),
     Row("part.drained",         "F + + + F + F F F", _job),
     Row("part.save",            "F H + H F H F F F", lambda s: {"job": s.job, "id": "c" + "a" * 12}, then=NO_PART),
     Row("part.news",            "F F F F F F F + P", _part),

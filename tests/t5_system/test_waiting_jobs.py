@@ -69,6 +69,21 @@ def test_a_waiting_job_names_its_server_keeps_its_time_and_fails_no_health_check
     lab.sh(f"xos kill -9 {service}; xos wait {service}")
 
 
+def test_a_parent_and_an_idle_part_keep_their_time_but_a_sibling_task_does_not(lab):
+    writes = f"{PAUSE}; echo >$XOS_JOB; sync $XOS_JOB"
+    lab.out(f"echo '{writes}' >writes; echo 'xos run --node n2 -- sh writes && xos run -- true' >parent")
+    parent = lab.out("xos sub --node n1 --time 25s -- sh parent").strip()
+    idles = "case $XOS_NODE in n2) sh writes; touch written;; *) until [ -e written ]; do sleep 1; done; esac"
+    parallel = lab.out(f"xos sub --nodes 2 --each --time 25s -- sh -c '{idles}'").strip()
+    tasks = lab.out("xos sub --node n2 --count 2 --time 27s -- sh -c '[ $XOS_INDEX = 0 ] || sleep 500; sh writes'").split()
+    pausing(lab, 3)
+    with stopped(lab, "osd.demo", *NODES):
+        go_on(lab, 3)
+        until(lambda: waiting(lab).get(parent, "").startswith("the storage server"), "the parent names its child's server")
+        until(lambda: lab.sh("pgrep -xf 'sleep 500'", user=None, node="n2").returncode, "the sibling reaches its limit", 60)
+    lab.out(f"xos wait {parent} {parallel} {tasks[0]}")
+
+
 def test_the_end_of_a_job_waits_for_its_data_unless_the_job_is_killed(lab):
     kept, killed = (lab.out(f"xos sub --node n2 -- {late_writer(name)}").strip() for name in ("kept", "killed"))
     lab.out(f"(r -- {late_writer('front')} & echo $! >/tmp/ghost; wait $!; echo $? >/tmp/code) </dev/null >/dev/null 2>&1 &")

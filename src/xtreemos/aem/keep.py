@@ -49,6 +49,10 @@ class Schedule:
     _wasted: int = 0
     """Those of the failures that came after a freeze."""
 
+    def move_limit(self, limit_s: float) -> None:
+        """The job's clock has stopped for a while, and its time limit is now reached at `limit_s`."""
+        self.limit_s = limit_s
+
     def is_last_due(self, now_s: float, memory_bytes: Callable[[], int]) -> bool:
         """Tell whether it is time for the save before the time limit. `memory_bytes` is called only near that limit."""
         if not self.limit_s - self.wall_s / 2 <= now_s < self.limit_s:

@@ -91,7 +91,9 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     frozen: bool = False
     """Whether the job is stopped because its node is not lent now."""
     waits_for: str = ""
-    """The file server that a call of the job waits for, or the delivery of its data, in words."""
+    """The server, node or frozen job that holds the job up, or the delivery of its data, in words."""
+    paused_s: float = 0.0
+    """How much of a live job's elapsed time does not count against its `--time`."""
     attempt: int = 0
     detached: bool = False
     tty: bool = False

@@ -159,6 +159,8 @@ class Job:
     """Its number, if it is a part of a parallel job."""
     started_by: str | None = None
     """The id of the job that started it."""
+    paused_s: float = 0.0
+    """How much of a live job's `elapsed_s` does not count against its time limit."""
 
     @property
     def name(self) -> str:
@@ -208,6 +210,7 @@ def job_of(row: Mapping[str, Any]) -> Job:
         memory_bytes=row.get("memory_bytes") or 0,
         notes=notes,
         part=part,
+        paused_s=row.get("paused_s") or 0.0,
         started_by=(row.get("ancestors") or [None])[-1],
     )
 

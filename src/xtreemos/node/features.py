@@ -45,6 +45,7 @@ from xtreemos.node.images.jobs import Images
 from xtreemos.node.jobs import addressing
 from xtreemos.node.jobs.advertising import Advertising
 from xtreemos.node.jobs.audit import ProgramAudit
+from xtreemos.node.jobs.clocks import JobClocks
 from xtreemos.node.jobs.descriptors import Deposits
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
 from xtreemos.node.jobs.detached.launcher import Launcher
@@ -159,8 +160,9 @@ class Features:
             # Jobs.
             self.service,
             AwaitedTickets(jobs),
+            self.clocks,
             *([LostLocks(jobs, node.vos)] if self._has_grid_files else []),  # names the cause before a loss of data does
-            *([FileOutages(node, jobs, self.files)] if self._has_grid_files else []),
+            *([FileOutages(node, jobs, self.files, self.clocks)] if self._has_grid_files else []),
             self.moves.keeping,  # adds a line to a job's output before the job's end is reported
             *([Spreading(jobs)] if self._has_grid_files else []),  # removes a volume while the job's ticket holds
             SavedOutput(jobs, has_files=self._has_grid_files),  # may delay that report, which ends the node's access to the home
@@ -344,8 +346,10 @@ class Features:
         )
         self.cluster = Membership(node, jobs, self.policy.trouble, self._wake_detached)
         self.cluster_logins = ClusterLogins(jobs, self.cluster.cluster_in)
-        self.foreground_leases = leases = ForegroundLeases(jobs, self.fencing)
-        self.trees = Trees(jobs, node.vos, self._wake_detached, node.spawn, self.cluster_logins.ticket, lease_of=leases.lease_of)
+        self.foreground_leases = ForegroundLeases(jobs, self.fencing)
+        self.clocks = JobClocks(jobs, lambda vo: vo in node.vos and node.vos[vo].fabric.cut_s() > 0, self.reservations.book)
+        for_agents = {"lease": self.foreground_leases.lease_of, "waits": self.clocks.agent_waits}
+        self.trees = Trees(jobs, node.vos, self._wake_detached, node.spawn, self.cluster_logins.ticket, for_agents=for_agents)
         self.detached = Launcher(
             node,
             jobs=jobs,

@@ -27,7 +27,7 @@ from xtreemos.vo.desk import Desk, add_issue
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadCredential, Revoked
 from xtreemos.vo.limits import Limits, bounds_of
-from xtreemos.vo.model import SKEW_S, Credentials, Issue, JobIssues, Proofs, PublicKeys, Session
+from xtreemos.vo.model import AWAY_S_MAX, SKEW_S, Credentials, Issue, JobIssues, Proofs, PublicKeys, Session
 from xtreemos.vo.revocation import sid_key
 from xtreemos.vo.statement import check_signature, read_statement, sign_statement
 from xtreemos.vo.x509 import verify_user_x509
@@ -103,11 +103,12 @@ def _limits(word: Word, now: int, paused_s: float) -> Limits:
     """Return the limits for a job's certificate. If another job has signed the word, they are within that job's."""
     above = bounds_of(word.signer)
     own = word.limits or msgspec.structs.replace(above, started_at=now)
-    # A child may have waited for its node, so its time is compared with the parent's whole time.
-    if option := above.exceeded_by(msgspec.structs.replace(own, started_at=above.started_at)):
+    if option := above.exceeded_by(own):
         raise BadCredential(f"job {word.job} exceeds the {option} of job {word.signer.job}", hint="")
     if len(above.line) > DEPTH_MAX:
         raise BadCredential(f"job {word.job} has more than {DEPTH_MAX} ancestors", hint="")
+    if not word.detached:  # the manager bounds the pauses of a detached job
+        paused_s = min(paused_s, AWAY_S_MAX)
     return msgspec.structs.replace(
         own, started_at=min(now, own.started_at + paused_s), line=(*above.line, word.job), is_cut=above.is_cut
     )

@@ -44,15 +44,17 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return None if self.wall_s is None else self.started_at + self.wall_s + SKEW_S
 
     def exceeded_by(self, child: Limits) -> str:
-        """Name the option by which `child` has more than this job; "" if there is none. Raises BadQuery."""
-        spent_s = max(0.0, child.started_at - self.started_at - SKEW_S)
+        """Name the option by which `child` has more than this job; "" if there is none. Raises BadQuery.
+
+        The child's time is compared with this job's whole time, because only this job's node knows for how long its clock has stopped.
+        """
         within = {
             "--on": self.where is None or query.conditions(query.parse(self.where)) <= query.conditions(query.parse(child.where)),
             "--files": filescope.is_within(child.volumes, self.volumes),
             "--within": self.within in ("", child.within),
             "--cpus": _is_within(child.cpus, self.cpus),
             "--memory": _is_within(child.memory_bytes, self.memory_bytes),
-            "--time": _is_within(child.wall_s, None if self.wall_s is None else self.wall_s - spent_s),
+            "--time": _is_within(child.wall_s, self.wall_s),
         }
         return next((option for option, holds in within.items() if not holds), "")
 

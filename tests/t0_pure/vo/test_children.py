@@ -187,7 +187,7 @@ def verified(world, signer, spec, stored_at=0.0):
         ({"cpus": None}, "exceeds the --cpus"),
         ({"memory_bytes": 2 << 30}, "exceeds the --memory"),
         ({"wall_s": None}, "exceeds the --time"),
-        ({"wall_s": 561}, "exceeds the --time"),
+        ({"wall_s": 1001}, "exceeds the --time"),
         ({"course": Course(always=True)}, "cannot use --always"),
         ({"course": Course(step=FlowStep("flow", "step", "digest"))}, "cannot use a flow"),
         ({"service": "notebook-alice"}, "cannot use --name"),

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from xtreemos.adapters.batch import commands, folder, pbs, slurm
+from xtreemos.adapters.batch import commands, folder, pbs, prologue, slurm, steps
 from xtreemos.adapters.batch.slurm_options import REQUEUE_SIGNAL
 from xtreemos.jobs.script import script
 from xtreemos.names import array_id, job_number, task_id
@@ -64,6 +64,16 @@ srun --bogus true
 def test_an_exclusive_step_waits_for_a_free_cpu(run):
     step = "srun -n1 --exclusive sh -c 'mkdir busy || echo overlap; echo $SLURM_STEP_ID; srun -n1 --exclusive true; rmdir busy' &"
     assert run(f"#!/bin/sh\n{step}\n{step}\n{step}\nwait\n", "-n1") == (0, ["0", "2", "4"])
+
+
+def test_the_signal_before_the_time_limit_is_postponed_by_the_pauses_of_the_job(tmp_path):
+    """The timer's `timeout` is replaced by one that ends 1 s late by a fake clock, after the node has added a pause of 7 s."""
+    (tmp_path / JOB).write_text("2\n")
+    timer = prologue.timer(10, 15, to_script=True).replace(steps.PAUSED_FOLDER, str(tmp_path))
+    timer = timer.replace("command -p date +%s", "echo $now")
+    text = f"XOS_JOB={JOB} now=0; timeout() {{ echo $1 >>slept; now=$((now + $1 + 1)); echo 9 >$XOS_JOB; return 124; }}\n{timer}exec sleep 60"
+    assert subprocess.run(["sh", "-c", text], cwd=tmp_path, check=False).returncode == -15
+    assert (tmp_path / "slept").read_text() == "10\n6\n"
 
 
 @pytest.mark.parametrize(("option", "start", "count"), [("B:USR1@50", ". ./waits", 1), ("USR1@50", "srun -n2 sh waits", 2)])

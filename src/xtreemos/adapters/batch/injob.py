@@ -82,12 +82,14 @@ def _own_record(env: Mapping[str, str]) -> list[dict[str, str]]:
 
     job, files = steps.Allocation.of(env), fields(StdErr="XOS_BATCH_STDERR", StdOut="XOS_BATCH_STDOUT")
     start, end = (number(env.get(name, "0"), name, most=1 << 36) for name in ("SLURM_JOB_START_TIME", "SLURM_JOB_END_TIME"))
+    paused_s = launcher.paused_s()
+    used_s = max(0.0, time.time() - start - paused_s)
     return [
         fields(JobId="SLURM_JOB_ID", ArrayJobId="SLURM_ARRAY_JOB_ID", ArrayTaskId="SLURM_ARRAY_TASK_ID", JobName="SLURM_JOB_NAME"),
         {"UserId": f"{env.get('USER', '')}({os.getuid()})"} | fields(Account="SLURM_JOB_ACCOUNT", QOS="SLURM_JOB_QOS"),
         {"JobState": "RUNNING", "Reason": "None", "ExitCode": "0:0"},
-        {"RunTime": clock(time.time() - start, padded=True), "TimeLimit": clock(end - start, padded=True) if end else "UNLIMITED"},
-        {"StartTime": moment(start), "EndTime": moment(end)},
+        {"RunTime": clock(used_s, padded=True), "TimeLimit": clock(end - start, padded=True) if end else "UNLIMITED"},
+        {"StartTime": moment(start), "EndTime": moment(end and end + paused_s)},
         fields(Partition="SLURM_JOB_PARTITION"),
         fields(NodeList="SLURM_JOB_NODELIST"),
         {"BatchHost": job.hosts[0]},

@@ -54,6 +54,18 @@ except OSError as error:
 """Becomes a task in another part. The task's description precedes its input, which keeps variables out of command lines."""
 
 
+def paused_s() -> int:
+    """Return for how long the clock of this job has stopped."""
+    try:
+        return int(Path(steps.PAUSED_FOLDER, os.environ.get("XOS_JOB") or "-").read_text())
+    except FileNotFoundError:
+        return 0
+
+
+def _job_clock_s() -> float:
+    return time.monotonic() - paused_s()
+
+
 def claim(folder: Path, step: Step, job: Allocation) -> tuple[int, list[int]]:
     """Wait until the step may start, and register it under this process's id. Return the step's number and its hosts."""
     (folder / "steps").mkdir(parents=True, exist_ok=True)
@@ -197,16 +209,18 @@ class Launch:
     def _supervise(self) -> int:
         """Forward signals and apply the time limits until every task has ended."""
         step, left, worst = self._step, len(self._tasks), 0
-        end_s = time.monotonic() + step.wall_s if step.wall_s else None
+        end_s = _job_clock_s() + step.wall_s if step.wall_s else None
         next_signal, why = signal.SIGTERM, "its time limit"
         while left:
             try:
-                rank, value = self._events.get(timeout=None if end_s is None else max(0.0, end_s - time.monotonic()))
+                rank, value = self._events.get(timeout=None if end_s is None else max(0.0, end_s - _job_clock_s()))
             except queue.Empty:
+                if end_s is not None and _job_clock_s() < end_s:
+                    continue
                 if next_signal == signal.SIGTERM:
                     print(f"srun: error: the step is cancelled because of {why}", file=sys.stderr)
                 self._signal(next_signal)
-                end_s, next_signal = time.monotonic() + GRACE_S, signal.SIGKILL
+                end_s, next_signal = _job_clock_s() + GRACE_S, signal.SIGKILL
                 continue
             if rank is None:
                 self._signal(value)
@@ -220,12 +234,8 @@ class Launch:
                     file=sys.stderr,
                 )
             patience_s = 0.0 if code and step.kills_on_failure else step.straggle_s
-            if (
-                patience_s is not None
-                and next_signal == signal.SIGTERM
-                and (end_s is None or time.monotonic() + patience_s < end_s)
-            ):
-                end_s, why = time.monotonic() + patience_s, f"the end of task {rank}"
+            if patience_s is not None and next_signal == signal.SIGTERM and (end_s is None or _job_clock_s() + patience_s < end_s):
+                end_s, why = _job_clock_s() + patience_s, f"the end of task {rank}"
         return worst
 
     def _signal(self, number: int) -> None:

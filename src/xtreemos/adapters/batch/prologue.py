@@ -5,24 +5,39 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from xtreemos.adapters.batch.steps import PAUSED_FOLDER
 from xtreemos.foundation.batchfiles import PLACES
 
 _HOST_FILES: Final = ("HYDRA_HOST_FILE", "OMPI_MCA_orte_default_hostfile", "PRTE_MCA_prte_default_hostfile")
+_PAUSED: Final = f'$(command -p cat "{PAUSED_FOLDER}/$XOS_JOB" || echo 0)'
+_NOW: Final = "$(command -p date +%s)"
 _TIMER: Final = """\
 ( (
   exec </dev/null >/dev/null 2>&1
   trap '' HUP INT USR1 USR2
-  timeout {after_s} tail --pid=$$ -s 0.2 -f /dev/null
-  [ $? != 124 ] || {send}
+  _left={after_s} _paused={paused} _tail=$(command -v tail)
+  _due=$(({now} + _left - _paused))
+  while [ $_left -gt 0 ]; do
+    timeout $_left "$_tail" --pid=$$ -s 0.2 -f /dev/null
+    [ $? = 124 ] || exit
+    [ {now} -le $((_due + _paused + 2)) ] || command -p sleep 3
+    [ {paused} != $_paused ] || break
+    _paused={paused}
+    _left=$((_due + _paused - {now}))
+  done
+  {send}
 ) & )
 """
-"""A job lasts as long as any of its processes, so the timer must end with the script."""
+"""A job lasts as long as any of its processes, so the timer must end with the script. Each round makes up for the pauses of the
+previous one. A round that ends late gives the node time to report that the machine stood still. The PATH is searched only at the
+start, because it may name folders whose server is unreachable."""
 _LIMITS: Final = """\
 ( (
   exec </dev/null >/dev/null 3>&2 2>&1
   trap '' HUP INT USR1 USR2
   _at() {{ echo "slurmstepd: error: $1" >&3; }}
-  trap '[ $(($(date +%s) + {slack_s})) -lt "${{SLURM_JOB_END_TIME:-99999999999}}" ] ||
+  _paused={paused}
+  trap '[ $(($(date +%s) + _paused - {paused} + {slack_s})) -lt "${{SLURM_JOB_END_TIME:-99999999999}}" ] ||
     _at "*** JOB $SLURM_JOB_ID ON $SLURMD_NODENAME CANCELLED AT $(date +%FT%T) DUE TO TIME LIMIT ***"' TERM
   tail --pid=$$ -s 0.2 -f /dev/null
   _n=$(sed -n 's/^oom_kill //p' /sys/fs/cgroup/memory.events)
@@ -62,9 +77,9 @@ def host_file(ranks: Sequence[int]) -> str:
 def timer(after_s: float, number: int, *, to_script: bool) -> str:
     """Return the text that sends a signal after so long: to the script itself, or else to its running steps."""
     send = f"kill -{number} $$" if to_script else _TO_STEPS.format(number=number)
-    return _TIMER.format(after_s=f"{max(after_s, 1):.0f}", send=send)
+    return _TIMER.format(after_s=f"{max(after_s, 1):.0f}", paused=_PAUSED, now=_NOW, send=send)
 
 
 def limit_lines(wall_s: float | None) -> str:
     """Return the text that writes Slurm's line to the script's standard error if the time limit or the memory limit strikes."""
-    return _LIMITS.format(slack_s=int(min(LIMIT_SLACK_S, (wall_s or 0) / 2)) + 1)
+    return _LIMITS.format(slack_s=int(min(LIMIT_SLACK_S, (wall_s or 0) / 2)) + 1, paused=_PAUSED)

@@ -16,6 +16,8 @@ from xtreemos.adapters.batch.options import Chosen, number
 from xtreemos.errors import UsageError
 
 TASKS_MAX: Final = 4096
+PAUSED_FOLDER: Final = "/run/xos/app/paused"
+"""The node writes the seconds for which a job's clock has stopped into a file here, named as the job."""
 _KEPT: Final = ("SLURM", "XOS_", "HOME", "USER", "LOGNAME", "PATH")
 """Prefixes of the variables that a task gets even with --export=NONE."""
 _CARDS: Final = "CUDA_VISIBLE_DEVICES"

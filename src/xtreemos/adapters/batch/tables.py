@@ -77,6 +77,10 @@ def _noted(name: str, default: str = "") -> Callable[[Job], str]:
     return lambda job: job.notes.get(name, default)
 
 
+def _used_s(job: Job) -> float:
+    return max(0.0, job.elapsed_s - job.paused_s)
+
+
 def _limit(job: Job, used_s: float = 0.0, *, padded: bool = False) -> str:
     return clock(max(0.0, figure(job, "time") - used_s), padded=padded) if figure(job, "time") else "UNLIMITED"
 
@@ -115,9 +119,9 @@ COLUMNS: dict[str, Column] = {
     "minmemory": Column("MIN_MEMORY", lambda job: f"{figure(job, 'mem')}M" if figure(job, "mem") else "0"),
     "gres": Column("TRES_PER_NODE", lambda job: f"gres:gpu:{figure(job, 'gpus')}" if figure(job, "gpus") else "N/A"),
     "alloctres": Column("TRES_ALLOC", _tres),
-    "timeused": Column("TIME", lambda job: clock(job.elapsed_s)),
+    "timeused": Column("TIME", lambda job: clock(_used_s(job))),
     "timelimit": Column("TIME_LIMIT", _limit),
-    "timeleft": Column("TIME_LEFT", lambda job: _limit(job, job.elapsed_s)),
+    "timeleft": Column("TIME_LEFT", lambda job: _limit(job, _used_s(job))),
     "submittime": Column("SUBMIT_TIME", lambda job: moment(job.submitted_at)),
     "starttime": Column("START_TIME", lambda job: moment(job.started_at)),
     "endtime": Column("END_TIME", lambda job: moment(job.ended_at)),

@@ -47,7 +47,8 @@ from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling import family
 from xtreemos.aem.scheduling.family import Parent
 from xtreemos.aem.status import JobStatus
-from xtreemos.errors import PermissionRefused, RemoteError, TryLater, UsageError
+from xtreemos.aem.waits import CAUSE_CHARS_MAX, ReportedWait, Wait, longest
+from xtreemos.errors import PermissionRefused, RemoteError, TryLater, UsageError, XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.connection import Fabric
 from xtreemos.foundation import releases
@@ -66,6 +67,7 @@ log = logging.getLogger(__name__)
 OWN_MAX: Final = 10_000
 LOOK_S: Final = 0.2
 LEFT_OVER_S: Final = 30.0
+DETACHED_POLL_S: Final = 15.0
 
 
 class NotInJobs(PermissionRefused):
@@ -98,6 +100,7 @@ class Kin:
         """`paused_s` returns the time that does not count against the parent's `--time`."""
         self._paused_s = paused_s
         self.parent = parent
+        self.has_submitted = asyncio.Event()
         self._own: deque[str] = deque(maxlen=OWN_MAX)
         """The latest children, an array by its name: nodes and managers of an earlier version tell of no ancestors, nor does any node of what has ended."""
 
@@ -202,6 +205,7 @@ class _Detached(Detached):
         self._kin = kin
 
     async def submit(self, spec: JobSpec) -> str:
+        self._kin.has_submitted.set()
         return await super().submit(self._kin.child(spec))
 
     async def statuses_of(self, jobs: Iterable[str]) -> list[JobStatus]:
@@ -267,7 +271,7 @@ class JobAgent:
             has_sites=lambda: has_sites(fabric),
             registry=self._registry.attested,
         )
-        tickets = Tickets(session, self.pool, core_nodes=self._registry.core_nodes)
+        tickets = self._tickets = Tickets(session, self.pool, core_nodes=self._registry.core_nodes)
         detached = _Detached(kin, fabric, session, tickets, self._registry)
         notice = functools.partial(noticing.record, grid, parent.spec.vo, parent.spec.job, is_advice=False)
         self.away = Away(self.pool, fabric.confirm, self._registry, repeats_parts=parent.repeats_parts, notice=notice)
@@ -278,6 +282,9 @@ class JobAgent:
         self._beside.start(session.renew_for_ever(), f"renew {parent.key}")
         self._beside.start(tickets.renew_for_ever(self._core.needs), f"tickets {parent.key}")
         self._beside.start(whereabouts.follow(session, fabric, grid), "where core nodes are")
+        self._detached_wait = ReportedWait(3 * DETACHED_POLL_S)
+        if parent.spec.wall_s is not None:
+            self._beside.start(self._poll_detached(kin), f"waits below {parent.key}")
 
     @classmethod
     async def open(cls, parent: Parent, session: Session, grid: Path, paused_s: Callable[[], float]) -> JobAgent:
@@ -307,11 +314,34 @@ class JobAgent:
         """Whether it has a link to the fabric."""
         return self._fabric.has_link
 
+    @property
+    def wait_of_children(self) -> Wait | None:
+        """The longest wait among the job's children."""
+        return longest([self._detached_wait.at(time.monotonic()), *(run.current_wait for run in self._core.runs.values())])
+
+    @property
+    def running_count(self) -> int:
+        """The number of foreground children that have a node. Their commands do not need the core nodes."""
+        return sum(bool(run.node) for run in self._core.runs.values())
+
+    async def _poll_detached(self, kin: Kin) -> None:
+        """Ask for the waits of detached children, whose nodes send no events to this agent."""
+        await kin.has_submitted.wait()
+        while True:
+            await asyncio.sleep(DETACHED_POLL_S)
+            try:
+                causes = [_cause_of(one) for one in await self._api.list() if one.detached and not one.has_ended]
+            except XosError as error:
+                log.debug("%s does not learn whether its children wait: %s", self._parent.key, error)
+            else:
+                self._detached_wait.note(longest(Wait(cause, DETACHED_POLL_S) for cause in causes if cause), time.monotonic())
+
     async def _ask_cda(self, method: str, params: Mapping[str, Any]) -> Any:
         return await self._session.cda.call(method, params)
 
     async def _renewed(self) -> None:
         self._fabric.renew()
+        self._beside.start(self._tickets.renew(self._core.needs()), "tickets that end with the old credentials")
 
     async def _end_left_overs(self) -> None:
         """Kill what earlier attempts have started. Twice: a node may not answer one question, least of all when another has just died."""
@@ -376,6 +406,13 @@ class JobAgent:
         await self.pool.close()
         self._registry.close()
         await self._fabric.close()
+
+
+def _cause_of(child: JobStatus) -> str:
+    """Return the cause of a detached child's wait, or ""."""
+    if child.state == "away":
+        return f"node {child.node}"
+    return f"the frozen job {child.job}" if child.frozen else child.waits_for[:CAUSE_CHARS_MAX]
 
 
 def check(hello: Hello) -> None:

@@ -29,6 +29,7 @@ from xtreemos.aem.agent.ghost.ports import Done, GoTo, Hello, NotMine, Run
 from xtreemos.aem.agent.runs import noticing
 from xtreemos.aem.manager.model import GONE_S
 from xtreemos.aem.scheduling.family import Parent
+from xtreemos.aem.waits import REPEAT_S, Wait
 from xtreemos.errors import EXIT_UNREACHABLE, TryLater, Unreachable, XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.cancelling import Tasks, cancel_all
@@ -49,6 +50,8 @@ PATIENT_COMMANDS: Final = frozenset({"run", "sub", "wait"})
 AGAIN_S: Final = 0.5
 ASK_S: Final = 30.0
 LOOK_S: Final = 1.0
+CONNECT_S: Final = 3.0
+"""A command that has had no connection to the fabric for so long counts as waiting."""
 QUIET_S: Final = 10.0
 """After a job's last command its connections to nodes stay for so long; a node takes only so many of one user."""
 LAST_WORDS_S: Final = 2.0
@@ -71,6 +74,9 @@ class Calling:
         self._needed_s = time.monotonic()
         self._has_ended = False
         self._paused_s = 0.0
+        self._served_s = time.monotonic()
+        """When no command waited for the core nodes last."""
+        self._reporting = asyncio.create_task(self._report_waits(), name=f"waits of {parent.key}")
 
     def take(self, connection: socket.socket) -> None:
         """Serve a ghost."""
@@ -130,8 +136,37 @@ class Calling:
             await asyncio.sleep(AGAIN_S)
 
     async def _credentials(self) -> Issued:
-        issued, self._paused_s = await self._process.credentials(self._parent)
-        return issued
+        return await self._process.credentials(self._parent)
+
+    def _wait(self) -> Wait | None:
+        """Return the wait of the job's children, or else that of its commands for the core nodes."""
+        agent, now_s = self._opened(), time.monotonic()
+        is_connected = agent is not None and agent.is_connected and not agent.is_void
+        if is_connected or len(self.ghosts.ghosts) <= (agent.running_count if agent else 0):
+            self._served_s = now_s
+        if agent is not None and (wait := agent.wait_of_children):
+            return wait
+        return Wait("the core nodes", now_s - self._served_s) if now_s - self._served_s >= CONNECT_S else None
+
+    async def _report_waits(self) -> None:
+        wait = None
+        while not self._has_ended:
+            await asyncio.sleep(LOOK_S)
+            before, wait = wait, self._wait()
+            if wait or before:
+                await self._report(wait)
+
+    async def _report(self, wait: Wait | None) -> None:
+        """Report the job's wait to xosd, and learn for how long its clock has stopped."""
+        try:
+            self._paused_s = await self._process.report_wait(self._parent, wait)
+        except XosError as error:  # xosd restarts, or the job has just ended
+            log.debug("the wait of %s is not reported: %s", self._parent.key, error)
+
+    async def _read_clock(self) -> None:
+        """A child gets the time that its parent has left."""
+        if self._parent.spec.wall_s is not None:
+            await self._report(self._wait())
 
     def _is_of_shell(self, hello: Hello) -> bool:
         return bool(self._parent.shell) and hello.argv[1:2] in ((b"caught",), (b"far",))
@@ -154,6 +189,7 @@ class Calling:
         desk, notes = await (await self.agent()).shell(hello, self.ghosts.pids)
         if notes is not None and not hello.argv[2:]:
             return Done(0, b"", "".join(f"xos: {note}\n" for note in notes).encode(errors="replace"))
+        await self._read_clock()
         return await desk.launch(hello)
 
     async def _launch(self, hello: Hello) -> Run | Done:
@@ -165,6 +201,7 @@ class Calling:
             agent = await (self._connected_agent() if waits else self.agent())
         except XosError as error:
             return Done(error.exit_code, b"", error_output(error, hello))
+        await self._read_clock()
         return await agent.launch(hello)
 
     async def _resume(self, token: str, hello: Hello) -> Run:
@@ -184,7 +221,7 @@ class Calling:
     async def close(self) -> None:
         """End its agent."""
         await self.ghosts.close()
-        await cancel_all([self._opening] if self._opening is not None else [])
+        await cancel_all([self._reporting, *([self._opening] if self._opening is not None else [])])
         if (opened := self._opened()) is not None:
             await opened.close()
 
@@ -249,20 +286,26 @@ class JobsAgent:
 
     async def lease_of(self, parent: Parent, is_fenced: bool) -> float:
         """See `subleases.AskLease`."""
-        if self._xosd is None or self._xosd.is_lost:
-            raise Unreachable(f"xosd of node {self._node} does not answer")
-        return float(await self._xosd.call("lease", {"attempt": parent.key, "is_fenced": is_fenced}, timeout_s=ASK_S))
+        return float(await self._ask_xosd("lease", {"attempt": parent.key, "is_fenced": is_fenced}, ASK_S))
 
-    async def credentials(self, parent: Parent) -> tuple[Issued, float]:
-        """Get credentials for a job, on fresh keys; also return by how many seconds they postpone its time limit."""
+    async def _ask_xosd(self, method: str, params: dict[str, Any], timeout_s: float) -> Any:
         if self._xosd is None or self._xosd.is_lost:
             raise Unreachable(f"xosd of node {self._node} does not answer")
+        return await self._xosd.call(method, params, timeout_s=timeout_s)
+
+    async def report_wait(self, parent: Parent, wait: Wait | None) -> float:
+        """Report a job's wait, or its end; return the time that does not count against the job's `--time`."""
+        answer = await self._ask_xosd("waits", {"attempt": parent.key, "wait": msgspec.to_builtins(wait)}, REPEAT_S)
+        return float(answer["paused_s"])
+
+    async def credentials(self, parent: Parent) -> Issued:
+        """Get credentials for a job, on fresh keys."""
         keys = SessionKeys.fresh()
         proofs = prove(keys, vo=self._vo, job=parent.spec.job, node=self._node)
         params = {"attempt": parent.key, "keys": keys.public().to_bytes(), "proofs": proofs.to_bytes()}
-        answer = await self._xosd.call("credentials", params, timeout_s=ASK_S)
+        answer = await self._ask_xosd("credentials", params, ASK_S)
         trust = open_document(answer["document"], root_sha256=answer["root"], vo=self._vo)
-        return Issued(keys, Credentials.from_bytes(answer["credentials"]), trust), float(answer.get("paused_s", 0))
+        return Issued(keys, Credentials.from_bytes(answer["credentials"]), trust)
 
 
 def main() -> int:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from xtreemos.aem.manager.model import Row
+from xtreemos.aem.manager.model import LEASE_S, Row
 from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.manager.sites.wire import name_of, place_of
 from xtreemos.foundation import filescope, releases
@@ -25,6 +25,8 @@ START_S_MAX: Final = 24 * 3600.0
 """A job may wait on its node for room. If the node has reported no start after this, `--time` counts from then.
 
 The time for which a job is frozen is taken from the same allowance, so a node gains nothing by lying about that."""
+SILENCE_S_MAX: Final = 7 * 24 * 3600.0
+"""A job with a lease is frozen while its node is out of contact. The manager sees that silence itself, and allows so much more for it."""
 MOVE_S_MAX: Final = 3600.0
 OLD_NODE_S: Final = 3600.0
 """An older node counts as part of the VO for so long after its last report."""
@@ -43,6 +45,10 @@ class _Access:
     """The end by `--time`, if the job is never frozen."""
     origin: str = ""
     """The name of a guest's origin."""
+    reported_s: float = math.inf
+    """When the node last reported that the job runs."""
+    silence_left_s: float = 0.0
+    """By how much the node's silence can still postpone `latest_s`."""
 
 
 class FileAccess:
@@ -69,7 +75,7 @@ class FileAccess:
         if job.has_files:
             latest_s = _time_over_s(job, now_s + START_S_MAX)
             access = _Access(job.row.node, filescope.for_node(job.row.user, job.volumes), latest_s, latest_s, origin=_origin(job))
-            self._hold(job, self._placed, access)
+            self._hold(job, self._placed, replace(access, silence_left_s=SILENCE_S_MAX if job.row.retry else 0.0))
 
     def handed(self, job: Job, site: str) -> None:
         """A job was given to another site, which counts like one node. That site's manager watches the job's `--time`."""
@@ -83,6 +89,10 @@ class FileAccess:
     def started(self, job: Job, now_s: float, frozen_s: float = 0.0) -> None:
         """The node says that the job runs, and for how long it has been frozen. `--time` counts from the first report."""
         for access in self._of(job):
+            silent_s = min(max(0.0, now_s - access.reported_s - LEASE_S), access.silence_left_s)
+            access.reported_s = now_s
+            access.silence_left_s -= silent_s
+            access.latest_s += silent_s
             access.due_s = min(access.due_s, _time_over_s(job, now_s))
             access.ends_s = min(access.latest_s, access.due_s + max(0.0, frozen_s))
 
@@ -90,13 +100,15 @@ class FileAccess:
         """The job's user has sent SIGKILL."""
         for access in self._of(job):
             access.ends_s, access.latest_s = min(access.ends_s, now_s), min(access.latest_s, now_s)
+            access.silence_left_s = 0.0
 
     def moves(self, job: Job, target: str, now_s: float) -> None:
         """The job is about to move to `target`, which needs its files to restore it; "": that move was given up."""
         self._release(job, self._targets, now_s)
         if target and target != job.row.node and (access := self._placed.get(job.row.job)) is not None:
             latest_s = min(access.latest_s, now_s + MOVE_S_MAX)
-            self._hold(job, self._targets, replace(access, node=target, ends_s=min(access.ends_s, latest_s), latest_s=latest_s))
+            moving = replace(access, node=target, ends_s=min(access.ends_s, latest_s), latest_s=latest_s, silence_left_s=0.0)
+            self._hold(job, self._targets, moving)
 
     def expects(self, job: Job, target: str, now_s: float) -> None:
         """As `moves`, for a job that runs at another site."""

@@ -406,8 +406,12 @@ class Job:
                     self._set_freezer()
                 case CallOff():
                     self._call_off()
-                case Arm(after_s, later):
-                    self._loop.call_later(after_s, partial(self._apply, later), lambda: self.machine.state is State.EXITED)
+                case Arm(after_s) as timer:
+                    fire = partial(self._on_timer, timer, time.monotonic())
+                    self._loop.call_later(after_s, fire, lambda: self.machine.state is State.EXITED)
+
+    def _on_timer(self, timer: Arm, armed_s: float) -> None:
+        self._apply(timer.fired(time.monotonic() - armed_s))
 
     def _on_fifo(self, _events: int) -> None:
         try:

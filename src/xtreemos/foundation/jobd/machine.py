@@ -53,6 +53,10 @@ from xtreemos.foundation.jobd.reasons import (
 )
 
 TERM_GRACE_S = 5.0
+LATE_S = 2.0
+"""A timer that fires later than this shows that the machine has stood still."""
+CREDIT_WAIT_S = 10.0
+"""xosd then has this time to credit the pause."""
 REPRIEVES_MAX = 3
 """How often a suspended job is thawed for a signal that it may ignore."""
 REST_GRACE_S = 0.2  # as init gives it
@@ -87,6 +91,7 @@ class WallTimeOver:
     """The job used up its wall time, unless it was suspended again after the timer was armed."""
 
     suspensions: int = 0
+    late_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +154,7 @@ class Resumed:
 
 @dataclass(frozen=True, slots=True)
 class Waited:
-    """The job has waited so long for a server, which does not count as wall time."""
+    """The job has waited so long while it was not suspended, which does not count as wall time."""
 
     seconds: float
 
@@ -237,6 +242,10 @@ class Arm:
     after_s: float
     event: WallTimeOver | GraceOver | ReprieveOver
 
+    def fired(self, elapsed_s: float) -> Event:
+        """Return the event of a timer that has fired after `elapsed_s`."""
+        return replace(self.event, late_s=elapsed_s - self.after_s) if isinstance(self.event, WallTimeOver) else self.event
+
 
 @dataclass(frozen=True, slots=True)
 class CallOff:
@@ -276,7 +285,7 @@ class JobMachine:
         self.suspension = Suspension()
         self._suspensions = 0
         self._credit_s = 0.0
-        """The sum of the waits since the timer of the wall time was armed."""
+        """The sum of the waits since the timer of the wall time was armed, less the time by which it is overdue."""
         self._reprieves_left = 0
         self._reprieves_running = 0
         self._is_killed = False
@@ -319,9 +328,11 @@ class JobMachine:
         """Take what happened; return what to do. Events that mean nothing in this state change nothing."""
         if isinstance(event, WallTimeOver) and event.suspensions != self._suspensions:
             return ()
-        if isinstance(event, WallTimeOver) and self._credit_s and self.state is not State.EXITED:
-            credit_s, self._credit_s = self._credit_s, 0.0
-            return (Arm(credit_s, event),)
+        if isinstance(event, WallTimeOver) and self.state is not State.EXITED:
+            late_s, more_s = (event.late_s, CREDIT_WAIT_S) if event.late_s > LATE_S else (0.0, self._credit_s)
+            if more_s > 0:
+                self._credit_s -= late_s + more_s
+                return (Arm(more_s, WallTimeOver(event.suspensions)),)
         if self._put_off is not None and isinstance(event, Signalled | Ordered | WallTimeOver | GraceOver):
             self._put_off.append(event)
             return (CallOff(),)
@@ -372,9 +383,8 @@ class JobMachine:
         return (*self._set_freezer(), *arm, Announce())
 
     def _on_waited(self, event: Waited, _now_s: float) -> Effects:
-        if self.suspension.since_at is None:  # else the wall time stands still already
-            self.suspension = msgspec.structs.replace(self.suspension, ended_s=self.suspension.ended_s + event.seconds)
-            self._credit_s += event.seconds
+        self.suspension = msgspec.structs.replace(self.suspension, ended_s=self.suspension.ended_s + event.seconds)
+        self._credit_s += event.seconds
         return ()
 
     def _on_signalled(self, event: Signalled, _now_s: float) -> Effects:

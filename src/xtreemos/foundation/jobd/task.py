@@ -330,8 +330,12 @@ class Task:
                     self._signal_tree(number)
                 case SignalProgram(number, group):
                     self._signal_program(number, group=group)
-                case Arm(after_s, later):
-                    self._tasks.loop.call_later(after_s, partial(self._apply, later), lambda: self.machine.state is State.EXITED)
+                case Arm(after_s) as timer:
+                    fire = partial(self._on_timer, timer, time.monotonic())
+                    self._tasks.loop.call_later(after_s, fire, lambda: self.machine.state is State.EXITED)
+
+    def _on_timer(self, timer: Arm, armed_s: float) -> None:
+        self._apply(timer.fired(time.monotonic() - armed_s))
 
     def _on_settled(self, rest: Effects) -> None:
         self._settled = True

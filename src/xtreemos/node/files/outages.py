@@ -1,6 +1,6 @@
 """The effects of a file server's outage on this node's jobs.
 
-While a job's file call waits, the job's status names the server and its time limit is extended. A job's end is recorded only when
+While a job's file call waits, the job's status names the server and its clock may stop. A job's end is recorded only when
 its data has reached the servers, because the node loses its access to the user's files soon afterwards. If data was lost, the
 attempt counts as lost, whatever the program's exit code.
 """
@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from xtreemos.aem.status import ExitRecord, with_lost_data
 from xtreemos.aem.verdict import SENT, plain
+from xtreemos.aem.waits import Wait
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric.rpc import NoSuchMethod
 from xtreemos.foundation.files import write_atomically
@@ -30,7 +31,7 @@ from xtreemos.node.files.servers import Files
 from xtreemos.node.files.shared import SharedVolumes
 from xtreemos.node.images.jobs import image_waits
 from xtreemos.node.images.service import Places
-from xtreemos.node.jobs.detached.launcher import FROZEN_S_MAX
+from xtreemos.node.jobs.clocks import JobClocks
 from xtreemos.node.jobs.fencing import container_of
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
@@ -45,7 +46,12 @@ DRAIN_S: Final = 1.0
 """The mount answers after this time even if a job's data is still unsent, so that the job can be killed meanwhile."""
 NOTICE_S: Final = 15.0
 NAME_CHARS_MAX: Final = 120
-SERVERS: Final = {"mrc": "the metadata server", "osd": "the storage server", "image": "the volume of its image"}
+SERVERS: Final = {
+    "mrc": "the metadata server",
+    "osd": "the storage server",
+    "image": "the volume of its image",
+    "other": "another node, or the metadata server",
+}
 DELIVERY: Final = "its written data to reach the file servers"
 GIVEN_UP: Final = "its written data had not reached the file servers yet"
 CUT_SHORT: Final = frozenset({REASON_TIME, REASON_MEMORY, REASON_NODE_MEMORY, REASON_UNWELL})
@@ -57,7 +63,8 @@ UNDELIVERED: Final = "undelivered"
 class FileOutages(JobHook, Component):
     """Asks the mount process of each VO about the node's jobs."""
 
-    def __init__(self, node: Node, jobs: LocalJobs, files: Files) -> None:
+    def __init__(self, node: Node, jobs: LocalJobs, files: Files, clocks: JobClocks) -> None:
+        self._clocks = clocks
         self._node = node
         self._jobs = jobs
         self._files = files
@@ -67,23 +74,17 @@ class FileOutages(JobHook, Component):
         self._node.spawn(self._follow_waits(runtime.vo), f"file waits {runtime.vo}")
 
     async def _follow_waits(self, vo: str) -> None:
-        began_s = time.monotonic()
-        credited_s: dict[str, float] = {}  # by attempt: the time up to which its wait is credited
         while True:
             await asyncio.sleep(POLL_S)
             live = [one for one in self._jobs.live.values() if one.vo == vo and one.is_attempt and one.exit is None]
             waits = await image_waits(Places.of(self._node.paths, vo)) if live else {}
             for mount in self._vos_seen_by(vo) if live else ():
                 waits |= await self._waits(mount)
-            now_s = time.monotonic()
-            credited_s = {one.key: credited_s.get(one.key, began_s) for one in live}
-            for running in live:
-                wait = waits.get(container_of(running))
-                if running.exit is None:
-                    running.waits(_server(wait) if wait else "")
-                if wait:
-                    await self._credit(running, min(wait["for_s"], now_s - credited_s[running.key]))
-                    credited_s[running.key] = now_s
+            for running in (one for one in live if one.exit is None):
+                if row := waits.get(running.task) or waits.get(container_of(running)):  # an older mount names no tasks
+                    self._clocks.note_files(running, Wait(_server(row), row["for_s"]), row["kind"] if row.get("is_down") else "")
+                else:
+                    self._clocks.note_files(running, None)
             for sandbox in filter(None, map(self._jobs.live.get, waits)):
                 self._excuse_checks(sandbox)
 
@@ -100,15 +101,6 @@ class FileOutages(JobHook, Component):
         except XosError as error:
             log.debug("the mount process of VO %s does not say which jobs wait: %s", vo, error)
             return {}
-
-    async def _credit(self, running: Running, waited_s: float) -> None:
-        """Extend a job's time limit. The end of a reservation is fixed, since the next one may begin then."""
-        if not running.use.ends_at or running.use.reservation or running.suspension.total_s(time.time()) >= FROZEN_S_MAX:
-            return
-        try:
-            await self._jobs.credit(running, waited_s)
-        except XosError as error:  # the job has just ended, or jobd is of an earlier release
-            log.debug("the time limit of %s is not extended: %s", running.key, error)
 
     async def review(self, running: Running, record: ExitRecord) -> ExitRecord:
         reason = record.get("reason")

@@ -23,6 +23,7 @@ from xtreemos.fabric.rpc import params_as
 from xtreemos.foundation.daemon import run_server
 from xtreemos.foundation.paths import GRID_FILES, NodePaths
 from xtreemos.foundation.reaping import is_ending
+from xtreemos.foundation.tasknames import task_of
 from xtreemos.node.config import load_node
 from xtreemos.node.images import service
 from xtreemos.node.images.cache import Cache
@@ -31,7 +32,6 @@ from xtreemos.node.images.model import OPEN, TRIM, WAITING, Opened, Wanted
 from xtreemos.node.images.pieces import Pieces
 from xtreemos.node.images.slots import Slots
 from xtreemos.xtreemfs.client.callers import REPORTED_S
-from xtreemos.xtreemfs.client.jobs.roll import job_of
 from xtreemos.xtreemfs.fuse import syscalls
 from xtreemos.xtreemfs.fuse.constants import NOTIFY_MINOR, InitFlag, Notify
 from xtreemos.xtreemfs.fuse.keeping import Keeper
@@ -146,7 +146,7 @@ class Process:
 async def _waiting(mounted: Mount, _call: rpc.ServerCall) -> Any:
     """`images.waiting` of root; answers as a mount's `fs.waiting`, for the jobs whose reads of an image wait."""
     slow = [request for request in reversed(mounted.session.slow_requests()) if request.age_s >= REPORTED_S]  # the oldest last
-    return {"jobs": {job: {"for_s": one.age_s, "kind": "image", "node": ""} for one in slow if (job := job_of(one.pid))}}
+    return {"jobs": {job: {"for_s": one.age_s, "kind": "image", "node": ""} for one in slow if (job := task_of(one.pid))}}
 
 
 async def _main(found: argparse.Namespace) -> None:

@@ -192,7 +192,9 @@ class Ledger:
     def uses(self, vo: str) -> tuple[Use, ...]:
         """Return the entries for the book of reservations, without the names of other VOs' jobs."""
         return tuple(
-            msgspec.structs.replace(one.use, job=one.job if one.vo == vo else "-") for one in self.entries() if not one.into
+            msgspec.structs.replace(one.use, job=one.job if one.vo == vo else "-", ends_at=one.ends_at)
+            for one in self.entries()
+            if not one.into
         )
 
     def expected_of(self, spec: JobSpec) -> Resources:

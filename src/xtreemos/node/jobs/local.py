@@ -828,6 +828,8 @@ class LocalJobs:
         if running.exit is not None:
             cpu_s, memory_bytes = usage_of(running.exit)
             return status.having(cpu_s=cpu_s, memory_bytes=memory_bytes)
+        if paused_s := running.suspension.here_s(time.time()):
+            status = status.having(paused_s=paused_s)
         with contextlib.suppress(OSError, XosError):
             keeper = running.keeper if running.array else None  # a task shares the control group of its array
             stats: Usage | Stats = usage_below(keeper) if keeper else self.cgroups.stats(self.group_of(running))

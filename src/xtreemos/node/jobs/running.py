@@ -149,6 +149,11 @@ class Running:
         """Whether jobd keeps it frozen, for any reason."""
         return self.suspension.since_at is not None and self.exit is None
 
+    @property
+    def ends_at(self) -> float | None:
+        """When it reaches its time limit, with its past pauses."""
+        return self.use.ends_at and self.use.ends_at + self.suspension.ended_s
+
     def is_frozen_for(self, reason: SuspendedFor) -> bool:
         """Tell whether jobd keeps it frozen for this reason."""
         return self.suspension.is_for(reason) and self.exit is None

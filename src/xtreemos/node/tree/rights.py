@@ -27,13 +27,13 @@ from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import children
 from xtreemos.vo.audit import AuditRecord
 from xtreemos.vo.limits import bounds_of
-from xtreemos.vo.model import AWAY_S_MAX, Proofs, PublicKeys
+from xtreemos.vo.model import Proofs, PublicKeys
 
 VOUCH_S: Final = 15.0
 OPEN: Final = frozenset({"ping", "grid.facts", "job.list", "job.sublease", "reserve.list", "relay.open", "run.carry", "files.delegate", "cda.trust", "cda.node_list", "cda.standing_on", "cda.images", "cda.temporary_vo", "policy.ask", "site.ask", "site.submit", "rss.nodes", "attr.set", "site.token", "site.registry"})
 OWN_TEMPORARY: Final = frozenset({"cda.create_temporary_vo", "cda.renew_temporary_vo", "cda.end_temporary_vo"})
 """The CDA itself keeps a job to the temporary VOs that it has created."""
-ABOUT_ONE: Final = frozenset({"run.void", "job.attach", "job.signal", "job.wait", "job.logs", "job.follow", "job.vouch", "job.stat", "part.join", "part.add", "part.moved", "part.drained", "part.save"})
+ABOUT_ONE: Final = frozenset({"run.void", "job.attach", "job.signal", "job.wait", "job.logs", "job.follow", "job.vouch", "job.stat", "part.join", "part.add", "part.moved", "part.drained", "part.waits", "part.save"})
 """Methods for jobs: those that anybody may use, and those about one job, which must be a descendant. Beside them there are `run.start` and `move.expect`, for children."""
 ABOUT_CHECKPOINT: Final = frozenset({"part.save", "checkpoint.read", "checkpoint.remove"})
 """A job may use these only for the checkpoints of its own parts (`keep.checkpoints_of`)."""
@@ -59,7 +59,7 @@ class Asked(msgspec.Struct, frozen=True):
     proofs: bytes
     submission: bytes = b""
     ticket: bytes = b""
-    paused_s: Annotated[float, msgspec.Meta(ge=0, le=AWAY_S_MAX)] = 0.0
+    paused_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
     """The time that does not count against the job's `--time`."""
 
 
@@ -83,11 +83,11 @@ class Rights:
             raise NoSuchJob("the job has ended")
         word = {"submission": submission_of(self._jobs, running)} if running.detached else {"ticket": await self._ticket(running)}
         params = {"job": running.job, "keys": call.params.get("keys"), "proofs": call.params.get("proofs"), **word}
-        paused = {"paused_s": min(running.suspension.here_s(time.time()), AWAY_S_MAX)}
+        paused = {"paused_s": running.suspension.here_s(time.time())}
         runtime = self._vos[running.vo]
         for _ in range(TRIES_EACH * len(runtime.entry.endpoints)):  # a grid is upgraded machine by machine
             try:
-                return {**await runtime.ask_core("job.credentials", params | paused), **paused, "root": runtime.issued.trust.root_sha256}
+                return {**await runtime.ask_core("job.credentials", params | paused), "root": runtime.issued.trust.root_sha256}
             except RemoteError as error:
                 if error.code != NoSuchMethod.code:
                     raise

@@ -61,14 +61,14 @@ class Trees(Component):
         spawn: Spawn,
         of_session: SessionTicket | None = None,
         *,
-        lease_of: Asked,
+        for_agents: Mapping[str, Asked],
     ) -> None:
         self._vos = vos
         self._spawn = spawn
         self._jobs = jobs
         self._wake = wake
         self._rights = Rights(jobs, vos, of_session)
-        self._agents = Agents(jobs.paths, jobs.node, {"credentials": self._rights.credentials, "lease": lease_of})
+        self._agents = Agents(jobs.paths, jobs.node, {"credentials": self._rights.credentials, **for_agents})
         self.beside = Beside(jobs)
         self._drivers: dict[str, Running] = {}
         """Attempts that have called, by key. Each has the file MARK in its folder, for the next daemon."""

@@ -9,7 +9,7 @@ from collections.abc import Awaitable
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from xtreemos.xtreemfs.client.core import Core
-from xtreemos.xtreemfs.client.session.connection import DEADLINE_S, unless
+from xtreemos.xtreemfs.client.session.connection import DEADLINE_S, DOUBT_S, unless
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import volume_of
 
@@ -62,6 +62,22 @@ class Outages:
         if thread in link.postponed:  # the MRC has already waited for the OSD
             return Outage("osd", osd, DEADLINE_S)
         return Outage("osd", osd, self._core.osds.link(osd).silent_s) if osd else Outage("mrc", node)
+
+    def culprit(self, outage: Outage, ino: int) -> tuple[str, str]:
+        """Return the kind and the node of the server to name to the user. The kind "other" means an MRC that answers.
+
+        A call may wait for an OSD indirectly: for one replica of several, for another file's data, or at the MRC for a fence.
+        """
+        if outage.is_final or (outage.kind == "osd" and outage.node):
+            return outage.kind, outage.node
+        volume = self._volume_by_id(volume_of(ino))
+        link = self._core.session_at(volume.mrc).link if volume is not None else None
+        if link is None or link.peer is None or link.silent_s >= DOUBT_S + SILENT_S:
+            return outage.kind, outage.node
+        silent = [(osd.silent_s, node) for node, osd in self._core.osds.links().items() if osd.silent_s >= SILENT_S]
+        if silent:
+            return "osd", min(silent)[1]  # the latest failure
+        return "other" if outage.kind == "mrc" else "osd", outage.node
 
     def stalled_osd(self, ino: int, for_s: float) -> str:
         """Return an OSD of a file if each replica has one that has left a call unanswered for more than `for_s`, else ""."""

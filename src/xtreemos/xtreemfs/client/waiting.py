@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.repeats import Repeats
+from xtreemos.foundation.tasknames import task_of
 from xtreemos.xtreemfs.client.callers import REPORTED_S, Caller
-from xtreemos.xtreemfs.client.jobs.roll import job_of
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.outages import SILENT_S, Outage
 from xtreemos.xtreemfs.client.session.connection import DEADLINE_S
@@ -60,11 +60,11 @@ class Waiting:
         return number
 
     def jobs(self) -> dict[str, dict[str, Any]]:
-        """Return the waiting jobs by control group, each with its longest wait: {for_s, kind, node}."""
+        """Return the waiting jobs by `task_of`, each with its longest wait: {for_s, kind, node, is_down}."""
         found: dict[str, dict[str, Any]] = {}
         examined: set[tuple[str, int, int]] = set()
         for request in self._client.kernel.slow_requests() if self._client.kernel is not None else ():  # the oldest first
-            job = job_of(request.pid) if request.age_s >= REPORTED_S else ""
+            job = task_of(request.pid) if request.age_s >= REPORTED_S else ""
             if not job or (job, request.nodeid, request.opcode) in examined:
                 continue
             examined.add((job, request.nodeid, request.opcode))
@@ -72,15 +72,20 @@ class Waiting:
             if request.opcode == Op.SETLKW:  # while the MRC answers, it waits for another program
                 waited_s = min(waited_s, outage.silent_s)
             if waited_s >= REPORTED_S and waited_s > found.get(job, {}).get("for_s", 0.0):
-                found[job] = {"for_s": waited_s, "kind": outage.kind, "node": outage.node}
+                kind, node = self._client.outages.culprit(outage, self._inode_of(request))
+                found[job] = {"for_s": waited_s, "kind": kind, "node": node, "is_down": outage.silent_s >= SILENT_S}
         return found
+
+    def _inode_of(self, request: SlowRequest) -> int:
+        """A request about the mount's root is served by the volume that it names."""
+        if request.nodeid != ROOT_ID:
+            return request.nodeid
+        volume = self._client.directory.state.volumes.get(self._client.volume or request.name.decode(errors="replace"))
+        return ROOT_ID if volume is None else make_ino(volume.id, 1)
 
     def _examine(self, request: SlowRequest) -> tuple[Outage, float]:
         """Return what a request waits for, and for how long it has made no progress."""
-        outages, ino = self._client.outages, request.nodeid
-        if ino == ROOT_ID:
-            volume = self._client.directory.state.volumes.get(self._client.volume or request.name.decode(errors="replace"))
-            ino = ino if volume is None else make_ino(volume.id, 1)
+        outages, ino = self._client.outages, self._inode_of(request)
         needs_osds = request.opcode in _NEED_OSDS
         outage = outages.of(ino, needs_osds=needs_osds, thread=request.pid)
         return outage, outages.idle_s(ino, request.age_s) if needs_osds else request.age_s

@@ -35,7 +35,7 @@ def test_a_part_that_fails_fails_the_job_although_the_last_one_ends_well_while_i
             return None
 
         def follow(spec, _placement):
-            return SimpleNamespace(node=spec.node, token=spec.job, read=lambda: ends[spec.node], signal=nothing)
+            return SimpleNamespace(node=spec.node, spec=spec, token=spec.job, read=lambda: ends[spec.node], signal=nothing)
 
         spec = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["true"])
         parts = parts_of(spec, SimpleNamespace(nodes=2, each=True, lose_part=False))
@@ -78,7 +78,7 @@ def test_the_manager_hears_once_whether_the_parts_found_no_room_were_refused_wer
         heard.append((said.how, said.reason, said.user_s))
 
     def follow(spec, _placement):
-        return SimpleNamespace(node=spec.node, token=spec.job, read=read, signal=nothing)
+        return SimpleNamespace(node=spec.node, spec=spec, token=spec.job, read=read, signal=nothing)
 
     async def main():
         spec = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["true"])
@@ -116,7 +116,7 @@ def test_a_part_is_placed_in_the_slot_and_on_the_cores_that_its_parent_lends():
         heard.append(said.how)
 
     def follow(spec, _placement):
-        return SimpleNamespace(node=spec.node, token=spec.job, read=read, signal=nothing)
+        return SimpleNamespace(node=spec.node, spec=spec, token=spec.job, read=read, signal=nothing)
 
     def own(wish):
         return family.inherit(wish, family.Parent(parent, 1, 0.0), 0.0)

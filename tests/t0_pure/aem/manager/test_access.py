@@ -245,6 +245,17 @@ def test_the_time_for_which_a_job_is_frozen_does_not_end_its_access_but_is_bound
     assert grid.nodes() == set()
 
 
+@pytest.mark.parametrize(("days", "is_killed", "nodes"), [(3, False, {"n1"}), (3, True, set()), (9, False, set())])
+def test_a_job_that_is_frozen_for_days_without_contact_keeps_its_access(days, is_killed, nodes):
+    grid = Grid()
+    grid.start(wall_s=100, retry=1)
+    if is_killed:
+        killed(grid)
+    grid.now_s += days * 86_400
+    grid.report(live=[(JOB, 1, 5.0, days * 86_400.0)])
+    assert grid.nodes() == nodes
+
+
 def test_a_node_that_calls_a_killed_job_frozen_gets_no_access_back():
     grid = Grid()
     grid.start(wall_s=100)

@@ -226,13 +226,23 @@ def test_good_start_is_taken():
     assert (request.limits.cpus, request.limits.pids_max, request.wall_s, request.rows) == (0.5, 9, 2.5, 24)
 
 
-def test_a_wait_extends_the_wall_time_and_counts_once_beside_a_suspension():
+@pytest.mark.parametrize(
+    ("credit_s", "effect"), [(0, m.SignalTree(m.SIGTERM)), (90, m.Arm(50 - m.CREDIT_WAIT_S, m.WallTimeOver()))]
+)
+def test_a_machine_that_has_stood_still_past_a_time_limit_waits_for_the_credit(credit_s, effect):
+    job = m.JobMachine(70, 0)
+    timer = job.on(m.Started(), 0)[0]
+    assert job.on(timer.fired(110), 110) == (m.Arm(m.CREDIT_WAIT_S, m.WallTimeOver()),)
+    job.on(m.Waited(credit_s), 111)
+    assert effect in job.on(m.WallTimeOver(), 110 + m.CREDIT_WAIT_S)
+
+
+def test_a_wait_extends_the_wall_time_also_if_it_is_credited_during_a_suspension():
     job = m.JobMachine(10, 0)
     job.on(m.Started(), 0)
     job.on(m.Waited(4), 6)
     assert job.on(m.WallTimeOver(), 10) == (m.Arm(4, m.WallTimeOver()),)
-    job.on(m.Waited(1), 11)
     job.on(m.Suspended(model.SuspendedFor.LEASE), 11)
-    job.on(m.Waited(9), 20)
+    job.on(m.Waited(1), 12)
     assert m.Arm(4, m.WallTimeOver(1)) in job.on(m.Resumed(model.SuspendedFor.LEASE), 20)
     assert m.SignalTree(m.SIGTERM) in job.on(m.WallTimeOver(1), 24)

@@ -214,18 +214,19 @@ class KeptParallelRun:
         schedule = keep.Schedule(began_s + min(self._every_s or FIRST_S, FIRST_S), limit_s=began_s + wall_s, wall_s=wall_s)
         while not run.is_ending:
             await asyncio.sleep(LOOK_S)
-            now_s = time.monotonic()
+            now_s, paused_s = time.monotonic(), run.paused_s
+            schedule.move_limit(began_s + wall_s + paused_s)
             if run.is_ending or not (schedule.due_s <= now_s or schedule.is_last_due(now_s, lambda: 0)):
                 continue
             self._frozen_s = math.inf
             if run.is_in_outage:
                 continue
             try:
-                every_s = await self._save(run.living(), ran_s + now_s - began_s)
+                every_s = await self._save(run.living(), ran_s + max(0.0, now_s - began_s - paused_s))
             except XosError as error:
                 log.info("%s is not saved: %s", run.token, error)
-                paused_s = max(0.0, time.monotonic() - self._frozen_s)
-                if schedule.failed(time.monotonic(), self._every_s, paused_s) and not has_warned and not run.is_ending:
+                frozen_s = max(0.0, time.monotonic() - self._frozen_s)
+                if schedule.failed(time.monotonic(), self._every_s, frozen_s) and not has_warned and not run.is_ending:
                     has_warned = True
                     await self._warn(keep.not_saved(self._driver.job if self._driver else run.token, error.line()))
             else:

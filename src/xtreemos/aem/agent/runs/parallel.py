@@ -21,6 +21,7 @@ from xtreemos.aem.agent.ghost.ports import Ended, Ending, How, Line, Message, Ru
 from xtreemos.aem.agent.runs import executing, queueing
 from xtreemos.aem.agent.runs.locating import Disputed, JobUnconfirmed, live_claims
 from xtreemos.aem.agent.runs.outage import LOST_S
+from xtreemos.aem.agent.runs.partwaits import relay_waits
 from xtreemos.aem.agent.runs.patience import AWAY, FULL, SAY_AFTER_S
 from xtreemos.aem.agent.runs.placing import Placing
 from xtreemos.aem.agent.runs.remote import ENDING_SIGNALS, EVENTS_MAX, Place, Placement, RemoteRun
@@ -293,6 +294,11 @@ class ParallelRun:
         return any(run.outage for run in self._runs.values())
 
     @property
+    def paused_s(self) -> float:
+        """For how long the clock has stopped of the part that is nearest to its time limit."""
+        return min((run.clock.paused_s for run in self._living_runs()), default=0.0)
+
+    @property
     def first_node(self) -> str:
         """The node of part 0; "" if it was never placed."""
         return self._runs[0].node if self._runs else ""
@@ -303,6 +309,9 @@ class ParallelRun:
 
     # -- its parts -------------------------------------------------------------------------------------------------------
 
+    def _living_runs(self) -> list[RemoteRun]:
+        return [run for index, run in self._runs.items() if index in self._living]
+
     async def _start(self) -> None:
         try:
             if not await self._place_all():
@@ -310,6 +319,8 @@ class ParallelRun:
                 return
             if self._driver is not None:
                 self._beside.start(self._driver.report(how="started"), f"report the start of {self.token}")
+            if self._runs[0].spec.wall_s is not None:
+                self._beside.start(relay_waits(self._pool, self._living_runs), f"waits of {self.token}")
             roster = self._roster().to_wire()
             await side_by_side(lambda index: self._join(index, roster), self._runs)
         except XosError as error:

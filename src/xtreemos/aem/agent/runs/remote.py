@@ -46,10 +46,11 @@ from xtreemos.aem.agent.runs.placing import Placing
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import moved_to
 from xtreemos.aem.status import JobStatus, has_lost_data, limit_code
+from xtreemos.aem.waits import RemoteClock, Report, Wait
 from xtreemos.errors import EXIT_TRY_LATER, RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ClientCall
-from xtreemos.foundation.clocks import span
+from xtreemos.foundation.clocks import boot_clock_s, span
 from xtreemos.foundation.frames import WINDOW_BYTES, Frame, Kind
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.foundation.jobd.reasons import (
@@ -191,6 +192,7 @@ class RemoteRun:
         self._away = self._told_left = self._node_stops = self._is_placing = False
         self.outage = ""
         """What the job waits for, once its user has been told that its node is unreachable."""
+        self.clock = RemoteClock()
         self._ending_signal = 0, -math.inf  # the latest signal that ends programs, and when it was sent
         self._end: dict[str, Any] | None = None
         self._signals: deque[dict[str, Any]] = deque(maxlen=SIGNALS_MAX)  # events, numbered, that jobd may not have yet
@@ -213,6 +215,13 @@ class RemoteRun:
     def is_waiting(self) -> bool:
         """Whether no node has taken the job so far, and the search goes on."""
         return bool(self.placing.reason) and self._placement is None and not self._task.done()
+
+    @property
+    def current_wait(self) -> Wait | None:
+        """The wait of a part or a child, as its node reports it; or the wait for that node."""
+        if self.outage:
+            return Wait(f"node {self.node}", max(0.0, boot_clock_s() - self.placement.call.peer.heard_s))
+        return self.clock.wait.at(time.monotonic())
 
     def status_in_outage(self) -> JobStatus:
         """Return the row that the job's unreachable node cannot report."""
@@ -428,6 +437,8 @@ class RemoteRun:
         elif kind == "left" and (body.get("ended") or not self._told_left):
             self._told_left = True  # what is left may change with each process that a build starts
             await self._events.put(Message(left_line(body), for_person=True))
+        elif kind == "waits":
+            self.clock.note(msgspec.convert(body, Report), self.placement.attempt, time.monotonic())
         elif kind == "node-stops":
             self._node_stops = True
         elif kind == "message":
