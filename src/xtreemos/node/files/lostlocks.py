@@ -40,12 +40,15 @@ class LostLocks(JobHook, Component):
         await self._jobs.wait_life()
         while True:
             await asyncio.sleep(LOOK_S)
-            for vo in list(self._vos):
-                for key, mark in lost_lock_marks(self._jobs.paths.mount_socket(vo)).items():
-                    await self._enforce(key, mark)
+            await self.look()
+
+    async def look(self) -> None:
+        """Kill the marked attempts, and remove the marks of attempts that are over."""
+        for vo in list(self._vos):
+            for key, mark in lost_lock_marks(self._jobs.paths.mount_socket(vo)).items():
+                await self._enforce(key, mark)
 
     async def _enforce(self, key: int, mark: Path) -> None:
-        """Kill the marked attempt, or remove a mark whose attempt is over."""
         named = (one for one in self._jobs.live.values() if not one.reviewed.is_set() and job_key(one.task) == key)
         running = next((one for one in named if _locked_file(one, mark)), None)
         if running is None:
