@@ -39,7 +39,8 @@ log = logging.getLogger(__name__)
 TICK_S: Final = 1.0
 STALL_S: Final = 5.0
 """If a tick takes longer, the whole machine may have stood still."""
-UNATTACHED_S: Final = 3.0
+AGENT_SILENT_S: Final = 6.0
+"""The agent of a part or a child pings at least every 2 s."""
 PAUSED_FOLDER: Final = "paused"
 """Holds a file for each job whose clock has stopped, with the seconds in all. `adapters/batch/` reads it."""
 
@@ -196,10 +197,10 @@ class JobClocks(JobHook, Component):
 
 def _wait_for_agent(running: Running) -> Wait | None:
     """A part or a foreground child that has lost its agent gets neither input nor the reports of other parts."""
-    if running.detached or running.attached or not (running.part or running.ancestors):
+    if running.detached or not (running.part or running.ancestors):
         return None
-    for_s = boot_clock_s() - running.left_s
-    return Wait("the machine that started it", for_s) if for_s >= UNATTACHED_S else None
+    for_s = boot_clock_s() - (running.follower.peer.heard_s if running.follower else running.left_s)
+    return Wait("the machine that started it", for_s) if for_s >= AGENT_SILENT_S else None
 
 
 def _wait_in(call: ServerCall) -> Wait | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from types import SimpleNamespace
 
 import pytest
@@ -27,9 +28,9 @@ class Node:
     def __init__(self, folder):
         self.now_s = self.cpu_s = 0.0
         self.is_cut_off, self.events, self.holds = False, [], []
-        self.job = Running(JOB, 1, "alice", "demo", "s", "true", leased=False, detached=False, tty=False, started_at=0, attached=1)
+        self.job = Running(JOB, 1, "alice", "demo", "s", "true", leased=False, detached=False, tty=False, started_at=0)
         self.job.use, self.job.part = Use(ends_at=100), Part(JOB, 0, 2)
-        self.job.follower = SimpleNamespace(send_event=self.events.append)
+        self.job.follower = SimpleNamespace(send_event=self.events.append, peer=SimpleNamespace(heard_s=math.inf))
         self.live, self.paths = {self.job.key: self.job}, SimpleNamespace(run=folder)
         (folder / "app/demo").mkdir(parents=True)
         self.clocks = clocks.JobClocks(self, lambda _vo: self.is_cut_off, lambda _vo: SimpleNamespace(holds=self.holds))
@@ -92,6 +93,12 @@ def test_a_part_may_spin_while_its_node_is_cut_off(node):
     assert node.run(10, 4) == 0
     node.report("part")
     assert node.run(7, 4) == 10
+
+
+def test_a_part_waits_for_a_silent_agent_whose_connection_stays_open(node):
+    assert node.run(10) == 0
+    node.job.follower.peer.heard_s = clocks.boot_clock_s() - 100
+    assert node.run(1) == 10
 
 
 def test_a_claimed_wait_does_not_extend_a_job_into_a_reservation(node):
