@@ -345,3 +345,14 @@ def test_ancestors_outlast_an_attempt_and_a_store_without_them_gets_the_column(t
     assert [store.ancestors(VO, A), store.ancestors(VO, B), store.ancestors("other", B)] == [[], [[C, D]], []]
     assert store.get(VO, A)[0].user == "alice"
     store.close()
+
+
+def test_ended_attempts_are_small_and_are_dropped_in_bounded_steps(store, tmp_path):
+    with store.batch():
+        for first in range(0, 1200, 30):
+            jobs = [f"j{number:012}" for number in range(first, first + 30)]
+            store.accept([Offer(job, 1, VO, "alice", "true", bytes(2900)) for job in jobs], 1.0)
+            store.acknowledge(VO, store.ended([exited(job) for job in jobs], 2.0))
+    store.empty_log()
+    assert (tmp_path / "jobs.db").stat().st_size < 1200 * 600
+    assert [store.prune(3.0, keep_max=100) for _ in range(4)] == [500, 500, 100, 0]

@@ -7,6 +7,7 @@ for the KEEP_MAX latest, or UNSAVED_MAX if it has no copy yet. Output that is ol
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import shutil
 from collections.abc import Container, Iterable
@@ -18,6 +19,9 @@ SURE_S = 24 * 3600.0
 OLD_BYTES_MAX = 1 << 30
 KEEP_MAX = 2000
 UNSAVED_MAX = 20_000
+DISK_PART = 10
+"""On a small disk, OLD_BYTES_MAX and UNSAVED_MAX shrink to this fraction of its size."""
+FOLDER_BYTES = 16 << 10  # the blocks of a folder with one line of output
 STRAY_S = 600.0
 MARKER = "jobd.json"  # there as long as jobd knows the job
 UNSAVED = "unsaved"  # there until the output has a copy in its user's home
@@ -34,18 +38,21 @@ class Folder:
     is_unsaved: bool = False
 
 
-def superfluous(folders: Iterable[Folder], now_at: float, *, keep_s: float = KEEP_S, keep_max: int = KEEP_MAX) -> list[str]:
+def superfluous(
+    folders: Iterable[Folder], now_at: float, *, keep_s: float = KEEP_S, keep_max: int = KEEP_MAX, disk_bytes: float = math.inf
+) -> list[str]:
     """Return the keys of folders that nobody needs any more."""
     newest = sorted(folders, key=lambda one: -one.at)
     spooled = [one for one in newest if one.spooled]
     gone = [one.key for one in newest if not one.spooled and now_at - one.at > STRAY_S]
-    old_bytes = 0
+    unsaved_max = max(keep_max, min(UNSAVED_MAX, disk_bytes / DISK_PART / FOLDER_BYTES))
+    old_bytes, old_bytes_max = 0, min(OLD_BYTES_MAX, disk_bytes / DISK_PART)
     for place, one in enumerate(spooled):
         needs_bytes = one.size_bytes if now_at - one.at > SURE_S else 0
         if (
-            place >= (UNSAVED_MAX if one.is_unsaved else keep_max)
+            place >= (unsaved_max if one.is_unsaved else keep_max)
             or now_at - one.at > keep_s
-            or old_bytes + needs_bytes > OLD_BYTES_MAX
+            or old_bytes + needs_bytes > old_bytes_max
         ):
             gone.append(one.key)
         else:

@@ -11,6 +11,7 @@ import contextlib
 import dataclasses
 import logging
 import math
+import shutil
 import signal
 import time
 from collections import deque
@@ -306,7 +307,8 @@ class LocalJobs:
         await self.wait_life()
         while True:
             folders = await asyncio.to_thread(jobs_folders.scan, self.paths.jobs, set(self.live))
-            gone = [key for key in jobs_folders.superfluous(folders, time.time()) if key not in self.live]
+            disk_bytes = shutil.disk_usage(self.paths.jobs).total or math.inf  # some file systems state no size
+            gone = [key for key in jobs_folders.superfluous(folders, time.time(), disk_bytes=disk_bytes) if key not in self.live]
             if gone:
                 log.info("%d folders of ended jobs are deleted", len(gone))
                 await asyncio.to_thread(jobs_folders.remove, self.paths.jobs, gone)

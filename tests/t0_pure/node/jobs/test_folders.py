@@ -26,3 +26,9 @@ def test_folders_that_somebody_knows_are_not_looked_at(tmp_path):
     assert {(one.key, one.spooled) for one in scan(tmp_path, {"known.1"})} == {("over.1", False), ("log.1", True)}
     remove(tmp_path, ["over.1", "never.1"])
     assert sorted(path.name for path in tmp_path.iterdir()) == ["jobd.1", "known.1", "link.1", "log.1"]
+
+
+def test_output_without_a_copy_does_not_fill_a_small_disk():
+    folders = [Folder(f"j{number}.1", -number, spooled=True, is_unsaved=True) for number in range(4000)]
+    assert superfluous(folders, 0.0, disk_bytes=10 << 30) == []
+    assert superfluous(folders, 0.0, disk_bytes=500 << 20) == [one.key for one in folders[3200:]]

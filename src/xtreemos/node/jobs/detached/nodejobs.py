@@ -56,7 +56,7 @@ from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import Unreachable
 from xtreemos.node.jobs.detached.contact import Contact
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
-from xtreemos.node.jobs.detached.nodestore import Attempt, NodeStore, Offer, fence_name, plan_recovery
+from xtreemos.node.jobs.detached.nodestore import PRUNE_ROWS_MAX, Attempt, NodeStore, Offer, StoreBroken, fence_name, plan_recovery
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ ANNOUNCE_S_MAX = 1.0
 LAUNCH_WAIT_S = 1.0  # so long the answer to a signal waits for the job's launch
 FENCE_LOOK_S = 1.0
 IDLE_LOOK_S = 5.0  # while nothing is held; what comes meanwhile comes with a word of the manager, which is good for LEASE_S
-PRUNE_S = 600.0
+PRUNE_S = 120.0
 OUTBOX_LOOK_S = 10.0
 """An idle node looks into its outbox at least this often, told or not."""
 COMPARED_S_MAX = 1.0
@@ -248,7 +248,6 @@ class NodeJobs:
         self._life = life
         self._contact_s = self._contact.load()
         now_at = self._hooks.wall_at()
-        await self._commit.do(self._store.prune, now_at)
         plan = plan_recovery(self._store.live("sub", self._vo, self._manager), known_to_jobd, life)
         lost = [Ended(a.job, a.attempt, Cause.LOST, self._went_down) for a in plan.lost]
         await self._commit.do(self._store.ended, lost, now_at)
@@ -732,13 +731,20 @@ class NodeJobs:
         return f"node {self._node} lost contact with the job manager"
 
     async def _fence_forever(self) -> None:
-        prune_s = self._hooks.clock_s()
+        prune_s = -math.inf
         while True:
             await asyncio.sleep(FENCE_LOOK_S if self._held else IDLE_LOOK_S)
             await self._fence()
             if self._hooks.clock_s() - prune_s > PRUNE_S:
-                prune_s = self._hooks.clock_s()
-                await self._commit.do(self._store.prune, self._hooks.wall_at())
+                prune_s = -math.inf if await self._prune() else self._hooks.clock_s()
+
+    async def _prune(self) -> bool:
+        """Drop some old attempts from the store, and tell whether there are more."""
+        try:
+            return await self._commit.do_lightly(self._store.prune, self._hooks.wall_at()) == PRUNE_ROWS_MAX
+        except StoreBroken as error:  # a full disk must not stop the fencing
+            logger.warning("old attempts are not deleted yet: %s", error)
+            return False
 
     async def _fence(self) -> None:
         """Freeze what others may start again, if the manager was not heard of for too long."""

@@ -34,6 +34,8 @@ SCHEMA_VERSION = 2
 VERSION_QUERY = "SELECT value FROM meta WHERE key = 'version'"
 KEEP_ENDED_S = 7 * 24 * 3600.0
 KEEP_ENDED_MAX = 50_000
+PRUNE_ROWS_MAX = 500
+"""Of one transaction. Its pages then fit into the space that the write-ahead log has anyway."""
 KEEP_REFUSED_S = 3600.0
 """Refusals need to be remembered only as long as an old start message may still be on its way (`LEASE_S` and some)."""
 
@@ -338,8 +340,9 @@ class NodeStore:
         news = []
         with self.batch():
             for end in ends:
+                # Setting the rowid reinserts the row. SQLite does not merge pages whose rows shrink, so each row would keep 4 KiB.
                 done = self._db.execute(
-                    "UPDATE attempt SET state = 'ended', record = x'', ended_at = ?, exit = ?, outbox = (origin = 'sub'),"
+                    "UPDATE attempt SET rowid = rowid, state = 'ended', record = x'', ended_at = ?, exit = ?, outbox = (origin = 'sub'),"
                     " cause = CASE fenced WHEN 2 THEN 'killed' WHEN 1 THEN 'lost' ELSE ? END,"
                     " reason = CASE WHEN fenced THEN reason ELSE ? END"
                     " WHERE job = ? AND attempt = ? AND state IN ('accepted', 'starting')",
@@ -503,15 +506,16 @@ class NodeStore:
             self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
     def prune(self, now_at: float, *, keep_s: float = KEEP_ENDED_S, keep_max: int = KEEP_ENDED_MAX) -> int:
-        """Drop old ended attempts (never one in the outbox) and old refusals; return how many."""
+        """Drop up to PRUNE_ROWS_MAX old ended attempts (never one in the outbox) and old refusals; return how many."""
+        rows = "SELECT rowid FROM attempt WHERE state IN ('ended', 'refused') AND state = ? AND outbox = 0"  # see `history`
+        old, beyond = f"{rows} AND ended_at < ?2 LIMIT ?3", f"{rows} ORDER BY ended_at DESC LIMIT ?3 OFFSET ?2"
+        rules = (old, "refused", now_at - KEEP_REFUSED_S), (old, "ended", now_at - keep_s), (beyond, "ended", keep_max)
+        dropped = 0
         with self.batch():
-            old = "DELETE FROM attempt WHERE state = ? AND outbox = 0 AND ended_at < ?"
-            dropped = self._db.execute(old, ("refused", now_at - KEEP_REFUSED_S)).rowcount
-            dropped += self._db.execute(old, ("ended", now_at - keep_s)).rowcount
-            dropped += self._db.execute(
-                "DELETE FROM attempt WHERE rowid IN (SELECT rowid FROM attempt WHERE state = 'ended' AND outbox = 0"
-                " ORDER BY ended_at DESC LIMIT -1 OFFSET ?)", (keep_max,)
-            ).rowcount  # fmt: skip
+            for query, state, bound in rules:
+                found = self._db.execute(query, (state, bound, PRUNE_ROWS_MAX - dropped)).fetchall()
+                self._db.executemany("DELETE FROM attempt WHERE rowid = ?", found)
+                dropped += len(found)
         return dropped
 
 
