@@ -595,7 +595,7 @@ class AgentCore:
             except ConnectionLost as error:
                 timeouts = Timeouts(LOST_S) if ticket else self.away.start_timeouts(spec, node, can_repeat=self._can_repeat(spec))
                 sure = asyncio.ensure_future(self._make_sure(spec, attempt, trial, node, timeouts))
-                line = f"no contact with node {node}; waiting up to {span(timeouts.total_s)}"
+                line = f"no contact with node {node}; waiting up to {span(timeouts.first_s)}"
                 telling = asyncio.get_running_loop().call_later(SAY_AFTER_S, self._tell_wait, spec, line, say)
                 try:
                     placement = await asyncio.shield(sure)
