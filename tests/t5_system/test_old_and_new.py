@@ -230,6 +230,8 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
         if not can(release, Feature.NODE_GUARDS):
             _upgrade(new, "n3")  # replaces its jobd, now that the node is idle
         assert old.out(f"set n2 n3\n{MOVE}", node="n2") == "n2\nn3\n"
+        there_and_back = MOVE.replace("xos migrate", "xos migrate $job n3 >&2 && xos migrate")
+        assert old.out(f"set n2 n2\n{there_and_back}", node="n2") == "n2\nn2\n", "other jobs' files in /tmp are no obstacle"
     if can(release, Feature.SERVICES):
         furnish(old)
         _check_services(old, new)

@@ -368,7 +368,7 @@ class Saver:
         if not any((disk / name).is_dir() and any((disk / name).iterdir()) for name in tmpfiles.PLACES):
             return
         arguments = {
-            "since_at": running.started_at if disk == scratch.disk_of(self.jobs.paths, about.uid) else 0.0,
+            "since_at": running.started_at,
             "open_files": sorted(obstacles.open_files(pids)),
             "reserve_bytes": reserve_bytes,
             "is_merged": not releases.can(target, releases.Feature.EXACT_TMP),
@@ -478,8 +478,8 @@ class Saver:
         disk, size_bytes = shutil.disk_usage(top), packed.stat().st_size
         if size_bytes > max(disk.free // 2, disk.free - disk.total // 10):  # the user's other jobs need the rest
             raise CannotRestore(f"the job has {size_bytes >> 20} MiB in /tmp, and your /tmp there has only {disk.free >> 20} MiB free")
-        with packed.open("rb") as archive:
-            if why := _copy_tmp("unpack", top, uid, {}, stdin=archive.fileno()):
+        with packed.open("rb") as archive, (top / tmpfiles.INHERITED).open("wb") as inherited:
+            if why := _copy_tmp("unpack", top, uid, {}, stdin=archive.fileno(), stdout=inherited.fileno()):
                 raise CannotRestore(why)
 
 

@@ -30,6 +30,8 @@ CPU_S_MAX = 600
 OWN = "XTREEMOS.own"
 """Nodes of releases 0.2 and 0.3 merge the archive into the shared /tmp, where only members with this header replace a file."""
 OPEN = "open"
+INHERITED = "inherited.json"
+"""Beside a private /tmp: the change times of the unpacked files that were not the job's own. Unpacking gives all files new ones."""
 LOSES = "its release would lose"
 _PR_SET_KEEPCAPS, _CAPABILITY_VERSION, _DAC_OVERRIDE = 8, 0x20080522, 1 << 1  # linux/prctl.h, linux/capability.h
 
@@ -89,6 +91,9 @@ class Packer:
         self._reserve_bytes = reserve_bytes
         self._is_merged = is_merged
         self._left_bytes = BYTES_MAX
+        self._inherited: dict[str, int] | None = None
+        with contextlib.suppress(FileNotFoundError), open(INHERITED, "rb") as file:
+            self._inherited = json.load(file)
         self._linked: dict[int, str] = {}
         """The first name of each inode that has several."""
 
@@ -100,9 +105,12 @@ class Packer:
         sys.stdout.buffer.write(bytes(2 * tarfile.BLOCKSIZE))
         sys.stdout.buffer.flush()
 
+    def _has_changed(self, name: str, status: os.stat_result) -> bool:
+        return status.st_ctime >= self._since_at if self._inherited is None else status.st_ctime_ns != self._inherited.get(name)
+
     def _add(self, name: str, status: os.stat_result) -> None:
         member = tarfile.TarInfo(name)
-        own = {OWN: OPEN} if shown(name) in self._open_files else {OWN: "1"} if status.st_ctime >= self._since_at else {}
+        own = {OWN: OPEN} if shown(name) in self._open_files else {OWN: "1"} if self._has_changed(name, status) else {}
         member.mode, member.pax_headers = stat.S_IMODE(status.st_mode), archives.headers_of(name, status) | own
         if self._is_merged and own and archives.attributes_of(name):
             sys.exit(f"{LOSES} the extended attributes of {shown(name)}")
@@ -160,6 +168,16 @@ def _exclusively(member: tarfile.TarInfo) -> list[tarfile.TarInfo]:
     return [link, probe, member]
 
 
+def unpack() -> None:
+    """Extract the archive on standard input, and print the content of INHERITED."""
+    archive, inherited = tarfile.TarFile(fileobj=sys.stdin.buffer), {}
+    archives.extract(archive, ".")
+    for name in (member.name for member in archive if OWN not in member.pax_headers):
+        with contextlib.suppress(PermissionError):  # a file in a closed directory counts as the job's own
+            inherited[name] = os.lstat(name).st_ctime_ns
+    print(json.dumps(inherited), flush=True)
+
+
 def _confine(disk: str, uid: int, *, ignores_modes: bool) -> None:
     """Become the user, with the disk as the root. With `ignores_modes`, files that their owner has made unreadable can be read."""
     libc, kept = ctypes.CDLL(None, use_errno=True), _DAC_OVERRIDE if ignores_modes else 0
@@ -186,7 +204,7 @@ def main() -> None:
         if action == "pack":
             Packer(**arguments).pack()
         else:
-            archives.extract(tarfile.TarFile(fileobj=sys.stdin.buffer), ".")
+            unpack()
     except (OSError, tarfile.TarError) as error:
         sys.exit(f"has files in /tmp that cannot be copied: {error}")
 
