@@ -83,6 +83,22 @@ def test_the_packs_of_a_failed_capture_are_removed_but_none_of_an_image_or_a_run
     assert (store.remove_leftovers(), os.listdir(tmp_path / "packs")) == (True, [needed])
 
 
+def test_the_check_for_an_old_node_follows_no_link_that_has_replaced_a_directory(tmp_path, monkeypatch):
+    examined, folder = [], tmp_path / "folder"
+
+    def replace_folder(path):
+        examined.append(os.path.basename(path))
+        if not folder.is_symlink():
+            folder.rmdir()
+            folder.symlink_to("/proc/self/fdinfo")
+
+    folder.mkdir()
+    monkeypatch.setattr(space, "places_in_memory", lambda _pid: [str(tmp_path)])
+    monkeypatch.setattr(downgrade.archives, "attributes_of", replace_folder)
+    downgrade.adapt(tmp_path, [os.getpid()], Release(0, 3))
+    assert examined == ["folder"]
+
+
 def test_an_old_node_gets_no_job_whose_files_in_memory_it_would_change(tmp_path, monkeypatch):
     monkeypatch.setattr(space, "places_in_memory", lambda _pid: [str(tmp_path)])
     for name, mtime_s in (("out", 1.25), ("in", 1.5)):

@@ -55,27 +55,34 @@ def _check_memory_files(pids: Sequence[int], *, keeps_times: bool) -> None:
     """
     root, open_files = f"/proc/{pids[0]}/root", obstacles.open_files(pids)
     by_second: dict[int, int] = {}
-    for path in _memory_files(pids[0]):
-        name = path.removeprefix(root)
+    for whole, path in _memory_files(pids[0]):
+        name = whole.removeprefix(root)
         if archives.attributes_of(path):
             raise TargetTooOld(f"{LOSES} the extended attributes of {name}")
-        if not (keeps_times or name in open_files or name.startswith("/dev/shm/sem.") or path.endswith("/")):  # noqa: S108
+        if not (keeps_times or name in open_files or name.startswith("/dev/shm/sem.") or name.endswith("/")):  # noqa: S108
             mtime_ns = os.lstat(path).st_mtime_ns
             if by_second.setdefault(mtime_ns // 10**9, mtime_ns) != mtime_ns:
                 raise TargetTooOld(f"{LOSES} the exact modification time of {name}")
 
 
-def _memory_files(pid: int) -> Iterator[str]:
-    """Yield the paths in a job's file systems in memory. Those of directories end with a slash."""
+def _memory_files(pid: int) -> Iterator[tuple[str, str]]:
+    """Yield the files in a job's file systems in memory: a name, which ends with a slash for a directory, and a path for root to use.
+
+    Another job of the user may hold one of the directories open, and replace a subdirectory by a link to the node's own files.
+    """
     for top in space.places_in_memory(pid):
         folders, device = [f"{top}/"], os.stat(top).st_dev
         while folders:
-            for entry in list(os.scandir(folders.pop())):
-                if not entry.is_dir(follow_symlinks=False):
-                    yield entry.path
-                elif entry.stat(follow_symlinks=False).st_dev == device:
-                    folders.append(f"{entry.path}/")
-                    yield folders[-1]
+            fd = os.open(folder := folders.pop(), os.O_PATH | os.O_DIRECTORY)
+            try:
+                for entry in list(os.scandir(f"/proc/self/fd/{fd}")) if os.fstat(fd).st_dev == device else ():
+                    if not entry.is_dir(follow_symlinks=False):
+                        yield folder + entry.name, entry.path
+                    elif entry.stat(follow_symlinks=False).st_dev == device:
+                        folders.append(f"{folder}{entry.name}/")
+                        yield folders[-1], entry.path
+            finally:
+                os.close(fd)
 
 
 def _embed_originals(folder: Path) -> None:
