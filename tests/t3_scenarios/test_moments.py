@@ -240,17 +240,28 @@ def test_a_restart_that_cannot_keep_a_file_in_its_volume_or_decrypt_a_note_is_re
     assert job.other("cat f") == "3\n"
 
 
-def test_a_new_folder_with_files_of_others_refuses_the_rollback_unless_the_job_accepts_it(job):
+def test_a_folder_that_the_job_has_only_created_stays_for_the_files_of_its_siblings(job):
     moment = job.take()
-    job.does("mkdir w logs __pycache__; echo 1 > w/mine; mv w final; echo 1 >> logs/all")
-    job.other("for f in final/theirs logs/all __pycache__/x; do echo 2 >> $f; done")
+    job.does("mkdir -p results/all results/own; chmod g+w results; echo 1 > results/part; mv results/part results/mine")
+    job.far("mkdir -p results/all; echo 2 > results/all/theirs")
+    job.take()
+    for _restore in range(2):
+        assert any("other programs have put files there" in line for line in job.go_back(moment))
+        assert job.other("find results").split() == ["results", "results/all", "results/all/theirs"]
+
+
+@pytest.mark.parametrize("publish", ["mv", "cp -r"])
+def test_a_folder_that_the_job_has_put_into_place_refuses_the_rollback_while_it_has_files_of_others(job, publish):
+    moment = job.take()
+    job.does(f"mkdir -p w/sub logs __pycache__; echo 1 > w/mine; {publish} w final; echo 1 >> logs/all")
+    job.other("for f in final/sub/theirs logs/all __pycache__/x; do echo 2 >> $f; done")
     since = job.files()
-    with pytest.raises(FilesCannotGoBack, match="/final/theirs and 1 more in a directory that the job made"):
+    with pytest.raises(FilesCannotGoBack, match="/final/sub/theirs in a directory that the job made"):
         job.go_back(moment)
     assert job.files() == since
-    assert any("other programs have put files there" in line for line in job.go_back(moment, force=True))
-    assert job.other("ls final; mv final/theirs .") == "theirs\n"
-    job.go_back(moment, shared_folders=frozenset({b"logs"}))
+    assert any("/final was made after the checkpoint, and stays" in line for line in job.go_back(moment, force=True))
+    assert job.other("ls final; mv final/sub/theirs .") == "sub\n"
+    job.go_back(moment)
     assert job.other("echo *") == "__pycache__ logs theirs\n"
 
 
@@ -592,7 +603,11 @@ def test_beside_a_bystander_a_rollback_is_whole_or_changes_nothing(job, seed):
         job.far(f"echo B > {folder}/{theirs}")
         since = job.files()
         try:
-            job.go_back(moment)
+            if any("and stays" in line for line in job.go_back(moment)):
+                (found,) = (line.split()[0] for line in job.files().splitlines() if theirs in line)
+                job.does("chmod -R u+rwx .")
+                job.far(f"mv {found} .")
+                job.go_back(moment)
         except FilesCannotGoBack:
             assert job.files() == since
             job.far(f"mv {folder}/{theirs} .")

@@ -54,10 +54,3 @@ def unwrapped(argv: Sequence[str]) -> Sequence[str]:
     at = len(_SHELL)
     is_wrapped = len(argv) > at + 2 and tuple(argv[:at]) == _SHELL and argv[at].startswith("_f=") and argv[at + 1] == "xos"
     return argv[at + 2 :] if is_wrapped else argv
-
-
-def shared_folders(argv: Sequence[str], job: str) -> list[str]:
-    """Return the names of the folders that the wrapper of `argv` makes, if it has one, and that other tasks may use too."""
-    scripts = (argv[len(shell)] for shell in (_SHELL, _IMAGE_SHELL) if tuple(argv[:-1][: len(shell)]) == shell)
-    found = re.match(r"_f=(.*); case \$_f in", next(scripts, ""))
-    return found[1].replace(_PLACEHOLDERS["%A"], job[:-3]).replace("'", "").split("/")[:-1] if found else []

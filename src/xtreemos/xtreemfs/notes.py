@@ -75,7 +75,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     activity: Activity | None = None
     """Such a record. The note then says nothing else, so earlier versions pass over it."""
     rewrites: bool | None = None
-    """Whether the job may do more to this name or file than append to it or change its attributes. Release 0.3 does not say."""
+    """Whether the job may do more to this name or file than append, change attributes or `mkdir`. Release 0.3 does not say."""
 
     @property
     def path(self) -> bytes:

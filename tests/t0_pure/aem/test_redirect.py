@@ -64,10 +64,3 @@ def test_a_wrapped_driver_is_recognised_and_new_limits_reach_its_parts():
     assert is_driver(short_name(changed.argv))
     assert changed.argv[-5:] == ["--nodes=2", f"--memory={1 << 30}", "--", "fit", "--memory=1"]
     assert (changed.memory_bytes, changed.wall_s, changed.course.parts) == (None, 9.0, Parts(2, None, 1 << 30))
-
-
-@pytest.mark.parametrize("in_image", [False, True])
-def test_the_folders_that_the_wrapper_makes_are_known_from_its_command_line(in_image):
-    argv = redirect.wrapped(["true"], "my logs/%A/%a.out", append=False, in_image=in_image)
-    assert redirect.shared_folders(argv, "jarrayaab") == ["my logs", "jarray"]
-    assert redirect.shared_folders(["sh", "-c"], "j") == redirect.shared_folders(["sh", "-c", "mkdir a/b"], "j") == []

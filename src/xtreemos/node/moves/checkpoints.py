@@ -14,8 +14,6 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from xtreemos.aem import redirect
-from xtreemos.aem.flow.disk import MARKS
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import short_name
 from xtreemos.errors import TryLater, XosError
@@ -25,7 +23,6 @@ from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.criu import fitness
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.jobd.model import SAVED_BYTES_MAX, SAVED_NAME, Restore, Saved
-from xtreemos.foundation.words import bytes_of
 from xtreemos.node.jobs.hooks import Start
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import CannotRestore, NeverRestored
@@ -314,8 +311,7 @@ class Checkpoints:
         whose, moments, inputs = self._saver.whose_job(spec), self._saver.moments, set(image.inputs)
         for index in filter(None, label.parts):
             inputs.update((await _blocking(whose, place.describe, shelf.part_name(label.id, index))).inputs)
-        of_wrappers = [] if image.members else [MARKS, *redirect.shared_folders(spec.argv, spec.job)]
-        terms = Terms(spec.forced == label.id, tuple(inputs), frozenset(map(bytes_of, of_wrappers)))
+        terms = Terms(spec.forced == label.id, tuple(inputs))
         try:
             await moments.claim(whose, image.moment, spec.job, spec.generation)
             return await moments.go_back(whose, image.moment, running.container, terms)

@@ -55,8 +55,6 @@ class Terms(msgspec.Struct, frozen=True):
     """Conflicts with other programs are no obstacle."""
     inputs: tuple[Input, ...] = ()
     """Files that must have these versions afterwards."""
-    shared_folders: frozenset[bytes] = frozenset()
-    """Names of folders that may stay, because the job's wrapper makes them only if they are missing."""
 
 
 def _stat(path: bytes) -> os.stat_result | None:
@@ -64,6 +62,19 @@ def _stat(path: bytes) -> os.stat_result | None:
         return os.lstat(path)
     except (FileNotFoundError, NotADirectoryError):
         return None
+
+
+def _remove_if_empty(folder: bytes) -> bool:
+    """Look first, because the mount notes even a failed rmdir, and the next rollback would take that for the job's."""
+    if os.listdir(folder):
+        return False
+    try:
+        os.rmdir(folder)
+    except OSError as error:
+        if error.errno != errno.ENOTEMPTY:
+            raise
+        return False
+    return True
 
 
 def _is_cache(path: bytes) -> bool:
@@ -109,6 +120,8 @@ class Undoing:
         self._settled: set[int] = set()
         self._spared: set[int] = set()
         """Files that keep their names, because of what another program has written."""
+        self._shareable: set[int] = set()
+        """The new folders that may stay for the files of others."""
         self._surplus: list[Name] = []
         self._was_called: dict[Name, bytes] = {}
         self._final_modes: dict[int, int] = {}
@@ -273,9 +286,10 @@ class Undoing:
         planned = [(one, self._replaced_from(one)) for one in entries()]
         self._never_spared = {one.file.st_ino for one, start in planned if one.file and not self._may_spare(one, start)}
         spared = {one.path for one, start in planned if one.file and start is not None and self._is_spared(one.file)}
+        exclusive = self._classify_new_folders([one for one, _start in planned])
         if not self._terms.force:
             self._check_conflicts(planned)
-            self._check_new_folders([one for one, _start in planned], spared)
+            self._check_new_folders(exclusive, spared)
         for saved in self._terms.inputs:
             self._check_input(saved, self._after_rollback(saved.path, spared))
         planned = [(one, start) for one, start in planned if one.path not in spared]
@@ -336,32 +350,36 @@ class Undoing:
                 "run the job anew, or undo the changes of both with `xos restart --force`",
             )
 
-    def _check_new_folders(self, entries: list[_Entry], spared: set[bytes]) -> None:
-        """Refuse if a folder that the job has made would stay. The job's `mv a b` or `cp -r a b` would then make `b/a`."""
-        foreign: set[bytes] = set()
-        new: set[bytes] = set()
-        for path, found, old, _is_rewritten in entries:  # a folder comes before its content
+    def _classify_new_folders(self, entries: list[_Entry]) -> dict[bytes, int]:
+        """Fill `_shareable`, and return the inodes of the other new folders by path.
+
+        A folder that the job has renamed or copied into place must go, or its `mv a b` or `cp -r a b` would make `b/a`.
+        """
+        exclusive: dict[bytes, int] = {}
+        for path, found, old, is_rewritten in entries:  # a folder comes before its content
             if found is None or not stat.S_ISDIR(found.st_mode) or self._is_wanted(found.st_ino):
                 continue
-            if (self._may_stay(path) and os.path.dirname(path) not in new) or (old is not None and self._is_taken(old.ino)):
-                continue
-            new.add(path)
-            for name in {
-                *os.listdir(path),
-                *(name for name in self._in.get(found.st_ino, ()) if (found.st_ino, name) in self._order),
-            }:
-                note, below = self._then.names.get((found.st_ino, name)), b"%b/%b" % (path, name)
+            is_moved = found.st_ino in self._then.called if is_rewritten is None else is_rewritten
+            if (_is_cache(path) or not (old or is_moved)) and os.path.dirname(path) not in exclusive:
+                self._shareable.add(found.st_ino)
+            elif old is None or not self._is_taken(old.ino):
+                exclusive[path] = found.st_ino
+        return exclusive
+
+    def _check_new_folders(self, folders: dict[bytes, int], spared: set[bytes]) -> None:
+        """Refuse if one of these folders would stay."""
+        foreign: set[bytes] = set()
+        for path, ino in folders.items():
+            for name in {*os.listdir(path), *(name for name in self._in.get(ino, ()) if (ino, name) in self._order)}:
+                note, below = self._then.names.get((ino, name)), b"%b/%b" % (path, name)
                 if note is None or note.old is not None or below in spared:
                     foreign.add(below)
         if foreign:
             raise FilesCannotGoBack(
                 f"another program has written {self._first_of(foreign)} in a directory that the job made after the checkpoint",
                 "move such files away and restore again, or run the job anew; "
-                "if the job accepts an existing directory, as `mkdir -p` does, use `xos restart --force`",
+                "if the job accepts an existing directory, use `xos restart --force`",
             )
-
-    def _may_stay(self, folder: bytes) -> bool:
-        return _is_cache(folder) or os.path.basename(folder) in self._terms.shared_folders
 
     def _check_permitted(self, one: _Entry, start: int | None) -> None:
         """Raise the PermissionError that would otherwise stop the rollback halfway."""
@@ -487,12 +505,8 @@ class Undoing:
         if not self._is_wanted(found.st_ino) and found.st_ino not in self._settled and self._spares(path, found):
             return
         if stat.S_ISDIR(found.st_mode):
-            try:
-                os.rmdir(path)
-            except OSError as error:
-                if error.errno != errno.ENOTEMPTY:
-                    raise
-                self._leave_folder(path, called)
+            if not _remove_if_empty(path):
+                self._leave_folder(path, found.st_ino)
                 return
         else:
             if stat.S_ISREG(found.st_mode) and found.st_ino not in self._settled:
@@ -500,17 +514,17 @@ class Undoing:
             os.unlink(path)
         self._changed.add(called)
 
-    def _leave_folder(self, path: bytes, called: bytes) -> None:
-        if self._may_stay(called):
+    def _leave_folder(self, path: bytes, ino: int) -> None:
+        if _is_cache(path):
             return
-        if not self._terms.force:
+        if ino not in self._shareable and not self._terms.force:
             raise FilesCannotGoBack(
                 f"the rollback is unfinished, because another program has put files into {self._first_of({path})} meanwhile",
                 "move those files away, and restore the job again",
             )
         self._lines.append(
             f"{self._said(path)} was made after the checkpoint, and stays: other programs have put files there; "
-            "the result may be wrong unless the job accepts an existing directory"
+            "the job has to accept an existing directory, as `mkdir -p` does"
         )
 
     # ------------------------------------------------------------------------------------------------------------- modes

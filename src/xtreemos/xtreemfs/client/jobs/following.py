@@ -46,6 +46,8 @@ MAKING: Final = ("create", "mkdir", "mknod", "symlink")
 OTHERS: Final = ("link", "unlink", "rmdir", "rename", "open", "setattr", "write", "fallocate", "copy_file_range")
 THREADS_MAX: Final = 4096
 GAP_SUFFIX: Final = ".gap"
+COPIERS: Final = frozenset({b"cp", b"mv", b"scp"})
+"""These programs put a directory inside their target if that exists, and create the target otherwise."""
 
 
 class FilesNotKept(XosError):
@@ -316,7 +318,16 @@ def _rewrites(q: m.Request, deepest: Depth) -> bool:
             return not q.flags & os.O_APPEND
         case m.SetAttr():
             return q.size is not None
+        case m.MkDir():
+            return _is_copier(q.pid)
     return True
+
+
+def _is_copier(thread: int) -> bool:
+    try:
+        return Path(f"/proc/{thread}/comm").read_bytes().strip() in COPIERS
+    except (FileNotFoundError, ProcessLookupError):
+        return True
 
 
 def _may_set_mtime(q: m.Request) -> bool:
