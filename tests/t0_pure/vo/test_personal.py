@@ -122,6 +122,13 @@ def test_the_certificate_of_a_personal_node_is_neither_a_nodes_nor_a_users(vo):
     assert (vo.published(), vo.call("node_list", vo.bob)["nodes"]) == (["box_alice"], [])
 
 
+def test_only_its_member_learns_whether_a_personal_node_or_pilot_is_in_the_vo(vo):
+    vo.pilot()
+    asked = ["box_alice", "p1_alice", "gone_alice"]
+    assert vo.call("node_list", vo.alice, nodes=asked) == {"nodes": [], "personal": asked[:2]}
+    assert vo.call("node_list", vo.bob, nodes=asked) == {"nodes": [], "personal": []}
+
+
 def test_only_its_member_completes_a_connection_to_a_personal_node(vo):
     def connect(client, expected):
         identify = identify_node(vo.world.trust, vo.world.clock, expected, user_in(client.identity.chain_pem))
