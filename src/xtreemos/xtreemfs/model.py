@@ -483,6 +483,8 @@ class OsdRecord(msgspec.Struct, frozen=True, kw_only=True):
     """What the old blocks of overwritten files take, which only snapshots need. -1: its version does not say."""
     knows_heads: bool = False
     """It accepts the metadata servers of sites, each for its own volumes. Earlier versions accept none of them."""
+    retracted: bool = False
+    """It is away because its node gives no storage any more, so new files do not wait for it."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.free_bytes <= self.total_bytes <= OSD_BYTES_MAX or self.damaged_blocks < 0:

@@ -158,6 +158,17 @@ class DirService:
             raise PermissionRefused(f"{key} is no record of node {self._node}")
         if key.startswith("volume.") and runtime.secrets is None:
             return await runtime.ask_core("dir.publish", {"volume": value})
+        await self._put(runtime, key, value)
+        return {}
+
+    async def retract_space(self, runtime: VoRuntime) -> None:
+        """Record that this node gives no storage any more, because its OSD is not there to say so. Raises XosError."""
+        key = f"osd.{self._node}"
+        _at, record = self._told.get((runtime.vo, key), (0.0, record_of(runtime, self._node)))
+        if record is not None and not record.retracted:
+            await self._put(runtime, key, msgspec.json.encode(msgspec.structs.replace(record, state="away", retracted=True)))
+
+    async def _put(self, runtime: VoRuntime, key: str, value: bytes) -> None:
         if key.startswith("osd."):
             value = self._as_others_see(runtime, value)
             if (beats := self._heartbeats_of(runtime.vo)).are_sent:
@@ -171,7 +182,6 @@ class DirService:
                 await runtime.ask_core("dir.put", {"key": key, "value": value})
             if told is not None:
                 self._told.setdefault((runtime.vo, key), told)
-        return {}
 
     def _as_others_see(self, runtime: VoRuntime, value: bytes) -> bytes:
         if relays := self._relays(runtime.vo):

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from typing import Any
 
+from xtreemos.errors import XosError
 from xtreemos.fabric.caller import CallerKind
 from xtreemos.fabric.rpc import Handler
 from xtreemos.foundation import filescope
 from xtreemos.node.component import Component
+from xtreemos.node.config import usable_settings
 from xtreemos.node.context import Node
 from xtreemos.node.files.directory import DirService
 from xtreemos.node.files.home_rule import HomeRule
@@ -17,6 +21,9 @@ from xtreemos.node.files.servers import Files
 from xtreemos.node.files.site_directory import Publishing, publish_servers
 from xtreemos.node.jobs.service import guarded
 from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.xtreemfs.model import OSD_BEAT_S
+
+log = logging.getLogger(__name__)
 
 
 class FileService(Component):
@@ -33,10 +40,23 @@ class FileService(Component):
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
         self._node.spawn(self._directory.add_vo(runtime).run(), f"heartbeats {runtime.vo}")
+        self._node.spawn(self._follow_storage(runtime), f"storage {runtime.vo}")
         if self._node.config.files == "grid":
             self._node.spawn(self._files.follow(runtime.vo, runtime.watchers), f"homes {runtime.vo}")
             if runtime.is_head and runtime.secrets is None:
                 self._node.spawn(publish_servers(runtime), f"metadata servers of the site in {runtime.vo}")
+
+    async def _follow_storage(self, runtime: VoRuntime) -> None:
+        """The owner may stop giving storage at any time, also while the node is down or cut off."""
+        await runtime.synced.wait()
+        while True:
+            try:
+                config = usable_settings(self._node.paths)
+                if config.files != "grid" or not config.storage_for(runtime.vo):
+                    await self._directory.retract_space(runtime)
+            except (XosError, OSError) as error:
+                log.debug("VO %s: the record of this node's storage is not updated yet: %s", runtime.vo, error)
+            await asyncio.sleep(OSD_BEAT_S)
 
     async def run(self) -> None:
         await self._home_rule.look_for_ever(self._node.vos)

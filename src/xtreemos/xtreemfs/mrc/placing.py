@@ -54,7 +54,7 @@ def candidates(osds: Iterable[OsdRecord], silent: Container[str]) -> list[OsdRec
 
 def awaited(osds: Iterable[OsdRecord], silent: Container[str]) -> list[str]:
     """Return the OSDs that have room for new files, but are unreachable or shut down."""
-    roomy = (record for record in osds if record.has_room and not record.leaving)
+    roomy = (record for record in osds if record.has_room and not record.leaving and not record.retracted)
     return sorted(one.node for one in roomy if one.state == "away" or (one.state == "online" and one.node in silent))
 
 

@@ -4,12 +4,13 @@ import asyncio
 import errno
 import time
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
 
 from kits.kv import MemoryBucket
-from xtreemos.errors import PermissionRefused, UsageError
+from xtreemos.errors import PermissionRefused, Unreachable, UsageError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
@@ -19,6 +20,7 @@ from xtreemos.node.files import directory
 from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import MrcRecord, OsdRecord, Standby, VolumePolicy, VolumeRecord
+from xtreemos.xtreemfs.mrc import placing
 from xtreemos.xtreemfs.nodedirectory import NodeDirectory, applied
 
 MRC = {"vo": "demo", "key": "mrc.n1", "value": msgspec.json.encode(MrcRecord(node="n1", address="", keys=()))}
@@ -122,6 +124,21 @@ def test_file_servers_hear_of_changed_attested_values_although_the_disk_writes_n
         watch.cancel()
 
     asyncio.run(asyncio.wait_for(scene(), 30))
+
+
+@pytest.mark.parametrize("state", ["online", "away"])
+def test_new_files_do_not_wait_for_a_node_that_has_stopped_giving_storage(state):
+    before = OsdRecord(node="n2", address="", total_bytes=1 << 40, free_bytes=1 << 40, state=state)
+    runtime = Mock(vo="demo", secrets=None, nodes={}, sites={}, public={"osd.n2": msgspec.json.encode(before)})
+    runtime.ask_core = AsyncMock(side_effect=[Unreachable("the core nodes are down"), {}])
+    service = directory.DirService({"demo": runtime}, "n2")
+    service.add_vo(runtime)
+    with pytest.raises(Unreachable):
+        asyncio.run(service.retract_space(runtime))
+    for _ in range(2):
+        asyncio.run(service.retract_space(runtime))
+    after = msgspec.json.decode(runtime.ask_core.call_args.args[1]["value"], type=OsdRecord)
+    assert (placing.awaited([before], {"n2"}), placing.awaited([after], {"n2"}), runtime.ask_core.call_count) == (["n2"], [], 2)
 
 
 def ask_for(key, value, *, serves=True, attested=NOTHING):
