@@ -28,6 +28,7 @@ class Node:
     """One mount with its node's folders."""
 
     def __init__(self, grid: FsGrid, name: str) -> None:
+        self.grid = grid
         self.paths = NodePaths(grid.folder / name)
         self.top, run = self.paths.dir / "xos" / VO, self.paths.run / "fs" / VO
         self.home = self.top / "home-alice"

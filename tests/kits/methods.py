@@ -480,6 +480,8 @@ MRC = (
     Row("mrc.testlock",         "P E + E + E E E E", lambda s: p.TestLock(s.who, _lock(s))),
     Row("mrc.lock",             "P E + E + E E E E", lambda s: p.SetLock(s.who, _lock(s))),
     Row("mrc.inherit",          "P E + E + E E E E", lambda s: p.Inherit(s.who, _lock(s))),
+    Row("mrc.marklocks",        "P E + E + E E E E", lambda s: p.MarkLocks(s.who, s.file, ())),
+    Row("mrc.checklocks",       "P E + E + E E E E", lambda s: p.CheckLocks(s.who, p.MarkedLocks(s.file, 1, ()), "")),
     Row("mrc.offerlocks",       "P + + + + + + + +", lambda s: p.OfferLocks((_lock(s),))),
     Row("mrc.unlock",           "P + + + + + + + +", lambda s: p.Unlock(s.who, s.file, "p", 1, all_of_owner=True)),
     Row("mrc.update",           "P S + S + S S S S", _update, leased=True),

@@ -16,13 +16,15 @@ from kits.fsgrid import on_mounts
 from kits.membermounts import ALICE, Groups, two_nodes
 from xtreemos.node.moves import locks
 from xtreemos.node.moves.locks import Locks
+from xtreemos.node.moves.moments import Moments, line_of
+from xtreemos.node.moves.undoing import FilesCannotGoBack
 from xtreemos.xtreemfs.client.jobs.heirs import LocksStay
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 
 pytestmark = [*on_mounts(timeout_s=120), pytest.mark.integrity]
 
 PROGRAM = """
-import ctypes, fcntl, json, os, struct, sys
+import ctypes, fcntl, json, os, sqlite3, struct, sys
 def ofd(fd, start, length, kind=fcntl.F_WRLCK, how=fcntl.F_OFD_SETLKW):
     fcntl.fcntl(fd, how, struct.pack("hhqqi4x", kind, 0, start, length, 0))
 def opened(name):
@@ -158,3 +160,30 @@ def test_a_lock_that_only_a_mapping_holds_is_refused_with_its_path(nodes, groups
     job(f"[os.ftruncate({fd}, 4096), {TAKES['bsd'].format(fd)}, ctypes.CDLL(None).mmap(None, 4096, 3, 1, {fd}, 0), os.close({fd})]")
     with pytest.raises(LocksStay, match=r"holds a lock on .*/home-alice/mapped"):
         lend(nodes[0], groups, "mapped.1", tmp_path)
+
+
+def test_a_checkpoints_lock_is_denied_once_another_program_has_held_it_also_after_a_restart_of_the_mrc(nodes, groups, tmp_path):
+    take, here, there = TAKES["bsd"].format("opened('marked')"), Locks(nodes[0].paths), Locks(nodes[1].paths)
+    program(groups, nodes[0], "marked.1")(take)
+    record, locked = lend(nodes[0], groups, "marked.1", tmp_path), asyncio.run(here.mark(ALICE, groups.pids("marked.1")))
+    moment = asyncio.run(Moments(nodes[0].paths).take(ALICE, "marked.1", groups.pids("marked.1")))
+    groups.kill("marked.1")
+    asyncio.run(Moments(nodes[1].paths).follow(ALICE, moment, "marked.2"))
+    groups.sh(nodes[1].home, "flock marked true; flock --nonblock marked true || :", job="marked.2")
+    asyncio.run(there.check_marked(ALICE, locked, line_of(moment)))
+    groups.sh(nodes[0].home, "flock marked true")
+    nodes[0].grid.mrc.kill()
+    nodes[0].grid.mrc.start()
+    with pytest.raises(FilesCannotGoBack, match=r"held a lock on .*/home-alice/marked"):
+        asyncio.run(there.check_marked(ALICE, locked, line_of(moment)))
+    asyncio.run(there.inherit(ALICE, record, "marked", 2, locked))
+    assert program(groups, nodes[1], "marked.2")(take) == BUSY
+    assert program(groups, nodes[0])(take) is None
+
+
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_the_locks_of_sqlite_are_not_marked(nodes, groups, tmp_path, mode):
+    script = f"pragma journal_mode={mode}; create table t(x); begin exclusive"
+    program(groups, nodes[0], "sqlite.1")(f"bool((db := sqlite3.connect('{mode}.db')).executescript('{script}'))")
+    assert lend(nodes[0], groups, "sqlite.1", tmp_path)
+    assert asyncio.run(Locks(nodes[0].paths).mark(ALICE, groups.pids("sqlite.1"))) == ()

@@ -98,3 +98,19 @@ def test_a_job_that_is_restarted_twice_finds_its_files_as_they_were_and_the_user
         snapshots; xos checkpoint --remove $id >&2; snapshots
     """
     assert grid.out(PRELUDE + script, stdin=WRITER.encode(), timeout_s=100) == "3 3 3 ok\n" * 3 + "mine\nsome\nnone\n"
+
+
+def test_a_restore_into_a_locked_section_is_refused_once_another_program_has_held_the_lock(grid):
+    program = """
+        flock lock sh -c 'n=$(cat count); echo $XOS_JOB >job; until [ -e go ]; do sleep 0.05; done; echo $((n + 1))'
+        flock lock sh -c 'echo done >>log'
+    """
+    script = """
+        echo 0 >count; xos run --node n2 -- sh program </dev/null &
+        ready job; id=$(xos checkpoint $(cat job)); touch go; wait $!
+        xos restart $id </dev/null
+        flock lock sh -c 'echo 7 >count'
+        xos restart $id </dev/null 2>&1 | grep -c 'held a lock on .*/lock at the checkpoint.*--force'; cat log
+        xos restart --force $id </dev/null; xos checkpoint --remove $id >&2
+    """
+    assert grid.out(PRELUDE + script, stdin=program.encode(), timeout_s=100).split() == ["1", "1", "1", "done", "1"]

@@ -527,6 +527,8 @@ class SetLock(Message, frozen=True, array_like=True):
     who: Who
     row: LockRow
     wait: bool = False
+    line: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    """The line of checkpoints of the requesting job, if it has one. See `CheckLocks`."""
 
 
 class Inherit(Message, frozen=True, array_like=True):
@@ -541,6 +543,42 @@ class Inherit(Message, frozen=True, array_like=True):
     lenders: tuple[int, ...] = ()
     pids: tuple[int, ...] = ()
     """The pids in the lenders' locks. The kernel reuses owner numbers, so a lock with another pid is in the way. Empty: any pid."""
+    line: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    marked: MarkedLocks | None = None
+    """The lock is denied if `CheckLocks` would answer true for these."""
+
+
+class MarkLocks(Message, frozen=True, array_like=True):
+    """`mrc.marklocks` -> MarkedLocks: a checkpoint contains these locks of one file. ENOLCK if the client does not hold them."""
+
+    who: Who
+    ino: int
+    rows: tuple[LockRow, ...]
+
+
+class LockRange(Message, frozen=True, array_like=True):
+    """A lock without its file and its owner."""
+
+    kind: Literal["p", "b"]
+    start: int
+    end: int
+    write: bool
+
+
+class MarkedLocks(Message, frozen=True, array_like=True):
+    """The ranges of a file in which the server durably notes conflicting grants, from command number `seq` on."""
+
+    ino: int
+    seq: int
+    ranges: tuple[LockRange, ...]
+
+
+class CheckLocks(Message, frozen=True, array_like=True):
+    """`mrc.checklocks` -> bool: whether a conflicting lock was granted since the marking, to a request with another `line`."""
+
+    who: Who
+    marked: MarkedLocks
+    line: str
 
 
 class Unlock(Message, frozen=True, array_like=True):

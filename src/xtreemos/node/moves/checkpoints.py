@@ -29,7 +29,9 @@ from xtreemos.node.jobs.refusals import CannotRestore, NeverRestored
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import expiry, progress, shelf, software, threads, volume
 from xtreemos.node.moves.captures import AGAIN_S, NotCaptured, Tell
+from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import CannotMove, Image
+from xtreemos.node.moves.moments import line_of
 from xtreemos.node.moves.saving import Saver
 from xtreemos.node.moves.shelf import Label, NoCheckpoint, Shelf
 from xtreemos.node.moves.trust import NotTrusted, Trust
@@ -302,15 +304,19 @@ class Checkpoints:
                 await self._saver.restore_tmp(running)
             if not index:  # part 0 comes first, and takes the files of all back
                 running.notes.extend([_goes_on(label), *await self._roll_back(running, spec, found[0], label, image)])
+            if spec.forced == shelf.checkpoint_of(label.id):
+                image = replace(image, locked=())
             self._saver.note_moment(running, image.moment)
             async with self._saver.restoring(running, image) if image.members else contextlib.nullcontext() as restore:
                 self._begins(running, shelf.checkpoint_of(label.id) if image.members else "")
                 yield restore
 
     async def _roll_back(self, running: Running, spec: JobSpec, place: Shelf, label: Label, image: Image) -> list[str]:
-        whose, moments, inputs = self._saver.whose_job(spec), self._saver.moments, set(image.inputs)
-        for index in filter(None, label.parts):
-            inputs.update((await _blocking(whose, place.describe, shelf.part_name(label.id, index))).inputs)
+        whose, moments, parts = self._saver.whose_job(spec), self._saver.moments, [image]
+        parts += [await _blocking(whose, place.describe, shelf.part_name(label.id, index)) for index in label.parts if index]
+        if spec.forced != label.id and (locked := [one for part in parts for one in part.locked]):
+            await Locks(self._jobs.paths).check_marked(whose, locked, line_of(image.moment))
+        inputs = {one for part in parts for one in part.inputs}
         terms = Terms(spec.forced == label.id, tuple(inputs))
         try:
             await moments.claim(whose, image.moment, spec.job, spec.generation)

@@ -2,6 +2,7 @@
 
 The kernel lists no locks of a FUSE file system, so CRIU saves none. We ask the mount process for them and add them to CRIU's image; the restore
 takes them again. Meanwhile the saved job, the lender, still has them, and the metadata server lets both have them: so they are never free.
+The locks of a checkpoint do become free, so they are marked, and a restore is refused if another program has held one since.
 """
 
 from __future__ import annotations
@@ -12,25 +13,34 @@ import os
 import struct
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from xtreemos.aem.verdict import plain
+from xtreemos.errors import RemoteError
+from xtreemos.fabric.rpc import NoSuchMethod
 from xtreemos.foundation import portable
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import check_vo
 from xtreemos.node.moves import threads
+from xtreemos.node.moves.model import LockedFile
 from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
+from xtreemos.node.moves.undoing import PATH_CHARS_MAX, FilesCannotGoBack
 from xtreemos.node.moves.volume import Whose, ask_mount
 from xtreemos.xtreemfs.client.jobs.heirs import WHOSE_AT, LocksStay, tag
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX
-from xtreemos.xtreemfs.protocol import LockRow
+from xtreemos.xtreemfs.protocol import LockRow, MarkedLocks
 
 # Source: CRIU's criu/include/magic.h, criu/include/file-lock.h, images/file-lock.proto.
 IMAGE: Final = "filelocks.img"
 MAGIC: Final = struct.pack("=II", 0x54564319, 0x54323616)
 POSIX, BSD, OFD = 1, 2, 4
+
+# Source: SQLite's "Database File Format" (the lock-byte page) and "WAL-mode File Format" (WAL locks).
+SQLITE_BYTES: Final = range(1 << 30, (1 << 30) + 512)
+SQLITE_SHM_BYTES: Final = range(120, 129)
 
 _FLOCK: Final = struct.Struct("@hhqqi4x")
 
@@ -78,6 +88,42 @@ class Locks:
                 await threads.locally(_add, images / IMAGE, held)
         return msgspec.msgpack.encode(lent) if lent else b""
 
+    async def mark(self, whose: Whose, pids: Sequence[int]) -> tuple[LockedFile, ...]:
+        """Mark the locks of a frozen job for its checkpoint. Raises as `lend`."""
+        opened = await threads.locally(opened_by, pids)
+        files: dict[tuple[str, int], list[Held]] = {}
+        for vo in {one.vo for one in opened}:
+            for held in await self._held(vo, [one for one in opened if one.vo == vo], set(pids)):
+                if not _is_of_sqlite(held):
+                    files.setdefault((vo, held.row.ino), []).append(held)
+        return tuple([
+            LockedFile(vo, os.fsencode(its[0].through.shown[-PATH_CHARS_MAX:]), msgspec.convert(marked, MarkedLocks))
+            for (vo, _ino), its in files.items()
+            if (marked := await self._ask_marks(whose, vo, "fs.marklocks", rows=[one.row for one in its]))
+        ])  # fmt: skip
+
+    async def check_marked(self, whose: Whose, files: Sequence[LockedFile], line: str) -> None:
+        """Raise FilesCannotGoBack if a program outside this line of checkpoints has held one of a checkpoint's locks since."""
+        for one in files:
+            try:
+                is_taken = await self._ask_marks(whose, check_vo(one.vo), "fs.checklocks", marked=one.marked, line=line)
+            except RemoteError as error:
+                raise FilesCannotGoBack(error.message, "try again later", is_lasting=False) from error
+            if is_taken:
+                path = plain(one.shown.decode(errors="replace"))
+                raise FilesCannotGoBack(
+                    f"the job held a lock on {path} at the checkpoint, and another program has taken that lock since",
+                    "run the job anew, or use `xos restart --force`, after which the job may overwrite that program's work",
+                )
+
+    async def _ask_marks(self, whose: Whose, vo: str, method: str, **params: Any) -> Any:
+        try:
+            return await ask_mount(self._paths, vo, method, uid=whose.uid, **params)
+        except RemoteError as error:
+            if error.code != NoSuchMethod.code:  # the mount process may still be of an earlier release
+                raise
+            return None
+
     async def has_any(self, pids: Sequence[int]) -> bool:
         """Tell whether one of these processes holds a lock on a file of the grid. Raises as `lend`."""
         opened = await threads.locally(opened_by, pids)
@@ -94,14 +140,17 @@ class Locks:
         rows = msgspec.convert(said["rows"], list[LockRow])
         return await threads.locally(_of_job, rows, opened, pids) if rows else []
 
-    async def inherit(self, whose: Whose, record: bytes, job: str, attempt: int) -> None:  # noqa: ARG002  # as in `lend`
+    async def inherit(self, whose: Whose, record: bytes, job: str, attempt: int, locked: Sequence[LockedFile] = ()) -> None:  # noqa: ARG002  # as in `lend`
         """Until `settle`, let a job take the locks of its lender, and wait for no others. The lender is frozen, or gone.
+
+        A lock in `locked` is denied if another program has held it, which can happen even after `check_marked`.
 
         Raises:
             LocksStay: a server is too old. Unreachable.
         """
         for vo, lent in (msgspec.msgpack.decode(record, type=dict[str, Lent]) if record else {}).items():
-            await ask_mount(self._paths, check_vo(vo), "fs.inherit", job=f"{job}.{attempt}", **msgspec.structs.asdict(lent))
+            params = msgspec.structs.asdict(lent) | {"marked": [one.marked for one in locked if one.vo == vo]}
+            await ask_mount(self._paths, check_vo(vo), "fs.inherit", job=f"{job}.{attempt}", **params)
 
     async def settle(self, whose: Whose, job: str, attempt: int) -> None:  # noqa: ARG002  # as in `lend`
         """The restore is over, well or not: the job's locks are as anybody's. Unreachable: then it must not run."""
@@ -127,6 +176,12 @@ def _of_job(rows: list[LockRow], opened: list[Opened], pids: set[int]) -> list[H
                 raise LocksStay(f"the job holds a lock on {shown} by a mapping alone, without a descriptor")
             held.append(Held(row, POSIX, through))
     return held
+
+
+def _is_of_sqlite(held: Held) -> bool:
+    """SQLite's locks need no mark: they protect only files whose changes the rollback detects, and mere readers take them too."""
+    known = SQLITE_SHM_BYTES if held.through.shown.endswith("-shm") else SQLITE_BYTES
+    return held.through.access == os.O_RDWR and held.row.start in known and held.row.end in known
 
 
 def _tag_of(one: Opened) -> int:

@@ -15,6 +15,7 @@ from xtreemos.foundation.criu.fitness import Machine
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.jobranges import DEFAULTS, Ranges
 from xtreemos.xtreemfs.notes import Input
+from xtreemos.xtreemfs.protocol import MarkedLocks
 
 FORMAT = 1
 MEMBER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
@@ -51,6 +52,14 @@ class Software(msgspec.Struct, frozen=True):
     digest: Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-f]{64})?\Z")] = ""
 
 
+class LockedFile(msgspec.Struct, frozen=True):
+    """A file in which the job of a checkpoint holds locks. `shown`: the end of its path, for messages."""
+
+    vo: str
+    shown: bytes
+    marked: MarkedLocks
+
+
 class Image(msgspec.Struct, frozen=True, kw_only=True):
     """One job at one moment. Without `members` it is what a node needs to say whether it would take the job.
 
@@ -79,6 +88,8 @@ class Image(msgspec.Struct, frozen=True, kw_only=True):
     """See `builds.PROTOCOL`. Those releases speak protocol 1, but have 0 here, and do not store their init."""
     inputs: tuple[Input, ...] = ()
     """The files that the job of a checkpoint reads and that are no `originals`. Releases 0.2 and 0.3 record none."""
+    locked: tuple[LockedFile, ...] = ()
+    """Empty for a migration, and if the node or the metadata server is of those releases."""
 
     @property
     def size_bytes(self) -> int:

@@ -227,6 +227,11 @@ def _moment(record: bytes) -> Moment:
     return msgspec.msgpack.decode(record, type=Moment)
 
 
+def line_of(record: bytes) -> str:
+    """Return the line of a moment, which all parts, attempts and restarts of a job share."""
+    return _moment(record).line
+
+
 def _written(whose: Whose, pids: Sequence[int]) -> dict[str, object]:
     """Return what `fs.follow` has to know of the files that a frozen job has open for writing."""
     written = [one for one in opened_by(pids) if one.access != os.O_RDONLY]

@@ -393,11 +393,12 @@ class Saver:
         return _members(folder)
 
     async def with_originals(self, held: Held) -> Image:
-        """Return the image of a held job with copies of its programs and libraries, which may change before a checkpoint is restored."""
+        """Return the image of a held job with a record of all that may change before a restore: programs, inputs and locks."""
         running, folder = held.running, self.folder(held.running)
         copied = await threads.for_user(held.image.uid, originals.add, folder, self.whose_job(running), held.pids)
         read = await threads.for_user(held.image.uid, inputs.read_by, self.whose_job(running), held.pids, copied)
-        return replace(held.image, inputs=read, members=await threads.locally(_members, folder))
+        locked = await self._locks.mark(self.whose_job(running), held.pids) if held.image.locks else ()
+        return replace(held.image, inputs=read, locked=locked, members=await threads.locally(_members, folder))
 
     def moment_of(self, running: Running) -> bytes:
         """Return the job's last moment, b"" if it has none."""
@@ -433,7 +434,7 @@ class Saver:
             self.note_moment(running, image.moment)
             await (self.moments.follow_others if running.part else self.moments.follow)(whose, image.moment, running.container)
         if image.locks:
-            await self._locks.inherit(whose, image.locks, running.job, running.attempt)
+            await self._locks.inherit(whose, image.locks, running.job, running.attempt, image.locked)
         try:
             yield Restore(str(self.folder(running)), whose.uid)
         except RemoteError as error:

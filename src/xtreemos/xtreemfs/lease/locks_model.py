@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from xtreemos.xtreemfs.protocol import LockRow
+from xtreemos.xtreemfs.protocol import LockRow, MarkedLocks
 
 END = (1 << 63) - 1
 """Last byte of a range that has no end."""
@@ -21,6 +21,7 @@ class Lenders(msgspec.Struct, frozen=True):
 
     owners: frozenset[int] = frozenset()
     pids: frozenset[int] = frozenset()
+    marked: tuple[MarkedLocks, ...] = ()
 
     def has(self, owner: int, pid: int) -> bool:
         """Tell whether a lock with this owner and pid is the saved job's."""

@@ -18,11 +18,12 @@ from xtreemos.xtreemfs.mrc.errors import ChangeUnknown, StoreBroken
 from xtreemos.xtreemfs.mrc.fsck import __main__, rules
 from xtreemos.xtreemfs.mrc.group.trail import open_trail
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine import placements, schema
+from xtreemos.xtreemfs.mrc.machine import lockmarks, placements, schema
 from xtreemos.xtreemfs.mrc.machine.kv import MemoryKv
 from xtreemos.xtreemfs.mrc.machine.model import Volume, Writer
 from xtreemos.xtreemfs.mrc.machine.state import State
 from xtreemos.xtreemfs.mrc.store.database import LmdbKv, Lock, Snapshot, open_store
+from xtreemos.xtreemfs.protocol import LockRange
 
 TABLES = re.findall(r"^\| `(\w)` \|", schema.__doc__, re.MULTILINE)
 WAYS = ("deleted", "random", "other type", "cut", "doubled")
@@ -33,7 +34,9 @@ SEEDS = 6
 
 @functools.cache
 def sound_rows():
-    rows = town().kv.rows
+    kv = town().kv
+    lockmarks.write(kv, ROOT, (lockmarks.Mark(LockRange("b", 0, 9, True), 1),))
+    rows = kv.rows
     assert {chr(key[0]) for key in rows} == set(TABLES), "each table has rows to be damaged"
     return rows
 

@@ -75,6 +75,7 @@ class Following:
         self._inherited = set(self._roll.entries)
         """Jobs whose segment an earlier mount process has begun: which files they have opened is not known."""
         self.sweep()
+        operations.locks.name_lines_by(self._line_of)
         for name in (*MAKING, *OTHERS):
             setattr(operations, name, self._followed(name, getattr(operations, name)))
 
@@ -111,6 +112,10 @@ class Following:
             return self._noted(job, segment, q, deepest, handler, makes=makes)
 
         return followed
+
+    def _line_of(self, q: m.Request) -> str:
+        followed = self._roll.entries.get(self._client.stakes.job_of(q.pid)) if q.uid in self._uids else None
+        return followed.line if followed is not None else ""
 
     def _job_of(self, q: m.Request) -> str:
         if not isinstance(q, m.Write):

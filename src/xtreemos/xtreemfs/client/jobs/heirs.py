@@ -1,27 +1,33 @@
 """Locks of a job that is saved and restored. The kernel lists none of them, so xosd asks here; the restored job, their heir, takes them again.
 
-Methods of the control socket: `fs.locks {inos}` -> {rows, lost}; `fs.inherit {job, inos, lenders, pids}`; `fs.settle {job}`.
+Methods of the control socket: `fs.locks {inos}` -> {rows, lost}; `fs.inherit {job, inos, lenders, pids, marked}`; `fs.settle {job}`;
+`fs.marklocks {uid, rows}` and `fs.checklocks {uid, marked, line}`, which answer as the MRC does, or nil if that has no marks.
 """
 
 from __future__ import annotations
 
 import errno
 import fcntl
+import os
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
 from xtreemos.errors import Unreachable, XosError
-from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.fabric.rpc import Handler, NoSuchMethod, ServerCall
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.client.jobs.roll import Roll, job_of
+from xtreemos.xtreemfs.client.jobs.within import Within
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.client.session.connection import DEADLINE_S
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.lease.locks_model import Lenders
 from xtreemos.xtreemfs.protocol import Inherit
+
+T = TypeVar("T")
 
 WHOSE_AT: Final = (1 << 63) - 3
 """Root asks F_OFD_GETLK for this byte, and hears as `l_start` the `tag` of the open file's number as an owner of locks. No call of Linux tells it."""
@@ -43,7 +49,7 @@ class Heirs:
     """Stands before the operations on locks."""
 
     def __init__(self, operations: Operations, folder: Path) -> None:
-        self._client, self._handles = operations.client, operations.handles
+        self._operations, self._client, self._handles = operations, operations.client, operations.handles
         self._roll: Roll[Lenders | frozenset[int]] = Roll(folder, ".heir", cast("Any", Lenders | frozenset[int]))
         """The lenders of each job that is being restored. A mount process of release 0.2 leaves only their owner numbers."""
         self.sweep = self._roll.sweep
@@ -54,7 +60,13 @@ class Heirs:
 
     def methods(self) -> dict[str, Handler]:
         """Return those of the control socket."""
-        return {"fs.locks": self._locks, "fs.inherit": self._inherit, "fs.settle": self._settle}
+        return {
+            "fs.locks": self._locks,
+            "fs.inherit": self._inherit,
+            "fs.settle": self._settle,
+            "fs.marklocks": self._mark,
+            "fs.checklocks": self._check_marked,
+        }
 
     def _lenders_of(self, thread: int) -> Lenders | None:
         entry = self._roll.entries.get(job_of(thread)) if self._roll.entries else None
@@ -92,7 +104,26 @@ class Heirs:
                 "the metadata server of a locked file does not answer, or its volume is gone", "try again later"
             ) from error
         if call.params.get("job"):
-            self._roll.put(call.params["job"], Lenders(frozenset(call.params["lenders"]), frozenset(call.params.get("pids", ()))))
+            self._roll.put(call.params["job"], msgspec.convert({**call.params, "owners": call.params["lenders"]}, Lenders))
 
     async def _settle(self, call: ServerCall) -> None:
         self._roll.remove(call.params["job"])
+
+    async def _mark(self, call: ServerCall) -> p.MarkedLocks | None:
+        rows = msgspec.convert(call.params["rows"], tuple[p.LockRow, ...])
+        ino = rows[0].ino
+        return await self._ask(call, ino, "mrc.marklocks", lambda who: p.MarkLocks(who, ino, rows), p.MarkedLocks)
+
+    async def _check_marked(self, call: ServerCall) -> bool | None:
+        marked, line = msgspec.convert(call.params["marked"], p.MarkedLocks), call.params["line"]
+        return await self._ask(call, marked.ino, "mrc.checklocks", lambda who: p.CheckLocks(who, marked, line), bool)
+
+    async def _ask(self, call: ServerCall, ino: int, method: str, make: Callable[[p.Who], p.Message], kind: type[T]) -> T | None:
+        """Call a file's MRC as the job's user. Return None if the file is gone, or the MRC is of an earlier release."""
+        asker = Within(self._operations, call.params["uid"]).asker
+        try:
+            return await self._client.session_of(ino).call(asker, ino, method, make, kind, again=True)
+        except FuseError as error:
+            if error.errno == errno.ESTALE or getattr(error.__cause__, "code", "") == NoSuchMethod.code:
+                return None
+            raise LocksStay(f"the metadata server does not confirm a lock of the job: {os.strerror(error.errno)}") from error

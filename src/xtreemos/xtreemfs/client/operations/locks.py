@@ -43,10 +43,15 @@ class Locks:
         self.client, self.handles = handles.client, handles
         self.attributes = attributes
         self._lenders_of: Callable[[int], Lenders | None] = lambda _thread: None
+        self._line_of: Callable[[m.Request], str] = lambda _request: ""
 
     def inherit_by(self, lenders_of: Callable[[int], Lenders | None]) -> None:
         """`lenders_of` tells whose locks a thread inherits, if its job is being restored (see `jobs.heirs`)."""
         self._lenders_of = lenders_of
+
+    def name_lines_by(self, line_of: Callable[[m.Request], str]) -> None:
+        """`line_of` returns `protocol.SetLock.line` for a request."""
+        self._line_of = line_of
 
     def handlers(self) -> dict[str, Handler]:
         """Return operation -> method."""
@@ -122,8 +127,9 @@ class Locks:
         self.client.locks.ask(session.mrc, row, q.fh)
         try:
             if (lenders := self._lenders_of(q.pid)) is not None:
-                owners, pids = tuple(lenders.owners), tuple(lenders.pids)
-                return await session.call(self._asker(q), row.ino, "mrc.inherit", lambda who: Inherit(who, row, owners, pids), bool, again=True)
+                marked = next((one for one in lenders.marked if one.ino == row.ino), None)
+                heir = tuple(lenders.owners), tuple(lenders.pids), self._line_of(q), marked
+                return await session.call(self._asker(q), row.ino, "mrc.inherit", lambda who: Inherit(who, row, *heir), bool, again=True)
             if q.wait:
                 return await self._wait_for(session, q, row)
             return await self._lock(session, q, row)
@@ -146,7 +152,8 @@ class Locks:
                 self.client.locks.lose(session.mrc, one)
 
     async def _lock(self, session: Session, q: m.Lock, row: p.LockRow) -> bool:
-        return await session.call(self._asker(q), row.ino, "mrc.lock", lambda who: p.SetLock(who, row), bool, again=True)
+        line = self._line_of(q)
+        return await session.call(self._asker(q), row.ino, "mrc.lock", lambda who: p.SetLock(who, row, line=line), bool, again=True)
 
     async def _unlock(self, session: Session, row: p.LockRow) -> None:
         place = row.ino, row.kind, row.owner, row.start, row.end
@@ -175,7 +182,7 @@ class Locks:
                 continue
             try:
                 who = await session.who(peer, self._asker(q), row.ino)
-                call = peer.open("mrc.lock", calls.params(p.SetLock(who, row, wait=True)))
+                call = peer.open("mrc.lock", calls.params(p.SetLock(who, row, wait=True, line=self._line_of(q))))
             except (RemoteError, Unreachable) as error:
                 if is_shown and errno_of(error) == errno.EACCES:
                     raise FuseError(errno.EACCES) from None
@@ -188,6 +195,7 @@ class Locks:
                     is_shown = True
                     session.actors.forget()
                     continue
+                is_shown = False  # a long wait may outlast several actors
                 if is_busy(error):
                     await asyncio.sleep(AGAIN_S)
                     continue
@@ -196,7 +204,7 @@ class Locks:
                 if peer is session.link.peer:
                     session.link.drop()  # the next one opens the session anew
             except Unreachable:
-                continue
+                is_shown = False
             finally:
                 call.close()
 

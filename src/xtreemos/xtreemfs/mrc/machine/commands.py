@@ -11,6 +11,7 @@ from typing import Final, Literal, cast
 import msgspec
 
 from xtreemos.xtreemfs.model import Account, Layout, Share, VolumeRecord
+from xtreemos.xtreemfs.mrc.machine.lockmarks import Marks
 from xtreemos.xtreemfs.mrc.machine.model import Absence, Cred
 
 
@@ -153,6 +154,8 @@ class WritersDone(Command, frozen=True, array_like=True, tag=10):
     """These (ino, client) have given their right to write back, or have been fenced (client "")."""
 
     rows: tuple[tuple[int, str], ...]
+    lock_marks: tuple[int, Marks] | None = None
+    """An inode and its new marks. Servers up to release 0.3 skip this field, but could not follow a log with a new command."""
 
 
 class OpenSession(Command, frozen=True, array_like=True, tag=12):

@@ -12,6 +12,7 @@ that begins with an inode number lists one volume in one range. Values are Messa
 | `x` | ino 8, name | value (raw) | one row per xattr; ACLs are not here but in the inode |
 | `o` | ino 8 | "" | an inode without a name that somebody has open (who: the lease table knows, from the clients) |
 | `w` | ino 8, client | `Writer` | a client may write the file and its end is not noted: if it dies, the size is asked from the OSDs (client "": being fenced; `EVICTED` for its first digit: it may resume) |
+| `L` | ino 8 | list of `lockmarks.Mark` | locks that checkpoints contain, and who has taken them since |
 | `g` | ino 8 | list: number of columns (none in old rows: 64), OSD names | a file that is gone, whose OSDs have not all answered its deletion |
 | `v` | id 4 | `Volume` | |
 | `V` | name | id 4 (raw) | names are unique among volumes that are not gone |
@@ -63,7 +64,8 @@ VOLUME, VOLUME_NAME, COUNTER, USAGE, LIMIT, PRINCIPAL, NUMBER, SESSION = b"v", b
 PROMISE, PROMISED, REPLY, BELOW, RESERVED, DONE, STRUCK = b"r", b"R", b"a", b"b", b"e", b"t", b"S"
 WORD, SEQ, EPOCH, FORMAT_KEY, SYNCED, ERAS = b"m", b"mseq", b"mepoch", b"mformat", b"msynced", b"meras"
 PLACEMENT, PLACED, INDEXED = b"P", b"p", b"mindexed"
-BY_INO: Final = (INODE, COLD, NAME, COOKIE, XATTR, ORPHAN, WRITER, PROMISE)
+LOCK_MARKS: Final = b"L"
+BY_INO: Final = (INODE, COLD, NAME, COOKIE, XATTR, ORPHAN, WRITER, PROMISE, LOCK_MARKS)
 """Tables whose key begins with an inode number (garbage not: it outlives its volume)."""
 SNAPSHOTS, OLD, SHOWN = b"Z", b"z", b"y"
 IN_SNAPSHOTS: Final = frozenset((INODE, COLD, NAME, COOKIE, XATTR))

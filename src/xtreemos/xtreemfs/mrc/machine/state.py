@@ -303,6 +303,8 @@ class State:
             for key, _value in list(self.scan_all(*schema.prefix_range(schema.XATTR + schema.pack64(ino)))):
                 self.kv.delete(key)
         self.end_promise(ino)
+        if self.kv.get(marks := schema.LOCK_MARKS + schema.pack64(ino)) is not None:
+            self.kv.delete(marks)
         self.kv.delete(schema.inode_key(ino))
         self.kv.delete(schema.ORPHAN + schema.pack64(ino))
         if not inode.is_dir:

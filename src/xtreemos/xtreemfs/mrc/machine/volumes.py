@@ -12,7 +12,7 @@ import msgspec
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.fuse import acl
 from xtreemos.xtreemfs.model import FIRST_COOKIE, FIRST_PRINCIPAL, NUMBER_BITS, Era, make_ino
-from xtreemos.xtreemfs.mrc.machine import ahead, past, schema
+from xtreemos.xtreemfs.mrc.machine import ahead, lockmarks, past, schema
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.model import (
     DIRECTORY_BYTES,
@@ -244,6 +244,8 @@ def writers_done(state: State, c: do.WritersDone) -> None:
     """See `commands.WritersDone`."""
     for ino, client in c.rows:
         state.end_writer(ino, client)
+    if c.lock_marks is not None:
+        lockmarks.write(state.kv, *c.lock_marks)
 
 
 def open_session(state: State, c: do.OpenSession) -> None:

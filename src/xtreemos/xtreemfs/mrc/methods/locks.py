@@ -1,4 +1,4 @@
-"""Methods about file locks: `mrc.lock`, `inherit`, `unlock`, `testlock`, `offerlocks`; the driver of `lease.locks`."""
+"""The MRC's methods about file locks; the driver of `lease.locks` and `machine.lockmarks`."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from xtreemos.xtreemfs.lease import locks
 from xtreemos.xtreemfs.lease.contention import Contention
 from xtreemos.xtreemfs.lease.locks_model import NO_LENDERS, Lenders
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX
-from xtreemos.xtreemfs.mrc.machine import rights
-from xtreemos.xtreemfs.mrc.machine.model import READ, WRITE
+from xtreemos.xtreemfs.mrc.machine import commands as do
+from xtreemos.xtreemfs.mrc.machine import lockmarks, rights
+from xtreemos.xtreemfs.mrc.machine.model import READ, WRITE, Inode
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.protocol import Inherit
 
@@ -45,6 +46,8 @@ class Locking:
             "mrc.unlock": self.unlock,
             "mrc.testlock": self.testlock,
             "mrc.offerlocks": self.offer,
+            "mrc.marklocks": self.mark,
+            "mrc.checklocks": self.check_marked,
         }
 
     def feed(self, event: locks.Event) -> tuple[p.LockRow, ...]:
@@ -80,11 +83,14 @@ class Locking:
             else:
                 future.set_result(answer)
 
-    def _check(self, call: ServerCall, client: str, row: p.LockRow, who: p.Who) -> None:
-        cred, inode = self._core.cred(call, who, row.ino), self._core.state.inode(row.ino)
+    def _lockable(self, call: ServerCall, client: str, ino: int, who: p.Who) -> Inode:
+        cred, inode = self._core.cred(call, who, ino), self._core.state.inode(ino)
         if not (self._core.held(call.peer, client, cred, inode) or rights.may(inode, cred, READ) or rights.may(inode, cred, WRITE)):
             raise FsError(errno.EACCES)
-        if inode.is_dir and row.kind == "p":
+        return inode
+
+    def _check(self, call: ServerCall, client: str, row: p.LockRow, who: p.Who) -> None:
+        if self._lockable(call, client, row.ino, who).is_dir and row.kind == "p":
             raise FsError(errno.EINVAL)
         _check_range(row.start, row.end)
 
@@ -96,8 +102,8 @@ class Locking:
     async def inherit(self, call: ServerCall) -> bool:
         """Whether it was got beside its lenders'."""
         m, client = self._core.opened(call, Inherit)
-        lenders = Lenders(frozenset(m.lenders), frozenset(m.pids))
-        return m.row is None or await self._lock(call, client, p.SetLock(m.who, m.row), lenders)
+        lenders = Lenders(frozenset(m.lenders), frozenset(m.pids), (m.marked,) if m.marked else ())
+        return m.row is None or await self._lock(call, client, p.SetLock(m.who, m.row, line=m.line), lenders)
 
     async def _lock(self, call: ServerCall, client: str, m: p.SetLock, lenders: Lenders = NO_LENDERS) -> bool:
         self._core.leasing.require_live(client)
@@ -117,7 +123,39 @@ class Locking:
             raise
         if not got:
             self._check_offers(client, m.row)
+        elif any(lockmarks.were_taken(self._marks_of(m.row.ino), marked, m.line) for marked in lenders.marked):
+            self._give_back(client, m.row)
+            got = False
+        elif m.line or not lenders.owners:  # a node of an earlier release restores a job without naming its line
+            self._note_grant(m)
         return await self._core.leasing.ordered(got, call)
+
+    def _marks_of(self, ino: int) -> lockmarks.Marks:
+        return lockmarks.read(self._core.journal.store.kv, ino)
+
+    def _note_grant(self, m: p.SetLock) -> None:
+        """If the store refuses, the request fails, and the client gives the lock back."""
+        marks = self._marks_of(m.row.ino)
+        if marks and (changed := lockmarks.after_grant(marks, m.row, m.line)) != marks:
+            self._core.execute(do.WritersDone((), (m.row.ino, changed)))
+
+    async def mark(self, call: ServerCall) -> p.MarkedLocks:
+        """Only the holder of a lock may mark it. The files of snapshots get no marks."""
+        m, client = self._core.opened(call, p.MarkLocks)
+        self._lockable(call, client, m.ino, m.who)
+        if not all(row.ino == m.ino and self.locks.holds(client, row) for row in m.rows):
+            raise FsError(errno.ENOLCK, "the client does not hold these locks")
+        seq = self._core.journal.store.seq + 1
+        marks, ranges = lockmarks.after_checkpoint(self._marks_of(m.ino), m.rows, seq)
+        if ranges and not self._core.is_past(m.ino):
+            self._core.execute(do.WritersDone((), (m.ino, marks)))
+        return await self._core.leasing.ordered(p.MarkedLocks(m.ino, seq, ranges), call)
+
+    async def check_marked(self, call: ServerCall) -> bool:
+        """Any user who may lock the file may ask."""
+        m, client = self._core.opened(call, p.CheckLocks)
+        self._lockable(call, client, m.marked.ino, m.who)
+        return await self._core.leasing.ordered(lockmarks.were_taken(self._marks_of(m.marked.ino), m.marked, m.line), call)
 
     def _check_turn(self, client: str, row: p.LockRow) -> None:
         if self._contention.is_too_early(client, row, time.monotonic()):
