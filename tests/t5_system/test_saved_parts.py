@@ -160,3 +160,19 @@ def test_a_kept_parallel_job_that_was_killed_names_its_checkpoint_and_is_kept_af
     """
     grid.out(script, timeout_s=100)
     check_kept(grid, secrets)
+
+
+@pytest.mark.integrity
+def test_a_lock_of_one_part_refuses_the_restore_only_if_a_program_outside_the_job_has_held_it(grid):
+    program = r"""
+        $XOS_RSH -n p1 "cd $PWD; flock lock sh -c 'echo $XOS_JOB >job; until [ -e go ]; do sleep 0.05; done'"
+        flock lock echo done
+    """
+    script = """
+        xos run -n --nodes 2 -- sh program.py & ghost=$!
+        wait_for job; saved=$(xos checkpoint $(cat job)); touch go; wait $ghost
+        xos restart $saved </dev/null; flock lock true
+        xos restart $saved </dev/null 2>&1 | grep -o 'held a lock'
+        xos restart --force $saved </dev/null
+    """
+    assert with_parts(grid, script, program) == ["done", "done", "held a lock", "done"]

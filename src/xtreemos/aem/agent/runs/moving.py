@@ -214,7 +214,7 @@ class Moving:
 
             async def read_part(index: int) -> JobSpec:
                 part = from_wire(await self._ask("checkpoint.read", {"id": checkpoint, "part": index}))
-                return await within_standing(self._core.registry, _restarted(part, checkpoint, None, hello))
+                return await within_standing(self._core.registry, _restarted(part, checkpoint, None, hello, force=force))
 
             parts = await side_by_side(read_part, roster.living[1:], READS_MAX)
             return self._core.follow_parts(named([spec, *parts], spec.job), len(roster.nodes))
