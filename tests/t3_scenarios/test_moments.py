@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import fcntl
 import itertools
 import os
 import random
@@ -406,6 +407,32 @@ def test_a_rollback_sees_the_open_transaction_of_another_program_and_never_undoe
     with pytest.raises(FilesCannotGoBack, match="/db since the checkpoint"):
         job.go_back(moment)
     assert job.files() == since
+
+
+def test_a_new_lock_file_stays_while_another_program_holds_the_lock(job):
+    moment = job.take()
+    job.does("mkdir -p d; flock d/bsd true; : > posix; flock free true; echo 1 > pid")
+    holder = "import fcntl; fcntl.lockf(8, fcntl.LOCK_EX); print(flush=True); input()"
+    other = job.groups.start(job.node.top / job.below, "sh", "-c", f"exec 8> posix; flock -s d/bsd python3 -c '{holder}'")
+    other.stdout.readline()
+    with acting_as(ALICE), contextlib.ExitStack() as held:
+        fcntl.flock(held.enter_context((pid := job.node.top / job.below / "pid").open()), fcntl.LOCK_EX)
+        assert writers.keep_out(held, [bytes(pid)], wait_s=0) == bytes(pid)
+    assert sum("another program has locked it" in line for line in job.go_back(moment)) == 2
+    assert job.does("flock -n d/bsd echo stolen || echo *") == "d posix\n"
+    other.communicate("\n")
+
+
+def test_the_symbolic_link_of_another_program_refuses_the_rollback_and_those_of_the_job_do_not(job):
+    job.does("ln -s v0 cur; ln -s v0 same")
+    moment, then = job.take(), job.files()
+    job.does("mkdir .cache; for f in cur same own .cache/x; do ln -sfn job $f; done; cp -a own copy; touch -h -d 2001-01-01 own")
+    job.far("ln -sfn other cur; ln -sfn v0 same; ln -sfn other .cache/x")
+    with pytest.raises(FilesCannotGoBack, match="/cur since the checkpoint"):
+        job.go_back(moment)
+    assert job.go_back(moment, force=True)[1].endswith("/cur was another program's link to 'other'")
+    assert job.other("readlink .cache/x; rm -r .cache") == "other\n"
+    assert job.files() == then
 
 
 def test_notes_of_release_0_3_are_judged_by_the_content_of_the_files(job):

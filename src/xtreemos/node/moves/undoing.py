@@ -4,6 +4,7 @@ A rollback is whole, or it changes nothing. First it looks where the noted inode
 programs have built on the job's changes (`xtreemfs.authorship`). Then it copies aside all that it will replace. Only then does it go down from
 the top folders and give each noted name what it had, moving out of the way what is there. Last it takes away, from the bottom up, what was not
 there then. A file that others have written to, and that the job has only appended to, is left as it is.
+A new empty file that another program has locked stays too, because a second file of that name would give the lock two holders.
 Files and folders that the job has made read-only or unreadable get their owner's permissions for the duration of the rollback.
 Its own changes are noted as the job's, so it can be killed and begun again at any time.
 """
@@ -81,6 +82,10 @@ def _is_cache(path: bytes) -> bool:
     return not CACHES.isdisjoint(path.split(b"/"))
 
 
+def _is_held_lock_file(path: bytes, found: os.stat_result) -> bool:
+    return stat.S_ISREG(found.st_mode) and not found.st_size and writers.is_locked(path)
+
+
 class _Entry(NamedTuple):
     """A noted name before the rollback: what it has now, what it had then, and `Then.is_rewritten`."""
 
@@ -123,7 +128,10 @@ class Undoing:
         self._shareable: set[int] = set()
         """The new folders that may stay for the files of others."""
         self._surplus: list[Name] = []
-        self._was_called: dict[Name, bytes] = {}
+        self._lock_files: set[int] = set()
+        """The new empty files that other programs had locked when the rollback began."""
+        self._was_called: dict[bytes, bytes] = {}
+        """Temporary name -> the name that the user knows."""
         self._final_modes: dict[int, int] = {}
         """Inode -> the mode that it gets when the rollback has ended or was refused."""
         self._changed: set[bytes] = set()
@@ -150,12 +158,15 @@ class Undoing:
         more = len(self._lines) - LINES_MAX
         lines = self._lines[:LINES_MAX] + ([f"and {more} more like that"] if more > 0 else [])
         if self._changed:
-            what = self._said(min(self._changed)) + (
+            what = self._said(min(map(self._called, self._changed))) + (
                 " is as it was" if len(self._changed) == 1 else f" and {len(self._changed) - 1} more are as they were"
             )
             kept = " and ".join(map(self._said, self._aside.folders[:LINES_MAX]))
             lines.insert(0, f"{what} at the checkpoint" + (f"; what was written since is in {kept}" if kept else ""))
         return lines
+
+    def _called(self, path: bytes) -> bytes:
+        return b"/".join(self._was_called.get(name, name) for name in path.split(b"/"))
 
     def _said(self, path: bytes) -> str:
         text = f"{self._top}/{path.decode(errors='replace')}"
@@ -280,12 +291,16 @@ class Undoing:
             return [one for top in tops for one in self._entries(self._path(top), (top, top))]
 
         older_first = sorted(entries(), key=lambda one: one.old is None)
-        busy = writers.keep_out(locks, [one.path for one in older_first if one.file and one.is_rewritten is not False])
+        busy = writers.keep_out(locks, [one.path for one in older_first if self._needs_lock(one)])
         if busy is not None and not self._terms.force:
             raise FilesCannotGoBack(f"another program has locked {self._said(busy)}", "try again later", is_lasting=False)
         planned = [(one, self._replaced_from(one)) for one in entries()]
         self._never_spared = {one.file.st_ino for one, start in planned if one.file and not self._may_spare(one, start)}
         spared = {one.path for one, start in planned if one.file and start is not None and self._is_spared(one.file)}
+        for (path, found, old, _is_rewritten), _start in planned:
+            if found is not None and old is None and not self._is_wanted(found.st_ino) and _is_held_lock_file(path, found):
+                self._lock_files.add(found.st_ino)
+                spared.add(path)
         exclusive = self._classify_new_folders([one for one, _start in planned])
         if not self._terms.force:
             self._check_conflicts(planned)
@@ -298,6 +313,19 @@ class Undoing:
         for one, start in planned:
             if start is not None:
                 self._keep_aside(one.path, one.path, start)
+            elif self._is_foreign_link(one):
+                self._lines.append(f"{self._said(one.path)} was another program's link to {os.fsdecode(os.readlink(one.path))!r}")
+
+    def _needs_lock(self, one: _Entry) -> bool:
+        """Tell whether the rollback may rewrite or remove a file with bytes."""
+        return one.file is not None and (one.is_rewritten is not False or (one.old is None and not self._is_shared(one.file)))
+
+    def _is_foreign_link(self, one: _Entry) -> bool:
+        """Tell whether the rollback would remove another program's symbolic link. Release 0.3 does not record the job's links."""
+        if one.found is None or not stat.S_ISLNK(one.found.st_mode) or self._is_wanted(one.found.st_ino) or not one.is_rewritten:
+            return False
+        is_as_before = one.old is not None and one.old.link == os.readlink(one.path)
+        return self._is_shared(one.found) and not is_as_before and not _is_cache(one.path)
 
     def _entries(self, path: bytes, both: tuple[int, int]) -> Iterator[_Entry]:
         """Yield the noted names below a folder. `both`: its inode, and that of the removed folder for which it will stand."""
@@ -344,10 +372,13 @@ class Undoing:
         for one, start in planned:
             if one.file and start is not None and one.file.st_ino in self._never_spared and self._is_shared(one.file):
                 conflicts.add(one.path)
+            if self._is_foreign_link(one):
+                conflicts.add(one.path)
         if conflicts:
             raise FilesCannotGoBack(
                 f"both the job and another program have changed {self._first_of(conflicts)} since the checkpoint",
-                "run the job anew, or undo the changes of both with `xos restart --force`",
+                "run the job anew, or undo the changes of both with `xos restart --force`, "
+                "which is safe after a mere `git status` or SQLite query",
             )
 
     def _classify_new_folders(self, entries: list[_Entry]) -> dict[bytes, int]:
@@ -449,6 +480,8 @@ class Undoing:
 
     def _spares(self, path: bytes, found: os.stat_result) -> bool:
         """Tell whether a file is left as it is because another program has written to it; the user is told so."""
+        if stat.S_ISLNK(found.st_mode):
+            return _is_cache(path) and self._is_shared(found)
         if not stat.S_ISREG(found.st_mode) or not found.st_size or not self._is_spared(found):
             return False
         self._lines.append(
@@ -478,7 +511,7 @@ class Undoing:
         if self._places.get(found.st_ino, name) == name:
             self._places[found.st_ino] = away
         self._surplus.append(away)
-        self._was_called[away] = name[1]
+        self._was_called[away[1]] = name[1]
         if stat.S_ISDIR(found.st_mode) and not self._is_wanted(found.st_ino):
             self._fill(found.st_ino)
 
@@ -501,8 +534,12 @@ class Undoing:
         found = _stat(path)
         if found is None or found.st_ino in self._spared:
             return
-        called = self._path(name[0], self._was_called.get(name, name[1]))
+        called = self._called(path)
         if not self._is_wanted(found.st_ino) and found.st_ino not in self._settled and self._spares(path, found):
+            return
+        is_new = called == path and not self._is_wanted(found.st_ino)
+        if is_new and (found.st_ino in self._lock_files or _is_held_lock_file(path, found)):
+            self._lines.append(f"{self._said(path)} was made after the checkpoint, and stays: another program has locked it")
             return
         if stat.S_ISDIR(found.st_mode):
             if not _remove_if_empty(path):

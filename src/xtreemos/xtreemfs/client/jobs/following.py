@@ -44,6 +44,8 @@ log = logging.getLogger(__name__)
 
 MAKING: Final = ("create", "mkdir", "mknod", "symlink")
 OTHERS: Final = ("link", "unlink", "rmdir", "rename", "open", "setattr", "write", "fallocate", "copy_file_range")
+RECORDED: Final = (stat.S_IFREG, stat.S_IFLNK)
+"""The types of inodes whose mtimes are recorded."""
 THREADS_MAX: Final = 4096
 GAP_SUFFIX: Final = ".gap"
 COPIERS: Final = frozenset({b"cp", b"mv", b"scp"})
@@ -148,7 +150,7 @@ class Following:
         try:
             with self.waiting(q):
                 await self._note(segment, q, deepest)
-                if (isinstance(q, m.Write) or _may_set_mtime(q)) and not segment.recording.has_claim(_target(q)):
+                if (isinstance(q, m.Write | m.Symlink) or _may_set_mtime(q)) and not segment.recording.has_claim(_target(q)):
                     await segment.recording.claim(_target(q))
         except FuseError as error:
             if error.errno in FULL and q.pid not in self._undoing:
@@ -163,7 +165,7 @@ class Following:
         with segment.recording.changing():
             answer = handler(q)
             answer = await answer if inspect.isawaitable(answer) else answer
-        if inode is not None and inode.attr.is_file:
+        if inode is not None and stat.S_IFMT(inode.mode) in RECORDED:
             is_set = isinstance(q, m.SetAttr) and q.mtime_ns is not None
             segment.recording.changed(inode.ino, found_ns, inode.mtime_ns, is_set=is_set)
         if isinstance(q, m.Open) and q.flags & os.O_ACCMODE == os.O_RDWR and self._is_passed(q.nodeid):
@@ -174,7 +176,7 @@ class Following:
             made = answer.entry if isinstance(answer, m.Created) else answer
             if not made.attr.size or not isinstance(q, m.Create):  # else another node has made it in this moment
                 segment.made(made.nodeid, rewrites=_rewrites(q, deepest))
-                if stat.S_ISREG(made.attr.mode):  # if this node fails, the MRC may get the file's size, but no later mtime
+                if stat.S_IFMT(made.attr.mode) in RECORDED:  # if this node fails, the MRC may get a size, but no later mtime
                     segment.recording.changed(made.nodeid, 0, made.attr.mtime_ns, is_set=True)
         return answer
 
