@@ -31,8 +31,6 @@ from xtreemos.transfer.wire import Frame
 RESCUED: Final = f"{backups.OWN}/rescued"
 HELD: Final = "held"
 NAMES_MAX: Final = 1000
-BUILD_FILES: Final = frozenset({"Makefile", "makefile", "GNUmakefile", "CMakeLists.txt", "build.ninja", "Snakefile"})
-"""Their tools decide by modification times."""
 Entries = dict[str, os.stat_result]
 
 
@@ -167,15 +165,6 @@ class _Side:
             first, last = min(edits.values()), max(own.values())
             self.report["edits"] = sorted(path for path, at in edits.items() if at < last)
             self.report["newer"] = sorted(path for path, at in own.items() if at > first)
-            self.report["missed"] = self._missed_by_builds(edits, own)
-
-    def _missed_by_builds(self, edits: dict[str, int], own: dict[str, int]) -> list[str]:
-        """Return the edits that lie below the folder of a build file together with a newer file."""
-        newest = {os.path.dirname(path): 0 for path in self._files if os.path.basename(path) in BUILD_FILES}
-        for path, at in own.items():
-            for project in newest.keys() & {"", *_parents(path)}:
-                newest[project] = max(newest[project], at)
-        return sorted(path for path, at in edits.items() if any(newest.get(one, at) > at for one in ("", *_parents(path))))
 
 
 def settle(order: Order, *, in_grid: bool) -> dict[str, list[str]]:

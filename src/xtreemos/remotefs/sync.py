@@ -37,7 +37,6 @@ from xtreemos.remotefs.model import GridPath
 from xtreemos.remotefs.session import Session, environment
 from xtreemos.transfer import backups, blocking, databases, guard, launch
 from xtreemos.transfer.copies import ignoring, model, tree
-from xtreemos.transfer.errors import ResultsStale
 from xtreemos.transfer.wire import DATA_BYTES_MAX, shown
 
 MARK: Final = ".xos-synced"
@@ -279,7 +278,6 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, quick: b
     Raises:
         SyncIncomplete: a root has vanished, or a file could not be transferred. TryLater: a merge is running.
         ToolMissing: Unison cannot be confined, and no node is trusted.
-        ResultsStale: the merge is complete, but a build tool would take possibly stale files for up to date.
     """
     if session.user != pair.user:
         raise UsageError(f"{pair.local} is synchronized as {pair.user}@{pair.vo}", f"log in as that user, or: {_forgetting(pair)}")
@@ -320,9 +318,8 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, quick: b
         if code < _FATAL_EXIT and _CONFLICT in said:  # the other version was set aside in the grid: fetch it
             code, said = one_pass()
             changes += f"\n{said}"
-        missed = []
         if has_written or holds or code >= _FATAL_EXIT or previous_at is None:
-            missed = _settle(far_end if code < _FATAL_EXIT else None, pair, changes, previous_at or began_s, show)
+            _settle(far_end if code < _FATAL_EXIT else None, pair, changes, previous_at or began_s, show)
         if has_written:
             _make_durable(session, pair, pinned, began_s)
         if code < _FATAL_EXIT:
@@ -331,9 +328,6 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, quick: b
         show(f"{conflicts} changed on both sides; the grid's versions have `conflict` in their names")
     if code:
         raise _failure(pair, said)
-    if missed:
-        message = f"{pair.local} is synchronized, but make would miss the change of {model.names_text(missed)}"
-        raise ResultsStale(message, "`touch` the sources among these files on the side that the warning names, and build again")
 
 
 def _started(far_end: list[str]) -> contextlib.AbstractContextManager[blocking.BlockingFarEnd]:
@@ -406,25 +400,25 @@ def _hold_edited(link: blocking.BlockingFarEnd, pair: Pair, previous_at: float |
     return bool(paths)
 
 
-def _settle(far_end: list[str] | None, pair: Pair, said: str, previous_at: float, show: Callable[[str], None]) -> list[str]:
-    """Complete a merge here, and in the grid unless that is out of reach; return the edits that a build tool would miss."""
+def _settle(far_end: list[str] | None, pair: Pair, said: str, previous_at: float, show: Callable[[str], None]) -> None:
+    """Complete a merge here, and in the grid unless that is out of reach; see `settling`."""
     ignored, protected = pair.ignored, unisontext.regex(_ALWAYS_IGNORED)
     order = settling.Order(pair.local, pair.staging, ignored, protected, unisontext.arrivals(said, in_grid=False), previous_at)
     try:
-        missed = _report(pair.local, settling.settle(order, in_grid=False), show)
+        _report(pair.local, settling.settle(order, in_grid=False), show)
     except OSError as error:
         message = f"the backups of this merge cannot be stored: {shown(error.filename)}: {error.strerror}"
         raise SyncIncomplete(message, "correct that; the same command continues") from error
     if far_end is None:
-        return missed
+        return
     order = order._replace(root=pair.path, arrived=unisontext.arrivals(said, in_grid=True))
     while len(data := json.dumps(order).encode()) > DATA_BYTES_MAX:  # ignored files may then keep their old paths
         del order.arrived[len(order.arrived) // 2 :]
     with _started(far_end) as link:
-        return missed + _report(pair.path, link.call("sync.settle", data).head, show)
+        _report(pair.path, link.call("sync.settle", data).head, show)
 
 
-def _report(root: str, report: Mapping[str, object], show: Callable[[str], None]) -> list[str]:
+def _report(root: str, report: Mapping[str, object], show: Callable[[str], None]) -> None:
     names = {kind: model.names_text(paths) for kind, paths in report.items() if paths and isinstance(paths, list)}
     if "backups" in names:
         show(f"{root}/{backups.OLD} keeps the earlier {names['backups']} for {backups.KEPT_DAYS} days")
@@ -435,7 +429,6 @@ def _report(root: str, report: Mapping[str, object], show: Callable[[str], None]
             f"warning: possibly stale in {root}: {names['newer']}, written without the earlier change of {names['edits']}; "
             "if that is a source, `touch` it, or make will miss the change"
         )
-    return list(map(str, missed)) if isinstance(missed := report.get("missed"), list) else []
 
 
 def _find(pair: Pair, *expression: str) -> list[str]:

@@ -19,7 +19,6 @@ from xtreemos.remotefs import doctor, mounters, sync, unisontext
 from xtreemos.remotefs.errors import SyncIncomplete
 from xtreemos.remotefs.model import GridPath
 from xtreemos.remotefs.session import Session
-from xtreemos.transfer.errors import ResultsStale
 
 
 class LocalSession(Session):
@@ -115,10 +114,6 @@ def test_a_result_that_lacks_an_earlier_edit_of_the_other_side_is_named(capsys):
     sh("echo again >here/a; touch -d '1 minute' there/{out,out.o}")
     merge()
     assert "there: out, out.o, written without the earlier change of a;" in capsys.readouterr().out
-    sh("echo edit >here/sub/d; touch here/sub/Makefile; touch -d '1 minute' there/sub/out")
-    with pytest.raises(ResultsStale, match="sub/d"):
-        merge()
-    assert sh("cat there/sub/d here/sub/out") == "edit\n"
 
 
 def test_patterns_mean_the_same_to_us_as_to_unison():
