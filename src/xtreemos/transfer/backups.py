@@ -32,18 +32,29 @@ def prune(folder: guard.Folder, is_protected: Callable[[str], object]) -> None:
     """Remove the expired backups, except those of the other users of a shared folder, and those that hold a protected name.
 
     The far end of a merge cannot remove such a name, but it can move the folder above the name into the backups.
+    Backups that were written to also stay: a program that had a replaced file open has put its only results there.
     """
     if (status := folder.stat(OLD)) is not None and stat.S_ISDIR(status.st_mode):
         for entry in list(os.scandir(f"{folder.root}/{OLD}")):
             is_ours = entry.is_dir(follow_symlinks=False) and os.access(entry, os.W_OK)
-            if is_ours and time.time() - entry.stat().st_mtime > KEPT_DAYS * 86400 and not _may_hold(Path(entry), is_protected):
+            if is_ours and time.time() - entry.stat().st_mtime > KEPT_DAYS * 86400 and not _must_stay(Path(entry), is_protected):
                 remove_tree(Path(entry))
 
 
-def _may_hold(top: Path, is_protected: Callable[[str], object]) -> bool:
+def _must_stay(top: Path, is_protected: Callable[[str], object]) -> bool:
     errors: list[OSError] = []
-    names = (name for _above, folders, files in os.walk(top, onerror=errors.append) for name in (*folders, *files))
-    return any(map(is_protected, names)) or bool(errors)
+    made_ns = top.stat().st_ctime_ns
+    for above, folders, files in os.walk(top, onerror=errors.append):
+        if any(map(is_protected, (*folders, *files))) or any(_is_newer(f"{above}/{name}", made_ns) for name in files):
+            return True
+    return bool(errors)
+
+
+def _is_newer(path: str, than_ns: int) -> bool:
+    try:
+        return os.lstat(path).st_mtime_ns > than_ns
+    except PermissionError:  # its folder cannot be entered, so the file may be newer
+        return True
 
 
 def remove_tree(top: Path) -> None:
