@@ -115,7 +115,7 @@ def capture(
             store.put_name(named)
             return named
     except OSError as error:
-        what = f"{error.filename}: " if str(error.filename).startswith("/") else ""
+        what = f"{error.filename}: " if str(error.filename).startswith("/") and str(error.filename) != str(store.folder) else ""
         raise ImportFailed(
             f"cannot store this machine's software in {store.folder}: {what}{error.strerror}",
             "see `xos fs quota` and `xos fs osds`",

@@ -68,6 +68,12 @@ class _Capture:
     digest: str = ""
     trouble: str = "it was broken off"
     task: asyncio.Task[None] | None = None
+    retry_s: float = AGAIN_S
+    """The pause after a failure. It doubles with each failure in a row, so a short outage does not cost an hour."""
+
+    def is_fresh(self, fresh_s: float) -> bool:
+        """Tell whether it is too early for another capture of the same software."""
+        return time.monotonic() - self.ended_s < (fresh_s if self.digest else min(fresh_s, self.retry_s))
 
 
 class Captures:
@@ -119,7 +125,7 @@ class Captures:
         """Begin a capture for a job's user, unless one is under way or has ended within `fresh_s`; return whether it has begun."""
         key, now = (running.vo, running.user), self.fingerprint.value
         before = self._latest.get(key)
-        is_fresh = before is not None and before.fingerprint == now and time.monotonic() - before.ended_s < fresh_s
+        is_fresh = before is not None and before.fingerprint == now and before.is_fresh(fresh_s)
         is_fresh = is_fresh and before is not None and before.stamp == stamps.stamp()
         if before is not None and not before.over.is_set():
             before.wanted_by.add(running.key)
@@ -128,7 +134,8 @@ class Captures:
             return False
         uid, gids = self._jobs.accounts.uid_for(running.user, running.vo), self._jobs.guests.gids(running.user, running.vo)
         whose = Whose(running.user, running.vo, uid, gids, volume_of(running.user))
-        capture = self._latest[key] = _Capture(whose, now, wanted_by={running.key})
+        retry_s = AGAIN_S if before is None or before.digest else min(2 * before.retry_s, FOR_CHECKPOINTS_S)
+        capture = self._latest[key] = _Capture(whose, now, wanted_by={running.key}, retry_s=retry_s)
         capture.task = self._beside.start(self._run(capture), f"capture for {running.user}")
         return True
 
@@ -150,7 +157,7 @@ class Captures:
             self._jobs.say(
                 running,
                 f"the software of node {self._jobs.node} cannot be stored: {capture.trouble}; the checkpoints of job {running.job} "
-                "need a node of the same distribution, and the capture is tried again every hour",
+                "need a node of the same distribution, and the capture is tried again later",
             )
 
     async def wait(self, running: Running, fresh_s: float, tell: Tell) -> Software:
