@@ -61,7 +61,9 @@ class Agent(AgentCore):
         async def kill(_number, **_how):
             del self.live[placement.node][job.job]
 
-        return SimpleNamespace(node=placement.node, token=job.job, read=asyncio.Event().wait, signal=kill, detach=lambda: None)
+        return SimpleNamespace(
+            spec=job, node=placement.node, token=job.job, read=asyncio.Event().wait, signal=kill, detach=lambda: None
+        )
 
     def start_parallel(self, count, gib):
         return self.follow_parts(parallel.parts_of(spec(gib), SimpleNamespace(nodes=count, each=False, lose_part=False)), count)
