@@ -18,6 +18,7 @@ from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation import netsockets, portable
 from xtreemos.foundation.cancelling import Tasks, side_by_side
 from xtreemos.foundation.frames import CHUNK_BYTES
+from xtreemos.node.parts.backlog import Backlog
 from xtreemos.node.parts.direct import Direct
 from xtreemos.node.parts.packets import knocks, packets, receiver, reset, unsettled
 
@@ -26,8 +27,8 @@ log = logging.getLogger(__name__)
 PACKET_BYTES_MAX = 65535
 READS_MAX = 32  # in one turn of the loop
 UNSENT_BYTES_MAX = 1 << 20  # to one node; more is dropped, which tells TCP in the job to slow down
-WAITING_MAX = 16  # packets, while there is no connection
 AGAIN_S = 0.2
+AGAIN_S_MAX = 1.0
 TELL_S = 10.0
 QUIET_S = 1.0  # what a part wrote last may be on its way still: it is gone when no packet came for so long
 
@@ -53,7 +54,8 @@ class Carrier:
         self._user = user
         self.pool = pool
         self._links: dict[int, ClientCall] = {}
-        self._waiting: dict[int, list[bytes]] = {}
+        self._waiting: dict[int, Backlog] = {}
+        """Has an entry for each part for which `_keep_linked` runs."""
         self._busy_s = 0.0
         self._beside = Tasks()
         asyncio.get_running_loop().add_reader(tun, self._on_readable)
@@ -135,43 +137,54 @@ class Carrier:
                 batches.setdefault(to, []).append(packet)
         self._busy_s = time.monotonic()
         for to, batch in batches.items():
-            if self.nodes[to]:
-                self._send(to, batch)
-            else:
-                self.deliver(b"".join(filter(None, map(reset, batch))))
+            self._send(to, batch)
 
     def _send(self, to: int, batch: list[bytes]) -> None:
+        if not self.nodes[to]:
+            self.deliver(b"".join(filter(None, map(reset, batch))))
+            return
         link = self._links.get(to)
         if link is None:
             if to not in self._waiting:
-                self._beside.start(self._link(to), f"link to part {to} of {self.part.of}")
-            self._waiting[to] = [*self._waiting.get(to, ()), *batch][:WAITING_MAX]
+                self._waiting[to] = Backlog()
+                self._beside.start(self._keep_linked(to), f"link to part {to} of {self.part.of}")
+            self._waiting[to].add(batch, time.monotonic())
             return
         step = CHUNK_BYTES // PACKET_BYTES_MAX
         for at in range(0, len(batch), step):
             if link.peer.unsent_bytes < UNSENT_BYTES_MAX:
                 link.send_data(0, 0, b"".join(batch[at : at + step]))
 
-    async def _link(self, to: int) -> None:
-        """Connect, and stay until that ends; the next packet begins anew."""
-        node = self.nodes[to]
-        try:
-            with contextlib.closing(await self.pool.open(node, "part.link", self._asked(to))) as call:
-                offer = (await call.receive()).body.get("direct")
-                if self.nodes[to] == node:
-                    self._links[to] = call
-                    self._send(to, self._waiting.pop(to))
-                    if offer:
-                        self._beside.start(self.direct.take(to, offer), f"vxlan to part {to} of {self.part.of}")
-                    await call.result()
-                    await self.direct.forget(to)
-        except XosError as error:
-            log.info("part %d of %s has no link to node %s: %s", self.part.index, self.part.of, node, error)
-            self._links.pop(to, None)
-            self._waiting.setdefault(to, [])
-            await asyncio.sleep(AGAIN_S)
-        self._links.pop(to, None)
-        self._waiting.pop(to, None)
+    async def _keep_linked(self, to: int) -> None:
+        """Connect again and again while packets wait; afterwards the next packet begins anew."""
+        failures = 0
+        while (node := self.nodes[to]) and self._waiting[to].at(time.monotonic()):
+            try:
+                await self._link(to, node)
+            except XosError as error:
+                level = logging.DEBUG if failures else logging.INFO
+                log.log(level, "part %d of %s has no link to node %s: %s", self.part.index, self.part.of, node, error)
+                failures += 1
+                await asyncio.sleep(min(failures * AGAIN_S, AGAIN_S_MAX))
+        if unsent := self._waiting.pop(to).at(time.monotonic()):  # the part is gone, so these connections are reset
+            self._send(to, unsent)
+
+    async def _link(self, to: int, node: str) -> None:
+        """Connect, send the backlog, and stay until the link ends."""
+        with contextlib.closing(await self.pool.open(node, "part.link", self._asked(to))) as call:
+            offer = (await call.receive()).body.get("direct")
+            if self.nodes[to] != node:
+                return
+            self._links[to] = call
+            try:
+                backlog, self._waiting[to] = self._waiting[to], Backlog()
+                self._send(to, backlog.at(time.monotonic()))
+                if offer:
+                    self._beside.start(self.direct.take(to, offer), f"vxlan to part {to} of {self.part.of}")
+                await call.result()
+                await self.direct.forget(to)
+            finally:
+                del self._links[to]
 
     def deliver(self, data: bytes | memoryview) -> bool:
         """Give the part packets that came for it; False: it has ended."""
