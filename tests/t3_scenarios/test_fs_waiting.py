@@ -186,3 +186,17 @@ def test_a_look_from_another_node_loses_no_byte_that_waits_for_an_osd(grid, jobs
     grid.osds[1].resume()
     assert (writer.wait(), looker.wait()) == (0, 0)
     assert (there / "log").read_text() == "old\n" * 50_000 + "new\n"
+
+
+def test_a_wait_for_a_lock_is_reported_only_while_its_holder_on_another_node_is_paused(grid, jobs):
+    here, there = grid.paths
+    jobs.start(there, "flock", "log", "sh", "-c", "touch held; exec sleep infinity", job="holder.1")
+    wait_for((there / "held").exists, "the lock is held")
+    jobs.start(here, "flock", "log", "true", job="waiter.1")
+
+    def waiting_with(paused):
+        grid.mounts[1].ask("fs.waiting", {"paused": {paused: (9.0, 0)}})
+        return waiting(grid)
+
+    wait_for(lambda: waiting_with("holder.1") == {"waiter.1": ("lock", "")}, "the waiter learns of the pause")
+    wait_for(lambda: not waiting_with("bystander.1"), "the report expires")

@@ -1,7 +1,8 @@
 """The rule by which a job's clock stops: `--time` does not count the seconds in which the job waits and does not compute. Pure.
 
-A job waits if one of its file calls or `xos` commands waits, or one of its children, or another part of its parallel job. A member can
-arrange or claim such a wait, so the node subtracts the CPU time that it has measured. `node/jobs/clocks.py` applies the rule.
+A job waits if one of its file calls or `xos` commands waits, or one of its children, or another part of its parallel job, or the
+holder of a lock that it waits for. A member can arrange or claim such a wait, so the node subtracts the CPU time that it has measured.
+`node/jobs/clocks.py` applies the rule.
 """
 
 from __future__ import annotations
@@ -19,6 +20,9 @@ VALID_S: Final = 3 * REPEAT_S
 """A report that is not repeated expires, because its sender may have died."""
 SAMPLES_MAX: Final = 60
 CAUSE_CHARS_MAX: Final = 200
+LOCK_CAUSE: Final = "a lock whose holder waits or is frozen"
+DEPTH_MAX: Final = 3
+"""A wait is passed on through at most so many locks. Otherwise it would circle among deadlocked jobs after its cause has ended."""
 
 
 class Wait(msgspec.Struct, frozen=True):
@@ -26,6 +30,8 @@ class Wait(msgspec.Struct, frozen=True):
 
     cause: Annotated[str, msgspec.Meta(min_length=1, max_length=CAUSE_CHARS_MAX)]
     for_s: Annotated[float, msgspec.Meta(ge=0, le=1e12)] = 0.0
+    depth: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """Through how many locks the wait was passed on."""
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -33,6 +39,11 @@ class Report(msgspec.Struct, frozen=True):
 
     wait: Wait | None = None
     paused_s: Annotated[float, msgspec.Meta(ge=0, le=1e12)] = 0.0
+
+
+def from_status(cause: str, for_s: float) -> Wait:
+    """Return the wait that a job's status names. A status has no depth, so a wait for a lock passes no further lock."""
+    return Wait(cause, for_s, DEPTH_MAX if LOCK_CAUSE in cause else 0)
 
 
 def longest(waits: Iterable[Wait | None]) -> Wait | None:
@@ -55,7 +66,7 @@ class ReportedWait:
     def at(self, now_s: float) -> Wait | None:
         """Return the wait with its present length, unless it has ended or its report has expired."""
         age_s = max(0.0, now_s - self._received_s)
-        return Wait(self._wait.cause, self._wait.for_s + age_s) if self._wait and age_s <= self._valid_s else None
+        return Wait(self._wait.cause, self._wait.for_s + age_s, self._wait.depth) if self._wait and age_s <= self._valid_s else None
 
 
 class RemoteClock:

@@ -602,6 +602,23 @@ class OfferLocks(Message, frozen=True, array_like=True):
     rows: tuple[LockRow, ...]
 
 
+class LockPause(Message, frozen=True, array_like=True):
+    """A lock or a request for one, and the wait of the job that holds the lock: its length, and through how many locks it came."""
+
+    row: LockRow
+    for_s: Annotated[float, msgspec.Meta(ge=0, le=1e12)]
+    depth: Annotated[int, msgspec.Meta(ge=0, le=255)]
+
+
+class PausedLocks(Message, frozen=True, array_like=True):
+    """`mrc.pausedlocks` -> [LockPause]: reports, for 5 s, the client's locks whose holders' clocks have stopped.
+
+    Returns the client's own requests that wait for such a lock of any client.
+    """
+
+    held: tuple[LockPause, ...]
+
+
 class TestLock(Message, frozen=True, array_like=True):
     """`mrc.testlock` -> LockRow | None: a lock that stands in the way."""
 

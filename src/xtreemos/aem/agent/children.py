@@ -47,7 +47,7 @@ from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling import family
 from xtreemos.aem.scheduling.family import Parent
 from xtreemos.aem.status import JobStatus
-from xtreemos.aem.waits import CAUSE_CHARS_MAX, ReportedWait, Wait, longest
+from xtreemos.aem.waits import CAUSE_CHARS_MAX, ReportedWait, Wait, from_status, longest
 from xtreemos.errors import PermissionRefused, RemoteError, TryLater, UsageError, XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.connection import Fabric
@@ -334,7 +334,8 @@ class JobAgent:
             except XosError as error:
                 log.debug("%s does not learn whether its children wait: %s", self._parent.key, error)
             else:
-                self._detached_wait.note(longest(Wait(cause, DETACHED_POLL_S) for cause in causes if cause), time.monotonic())
+                waits = (from_status(cause, DETACHED_POLL_S) for cause in causes if cause)
+                self._detached_wait.note(longest(waits), time.monotonic())
 
     async def _ask_cda(self, method: str, params: Mapping[str, Any]) -> Any:
         return await self._session.cda.call(method, params)

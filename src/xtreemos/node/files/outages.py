@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from xtreemos.aem.status import ExitRecord, with_lost_data
 from xtreemos.aem.verdict import SENT, plain
-from xtreemos.aem.waits import Wait
+from xtreemos.aem.waits import LOCK_CAUSE, Wait
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric.rpc import NoSuchMethod
 from xtreemos.foundation.files import write_atomically
@@ -50,6 +50,7 @@ SERVERS: Final = {
     "mrc": "the metadata server",
     "osd": "the storage server",
     "image": "the volume of its image",
+    "lock": LOCK_CAUSE,
     "other": "another node, or the metadata server",
 }
 DELIVERY: Final = "its written data to reach the file servers"
@@ -82,7 +83,8 @@ class FileOutages(JobHook, Component):
                 waits |= await self._waits(mount)
             for running in (one for one in live if one.exit is None):
                 if row := waits.get(running.task) or waits.get(container_of(running)):  # an older mount names no tasks
-                    self._clocks.note_files(running, Wait(_server(row), row["for_s"]), row["kind"] if row.get("is_down") else "")
+                    wait = Wait(_server(row), row["for_s"], row.get("depth", 0))
+                    self._clocks.note_files(running, wait, row["kind"] if row.get("is_down") else "")
                 else:
                     self._clocks.note_files(running, None)
             for sandbox in filter(None, map(self._jobs.live.get, waits)):
@@ -96,8 +98,10 @@ class FileOutages(JobHook, Component):
                     os.kill(pid, signal.SIGURG)
 
     async def _waits(self, vo: str) -> dict[str, Any]:
+        live = (one for one in self._jobs.live.values() if one.exit is None)  # of all VOs, since volumes can be shared
+        paused = {one.task: (wait.for_s, wait.depth) for one in live if (wait := self._clocks.pause_of(one))}
         try:
-            return dict((await self._files.call(vo, "fs.waiting", {}))["jobs"])
+            return dict((await self._files.call(vo, "fs.waiting", {"paused": paused}))["jobs"])
         except XosError as error:
             log.debug("the mount process of VO %s does not say which jobs wait: %s", vo, error)
             return {}

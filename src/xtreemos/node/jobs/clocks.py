@@ -19,7 +19,7 @@ import msgspec
 
 from xtreemos.aem.scheduling.holds import Book
 from xtreemos.aem.verdict import plain
-from xtreemos.aem.waits import IdleTime, Report, ReportedWait, Wait, longest
+from xtreemos.aem.waits import DEPTH_MAX, IdleTime, Report, ReportedWait, Wait, longest
 from xtreemos.errors import UsageError, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation import batchfiles
@@ -56,6 +56,8 @@ class _Clock:
     parts: ReportedWait = field(default_factory=ReportedWait)
     unreachable: str = ""
     """The kind of the server in `files`, unless that server is merely slow."""
+    pause: Wait | None = None
+    """The wait for which the job did not compute in the latest tick."""
     sent: Report = field(default_factory=Report)
     written_s: int = 0
 
@@ -97,6 +99,13 @@ class JobClocks(JobHook, Component):
         if running.exit is None:
             self._clock_of(running).parts.note(_wait_in(call), time.monotonic())
         return {}
+
+    def pause_of(self, running: Running) -> Wait | None:
+        """Return the wait that a job passes on to the jobs that wait for its locks."""
+        if running.is_frozen:
+            return Wait(f"the frozen job {running.job}", STALL_S)
+        clock = self._clocks.get(running.key)
+        return clock.pause if clock and clock.pause and clock.pause.depth < DEPTH_MAX else None
 
     def _clock_of(self, running: Running) -> _Clock:
         if running.key not in self._clocks:
@@ -149,6 +158,8 @@ class JobClocks(JobHook, Component):
         running.waits(shown.cause if shown else "")
         frozen = Wait(f"the frozen job {running.job}", TICK_S) if running.is_frozen else None
         self._send(running, frozen or files or commands)  # the other waits would come back as an echo
+        direct = min(filter(None, (files, commands, others)), key=lambda wait: wait.depth, default=None)
+        clock.pause = direct if is_outage or clock.idle.is_idle else None
         may_use_gpu = running.cards and not (is_outage or unreachable)  # CPU time does not show that work
         if (wait := longest((files, commands, others, stall))) and not may_use_gpu:
             waited_s = clock.idle.take(now_s - wait.for_s, counts_cpu=not is_outage)
@@ -208,4 +219,4 @@ def _wait_in(call: ServerCall) -> Wait | None:
         wait = msgspec.convert(call.params, Report).wait
     except msgspec.ValidationError as error:
         raise UsageError(f"bad parameters: {error}") from error
-    return wait and Wait(plain(wait.cause), wait.for_s)
+    return wait and Wait(plain(wait.cause), wait.for_s, wait.depth)

@@ -3,8 +3,8 @@
 Methods (parameters and answers are maps): `fs.status` {} -> counts; `fs.flush` {} -> {"failed", "names"}: everything written so far is at the
 OSDs and told, but for `failed` files, some of which have their `names` here; `fs.sync` {} -> the same, and on their disks; `fs.forget` {"uid": n or
 None}: tickets are asked for anew; `fs.stop` {}: writes back, unmounts and ends; `fs.unmount` {"lazy"} -> as `fs.sync`, and "mounted": see `_unmount`;
-`fs.part` {} -> as `fs.sync`, and everything that is held of the metadata servers is given back; `fs.waiting` {} -> {"jobs"}: see
-`Waiting.jobs`; `fs.drain` {"job", "wait_s", "since_at"} -> {"settled", "lost", "name"}: see `_drain`.
+`fs.part` {} -> as `fs.sync`, and everything that is held of the metadata servers is given back; `fs.waiting` {"paused"} -> {"jobs"}: see
+`Waiting.jobs` and `lock_waits`; `fs.drain` {"job", "wait_s", "since_at"} -> {"settled", "lost", "name"}: see `_drain`.
 No method waits for an absent server for longer than a program outside jobs does.
 """
 
@@ -21,6 +21,7 @@ from typing import Any
 from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.xtreemfs.client.cache.inodes import Inode
+from xtreemos.xtreemfs.client.jobs.lockwaits import lock_waits
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.client.session.connection import within
@@ -66,8 +67,8 @@ class Control:
     async def _status(self, _call: ServerCall) -> dict[str, Any]:
         return self.status()
 
-    async def _waiting(self, _call: ServerCall) -> dict[str, Any]:
-        return {"jobs": Waiting(self._client).jobs()}
+    async def _waiting(self, call: ServerCall) -> dict[str, Any]:
+        return {"jobs": await lock_waits(self._client, call.params.get("paused", {})) | Waiting(self._client).jobs()}
 
     def status(self) -> dict[str, Any]:
         """What the mount does, as numbers."""

@@ -2,6 +2,7 @@
 
 - A client *offers* the locks of a frozen job. A request that meets one is postponed while that client kills the job.
 - Clients whose sessions expired together were probably cut off together. The first to return leaves the others time to reclaim.
+- A client reports the locks of jobs whose clocks have stopped, so that the clocks of the jobs that wait for them stop too.
 """
 
 from __future__ import annotations
@@ -11,10 +12,10 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from xtreemos.xtreemfs.lease.locks import Locks
-from xtreemos.xtreemfs.protocol import LockRow
+from xtreemos.xtreemfs.protocol import LockPause, LockRow
 
 OFFER_S: Final = 5.0
-"""An offer ends unless it is repeated within this time."""
+"""An offer or a report of pauses ends unless it is repeated within this time."""
 TOGETHER_S: Final = 5.0
 RECLAIM_S: Final = 20.0
 
@@ -31,12 +32,14 @@ class Contention:
         self._locks = locks
         self._offers: dict[str, dict[tuple[int, str, int], _Offer]] = {}
         """By client, then by (inode, kind, owner)."""
+        self._pauses: dict[str, tuple[float, list[LockPause]]] = {}
+        """By client: when its report ends, and the reported locks that have waiters."""
         self._lapsed_s: dict[str, float] = {}
         self._returned_s: dict[str, float] = {}
 
     def note_gone(self, client: str, now_s: float, *, forever: bool) -> None:
         """A client's session has expired, or is forgotten."""
-        for table in (self._offers, self._lapsed_s, self._returned_s):
+        for table in (self._offers, self._pauses, self._lapsed_s, self._returned_s):
             table.pop(client, None)
         if not forever:
             self._lapsed_s[client] = now_s
@@ -60,6 +63,19 @@ class Contention:
         self._offers[client] = before | dict.fromkeys(held, _Offer(now_s + OFFER_S))
         requested = {key for key, offer in before.items() if offer.is_requested}
         return tuple(row for key, row in held.items() if key in requested or self._locks.is_awaited(client, row))
+
+    def exchange_pauses(self, client: str, held: Iterable[LockPause], now_s: float) -> tuple[LockPause, ...]:
+        """Replace a client's report of paused holders; return its requests that wait for a paused holder."""
+        by_owner = {(one.row.ino, one.row.kind, one.row.owner): one for one in held}
+        self._pauses[client] = now_s + OFFER_S, [one for one in by_owner.values() if self._locks.waiters(client, one.row)]
+        self._pauses = {holder: (ends_s, pauses) for holder, (ends_s, pauses) in self._pauses.items() if pauses and now_s < ends_s}
+        return tuple(
+            LockPause(request.row, pause.for_s, pause.depth)
+            for holder, (_ends_s, pauses) in self._pauses.items()
+            for pause in pauses
+            for request in self._locks.waiters(holder, pause.row)
+            if request.client == client
+        )
 
     def request(self, client: str, row: LockRow, now_s: float) -> bool:
         """Note a refused request. Return whether only offered locks of other clients are in its way."""

@@ -160,8 +160,12 @@ class Locks:
 
     def is_awaited(self, client: str, row: LockRow) -> bool:
         """Tell whether another client waits for a lock that the owner of a row has on its file."""
+        return any(request.client != client for request in self.waiters(client, row))
+
+    def waiters(self, client: str, row: LockRow) -> list[Lock]:
+        """Return the requests that wait for a lock that the owner of a row has on its file."""
         file = self._files.get((row.ino, row.kind))
-        return file is not None and any(wait.event.client != client for wait in file.behind([(client, row.owner)], 0, END))
+        return [wait.event for wait in file.behind([(client, row.owner)], 0, END)] if file is not None else []
 
     def rows(self, client: str | None = None) -> list[tuple[str, LockRow]]:
         """Return all held locks, or those of one client, as (client, row)."""

@@ -10,7 +10,7 @@ import pytest
 
 from xtreemos.aem.jobspec import Part
 from xtreemos.aem.scheduling.holds import Use
-from xtreemos.aem.waits import VALID_S, Wait
+from xtreemos.aem.waits import DEPTH_MAX, VALID_S, Wait
 from xtreemos.errors import XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.accounts import Account
@@ -134,3 +134,11 @@ def test_a_foreign_or_malformed_report_is_refused(node, user, for_s, code):
     with pytest.raises(XosError) as refused:
         node.report("child", WAIT | {"for_s": for_s}, user)
     assert refused.value.code == code
+
+
+@pytest.mark.parametrize("source", ["slow", "child", "part"])
+@pytest.mark.parametrize(("cores", "depth", "is_passed_on"), [(0, 0, True), (1, 0, False), (0, DEPTH_MAX, False)])
+def test_an_idle_holder_passes_its_wait_on_through_few_locks(node, source, cores, depth, is_passed_on):
+    node.report(source, WAIT | {"depth": depth})
+    node.run(3, cores)
+    assert bool(node.clocks.pause_of(node.job)) == is_passed_on

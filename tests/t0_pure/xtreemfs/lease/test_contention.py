@@ -4,7 +4,7 @@ import pytest
 
 from xtreemos.xtreemfs.lease.contention import OFFER_S, RECLAIM_S, Contention
 from xtreemos.xtreemfs.lease.locks import ClientGone, Lock, Locks
-from xtreemos.xtreemfs.protocol import LockRow
+from xtreemos.xtreemfs.protocol import LockPause, LockRow
 
 HELD, WANTED = (LockRow(7, "p", owner, 0, 9, True, 1) for owner in (1, 2))
 
@@ -46,3 +46,13 @@ def test_a_client_leaves_time_to_a_holder_that_was_cut_off_together_with_it(lock
     contention.note_back("other", 100)
     assert contention.is_too_early("other", WANTED, asked_s) == is_early
     assert not contention.is_too_early("present", WANTED, asked_s)
+
+
+def test_only_the_waiter_learns_of_a_pause_and_only_from_the_holder(locks):
+    locks.on(Lock(2, "waiter", WANTED, True))
+    contention, held = Contention(locks), [LockPause(HELD, 9.0, 1)]
+    contention.exchange_pauses("stranger", held, 0)
+    assert contention.exchange_pauses("waiter", [], 0) == ()
+    assert contention.exchange_pauses("holder", held, 0) == ()
+    assert contention.exchange_pauses("waiter", [], 0) == (LockPause(WANTED, 9.0, 1),)
+    assert contention.exchange_pauses("waiter", [], OFFER_S) == ()

@@ -46,6 +46,7 @@ class Locking:
             "mrc.unlock": self.unlock,
             "mrc.testlock": self.testlock,
             "mrc.offerlocks": self.offer,
+            "mrc.pausedlocks": self.exchange_pauses,
             "mrc.marklocks": self.mark,
             "mrc.checklocks": self.check_marked,
         }
@@ -169,6 +170,11 @@ class Locking:
         """Take a client's offer of its own locks. Other rows are ignored."""
         m, client = self._core.opened(call, p.OfferLocks)
         return await self._core.leasing.ordered(self._contention.offer(client, m.rows, time.monotonic()), call)
+
+    async def exchange_pauses(self, call: ServerCall) -> tuple[p.LockPause, ...]:
+        """A client reports only on its own locks, and learns only of its own requests."""
+        m, client = self._core.opened(call, p.PausedLocks)
+        return await self._core.leasing.ordered(self._contention.exchange_pauses(client, m.held, time.monotonic()), call)
 
     def _give_back(self, client: str, row: p.LockRow) -> None:
         self.feed(locks.Unlock(client, row.ino, row.kind, row.owner, row.start, row.end))
