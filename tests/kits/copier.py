@@ -34,6 +34,7 @@ class Job:
     exit: dict | None = None
     ghost: Run | None = None
     started_at: float | None = None
+    losses: int = 0
 
     @property
     def id(self) -> str:
@@ -44,7 +45,8 @@ class Job:
         return JobStatus(
             job=self.id,
             state=state,
-            attempt=1,
+            attempt=1 + self.losses,
+            losses=self.losses,
             started_at=self.started_at,
             exit=self.exit,
             detached=spec.detached,

@@ -36,6 +36,8 @@ from xtreemos.names import (
     unix_name,
 )
 
+COPY_NOTE = "copy"
+"""In a detached job's notes: the key of its copy."""
 ARGV_BYTES_MAX = 128 * 1024
 ENV_BYTES_MAX = 256 * 1024
 NOTES_BYTES_MAX = 400

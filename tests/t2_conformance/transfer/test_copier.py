@@ -7,6 +7,7 @@ import os
 import subprocess
 import time
 
+import msgspec
 import pytest
 
 from kits import sqlite
@@ -232,6 +233,18 @@ async def test_a_lost_job_casts_no_doubt_on_the_results_from_before_its_start(cl
     sh(first.folder, "touch -d '1 hour ago' early; touch late")
     await client.wait(first)
     assert "killed or lost: late;" in client.said[-1]
+
+
+@with_client
+async def test_the_files_of_a_retried_attempt_are_marked_unless_they_were_rolled_back(client):
+    for keep_s in (60.0, None):
+        assert not any("lost" in line for line in client.said)
+        job = await client.submit()
+        job.spec, job.losses, job.started_at = msgspec.structs.replace(job.spec, keep_s=keep_s), 1, time.time() - 60
+        sh(job.folder, f"echo {job.id} | tee part whole; touch -d '1 hour ago' part")
+        await client.wait(job)
+    assert any(f"{job.id} was repeated" in line for line in client.said)
+    assert "killed or lost: part;" in client.said[-1]
 
 
 @with_client

@@ -346,11 +346,12 @@ class FarCopy:
             except FileNotFoundError:  # a running job has just ended a transaction
                 yield Frame({"kind": "left", "path": paths[-1]})
 
-    def backdate(self, _data: bytes, path: str, since_at: float, rank: int) -> Frame:
-        """Mark a file as possibly incomplete if it was written after a time, and say whether it has that mark."""
+    def backdate(self, _data: bytes, path: str, since_at: float, until_at: float | None, rank: int) -> Frame:
+        """Mark a file as possibly incomplete if it was written between two times, and say whether it has that mark."""
         with self._folder() as folder, contextlib.suppress(FileNotFoundError, PathRefused), folder.parent(path) as (fd, name):
             status = os.lstat(name, dir_fd=fd)
-            if stat.S_ISREG(status.st_mode) and (status.st_mtime >= since_at or status.st_mtime_ns in tree.SUSPECT_NS):
+            is_within = since_at <= status.st_mtime and (until_at is None or status.st_mtime < until_at)
+            if stat.S_ISREG(status.st_mode) and (is_within or status.st_mtime_ns in tree.SUSPECT_NS):
                 os.utime(name, ns=(tree.SUSPECT_NS[rank],) * 2, dir_fd=fd)
                 self._hashes[path] = ["", self._known.get(path, ""), str(tree.SUSPECT_NS[rank])]
                 return Frame({"is_suspect": True})

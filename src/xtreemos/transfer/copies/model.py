@@ -77,6 +77,11 @@ def stale_text(job: str, awaited: Sequence[str], paths: Sequence[str]) -> str:
     )
 
 
+def retried_text(jobs: Sequence[str]) -> str:
+    """Return the warning for jobs that were started again in the same copy."""
+    return f"warning: job {names_text(jobs)} was repeated, and may have taken a lost attempt's unfinished files for complete"
+
+
 def suspect_text(paths: Sequence[str]) -> str:
     """Return the warning for the results of a job that could not clean up."""
     return (

@@ -84,6 +84,8 @@ class Record(msgspec.Struct, kw_only=True):
     """When the latest changes of a submission's copy were fetched, by path."""
     killed: dict[str, float] = {}
     """The starts of the killed or lost attempts whose results are not yet marked as possibly incomplete; 0 if unknown."""
+    retried: dict[str, float] = {}
+    """For those of them that were repeated: the start of the last attempt, whose files are complete."""
     marked: list[str] = []
     """The attempts for which that is done."""
     is_removed: bool = False
@@ -144,6 +146,7 @@ class Record(msgspec.Struct, kw_only=True):
     def note_marked(self) -> None:
         """Note that the results of the `killed` attempts are marked. A shared copy lives long, so it forgets old attempts."""
         self.marked, self.killed = [*self.marked, *self.killed][-(self.tasks + MARKED_MAX) :], {}
+        self.retried = {}
 
     def note_removed(self) -> None:
         """Note that the copy is about to be removed."""
@@ -208,11 +211,13 @@ class Records:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
 
-    def note_killed(self, key: str, starts: dict[str, float]) -> None:
-        """Add to `Record.killed`. It is stored before the fetch, which may fail for the same reason as the job."""
+    def note_killed(self, key: str, starts: dict[str, float], retried: dict[str, float]) -> None:
+        """Add to `Record.killed` and `Record.retried` before the fetch, which may fail for the same reason as the job."""
+        starts = dict.fromkeys(retried, 0.0) | starts
         with self.locked(key):
             if (record := self.load(key)) and (new := starts.keys() - set(record.marked)):
                 record.killed |= {attempt: starts[attempt] for attempt in new}
+                record.retried |= {attempt: retried[attempt] for attempt in new & retried.keys()}
                 self.save(record)
 
     def origins(self, root: str) -> dict[str, Origin]:

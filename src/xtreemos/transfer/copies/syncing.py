@@ -241,7 +241,9 @@ class Syncer:
         """A killed make cannot remove its unfinished targets. Any file that was written since the job's start may be one."""
         self._tell(record)
         paths, since_at = receiver.results(), min(record.killed.values()) - CLOCK_SKEW_S
-        answers = [self._request(record, "backdate", path=path, since_at=since_at, rank=rank) for rank, path in enumerate(paths)]
+        until_at = max(record.retried.values()) if record.killed.keys() == record.retried.keys() else None
+        backdate = functools.partial(self._request, record, "backdate", since_at=since_at, until_at=until_at)
+        answers = [backdate(path=path, rank=rank) for rank, path in enumerate(paths)]
         for rank, answer in enumerate(answers):
             if answer.result().head.get("is_suspect"):
                 receiver.backdate(paths[rank], rank)

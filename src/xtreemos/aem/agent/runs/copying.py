@@ -26,9 +26,9 @@ import msgspec
 from xtreemos.aem.agent.ghost.ports import Hello, Run
 from xtreemos.aem.agent.runs import copychains, exposed, localfolder, relocating
 from xtreemos.aem.agent.runs.copiedrun import CopiedRun
-from xtreemos.aem.agent.runs.copyusers import NOTE, CopyUsers, Queries
+from xtreemos.aem.agent.runs.copyusers import CopyUsers, Queries
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.jobspec import JobSpec, is_everywhere
+from xtreemos.aem.jobspec import COPY_NOTE, JobSpec, is_everywhere
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.status import ExitRecord, JobStatus, has_lost_data
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError
@@ -112,11 +112,15 @@ def _was_killed(exit_record: ExitRecord) -> bool:
     return (code, number) in ((None, None), (None, signal.SIGKILL), (128 + signal.SIGKILL, None))
 
 
+def _attempt_of(status: JobStatus) -> str:
+    return f"{status.job} {status.seq} {status.attempt}"
+
+
 def _killed_attempts(jobs: Sequence[JobStatus]) -> dict[str, float]:
     """Return entries for `Record.killed`. A job that has moved or was repeated has written files before its latest start."""
     started = (one for one in jobs if one.attempt and one.outcome != "rejected")
     killed = (one for one in started if one.exit and (one.outcome == "lost" or _was_killed(one.exit)))
-    return {f"{one.job} {one.seq} {one.attempt}": 0.0 if one.moves or one.attempt > 1 else one.started_at or 0.0 for one in killed}
+    return {_attempt_of(one): 0.0 if one.moves or one.attempt > 1 else one.started_at or 0.0 for one in killed}
 
 
 def _stale_error(record: Record, outdated: Sequence[str]) -> ResultsStale:
@@ -216,7 +220,7 @@ class Copier:
         if detached:
             key = followed or f"job-{os.urandom(8).hex()}"
             record = msgspec.structs.replace(shared, key=key, name=key, tasks=chosen.count, inode=os.stat(root).st_ino, rows={})
-            chosen = dataclasses.replace(chosen, notes=chosen.notes | {NOTE: key})
+            chosen = dataclasses.replace(chosen, notes=chosen.notes | {COPY_NOTE: key})
         source, copy = text_of(os.fsencode(root)), text_of(os.fsencode(f"{self.top}/{record.place}"))
         lines = [] if self._node else relocating.warnings(chosen, hello, source, str(Path.home()), is_mine=is_mine)
         lines += [relocating.FEW_VARIABLES] * (self._records.remembered(root) != root)
@@ -292,7 +296,9 @@ class Copier:
 
             if jobs:
                 if _was_killed(exit_record):
-                    await _on_disk(lambda: self._records.note_killed(key, {jobs[0]: 0.0}))
+                    await _on_disk(lambda: self._records.note_killed(key, {jobs[0]: 0.0}, {}))
+                elif retried_at := getattr(run, "retried_at", 0.0):
+                    await _on_disk(lambda: self._records.note_killed(key, {}, {jobs[0]: retried_at}))
                 await self._keeper.do(key, step, say)
                 leave()
                 if key in self._holding:
@@ -467,6 +473,8 @@ class Copier:
         except XosError as error:
             await warn(f"the copy stays pending, because further jobs may use it: {error.message}")
             jobs = defaultdict(list)
+        if retried := await self._users.retried([one for record in records for one in jobs[record.name]]):
+            await warn(model.retried_text([one.job for one in retried]))
         failures, finished = list[XosError](), []
         for record in records:
             live = [one for one in jobs[record.name] if not one.has_ended]
@@ -506,8 +514,11 @@ class Copier:
         return records
 
     async def _note_killed(self, record: Record, jobs: Sequence[JobStatus]) -> None:
-        if starts := _killed_attempts(jobs):
-            await _on_disk(lambda: self._records.note_killed(record.key, starts))
+        starts = _killed_attempts(jobs)
+        others = [one for one in jobs if one.has_ended and _attempt_of(one) not in starts]
+        retried = {_attempt_of(one): one.started_at or time.time() for one in await self._users.retried(others)}
+        if starts or retried:
+            await _on_disk(lambda: self._records.note_killed(record.key, starts, retried))
 
     async def _retire(self, records: Sequence[Record], since_at: float, warn: Warn) -> None:
         """Remove fetched copies. `--again` needs that of a failed job, and `xos restart` that of a checkpoint."""

@@ -6,6 +6,7 @@ A job refers to the copy for which it was submitted, to that of an ancestor, or 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -16,7 +17,7 @@ from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder, until_manager_answers
 from xtreemos.aem.agent.runs.moving import Checkpoint, Moving
 from xtreemos.aem.discovery.attendance import Attendance
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import COPY_NOTE, JobSpec
 from xtreemos.aem.manager.model import JobUnknown
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import TryLater, XosError
@@ -26,8 +27,6 @@ from xtreemos.transfer.copies.records import KEY
 
 log = logging.getLogger(__name__)
 
-NOTE: Final = "copy"
-"""In a detached job's notes: the key of its copy."""
 LOOKUPS_AT_ONCE: Final = 16
 CACHED_MAX: Final = 100_000
 
@@ -71,6 +70,12 @@ def queries_of(core: AgentCore, detached: Detached, finder: JobFinder) -> Querie
     return Queries(of_manager, everywhere, submission, moving.checkpoints, moving.saved_job)
 
 
+def _is_kept(spec: JobSpec) -> bool:
+    """Tell whether a job has `--keep`. The driver of a parallel job has that option only on its command line."""
+    options = itertools.takewhile(lambda word: word != "--", spec.argv if spec.course and spec.course.parts else ())
+    return spec.keep_s is not None or any(word.partition("=")[0] == "--keep" for word in options)
+
+
 class CopyUsers:
     """Tells who uses the copies below `top`. Methods raise XosError if that is uncertain, and the copy must then stay as it is."""
 
@@ -103,7 +108,7 @@ class CopyUsers:
         self, statuses: Sequence[JobStatus], started: Mapping[str, str], doubtful: Callable[[JobStatus], bool]
     ) -> defaultdict[str, list[JobStatus]]:
         """Group jobs by their copies. A look-up of the directory costs a request, so only `doubtful` jobs get one."""
-        known = {array_of(one.job): one.notes[NOTE] for one in statuses if KEY.fullmatch(one.notes.get(NOTE, ""))}
+        known = {array_of(one.job): one.notes[COPY_NOTE] for one in statuses if KEY.fullmatch(one.notes.get(COPY_NOTE, ""))}
         known |= started  # a manager of an earlier release drops notes
 
         def copy(status: JobStatus) -> str:
@@ -125,6 +130,14 @@ class CopyUsers:
     async def detached(self, ended_since: float) -> defaultdict[str, list[JobStatus]]:
         """Return the detached jobs by copy: the live ones, and those that ended since a time."""
         return await self._by_copy(await self._queries.detached(ended_since), await self._started(), lambda one: not one.has_ended)
+
+    async def retried(self, jobs: Sequence[JobStatus]) -> list[JobStatus]:
+        """Return the detached jobs that were started again on the files of a lost attempt."""
+        repeated = [one for one in jobs if one.losses or one.restarts]
+        ids = {array_of(one.job): one.job for one in repeated}
+        specs = await side_by_side(self._queries.submission, ids.values(), LOOKUPS_AT_ONCE)
+        rolled_back = {array for array, spec in zip(ids, specs, strict=True) if spec and _is_kept(spec)}
+        return [one for one in repeated if array_of(one.job) not in rolled_back]
 
     async def busy(self) -> set[str]:
         """Return the copies in which a job runs or will run. A foreground job that starts during the call does not count."""

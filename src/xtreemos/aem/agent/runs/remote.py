@@ -129,6 +129,9 @@ class RemoteRun:
     Without `placement` it first finds a node: what happens meanwhile are events too, and a signal then ends it unstarted.
     """
 
+    retried_at = 0.0
+    """When the job was last started again without a rollback of its files; 0 if never."""
+
     def __init__(
         self,
         spec: JobSpec,
@@ -624,6 +627,8 @@ class RemoteRun:
         self._how = How.ANEW | How.INPUT_BEGINS if is_typed else How.INPUT_GOES_BACK if is_kept else How.ANEW | How.INPUT_GOES_BACK
         if is_kept:
             spec = msgspec.structs.replace(spec, seen=Seen(anew=is_typed))
+        else:
+            self.retried_at = time.time()
         self._placement = await self._place_from(spec, attempt, frozenset({lost}))  # no await from here to the last send
         self._attempt_began_at = time.time()
         self._signals.clear()
