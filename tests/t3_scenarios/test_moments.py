@@ -134,6 +134,13 @@ def job(nodes):
     assert [node.mount.ask("fs.status")["bugs"] for node in nodes] == [0, 0]
 
 
+def test_a_rollback_warns_only_of_children_that_were_started_since_its_moment(job):
+    before = job.take()
+    asyncio.run(Moments(job.node.paths).note_child(ALICE, job.name))
+    assert job.go_back(job.take()) == []
+    assert "has started child jobs" in job.go_back(before)[-1]
+
+
 @pytest.mark.guard
 def test_the_volume_of_checkpoints_is_made_once_and_is_nobody_elses(nodes):
     paths = nodes[0].paths

@@ -94,6 +94,7 @@ from xtreemos.node.services.proving import Prover
 from xtreemos.node.services.reaching import Reaching
 from xtreemos.node.services.serving import Serving
 from xtreemos.node.sites.service import Sites
+from xtreemos.node.tree.agents import Asked
 from xtreemos.node.tree.service import Trees
 from xtreemos.node.tree.shells import JobShells
 from xtreemos.node.tree.spreading import Spreading
@@ -348,7 +349,11 @@ class Features:
         self.cluster_logins = ClusterLogins(jobs, self.cluster.cluster_in)
         self.foreground_leases = ForegroundLeases(jobs, self.fencing)
         self.clocks = JobClocks(jobs, lambda vo: vo in node.vos and node.vos[vo].fabric.cut_s() > 0, self.reservations.book)
-        for_agents = {"lease": self.foreground_leases.lease_of, "waits": self.clocks.agent_waits}
+        for_agents: dict[str, Asked] = {
+            "lease": self.foreground_leases.lease_of,
+            "waits": self.clocks.agent_waits,
+            "child": lambda account, call: self.moves.agent_starts_child(account, call),  # noqa: PLW0108  # built later
+        }
         self.trees = Trees(jobs, node.vos, self._wake_detached, node.spawn, self.cluster_logins.ticket, for_agents=for_agents)
         self.detached = Launcher(
             node,

@@ -96,8 +96,9 @@ class JobSession(Session):
 class Kin:
     """Makes children of one job, and knows its descendants."""
 
-    def __init__(self, parent: Parent, paused_s: Callable[[], float] = lambda: 0.0) -> None:
-        """`paused_s` returns the time that does not count against the parent's `--time`."""
+    def __init__(self, parent: Parent, paused_s: Callable[[], float], announce: Callable[[], Awaitable[None]]) -> None:
+        """`paused_s` returns the time that does not count against the parent's `--time`. `announce` precedes each child."""
+        self.announce = announce
         self._paused_s = paused_s
         self.parent = parent
         self.has_submitted = asyncio.Event()
@@ -174,6 +175,7 @@ class _Core(AgentCore):
             raise NotInJobs("a job cannot give a display to another one")
         if chosen.nodes and chosen.keep_s is not None and self.driver is None:  # a job has names for one series of checkpoints
             raise NotInJobs("a job cannot run a parallel job with --keep", "submit it: xos sub --nodes N --keep")
+        await self._kin.announce()
         return await super().run(dataclasses.replace(chosen, display=False), hello, before)
 
     def follow(
@@ -206,6 +208,7 @@ class _Detached(Detached):
 
     async def submit(self, spec: JobSpec) -> str:
         self._kin.has_submitted.set()
+        await self._kin.announce()
         return await super().submit(self._kin.child(spec))
 
     async def statuses_of(self, jobs: Iterable[str]) -> list[JobStatus]:
@@ -257,12 +260,11 @@ class _Api(JobsApi):
 class JobAgent:
     """The agent of one job. Make it by `open`."""
 
-    def __init__(self, parent: Parent, session: Session, fabric: Fabric, grid: Path, paused_s: Callable[[], float]) -> None:
-        self._parent = parent
+    def __init__(self, kin: Kin, session: Session, fabric: Fabric, grid: Path) -> None:
+        parent = self._parent = kin.parent
         self._session = session
         self._fabric = fabric
         self._shell: JobDesk | None = None
-        kin = Kin(parent, paused_s)
         self._registry = RegistryView(session.cda, keeps_connection=False, session=session, is_large=lambda: is_large(fabric))
         self.pool = NodePool(
             session.issued.trust,
@@ -287,11 +289,11 @@ class JobAgent:
             self._beside.start(self._poll_detached(kin), f"waits below {parent.key}")
 
     @classmethod
-    async def open(cls, parent: Parent, session: Session, grid: Path, paused_s: Callable[[], float]) -> JobAgent:
+    async def open(cls, kin: Kin, session: Session, grid: Path) -> JobAgent:
         """Connect. If an attempt of the job was lost, return only when what that one had started has ended."""
-        agent = cls(parent, session, await session.fabric(), grid, paused_s)
+        agent = cls(kin, session, await session.fabric(), grid)
         try:
-            if parent.again:
+            if kin.parent.again:
                 await agent._end_left_overs()
         except BaseException:
             await agent.close()

@@ -21,7 +21,7 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.aem.agent import children
-from xtreemos.aem.agent.children import JobAgent, JobSession
+from xtreemos.aem.agent.children import JobAgent, JobSession, Kin
 from xtreemos.aem.agent.commands import dispatch, table
 from xtreemos.aem.agent.commands.invocation import error_output
 from xtreemos.aem.agent.ghost.ghosts import GHOSTS_MAX, GhostServer
@@ -49,6 +49,7 @@ PATIENCE_S: Final = 60.0
 PATIENT_COMMANDS: Final = frozenset({"run", "sub", "wait"})
 AGAIN_S: Final = 0.5
 ASK_S: Final = 30.0
+ANNOUNCE_S: Final = 5.0
 LOOK_S: Final = 1.0
 CONNECT_S: Final = 3.0
 """A command that has had no connection to the fabric for so long counts as waiting."""
@@ -124,7 +125,8 @@ class Calling:
         while True:
             try:
                 session = JobSession(load_grid(grid).entry(self._parent.spec.vo), await self._credentials(), self._credentials)
-                agent = await JobAgent.open(self._parent, session, grid, lambda: self._paused_s)
+                kin = Kin(self._parent, lambda: self._paused_s, lambda: self._process.announce_child(self._parent))
+                agent = await JobAgent.open(kin, session, grid)
             except XosError as error:
                 log.info("%s has no agent yet: %s", self._parent.key, error)
                 if not error.retry or time.monotonic() > end_s:
@@ -292,6 +294,13 @@ class JobsAgent:
         if self._xosd is None or self._xosd.is_lost:
             raise Unreachable(f"xosd of node {self._node} does not answer")
         return await self._xosd.call(method, params, timeout_s=timeout_s)
+
+    async def announce_child(self, parent: Parent) -> None:
+        """Tell xosd that a job starts a child, so that a restore can warn of it. An outage must not fail the child."""
+        try:
+            await self._ask_xosd("child", {"attempt": parent.key}, ANNOUNCE_S)
+        except XosError as error:
+            log.info("a restore of %s may not warn of its child: %s", parent.key, error)
 
     async def report_wait(self, parent: Parent, wait: Wait | None) -> float:
         """Report a job's wait, or its end; return the time that does not count against the job's `--time`."""

@@ -23,7 +23,7 @@ from xtreemos.fabric import rpc
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import modules
 from xtreemos.node.jobs.lease import file_operation
-from xtreemos.node.moves import segments, succession, threads
+from xtreemos.node.moves import childmarks, segments, succession, threads
 from xtreemos.node.moves.expiry import REPLACED
 from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
 from xtreemos.node.moves.segments import Done, Task, numbers
@@ -54,6 +54,8 @@ class Moments:
 
     def __init__(self, paths: NodePaths) -> None:
         self._paths = paths
+        self._with_children: dict[str, Followed] = {}
+        """By group, the segment that `note_child` has marked last."""
 
     async def presync(self, whose: Whose) -> None:
         """Sync a user's files while the job still runs, so that `take` has little to do. Raises as `take`."""
@@ -121,6 +123,13 @@ class Moments:
         """Do `succession.claim` for a moment's line."""
         await self._in_line(whose, moment, lambda line: succession.claim(line, job, generation))
 
+    async def note_child(self, whose: Whose, group: str) -> None:
+        """Do `childmarks.mark` for a job that has a checkpoint."""
+        if (followed := self._followed(whose, group)) is not None and followed != self._with_children.get(group):
+            moment = msgspec.msgpack.encode(Moment(followed.line, followed.number))
+            await self._in_line(whose, moment, lambda line: childmarks.mark(line, followed.number))
+            self._with_children[group] = followed
+
     async def _in_line(self, whose: Whose, moment: bytes, work: Callable[[int], T]) -> T | None:
         """Work on the open folder of a line. None: the line is gone, which `go_back` reports."""
 
@@ -147,14 +156,18 @@ class Moments:
         if folder is None or at.number not in moments:
             raise FilesCannotGoBack("the notes of what the job has changed since its checkpoint are gone", "run the job anew")
         await self._tell(whose, group, await self._begin(whose, at.line))
+        has_children = await self._in_line(whose, moment, lambda line: childmarks.is_marked_since(line, at.number))
         anywhere = frozenset(row["name"] for row in await ask(self._paths, whose, "volumes") if row.get("disks") == "")
         task = msgspec.structs.replace(_task("undo", whose, folder, at), aside=f"{folder.name}/{REPLACED}/{group}", anywhere=anywhere, terms=terms)
         # Later moments need what is replaced now: the job may be restarted from one of those next.
         async with _program() as program, self._as_job(whose, group, program.pid, whole=moments[-1] > at.number):
             done = await _do(program, task)
         if done.refusal is not None:
-            raise FilesCannotGoBack(*done.refusal, is_lasting=done.is_lasting)
-        return done.lines
+            reason, hint = done.refusal
+            if has_children and "another program" in reason:
+                reason += " (child jobs count as other programs)"
+            raise FilesCannotGoBack(reason, hint, is_lasting=done.is_lasting)
+        return [*done.lines, childmarks.WARNING] if has_children else done.lines
 
     async def drop(self, whose: Whose, moment: bytes) -> None:
         """No checkpoint needs a moment any more: free what was kept for it alone. FilesNotKept: that has not worked."""
@@ -181,6 +194,7 @@ class Moments:
 
     def forget(self, group: str) -> None:
         """A job does not run here any more."""
+        self._with_children.pop(group, None)
         for control in (self._paths.run / "fs").glob("*/mount.sock"):
             for suffix in (".followed", ".heir", GAP_SUFFIX):
                 (folder_beside(control) / f"{group}{suffix}").unlink(missing_ok=True)

@@ -13,10 +13,12 @@ from xtreemos.aem.manager.model import Cause
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation.accounts import Account
 from xtreemos.names import check_checkpoint, check_node, checkpoint_id
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.refusals import NoSuchJob
 from xtreemos.node.jobs.running import IMAGE_FILE, Running
 from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.moves import checkpoints, fingerprint, software
@@ -74,6 +76,15 @@ class MoveService(JobHook, Component):
         """Return what this node says of itself in a VO about moves."""
         said = {"checkpoints": not self.saver.restore_trouble, "trusts": self.trust.accepted(vo), "busy": self.handing.busy}
         return said | {fingerprint.FACT: self.saver.captures.fingerprint.value}
+
+    async def agent_starts_child(self, account: Account, call: ServerCall) -> Any:
+        """Take `{attempt}` from the agent of an account's jobs: that job is about to start a child."""
+        running = self._jobs.live.get(str(call.params.get("attempt")))
+        if running is None or (running.user, running.vo) != (account.user, account.vo):
+            raise NoSuchJob("the job has ended")
+        if self._has_files:
+            await self.saver.moments.note_child(self.saver.whose_job(running), running.container)
+        return {}
 
     async def startup(self) -> None:
         await self.saver.look_at_tools(has_files=self._has_files)
