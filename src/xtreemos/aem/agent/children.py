@@ -319,7 +319,9 @@ class JobAgent:
     @property
     def wait_of_children(self) -> Wait | None:
         """The longest wait among the job's children."""
-        return longest([self._detached_wait.at(time.monotonic()), *(run.current_wait for run in self._core.runs.values())])
+        now_s, driver = time.monotonic(), self._core.driver
+        restore = driver.restore.at(now_s) if driver else None
+        return longest([restore, self._detached_wait.at(now_s), *(run.current_wait for run in self._core.runs.values())])
 
     @property
     def running_count(self) -> int:

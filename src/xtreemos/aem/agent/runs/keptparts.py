@@ -31,6 +31,7 @@ from xtreemos.aem.jobspec import JobSpec, Winsize
 from xtreemos.aem.manager.model import PartsEnd
 from xtreemos.aem.roster import roster_in
 from xtreemos.aem.status import JobStatus
+from xtreemos.aem.waits import Wait
 from xtreemos.errors import EXIT_TRY_LATER, InternalError, XosError
 from xtreemos.foundation.cancelling import Tasks, side_by_side
 from xtreemos.foundation.jobd.model import Seen
@@ -143,6 +144,8 @@ class KeptParallelRun:
             self.token = run.token
             saving = self._beside.start(self._save_periodically(run), f"save {run.token}")
             record = await self._pass_events(run)
+            if self._goes_on():
+                self._note_wait(Wait("the restore of its parts"))
             await asyncio.wait([saving], timeout=ASK_S)  # a save that is under way may yet leave a checkpoint
             saving.cancel()
             if not self._goes_on():
@@ -159,6 +162,10 @@ class KeptParallelRun:
             )
             await self._warn(f"all parts {how}" + ("" if self._driver else f", as job {specs[0].job}"))
         return {"code": None, "signal": int(signal.SIGTERM), "core": False} if self._run is None else {"code": EXIT_TRY_LATER}
+
+    def _note_wait(self, wait: Wait | None) -> None:
+        if self._driver is not None:
+            self._driver.restore.note(wait, time.monotonic())
 
     def _has_input(self) -> bool:
         return self._can_replay or self._specs[0].tty is not None
@@ -210,6 +217,7 @@ class KeptParallelRun:
 
     async def _save_periodically(self, run: ParallelRun) -> None:
         wall_s = await run.wait_started() or math.inf
+        self._note_wait(None)
         began_s, ran_s, has_warned = time.monotonic(), self._saved.ran_s if self._saved else 0.0, False
         schedule = keep.Schedule(began_s + min(self._every_s or FIRST_S, FIRST_S), limit_s=began_s + wall_s, wall_s=wall_s)
         while not run.is_ending:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
+import math
 import os
 import random
 import signal
@@ -36,6 +37,7 @@ from xtreemos.aem.roster import Move, Roster, roster_in
 from xtreemos.aem.scheduling.fit import explain, fits
 from xtreemos.aem.scheduling.model import NodeState, Request, Scorer
 from xtreemos.aem.status import JobStatus
+from xtreemos.aem.waits import ReportedWait
 from xtreemos.errors import EXIT_TRY_LATER, InternalError, RemoteError, Unreachable, XosError
 from xtreemos.foundation.cancelling import Tasks, side_by_side
 from xtreemos.foundation.jobranges import DEFAULTS, PARTS_FACT
@@ -191,6 +193,8 @@ class Driver:
     """The job's ancestors as its certificate names them."""
     notice: Callable[[str, bool], Awaitable[None]] | None = None
     """Records a text for `xos stat`, and whether that is advice on how to go on."""
+    restore: ReportedWait = dataclasses.field(default_factory=lambda: ReportedWait(math.inf))
+    """The wait while lost parts are restored. It stops the driver's clock, from which the new parts get their time limit."""
 
     async def report(self, **fields: Any) -> bool:
         """Tell the manager that the parts started, or how they ended; return whether it has heard. A manager of an earlier release does not listen."""
