@@ -72,6 +72,8 @@ class Scene:
             "dir": self.roots[volume],
             "new_dir": self.roots[volume],
             "row": lock,
+            "rows": (lock,),
+            "marked": p.MarkedLocks(self.files[volume], 1, ()),
             "kind": "shared",
             "level": 2,
             "count": 1,
