@@ -108,6 +108,8 @@ class Job:
         Moments(self.node.paths).forget(self.name)
         self.attempt += 1
         self.does("true")
+        # A restore has read its image from this volume before it rolls back.
+        wait_for(lambda: asyncio.run(folder_of(self.node.paths, ALICE, make=False)), "the volume of checkpoints")
         return asyncio.run(Moments(self.node.paths).go_back(ALICE, moment, self.name, Terms(**how)))
 
     def drop(self, moment):

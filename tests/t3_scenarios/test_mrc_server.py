@@ -1480,14 +1480,13 @@ def test_who_was_cut_off_until_its_session_expired_is_not_believed_what_others_h
 
     async def work(grid):
         a, root = await world(grid)
-        b = await grid.client()
         ino = (await a.create(root, "f")).entry.attr.ino
         await a.call("mrc.release", protocol.Release(ino, 1))
         row = protocol.LockRow(ino, "p", 1, 0, 9, True, 7)
         assert await a.call("mrc.lock", protocol.SetLock(a.who, row, False))
         a.cut()
         now[0] += lease_model.LEASE_S + 1
-        b = await grid.again(b)
+        b = await grid.client()  # a client whose session had expired too would have to let the holder reconnect first
         grid.server.leasing.tick()
         assert await b.call("mrc.lock", protocol.SetLock(b.who, row, False))
         await b.call("mrc.unlock", protocol.Unlock(b.who, ino, "p", 1))
