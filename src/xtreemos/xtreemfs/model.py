@@ -493,7 +493,7 @@ class OsdRecord(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_room(self) -> bool:
         """Whether there is room for new files: some is left to those that grow, and to whatever else its disks are for."""
-        return self.free_bytes >= max(OSD_FREE_BYTES_MIN, min(self.total_bytes // 100, OSD_FREE_BYTES_MAX))
+        return self.free_bytes >= _free_for_new_files(self.total_bytes)
 
     def state_at(self, now_s: float) -> str:
         """Return its state for people: "silent" if it was not heard of lately, "full" if it gets no new files. What an MRC goes by is `mrc.placing`."""
@@ -507,6 +507,8 @@ class OsdRecord(msgspec.Struct, frozen=True, kw_only=True):
 OSD_BYTES_MAX = 1 << 60
 OSD_FREE_BYTES_MIN = 64 << 20  # an OSD with less gets no new files, nor one with less than a hundredth, or
 OSD_FREE_BYTES_MAX = 1 << 30
+OSD_RESERVE_BYTES = 64 << 20
+OSD_RESERVE_PART = 100  # or 1/100 of the disk, whichever is smaller
 OSD_BEAT_S = 10
 SEED_BYTES = 32
 """The length of a metadata server's stored signing key."""
@@ -518,3 +520,17 @@ OSD_SILENT_S = 60
 def free_beside_mrc(total_bytes: int, free_bytes: int) -> int:
     """Return how much others may still write to a disk that a metadata server may use; negative if they have taken too much."""
     return free_bytes - MRC_RESERVE_BYTES - min(MRC_GROWTH_BYTES, total_bytes // MRC_GROWTH_PART)
+
+
+def free_beside_servers(total_bytes: int, free_bytes: int) -> int:
+    """As `free_beside_mrc`, but an object server on the same disk must also still accept new files."""
+    return free_beside_mrc(total_bytes, free_bytes) - osd_reserve(total_bytes) - _free_for_new_files(total_bytes)
+
+
+def osd_reserve(total_bytes: int) -> int:
+    """Return how much of a disk an object server leaves unused."""
+    return min(OSD_RESERVE_BYTES, total_bytes // OSD_RESERVE_PART)
+
+
+def _free_for_new_files(total_bytes: int) -> int:
+    return max(OSD_FREE_BYTES_MIN, min(total_bytes // 100, OSD_FREE_BYTES_MAX))

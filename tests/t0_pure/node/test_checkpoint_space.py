@@ -6,6 +6,7 @@ import errno
 import os
 import shutil
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,6 +16,8 @@ from xtreemos.images.capture import capture
 from xtreemos.images.errors import ImportFailed
 from xtreemos.images.store import Store
 from xtreemos.node.moves import downgrade, expiry, space
+from xtreemos.xtreemfs.model import OsdRecord
+from xtreemos.xtreemfs.osd.space import Space
 
 MIB = 1 << 20
 
@@ -40,6 +43,15 @@ def test_concurrent_restores_cannot_book_the_same_space(tmp_path, monkeypatch):
 def test_a_small_job_can_leave_a_node_that_takes_no_job(tmp_path, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(total=1000 * MIB, free=80 * MIB))
     assert (space.free_on(tmp_path), space.free_on(tmp_path, is_saving=True)) == (0, 10 * MIB)
+
+
+@pytest.mark.parametrize(("total", "free"), [(512, 400), (512, 500), (20_000, 2000), (1_000_000, 5000)])
+def test_the_largest_save_leaves_the_object_server_on_its_disk_room_for_new_files(tmp_path, monkeypatch, total, free):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(total=total * MIB, free=free * MIB))
+    left = SimpleNamespace(total_bytes=total * MIB, free_bytes=space.reserve_on(tmp_path), total_files=100, free_files=100)
+    shelf = Mock(disk=SimpleNamespace(space=lambda: left))
+    total_bytes, free_bytes = Space(beside_mrc=[shelf]).totals([shelf])
+    assert OsdRecord(node="n1", address="", total_bytes=total_bytes, free_bytes=free_bytes).has_room
 
 
 def test_the_estimate_counts_the_memory_of_each_process():

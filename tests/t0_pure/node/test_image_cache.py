@@ -9,7 +9,7 @@ import pytest
 
 from xtreemos.node.images import cache as cache_module
 from xtreemos.node.images.cache import BLOCK_BYTES, Cache
-from xtreemos.xtreemfs.model import free_beside_mrc
+from xtreemos.xtreemfs.model import free_beside_servers
 
 PIECES = {hashlib.sha256(piece).digest(): piece for piece in (b"a", b"b", b"c")}
 A, B, C = PIECES
@@ -30,7 +30,7 @@ def test_the_cache_gives_way_to_the_reserve_of_a_metadata_server(tmp_path, monke
     cache = Cache(tmp_path, 1 << 30)
     for key, piece in PIECES.items():
         cache.put("v", key, piece)
-    disk = SimpleNamespace(total=1 << 34, free=-free_beside_mrc(1 << 34, BLOCK_BYTES))
+    disk = SimpleNamespace(total=1 << 34, free=-free_beside_servers(1 << 34, BLOCK_BYTES))
     monkeypatch.setattr(cache_module.shutil, "disk_usage", lambda _folder: disk)
     cache.limit(1 << 30)
     assert [cache.get("v", key, 1) for key in PIECES] == [None, b"b", b"c"]

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from xtreemos.images.packs import is_piece
-from xtreemos.xtreemfs.model import free_beside_mrc
+from xtreemos.xtreemfs.model import free_beside_servers
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ class Cache:
         """Set the bound, and remove what exceeds it. On a disk that is nearly full, the bound is lower."""
         with self._lock:
             disk = shutil.disk_usage(next(filter(Path.exists, (self._folder, *self._folder.parents))))
-            self._limit_bytes = max(0, min(limit_bytes, self.used_bytes + free_beside_mrc(disk.total, disk.free)))
+            self._limit_bytes = max(0, min(limit_bytes, self.used_bytes + free_beside_servers(disk.total, disk.free)))
             self._shrink(self._limit_bytes)
 
     def free(self, size_bytes: int) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.moves.model import Image
-from xtreemos.xtreemfs.model import free_beside_mrc
+from xtreemos.xtreemfs.model import free_beside_servers
 
 PIECE_BYTES = 4 << 20
 
@@ -40,7 +40,7 @@ class Unpacker:
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(mode=0o700)
         disk = shutil.disk_usage(folder)
-        if image.size_bytes > free_beside_mrc(disk.total, disk.free):
+        if image.size_bytes > free_beside_servers(disk.total, disk.free):
             raise CannotRestore(f"its disk has no room for {image.size_bytes >> 20} MiB")
         for name, _size in image.members:
             (folder / name).touch(mode=0o600)

@@ -16,7 +16,7 @@ from xtreemos.foundation.criu.images import WRITABLE
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.tools import SYSTEM_PATH
 from xtreemos.node.moves.tmpfiles import PLACES
-from xtreemos.xtreemfs.model import free_beside_mrc
+from xtreemos.xtreemfs.model import free_beside_servers
 
 MARGIN_PART: Final = 10
 """A saved job leaves at least this part of the free space to others."""
@@ -51,7 +51,7 @@ def overrun(expected_bytes: int, node: str) -> NoSpaceForJob:
 def free_on(folder: Path, *, is_saving: bool = False) -> int:
     """Return how many bytes of the node's state disk are free for saved jobs."""
     disk = shutil.disk_usage(folder)
-    return max(free_beside_mrc(disk.total, disk.free), disk.free // SMALL_PART if is_saving else 0)
+    return max(free_beside_servers(disk.total, disk.free), disk.free // SMALL_PART if is_saving else 0)
 
 
 def reserve_on(folder: Path) -> int:

@@ -15,19 +15,17 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from xtreemos.xtreemfs.errors import FsError
-from xtreemos.xtreemfs.model import FILE_BYTES_MAX, OSD_BYTES_MAX, free_beside_mrc
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, OSD_BYTES_MAX, OSD_RESERVE_PART, free_beside_mrc, osd_reserve
 from xtreemos.xtreemfs.osd.column import Column
 from xtreemos.xtreemfs.osd.marks import Rows, encode_taken, taken_row
 from xtreemos.xtreemfs.osd.model import PARTS, Key, part_of
 from xtreemos.xtreemfs.osd.shelf import Shelf
 
-RESERVE_BYTES = 64 << 20
 RESERVE_FILES = 8192
 FULL_BYTES = 16 << 20
 """With less room an OSD gets no new files."""
 UNPACK_BYTES_MIN = 1 << 20
 """Unpacking may exceed the owner's limit by as much as a disk of that size has in reserve, and at least by this."""
-RESERVE_PART = 100  # or 1/100 of the disk, whichever is smaller
 LOOK_S = 1.0
 LOOK_BYTES = 16 << 20
 """The disk is asked again after so long or so many bytes admitted, whichever comes first."""
@@ -78,10 +76,10 @@ class Space:
         seen = self._seen.get(shelf)
         if seen is None or self._clock() - seen.at_s > LOOK_S or seen.admitted > LOOK_BYTES:
             room = shelf.disk.space()
-            free = room.free_bytes - _part_of(room.total_bytes)
+            free = room.free_bytes - osd_reserve(room.total_bytes)
             if shelf in self._beside_mrc:
                 free = free_beside_mrc(room.total_bytes, free)
-            files = room.free_files - min(RESERVE_FILES, room.total_files // RESERVE_PART)
+            files = room.free_files - min(RESERVE_FILES, room.total_files // OSD_RESERVE_PART)
             seen = self._seen[shelf] = _Seen(self._clock(), room.total_bytes, free, files)
         return seen.free - seen.admitted
 
@@ -100,7 +98,7 @@ class Space:
             return
         if self.locked:
             raise FsError(errno.ENOSPC, "the OSD is locked: it takes no new bytes")
-        if self.limit_bytes and self.used_bytes + cost_bytes > self.limit_bytes - (_part_of(self.limit_bytes) if ahead else 0):
+        if self.limit_bytes and self.used_bytes + cost_bytes > self.limit_bytes - (osd_reserve(self.limit_bytes) if ahead else 0):
             raise FsError(errno.ENOSPC, "the OSD has given all the space that its owner allows")
         if self._left(shelf, ahead=ahead) < cost_bytes:
             del self._seen[shelf]  # something may have been removed since
@@ -110,19 +108,19 @@ class Space:
 
     def admit_unpacking(self, cost_bytes: int) -> None:
         """Let a packed column get files of its own, also on a full OSD. FsError(ENOSPC): the margin beyond the owner's limit is used up."""
-        if self.limit_bytes and self.used_bytes + cost_bytes > self.limit_bytes + max(UNPACK_BYTES_MIN, _part_of(self.limit_bytes)):
+        if self.limit_bytes and self.used_bytes + cost_bytes > self.limit_bytes + max(UNPACK_BYTES_MIN, osd_reserve(self.limit_bytes)):
             raise FsError(errno.ENOSPC, "the OSD has given all the space that its owner allows")
 
     def _left(self, shelf: Shelf, *, ahead: bool) -> int:
         """Bytes that a disk still takes. The last are for those that clients had taken from programs before they knew that it is full."""
         left = self._look(shelf)
-        return left - _part_of(self._seen[shelf].total) if ahead else left
+        return left - osd_reserve(self._seen[shelf].total) if ahead else left
 
     def room(self, shelf: Shelf) -> int:
         """Bytes that could be set aside now."""
         if self.locked:
             return 0
-        limit = self.limit_bytes - _part_of(self.limit_bytes) - self.used_bytes if self.limit_bytes else FILE_BYTES_MAX
+        limit = self.limit_bytes - osd_reserve(self.limit_bytes) - self.used_bytes if self.limit_bytes else FILE_BYTES_MAX
         return max(0, min(self._left(shelf, ahead=True), limit, FILE_BYTES_MAX))
 
     def choose(self, shelves: Sequence[Shelf]) -> Shelf:
@@ -196,10 +194,6 @@ class Space:
         """Whether there is hardly room for another file, or no disk can have new columns."""
         total, free = self.totals(shelves)
         return free < min(FULL_BYTES, max(1 << 20, total // 16)) or all(self._room_for_new(shelf) <= 0 for shelf in shelves)
-
-
-def _part_of(total_bytes: int) -> int:
-    return min(RESERVE_BYTES, total_bytes // RESERVE_PART)
 
 
 def cost(column: Column | None, reach: Iterable[tuple[int, int]]) -> int:

@@ -18,7 +18,7 @@ from kits.osdstore import DATA, FREE, KEY, run
 from xtreemos.foundation.files import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE
 from xtreemos.xtreemfs.capability import Fence
 from xtreemos.xtreemfs.errors import FsError
-from xtreemos.xtreemfs.model import OSD_BYTES_MAX, SUM_BYTES, OsdRecord
+from xtreemos.xtreemfs.model import OSD_BYTES_MAX, OSD_RESERVE_BYTES, SUM_BYTES, OsdRecord
 from xtreemos.xtreemfs.osd import inventory, threads
 from xtreemos.xtreemfs.osd.blocks import sums_of
 from xtreemos.xtreemfs.osd.boots import Boot
@@ -26,7 +26,7 @@ from xtreemos.xtreemfs.osd.column import Column
 from xtreemos.xtreemfs.osd.files import RealDisk, is_in_use, lent_for_writing
 from xtreemos.xtreemfs.osd.marks import LmdbTable
 from xtreemos.xtreemfs.osd.model import Key, Room, data_name
-from xtreemos.xtreemfs.osd.space import RESERVE_BYTES, RESERVE_FILES
+from xtreemos.xtreemfs.osd.space import RESERVE_FILES
 from xtreemos.xtreemfs.protocol import ColumnRow
 
 
@@ -142,12 +142,12 @@ def test_a_full_disk_refuses_before_the_reserve_is_touched_and_marks_can_still_b
     async def use(kit):
         await kit.write(0, DATA)
         await kit.clean()
-        kit.disk.room_bytes = RESERVE_BYTES + 5000
+        kit.disk.room_bytes = OSD_RESERVE_BYTES + 5000
         kit.store.space.full()
         with pytest.raises(FsError) as caught:
             await kit.write(len(DATA), DATA)
         assert caught.value.errno == errno.ENOSPC
-        assert kit.disk.room_bytes == RESERVE_BYTES + 5000
+        assert kit.disk.room_bytes == OSD_RESERVE_BYTES + 5000
         await kit.write(0, DATA[::-1])  # in place: no room needed
         await kit.clean()
         assert await kit.read(0, 99999) == DATA[::-1]
@@ -206,7 +206,7 @@ def test_a_disk_that_says_it_has_no_end_is_told_as_one_that_can_be(monkeypatch):
 
 def test_a_new_column_that_its_disk_has_no_room_for_is_not_made():
     async def use(kit):
-        kit.disk.room_bytes = RESERVE_BYTES + 5000
+        kit.disk.room_bytes = OSD_RESERVE_BYTES + 5000
         with pytest.raises(FsError) as caught:
             await kit.write(0, DATA)
         assert (caught.value.errno, kit.disk.names) == (errno.ENOSPC, {})
