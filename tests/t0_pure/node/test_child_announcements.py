@@ -11,7 +11,8 @@ from xtreemos.node.moves.service import MoveService
 
 @pytest.mark.parametrize(("user", "vo", "attempt"), [("bob", "demo", "j.1"), ("alice", "other", "j.1"), ("alice", "demo", "j.2")])
 def test_only_the_agent_of_a_jobs_account_announces_its_children(user, vo, attempt):
-    service = SimpleNamespace(_jobs=SimpleNamespace(live={"j.1": SimpleNamespace(user="alice", vo="demo")}), _has_files=False)
+    job = SimpleNamespace(user="alice", vo="demo", exit=None)
+    service = SimpleNamespace(_jobs=SimpleNamespace(live={"j.1": job}), _has_files=False)
 
     def announce(user, vo, attempt):
         account, call = SimpleNamespace(user=user, vo=vo), SimpleNamespace(params={"attempt": attempt})

@@ -29,9 +29,8 @@ from xtreemos.node.component import Component
 from xtreemos.node.jobs.detached.launcher import FROZEN_S_MAX
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
-from xtreemos.node.jobs.refusals import NoSuchJob
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.jobs.service import after, guarded
+from xtreemos.node.jobs.service import after, guarded, job_of_agent
 from xtreemos.node.jobs.topic_door import folder_of
 
 log = logging.getLogger(__name__)
@@ -85,9 +84,7 @@ class JobClocks(JobHook, Component):
 
     async def agent_waits(self, account: Account, call: ServerCall) -> Any:
         """Take `{attempt, wait}` from the agent of an account's jobs, and answer `{paused_s}`."""
-        running = self._jobs.live.get(str(call.params.get("attempt")))
-        if running is None or running.exit is not None or (running.user, running.vo) != (account.user, account.vo):
-            raise NoSuchJob("the job has ended")
+        running = job_of_agent(self._jobs, account, call)
         self._clock_of(running).commands.note(_wait_in(call), time.monotonic())
         return {"paused_s": running.suspension.here_s(time.time())}
 

@@ -37,7 +37,7 @@ from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.orphans import FENCE_S
 from xtreemos.node.jobs.refusals import NoSuchJob
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.jobs.service import guarded
+from xtreemos.node.jobs.service import guarded, job_of_agent
 from xtreemos.vo.limits import bounds_of
 
 log = logging.getLogger(__name__)
@@ -144,8 +144,8 @@ class ForegroundLeases(JobHook, Component):
 
     async def lease_of(self, account: Account, call: ServerCall) -> float:
         """Tell the agent of an account's jobs when the lease of one of them ends. See `subleases.AskLease`."""
-        running = self._jobs.live.get(str(call.params.get("attempt")))
-        if running is None or running.exit or running.lease.is_revoked or (running.user, running.vo) != (account.user, account.vo):
+        running = job_of_agent(self._jobs, account, call)
+        if running.lease.is_revoked:
             raise NoSuchJob("the job has ended")
         if (key := (running.job, running.attempt)) not in self._leases and _is_concerned(running):
             self._leases[key] = self._first_leases(running)

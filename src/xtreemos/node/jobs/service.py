@@ -18,6 +18,7 @@ from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation.accounts import Account
 from xtreemos.foundation.frames import CHUNK_BYTES, WINDOW_BYTES, Kind
 from xtreemos.node.component import Component
 from xtreemos.node.jobs import history, orphans
@@ -58,6 +59,16 @@ def after(ready: Callable[[], Awaitable[object]], handler: Handler) -> Handler:
         return await handler(call)
 
     return wait_and_handle
+
+
+def job_of_agent(jobs: LocalJobs, account: Account, call: ServerCall, *, may_have_exited: bool = False) -> Running:
+    """Return the job whose `attempt` the agent of an account's jobs names. NoSuchJob: it has ended, or is another account's."""
+    running = jobs.live.get(str(call.params.get("attempt")))
+    if running is None or (running.user, running.vo) != (account.user, account.vo):
+        raise NoSuchJob("the job has ended")
+    if running.exit is not None and not may_have_exited:
+        raise NoSuchJob("the job has ended")
+    return running
 
 
 class Moves(Protocol):

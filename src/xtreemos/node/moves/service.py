@@ -18,9 +18,8 @@ from xtreemos.names import check_checkpoint, check_node, checkpoint_id
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
-from xtreemos.node.jobs.refusals import NoSuchJob
 from xtreemos.node.jobs.running import IMAGE_FILE, Running
-from xtreemos.node.jobs.service import after, guarded
+from xtreemos.node.jobs.service import after, guarded, job_of_agent
 from xtreemos.node.moves import checkpoints, fingerprint, software
 from xtreemos.node.moves.arriving import Arriving
 from xtreemos.node.moves.captures import Tell
@@ -79,9 +78,7 @@ class MoveService(JobHook, Component):
 
     async def agent_starts_child(self, account: Account, call: ServerCall) -> Any:
         """Take `{attempt}` from the agent of an account's jobs: that job is about to start a child."""
-        running = self._jobs.live.get(str(call.params.get("attempt")))
-        if running is None or (running.user, running.vo) != (account.user, account.vo):
-            raise NoSuchJob("the job has ended")
+        running = job_of_agent(self._jobs, account, call, may_have_exited=True)
         if self._has_files:
             await self.saver.moments.note_child(self.saver.whose_job(running), running.container)
         return {}

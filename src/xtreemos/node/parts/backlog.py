@@ -30,8 +30,10 @@ class Backlog:
             key = packet[HEADER_BYTES : HEADER_BYTES + 8], len(packet)
             self._packets.pop(key, None)
             self._packets[key] = now_s, packet
-        while len(self._packets) > PACKETS_MAX or sum(size for _start, size in self._packets) > BYTES_MAX:
-            del self._packets[next(iter(self._packets))]
+        total_bytes = sum(size for _start, size in self._packets)
+        while len(self._packets) > PACKETS_MAX or total_bytes > BYTES_MAX:
+            _added_s, oldest = self._packets.pop(next(iter(self._packets)))
+            total_bytes -= len(oldest)
 
     def at(self, now_s: float) -> list[bytes]:
         """Return the packets that have not expired, the oldest first."""

@@ -20,9 +20,8 @@ from xtreemos.errors import PermissionRefused, RemoteError, TryLater, UsageError
 from xtreemos.fabric.rpc import Handler, NoSuchMethod, ServerCall
 from xtreemos.foundation.accounts import Account
 from xtreemos.node.jobs.local import LocalJobs
-from xtreemos.node.jobs.refusals import NoSuchJob
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.jobs.service import NotForYou
+from xtreemos.node.jobs.service import NotForYou, job_of_agent
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import children
 from xtreemos.vo.audit import AuditRecord
@@ -78,9 +77,7 @@ class Rights:
     async def credentials(self, account: Account, call: ServerCall) -> Any:
         """Get credentials for a job of the account whose agent calls."""
         await self._jobs.wait_life()
-        running = self._jobs.live.get(str(call.params.get("attempt")))
-        if running is None or running.exit is not None or (running.user, running.vo) != (account.user, account.vo):
-            raise NoSuchJob("the job has ended")
+        running = job_of_agent(self._jobs, account, call)
         word = {"submission": submission_of(self._jobs, running)} if running.detached else {"ticket": await self._ticket(running)}
         params = {"job": running.job, "keys": call.params.get("keys"), "proofs": call.params.get("proofs"), **word}
         paused = {"paused_s": running.suspension.here_s(time.time())}

@@ -6,7 +6,6 @@ A job refers to the copy for which it was submitted, to that of an ancestor, or 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -16,6 +15,7 @@ from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder, until_manager_answers
 from xtreemos.aem.agent.runs.moving import Checkpoint, Moving
+from xtreemos.aem.agent.runs.submitting import has_keep
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.jobspec import COPY_NOTE, JobSpec
 from xtreemos.aem.manager.model import JobUnknown
@@ -68,12 +68,6 @@ def queries_of(core: AgentCore, detached: Detached, finder: JobFinder) -> Querie
 
     moving = Moving(core, detached, finder)
     return Queries(of_manager, everywhere, submission, moving.checkpoints, moving.saved_job)
-
-
-def _is_kept(spec: JobSpec) -> bool:
-    """Tell whether a job has `--keep`. The driver of a parallel job has that option only on its command line."""
-    options = itertools.takewhile(lambda word: word != "--", spec.argv if spec.course and spec.course.parts else ())
-    return spec.keep_s is not None or any(word.partition("=")[0] == "--keep" for word in options)
 
 
 class CopyUsers:
@@ -136,7 +130,7 @@ class CopyUsers:
         repeated = [one for one in jobs if one.losses or one.restarts]
         ids = {array_of(one.job): one.job for one in repeated}
         specs = await side_by_side(self._queries.submission, ids.values(), LOOKUPS_AT_ONCE)
-        rolled_back = {array for array, spec in zip(ids, specs, strict=True) if spec and _is_kept(spec)}
+        rolled_back = {array for array, spec in zip(ids, specs, strict=True) if spec and has_keep(spec)}
         return [one for one in repeated if array_of(one.job) not in rolled_back]
 
     async def busy(self) -> set[str]:
