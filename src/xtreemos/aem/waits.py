@@ -20,6 +20,7 @@ VALID_S: Final = 3 * REPEAT_S
 """A report that is not repeated expires, because its sender may have died."""
 SAMPLES_MAX: Final = 60
 CAUSE_CHARS_MAX: Final = 200
+WAIT_S_MAX: Final = 1e12
 LOCK_CAUSE: Final = "a lock whose holder waits or is frozen"
 DEPTH_MAX: Final = 3
 """A wait is passed on through at most so many locks. Otherwise it would circle among deadlocked jobs after its cause has ended."""
@@ -29,7 +30,7 @@ class Wait(msgspec.Struct, frozen=True):
     """A wait that has lasted `for_s`. `cause` completes the sentence "The job waits for ..."."""
 
     cause: Annotated[str, msgspec.Meta(min_length=1, max_length=CAUSE_CHARS_MAX)]
-    for_s: Annotated[float, msgspec.Meta(ge=0, le=1e12)] = 0.0
+    for_s: Annotated[float, msgspec.Meta(ge=0, le=WAIT_S_MAX)] = 0.0
     depth: Annotated[int, msgspec.Meta(ge=0)] = 0
     """Through how many locks the wait was passed on."""
 
@@ -66,7 +67,9 @@ class ReportedWait:
     def at(self, now_s: float) -> Wait | None:
         """Return the wait with its present length, unless it has ended or its report has expired."""
         age_s = max(0.0, now_s - self._received_s)
-        return Wait(self._wait.cause, self._wait.for_s + age_s, self._wait.depth) if self._wait and age_s <= self._valid_s else None
+        if self._wait is None or age_s > self._valid_s:
+            return None
+        return Wait(self._wait.cause, min(self._wait.for_s + age_s, WAIT_S_MAX), self._wait.depth)
 
 
 class RemoteClock:

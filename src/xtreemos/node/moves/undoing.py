@@ -378,7 +378,7 @@ class Undoing:
             raise FilesCannotGoBack(
                 f"both the job and another program have changed {self._first_of(conflicts)} since the checkpoint",
                 "run the job anew, or undo the changes of both with `xos restart --force`, "
-                "which is safe after a mere `git status` or SQLite query",
+                "which is safe only if the other programs merely ran `git status` or SQLite queries",
             )
 
     def _classify_new_folders(self, entries: list[_Entry]) -> dict[bytes, int]:

@@ -8,12 +8,12 @@ import logging
 from collections.abc import Mapping
 from typing import Any, Final
 
+from xtreemos.errors import XosError
 from xtreemos.foundation.tasknames import task_of
 from xtreemos.xtreemfs.client.ledger import job_key
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.fuse.constants import Op
-from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.protocol import LockPause, PausedLocks
 
 log = logging.getLogger(__name__)
@@ -34,10 +34,12 @@ async def lock_waits(client: Client, paused: Mapping[str, tuple[float, int]]) ->
         if not (held or any(job for job, _ino in ages_s)) or not session.valid_ns() or METHOD in session.link.unknown:
             return ()
         try:
-            return await session.link.call(METHOD, PausedLocks(held), tuple[LockPause, ...], deadline_s=CALL_S)
-        except FuseError as error:
+            answer = await session.link.call(METHOD, PausedLocks(held), tuple[LockPause, ...], deadline_s=CALL_S)
+        except XosError as error:
             log.debug("%s does not report the paused holders of locks: %r", session.link.label, error)
             return ()
+        by_request = {(pause.row.pid, pause.row.ino): pause for pause in answer}
+        return tuple(by_request.values())[: len(requests)]  # each row costs a read of /proc, and a site's head may lie
 
     found = {}
     for pause in itertools.chain(*await asyncio.gather(*map(ask, client.sessions.values()))):
