@@ -156,3 +156,10 @@ def test_a_job_is_not_saved_in_the_middle_of_listing_a_directory_in_memory():
             assert obstacles.obstacle([job.pid]) is None
             next(entries)
             assert f"listing {folder}" in obstacles.obstacle([job.pid]).text
+
+
+def test_a_process_that_has_just_exited_is_no_obstacle():
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen(["cat"], cwd="/dev/shm", **pipes) as live, subprocess.Popen(["true"]) as exited:
+        os.waitid(os.P_PID, exited.pid, os.WEXITED | os.WNOWAIT)
+        assert obstacles.obstacle([live.pid, exited.pid]) is None

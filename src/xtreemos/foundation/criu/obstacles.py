@@ -6,6 +6,7 @@ No file system but tmpfs is asked, so a server that is away holds nothing up. Pr
 from __future__ import annotations
 
 import contextlib
+import errno
 import ipaddress
 import os
 import re
@@ -123,5 +124,7 @@ def _entries(folder: str) -> list[str]:
 def _text(path: str) -> str:
     try:
         return Path(path).read_text(errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ESRCH, errno.EINVAL):  # EINVAL: the mounts of a process that has exited
+            raise
         return ""
