@@ -11,6 +11,9 @@ from pathlib import Path
 import pytest
 
 from instruments.fsgrid import FsGrid, wait_for
+from xtreemos.node.moves.shelf import Shelf
+from xtreemos.node.moves.space import NoSpaceForJob
+from xtreemos.node.moves.volume import Whose
 
 pytestmark = [
     pytest.mark.root,
@@ -92,12 +95,12 @@ def test_a_file_has_no_hole_and_keeps_its_beginning_when_another_program_fills_t
     (here / "log").write_bytes(begin)
     disk = Path(grid.osds[0].words[grid.osds[0].words.index("--disk") + 1]).parent
     pieces = [b"<%06d>" % number * 8192 for number in range(2000)]
-    descriptor, taken = os.open(here / "log", os.O_WRONLY | os.O_APPEND), 0
+    descriptor, taken = os.open(here / "log", os.O_WRONLY | os.O_APPEND), bytearray(begin)
     with pytest.raises(OSError) as full:  # noqa: PT012  # how often it is written is not known
         for number, piece in enumerate(pieces):
             if number == 160:
                 subprocess.run(["dd", "if=/dev/zero", f"of={disk}/other", "bs=1M"], capture_output=True, check=False)  # till it is full
-            taken += os.write(descriptor, piece)
+            taken += piece[: os.write(descriptor, piece)]  # a write to a nearly full disk may be short
     assert full.value.errno == errno.ENOSPC
     lost = False
     try:
@@ -105,6 +108,19 @@ def test_a_file_has_no_hole_and_keeps_its_beginning_when_another_program_fills_t
     except OSError:
         lost = True
     found = (there / "log").read_bytes()
-    assert (begin + b"".join(pieces)).startswith(found)
-    assert len(begin) < len(found) <= len(begin) + taken
-    assert lost == (len(found) < len(begin) + taken)
+    assert taken.startswith(found)
+    assert len(begin) < len(found)
+    assert lost == (len(found) < len(taken))
+
+
+def test_a_checkpoint_that_fits_only_the_sum_of_the_disks_is_refused_before_it_fills_one():
+    made = FsGrid(osds=2)
+    for osd in made.osds:
+        osd.words += ["--limit-bytes", str(160 << 20)]
+    with made, (made.paths[0] / "image").open("wb") as file:
+        shelf = Shelf(made.paths[0], Whose("root", "vo", 0, ()))
+        file.write(b"head")
+        with pytest.raises(NoSpaceForJob, match="chosen for its checkpoint"):
+            shelf.reserve(file, 150 << 20)
+        assert shelf.reserve(file, 100 << 20)
+        assert (file.tell(), os.fstat(file.fileno()).st_size) == (4, 4 + (100 << 20))

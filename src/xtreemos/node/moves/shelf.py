@@ -27,6 +27,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from xtreemos.errors import NotFound
 from xtreemos.foundation.criu.wire import BadImage
+from xtreemos.foundation.files import allocate
 from xtreemos.images import pins
 from xtreemos.node.moves import expiry, members, space
 from xtreemos.node.moves.model import Image, Software, read_image
@@ -38,6 +39,7 @@ SUFFIX = ".image"
 KEY, LABEL = "user.xos.key", "user.xos.label"
 KEY_BYTES = 32
 PIECES_A_CHECK = 16
+RESERVED_BYTES_MIN = 64 << 20
 LABEL_BYTES_MAX = 64 * 1024
 HEAD_BYTES_MAX = 16 << 20
 
@@ -110,7 +112,7 @@ class Shelf:
             fresh.unlink(missing_ok=True)
             file = open(fresh, "xb", opener=lambda path, flags: os.open(path, flags, 0o600))  # noqa: SIM115  # closed below
         try:
-            for piece in itertools.chain([len(head).to_bytes(4, "big") + head], self._while_space_lasts(files, image)):
+            for piece in itertools.chain([len(head).to_bytes(4, "big") + head], self._while_space_lasts(files, image, file)):
                 digest.update(piece)
                 with acting_as(self._whose):
                     file.write(cipher.update(piece))
@@ -138,11 +140,34 @@ class Shelf:
             hint = "remove old checkpoints, or see `xos fs quota` and `xos fs osds`"
             space.check(size_bytes, found.f_bavail * found.f_frsize, f"volume {self.folder.name}", hint)
 
-    def _while_space_lasts(self, files: Path, image: Image) -> Iterator[bytes]:
+    def reserve(self, file: BinaryIO, size_bytes: int) -> bool:
+        """Extend a file by space for its next bytes. Return False if its disks cannot reserve space.
+
+        The volume's free space is a sum, and the disks of one file may have much less. Raises NoSpaceForJob before they fill up.
+        """
+        self.check_space(size_bytes)
+        with acting_as(self._whose):
+            file.flush()
+            os.fsync(file.fileno())  # the first bytes move the file away from a failed disk
+            try:
+                allocate(file.fileno(), 0, file.tell(), size_bytes + size_bytes // space.MARGIN_PART)
+            except OSError as error:
+                if error.errno == errno.EOPNOTSUPP:
+                    return False
+                if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                    text = f"it needs {size_bytes >> 20} MiB, and the disks that were chosen for its checkpoint cannot spare that"
+                    raise space.NoSpaceForJob(text, "see `xos fs osds`") from error
+                raise
+            file.truncate(file.tell() + size_bytes)
+        return True
+
+    def _while_space_lasts(self, files: Path, image: Image, file: BinaryIO) -> Iterator[bytes]:
         """Yield the pieces of an image. Other checkpoints may be written meanwhile, and a replica may share the disk with `files`."""
         left, margin_bytes = image.size_bytes, space.free_on(files.parent.parent) // space.MARGIN_PART
+        fits_here = left + left // space.MARGIN_PART <= space.free_on(files) - margin_bytes
+        is_reserved = left >= RESERVED_BYTES_MIN and fits_here and self.reserve(file, left)
         for number, piece in enumerate(members.pieces(files, image)):
-            if not number % PIECES_A_CHECK:
+            if not is_reserved and not number % PIECES_A_CHECK:
                 self.check_space(left)
             if space.free_on(files) < margin_bytes:
                 raise space.NoSpaceForJob(f"the node's disk cannot hold both its image of {image.size_bytes >> 20} MiB and a replica")
