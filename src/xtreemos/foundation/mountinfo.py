@@ -7,6 +7,7 @@ A row ends with a line feed and with nothing else. Any user may mount something 
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import re
 import select
@@ -38,8 +39,13 @@ class MountRow(NamedTuple):
 
 
 def mount_list(process: Path = HERE) -> str:
-    """Return the list that a process sees, by its folder in /proc. OSError: it has ended."""
-    return (process / "mountinfo").read_bytes().decode("utf-8", "surrogateescape")
+    """Return the list that a process sees, by its folder in /proc. FileNotFoundError, ProcessLookupError: it has ended."""
+    try:
+        return (process / "mountinfo").read_bytes().decode("utf-8", "surrogateescape")
+    except OSError as error:
+        if error.errno == errno.EINVAL:  # it has exited, and is not reaped yet
+            raise ProcessLookupError(errno.ESRCH, "The process has exited", str(process)) from error
+        raise
 
 
 def mount_rows(text: str) -> list[MountRow]:
