@@ -15,6 +15,7 @@ from xtreemos.transfer import guard
 OWN: Final = ".xos"
 OLD: Final = f"{OWN}/old"
 KEPT_DAYS: Final = 30
+_CLOCK_SKEW_NS: Final = 86400 * 10**9
 
 
 def new_name() -> str:
@@ -52,9 +53,10 @@ def _must_stay(top: Path, is_protected: Callable[[str], object]) -> bool:
 
 def _is_newer(path: str, than_ns: int) -> bool:
     try:
-        return os.lstat(path).st_mtime_ns > than_ns
+        status = os.lstat(path)
     except PermissionError:  # its folder cannot be entered, so the file may be newer
         return True
+    return than_ns < status.st_mtime_ns <= status.st_ctime_ns + _CLOCK_SKEW_NS  # a write sets both; a later mtime was set by hand
 
 
 def remove_tree(top: Path) -> None:
