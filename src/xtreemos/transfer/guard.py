@@ -1,6 +1,6 @@
 """Reads and writes below one folder, by paths that an untrusted far end may have chosen. Standard library and POSIX only.
 
-Each step of a path is opened with O_NOFOLLOW from the step before. A file is replaced by a rename and never written in place, so
+No link in a path is followed; see `foundation.beneath`. A file is replaced by a rename and never written in place, so
 a hard link carries no change out of the folder, and a kill leaves the old version or the new one.
 """
 
@@ -15,6 +15,7 @@ import unicodedata
 from collections.abc import Collection, Iterator
 from typing import Final
 
+from xtreemos.foundation.beneath import FOLDER, open_below
 from xtreemos.transfer.errors import PathRefused
 from xtreemos.transfer.wire import shown
 
@@ -23,7 +24,6 @@ REFUSED: Final = frozenset({".git", "git~1", ".hg", ".svn", ".jj", ".envrc", ".d
 PART_PREFIX: Final = ".xos-part-"
 DEPTH_MAX: Final = 128
 PATH_BYTES_MAX: Final = 4096
-_FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY
 
 
 def folded(name: str) -> str:
@@ -63,7 +63,7 @@ class Folder:
     def __init__(self, root: str, refused: Collection[str] = REFUSED) -> None:
         self.root = os.path.realpath(root)
         self._refused = refused
-        self._fd = os.open(self.root, _FOLDER)
+        self._fd = os.open(self.root, FOLDER)
 
     def close(self) -> None:
         os.close(self._fd)
@@ -72,11 +72,8 @@ class Folder:
     def parent(self, path: str, *, create: bool = False) -> Iterator[tuple[int, str]]:
         """Yield a descriptor of the folder that holds a path, and the last name. With `create`, missing folders are made."""
         *above, last = steps(path, self._refused)
-        fd = os.dup(self._fd)
+        fd = _enter(self._fd, above, path, create=create)
         try:
-            for name in above:
-                outer, fd = fd, _enter(fd, name, path, create=create)
-                os.close(outer)
             yield fd, last
         finally:
             os.close(fd)
@@ -110,8 +107,7 @@ class Folder:
 
     def mkdir(self, path: str) -> None:
         """Make a folder and those above it, unless they exist."""
-        with self.parent(path, create=True) as (fd, name):
-            os.close(_enter(fd, name, path, create=True))
+        os.close(_enter(self._fd, steps(path, self._refused), path, create=True))
 
     def rename(self, old: str, new: str, source: Folder | None = None) -> None:
         """Move an entry of this folder, or of `source`, replacing a file. A link that moves to another depth needs `check_link`."""
@@ -167,14 +163,10 @@ class Folder:
                 raise
 
 
-def _enter(fd: int, name: str, path: str, *, create: bool) -> int:
+def _enter(fd: int, names: list[str], path: str, *, create: bool) -> int:
     try:
-        return os.open(name, _FOLDER | os.O_NOFOLLOW, dir_fd=fd)
+        return open_below(fd, names, FOLDER, create_mode=0o777 if create else None)
     except OSError as error:
-        if error.errno in (errno.ELOOP, errno.ENOTDIR, errno.EMLINK):
+        if error.errno in (errno.ELOOP, errno.ENOTDIR):
             raise PathRefused(f"{shown(path)} leads through a link or a file") from error
-        if error.errno != errno.ENOENT or not create:
-            raise
-    with contextlib.suppress(FileExistsError):
-        os.mkdir(name, dir_fd=fd)
-    return _enter(fd, name, path, create=False)
+        raise

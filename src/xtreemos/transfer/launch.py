@@ -37,7 +37,9 @@ LIMITS: Final = (
     ("--time", "1m", "--memory", "128M", "--cpus", "0.25"),
 )
 """Tried in turn while rules refuse the job. The first ones book nothing, so they fit on busy nodes and keep no job waiting."""
-_ALWAYS: Final = ("xtreemos.errors", "xtreemos.transfer.errors", "xtreemos.transfer.wire", "xtreemos.transfer.serving")
+_ALWAYS: Final = tuple(
+    f"xtreemos.{name}" for name in ("errors", "foundation.beneath", "transfer.errors", "transfer.wire", "transfer.serving")
+)
 _VARIABLES: Final = ("HOME", "TMPDIR", "PREFIX", "LD_LIBRARY_PATH")
 """The ghost needs these to find its agent. No other variable is passed on, so no secret reaches the job."""
 

@@ -10,6 +10,7 @@ import shutil
 import stat
 from collections.abc import Iterator
 
+from xtreemos.foundation.beneath import open_below
 from xtreemos.foundation.words import bytes_of, text_of
 
 LINKS_MAX = 40
@@ -52,11 +53,8 @@ class SandboxFiles(Files):
     @contextlib.contextmanager
     def _opened(self, plain: str) -> Iterator[int]:
         """Yield a descriptor of a normalised path, whose last name alone may be a link."""
-        at = os.dup(self._root)
+        at = open_below(self._root, bytes_of(plain).split(b"/"), os.O_PATH)
         try:
-            for name in filter(None, plain.split("/")):
-                at, above = os.open(bytes_of(name), os.O_PATH | os.O_NOFOLLOW, dir_fd=at), at
-                os.close(above)
             yield at
         finally:
             os.close(at)

@@ -15,6 +15,7 @@ import stat
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from xtreemos.foundation.beneath import open_below
 from xtreemos.node.programs import elf
 
 LINKS_MAX = 40
@@ -85,7 +86,7 @@ class View:
                     handle = os.open(self._shown[at], os.O_PATH)
                     handles.callback(os.close, handle)
                 elif handle is not None:
-                    handle = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=handle)
+                    handle = open_below(handle, [name], os.O_PATH)
                     handles.callback(os.close, handle)
                     target = os.readlink("", dir_fd=handle) if stat.S_ISLNK(os.fstat(handle).st_mode) else None
                 elif target is None and not any(

@@ -7,11 +7,9 @@ moment. What is open cannot be exchanged any more: all about a file is read and 
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
 import stat
-import struct
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,17 +18,10 @@ from functools import lru_cache
 from typing import Final
 
 from xtreemos.foundation import platform, portable
+from xtreemos.foundation.beneath import open_below
 
 FOLDERS_OPEN = 64
-_SYS_OPENAT2: Final = 437
-_AT_FDCWD: Final = -100
-_RESOLVE_NO_SYMLINKS: Final = 4
 _RENAME_NOREPLACE: Final = 1
-_O_PATH: Final[int] = getattr(os, "O_PATH", 0)  # a client's console imports this module
-_HOW: Final = struct.pack("=QQQ", _O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, 0, _RESOLVE_NO_SYMLINKS)  # struct open_how
-_syscall = ctypes.CDLL(None, use_errno=True).syscall
-_syscall.argtypes = [ctypes.c_long, ctypes.c_int, ctypes.c_char_p, ctypes.c_char_p, ctypes.c_size_t]
-_syscall.restype = ctypes.c_long
 
 
 class Folder:
@@ -40,10 +31,14 @@ class Folder:
         self.fd = -1
         if not platform.HAS_LINUX_CALLS:
             raise OSError(errno.ENOSYS, "this machine has only the client; use `xos fs cp`", path)
-        self.fd = int(_syscall(_SYS_OPENAT2, _AT_FDCWD, path or b".", _HOW, len(_HOW)))
-        if self.fd < 0:
-            number = ctypes.get_errno()
-            raise OSError(number, os.strerror(number), path)
+        names, flags = os.path.normpath(path).split(b"/"), os.O_PATH | os.O_DIRECTORY
+        ascent = names.count(b"..")
+        try:
+            with closing(os.open(b"/" if os.path.isabs(path) else b"../" * ascent + b".", flags)) as top:
+                self.fd = open_below(top, names[ascent:], flags)
+        except OSError as error:
+            error.filename = path
+            raise
         self.handle = b"/proc/self/fd/%d" % self.fd
 
     def __del__(self) -> None:
