@@ -13,7 +13,7 @@ from typing import Final
 
 from xtreemos.errors import UsageError
 
-_PLACEHOLDERS: Final = {"%j": '"$XOS_JOB"', "%A": '"${XOS_JOB%???}"', "%a": '"${XOS_INDEX:-0}"', "%N": '"$XOS_NODE"', "%%": "%"}
+PLACEHOLDERS: Final = {"%j": '"$XOS_JOB"', "%A": '"${XOS_JOB%???}"', "%a": '"${XOS_INDEX:-0}"', "%N": '"$XOS_NODE"', "%%": "%"}
 _PIECE: Final = re.compile(r"%.?|[^%]+", re.DOTALL)
 _SHELL: Final = ("bash", "-p", "-c")
 """Unlike dash, bash passes exported functions on. With -p it runs neither them nor BASH_ENV."""
@@ -29,8 +29,8 @@ def check(pattern: str, *, is_array: bool) -> str:
     pieces = _PIECE.findall(pattern)
     if not pattern or pattern.endswith("/"):
         raise UsageError("-o needs the name of a file", "write for example -o logs/%j.out")
-    if unknown := [piece for piece in pieces if piece.startswith("%") and piece not in _PLACEHOLDERS]:
-        raise UsageError(f"-o: {unknown[0]!r} is no placeholder", f"there are {', '.join(_PLACEHOLDERS)}")
+    if unknown := [piece for piece in pieces if piece.startswith("%") and piece not in PLACEHOLDERS]:
+        raise UsageError(f"-o: {unknown[0]!r} is no placeholder", f"there are {', '.join(PLACEHOLDERS)}")
     if is_array and pattern != "/dev/null" and not {"%a", "%j"} & set(pieces):
         raise UsageError("-o: all tasks would overwrite the same file", "put %a, the task's index, into its name")
     return pattern
@@ -41,7 +41,7 @@ def wrapped(argv: Sequence[str], pattern: str, *, append: bool, is_driver: bool 
 
     It uses bash, which passes exported functions on; `in_image` it uses sh, since many images have no bash.
     """
-    word = "".join(_PLACEHOLDERS.get(piece) or shlex.quote(piece) for piece in _PIECE.findall(pattern))
+    word = "".join(PLACEHOLDERS.get(piece) or shlex.quote(piece) for piece in _PIECE.findall(pattern))
     script = _DRIVER * is_driver + (
         f'_f={word}; case $_f in /*) ;; *) _f=$PWD/$_f;; esac; [ -d "${{_f%/*}}/" ] || command -p mkdir -p "${{_f%/*}}" || exit; '
         f'exec {">>" if append else ">"}"$_f" || exit; echo "xos: the output is in $_f" >&2; exec {"" if in_image else "-- "}"$@" 2>&1'

@@ -15,22 +15,12 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from xtreemos.aem.definition.wrappers import NUMBER, TASK
 from xtreemos.errors import JSON_ERRORS, UsageError
 from xtreemos.foundation.demands import BadArgument, Demands, checked
 from xtreemos.jobs.model import SCRIPT_VARIABLE, Label, ranges
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-
-_NUMBER = """\
-_a=abcdefghijklmnopqrstuvwxyz234567 _s=${_s#j} _raw=0 _index=${XOS_INDEX:-0}
-while [ -n "$_s" ]; do
-  _c=${_s%"${_s#?}"}; _c=${_a%%"$_c"*}; _raw=$((_raw * 32 + ${#_c})); _s=${_s#?}
-done
-_job=$((_raw >> 15))
-[ -z "$_driven" ] || _raw=$((_raw | _index))
-if [ $((_raw & 32767)) = 0 ]; then _raw=$_job; else _raw=$((1 << 60 | _raw)); fi
-"""
-"""As `names.job_number` does it, for the id in `$_s`. With `$_driven` that is the id of the array's first task."""
 
 _FOLDER = """\
 for _f in /dev/shm/xos-job.*; do
@@ -40,11 +30,6 @@ _dir=/dev/shm/xos-job.$$
 mkdir -m 700 "$_dir" || exit
 """
 """The job's /dev/shm goes with the job, also when it migrates. Tasks of an array may share one, so each removes what ended tasks have left."""
-
-_TASK = """\
-while [ "$_i" -ge "$3" ]; do _i=$((_i - $3)); shift 3; done
-_task=$(($1 + _i * $2))
-"""
 
 
 class Word(str):
@@ -169,10 +154,10 @@ def script(wanted: Wanted, *, foreground: bool = False) -> str:
     """
     lines = [f"unset {JSON_ERRORS} {SCRIPT_VARIABLE}\n"]  # an agent of an earlier release passes the first on to the job
     is_driven = wanted.nodes > 1 and not foreground
-    lines += ["_driven=$XOS_DRIVER _s=${XOS_DRIVER:-$XOS_JOB}\n" if is_driven else "_driven= _s=$XOS_JOB\n", _NUMBER]
+    lines += ["_driven=$XOS_DRIVER _s=${XOS_DRIVER:-$XOS_JOB}\n" if is_driven else "_driven= _s=$XOS_JOB\n", NUMBER]
     if wanted.tasks:
         parts = ranges(wanted.tasks)
-        lines.append(f"set -- {' '.join(f'{one.start} {one.step} {len(one)}' for one in parts)}\n_i=$_index _count={sum(map(len, parts))}\n{_TASK}")
+        lines.append(f"set -- {' '.join(f'{one.start} {one.step} {len(one)}' for one in parts)}\n_i=$_index _count={sum(map(len, parts))}\n{TASK}")
     for name, value in wanted.env.items():
         if not _NAME.fullmatch(name):
             raise UsageError(f"{name!r} cannot be the name of a variable")

@@ -1,0 +1,141 @@
+"""Reads the user's request back from a `JobSpec` of any release. No other module takes `argv` or `where` apart.
+
+Jobs sign submissions and nodes write checkpoints, so a field that merely claimed a program could lie. This module therefore reads
+only the text that really runs. A wrapper is removed only if it is exactly one of ours; any other shell is the user's program.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import re
+import shlex
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from xtreemos.aem import redirect
+from xtreemos.aem.definition import wrappers
+from xtreemos.aem.flow.wrapper import Output, wrapped
+from xtreemos.aem.jobspec import ARGV_BYTES_MAX, JobSpec
+from xtreemos.foundation.words import text_of
+from xtreemos.transfer.launch import ARGV as COPY_ARGV
+
+_LITERAL: Final = r"""[A-Za-z0-9_@%+=:,./-]|'[^']*+'|"'\""""
+_WORD: Final = f"(?:{_LITERAL})+"
+"""A result of `shlex.quote`, in which a shell expands nothing."""
+_WORDS: Final = f"{_WORD}(?: {_WORD})*"
+_FILE: Final = rf'(?:{_LITERAL}|"\$[A-Za-z_]+"|\$[A-Za-z_]++|[*?])+'
+"""A word that may also have variables and wildcards, but runs no command."""
+_DRIVER_OPTION: Final = re.compile(r"--(?:each|lose-part|keep|drop-connections|[a-z-]+=.*)", re.DOTALL)
+
+
+class Role(enum.StrEnum):
+    """The purpose of a job. Any member can submit a job of any role, so a role may earn only small, fixed bounds."""
+
+    USER = "user"
+    DRIVER = "driver"
+    """Holds a detached parallel job. Each part is admitted as a job of its own."""
+    NOTIFICATION = "notification"
+    COPY = "copy"
+    """Copies files. It runs the Python code that its client sends."""
+
+
+class Command(NamedTuple):
+    """The user's program with its arguments, and the role of the job. For a driver, this is the program of the parts."""
+
+    argv: Sequence[str]
+    role: Role = Role.USER
+
+
+class _Layers(NamedTuple):
+    """An `argv` without the wrappers that the compiler adds: the file of `-o`, a driver's options, and the link to a copy."""
+
+    argv: list[str]
+    output: str | None
+    driver: list[str]
+    link: tuple[str, str] | None
+
+
+def command_of(spec: JobSpec) -> Command:
+    """Return the program that the user asked for, and the job's role."""
+    layers = _layers(spec.argv)
+    argv = _in_script(layers.argv, spec) or layers.argv
+    if spec.image is not None and not layers.driver:
+        return Command(argv)  # the image supplies `python3`
+    if spec.resume or spec.part or spec.spreads or spec.service or (spec.course and spec.course.check):
+        return Command(argv)  # more than `argv` runs in its sandbox
+    if layers.driver and spec.detached:
+        return Command(argv, Role.DRIVER)
+    return Command(argv, {wrappers.NOTIFICATION: Role.NOTIFICATION, COPY_ARGV: Role.COPY}.get(tuple(spec.argv), Role.USER))
+
+
+def _layers(argv: list[str]) -> _Layers:
+    output, argv = _without_output(argv)
+    driver: list[str] = []
+    if argv[:2] == [wrappers.DRIVER, "run"] and "--" in argv[3:-1] and argv[2].startswith("--nodes="):
+        end = argv.index("--")
+        if all(map(_DRIVER_OPTION.fullmatch, argv[2:end])):
+            driver, argv = argv[2:end], argv[end + 1 :]
+    at = len(wrappers.LINK)
+    if tuple(argv[:at]) == wrappers.LINK and argv[at + 2 :]:
+        return _Layers(argv[at + 2 :], output, driver, (argv[at], argv[at + 1]))
+    return _Layers(argv, output, driver, None)
+
+
+def _without_output(argv: list[str]) -> tuple[str | None, list[str]]:
+    """Undo `redirect.wrapped`: guess its arguments, and believe them only if they give the same command line."""
+    in_image = argv[0] == "sh"
+    at = 2 if in_image else 3
+    if len(argv) < at + 3 or argv[at + 1] != "xos":
+        return None, argv
+    names = {text: name for name, text in redirect.PLACEHOLDERS.items()}
+    piece = "|".join((*map(re.escape, names), _LITERAL))
+    if found := re.match(f"(: driver; )?_f=((?:{piece})+)", argv[at]):
+        pattern = "".join(names.get(one) or (one[1:-1] if len(one) > 1 else one) for one in re.findall(piece, found[2]))
+        for append in (False, True):
+            if argv == redirect.wrapped(argv[at + 2 :], pattern, append=append, is_driver=bool(found[1]), in_image=in_image):
+                return pattern, argv[at + 2 :]
+    return None, argv
+
+
+def _in_script(argv: list[str], spec: JobSpec) -> list[str]:
+    """Return the program inside the script of a flow's step, of `xtreemos.jobs` or of a JSDL document; [] for any other command."""
+    at = 3 if argv[:3] == ["bash", "--norc", "-c"] else 2 if argv[:2] == ["sh", "-c"] else 0
+    if at and argv[at + 2 :] and argv[at].startswith("_m="):
+        return argv[at + 2 :] if _step_script().fullmatch(argv[at]) else []
+    if argv[:3] == ["sh", "-c", 'eval "$XOS_SCRIPT"']:
+        text = spec.env.get("XOS_SCRIPT", "")
+    elif argv[:2] == ["sh", "-s"] and argv[2:] and argv[2].isalnum() and spec.detached and spec.input and not spec.input.path:
+        text = text_of(spec.input.data)
+    else:
+        return []
+    found = _job_script().fullmatch(text) if len(text) <= ARGV_BYTES_MAX else None
+    return shlex.split(found[1] or found[2]) if found else []
+
+
+@functools.cache
+def _step_script() -> re.Pattern[str]:
+    """Match the scripts of `flow.wrapper`, whose own examples are the templates."""
+    outputs: tuple[list[Output], ...] = [], [Output("FILE")], [Output("FILE", is_own=True)]
+    examples = {wrapped(["x"], makes, "MARK", is_kept=is_kept)[2] for makes in outputs for is_kept in (False, True)}
+    pattern = "|".join(re.escape(re.sub("[0-9a-f]{12}", "HASH", one)) for one in sorted(examples))
+    for example, general in {
+        "_set_aside ./FILE HASH\n": f"(?:_set_aside {_FILE} [0-9a-f]+\n)+",
+        " ./FILE": f"(?: {_FILE})+",
+        ' "$_m.HASH"': r'(?: "\$_m\.[0-9a-f]+")+',
+        "MARK": _WORD,
+    }.items():
+        pattern = pattern.replace(re.escape(example), general)
+    return re.compile(pattern)
+
+
+@functools.cache
+def _job_script() -> re.Pattern[str]:
+    """Match those scripts of `jobs.script` and `jsdl.script` that only set variables, open files and become one program."""
+    return re.compile(
+        r"\{\nunset [A-Z_ ]+\n(?:_driven= _s=\$XOS_JOB|_driven=\$XOS_DRIVER _s=\$\{XOS_DRIVER:-\$XOS_JOB\})\n"
+        + re.escape(wrappers.NUMBER)
+        + rf"(?:set -- [0-9 ]+\n_i=\$_index _count=[0-9]+\n{re.escape(wrappers.TASK)})?"
+        + rf"(?:export {_FILE}\n|exec (?:<|2?>>?){_FILE} \|\| exit\n|exec 2>&1\n)*\nexec ({_WORDS})\n\}}\n"
+        + rf"|\{{\nexec ({_WORDS}) <{_WORD}(?: 2?>{_WORD}| 2>&1)*\n\}}\n"
+    )

@@ -1,0 +1,28 @@
+"""The fixed command lines of the grid's own jobs and wrappers. Nodes of every release run them, and `legacy` recognises them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+DRIVER: Final = "/run/xos/app/bin/xos"
+"""The driver of a detached parallel job runs `xos run --nodes`, so the parts are its children."""
+NOTIFICATION: Final = ("python3", "-I", "/run/xos/app/xtreemos/aem/flow/notice.py")
+LINK: Final = ("/bin/sh", "-c", '/bin/mkdir -p "${1%/*}" && /bin/ln -sfT "$2" "$1" && shift 2 && exec "$@"', "xos")
+"""Takes the path of a symbolic link, its target, and the command."""
+
+# Pieces of the script of `xtreemos.jobs`.
+NUMBER = """\
+_a=abcdefghijklmnopqrstuvwxyz234567 _s=${_s#j} _raw=0 _index=${XOS_INDEX:-0}
+while [ -n "$_s" ]; do
+  _c=${_s%"${_s#?}"}; _c=${_a%%"$_c"*}; _raw=$((_raw * 32 + ${#_c})); _s=${_s#?}
+done
+_job=$((_raw >> 15))
+[ -z "$_driven" ] || _raw=$((_raw | _index))
+if [ $((_raw & 32767)) = 0 ]; then _raw=$_job; else _raw=$((1 << 60 | _raw)); fi
+"""
+"""As `names.job_number` does it, for the id in `$_s`. With `$_driven` that is the id of the array's first task."""
+
+TASK = """\
+while [ "$_i" -ge "$3" ]; do _i=$((_i - $3)); shift 3; done
+_task=$(($1 + _i * $2))
+"""

@@ -1,0 +1,56 @@
+"""The user's program is found inside each of our wrappers, and inside no other shell."""
+
+import pytest
+
+from xtreemos.aem import jsdl, redirect
+from xtreemos.aem.course import Course
+from xtreemos.aem.definition import wrappers
+from xtreemos.aem.definition.legacy import Role, command_of
+from xtreemos.aem.flow import wrapper
+from xtreemos.aem.jobspec import Input, JobSpec
+from xtreemos.jobs.model import EVALUATE, SCRIPT_VARIABLE
+from xtreemos.jobs.script import Wanted, Word, script
+from xtreemos.transfer import launch
+
+PROGRAM = ["python3", "it's", "--", "", "$(a)\n"]
+DRIVEN = [wrappers.DRIVER, "run", "--nodes=2", "--each", "--", *PROGRAM]
+OUTPUTS = [wrapper.Output("a b/$XOS_INDEX", is_own=True), wrapper.Output("it's", is_own=True), wrapper.Output("*.csv")]
+WRAPPED = [
+    redirect.wrapped(PROGRAM, "it's %j/%%%A-%a", append=False),
+    redirect.wrapped(PROGRAM, "out", append=True, in_image=True),
+    [*wrappers.LINK, "/a", "/b", *PROGRAM],
+    *(wrapper.wrapped(PROGRAM, OUTPUTS[at:], "/m n", is_kept=is_kept) for at in (0, 2, 3) for is_kept in (False, True)),
+]
+
+
+def job(argv, **fields):
+    return JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=list(argv), detached=True, **fields)
+
+
+@pytest.mark.parametrize("argv", WRAPPED)
+def test_a_wrapper_is_removed_unless_it_was_changed(argv):
+    assert command_of(job(argv)) == (PROGRAM, Role.USER)
+    at = argv.index("-c") + 1
+    for text in (f"other; {argv[at]}", f"{argv[at]}\nother", argv[at].replace("=", "=$(other)", 1).replace("-sfT", "`other`")):
+        changed = [*argv[:at], text, *argv[at + 1 :]]
+        assert command_of(job(changed, command="python3")).argv == changed
+
+
+def test_a_script_stands_for_its_program_only_if_it_runs_nothing_else():
+    def program(text, argv=("sh", "-s", "python")):
+        return command_of(job(argv, input=Input(data=text.encode()))).argv
+
+    plain = Wanted(PROGRAM, tasks="1-3", env={"A": "b c", "E": ""}, stdout="out", stderr="err")
+    assert program(script(plain)) == program(jsdl.script(jsdl.Described(argv=PROGRAM, stdout="out"))) == PROGRAM
+    assert command_of(job(["sh", "-c", EVALUATE], env={SCRIPT_VARIABLE: script(plain, foreground=True)})).argv == PROGRAM
+    assert program(script(plain), ["sh", "-s", "-c", "other"])[0] == "sh"
+    for more in ({"setup": "other"}, {"text": "other"}, {"env": {"A": Word("$(other)")}}):
+        assert program(script(Wanted(PROGRAM, **more)))[0] == "sh"
+
+
+def test_a_role_needs_the_exact_command():
+    assert command_of(job(redirect.wrapped(DRIVEN, "out", append=False, is_driver=True))) == (PROGRAM, Role.DRIVER)
+    for argv, role in ((DRIVEN, Role.DRIVER), (wrappers.NOTIFICATION, Role.NOTIFICATION), (launch.ARGV, Role.COPY)):
+        assert command_of(job(argv)).role is role
+        assert command_of(job([argv[0], "other", *argv[1:]])).role is Role.USER
+        assert command_of(job(argv, retry=1, course=Course(always=True, check="other"))).role is Role.USER
