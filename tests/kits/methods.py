@@ -371,6 +371,8 @@ CDA = (
     Row("cda.set_settings",     "A X A A F + F A A"),
     Row("cda.rule_versions",    "A X A A F + F A A"),
     Row("cda.rule_version",     "A X A A F + F A A", then=BAD),
+    Row("cda.defaults",         "A X + + F + F A A"),
+    Row("cda.set_defaults",     "A X A A F + F A A", then=BAD),
     Row("cda.set_budget",       "A X A A F + F A A", then=BAD),
     Row("cda.standing_on_of",   "A X A A F + F A A", then=BAD),
     Row("cda.accept_share",     "A X A A F + F A A", then=BAD),

@@ -95,6 +95,7 @@ xos vo policy --json
 xos vo policy history --json
 xos vo policy test --json
 xos vo budget --json
+xos vo defaults --json
 xos vo personal list --json
 xos vo personal limit --json
 xos why --json -- true

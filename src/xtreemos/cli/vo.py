@@ -15,6 +15,7 @@ from xtreemos.cli import (
     vo_applications,
     vo_audit,
     vo_budget,
+    vo_defaults,
     vo_end_dates,
     vo_ending,
     vo_image,
@@ -44,6 +45,7 @@ app.add_typer(vo_image.app)
 app.add_typer(vo_login.app)
 app.add_typer(vo_policy.app, name="policy")
 app.add_typer(vo_budget.app)
+app.add_typer(vo_defaults.app)
 app.add_typer(vo_quota.app)
 app.add_typer(vo_share.app)
 app.add_typer(vo_temporary.app)

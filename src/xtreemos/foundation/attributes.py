@@ -22,7 +22,7 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "parallel": "switch", "serves": "switch", "services": "words", "trees": "switch", "spreads": "switch", "reservations": "words", "part_addresses": "word",
     "file_scopes": "switch", "images": "switch", "software": "word",
     "gpu_cards": "words", "gpus_busy": "words",
-    "temporary_vos": "switch", "isolation": "switch",
+    "temporary_vos": "switch", "isolation": "switch", "owner_rules": "switch",
     "programs": "words",
     "rootless": "word", "takes_limits": "switch", "grid_home": "switch",
     "group": "word", "pilot_time": "count", "time_left": "count",

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.node.address.reachability import Reachability
 from xtreemos.node.context import Node
+from xtreemos.node.jobs import auxiliary
 from xtreemos.node.jobs.guard import Guard
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.refusals import NodeLeaves, OwnerRefuses
@@ -40,7 +41,7 @@ class Availability(JobHook):
             self._ssh_sessions.discard(job)
 
     def admit(self, spec: JobSpec) -> None:
-        if self.is_closing(spec.vo) and spec.job not in self._ssh_sessions:
+        if self.is_closing(spec.vo) and spec.job not in self._ssh_sessions and not auxiliary.is_sealed(spec):
             # A detached job that was submitted earlier waits, because the VO may reopen.
             raise NodeLeaves(f"VO {spec.vo} is closing") if spec.detached else VoClosing.of(spec.vo, "jobs")
         self.check_open(spec.vo)

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.holds import Hold
 from xtreemos.fabric import meeting
 from xtreemos.fabric.rpc import Handler
@@ -78,6 +79,7 @@ from xtreemos.node.moves import wishes
 from xtreemos.node.moves.service import MoveService
 from xtreemos.node.parts.service import Parts
 from xtreemos.node.people.accounts import Guests
+from xtreemos.node.people.defaults import with_defaults
 from xtreemos.node.people.logins import Logins
 from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.people.rule_service import RuleService
@@ -177,7 +179,7 @@ class Features:
             self.metering.readings,
             self.metering,
             Processes(jobs),
-            Protection(jobs.cgroups, jobs.live, node.config.memory_bytes),
+            Protection(jobs.cgroups, jobs.live, node.config.memory_bytes, jobs.ledger.is_driver),
             Shares(node.paths, jobs.ledger, jobs.cgroups),
             SpareExpiry(jobs.spares, self._admission_rules),
             # The sandbox.
@@ -410,12 +412,15 @@ class Features:
             make_place=make_place,
             home=self.homes.home,
             as_session=self.availability.ssh_session,
-            within_budget=self.spending.ssh_session,
+            with_defaults=self._with_defaults,
             to_cluster=self.cluster_logins.bound,
         )
         self.logins = Logins(node, by_ssh, seats)
         self.consoles = Consoles(node, seats, jobs.accounts.uid_for, jobs.guests.gids)
         self.revocations = Revocations(node, jobs=jobs, availability=self.availability, core=self.core, ssh=self.ssh, seats=seats)
+
+    def _with_defaults(self, spec: JobSpec) -> JobSpec:
+        return with_defaults(spec, self._node.vos[spec.vo].defaults_of(spec.user), self.jobs.facts(spec.vo))
 
     def _is_isolated(self, vo: str) -> bool:
         return vo in self._node.vos and self._node.vos[vo].is_isolated

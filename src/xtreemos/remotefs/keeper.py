@@ -19,8 +19,9 @@ from typing import Final
 from xtreemos.foundation import formats
 from xtreemos.foundation.paths import agent_dir
 from xtreemos.remotefs import mounters
-from xtreemos.remotefs.mounts import LOOK_S, SFTP_SERVER, Mount, recorded
+from xtreemos.remotefs.mounts import LOOK_S, Mount, recorded
 from xtreemos.remotefs.session import CHECK_S, Session, environment
+from xtreemos.transfer.sealed import SFTP_SERVER
 
 WATCH_S: Final = 1.0
 END_S: Final = 5.0

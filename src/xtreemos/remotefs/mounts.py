@@ -28,9 +28,9 @@ from xtreemos.remotefs import mounters
 from xtreemos.remotefs.errors import UserMountFailed
 from xtreemos.remotefs.model import GridPath
 from xtreemos.remotefs.session import Session, environment
+from xtreemos.transfer.sealed import SFTP_SERVER
 from xtreemos.transfer.wire import shown
 
-SFTP_SERVER: Final = "/usr/lib/openssh/sftp-server"
 UPLOAD_S: Final = 30.0
 LOOK_S: Final = 0.05
 

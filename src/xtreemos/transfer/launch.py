@@ -1,6 +1,7 @@
 """Starts a far end as a job of `xos run`, from a command or from the agent.
 
 The client sends the far end's source, so both sides are always of one version, and nodes of earlier releases can run it.
+A node that would refuse such a job starts a `sealed` far end instead, if it has the same version.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from xtreemos.errors import EXIT_PERMISSION, PermissionRefused
 from xtreemos.foundation import tools
 from xtreemos.foundation.paths import agent_dir
 from xtreemos.names import FAIL_FAST
+from xtreemos.transfer import sealed
 from xtreemos.transfer.errors import FarEndLost
 from xtreemos.transfer.farend import FarEnd, Say
 
@@ -116,8 +118,9 @@ async def start(
     Raises:
         FarEndLost, PermissionRefused: no node takes the job.
     """
+    announced = f"--env={sealed.VARIABLE}={sealed.announcement((*_ALWAYS, *modules), idle_s)}"
     for limits in LIMITS:
-        argv = command(ARGV, vo=vo, options=[*limits, *options])
+        argv = command(ARGV, vo=vo, options=[announced, *limits, *options])
         try:
             return await spawn(argv, program(tuple(modules), idle_s), env=environment(), say=say)
         except PermissionRefused:

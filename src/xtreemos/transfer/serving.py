@@ -21,6 +21,7 @@ from xtreemos.transfer.wire import Frame
 
 Operation = Callable[..., Any]
 READ_BYTES: Final = 1 << 18
+PR_SET_DUMPABLE: Final = 4
 
 
 def _hello(_data: bytes) -> Frame:
@@ -55,6 +56,18 @@ def _read(count: int, idle_s: int) -> bytes:
         count -= len(pieces[-1])
     signal.alarm(0)
     return b"".join(pieces)
+
+
+def main_sealed() -> None:
+    """Serve the modules that the client has announced (see `sealed`), and discard the source that it sends."""
+    import ctypes
+
+    if ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 0, 0, 0, 0):  # else a write to /proc/self/mem could replace the program
+        sys.exit("the job that copies files cannot protect its memory")
+    _digest, idle_s, *modules = os.environ["XOS_FAR_END"].split()
+    signal.alarm(int(idle_s))
+    sys.stdin.buffer.readline()
+    main(modules, int(idle_s))
 
 
 def main(modules: list[str], idle_s: int) -> None:

@@ -226,6 +226,24 @@ class Shares(Record, frozen=True, kw_only=True):
     shares: dict[str, float] = {}
 
 
+class DefaultLimits(msgspec.Struct, frozen=True):
+    """The limits of a job that states none; None: there is no default."""
+
+    cpus: float | None = None
+    memory_bytes: int | None = None
+    wall_s: float | None = None
+
+    def stated(self) -> dict[str, float]:
+        """Return the defaults that exist, by field."""
+        return {name: value for name, value in msgspec.structs.asdict(self).items() if value}
+
+
+class JobDefaults(Record, frozen=True, kw_only=True):
+    """The default limits by group, and the VO's under "", key `defaults.vo` in bucket `pub`."""
+
+    groups: dict[str, DefaultLimits] = {}
+
+
 class Isolation(Record, frozen=True, kw_only=True):
     """Whether the VO is isolated, key `isolation.vo` in bucket `pub`. It is no field of `JobSettings`, which earlier core nodes would drop."""
 

@@ -46,6 +46,7 @@ TOPICS_MAX: Final = 24
 TOPICS_CHARS_MAX: Final = 400
 """What rules may say of topics goes into each user's token, and NATS servers take lines of 4,096 bytes until somebody is logged in."""
 LIMITS: Final = ("cpus", "memory", "time")
+_PROGRAM = {".": {"left": {"Var": "context"}, "attr": "program"}}
 _UNLIMITED: Final = {".": {"left": {"Var": "context"}, "attr": "unlimited"}}
 _FIRST_WORD: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
@@ -186,6 +187,8 @@ class Policies:
         _check_topics(self.topics)
         self.groups = frozenset(name for _line, kind, name in named if kind == "Group")
         self.users = frozenset(name for _line, kind, name in named if kind == "User")
+        self.programs = tuple(dict.fromkeys(name for rule in policies.values() for name in _programs_in(rule)))
+        """An example for each name or pattern with which the rules compare `context.program`."""
         self._annotations: dict[str, dict[str, str]] = {
             name: item.get("annotations") or {} for name, item in policies.items()
         }
@@ -272,6 +275,14 @@ def _entities_in(rule: dict[str, Any]) -> Iterator[tuple[str, str]]:
     for part in _objects_in([part for key, part in rule.items() if key != "annotations"]):
         if isinstance(part.get("type"), str) and isinstance(part.get("id"), str):
             yield part["type"], part["id"]
+
+
+def _programs_in(rule: dict[str, Any]) -> Iterator[str]:
+    for part in _objects_in(rule["conditions"]):
+        if _PROGRAM in (part.get("left"), part.get("right")):
+            yield from (one["Value"] for one in _objects_in(part) if isinstance(one.get("Value"), str))
+            if "pattern" in part:
+                yield "".join(one["Literal"] for one in _objects_in(part["pattern"]))
 
 
 def _unknown_limits(rule: dict[str, Any]) -> Iterator[str]:

@@ -30,6 +30,7 @@ from xtreemos.vo.model import (
     Form,
     HomeSite,
     Isolation,
+    JobDefaults,
     JobIssues,
     JobSettings,
     Manager,
@@ -245,6 +246,7 @@ class Registry:
         self.settings = Shelf(pub, "settings", JobSettings)
         self.storage = Shelf(pub, "storage", StorageSettings)
         self.home_sites = Shelf(pub, "home", HomeSite)
+        self.defaults = Shelf(pub, "defaults", JobDefaults)
         self.shares = Shelf(pub, "shares", Shares)
         self.images = Shelf(pub, "images", VoImages)
         self.services = Shelf(pub, "service", Service)

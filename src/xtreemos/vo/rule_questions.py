@@ -16,6 +16,7 @@ from xtreemos.vo.audit_search import printable
 
 TEXT_CHARS_MAX: Final = 500
 CHANGES_MAX: Final = 200
+OWNER_RULES_FACT: Final = "owner_rules"
 
 Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 40)]

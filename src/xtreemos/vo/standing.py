@@ -10,10 +10,10 @@ import msgspec
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import attributes, query
 from xtreemos.names import check_user
-from xtreemos.vo import budgets
+from xtreemos.vo import budgets, defaults
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NoSuchMember, NotAllowed
-from xtreemos.vo.model import ClusterNames, StandingOn, VoImages
+from xtreemos.vo.model import ClusterNames, DefaultLimits, StandingOn, VoImages
 from xtreemos.vo.sessions import NoParams
 
 
@@ -37,11 +37,13 @@ def answer_of(
     is_closing: bool,
     spent: str,
     lost_after_s: float | None,
+    limits: DefaultLimits,
 ) -> dict[str, Any]:
     """Return the answer to `standing_on`, for the CDA and for the heads of sites."""
     answer: dict[str, Any] = {"where": own.where if own else ""} | ({"image": images.default} if images else {})
     answer |= {"clusters": list(clusters.names)} if clusters else {}
     answer |= {"lost_after_s": lost_after_s} if lost_after_s else {}
+    answer |= {"defaults": limits.stated()} if limits.stated() else {}
     return answer | ({"closing": True} if is_closing else {}) | ({"spent": spent} if spent else {})
 
 
@@ -73,15 +75,17 @@ def table(desk: Desk) -> dict[str, Method]:
         """Answer `{where}`, the caller's own standing `--on`; empty if there is none. Jobs may ask, too.
 
         If the VO has a default image, `image` names it. `closing` is true in a closing VO, and `spent` describes a spent budget of the
-        caller. `clusters` names the VO's clusters, and `lost_after_s` is the VO's setting. Every submission needs all of these.
+        caller. `clusters` names the VO's clusters, and `lost_after_s` is the VO's setting. `defaults` has the caller's default
+        limits. Every submission needs all of these.
         """
-        held, images, closing, spent, clusters, settings = await asyncio.gather(
+        held, images, closing, spent, clusters, settings, limits = await asyncio.gather(
             shelf.get(caller.name),
             desk.registry.images.get("vo"),
             desk.registry.closing.get("vo"),
             _spent(desk, caller.name),
             desk.registry.cluster_names.get("vo"),
             desk.registry.settings.get("vo"),
+            defaults.of_member(desk, caller.name),
         )
         return answer_of(
             held.record if held else None,
@@ -89,6 +93,7 @@ def table(desk: Desk) -> dict[str, Method]:
             clusters=clusters.record if clusters else None,
             is_closing=closing is not None,
             spent=spent,
+            limits=limits,
             lost_after_s=settings.record.lost_after_s if settings else None,
         )
 
@@ -107,13 +112,14 @@ def table(desk: Desk) -> dict[str, Method]:
         return {"where": where}
 
     async def standing_on_of(_caller: Caller, params: MemberParams) -> dict[str, Any]:
-        """Answer `{where}`, the standing `--on` of an active member, for `xos why --would`. Raises NoSuchMember."""
+        """Answer `{where, defaults?}` of an active member, as `standing_on`, for `xos why --would`. Raises NoSuchMember."""
         member = await desk.registry.users.get(check_user(params.user))
         if member is None or member.record.state != "active":
             state = f"is {member.record.state}, and can start no job" if member else "is no member of the VO"
             raise NoSuchMember(f"{params.user} {state}", "see `xos vo members`")
         held = await shelf.get(params.user)
-        return {"where": held.record.where if held else ""}
+        limits = (await defaults.of_member(desk, params.user)).stated()
+        return {"where": held.record.where if held else ""} | ({"defaults": limits} if limits else {})
 
     return {
         "standing_on_of": Method(kinds("user"), MemberParams, standing_on_of, admin=True),

@@ -3,7 +3,14 @@
 import pytest
 
 from xtreemos.foundation.grouppaths import Account
-from xtreemos.node.jobs.protection import Booking, choose_victim, jobs_memory_bytes, shown_memory_bytes
+from xtreemos.node.jobs.protection import (
+    Booking,
+    borrowers_limits,
+    choose_victim,
+    jobs_memory_bytes,
+    shown_memory_bytes,
+    without_borrowed,
+)
 
 ALICE, BOB, OTHER_ALICE = Account("demo", "alice"), Account("demo", "bob"), Account("other", "alice")
 
@@ -25,6 +32,26 @@ def test_jobs_leave_a_reserve(machine_mib, jobs_mib):
 )
 def test_the_victim_is_the_user_who_is_furthest_above_his_bookings(jobs, victim):
     assert choose_victim((Booking("job", account, booked), used) for account, booked, used in jobs) == victim
+
+
+@pytest.mark.parametrize(
+    ("jobs", "limits"),
+    [
+        ([(BOB, 20), (ALICE, 40, 0, True), (ALICE, 40, 1)], {}),
+        ([(BOB, 20), (ALICE, 60, 0, True), (ALICE, 60, 1)], {ALICE: 80}),
+        ([(BOB, 70), *[(ALICE, 30, depth, True) for depth in range(8)]], {ALICE: 30}),
+        ([(user, 50, depth, not depth) for user in (ALICE, BOB) for depth in (0, 1)], {ALICE: 50, BOB: 50}),
+        ([(BOB, 50, 0, True), (ALICE, 50, 0, True), (ALICE, 25, 1), (ALICE, 25, 1)], {ALICE: 50}),
+    ],
+)
+def test_memory_that_children_book_twice_stays_out_of_the_bookings_of_other_users(jobs, limits):
+    assert borrowers_limits([Booking("job", *row) for row in jobs], 100) == limits
+
+
+def test_memory_that_is_booked_twice_does_not_make_a_modest_user_the_victim():
+    bookings = [Booking("a", BOB, 0), Booking("b", ALICE, 90, 0, lends=True), Booking("c", ALICE, 90, 1)]
+    uses = [(one, 2 if one.account == BOB else 49) for one in without_borrowed(bookings, 100)]
+    assert choose_victim(uses) == ALICE
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ from xtreemos.foundation.attested import Attested
 from xtreemos.images.model import MINE
 from xtreemos.names import member_of
 from xtreemos.vo.client import CdaClient, Line
-from xtreemos.vo.model import NAMED_NODES_MAX, OfferedImage, TemporaryVo
+from xtreemos.vo.model import NAMED_NODES_MAX, DefaultLimits, OfferedImage, TemporaryVo
 from xtreemos.vo.sites import CORE_SITE
 
 log = logging.getLogger(__name__)
@@ -162,6 +162,7 @@ class RegistryView:
         self.lost_after_s: float | None = None
         """Likewise the VO's `--lost-after`, if it has one."""
         self._is_closing, self._spent_budget = False, ""
+        self._defaults = DefaultLimits()
         self._has_rules = Cached(self._fetch_has_rules, clock_s)
 
     async def attested(self, nodes: Collection[str] | None = None) -> Mapping[str, Attested]:
@@ -272,6 +273,14 @@ class RegistryView:
         """Describe a spent budget of the user; "" if none is known. It comes with the standing `--on`."""
         return "" if await self._standing.fresh_or_last() is None else self._spent_budget
 
+    async def defaults(self, other_user: str = "") -> DefaultLimits:
+        """Return the default limits of the user, or of another one. They come with the standing `--on`, and raise as that does."""
+        if other_user:
+            answer = await self._cda.call("standing_on_of", {"user": other_user})
+            return msgspec.convert(answer.get("defaults", {}), DefaultLimits)
+        await self.standing_on()
+        return self._defaults
+
     async def has_rules(self) -> bool:
         """Tell whether the VO has rules, as far as that is known."""
         return bool(await self._has_rules.fresh_or_last())
@@ -339,6 +348,7 @@ class RegistryView:
         self._is_closing, self._spent_budget = bool(answer.get("closing")), str(answer.get("spent", ""))
         self.clusters = frozenset(answer.get("clusters", ()))
         self.lost_after_s = answer.get("lost_after_s")
+        self._defaults = msgspec.convert(answer.get("defaults", {}), DefaultLimits)
         return str(answer["where"])
 
     async def _fetch_images(self) -> Mapping[str, OfferedImage]:

@@ -58,6 +58,12 @@ def memory_text(count_bytes: int) -> str:
     return f"{count_bytes / (1 << shift):.1f}".removesuffix(".0") + unit
 
 
+def time_text(seconds: float) -> str:
+    """Return a time as users write it in `--time`: 90s, 30m, 2d."""
+    unit, length_s = next((one for one in (("d", 86400), ("h", 3600), ("m", 60)) if seconds % one[1] == 0), ("s", 1))
+    return f"{seconds / length_s:g}{unit}"
+
+
 def capacity_of(cores: float, memory_bytes: int, slots: int) -> Resources:
     """Return how much jobs may book on a node of an earlier version, which sends no ledger: each slot can hold a job of one core."""
     return Resources(max(cores * OVERBOOKING, slots), memory_bytes, slots)

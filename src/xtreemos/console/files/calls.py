@@ -10,9 +10,9 @@ import base64
 import dataclasses
 import errno
 import functools
-import importlib
 import io
 import json
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVar
 
@@ -80,7 +80,9 @@ def _unpack(value: Any, data: io.BytesIO) -> Any:
 
 def _serve(data: bytes, call: object) -> Iterator[Frame]:
     module, name, args, keywords = _unpack(call, io.BytesIO(data))
-    function = getattr(importlib.import_module(module), name)
+    function = getattr(sys.modules.get(module), name, None)
+    if function is None or not getattr(function, "__module__", "").startswith(f"{__package__}."):  # see `transfer.sealed`
+        raise PermissionRefused(f"{module}.{name} is no file operation")
     try:
         result, has_failed = carry_out(lambda: function(*args, **dict(keywords))), False
     except XosError as error:

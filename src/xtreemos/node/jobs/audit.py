@@ -6,11 +6,13 @@ import functools
 import math
 from collections.abc import Mapping
 
+from xtreemos.aem.definition.legacy import command_of
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import short_name
 from xtreemos.aem.manager.signed import Submission, peek_spec
 from xtreemos.errors import XosError
 from xtreemos.images.stamps import digest_here
+from xtreemos.node.jobs import auxiliary
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.programs import Kind
@@ -26,16 +28,18 @@ class ProgramAudit(JobHook):
         array = submission is not None and submission.array
         kind: Kind = "array" if array else "sub" if spec.detached else "run"
         tasks = functools.partial(_count_tasks, submission.record) if submission is not None and array else None
-        program, image = short_name(spec.argv[:1]), digest_here(spec.image)
+        program, image = short_name(command_of(spec).argv[:1]), digest_here(spec.image)
         self._vos[spec.vo].programs.note(
             kind, spec.user, program, array or spec.job, refusal, tasks=tasks, image=image, limits=_limits(spec)
         )
 
 
 def _limits(spec: JobSpec) -> dict[str, int]:
-    """Return the limits of a job. `millicpus` is always there, which tells the entry from one of an earlier version."""
-    given = {"memory_bytes": spec.memory_bytes, "wall_s": spec.wall_s and min(spec.wall_s, 1 << 53), "gpus": spec.gpu_count}
-    return {"millicpus": math.ceil(round((spec.cpus or 0) * 1000, 6))} | {
+    """Return the limits of a job, and whether it is a notification or a transfer. Only earlier versions omit `millicpus`."""
+    size = auxiliary.size_of(spec)
+    given = {"memory_bytes": size.memory_bytes, "wall_s": size.time and min(size.time, 1 << 53), "gpus": size.gpus}
+    given["auxiliary"] = auxiliary.is_sealed(auxiliary.as_transfer(spec) or spec)
+    return {"millicpus": math.ceil(round((size.cpus or 0) * 1000, 6))} | {
         name: max(1, int(value)) for name, value in given.items() if value
     }
 

@@ -24,7 +24,7 @@ from xtreemos.aem.scheduling.wire import DEPTHS, LENDERS_MAX, ReportedLedger
 from xtreemos.errors import XosError
 from xtreemos.foundation import gpus
 from xtreemos.foundation.clocks import boot_clock_s
-from xtreemos.node.jobs import queries
+from xtreemos.node.jobs import auxiliary, queries
 from xtreemos.node.jobs.refusals import NodeFull, NotMatching
 from xtreemos.node.jobs.running import SANDBOX, Running
 
@@ -304,12 +304,21 @@ class Ledger:
             refusal = self._why_ancestors_block(spec) or refusal
         if refusal is None and needs_slot and not is_exempt:
             refusal = self._why_kept(spec.vo, request, state, order)
+        if (refusal is None or refusal.is_busy) and auxiliary.is_transfer(spec):
+            refusal = self._why_no_transfer(spec)
         if refusal is None:
             return None
         text = f"node {self._node} {refusal.reason}"
         if refusal.is_busy:
             return NodeFull(text, "wait, or ask for another node", is_reserved=refusal.obstacle is Obstacle.RESERVED)
         return NotMatching(text, "see `xos nodes --where ...`" if refusal.obstacle is Obstacle.NOT_MATCHING else "")
+
+    def _why_no_transfer(self, spec: JobSpec) -> Refusal | None:
+        """Sealed transfers need no room, so that members can fetch their files from a full grid. Only their number is bounded."""
+        own = (one for one in self.entries() if (one.vo, one.user) == (spec.vo, spec.user))
+        if sum(one.name in auxiliary.TRANSFER_COMMANDS for one in own) < auxiliary.TRANSFERS_PER_USER:
+            return None
+        return Refusal(Obstacle.FULL, f"runs {auxiliary.TRANSFERS_PER_USER} file transfers of yours")
 
     def _why_ancestors_block(self, spec: JobSpec) -> Refusal | None:
         """Refuse a foreground child for good if it needs cards of its own ancestors, which wait for it. A detached child can outlive them."""

@@ -43,8 +43,8 @@ from xtreemos.foundation.jobranges import DEFAULTS, Ranges
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.proctree import Usage, usage_below
 from xtreemos.images.model import remark_on_missing_program
+from xtreemos.node.jobs import auxiliary, notices
 from xtreemos.node.jobs import folders as jobs_folders
-from xtreemos.node.jobs import notices
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
 from xtreemos.node.jobs.detached.nodestore import AttemptState, NodeStore, Offer, plan_recovery
 from xtreemos.node.jobs.followers import Followers
@@ -336,6 +336,13 @@ class LocalJobs:
             return error
         return None
 
+    def judge(self, spec: JobSpec, order: Order = Order.OUTSIDE) -> tuple[JobSpec, XosError | None]:
+        """Return a job in the form in which it would start, and its `refusal`. A refused file transfer is tried again, sealed."""
+        refusal = self.refusal(spec, order=order)
+        if refusal is None or (sealed := auxiliary.as_transfer(spec)) is None or self.facts(spec.vo).get("rootless"):
+            return spec, refusal
+        return sealed, self.refusal(sealed, order=order)
+
     def _admit(self, spec: JobSpec, *, needs_slot: bool, order: Order) -> None:
         misfit = self.ledger.refusal(spec, needs_slot=needs_slot, order=order)
         if misfit is None or isinstance(misfit, NodeFull):  # nobody should wait for a node that would refuse the job anyway
@@ -385,7 +392,7 @@ class LocalJobs:
         """
         await self._make_way(spec, attempt)
         self._check_free(spec, attempt)
-        refusal = self.refusal(spec, order=order)
+        spec, refusal = self.judge(spec, order)
         self.hooks.decided(spec, refusal)
         if refusal is not None:
             raise refusal
@@ -639,7 +646,7 @@ class LocalJobs:
     def _take_spare(self, start: Start, described: sandbox.SandboxSpec) -> bytes:
         """Give a job a sandbox that waits, if one fits; return what its init is to be sent, else nothing."""
         spec, running = start.spec, start.running
-        is_special = not start.allows_spare or spec.detached or spec.input or spec.cpus or spec.memory_bytes
+        is_special = not start.allows_spare or spec.detached or spec.input or any(auxiliary.bounds_of(spec))
         if is_special or not self._jobd_has_spares or len(order := sandbox.order_of(described)) > ORDER_BYTES_MAX:
             return b""
         if (spare := self.spares.take(kind_of(spec.vo, spec.user, described), running.sid)) is None:
@@ -672,7 +679,7 @@ class LocalJobs:
             **spool,
             "backlog_bytes_max": self.away_bounds().backlog_bytes(running, self.live.values()),
             "wall_s": spec.wall_s,
-            "cgroup": {"cpus": spec.cpus, "memory_bytes": spec.memory_bytes, "pids_max": PIDS_MAX},
+            "cgroup": {**auxiliary.bounds_of(spec)._asdict(), "pids_max": PIDS_MAX},
             "cores": running.cores,
             "meta": meta_of(running),
             "seen": spec.seen,

@@ -17,6 +17,7 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.sandbox import Bind
 from xtreemos.foundation.tools import modules
 from xtreemos.infra.keeper import SOCKET, Keeper
+from xtreemos.transfer import sealed
 from xtreemos.vo.topics import TopicTokens
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ CLIENT: Final = (
     "oss/__init__.py", "oss/loose.py", "oss/machine.py", "oss/replica.py", "oss/sharing.py",
     "infra/__init__.py", "infra/log/__init__.py", "infra/log/names.py", "infra/log/wire.py", "infra/log/machine.py",
     "aem/flow/notice.py",
+    *(f"{name.removeprefix('xtreemos.').replace('.', '/')}.py" for name in sorted(sealed.MODULES)),
     "infra/kept/__init__.py", "infra/kept/model.py",
     "infra/overlay/__init__.py", "infra/overlay/machine.py", "infra/overlay/shapes.py", "infra/overlay/wire.py",
     "names.py", "foundation/demands.py", "foundation/gpus.py", "foundation/attributes.py", "foundation/namelists.py", "foundation/paths.py", "foundation/signals.py", "foundation/tools.py",

@@ -7,17 +7,20 @@ opens a machine; it is read again when it changed. The user's own rule is the st
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
+from xtreemos.aem.definition.legacy import command_of
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.holds import Hold
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.words import readable
 from xtreemos.images.stamps import digest_here
 from xtreemos.node.config import NodeConfig
+from xtreemos.node.jobs import auxiliary
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.refusals import OwnerRefuses
 from xtreemos.vo.admission import Admission
@@ -31,6 +34,13 @@ SshAction = Literal["login", "forward"]
 When = tuple[int, int]
 """Weekday, from 1 for Monday, and hour by this machine's clock."""
 WEEK: tuple[When, ...] = tuple((day, hour) for day in range(1, 8) for hour in range(24))
+SMALL_JOBS = (Size(1, 64 << 20, 60), Size(0.1, 64 << 20, 60))
+"""Both are tried, because `context.cpus` is 0 for a fraction of a core, as it is for no limit."""
+PROGRAMS_TRIED_MAX = 32
+
+
+def _wish(spec: JobSpec) -> dict[str, Any]:
+    return {"action": "run", "program": readable(command_of(spec).argv[0]), "image": digest_here(spec.image)}
 
 
 def _now() -> When:
@@ -94,6 +104,10 @@ class NodePolicy(JobHook):
             return None
         return status.st_mtime_ns, status.st_size
 
+    def has_owners_rules(self) -> bool:
+        """Tell quickly whether the owner's file exists."""
+        return os.access(f"{self._folder}/{FILE}", os.F_OK, follow_symlinks=False)
+
     def _changed(self) -> bool:
         seen = self.version()
         changed, self._seen = seen != self._seen, seen
@@ -105,16 +119,21 @@ class NodePolicy(JobHook):
         Raises:
             OwnerRefuses: with the side and the policy's own reason. Definite.
         """
-        size = Size(spec.cpus, spec.memory_bytes, spec.wall_s, spec.gpu_count)
-        image = digest_here(spec.image)
-        self._check(user=spec.user, vo=spec.vo, action="run", program=readable(spec.argv[0]), size=size, image=image)
+        if not (auxiliary.is_sealed(spec) and self._allows_some_job(spec.user, spec.vo)):
+            self._check(user=spec.user, vo=spec.vo, size=auxiliary.size_of(spec), **_wish(spec))
+
+    def _allows_some_job(self, user: str, vo: str) -> bool:
+        """Tell whether a user may run any small job here now. So rules about users, places and hours hold for sealed jobs, too."""
+        if vo not in self._vos or (sets := self.sets(vo)) is None:
+            return True
+        programs = ("", *(name for one in sets for name in one.programs[:PROGRAMS_TRIED_MAX]))
+        return any(self._allows(user, vo, action="run", program=name, size=size) for name in programs for size in SMALL_JOBS)
 
     def admit_within(self, spec: JobSpec, name: str, rules: str) -> None:
         """Refuse a program that the own `rules` of its temporary VO do not allow; errors as of `admit`."""
         from xtreemos.vo import policy
 
-        wish = {"action": "run", "program": readable(spec.argv[0]), "image": digest_here(spec.image)}
-        wish |= Size(spec.cpus, spec.memory_bytes, spec.wall_s, spec.gpu_count).for_rules(self._facts(spec.vo))
+        wish = _wish(spec) | auxiliary.size_of(spec).for_rules(self._facts(spec.vo))
         request = self._request(policy, spec.user, spec.vo, _now(), wish)
         decision = policy.decide(request, policy.no_rules("user"), policy.load_vo(rules), policy.no_rules("site"))
         if not decision.allowed:
@@ -155,8 +174,11 @@ class NodePolicy(JobHook):
 
     def allows_home(self, user: str, vo: str, when: When | None = None) -> bool:
         """Tell whether `check_home` would pass, now or at another time; the audit does not hear of it."""
+        return self._allows(user, vo, when=when, action="home")
+
+    def _allows(self, user: str, vo: str, **wish: Any) -> bool:
         try:
-            self._check(user=user, vo=vo, when=when, audited=False, action="home")
+            self._check(user=user, vo=vo, audited=False, **wish)
         except OwnerRefuses:
             return False
         return True

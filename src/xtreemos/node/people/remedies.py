@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from xtreemos.aem.scheduling.model import memory_text
+from xtreemos.aem.scheduling.model import memory_text, time_text
 from xtreemos.node.people.policy import WEEK, When
 from xtreemos.vo.rule_questions import Size
 
@@ -16,15 +16,10 @@ DAYS: Final = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 GROUPS_TRIED_MAX: Final = 32
 
 
-def _time_text(seconds: float) -> str:
-    unit, length_s = next(one for one in (("d", 86400), ("h", 3600), ("m", 60)) if seconds % one[1] == 0)
-    return f"{seconds / length_s:g}{unit}"
-
-
 _LADDERS: Final[tuple[tuple[str, Sequence[float], Callable[[Any], str]], ...]] = (
     ("--cpus", (256, 128, 64, 48, 32, 24, 16, 12, 8, 6, 4, 3, 2, 1, 0.5, 0.1), "{:g}".format),
     ("--memory", tuple(1 << shift for shift in range(40, 25, -1)), memory_text),
-    ("--time", (*(hours * 3600 for hours in (720, 336, 168, 72, 48, 24, 12, 8, 6, 4, 3, 2, 1)), 1800, 600, 60), _time_text),
+    ("--time", (*(hours * 3600 for hours in (720, 336, 168, 72, 48, 24, 12, 8, 6, 4, 3, 2, 1)), 1800, 600, 60), time_text),
     ("--gpus", (8, 4, 2, 1, 0), str),
 )
 """In the order of `Size`: the option, the values that are tried, the largest first, and how a value is written."""

@@ -24,7 +24,18 @@ from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import programs
 from xtreemos.vo.cda import BadParams
 from xtreemos.vo.errors import NoSuchMember, NotAllowed
-from xtreemos.vo.rule_questions import CHANGES_MAX, TEXT_CHARS_MAX, Change, Job, Objection, Objections, Replay, Replayed, Size
+from xtreemos.vo.rule_questions import (
+    CHANGES_MAX,
+    OWNER_RULES_FACT,
+    TEXT_CHARS_MAX,
+    Change,
+    Job,
+    Objection,
+    Objections,
+    Replay,
+    Replayed,
+    Size,
+)
 
 if TYPE_CHECKING:
     from xtreemos.vo.policy import Policies, Request
@@ -55,6 +66,10 @@ class RuleService(Component):
     def methods(self) -> dict[str, Handler]:
         users: frozenset[CallerKind] = frozenset({"user"})
         return {"policy.ask": guarded(users, self._ask), "policy.replay": guarded(users, self._replay)}
+
+    def facts(self, _vo: str) -> dict[str, Any]:
+        """Report whether the owner has rules. `xos sub` asks no node about a job unless somebody has some."""
+        return {OWNER_RULES_FACT: self._policy.has_owners_rules()}
 
     def _need_admin(self, call: ServerCall, what: str) -> None:
         caller, runtime = call.caller, self._vos[call.caller.vo]
@@ -97,7 +112,9 @@ class RuleService(Component):
                 roles=member.roles if member else (),
                 groups=member.groups if member else (),
             )
-            return _varied(own, Wish(Size(job.cpus, job.memory_bytes, job.wall_s, job.gpus), when, job.image), facts)
+            usual = runtime.defaults_of(job.user)
+            size = Size(job.cpus or usual.cpus, job.memory_bytes or usual.memory_bytes, job.wall_s or usual.wall_s, job.gpus)
+            return _varied(own, Wish(size, when, job.image), facts)
 
         async with self._turns[runtime.vo, call.method]:
             return msgspec.to_builtins(await asyncio.to_thread(lambda: replay(programs.read(runtime.folder), asked, request_of)))
@@ -174,6 +191,8 @@ def replay(
     rows: Iterable[dict[str, Any]] = map(json.loads, reversed(lines))
     for row in rows:
         if row["at"] < asked.since or row["detail"]["job"] in seen or not (row["allowed"] or row["why"].startswith(REFUSED_BY_VO)):
+            continue
+        if row["detail"].get("auxiliary"):  # a notification or a file transfer is no request of the user
             continue
         if clock_s() > ends_s:
             problems.append(f"its older jobs were left out after {REPLAY_S:g} s")

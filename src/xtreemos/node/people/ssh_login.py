@@ -76,14 +76,14 @@ class SshLogins:
         make_place: Callable[[str, str, int], object],
         home: Callable[[str, str, int], Awaitable[object]],
         as_session: Callable[[str], AbstractContextManager[None]],
-        within_budget: Callable[[JobSpec], AbstractContextManager[JobSpec]],
+        with_defaults: Callable[[JobSpec], JobSpec],
         to_cluster: Callable[[JobSpec, str], JobSpec | None] = lambda _spec, _sid: None,
     ) -> None:
         """`allowed(action, user, vo, address)` raises OwnerRefuses, and audits that, for what the owner's policy forbids."""
         self._jobs = jobs
         self._to_cluster = to_cluster
         self._as_session = as_session
-        self._within_budget = within_budget
+        self._with_defaults = with_defaults
         self._allowed = allowed
         self._make_place = make_place
         self._home = home
@@ -232,7 +232,8 @@ class SshLogins:
             await self._seats.make_ready(account)
             return {"sit": 1}
         fds = () if terminal else tuple(call.fds[:3])
-        with self._as_session(spec.job), self._within_budget(spec) as spec:
+        spec = self._with_defaults(spec)
+        with self._as_session(spec.job):
             running = await self._jobs.run(spec, attempt=1, sid=caller.sid, fds=fds, netns=network, follow={"carry": self._links.way_of(call)} if terminal else None)
         call.send_event({"type": "started", "job": running.job, "attempt": running.attempt})
         if terminal:

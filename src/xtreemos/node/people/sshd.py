@@ -39,6 +39,7 @@ from xtreemos.foundation.reaping import start_ticks
 from xtreemos.foundation.tools import ToolMissing, native, sshd_path
 from xtreemos.node.component import Component
 from xtreemos.node.people.scope import member_scope
+from xtreemos.transfer.sealed import SFTP_SERVER
 from xtreemos.vo.client import Issued
 
 log = logging.getLogger(__name__)
@@ -48,7 +49,6 @@ STRANGERS_MAX: Final = 32  # connections that have not logged in yet
 LOGIN_S: Final = 20
 HANG_UP_S: Final = 5.0
 _POLL_S: Final = 0.1
-SFTP_SERVER: Final = "/usr/lib/openssh/sftp-server"
 SEPARATION_DIR: Final = Path("/run/sshd")  # compiled into sshd: where its unprivileged part is locked in
 SHELL_IN_SANDBOX: Final = "/bin/bash"
 NEW_NETWORK: Final = "new"

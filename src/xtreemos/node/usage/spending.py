@@ -5,12 +5,11 @@ The core nodes publish the level of each budget, so a start looks up only its us
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import logging
 import math
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
@@ -18,11 +17,11 @@ import msgspec
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Cause
 from xtreemos.node.component import Component
+from xtreemos.node.jobs import auxiliary
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import OwnerRefuses
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.people.sshd import SFTP_SERVER
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import budgets
 from xtreemos.vo.model import Budget
@@ -51,7 +50,6 @@ class Spending(JobHook, Component):
         self._jobs = jobs
         self._warned: dict[tuple[str, str], tuple[Budget, float]] = {}
         """By VO and user: the last warning in a foreground job, and its time."""
-        self._transfers: set[str] = set()
 
     def _worst(self, vo: str, user: str) -> Budget | None:
         if (runtime := self._vos.get(vo)) is None:
@@ -65,23 +63,8 @@ class Spending(JobHook, Component):
         budget = self._worst(vo, user)
         return budgets.in_words(budget, user) if budget is not None and budget.level >= budgets.SPENT else ""
 
-    @contextlib.contextmanager
-    def ssh_session(self, spec: JobSpec) -> Iterator[JobSpec]:
-        """Yield the job of an ssh session. SFTP is admitted despite a spent budget, so that its user can fetch results.
-
-        The server then starts without a shell and without the user's variables, by which any program could run.
-        """
-        if spec.argv[-1].strip() != SFTP_SERVER or not self.refusal(spec.vo, spec.user):
-            yield spec
-            return
-        self._transfers.add(spec.job)
-        try:
-            yield msgspec.structs.replace(spec, argv=[SFTP_SERVER], env={})
-        finally:
-            self._transfers.discard(spec.job)
-
     def admit_start(self, spec: JobSpec) -> None:
-        if spec.job not in self._transfers and (why := self.refusal(spec.vo, spec.user)):
+        if (why := self.refusal(spec.vo, spec.user)) and not auxiliary.is_sealed(spec):
             raise OwnerRefuses(why, REMEDY)
 
     async def before_start(self, running: Running) -> None:

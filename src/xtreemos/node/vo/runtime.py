@@ -65,6 +65,7 @@ from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.cda import Cda
 from xtreemos.vo.chaincache import ChainCache
 from xtreemos.vo.client import CdaClient, Issued, OwnCda
+from xtreemos.vo.defaults import for_groups
 from xtreemos.vo.document import Trust, open_document
 from xtreemos.vo.end_dates import Expiry
 from xtreemos.vo.errors import BadCredential, BadKeyFile, Revoked, VoClosing
@@ -72,7 +73,9 @@ from xtreemos.vo.founding import GridSecrets, IssuingKeys, VoSecrets, fabric_dns
 from xtreemos.vo.grid import SiteEntry, VoEntry
 from xtreemos.vo.model import (
     Closing,
+    DefaultLimits,
     Isolation,
+    JobDefaults,
     JobSettings,
     PublicNode,
     PublicUser,
@@ -636,6 +639,11 @@ class VoRuntime:
         """Return what the VO's administrators have set for all its jobs."""
         held = self.public.get("settings.vo")
         return JobSettings() if held is None else JobSettings.from_bytes(held)
+
+    def defaults_of(self, user: str) -> DefaultLimits:
+        """Return a member's default limits."""
+        held = self.public.get("defaults.vo")
+        return for_groups(JobDefaults.from_bytes(held) if held else None, self.users[user].groups if user in self.users else ())
 
     def offers_image(self, digest: str) -> bool:
         """Tell whether a digest is that of one of the VO's own images."""

@@ -25,6 +25,7 @@ from xtreemos.xtreemfs.errors import FsError, Untold, VolumeLost, VolumeUnknown
 from xtreemos.xtreemfs.model import COPIES_OF_NEW, Account, Principal, Share, TopFolder, VolumePolicy, VolumeRecord
 from xtreemos.xtreemfs.mrc import allowances, volatile
 from xtreemos.xtreemfs.mrc.actors import Actor, Audit
+from xtreemos.xtreemfs.mrc.automatic import is_automatic
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.model import HOME_PREFIX, VOLUME_ID_MAX, VOLUME_NAME, Usage, Volume, new_volume_record
 from xtreemos.xtreemfs.mrc.methods.core import Core
@@ -90,7 +91,7 @@ class Admin:
         if known is not None and not known.removed:
             raise FsError(errno.EEXIST, f"a volume {name} exists already")
         if m.kind == "shared":
-            self._ask_rules(call, actor)
+            self._ask_rules(call, actor, m)
         if m.temporary:
             self._check_temporary(actor.user, name, m.temporary)
         record = msgspec.structs.replace(self.new_record(name, actor.user, m.kind, m.policy), temporary=m.temporary)
@@ -164,11 +165,12 @@ class Admin:
             raise PermissionRefused("that takes a user of the VO", "log in first, from an account other than root")
         return actor
 
-    def _ask_rules(self, call: ServerCall, actor: Actor) -> None:
+    def _ask_rules(self, call: ServerCall, actor: Actor, m: p.MakeVolume) -> None:
         """Refuse a volume that the VO's rules do not allow. Homes are not asked about: nobody could work without one."""
         core = self._core
         rules = core.directory.state.rules
-        if not rules:
+        known = (*core.directory.state.volumes.values(), *(row.record for row in core.state.volumes())) if rules else ()
+        if not rules or is_automatic(m, actor.user, {one.name for one in known if one.owner == actor.user and not one.removed}):
             return
         from xtreemos.vo import policy  # Cedar costs 15 MB: a VO without rules needs none of it
 

@@ -1,0 +1,104 @@
+"""The exemptions of the grid's own jobs and volumes serve no other work."""
+
+import functools
+import os
+
+import pytest
+from msgspec.structs import replace
+
+from kits.admission import Admission, far_end, job
+from kits.rules import allow_list
+from xtreemos.aem.course import Course, Parts
+from xtreemos.aem.definition import wrappers
+from xtreemos.aem.spread import volume_of
+from xtreemos.cli.image import VOLUME_POLICY
+from xtreemos.console.files import calls
+from xtreemos.console.files import far as console
+from xtreemos.errors import PermissionRefused
+from xtreemos.names import job_id
+from xtreemos.node.jobs import auxiliary
+from xtreemos.node.moves import volume
+from xtreemos.node.tree import spreading
+from xtreemos.remotefs.cp import driver
+from xtreemos.transfer import launch, sealed
+from xtreemos.transfer.copies import far
+from xtreemos.xtreemfs.mrc.automatic import EACH_KIND_MAX, is_automatic
+from xtreemos.xtreemfs.protocol import MakeVolume
+
+NOTIFICATION = job(wrappers.NOTIFICATION, detached=True, wall_s=300, memory_bytes=128 << 20)
+
+
+@pytest.mark.parametrize("spec", [NOTIFICATION, *map(auxiliary.as_transfer, (far_end(), job([sealed.SFTP_SERVER])))])
+def test_a_sealed_job_loses_its_exemption_with_other_code_or_larger_limits(tmp_path, spec):
+    node = Admission(tmp_path, spent=True)
+    assert node.admits(spec)
+    assert all(auxiliary.bounds_of(spec))
+    for change in (
+        {"argv": [*spec.argv, "other"]},
+        {"env": spec.env | {"PATH": "/home/bob.demo"}},
+        {"env": spec.env | {"LD_PRELOAD": "x.so"}, "env_named": ["LD_PRELOAD"]},
+        {"cpus": 4},
+        {"memory_bytes": 1 << 30},
+        {"keep_s": 0},
+        {"spreads": True},
+        {"detached": True, "retry": 1, "course": Course(always=True, check="other")},
+    ):
+        assert not node.admits(replace(spec, **change)), change
+
+
+def test_a_far_end_is_sealed_only_if_it_is_refused_and_the_node_has_its_code(tmp_path):
+    assert Admission(tmp_path).judge(far_end()) == (far_end(), None)
+    node = Admission(tmp_path, spent=True)
+    for modules in (far.MODULES, console.MODULES, driver.MODULES + driver.COPIER_MODULES):
+        spec, refusal = node.judge(far_end((*launch._ALWAYS, *modules)))
+        assert (tuple(spec.argv), list(spec.env), refusal) == (sealed.ARGV, [sealed.VARIABLE], None)
+    assert not node.admits(far_end(["xtreemos.transfer.launch"]))
+    for env in ({}, {sealed.VARIABLE: "0" + far_end().env[sealed.VARIABLE]}):
+        assert not node.admits(replace(far_end(), env=env))
+
+
+def test_the_consoles_far_end_calls_only_file_operations():
+    request = calls.request_for(functools.partial(os.getpid))
+    with pytest.raises(PermissionRefused):
+        list(calls.OPERATIONS["console"](request.data, **request.head))
+
+
+def test_a_full_node_runs_a_bounded_number_of_transfers_for_each_user(tmp_path):
+    node = Admission(tmp_path, slots=0)
+    for index in range(auxiliary.TRANSFERS_PER_USER):
+        spec, refusal = node.judge(far_end() if index % 2 else job([sealed.SFTP_SERVER]))
+        assert refusal is None
+        node.enter(replace(spec, job=job_id(os.urandom(8))), attempt=1, sid="")
+    assert not node.admits(far_end())
+    assert node.admits(replace(far_end(), user="eve"))
+
+
+@pytest.mark.parametrize(
+    ("rules", "is_admitted"),
+    [
+        (allow_list("blender"), True),
+        ('permit (principal, action, resource) when { context.program like "/opt/*/fit" };', True),
+        ('permit (principal == User::"eve", action, resource) when { context.program == "fit" };', False),
+        ('forbid (principal == User::"bob", action == Action::"run", resource);', False),
+        ("this is no rule", False),
+    ],
+)
+def test_a_sealed_job_stays_off_a_node_where_its_user_may_run_nothing(tmp_path, rules, is_admitted):
+    node = Admission(tmp_path, owners=rules)
+    assert (node.admits(far_end()), node.admits(NOTIFICATION)) == (is_admitted, is_admitted)
+
+
+def test_a_job_that_claims_parts_gets_no_more_than_the_rules_have_seen():
+    for parts, bounds in ((Parts(2), auxiliary.DRIVER), (Parts(2, 0.1, 1 << 24), (0.1, 1 << 24))):
+        assert auxiliary.bounds_of(job(["other"], detached=True, course=Course(parts=parts))) == bounds
+    assert auxiliary.size_of(job(["other"], detached=True, cpus=9, course=Course(parts=Parts(2, 1)))).cpus == 9
+
+
+def test_only_a_few_private_volumes_of_the_member_are_automatic():
+    shared_memory = volume_of(job(["make"], spreads=True), 1)
+    for name, policy in {"checkpoints-bob.a": volume.POLICY, "images-bob": VOLUME_POLICY, shared_memory: spreading.POLICY}.items():
+        request = MakeVolume(None, name, "shared", volume.MODE, policy)
+        assert is_automatic(request, "bob", ["home-bob"])
+        assert not is_automatic(request, "bob", [name] * EACH_KIND_MAX)
+        for change in ({"name": "checkpoints-eve"}, {"group": "ml"}, {"mode": 0o777}, {"site": "b"}, {"policy": {"copies": 5}}):
+            assert not is_automatic(replace(request, **change), "bob", [])
