@@ -100,8 +100,3 @@ class Course(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             raise UsageError(f"--check is text of at most {CHECK_CHARS_MAX} characters", "put it into a script")
         if not CHECK_S_BOUNDS[0] <= self.check_s <= CHECK_S_BOUNDS[1]:
             raise UsageError("--check-every is not between 100ms and 1h")
-
-
-def by_itself(course: Course | None) -> Course | None:
-    """Return the course of a job that goes on from a checkpoint of another: it waits for nothing, and is no step."""
-    return Course(always=True, check=course.check, check_s=course.check_s) if course and course.always else None

@@ -262,7 +262,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     into: str = ""
     """The job beside whose processes it runs."""
     reservation: str = ""
-    """In which it runs; `where` asks for its nodes (`holds.within`)."""
+    """In which it runs; `where` asks for its nodes (`holds.query`)."""
     label: str = ""
     """The user's name for a detached job, by which `xos ps --label` selects it. Many jobs may have the same one."""
     command: str = ""
@@ -284,7 +284,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     image: ImageRef | None = None
     """The software that it sees in place of the node's. `where` then has `ImageRef.query`: earlier releases ignore this field."""
     gpus: int | None = None
-    """How many cards it books; read `gpu_count`. `where` asks for them, too, but a child inherits `where` and no card."""
+    """How many cards it books; read `gpu_count`. `where` asks for them, too. A child inherits no card."""
     gpu_query: str = ""
     """What each card must match (`foundation.gpus`)."""
     away_s: Annotated[float, msgspec.Meta(ge=0, le=LOST_AFTER_S[1])] = 0.0
@@ -367,13 +367,6 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
             query.parse(self.gpu_query)
         except query.BadQuery as error:
             raise BadSpec(f"--gpus: {error.message}") from error
-
-    @property
-    def loses_little(self) -> bool:
-        """Whether a new attempt costs less than a long wait for the old one: the job has checkpoints, or is a service."""
-        is_driver = self.course is not None and self.course.parts is not None
-        is_kept = self.keep_s is not None or (is_driver and any(word.partition("=")[0] == "--keep" for word in self.argv))
-        return is_kept or bool(self.service) or (self.course is not None and self.course.always)
 
     @property
     def gpu_count(self) -> int:

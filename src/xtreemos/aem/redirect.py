@@ -47,10 +47,3 @@ def wrapped(argv: Sequence[str], pattern: str, *, append: bool, is_driver: bool 
         f'exec {">>" if append else ">"}"$_f" || exit; echo "xos: the output is in $_f" >&2; exec {"" if in_image else "-- "}"$@" 2>&1'
     )
     return [*(_IMAGE_SHELL if in_image else _SHELL), script, "xos", *argv]
-
-
-def unwrapped(argv: Sequence[str]) -> Sequence[str]:
-    """Return the command line that `wrapped` was given; any other one unchanged."""
-    at = len(_SHELL)
-    is_wrapped = len(argv) > at + 2 and tuple(argv[:at]) == _SHELL and argv[at].startswith("_f=") and argv[at + 1] == "xos"
-    return argv[at + 2 :] if is_wrapped else argv

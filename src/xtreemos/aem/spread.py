@@ -5,10 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-import msgspec
-
 from xtreemos.aem.jobspec import JobSpec, both
-from xtreemos.aem.options import RunOptions, check_spread
 
 FACT: Final = "spreads"
 SCOPE: Final = "XOS_SPREAD"
@@ -19,13 +16,6 @@ SHM_FOLDER: Final = "XOS_SPREAD_SHM"
 SHM_LIBRARY: Final = "/run/xos/app/libxosshm.so"
 _MAKE_FLAGS: Final = (b"MAKEFLAGS", b"MFLAGS", b"CARGO_MAKEFLAGS")
 _JOBSERVER: Final = re.compile(rb"(?:^|(?<!\\) )(?:-j\d*|--jobserver-(?:auth|fds)=(?:\\.|\S)+)(?= |$)")
-
-
-def described(spec: JobSpec, chosen: RunOptions) -> JobSpec:
-    """Return a job with what `--spread` adds to it."""
-    if not check_spread(chosen).spread:
-        return spec
-    return msgspec.structs.replace(spec, spreads=True, local_shm=chosen.local_shm, where=both(spec.where, FACT))
 
 
 def scope_of(spec: JobSpec) -> str | None:

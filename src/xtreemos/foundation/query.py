@@ -172,6 +172,29 @@ def conditions(asked: Query) -> set[Query]:
     return {asked}
 
 
+def without(where: str | None, unwanted: Iterable[str | None]) -> str | None:
+    """Return a query without the `conditions` of some others; None if no condition is left. Raises BadQuery."""
+    dropped = {condition for text in unwanted for condition in conditions(parse(text))}
+    if not dropped or dropped.isdisjoint(conditions(parse(where))):
+        return where
+    left = tuple(dict.fromkeys(one for one in _in_order(parse(where)) if one not in dropped))
+    return _text(left[0] if len(left) == 1 else Group(True, left)) or None
+
+
+def _in_order(asked: Query) -> list[Query]:
+    return [one for part in asked.parts for one in _in_order(part)] if isinstance(asked, Group) and asked.every else [asked]
+
+
+def _text(asked: Query, *, is_nested: bool = False) -> str:
+    if isinstance(asked, Group):
+        text = (" and " if asked.every else " or ").join(_text(part, is_nested=True) for part in asked.parts)
+        return f"({text})" if is_nested else text
+    if isinstance(asked, Not):
+        return f"not {_text(asked.part, is_nested=True)}"
+    quote = "" if re.fullmatch(r"[A-Za-z0-9_.:/+-]+", asked.value) else '"' if "'" in asked.value else "'"
+    return asked.name if asked.op == "truthy" else f"{asked.name}{asked.op}{quote}{asked.value}{quote}"
+
+
 @functools.lru_cache(256)
 def gpus_asked(where: str | None) -> int:
     """Return the least number of GPUs that a query demands in any case, such as the N of `gpus>=N`; 0 without one. Raises BadQuery."""

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kits.definitions import repeated, spec_of
 from xtreemos.aem.agent.commands.since import ahead_at
 from xtreemos.aem.agent.runs.patience import Patience
 from xtreemos.aem.jobspec import JobSpec
@@ -140,14 +141,14 @@ def test_a_manager_of_an_earlier_version_reads_a_report_with_a_book():
 
 
 def test_only_its_nodes_match_a_job_and_its_children_until_it_runs_anew():
-    spec = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["x"], where=holds.within("arch==arm", "alice", R), reservation=R)
+    spec = spec_of(f"--on arch==arm --reservation {R} x")
     child = family.inherit(JobSpec(job="jbbbbbbbbbbbb", vo="demo", user="alice", argv=["y"]), family.Parent(spec, 1, NOW), NOW)
     nodes = [{"arch": "arm", "cpus": 1, **more} for more in ({"reservations": [f"alice/{R}"]}, {"reservations": [f"bob/{R}"]}, {})]
     assert child.reservation == R
     for one in (spec, child):
         assert [query.parse(one.where).matches(facts) for facts in nodes] == [True, False, False]
-        assert not holds.outside(one).reservation
-        assert [query.parse(holds.outside(one).where).matches(facts) for facts in [*nodes, {"arch": "x", "cpus": 1}]] == [True, True, True, False]
+        assert not repeated(one).reservation
+        assert [query.parse(repeated(one).where).matches(facts) for facts in [*nodes, {"arch": "x", "cpus": 1}]] == [True, True, True, False]
 
 
 @pytest.mark.parametrize(("where", "free"), [("", 0), ("reservations", 0), (holds.query("alice", R), 7)])

@@ -5,10 +5,11 @@ import subprocess
 
 import pytest
 
+from kits.definitions import repeated
 from xtreemos.aem import redirect
-from xtreemos.aem.agent.runs.parallel import DRIVER, is_driver
-from xtreemos.aem.agent.runs.submitting import with_new_limits
 from xtreemos.aem.course import Course, Parts
+from xtreemos.aem.definition.legacy import is_driver
+from xtreemos.aem.definition.wrappers import DRIVER
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import short_name
 from xtreemos.aem.options import parse
@@ -60,7 +61,7 @@ def test_a_wrapped_driver_is_recognised_and_new_limits_reach_its_parts():
         [DRIVER, "run", "--nodes=2", "--memory=1048576", "--", "fit", "--memory=1"], "o", append=False, is_driver=True
     )
     spec = JobSpec(job=JOB, vo="demo", user="alice", argv=argv, detached=True, course=Course(parts=Parts(2, None, 1 << 20)))
-    changed = with_new_limits(spec, {"memory_bytes": 1 << 30, "wall_s": 9.0})
+    changed = repeated(spec, "--memory 1G --time 9")
     assert is_driver(short_name(changed.argv))
-    assert changed.argv[-5:] == ["--nodes=2", f"--memory={1 << 30}", "--", "fit", "--memory=1"]
+    assert changed.argv[-5:] == ["--nodes=2", "--memory=1G", "--", "fit", "--memory=1"]
     assert (changed.memory_bytes, changed.wall_s, changed.course.parts) == (None, 9.0, Parts(2, None, 1 << 30))

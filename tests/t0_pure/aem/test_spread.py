@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kits.definitions import repeated, spec_of
 from xtreemos.aem import options, spread
-from xtreemos.aem.agent.runs.submitting import with_new_limits
 from xtreemos.aem.discovery import nodes
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.shell import files, learning, rules, ties
@@ -31,10 +31,10 @@ def test_options_that_cannot_hold_are_refused(words):
 
 def test_only_a_job_that_spreads_hands_its_node_down_and_avoids_earlier_releases():
     plain = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["make"], node="n2")
-    spec = spread.described(plain, options.parse("sub", ["--spread", "make"]))
+    spec = spec_of("--spread --node n2 make")
     assert (spread.scope_of(plain), spread.volume_of(plain, 1)) == (None, "")
     assert spread.scope_of(spec) == "(spreads) and node=='n2'"
-    assert spread.FACT in with_new_limits(spec, {"where": "cpus>1"}).where
+    assert spread.FACT in repeated(spec, "--on cpus>1").where
 
 
 def test_an_unknown_program_goes_until_it_has_proved_quick(tmp_path):

@@ -12,11 +12,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from kits.definitions import repeated
 from kits.images import converted, file, layer
 from xtreemos.aem import options
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.description import describe
-from xtreemos.aem.agent.runs.submitting import with_new_limits
 from xtreemos.aem.shell.learning import Learning
 from xtreemos.errors import PermissionRefused, UsageError
 from xtreemos.foundation import attested, query
@@ -82,7 +82,7 @@ def test_a_job_in_an_image_matches_no_node_of_an_earlier_version_even_with_a_new
         options.parse("sub", ["--on=cpus>=1", "true"]), image_ref=ImageRef("v", "0" * 64, "x86_64", "name")
     )
     spec, old = describe(chosen, Hello((b"xos",)), "demo", "alice", detached=True), {"cpus": 2, "arch": "x86_64"}
-    for one in (spec, with_new_limits(spec, {"where": "cpus>=2"})):
+    for one in (spec, repeated(spec, "--on cpus>=2")):
         nodes = (old, old | {"images": True}, old | {"images": True, "arch": "aarch64"})
         assert [attested.judge(query.parse(one.where), facts) for facts in nodes] == [False, True, False]
 

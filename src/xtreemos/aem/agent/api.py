@@ -39,12 +39,13 @@ from xtreemos.aem.agent.runs.saved import SavedCopies
 from xtreemos.aem.agent.runs.services import Services
 from xtreemos.aem.agent.runs.signalling import Signalled, Signaller
 from xtreemos.aem.agent.runs.unmanaged import Unmanaged
+from xtreemos.aem.definition import changes
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import LISTING
 from xtreemos.aem.discovery.nodes import GATHER_S, Candidate, with_attested
 from xtreemos.aem.jobspec import Input, JobSpec
 from xtreemos.aem.manager.model import JobUnknown, NoManager
-from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.status import ExitRecord, JobStatus
 from xtreemos.errors import NotFound, UsageError, XosError
@@ -116,13 +117,13 @@ class JobsApi:
 
     # -- foreground jobs: `caller` is the process whose environment, directory and terminal the job takes ----------------
 
-    async def run(self, options: RunOptions, caller: Hello) -> Run:
+    async def run(self, options: JobDefinition, caller: Hello) -> Run:
         """Begin to place and start a foreground job. The run's events report what happens next."""
         if self.copier and (plan := await self.copier.plan(options, caller, detached=False)):
             return await self.copier.run(plan, caller)
         return await self._core.run(options, caller)
 
-    async def explain_run(self, options: RunOptions, caller: Hello, *, would: str | None = None) -> Explanation:
+    async def explain_run(self, options: JobDefinition, caller: Hello, *, would: str | None = None) -> Explanation:
         """Return where `run` would start a job now, and why. Nothing is started. An administrator may name the user who `would` run it."""
         if self.copier and (plan := await self.copier.plan(options, caller, detached=False)):
             options, caller = plan.options, plan.caller
@@ -140,18 +141,22 @@ class JobsApi:
 
     # -- detached jobs ---------------------------------------------------------------------------------------------------
 
-    async def submit(self, options: RunOptions, caller: Hello, *, stdin: Owned | Input | None = None, warn: Warn) -> Submitted:
+    async def submit(self, options: JobDefinition, caller: Hello, *, stdin: Owned | Input | None = None, warn: Warn) -> Submitted:
         """Submit a job or an array, or with `options.again` the failed jobs that `options.argv` names. Accepted jobs are durable.
 
         `stdin` is the job's standard input, or a descriptor from which to read it.
         """
         if options.later:
             raise UsageError("--later needs a log-in under a local account, which has a home without the grid", "leave it out here")
+        if options.why:
+            raise UsageError("--why submits nothing", "leave it out here")
         if options.again:
-            plan = await again.plan(self._detached, options, self.vo, self.own_job.job if self.own_job else None)
+            parent, resolved = self.own_job.job if self.own_job else None, functools.partial(self._core.resolved, hello=caller)
+            plan = await again.plan(self._detached, options, self.vo, parent, resolved=resolved)
             if plan.note():
                 await warn(plan.note())
             for one in {(spec.where, spec.node, tuple(spec.volumes or ())): spec for spec in plan.specs}.values():
+                await self._core.reserving.check(one)
                 await self._core.check_startable(one)
             for line in await startable.warnings(plan.specs, self._core.pool, self._core.registry):
                 await warn(line)
@@ -172,7 +177,7 @@ class JobsApi:
             if self.copier and copy:
                 await self.copier.send(copy, spec.job, warn)
             if options.name:
-                spec = await self.services.claim(spec, options)
+                await self.services.claim(spec, options)
             await submitting.submit(self._detached, spec, warn)
         secrets = self.secrets_warning(spec, caller)
         of_nodes = await startable.warnings([spec], self._core.pool, self._core.registry)
@@ -181,6 +186,13 @@ class JobsApi:
         ):
             await warn(line)
         return Submitted(spec.tasks(), (await self.submit_specs(notices)).errors)
+
+    async def explain_submission(self, options: JobDefinition, caller: Hello) -> Explanation:
+        """Return which nodes could take the job of `submit` now, and why. Nothing is submitted."""
+        if options.again:
+            changes.check(options)
+        options, _script = await submitting.with_document(options, caller)
+        return await self.explain_run(dataclasses.replace(options, retry=0, display=False, force_tty=False), caller)
 
     async def prepare_later(self, entry: Entry) -> Sequence[JobSpec]:
         """Do for a waiting entry of the outbox what `submit` does before it submits; return the job and its notices."""
@@ -192,9 +204,11 @@ class JobsApi:
         await self.check(spec)
         if self.copier and entry.copy:
             await self.copier.send_frozen(entry.copy)
-        return [await self.services.claim(spec, options) if options.name else spec, *notices]
+        if options.name:
+            await self.services.claim(spec, options)
+        return [spec, *notices]
 
-    async def _job_in(self, copy: Plan | None, options: RunOptions, caller: Hello) -> JobSpec:
+    async def _job_in(self, copy: Plan | None, options: JobDefinition, caller: Hello) -> JobSpec:
         if copy is not None:
             options, caller = await self.with_image(copy.options, caller), copy.caller
         spec = await self.job_of(options, caller)
@@ -207,7 +221,7 @@ class JobsApi:
         if self.copier:
             await self.copier.fetch_ended([status for one in finished for status in one.jobs], caller, warn)
 
-    def describe(self, options: RunOptions, caller: Hello) -> JobSpec:
+    def describe(self, options: JobDefinition, caller: Hello) -> JobSpec:
         """Return the specification of a plain detached job, for `check` and `submit_specs`."""
         return describe(options, caller, self.vo, self.user, detached=True)
 
@@ -215,12 +229,12 @@ class JobsApi:
         """Return, once, the line that names the secrets which a job takes from a machine without a node; else ""."""
         return self._core.secrets_warning(spec, caller)
 
-    async def with_image(self, options: RunOptions, caller: Hello, *, wrapper: str = "") -> RunOptions:
-        """Return the options with their image resolved, if they have one. `wrapper` names what needs a shell in that image."""
-        return await self._core.imaging.resolved(options, caller, self.own_job, wrapper=wrapper)
+    async def with_image(self, options: JobDefinition, caller: Hello, *, wrapper: str = "") -> JobDefinition:
+        """Return the options with their image and cluster resolved. `wrapper` names what needs a shell in that image."""
+        return await self._core.resolved(options, caller, wrapper=wrapper)
 
-    async def job_of(self, options: RunOptions, caller: Hello) -> JobSpec:
-        """Return the specification that `submit` would make; unlike `describe`, also of a parallel job."""
+    async def job_of(self, options: JobDefinition, caller: Hello) -> JobSpec:
+        """Return the specification that `submit` would make; unlike `describe`, with what only the grid knows."""
         return await submitting.job_of(options, caller, self._core, self._detached)
 
     async def check(self, spec: JobSpec) -> None:

@@ -30,26 +30,25 @@ from xtreemos.aem.agent.runs import noticing, submitting
 from xtreemos.aem.agent.runs.attributes import Attributes
 from xtreemos.aem.agent.runs.away import Away
 from xtreemos.aem.agent.runs.core import AgentCore, Before
-from xtreemos.aem.agent.runs.description import gpus_of
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder, mark_parents
 from xtreemos.aem.agent.runs.parallel import Driver, charged
 from xtreemos.aem.agent.runs.remote import Placement, RemoteRun
 from xtreemos.aem.agent.runs.subleases import AskLease, Subleases
 from xtreemos.aem.agent.temporary import AskCda, Holder
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.asking import has_sites, is_large
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.discovery.sites import gather_across
 from xtreemos.aem.jobspec import Input, JobSpec
-from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling import family
+from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.scheduling.family import Parent
 from xtreemos.aem.status import JobStatus
 from xtreemos.aem.waits import CAUSE_CHARS_MAX, ReportedWait, Wait, from_status, longest
 from xtreemos.errors import PermissionRefused, RemoteError, TryLater, UsageError, XosError
-from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.connection import Fabric
 from xtreemos.foundation import releases
 from xtreemos.foundation.cancelling import Tasks
@@ -57,7 +56,6 @@ from xtreemos.foundation.tools import native
 from xtreemos.names import array_of
 from xtreemos.vo.client import Issued
 from xtreemos.vo.grid import VoEntry
-from xtreemos.vo.limits import bounds_of
 
 if TYPE_CHECKING:
     from xtreemos.aem.shell.injob import Ghosts, JobDesk
@@ -105,11 +103,11 @@ class Kin:
         self._own: deque[str] = deque(maxlen=OWN_MAX)
         """The latest children, an array by its name: nodes and managers of an earlier version tell of no ancestors, nor does any node of what has ended."""
 
-    def child(self, wish: JobSpec) -> JobSpec:
-        """Return what is started for a wish."""
+    def child(self, wish: JobSpec, certified: str | None = None) -> JobSpec:
+        """Return what is started for a wish. `certified` is the query in the job's certificate."""
         if wish.into:
             raise NotInJobs("a job cannot run a program beside another one", "use --into where you are logged in")
-        spec = family.inherit(wish, self.parent, time.time() - self._paused_s())
+        spec = family.inherit(wish, self.parent, time.time() - self._paused_s(), certified)
         if spec.part is not None and (course := self.parent.spec.course) is not None and course.parts is not None:
             spec = msgspec.structs.replace(spec, command=self.parent.spec.command)  # checkpoints are listed by it
         self._own.append(array_of(spec.job) if spec.count > 1 else spec.job)
@@ -150,11 +148,12 @@ class _Core(AgentCore):
             registry=registry,
         )
         self._kin = kin
+        self._session = session
         self.own_job = spec
         self.queueing.use(detached.turn)
         self._tickets = tickets
         if spec.course is not None and spec.course.parts is not None:
-            line = bounds_of(Caller("user", roles=frozenset(session.credentials.roles))).line
+            line = session.limits.line
             notice = functools.partial(noticing.record, grid, spec.vo, spec.job)
             self.driver = Driver(spec.job, kin.parent.attempt, detached.report_parts, line[:-1], notice)
 
@@ -168,9 +167,9 @@ class _Core(AgentCore):
         return self.subleases.starting(node) if self.subleases else super().lease_on(node)
 
     def own(self, wish: JobSpec) -> JobSpec:
-        return self._kin.child(charged(wish, of_driver=self.driver is not None))
+        return self._kin.child(charged(wish, of_driver=self.driver is not None), self._session.limits.where)
 
-    async def run(self, chosen: RunOptions, hello: Hello, before: Before | None = None) -> Run:
+    async def run(self, chosen: JobDefinition, hello: Hello, before: Before | None = None) -> Run:
         if chosen.display:  # this process would connect to whatever DISPLAY names
             raise NotInJobs("a job cannot give a display to another one")
         if chosen.nodes and chosen.keep_s is not None and self.driver is None:  # a job has names for one series of checkpoints
@@ -209,7 +208,7 @@ class _Detached(Detached):
     async def submit(self, spec: JobSpec) -> str:
         self._kin.has_submitted.set()
         await self._kin.announce()
-        return await super().submit(self._kin.child(spec))
+        return await super().submit(self._kin.child(spec, self._session.limits.where))
 
     async def statuses_of(self, jobs: Iterable[str]) -> list[JobStatus]:
         return self._kin.among(await super().statuses_of(jobs))
@@ -245,14 +244,21 @@ class _Api(JobsApi):
         self.attributes = Attributes(core.pool, core.user, kin.parent.node)
         self.holder = Holder(self, core.pool, ask_cda, beside)
 
-    async def submit(self, options: RunOptions, caller: Hello, *, stdin: Owned | Input | None = None, warn: Warn) -> Submitted:
+    def _check_submission(self, options: JobDefinition) -> None:
         if submitting.names_document(options):
             raise NotInJobs("a job cannot submit a JSDL document", "write: xos sub [OPTIONS] -- PROGRAM ARGUMENTS")
         if options.always and self.own_job.wall_s is not None:
             raise NotInJobs("a job with --time cannot start one that lives for ever")
+
+    async def explain_submission(self, options: JobDefinition, caller: Hello) -> Explanation:
+        self._check_submission(options)
+        return await super().explain_submission(options, caller)
+
+    async def submit(self, options: JobDefinition, caller: Hello, *, stdin: Owned | Input | None = None, warn: Warn) -> Submitted:
+        self._check_submission(options)
         if line := family.cut_line(options.cpus, options.memory_bytes, self.own_job):
             await warn(line)
-        if self.own_job.gpu_count and gpus_of(options):
+        if self.own_job.gpu_count and options.gpu_count:
             await warn(f"job {self.own_job.job} lends no GPU to its children, so it must not wait for one that needs its cards")
         return await super().submit(options, caller, stdin=stdin, warn=warn)
 

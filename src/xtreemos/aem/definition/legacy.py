@@ -6,18 +6,25 @@ only the text that really runs. A wrapper is removed only if it is exactly one o
 
 from __future__ import annotations
 
+import argparse
 import enum
 import functools
 import re
 import shlex
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
 
 from xtreemos.aem import redirect
-from xtreemos.aem.definition import wrappers
+from xtreemos.aem.course import Course
+from xtreemos.aem.definition import table, wrappers
+from xtreemos.aem.definition.constraints import implied
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.flow.wrapper import Output, wrapped
-from xtreemos.aem.jobspec import ARGV_BYTES_MAX, JobSpec
+from xtreemos.aem.jobspec import ARGV_BYTES_MAX, RETRY_MAX, BadSpec, JobSpec
+from xtreemos.foundation import filescope, gpus, query
 from xtreemos.foundation.words import text_of
+from xtreemos.images.model import NODE
 from xtreemos.transfer.launch import ARGV as COPY_ARGV
 
 _LITERAL: Final = r"""[A-Za-z0-9_@%+=:,./-]|'[^']*+'|"'\""""
@@ -26,7 +33,7 @@ _WORD: Final = f"(?:{_LITERAL})+"
 _WORDS: Final = f"{_WORD}(?: {_WORD})*"
 _FILE: Final = rf'(?:{_LITERAL}|"\$[A-Za-z_]+"|\$[A-Za-z_]++|[*?])+'
 """A word that may also have variables and wildcards, but runs no command."""
-_DRIVER_OPTION: Final = re.compile(r"--(?:each|lose-part|keep|drop-connections|[a-z-]+=.*)", re.DOTALL)
+_DRIVER_OPTION: Final = re.compile(r"--[a-z-]+(?:=.*)?", re.DOTALL)
 
 
 class Role(enum.StrEnum):
@@ -69,10 +76,92 @@ def command_of(spec: JobSpec) -> Command:
     return Command(argv, {wrappers.NOTIFICATION: Role.NOTIFICATION, COPY_ARGV: Role.COPY}.get(tuple(spec.argv), Role.USER))
 
 
-def _layers(argv: list[str]) -> _Layers:
+def definition_of(spec: JobSpec) -> JobDefinition:
+    """Return the definition from which `compiler.recompiled` makes this job again. Raises UsageError.
+
+    Its `where` includes the restrictions of the standing `--on`, a parent and a temporary VO, which a job keeps. Its `argv` includes
+    the script of a flow or of `xtreemos.jobs`. Dependencies stay in `JobSpec.course`, and a service's port in the VO's registry.
+    """
+    layers, course = _layers(spec.argv, may_drive=spec.detached), spec.course or Course()
+    fields = {option.field: getattr(spec, option.spec) for option in table.CARRIED}
+    fields |= {"gpus": spec.gpu_count, "gpu_query": spec.gpu_query}
+    if layers.driver:
+        fields |= {"cpus": None, "memory_bytes": None} | _of_parts(layers.driver)
+    if fields["keep_s"] is not None and spec.retry == RETRY_MAX:
+        fields["retry"] = 0
+    fields["env"] = [f"{name}={spec.env[name]}" for name in spec.env_named if name in spec.env]
+    job = JobDefinition(
+        layers.argv,
+        output=layers.output,
+        link=layers.link,
+        cwd="new" if spec.own_folder else spec.cwd or "home",
+        count=spec.count,
+        array=spec.count > 1,
+        image=spec.image.name if spec.image else NODE,
+        image_ref=spec.image,
+        files=None if spec.volumes is None else filescope.text_of(spec.volumes),
+        resume=spec.resume,
+        at_once=course.at_once,
+        begin_at=course.begin_at,
+        always=course.always,
+        check=course.check,
+        check_s=course.check_s,
+        **fields,
+    )
+    added = [one.query for one in implied(job, spec.user, is_driver=bool(layers.driver))]
+    return replace(job, where=query.without(spec.where, added))
+
+
+def _of_parts(words: Sequence[str]) -> dict[str, Any]:
+    """Return the fields that a driver's options set. The driver's own `where` has all conditions of its `--on`."""
+    found: dict[str, Any] = {}
+    for flag, equals, text in (word.partition("=") for word in words):
+        if (option := table.BY_FLAG.get(flag)) is None or not option.to_parts:
+            raise BadSpec(f"the driver of the parallel job has the unknown option {flag[:40]}")
+        try:
+            value = option.read(text) if equals else True if option.bare is None else option.bare
+        except (ValueError, argparse.ArgumentTypeError) as error:
+            raise BadSpec(f"the driver of the parallel job has a bad value of {flag}") from error
+        found[option.field] = [*found.get(option.field, ()), value] if option.join else value
+    fields = table.fields_of(found)
+    return {"gpus": gpus.count_in(fields.pop("where", None))} | fields
+
+
+def has_keep(spec: JobSpec) -> bool:
+    """Tell whether a job, or the parallel job that it drives, has `--keep`."""
+    return spec.keep_s is not None or any(word.partition("=")[0] == "--keep" for word in _layers(spec.argv).driver)
+
+
+def loses_little(spec: JobSpec) -> bool:
+    """Tell whether a new attempt costs less than a long wait for the old one: the job has checkpoints, or is a service."""
+    course = spec.course
+    return bool(spec.keep_s is not None or spec.service or (course and (course.always or (course.parts and has_keep(spec)))))
+
+
+def is_driver(command: str) -> bool:
+    """Tell by the beginning of its command in a listing whether a job holds a detached parallel job."""
+    return command.startswith((f"{wrappers.DRIVER} run --nodes=", redirect.OF_DRIVER, redirect.OF_DRIVER_IN_IMAGE))
+
+
+def executed(spec: JobSpec) -> Sequence[str]:
+    """Return the command that the job's node looks up in the job's own environment: `argv` without the wrapper of `-o`."""
+    return _without_output(spec.argv)[1]
+
+
+def handed_down(spec: JobSpec, required: str | None = None) -> str | None:
+    """Return the query that a job's children inherit. They get none of its GPUs, so they need no node that has any.
+
+    The conditions in `required` stay: certificates that earlier releases have described demand them of every descendant.
+    """
+    parts = spec.course and spec.course.parts
+    count, wanted = (parts.gpus, parts.gpu_query) if parts else (spec.gpu_count, spec.gpu_query)
+    return query.without(spec.where, [query.without(gpus.nodes_with(count, wanted), [required])]) if count else spec.where
+
+
+def _layers(argv: list[str], *, may_drive: bool = True) -> _Layers:
     output, argv = _without_output(argv)
     driver: list[str] = []
-    if argv[:2] == [wrappers.DRIVER, "run"] and "--" in argv[3:-1] and argv[2].startswith("--nodes="):
+    if may_drive and argv[:2] == [wrappers.DRIVER, "run"] and "--" in argv[3:-1] and argv[2].startswith("--nodes="):
         end = argv.index("--")
         if all(map(_DRIVER_OPTION.fullmatch, argv[2:end])):
             driver, argv = argv[2:end], argv[end + 1 :]

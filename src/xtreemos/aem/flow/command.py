@@ -193,7 +193,7 @@ class FlowCommand:
                 groups.append(list(map(with_course(step, spec, range(spec.count)).task, (jobs[step.name][at] for at in indexes))))
         if groups:
             every = [job for step in jobs.values() for job in step.values()]
-            is_alike = len({(step.chosen.where, step.chosen.keep_s is None) for step in self._flow.steps}) == 1
+            is_alike = len({(step.chosen.where, step.chosen.within) for step in self._flow.steps}) == 1
             like = groups[0][0] if is_alike else msgspec.structs.replace(groups[0][0], where=None)
             try:
                 groups.append(await self._api.notices(self._flow.notify, like, every, self._name))

@@ -14,6 +14,7 @@ from typing import Any
 
 from xtreemos.aem import options
 from xtreemos.aem.course import LABEL_CHARS_MAX, When
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.flow.script import INDEX, only_appended
 from xtreemos.errors import UsageError
 from xtreemos.foundation.documents import BadDocument, text_of
@@ -45,7 +46,7 @@ class Step:
     name: str
     place: str
     """The file and line with which its errors begin."""
-    chosen: options.RunOptions
+    chosen: JobDefinition
     run: str | tuple[str, ...]
     shell: tuple[str, ...]
     named: dict[str, When]
@@ -187,7 +188,7 @@ class _Reader:
             raise self._bad(step, "shell", "shell is a program with its options, in quotes", 'write for example shell = "sh -e"')
         return tuple(value.split())
 
-    def _options(self, step: str) -> options.RunOptions:
+    def _options(self, step: str) -> JobDefinition:
         table = {"retry": RETRY, "count": 1, **self._common, **self._tables[step]}
         given = [key for key in OPTIONS if key in table]
         words = [self._word(step, key, table[key]) for key in given]
@@ -213,7 +214,7 @@ class _Reader:
             self._checked.add(word)
         return word
 
-    def _parse(self, step: str, key: str, words: list[str]) -> options.RunOptions:
+    def _parse(self, step: str, key: str, words: list[str]) -> JobDefinition:
         try:
             return options.parse("sub", [*words, "--", "true"])
         except UsageError as error:

@@ -18,6 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.aem.course import Course, Parts
+from xtreemos.aem.definition import legacy
 from xtreemos.aem.discovery.need import ANSWER, VISITS
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.facts import Telling, received
@@ -89,7 +90,7 @@ class Job:
     lost_after_s: float | None = None
     """Its user's own limit for a silent node."""
     loses_little: bool = False
-    """See `JobSpec.loses_little`."""
+    """See `legacy.loses_little`."""
     course: Course | None = None
     requeue_signal: int = 0
     rest_s: float = 0.0
@@ -183,7 +184,7 @@ class Job:
         """Note what the manager needs of the job's signed submission. The tasks of an array share one `request`."""
         self.request, self.record, self.lost_after_s, self.course = request, record, spec.lost_after_s, spec.course
         self.has_files, self.volumes, self.requeue_signal = bool(spec.files), spec.volumes, spec.requeue_signal
-        self.is_task, self.loses_little = spec.count > 1, spec.loses_little
+        self.is_task, self.loses_little = spec.count > 1, legacy.loses_little(spec)
 
     def cannot_run(self, request: Request, exit_code: int) -> None:
         """Take the request that names one more node which cannot execute the program."""

@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.aem import keep
+from xtreemos.aem.definition import legacy, table
 from xtreemos.aem.jobspec import Ancestor, Anchor, BadSpec, JobSpec, both
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import filescope
@@ -69,8 +70,10 @@ class SubleaseReply(msgspec.Struct, frozen=True):
     freezes: bool
 
 
-def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
+def inherit(wish: JobSpec, parent: Parent, now_at: float, certified: str | None = None) -> JobSpec:
     """Return the child that a job gets for its wish: of each limit the smaller one, and of time what the parent has left.
+
+    `certified` is the query in the parent's certificate.
 
     Raises:
         BadSpec: the tree is too deep, the parent's time is over, or the wish names volumes that the parent does not have.
@@ -88,19 +91,19 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
         raise BadSpec(f"job {own.job} has --files {filescope.text_of(own.volumes or {})}, and its child cannot have more")
     if own.within and wish.within not in ("", own.within):
         raise BadSpec(f"job {own.job} runs within {own.within.partition('.')[0]}, and so do its children")
+    where, inherited = legacy.handed_down(own, certified), {}
+    for option in (one for one in table.CARRIED if one.child):
+        asked, held = getattr(wish, option.spec), getattr(own, option.spec)
+        inherited[option.spec] = _least(asked, held) if option.child == "least" else asked or held
     return msgspec.structs.replace(
         wish,
-        within=wish.within or own.within,
+        **inherited,
         ancestors=parent.line,
         anchor=None if wish.detached else parent.anchor,
         subleased=parent.gives_subleases and not wish.detached,
         volumes=volumes,
-        cpus=_least(wish.cpus, own.cpus),
-        memory_bytes=_least(wish.memory_bytes, own.memory_bytes),
         wall_s=_least(wish.wall_s, left_s),
-        where=wish.where if own.where in (None, wish.where) else both(wish.where, f"({own.where})"),
-        reservation=wish.reservation or own.reservation,
-        file_timeouts=wish.file_timeouts or own.file_timeouts,
+        where=wish.where if where in (None, wish.where) else both(wish.where, f"({where})"),
         lost_after_s=wish.lost_after_s or (None if wish.detached else own.lost_after_s),
         nice=max(wish.nice, own.nice),
         rlimits=wish.rlimits
@@ -108,10 +111,10 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
     )
 
 
-def limits_for(spec: JobSpec, started_at: float) -> Limits:
-    """Return what a job's credentials say of it."""
+def limits_for(spec: JobSpec, started_at: float, above: str | None = None) -> Limits:
+    """Return what a job's credentials say of it. `above` is the query in the certificate of its parent."""
     return Limits(
-        where=spec.where,
+        where=legacy.handed_down(spec, above),
         volumes=spec.volumes,
         cpus=spec.cpus,
         memory_bytes=spec.memory_bytes,
@@ -137,7 +140,7 @@ def why_no_child(spec: JobSpec, signer: Caller) -> str:
         return f"a child of job {signer.job} cannot use {used}"
     if course and course.always and limits.wall_s is not None:
         return f"job {signer.job} has --time, so its child cannot use --always"
-    option = limits.exceeded_by(limits_for(spec, spec.submitted_at))
+    option = limits.exceeded_by(limits_for(spec, spec.submitted_at, limits.where))
     return option and f"job {spec.job} exceeds the {option} of its parent, job {signer.job}"
 
 

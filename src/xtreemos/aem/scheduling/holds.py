@@ -17,7 +17,7 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from xtreemos.aem.jobspec import CPUS_MAX, NARROW_PARTS_MAX, JobSpec, both
+from xtreemos.aem.jobspec import CPUS_MAX, NARROW_PARTS_MAX, JobSpec
 from xtreemos.aem.scheduling.model import UNKNOWN_BYTES, Request, Resources, memory_text
 from xtreemos.errors import UsageError
 from xtreemos.foundation.clocks import span
@@ -137,19 +137,6 @@ def label(user: str, reservation: str) -> str:
 def query(user: str, reservation: str) -> str:
     """Return what only the nodes of a user's reservation match. So managers and nodes of an earlier version put no job of it elsewhere."""
     return f"{FACT}=={label(user, reservation)}"
-
-
-def within(where: str | None, user: str, reservation: str) -> str | None:
-    """Return the query of a job that names a reservation, or none ("")."""
-    return both(where, query(user, reservation)) if reservation else where
-
-
-def outside(spec: JobSpec) -> JobSpec:
-    """Return a job without its reservation, which may be over when it runs again."""
-    if not spec.reservation:
-        return spec
-    where = (spec.where or "").replace(query(spec.user, spec.reservation), "cpus")  # which every node has
-    return msgspec.structs.replace(spec, reservation="", where=where)
 
 
 def why_too_small(hold: Hold, spec: JobSpec) -> str:

@@ -12,6 +12,7 @@ import shlex
 from dataclasses import dataclass
 
 from xtreemos.aem import options
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import CPUS_MAX, EXPECTED_BYTES_MAX, SMALL_BYTES, SOURCE_CHARS_MAX, Expected
 from xtreemos.errors import UsageError
 from xtreemos.foundation import documents
@@ -119,7 +120,7 @@ def _line(words: list[str], source: str, number: int) -> dict[str, Entry | Expec
     return dict.fromkeys(names, Entry(words[0] == "far", source, tuple(rest), chosen.image not in ("", NODE)))
 
 
-def _expected(chosen: options.RunOptions, place: str) -> Expected:
+def _expected(chosen: JobDefinition, place: str) -> Expected:
     cpus, memory_bytes = chosen.cpus or 0.0, chosen.memory_bytes or 0
     if not (0 <= cpus <= CPUS_MAX and 0 <= memory_bytes <= EXPECTED_BYTES_MAX):
         raise UsageError("the cores or the memory are out of range")

@@ -21,6 +21,7 @@ from xtreemos.aem.agent.ghost.ports import Done, Hello, Launcher, NotMine, Run
 from xtreemos.aem.agent.runs import explaining
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.remote import RemoteRun
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.shell import procfiles, rules, ties
 from xtreemos.aem.shell.files import OWN, Files
 from xtreemos.aem.shell.folder import Folder
@@ -183,7 +184,7 @@ class Desk:
         except XosError as error:
             return Done(error.exit_code, b"", bytes_of(f"xos: {error.line()}\n"))
 
-    def _options(self, far: rules.Far, command: rules.Command, hello: Hello) -> options.RunOptions:
+    def _options(self, far: rules.Far, command: rules.Command, hello: Hello) -> JobDefinition:
         """Return the options of `xos run` with which a caught program goes."""
         chosen = options.parse("run", [*far.options, "--", far.program, *command.argv[1:]])
         reads_nothing = chosen.no_stdin and hello.isatty[0] and len(command.argv) > 1 and not {"-", "/dev/stdin"} & set(command.argv)
@@ -226,7 +227,7 @@ class Desk:
             return Done(0, await self._explained(chosen, hello))
         return self._counted(await self._core.run(chosen, hello), hello)
 
-    async def _explained(self, chosen: options.RunOptions, hello: Hello) -> bytes:
+    async def _explained(self, chosen: JobDefinition, hello: Hello) -> bytes:
         return listings.explanation(await explaining.of_command(self._core, chosen, hello), as_json=chosen.json)
 
     async def _why(self, argv: list[str], hello: Hello) -> Done:

@@ -19,9 +19,9 @@ from xtreemos.aem.agent.ghost.ports import Done, Hello, Launcher, NotMine, Run
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.outage import PROMPT_S
 from xtreemos.aem.agent.runs.remote import RemoteRun
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool
-from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling.family import Parent
 from xtreemos.aem.scheduling.fit import names_text
 from xtreemos.aem.shell import procfiles, rules, ties
@@ -164,7 +164,7 @@ class JobDesk(Desk):
     async def launch(self, hello: Hello) -> Run | Done:
         return await super().launch(dataclasses.replace(hello, env=tuple(map(spread.without_jobserver, hello.env))))
 
-    def _options(self, far: rules.Far, command: rules.Command, hello: Hello) -> RunOptions:
+    def _options(self, far: rules.Far, command: rules.Command, hello: Hello) -> JobDefinition:
         """Hand the job's `--retry` down, unless the program's output is redirected: a second attempt would repeat a part of that data."""
         chosen = super()._options(far, command, hello)
         if far.program in LAUNCHERS and not far.options:

@@ -16,6 +16,7 @@ import time
 from collections.abc import Iterable
 from typing import Any, Final
 
+from xtreemos.aem.definition import legacy
 from xtreemos.aem.manager.model import LEASE_S, Cause
 from xtreemos.aem.manager.silence import SAFE_S, retry_after_s
 from xtreemos.errors import RemoteError, TryLater, XosError
@@ -224,7 +225,7 @@ class Fencing(JobHook):
         expired_s, timeout_s = boot_clock_s() - running.lease.ends_s, SAFE_S
         if running.detached:
             spec, ran_s = self._jobs.spec_of(running), time.time() - running.started_at - expired_s - LEASE_S
-            timeout_s = spec.lost_after_s or retry_after_s(ran_s, loses_little=spec.loses_little)
+            timeout_s = spec.lost_after_s or retry_after_s(ran_s, loses_little=legacy.loses_little(spec))
         return expired_s > timeout_s - SAFE_S + DRAIN_S
 
     async def _discard(self, revoked: list[Running]) -> None:

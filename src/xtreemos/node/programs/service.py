@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
-from xtreemos.aem import redirect
+from xtreemos.aem.definition import legacy
 from xtreemos.aem.jobspec import JobSpec, from_wire, is_everywhere
 from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.rpc import Handler, ServerCall
@@ -84,7 +84,7 @@ class Programs(JobHook, Component):
         """Return why the job's program cannot start, or else a warning. `mounted`: the places that hooks show to the job."""
         if spec.image is not None or spec.into or (spec.part is not None and spec.part.index and not spec.part.each):
             return None, ""
-        names = [os.fsdecode(bytes_of(name)) for name in programs_of(redirect.unwrapped(spec.argv), spec.env)]
+        names = [os.fsdecode(bytes_of(name)) for name in programs_of(legacy.executed(spec), spec.env)]
         home = f"/home/{unix_name(spec.user, spec.vo)}"
         env = self._jobs.sandboxes.environment(spec, home)
         if env["PATH"] == JOB_PATH and all(map(programs.is_installed, names)):

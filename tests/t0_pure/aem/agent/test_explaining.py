@@ -199,7 +199,7 @@ def test_the_text_is_short_however_many_reasons_there_are():
 
 
 @pytest.mark.parametrize("standing", ["", "site==s1"])
-@pytest.mark.parametrize("on", ["", "--on gpus>=1"])
+@pytest.mark.parametrize("on", ["", "--on cpus>=1"])
 @pytest.mark.parametrize(
     "words", ["", "--nodes 2", "--keep", "--keep --files home:ro --reservation raaaaaaaaaaaa", "--nodes 2 --keep --files home:ro"]
 )
@@ -218,7 +218,7 @@ def test_the_query_of_a_detached_job_is_shown_as_its_user_typed_it(words, on, st
 
 
 def test_each_need_names_who_said_so():
-    parent = JobSpec(job="j" + "a" * 12, vo="demo", user="alice", argv=["sh"], cpus=2, memory_bytes=G, where="gpus>=1")
+    parent = JobSpec(job="j" + "a" * 12, vo="demo", user="alice", argv=["sh"], cpus=2, memory_bytes=G, where="load<2 and gpus>=1")
     wish = JobSpec(job="j" + "b" * 12, vo="demo", user="alice", argv=["cc"], cpus=1, memory_bytes=2 * G, where="site==s1")
     child = family.inherit(wish, family.Parent(parent, 1, 0.0), 0.0)
     given = dataclasses.replace(chosen("--cpus 1 --memory 2G cc"), catalogue="the VO's catalogue", needs="programs=='cc'")
@@ -227,7 +227,7 @@ def test_each_need_names_who_said_so():
         ("--memory", "1G", "parent"),
         ("--time", None, "default"),
         ("--on", "programs=='cc'", "shell"),
-        ("--on", "gpus>=1", "parent"),
+        ("--on", "load<2", "parent"),
         ("--on", "site==s1", "standing-on"),
     ]
     assert {need.source for need in needs_of(child, None, None, "site==s2")} == {"submission", "default"}

@@ -8,12 +8,12 @@ import pytest
 from xtreemos.aem import options
 from xtreemos.aem.agent.commands import listings
 from xtreemos.aem.agent.commands.since import since_at
-from xtreemos.aem.agent.runs import again
 from xtreemos.aem.agent.runs.finding import combine
 from xtreemos.aem.agent.runs.locating import claims_of
 from xtreemos.aem.agent.runs.logs import Lines
 from xtreemos.aem.agent.runs.named import ids_of, mark_arrays, resolve
 from xtreemos.aem.agent.runs.silence import SAY_EVERY_S, Silence
+from xtreemos.aem.definition import changes
 from xtreemos.aem.manager.model import UNREADABLE_END
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, UsageError
@@ -150,11 +150,11 @@ def test_lines_of_tasks_begin_with_their_number_however_they_come(cut):
 def test_again_takes_names_and_what_a_job_gets_but_no_other_program():
     chosen = options.parse("sub", ["--again", "--memory", "4G", ARRAY, PLAIN])
     assert (chosen.again, chosen.argv, chosen.memory_bytes) == (True, [ARRAY, PLAIN], 4 << 30)
-    again.check_options(chosen)
+    changes.check(chosen)
     assert options.parse("sub", [ARRAY, "--again"]).argv == [ARRAY, "--again"]  # a program of that name
     assert options.parse("sub", ["--again", ARRAY, "--memory", "4G", PLAIN]) == chosen
-    with pytest.raises(UsageError, match="env, count cannot be changed"):
-        again.check_options(options.parse("sub", ["--again", "--env", "A=1", "--count", "3", ARRAY]))
+    with pytest.raises(UsageError, match="--count, --env cannot be changed"):
+        changes.check(options.parse("sub", ["--again", "--env", "A=1", "--count", "3", ARRAY]))
     with pytest.raises(UsageError, match="no job given"):
         options.parse("sub", ["--again"])
 

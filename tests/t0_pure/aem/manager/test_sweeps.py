@@ -239,7 +239,9 @@ class Line:
         return self.vo.records[job][0]
 
     def plan(self, *words, parent=None):
-        return asyncio.run(again.plan(self, parse("sub", ["--again", *words]), "demo", parent))
+        return asyncio.run(
+            again.plan(self, parse("sub", ["--again", *words]), "demo", parent, resolved=lambda job: asyncio.sleep(0, job))
+        )
 
     def again(self, *words):
         return [job for spec in self.plan(*words).specs for job in self.vo.send(spec)]

@@ -8,10 +8,11 @@ from types import NoneType
 import msgspec
 import pytest
 
+from kits.definitions import repeated, spec_of
 from kits.manager import job_name
 from xtreemos.aem import options
 from xtreemos.aem.agent.runs import startable
-from xtreemos.aem.agent.runs.submitting import notices, with_new_limits
+from xtreemos.aem.agent.runs.submitting import notices
 from xtreemos.aem.discovery import nodes as discovery
 from xtreemos.aem.jobspec import DRIVER_VARIABLE, RETRY_MAX, Ancestor, BadSpec, JobSpec
 from xtreemos.aem.manager import placement
@@ -54,7 +55,7 @@ def node(*busy, cards=(LARGE, SMALL), used=None):
 )
 def test_the_forms_of_the_option(text, count, wanted, where):
     chosen = options.parse("run", [f"--gpus={text}", "true"])
-    assert (chosen.gpus, chosen.gpu_query, chosen.where) == (count, wanted, where)
+    assert (chosen.gpus, chosen.gpu_query, spec_of(chosen, "run").where) == (count, wanted, where)
 
 
 @pytest.mark.parametrize(
@@ -97,17 +98,17 @@ def test_a_child_inherits_no_card():
 
 def test_a_repeated_job_keeps_its_cards_unless_others_are_asked_for():
     job = spec(gpus=2, gpu_query="memory>=40G", where="gpus>=2 and gpu_cards")
-    moved, fewer = with_new_limits(job, {"where": "node==n2"}), with_new_limits(job, {"where": "gpus>=1", "gpus": 1})
+    moved, fewer = repeated(job, "--on node==n2"), repeated(job, "--gpus 1")
     assert (moved.gpus, moved.gpu_query, moved.where) == (2, "memory>=40G", "(node==n2) and gpus>=2 and gpu_cards")
     assert (fewer.gpus, fewer.gpu_query) == (1, "")
 
 
 @pytest.mark.parametrize(
     ("earlier", "where"),
-    [("(site==s1) and gpus>=2", "(site==s1) and gpus>=1"), ("site==s1", "(gpus>=1) and (site==s1)"), (None, "gpus>=1")],
+    [("(site==s1) and gpus>=2", "(site==s1) and gpus>=1"), ("site==s1", "(site==s1) and gpus>=1"), (None, "gpus>=1")],
 )
 def test_a_job_that_is_repeated_with_other_cards_stays_on_the_nodes_that_its_user_chose(earlier, where):
-    assert with_new_limits(spec(where=earlier), {"where": "gpus>=1", "gpus": 1}).where == where
+    assert repeated(spec(where=earlier), "--gpus 1").where == where
 
 
 @pytest.mark.parametrize("scorers", [discovery.SCORERS, placement.SCORERS])

@@ -1,4 +1,4 @@
-"""`xos sub`: submit a detached job. The options are in `aem/options.py`."""
+"""`xos sub`: submit a detached job. The options are in `aem/definition/table.py`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from xtreemos.aem import options
-from xtreemos.aem.agent.commands import scripts
+from xtreemos.aem.agent.commands import listings, scripts
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.names import array_of
 
 if TYPE_CHECKING:
@@ -19,13 +20,16 @@ def parser() -> options.Parser:
     return options.parser("sub")
 
 
-def parse(words: list[str]) -> options.RunOptions:
+def parse(words: list[str]) -> JobDefinition:
     """Separate the options from the program, and parse them."""
     return options.parse("sub", words)
 
 
-async def run(api: JobsApi, args: options.RunOptions, call: Invocation) -> int:
-    """Submit the job."""
+async def run(api: JobsApi, args: JobDefinition, call: Invocation) -> int:
+    """Submit the job, or only say where it could run."""
+    if args.why:
+        await call.write(listings.explanation(await api.explain_submission(args, call.hello), as_json=args.json))
+        return 0
     await show(await api.submit(args, call.hello, stdin=call.stdin, warn=call.warn), call)
     if api.own_job is None and args.argv and call.hello.cwd:  # the agent of jobs must not open a caller's files
         for line in await asyncio.to_thread(scripts.warnings, list(args.argv), call.hello.cwd):

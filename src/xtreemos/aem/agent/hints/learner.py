@@ -19,13 +19,13 @@ import msgspec
 from xtreemos.aem.agent.hints.history import History, larger
 from xtreemos.aem.agent.hints.program import Program, program_of
 from xtreemos.aem.agent.hints.shipped import Catalogues
+from xtreemos.aem.definition import legacy
 from xtreemos.aem.jobspec import Expected, JobSpec
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation import formats
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.files import write_atomically
-from xtreemos.transfer.launch import is_far_end
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ def _learnable(spec: JobSpec) -> Program | None:
     course = spec.course
     if spec.part or spec.into or spec.resume or spec.service or (course and (course.parts or course.always or course.told)):
         return None
-    return None if is_far_end(" ".join(spec.argv[:2])) else program_of(spec)
+    return program_of(spec) if legacy.command_of(spec).role is legacy.Role.USER else None
 
 
 class Learner:

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from xtreemos.aem import redirect
+from xtreemos.aem.definition import legacy
 from xtreemos.aem.jobspec import PLACES_MAX, Data, JobSpec, is_everywhere
 from xtreemos.aem.shell.rules import named_paths
 from xtreemos.foundation import platform
@@ -64,7 +64,7 @@ def paths_of(spec: JobSpec) -> tuple[str, ...]:
     cwd = spec.cwd or home
     words = [
         _SHELL_OPERATORS.sub(",", _SHELL_HOME.sub(home, _SHELL_CWD.sub(".", word)))
-        for word in redirect.unwrapped(spec.argv)[1 : WORDS_MAX + 1]
+        for word in legacy.command_of(spec).argv[1 : WORDS_MAX + 1]
         if "." in word or "/" in word
     ]
     named = (posixpath.normpath(posixpath.join(cwd, path)) for path in named_paths(words, "") if _LIKE_A_FILE.fullmatch(path))

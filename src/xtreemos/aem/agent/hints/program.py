@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from xtreemos.aem import redirect
+from xtreemos.aem.definition import legacy
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.foundation.words import bytes_of, readable
 
@@ -35,7 +35,7 @@ class Program(NamedTuple):
 
 def program_of(spec: JobSpec) -> Program | None:
     """Return what a job runs; None for a prompt, inline code and our own hosts of users' code, whose runs say nothing about each other."""
-    argv, cwd = redirect.unwrapped(spec.argv), spec.cwd or "~"
+    argv, cwd = legacy.command_of(spec).argv, spec.cwd or "~"
     name = posixpath.basename(argv[0])
     if name in _WRAPPERS:
         return _whole_line(name, argv, spec)

@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives import serialization
 
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.fabric import nkeys, subjects
+from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.connection import REFUSED, CredentialSource, Fabric, Settings
 from xtreemos.fabric.link import Credentials as FabricCredentials
 from xtreemos.fabric.rpc import NoConnection
@@ -33,6 +34,7 @@ from xtreemos.vo.document import open_document
 from xtreemos.vo.errors import BadCredential, Replayed, Revoked
 from xtreemos.vo.founding import fabric_dns
 from xtreemos.vo.grid import SiteEntry, VoEntry
+from xtreemos.vo.limits import Limits, bounds_of
 from xtreemos.vo.model import SKEW_S, Credentials
 from xtreemos.vo.site_access import SiteAccess
 from xtreemos.vo.site_calls import ASK_S, SiteCalls
@@ -96,6 +98,11 @@ class Session:
     def tell(self, renewed: Callable[[], Awaitable[None]]) -> None:
         """Call this after each renewal."""
         self._on_renewed = renewed
+
+    @property
+    def limits(self) -> Limits:
+        """The limits in a job's certificate. A log-in has none."""
+        return bounds_of(Caller("user", roles=frozenset(self.credentials.roles)))
 
     @property
     def identity(self) -> Identity:

@@ -19,7 +19,9 @@ log = logging.getLogger(__name__)
 async def vouch(session: Session, pool: NodePool, spec: JobSpec, placement: Placement) -> None:
     """Tell the node on which we follow a job that this is so, and which limits we gave the job."""
     job, node = spec.job, placement.node
-    ticket = sign_ticket(Ticket(job, node, int(time.time()), limits_for(spec, placement.placed_at)), session.issued)
+    ticket = sign_ticket(
+        Ticket(job, node, int(time.time()), limits_for(spec, placement.placed_at, session.limits.where)), session.issued
+    )
     try:
         await pool.call(node, "job.vouch", {"job": job, "ticket": ticket})
     except XosError as error:  # the node asks again

@@ -18,11 +18,10 @@ from xtreemos.aem.agent.runs.copying import Copier
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.description import describe
 from xtreemos.aem.agent.runs.input import input_for
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.manager.model import short_name
-from xtreemos.aem.options import RunOptions
 from xtreemos.aem.status import JobStatus
 from xtreemos.aem.withheld import excluded, looks_secret
-from xtreemos.errors import UsageError
 from xtreemos.foundation.words import bytes_of
 from xtreemos.names import BadName, array_of, split_name, task_index
 
@@ -61,23 +60,19 @@ class Outbox:
         if self._sender is not None:
             self._sender.wake()
 
-    async def add(self, options: RunOptions, hello: Hello, *, stdin: Owned | None, warn: Warn) -> Sequence[str]:
+    async def add(self, options: JobDefinition, hello: Hello, *, stdin: Owned | None, warn: Warn) -> Sequence[str]:
         """Store a command of `xos sub` durably, and return the ids that its jobs will have."""
-        if options.again or submitting.names_document(options):
-            raise UsageError("--later takes a program, and neither --again nor a JSDL document", "leave out --later")
         command = short_name([options.command] if options.command else options.argv or [options.image])
         async with self._copier.submission(options, hello) as plan:
             options, caller = (plan.options, plan.caller) if plan else (options, hello)
-            spec = describe(
-                dataclasses.replace(options, argv=options.argv or [command]), caller, self._core.vo, self.user, detached=True
-            )
+            options, given = await submitting.with_document(options, hello)
+            # Only the grid knows an image's own command, and whether a name is that of a cluster.
+            known = dataclasses.replace(options, argv=options.argv or [command], node=None if options.nodes else options.node)
+            spec = describe(known, caller, self._core.vo, self.user, detached=True)
             self._copier.check_folder(spec, caller)
             submitting.check_targets(options.notify, spec)
-            given = (
-                None
-                if stdin is None or options.no_stdin
-                else await input_for(stdin, hello.pid, self.user, spec.vo, warn, spec.volumes)
-            )
+            if given is None and stdin is not None and not options.no_stdin:
+                given = await input_for(stdin, hello.pid, self.user, spec.vo, warn, spec.volumes)
             withheld = excluded(hello.environment)
             secrets = {name for name, value in hello.environment.items() if looks_secret(name, value)}
             request = Request(

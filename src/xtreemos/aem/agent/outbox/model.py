@@ -13,8 +13,8 @@ import msgspec
 from msgspec.structs import replace
 
 from xtreemos.aem.agent.ghost.ports import Hello
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import Input, JobSpec
-from xtreemos.aem.options import RunOptions
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import RemoteError, TryLater, XosError
 from xtreemos.names import array_of, task_id
@@ -43,7 +43,7 @@ class OutboxFailed(XosError):
 class Request(msgspec.Struct, frozen=True):
     """A command of `xos sub`, as it was given. `origin` is the caller before `--cwd copy` rewrote it; it resolves the image."""
 
-    options: RunOptions
+    options: JobDefinition
     caller: Hello
     stdin: Input | None = None
     origin: Hello | None = None

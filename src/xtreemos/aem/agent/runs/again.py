@@ -14,28 +14,28 @@ import asyncio
 import os
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 
 import msgspec
 
-from xtreemos.aem import keep
+from xtreemos.aem import keep, redirect
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.named import Named, ids_of, resolve
-from xtreemos.aem.agent.runs.submitting import has_keep, with_new_limits
 from xtreemos.aem.course import Course, When
+from xtreemos.aem.definition import changes, conflicts
+from xtreemos.aem.definition.compiler import recompiled
+from xtreemos.aem.definition.legacy import definition_of, has_keep
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import NOTES_BYTES_MAX, JobSpec
 from xtreemos.aem.manager.model import AGAIN_IN_PLACE
-from xtreemos.aem.options import RunOptions
-from xtreemos.aem.scheduling import holds
 from xtreemos.aem.status import JobStatus
-from xtreemos.errors import NotFound, UsageError, XosError
+from xtreemos.errors import NotFound, XosError
 from xtreemos.names import array_id, array_of, job_id, task_id, task_index
 
 AT_ONCE = 16
 REMOVED_AT_ONCE = 4
 REPEATS_NOTE = "repeats"
-CHANGES = ("cpus", "memory_bytes", "wall_s", "where", "node", "retry", "lost_after_s", "label", "gpus", "gpu_query")
-"""What may be asked for anew: what a job gets, not what it does."""
+Resolve = Callable[[JobDefinition], Awaitable[JobDefinition]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +50,7 @@ class Plan:
     live: int
     followers: int = 0
     checkpoints: tuple[str, ...] = ()
+    remarks: tuple[str, ...] = ()
 
     def note(self) -> str:
         """Say what is not run again, and what runs although it was not named; "" if there is neither."""
@@ -57,26 +58,7 @@ class Plan:
         notes = [f"not run again: {', '.join(part for part in parts if part)}"] if any(parts) else []
         notes += [f"also submitted again: {self.followers} that --after had skipped"] if self.followers else []
         notes += ["jobs with --keep begin anew, and their checkpoints are removed"] if self.checkpoints else []
-        return "; ".join(notes)
-
-
-def check_options(chosen: RunOptions) -> None:
-    """Refuse what would make another program of it."""
-    changed = [
-        one.name
-        for one in fields(chosen)
-        if one.name not in ("argv", "vo", "again", "array", "at_once", *CHANGES) and getattr(chosen, one.name) != _default(one)
-    ]
-    if changed:
-        raise UsageError(
-            f"--again runs the same program with the same variables: {', '.join(changed)} cannot be changed",
-            "for another one write: xos sub [OPTIONS] -- PROGRAM ARGUMENTS",
-        )
-
-
-def _default(one: object) -> object:
-    factory = getattr(one, "default_factory", None)
-    return factory() if callable(factory) else getattr(one, "default", None)
+        return "; ".join([*notes, *self.remarks])
 
 
 class _Submissions:
@@ -93,13 +75,36 @@ class _Submissions:
         return None if found is None else found.task(status.job)
 
 
-async def plan(detached: Detached, chosen: RunOptions, vo: str, parent: str | None = None) -> Plan:
+class _Changes:
+    """Applies a command line to jobs. The tasks of a submission share one definition, so a new image is resolved once for all."""
+
+    def __init__(self, asked: JobDefinition, resolved: Resolve) -> None:
+        self._asked = asked
+        self._resolved = resolved
+        self._by_seq: dict[tuple[int, str], JobDefinition] = {}
+
+    async def applied(self, spec: JobSpec, seq: int) -> JobSpec:
+        if self._asked.output is not None:
+            redirect.check(self._asked.output, is_array=bool(self._by_seq))
+        if (key := (seq, array_of(spec.job))) not in self._by_seq:
+            earlier = definition_of(spec)
+            job = changes.changed(earlier, self._asked, is_step=bool(spec.course and spec.course.step))
+            self._by_seq[key] = conflicts.settled(await self._resolved(job), detached=True, is_resolved=True, earlier=earlier)
+        return recompiled(spec, self._by_seq[key])
+
+    def remarks(self) -> tuple[str, ...]:
+        return tuple({job.remark for job in self._by_seq.values() if job.remark})
+
+
+async def plan(detached: Detached, chosen: JobDefinition, vo: str, parent: str | None = None, *, resolved: Resolve) -> Plan:
     """Describe anew those of the named jobs that failed. `parent`: the job that asks; None for a log-in.
+
+    `resolved` looks up the image and the cluster of a changed definition.
 
     Raises:
         NotFound: there is no such job, or the VO's log has dropped what it was.
     """
-    check_options(chosen)
+    changes.check(chosen)
     named = await resolve(chosen.argv, detached.tasks, vo)
     statuses = {status.job: status for status in await detached.statuses_of(ids_of(named))}
     jobs = ids_of(_without_added(one, statuses) for one in named)
@@ -108,20 +113,20 @@ async def plan(detached: Detached, chosen: RunOptions, vo: str, parent: str | No
     if any(job in successors for job in jobs):
         jobs = list(dict.fromkeys(_latest(job, successors) for job in jobs))
         statuses |= {status.job: status for status in await detached.statuses_of(jobs)}
-    submissions, specs = _Submissions(detached), dict[str, JobSpec]()
+    submissions, changing, specs = _Submissions(detached), _Changes(chosen, resolved), dict[str, JobSpec]()
     for job in jobs:
         if job not in statuses:
             raise NotFound(f"there is no detached job {job} of yours", "see `xos ps -a`")
         if statuses[job].has_failed:
             if (found := await submissions.of(statuses[job])) is None:
                 raise NotFound(f"what job {job} was is not known any more", "submit it anew: xos sub -- PROGRAM ARGUMENTS")
-            specs[job] = _changed(found, chosen)
+            specs[job] = await changing.applied(found, statuses[job].seq)
     failed, live = len(specs), sum(not statuses[job].has_ended for job in jobs)
     in_place = bool(specs) and AGAIN_IN_PLACE in await detached.features()
     for status in await _skipped(detached, [one for one in listed if one.job not in successors]) if in_place else ():
         found = None if status.job in specs else await submissions.of(status)
         if found is not None and any(_follows(status, statuses[job]) for job in specs.keys() & _awaited(found)):
-            statuses[status.job], specs[status.job] = status, holds.outside(found)
+            statuses[status.job], specs[status.job] = status, recompiled(found, replace(definition_of(found), reservation=""))
     arrays: dict[str, str] = {}
     anew: dict[str, JobSpec] = {}
     for job in sorted(specs, key=lambda job: statuses[job].first_seq):  # a job comes after those that it waits for
@@ -130,7 +135,14 @@ async def plan(detached: Detached, chosen: RunOptions, vo: str, parent: str | No
         keeps_id = in_place and (parent is None or (parent == status.started_by and not has_keep(spec))) and not follows_new_id
         anew[job] = _in_place(spec, status.seq) if keeps_id else _renamed(spec, arrays)
     stale = tuple(name for job, spec in anew.items() if spec.job == job and statuses[job].attempt for name in _checkpoints(spec))
-    return Plan([_following(spec, anew) for spec in anew.values()], len(jobs) - failed - live, live, len(specs) - failed, stale)
+    return Plan(
+        [_following(spec, anew) for spec in anew.values()],
+        len(jobs) - failed - live,
+        live,
+        len(specs) - failed,
+        stale,
+        changing.remarks(),
+    )
 
 
 def _checkpoints(spec: JobSpec) -> tuple[str, ...]:
@@ -185,14 +197,6 @@ async def _skipped(detached: Detached, listed: Sequence[JobStatus]) -> list[JobS
     """Return the jobs that `--after` has skipped, the earliest first. A flow repeats its steps by itself."""
     names = [status.job for status in listed if status.was_skipped and status.step is None]
     return sorted(await detached.statuses_of(names), key=lambda status: status.first_seq)  # a job gets only its descendants
-
-
-def _changed(spec: JobSpec, chosen: RunOptions) -> JobSpec:
-    """Return a job with what the command line asks for anew."""
-    spec = holds.outside(spec)
-    if chosen.at_once:
-        spec = msgspec.structs.replace(spec, course=msgspec.structs.replace(spec.course or Course(), at_once=chosen.at_once))
-    return with_new_limits(spec, {name: value for name in CHANGES if (value := getattr(chosen, name))})
 
 
 def _in_place(spec: JobSpec, seq: int) -> JobSpec:

@@ -7,9 +7,9 @@ from typing import NamedTuple
 import msgspec
 
 from xtreemos.aem.agent.runs.locating import Locator
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.options import RunOptions
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, UsageError
 from xtreemos.foundation.filescope import Scope
@@ -24,12 +24,8 @@ class Host(NamedTuple):
     volumes: Scope | None
 
 
-async def place_beside(spec: JobSpec, chosen: RunOptions, pool: NodePool, locator: Locator) -> tuple[JobSpec, Host]:
+async def place_beside(spec: JobSpec, chosen: JobDefinition, pool: NodePool, locator: Locator) -> tuple[JobSpec, Host]:
     """Return the job that runs beside the one that `--into` names, and that one. Raises as `host_of`."""
-    if chosen.node or chosen.where or spec.retry or spec.reservation:
-        raise UsageError("--into says where the program runs", "leave --node, --on, --gpus, --reservation, --retry and --keep away")
-    if chosen.image:
-        raise UsageError("a program beside a job has that job's software", "leave --image away")
     host = await host_of(str(chosen.into), pool, locator)
     return msgspec.structs.replace(
         spec, into=host.job, node=host.node, cwd=spec.cwd if chosen.cwd else None, own_folder=chosen.cwd == "new"

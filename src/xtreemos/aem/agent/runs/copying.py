@@ -28,8 +28,8 @@ from xtreemos.aem.agent.runs import copychains, exposed, localfolder, relocating
 from xtreemos.aem.agent.runs.copiedrun import CopiedRun
 from xtreemos.aem.agent.runs.copyusers import CopyUsers, Queries
 from xtreemos.aem.agent.runs.core import AgentCore
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import COPY_NOTE, JobSpec, is_everywhere
-from xtreemos.aem.options import RunOptions
 from xtreemos.aem.status import ExitRecord, JobStatus, has_lost_data
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 from xtreemos.foundation import query
@@ -66,7 +66,7 @@ _T = TypeVar("_T")
 class Plan(NamedTuple):
     """A command line that has been rewritten for the copy `record`. `shared` is the copy of its folder's foreground jobs."""
 
-    options: RunOptions
+    options: JobDefinition
     caller: Hello
     record: Record
     shared: Record
@@ -186,7 +186,7 @@ class Copier:
 
     # -- deciding --------------------------------------------------------------------------------------------------------
 
-    async def plan(self, chosen: RunOptions, hello: Hello, *, detached: bool) -> Plan | None:
+    async def plan(self, chosen: JobDefinition, hello: Hello, *, detached: bool) -> Plan | None:
         """Return how a command runs in a copy, or None if it uses none. It needs no network. Raises UsageError, CopyFailed."""
         is_shared = is_everywhere(text_of(hello.cwd), self._core.user, self._core.vo)
         if chosen.cwd not in (None, COPY) or chosen.again or not hello.cwd or (is_shared and not chosen.cwd):
@@ -196,7 +196,7 @@ class Copier:
         return await _on_disk(lambda: self._plan(chosen, hello, detached=detached, is_shared=is_shared))
 
     def _plan(
-        self, chosen: RunOptions, hello: Hello, *, detached: bool, is_shared: bool = False, followed: str = ""
+        self, chosen: JobDefinition, hello: Hello, *, detached: bool, is_shared: bool = False, followed: str = ""
     ) -> Plan | None:
         here = os.fsdecode(hello.cwd)
         if is_shared:
@@ -332,7 +332,7 @@ class Copier:
     # -- detached jobs ---------------------------------------------------------------------------------------------------
 
     @contextlib.asynccontextmanager
-    async def submission(self, chosen: RunOptions, hello: Hello) -> AsyncIterator[Plan | None]:
+    async def submission(self, chosen: JobDefinition, hello: Hello) -> AsyncIterator[Plan | None]:
         """Yield the plan of a detached job. If the block certainly fails to submit the job, no copy goes on waiting for it."""
         if (own := await self.plan(chosen, hello, detached=True)) is None:
             yield None

@@ -15,7 +15,7 @@ from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder, until_manager_answers
 from xtreemos.aem.agent.runs.moving import Checkpoint, Moving
-from xtreemos.aem.agent.runs.submitting import has_keep
+from xtreemos.aem.definition.legacy import has_keep
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.jobspec import COPY_NOTE, JobSpec
 from xtreemos.aem.manager.model import JobUnknown

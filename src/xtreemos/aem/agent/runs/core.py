@@ -21,14 +21,13 @@ from typing import Any
 
 import msgspec
 
-from xtreemos.aem import options
 from xtreemos.aem.agent.ghost.ports import Hello, Run
 from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.hints.locality import Locality
 from xtreemos.aem.agent.login.tickets import Need, Tickets
 from xtreemos.aem.agent.runs import beside, executing, exposed, piloting, startable, wide
 from xtreemos.aem.agent.runs.away import Away
-from xtreemos.aem.agent.runs.description import describe, within_volumes
+from xtreemos.aem.agent.runs.description import describe
 from xtreemos.aem.agent.runs.display import Display, has_windows
 from xtreemos.aem.agent.runs.imaging import Imaging
 from xtreemos.aem.agent.runs.keptparts import KeptParallelRun
@@ -44,6 +43,9 @@ from xtreemos.aem.agent.runs.queueing import Place, Queueing
 from xtreemos.aem.agent.runs.remote import ANSWER_S, RECONNECT_EVERY_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
 from xtreemos.aem.agent.runs.reserving import Reserving
 from xtreemos.aem.agent.runs.within import entered
+from xtreemos.aem.definition.compiler import within_volumes
+from xtreemos.aem.definition.model import JobDefinition
+from xtreemos.aem.discovery import groups
 from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode, in_order, is_for_bursts
 from xtreemos.aem.discovery.registry import RegistryView, within_standing
 from xtreemos.aem.jobspec import DISPLAY, NARROW_PARTS_MAX, JobSpec, to_wire
@@ -54,6 +56,7 @@ from xtreemos.aem.status import JobStatus
 from xtreemos.errors import RemoteError, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ClientCall, ConnectionLost, NoSuchMethod
+from xtreemos.foundation import query
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.frames import Frame, Kind
@@ -142,11 +145,22 @@ class AgentCore:
 
     # -- running ---------------------------------------------------------------------------------------------------------
 
-    async def prepare(self, chosen: options.RunOptions, hello: Hello) -> JobSpec:
+    async def resolved(self, chosen: JobDefinition, hello: Hello, *, wrapper: str = "") -> JobDefinition:
+        """Complete a definition with what the VO knows, before it is compiled. A second call changes nothing.
+
+        `wrapper` names a part of the job that needs a shell in its image.
+        """
+        if chosen.nodes and chosen.node and self.registry:
+            await self.registry.standing_on()  # this also fetches the clusters
+            if chosen.node in self.registry.clusters:
+                chosen = dataclasses.replace(chosen, node=None, where=query.narrowed(chosen.where, groups.query_of(chosen.node)))
+        return await self.imaging.resolved(chosen, hello, self.own_job, wrapper=wrapper)
+
+    async def prepare(self, chosen: JobDefinition, hello: Hello) -> JobSpec:
         """Check a command line of `xos run`, and return the job that it asks for."""
         if chosen.vo not in (None, self.vo):
             raise UsageError(f"this session is of VO {self.vo}, not {chosen.vo}", f"log in first: xos login USER@{chosen.vo}")
-        chosen = await self.imaging.resolved(chosen, hello, self.own_job)
+        chosen = await self.resolved(chosen, hello)
         spec = await entered(self.registry, describe(chosen, hello, self.vo, self.user), keeps_folder=chosen.cwd is not None)
         if not (chosen.nodes or chosen.into) and (
             chosen.display or (chosen.display is None and has_windows(chosen.argv[0], hello.environment))
@@ -164,7 +178,7 @@ class AgentCore:
             spec = await self._locality.with_data(spec, is_urgent=not chosen.why)
         return await within_standing(self.registry, spec)
 
-    async def run(self, chosen: options.RunOptions, hello: Hello, before: Before | None = None) -> Run:
+    async def run(self, chosen: JobDefinition, hello: Hello, before: Before | None = None) -> Run:
         """Begin to place and start a program; what becomes of it are the run's events. No node is asked until `before` has ended."""
         spec = await self.prepare(chosen, hello)
         lines = chosen.remark, await startable.shared_cards(spec, self.pool), self.secrets_warning(spec, hello)
@@ -372,7 +386,7 @@ class AgentCore:
 
         self._beside.start(vouch(), f"vouch for {spec.job}")
 
-    async def _verdicts_here(self, spec: JobSpec, chosen: options.RunOptions, hello: Hello) -> list[Verdict]:
+    async def _verdicts_here(self, spec: JobSpec, chosen: JobDefinition, hello: Hello) -> list[Verdict]:
         """Return the ranking of the nodes if this machine's node is the best, and the program may have the caller's descriptors; else [].
 
         Not with `--retry`: who reads the descriptors itself leaves nothing to replay.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from xtreemos.aem import redirect
+from xtreemos.aem.definition import legacy
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import NOT_EXECUTED
 from xtreemos.aem.scheduling.fit import explain
@@ -17,7 +17,7 @@ PROGRAMS_MAX: Final = 256
 
 
 def _key(spec: JobSpec) -> tuple[str | None, ...]:
-    argv = redirect.unwrapped(spec.argv)
+    argv = legacy.executed(spec)
     program = argv[:3] if argv[1:2] == ["-c"] else argv[:1]
     return (*program, spec.cwd if "/" in program[-1] else None, spec.env.get("PATH"), spec.image.digest if spec.image else None)
 

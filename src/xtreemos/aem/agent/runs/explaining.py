@@ -17,13 +17,13 @@ from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.details import details_of, why_there
 from xtreemos.aem.agent.runs.needs import needs_of
 from xtreemos.aem.agent.runs.placing import Placing
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.need import LISTING, SOME
 from xtreemos.aem.discovery.nodes import GATHER_S, SCORERS, Candidate, NoNode
 from xtreemos.aem.discovery.registry import within_cluster
 from xtreemos.aem.jobspec import JobSpec, to_wire
 from xtreemos.aem.manager.model import REASON_CHARS_MAX
-from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling.explanation import Explanation, Need, Refused, ahead_of, group_others, why_none, why_won
 from xtreemos.aem.scheduling.fit import memory_remark, not_matching
 from xtreemos.aem.scheduling.model import Obstacle, Request, Scorer
@@ -64,7 +64,7 @@ async def _own_standing(core: AgentCore) -> str:
     return await core.registry.standing_on_to_show() if core.registry else ""
 
 
-def _needs(core: AgentCore, spec: JobSpec, options: RunOptions | None, standing: str) -> list[Need]:
+def _needs(core: AgentCore, spec: JobSpec, options: JobDefinition | None, standing: str) -> list[Need]:
     needs = needs_of(spec, options, core.own_job, standing)
     theirs = f"the standing --on of {spec.user}"
     return [
@@ -93,7 +93,7 @@ async def _objections(core: AgentCore, spec: JobSpec, survey: _Survey, standing:
     return answers
 
 
-async def _job_of(core: AgentCore, options: RunOptions, caller: Hello, would: str | None) -> tuple[JobSpec, str]:
+async def _job_of(core: AgentCore, options: JobDefinition, caller: Hello, would: str | None) -> tuple[JobSpec, str]:
     """Return the job that a command line asks for, and its user's standing `--on`. Another user's job has no learned needs."""
     user = core.user if would is None else check_user(would.removesuffix(f"@{core.vo}"))
     if user == core.user:
@@ -101,7 +101,7 @@ async def _job_of(core: AgentCore, options: RunOptions, caller: Hello, would: st
     if core.own_job is not None or core.registry is None:
         raise PermissionRefused("only an administrator may ask for another user", "ask where you are logged in")
     standing = await core.registry.standing_on_of(user)
-    spec = describe(await core.imaging.resolved(options, caller, None), caller, core.vo, user)
+    spec = describe(await core.resolved(options, caller), caller, core.vo, user)
     if spec.within:
         raise UsageError("--would does not go with a temporary VO", "its members can ask for themselves")
     if options.where:
@@ -110,10 +110,8 @@ async def _job_of(core: AgentCore, options: RunOptions, caller: Hello, would: st
     return msgspec.structs.replace(spec, where=query.narrowed(spec.where, standing)), standing
 
 
-async def of_command(core: AgentCore, options: RunOptions, caller: Hello, would: str | None = None) -> Explanation:
+async def of_command(core: AgentCore, options: JobDefinition, caller: Hello, would: str | None = None) -> Explanation:
     """Say where `xos run` would start a job now, of the user who `would` run it. Raises what `xos run` raises before it looks for a node."""
-    if options.into is not None:
-        raise UsageError("--why does not go with --into", "`xos ps --why JOB` explains where that job runs")
     problems = await core.learner.read_briefly() if core.learner else []
     spec, standing = await _job_of(core, options, caller, would)
     spec = core.own(parallel.parts_of(spec, options)[0] if options.nodes else spec)

@@ -23,11 +23,11 @@ import msgspec
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.runs.capturing import Capturing, Found
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.need import EXAMPLES
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, NodePool, NoNode
 from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.jobspec import JobSpec, both
-from xtreemos.aem.options import RunOptions
 from xtreemos.errors import JSON_ERRORS, RemoteError, TryLater, Unreachable, UsageError
 from xtreemos.fabric.rpc import NoConnection, NoSuchMethod
 from xtreemos.foundation import filescope
@@ -57,7 +57,7 @@ class Imaging:
         self._may_import = True
         self.mine = Capturing(vo, functools.partial(self._import, MINE))
 
-    async def resolved(self, chosen: RunOptions, hello: Hello, parent: JobSpec | None, *, wrapper: str = "") -> RunOptions:
+    async def resolved(self, chosen: JobDefinition, hello: Hello, parent: JobSpec | None, *, wrapper: str = "") -> JobDefinition:
         """Return the options with `image_ref`, and with the image's own command if they name no program.
 
         `parent` is the job whose agent this is. Its image is the default, and it imports none. `wrapper` names a part of the
@@ -67,6 +67,8 @@ class Imaging:
             ImageUnknown, WrongArchitecture, ImportFailed, BadImage, UsageError, TryLater: nothing was started.
         """
         wanted = chosen.image or hello.environment.get(VARIABLE, "")
+        if chosen.again and chosen.image_ref:  # the job may have other `--files` now
+            return await self._checked(chosen, chosen.image_ref, None, wrapper)
         if wanted == NODE or chosen.image_ref or (chosen.into and not chosen.part):
             return chosen
         if parent is not None and parent.image is not None and wanted in ("", MINE):
@@ -192,7 +194,7 @@ class Imaging:
                     "add a variant for their processor: xos image add --arch ARCH REF",
                 )
 
-    async def _with_volume_of_vo(self, chosen: RunOptions, image: ImageRef) -> RunOptions:
+    async def _with_volume_of_vo(self, chosen: JobDefinition, image: ImageRef) -> JobDefinition:
         """Add the VO's volume of images to `--files` if the image may have pieces there. Every member can read that volume."""
         if chosen.files is None or VO_VOLUME in filescope.parse(chosen.files, self._user):
             return chosen
@@ -200,7 +202,7 @@ class Imaging:
             return dataclasses.replace(chosen, files=filescope.joined([chosen.files, f"{VO_VOLUME}:ro"]))
         return chosen
 
-    async def _checked(self, chosen: RunOptions, image: ImageRef, config: Config | None, wrapper: str) -> RunOptions:
+    async def _checked(self, chosen: JobDefinition, image: ImageRef, config: Config | None, wrapper: str) -> JobDefinition:
         chosen = await self._with_volume_of_vo(chosen, image)
         if chosen.files is not None and image.volume not in filescope.parse(chosen.files, self._user):
             raise UsageError(f"the image is in volume {image.volume}, which --files does not name", f"add {image.volume}:ro")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import os
 import time
 from collections.abc import Awaitable, Callable
@@ -18,16 +19,17 @@ from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder
 from xtreemos.aem.agent.runs.locating import undisputed
 from xtreemos.aem.agent.runs.outage import LOST_S
-from xtreemos.aem.agent.runs.parallel import is_driver, named, parts_running
+from xtreemos.aem.agent.runs.parallel import named, parts_running
 from xtreemos.aem.agent.runs.together import save_parts, settled
-from xtreemos.aem.course import Course, by_itself
+from xtreemos.aem.course import Course
+from xtreemos.aem.definition.compiler import recompiled
+from xtreemos.aem.definition.legacy import definition_of, is_driver
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.discovery.registry import within_standing
-from xtreemos.aem.jobspec import JobSpec, Winsize, both, from_wire
+from xtreemos.aem.jobspec import JobSpec, Winsize, from_wire
 from xtreemos.aem.keep import GONE_MEANWHILE, READS_MAX
 from xtreemos.aem.manager.model import moved_to
 from xtreemos.aem.roster import roster_in
-from xtreemos.aem.scheduling import holds
 from xtreemos.aem.status import ExitRecord, JobStatus
 from xtreemos.aem.verdict import plain
 from xtreemos.errors import ConnectionLost, NotFound, RemoteError, TryLater, Unreachable, UsageError
@@ -247,15 +249,12 @@ class Moving:
 
 def _restarted(saved: JobSpec, checkpoint: str, node: str | None, hello: Hello, *, force: bool = False) -> JobSpec:
     """Return the job that goes on from a checkpoint of `saved`. A node that does not know checkpoints would run it from its beginning."""
-    saved = holds.outside(saved)
-    return msgspec.structs.replace(
+    return recompiled(
         saved,
+        dataclasses.replace(definition_of(saved), resume=checkpoint, node=node, reservation="", at_once=0, begin_at=0.0),
         job=job_id(os.urandom(8)),
-        resume=checkpoint,
         forced=checkpoint if force else "",
-        course=by_itself(saved.course),
-        where=saved.where if saved.keep_s is not None or saved.resume else both(saved.where, "checkpoints"),
-        node=node,
+        course=None,  # it waits for nothing, and is no step
         seen=None if saved.detached else Seen(anew=True),
         tty=Winsize(hello.tty.rows, hello.tty.cols) if saved.tty and hello.tty else saved.tty,
         submitted_at=time.time(),

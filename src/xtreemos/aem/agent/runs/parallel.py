@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from xtreemos.aem import redirect
 from xtreemos.aem.agent.ghost.ports import Ended, Ending, How, Line, Message, RunEvent
 from xtreemos.aem.agent.runs import executing, queueing
 from xtreemos.aem.agent.runs.locating import Disputed, JobUnconfirmed, live_claims
@@ -27,12 +26,13 @@ from xtreemos.aem.agent.runs.patience import AWAY, FULL, SAY_AFTER_S
 from xtreemos.aem.agent.runs.placing import Placing
 from xtreemos.aem.agent.runs.remote import ENDING_SIGNALS, EVENTS_MAX, Place, Placement, RemoteRun
 from xtreemos.aem.agent.runs.wide import Announcer
+from xtreemos.aem.definition.legacy import is_driver
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
 from xtreemos.aem.discovery.personal import full_nodes
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX, WIDE_FACT, JobSpec, Part, both, parallel_fact
 from xtreemos.aem.manager.model import NoManager, PartsEnd
-from xtreemos.aem.options import RunOptions
 from xtreemos.aem.roster import Move, Roster, roster_in
 from xtreemos.aem.scheduling.fit import explain, fits
 from xtreemos.aem.scheduling.model import NodeState, Request, Scorer
@@ -45,7 +45,6 @@ from xtreemos.names import job_id
 
 log = logging.getLogger(__name__)
 
-DRIVER = "/run/xos/app/bin/xos"
 LAST_S = 5.0  # between TERM and KILL for the parts of a job that has ended
 JOIN_S = 15.0
 JOIN_TRIES = 10
@@ -151,7 +150,7 @@ def spares(request: Request, candidates: Mapping[str, Candidate], chosen: Sequen
     return [one for one in others if _range_of(one) == addresses and fits(request, one.state()) is None]
 
 
-def parts_of(spec: JobSpec, chosen: RunOptions) -> list[JobSpec]:
+def parts_of(spec: JobSpec, chosen: JobDefinition) -> list[JobSpec]:
     """Return what each part is. The first one has the job's name, terminal and input."""
     first = msgspec.structs.replace(spec, where=both(spec.where, parallel_fact(chosen.nodes)), keep_s=None)
     other = msgspec.structs.replace(first, tty=None, stderr_apart=False, display=False)
@@ -651,11 +650,6 @@ async def add_part(
     with contextlib.suppress(RemoteError):  # it has ended already
         await pool.call(node, "part.join", {"job": spec.job, **roster.to_wire()}, JOIN_S)
     return spec, placed
-
-
-def is_driver(command: str) -> bool:
-    """Tell by its command in a listing whether a job holds a detached parallel job."""
-    return command.startswith((f"{DRIVER} run --nodes=", redirect.OF_DRIVER, redirect.OF_DRIVER_IN_IMAGE))
 
 
 async def parts_running(pool: NodePool, user: str, job: str, known: Iterable[str] = ()) -> dict[int, JobStatus]:

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from xtreemos.aem.agent.runs.patience import FULL, Refusals, about
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling.fit import explain
 from xtreemos.aem.scheduling.rank import Verdict
 from xtreemos.aem.status import JobStatus
@@ -18,7 +18,7 @@ from xtreemos.foundation.words import readable
 class Placing:
     """The latest round of one search."""
 
-    options: RunOptions | None = None
+    options: JobDefinition | None = None
     """The job's command line, if this agent has read it."""
     verdicts: Sequence[Verdict] = ()
     refused: dict[str, str] = field(default_factory=dict)
@@ -28,7 +28,7 @@ class Placing:
     reason: str = ""
     """Why the job waits; empty while it does not."""
 
-    def note_options(self, options: RunOptions) -> None:
+    def note_options(self, options: JobDefinition) -> None:
         """Note the job's command line."""
         self.options = options
 

@@ -8,7 +8,7 @@ import re
 from typing import Final
 
 from xtreemos.aem.agent.ghost.ports import Hello
-from xtreemos.aem.options import RunOptions
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.foundation.words import bytes_of, readable, text_of
 from xtreemos.images.model import LOCAL_PATHS
 
@@ -18,7 +18,6 @@ _CARRIED: Final = re.compile(
 FEW_VARIABLES: Final = "jobs in a copy get only your language and terminal variables; pass others with -e NAME"
 _OF_SOFTWARE: Final = ("PATH", "VIRTUAL_ENV", "CONDA_PREFIX", "PYTHONPATH")
 _XOS_FOLDER: Final = "/run/xos/app/bin"
-_LINK: Final = '/bin/mkdir -p "${1%/*}" && /bin/ln -sfT "$2" "$1" && shift 2 && exec "$@"'
 _BEFORE: Final = r"""(^|[\s=:,;'"(<>@]|(?<![^\s'"=])-[A-Za-z])"""
 _AFTER: Final = r"""(?=$|[/\s:,;'")])"""
 
@@ -28,7 +27,7 @@ def moved(word: str, root: str, copy: str) -> str:
     return re.sub(_BEFORE + re.escape(root) + _AFTER, lambda found: found[1] + copy, word)
 
 
-def relocated(chosen: RunOptions, hello: Hello, root: str, copy: str, *, is_mine: bool) -> tuple[RunOptions, Hello]:
+def relocated(chosen: JobDefinition, hello: Hello, root: str, copy: str, *, is_mine: bool) -> tuple[JobDefinition, Hello]:
     """Return the options and the caller of a job that runs in `copy`. `is_mine`: it has this machine's software."""
     local = hello.environment
     wanted = (*(_OF_SOFTWARE if is_mine else ()), *chosen.env)
@@ -37,15 +36,16 @@ def relocated(chosen: RunOptions, hello: Hello, root: str, copy: str, *, is_mine
     needed = {*(("DISPLAY", "XAUTHORITY", "HOME") if chosen.display else ()), *(("XOS_SMTP",) if chosen.notify else ())}
     env = tuple(bytes_of(f"{name}={value}") for name, value in local.items() if _CARRIED.fullmatch(name) or name in needed)
     argv = [moved(word, root, copy) for word in chosen.argv]
-    command = chosen.command
+    command, link = chosen.command, None
     if len(argv) == 1 and argv[0].lower().endswith(".jsdl"):
         argv = chosen.argv  # the agent reads it here
     elif is_mine:  # for the paths inside files, such as the first lines of a virtual environment's scripts
-        argv, command = ["/bin/sh", "-c", _LINK, "xos", LOCAL_PATHS + root, copy, *argv], command or " ".join(chosen.argv)
+        link, command = (LOCAL_PATHS + root, copy), command or " ".join(chosen.argv)
     chosen = dataclasses.replace(
         chosen,
         argv=argv,
         command=command,
+        link=link,
         cwd=copy + text_of(hello.cwd).removeprefix(root),
         env=[moved(row, root, copy) for row in rows],
         output=chosen.output and moved(chosen.output, root, copy),
@@ -54,7 +54,7 @@ def relocated(chosen: RunOptions, hello: Hello, root: str, copy: str, *, is_mine
     return chosen, dataclasses.replace(hello, env=env)
 
 
-def warnings(chosen: RunOptions, hello: Hello, root: str, home: str, *, is_mine: bool) -> list[str]:
+def warnings(chosen: JobDefinition, hello: Hello, root: str, home: str, *, is_mine: bool) -> list[str]:
     """Return a line for each thing that the command seems to expect and its copy lacks."""
     paths = [word.rpartition("=")[2] for word in chosen.argv]
     paths += [hello.environment.get(name, "") for name in ("VIRTUAL_ENV", "CONDA_PREFIX") if is_mine]

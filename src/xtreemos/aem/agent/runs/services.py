@@ -9,14 +9,12 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, TypedDict
 
-import msgspec
-
-from xtreemos.aem import options
 from xtreemos.aem.agent.runs.detached import Detached
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.dialing import PATIENCE_S, AskCore, Dialer
 from xtreemos.aem.discovery.nodes import GATHER_S, NodePool
-from xtreemos.aem.jobspec import JobSpec, both
+from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.foundation import loopback
@@ -57,15 +55,14 @@ class Services:
     async def _records(self, ask: Cda | None = None) -> dict[str, Service]:
         return {row["name"]: row for row in (await (ask or self._cda)("services", {}))["services"]}
 
-    async def claim(self, spec: JobSpec, chosen: options.RunOptions) -> JobSpec:
-        """Get the name that a submission asks for; return the job as one of that service. Raises UsageError, or what the VO says."""
+    async def claim(self, spec: JobSpec, chosen: JobDefinition) -> None:
+        """Get the name that a submission asks for. Raises UsageError, or what the VO says."""
         old = (await self._records()).get(chosen.name)
         if old and old["user"] == spec.user and (old["alone"] or chosen.standby) and (live := await self.live_jobs(old)):
             raise UsageError(f"service {chosen.name} runs, and with --standby there are never two", f"first: xos kill {live[0]}")
         wanted = {"name": chosen.name, "port": chosen.port, "share": chosen.share, "job": spec.job, "alone": chosen.standby}
         wanted |= {"within": spec.within} if spec.within else {}  # earlier core nodes refuse the parameter
         await self._cda("claim_service", wanted | {"after": old["job"] if old else ""})
-        return msgspec.structs.replace(spec, service=chosen.name, where=both(spec.where, "serves"))
 
     async def job_of(self, name: str) -> JobStatus | None:
         """Return the row of the user's job that was last submitted under a name."""

@@ -6,7 +6,7 @@ import os
 
 import msgspec
 
-from xtreemos.aem.agent.runs.description import within_volumes
+from xtreemos.aem.definition.compiler import within_volumes
 from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.jobspec import JobSpec, isolated_scope, volume_at
 from xtreemos.errors import UsageError

@@ -1,0 +1,36 @@
+"""The conditions on nodes that follow from a job's options. They keep the job from nodes that would ignore those options."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from xtreemos.aem.definition.model import JobDefinition
+from xtreemos.aem.definition.table import CHECKPOINTS, OPTIONS
+from xtreemos.aem.jobspec import parallel_fact
+from xtreemos.aem.scheduling import holds
+from xtreemos.foundation import gpus
+
+_REQUIRING: Final = tuple(option for option in OPTIONS if option.requires)
+
+
+class Constraint(NamedTuple):
+    """A query on nodes, and the option or command that demands it."""
+
+    query: str
+    source: str
+
+
+def implied(job: JobDefinition, user: str, *, is_driver: bool = False) -> list[Constraint]:
+    """Return the constraints of a job besides its `--on`. `is_driver`: those of the driver of this parallel job."""
+    found = {
+        "--gpus": job.gpus and gpus.nodes_with(job.gpus, job.gpu_query),
+        "--nodes": is_driver and f"trees and {parallel_fact(job.nodes)}",
+        "the grid shell": job.needs,
+        "--reservation": job.reservation and holds.query(user, job.reservation),
+        "--image": job.image_ref and job.image_ref.query,
+        "xos restart": job.resume and job.keep_s is None and CHECKPOINTS,
+    }
+    for option in _REQUIRING:
+        if option.is_set(job) and not (is_driver and option.to_parts):
+            found[option.flag] = option.requires(getattr(job, option.field)) if callable(option.requires) else option.requires
+    return [Constraint(str(text), source) for source, text in found.items() if text]
