@@ -16,8 +16,8 @@ import pytest
 
 from kits import farend
 from xtreemos.aem.agent.ghost.ports import Ended, Hello, Run
-from xtreemos.aem.agent.runs.copying import Copier
-from xtreemos.aem.agent.runs.copyusers import Queries
+from xtreemos.aem.agent.runs.copies.copying import Copier
+from xtreemos.aem.agent.runs.copies.copyusers import Queries
 from xtreemos.aem.jobspec import Ancestor, JobSpec
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.status import JobStatus

@@ -5,7 +5,7 @@ import shlex
 
 from xtreemos.aem import options
 from xtreemos.aem.agent.ghost.ports import Hello
-from xtreemos.aem.agent.runs.description import describe
+from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.definition import changes, conflicts
 from xtreemos.aem.definition.compiler import recompiled
 from xtreemos.aem.definition.legacy import definition_of

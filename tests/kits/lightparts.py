@@ -10,7 +10,7 @@ from typing import Any
 
 from xtreemos.aem.agent.ghost.ports import Ended
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.parallel import parts_of
+from xtreemos.aem.agent.runs.parts.parallel import parts_of
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.jobspec import WIDE_FACT, JobSpec, from_wire
 from xtreemos.errors import XosError

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from kits.standins import CORE, SLOTS, WAIT_S, be_patient, standins, until
-from xtreemos.aem.agent.runs import finding
+from xtreemos.aem.agent.runs.control import finding
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.discovery import asking
 from xtreemos.aem.discovery import nodes as discovery

@@ -12,9 +12,10 @@ import pytest
 
 from kits.nodejobs import USER, VO, NodeKit, until
 from kits.virtualtime import run_virtual
-from xtreemos.aem.agent.runs import core, logs
+from xtreemos.aem.agent.runs import core
+from xtreemos.aem.agent.runs.control import logs
+from xtreemos.aem.agent.runs.control.logs import Log, Sources, copy_log, copy_logs, follow_log
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.logs import Log, Sources, copy_log, copy_logs, follow_log
 from xtreemos.aem.discovery import nodes
 from xtreemos.aem.jobspec import JobSpec, to_wire
 from xtreemos.aem.status import JobStatus

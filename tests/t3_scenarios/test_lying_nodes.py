@@ -15,11 +15,11 @@ from kits.nats import free_ports
 from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.commands import dispatch
 from xtreemos.aem.agent.ghost.ports import Ended, Hello
-from xtreemos.aem.agent.runs import beside
+from xtreemos.aem.agent.runs.control.finding import JobFinder
+from xtreemos.aem.agent.runs.control.locating import Disputed
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.finding import JobFinder
-from xtreemos.aem.agent.runs.locating import Disputed
-from xtreemos.aem.agent.runs.parallel import parts_running
+from xtreemos.aem.agent.runs.foreground import beside
+from xtreemos.aem.agent.runs.parts.parallel import parts_running
 from xtreemos.aem.agent.ssh.sshagent import hosts
 from xtreemos.aem.discovery import nodes
 from xtreemos.aem.discovery.nodes import NodePool, NoNode, NotAttested

@@ -6,7 +6,7 @@ import asyncio
 import os
 from collections.abc import Sequence
 
-from xtreemos.aem.agent.runs.description import environment
+from xtreemos.aem.agent.runs.submission.description import environment
 from xtreemos.aem.withheld import SECRETS, looks_secret
 from xtreemos.cli import context
 from xtreemos.errors import XosError

@@ -13,10 +13,10 @@ from xtreemos.aem.agent.commands.dispatch import CommandRun
 from xtreemos.aem.agent.ghost.ports import Ended, Hello, Output, Owned
 from xtreemos.aem.agent.outbox.box import Outbox
 from xtreemos.aem.agent.outbox.store import Store, folder_of, users_of
-from xtreemos.aem.agent.runs.copying import Copier
-from xtreemos.aem.agent.runs.copyusers import Queries
+from xtreemos.aem.agent.runs.copies.copying import Copier
+from xtreemos.aem.agent.runs.copies.copyusers import Queries
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.local import LocalNode
+from xtreemos.aem.agent.runs.foreground.local import LocalNode
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.options import HelpWanted
 from xtreemos.cli import context

@@ -11,7 +11,7 @@ import pytest
 from xtreemos.aem.agent.api import Submitted
 from xtreemos.aem.agent.commands import flow as flow_command
 from xtreemos.aem.agent.ghost.ports import Hello
-from xtreemos.aem.agent.runs.description import describe
+from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.course import FlowStep
 from xtreemos.aem.flow import command, file, released, script, wrapper
 from xtreemos.aem.status import JobStatus

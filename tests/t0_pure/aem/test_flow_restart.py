@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from xtreemos.aem.agent.runs.moving import Moving
+from xtreemos.aem.agent.runs.control.moving import Moving
 from xtreemos.aem.course import Course, FlowStep
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.status import JobStatus

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kits.definitions import repeated, spec_of
 from xtreemos.aem.agent.commands.since import ahead_at
-from xtreemos.aem.agent.runs.patience import Patience
+from xtreemos.aem.agent.runs.foreground.patience import Patience
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Capacity, Report, Row, decode, encode
 from xtreemos.aem.manager.placement import Job, NodeView, choose

@@ -5,7 +5,7 @@ import pytest
 
 from xtreemos.aem import trail, verdict
 from xtreemos.aem.agent.commands import stat
-from xtreemos.aem.agent.runs.details import JobDetails
+from xtreemos.aem.agent.runs.control.details import JobDetails
 from xtreemos.aem.status import JobStatus
 from xtreemos.aem.trail import Point, Process, Trail
 from xtreemos.errors import UsageError

@@ -2,8 +2,8 @@
 
 import pytest
 
-from xtreemos.aem.agent.runs import exposed
-from xtreemos.aem.agent.runs.description import environment
+from xtreemos.aem.agent.runs.submission import exposed
+from xtreemos.aem.agent.runs.submission.description import environment
 from xtreemos.aem.jobspec import JobSpec, carried_env
 from xtreemos.aem.withheld import looks_secret
 from xtreemos.errors import UsageError

@@ -9,7 +9,7 @@ import pytest
 
 from xtreemos.aem import options
 from xtreemos.aem.agent.ghost.ports import Hello
-from xtreemos.aem.agent.runs.description import describe
+from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.course import FlowStep
 from xtreemos.aem.status import JobStatus
 from xtreemos.console import drawing, jobrows

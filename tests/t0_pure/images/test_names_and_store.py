@@ -16,7 +16,7 @@ from kits.definitions import repeated
 from kits.images import converted, file, layer
 from xtreemos.aem import options
 from xtreemos.aem.agent.ghost.ports import Hello
-from xtreemos.aem.agent.runs.description import describe
+from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.shell.learning import Learning
 from xtreemos.errors import PermissionRefused, UsageError
 from xtreemos.foundation import attested, query

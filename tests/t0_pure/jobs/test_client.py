@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from xtreemos.aem import options
 from xtreemos.aem.agent.ghost.ports import Hello
-from xtreemos.aem.agent.runs.description import describe
+from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.errors import UsageError
 from xtreemos.jobs.model import Job, Label, State, chosen, job_of, ranges, state_of, task_number
 from xtreemos.jobs.script import Wanted, Word, script

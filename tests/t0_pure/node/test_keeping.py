@@ -9,7 +9,7 @@ import pytest
 
 from xtreemos.aem import keep
 from xtreemos.aem.agent.commands import stat
-from xtreemos.aem.agent.runs.details import JobDetails
+from xtreemos.aem.agent.runs.control.details import JobDetails
 from xtreemos.aem.status import JobStatus
 from xtreemos.aem.trail import Notice
 from xtreemos.errors import XosError

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from kits.vo import ROOT, World
-from xtreemos.aem.agent.runs.within import narrowed
+from xtreemos.aem.agent.runs.submission.within import narrowed
 from xtreemos.aem.jobspec import BadSpec, JobSpec
 from xtreemos.aem.scheduling import family
 from xtreemos.errors import NotFound, PermissionRefused, TryLater, UsageError

@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from kits import farend
-from xtreemos.aem.agent.runs import relocating
+from xtreemos.aem.agent.runs.copies import relocating
 from xtreemos.errors import UsageError, XosError
 from xtreemos.transfer import guard, wire
 from xtreemos.transfer.copies import far, ignoring, sending, tree

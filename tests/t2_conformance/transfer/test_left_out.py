@@ -1,6 +1,6 @@
 """The notice about variables that `--cwd copy` leaves out."""
 
-from xtreemos.aem.agent.runs.exposed import newly_left_out
+from xtreemos.aem.agent.runs.submission.exposed import newly_left_out
 
 
 def test_only_a_new_variable_is_named_and_only_once(tmp_path, monkeypatch):

@@ -39,14 +39,14 @@ from xtreemos.aem.agent.outbox.box import Outbox
 from xtreemos.aem.agent.outbox.sender import Sender
 from xtreemos.aem.agent.outbox.store import Store, folder_of
 from xtreemos.aem.agent.replaying import node_facts, replay_jobs
-from xtreemos.aem.agent.runs.away import Away
-from xtreemos.aem.agent.runs.copying import Copier
-from xtreemos.aem.agent.runs.copyusers import queries_of
+from xtreemos.aem.agent.runs.control.finding import JobFinder
+from xtreemos.aem.agent.runs.copies.copying import Copier
+from xtreemos.aem.agent.runs.copies.copyusers import queries_of
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.detached import Detached
-from xtreemos.aem.agent.runs.finding import JobFinder
-from xtreemos.aem.agent.runs.local import LocalNode
+from xtreemos.aem.agent.runs.foreground.away import Away
+from xtreemos.aem.agent.runs.foreground.local import LocalNode
 from xtreemos.aem.agent.runs.services import Services
+from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.agent.ssh.clusters import ClusterDoor
 from xtreemos.aem.agent.ssh.sshagent import SshAgent
 from xtreemos.aem.agent.temporary import Holder

@@ -22,23 +22,25 @@ import msgspec
 from xtreemos.aem.agent.ghost.ports import Hello, Owned, Run
 from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.outbox.model import Entry
-from xtreemos.aem.agent.runs import again, explaining, finding, locating, logs, moving, startable, submitting
-from xtreemos.aem.agent.runs.attaching import Attacher
 from xtreemos.aem.agent.runs.attributes import Attributes
-from xtreemos.aem.agent.runs.copying import Copier, Plan
+from xtreemos.aem.agent.runs.control import finding, locating, logs, moving
+from xtreemos.aem.agent.runs.control.details import JobDetails, details_of
+from xtreemos.aem.agent.runs.control.finding import JobFinder, until_manager_answers
+from xtreemos.aem.agent.runs.control.locating import JobUnconfirmed
+from xtreemos.aem.agent.runs.control.named import Named, ids_of
+from xtreemos.aem.agent.runs.control.saved import SavedCopies
+from xtreemos.aem.agent.runs.control.signalling import Signalled, Signaller
+from xtreemos.aem.agent.runs.control.unmanaged import Unmanaged
+from xtreemos.aem.agent.runs.copies.copying import Copier, Plan
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.description import describe
-from xtreemos.aem.agent.runs.detached import Detached
-from xtreemos.aem.agent.runs.details import JobDetails, details_of
-from xtreemos.aem.agent.runs.finding import JobFinder, until_manager_answers
-from xtreemos.aem.agent.runs.input import input_for
-from xtreemos.aem.agent.runs.locating import JobUnconfirmed
-from xtreemos.aem.agent.runs.named import Named, ids_of
+from xtreemos.aem.agent.runs.foreground.attaching import Attacher
 from xtreemos.aem.agent.runs.reserving import Reservation, ReservationRequest
-from xtreemos.aem.agent.runs.saved import SavedCopies
 from xtreemos.aem.agent.runs.services import Services
-from xtreemos.aem.agent.runs.signalling import Signalled, Signaller
-from xtreemos.aem.agent.runs.unmanaged import Unmanaged
+from xtreemos.aem.agent.runs.submission import again, startable, submitting
+from xtreemos.aem.agent.runs.submission.description import describe
+from xtreemos.aem.agent.runs.submission.detached import Detached
+from xtreemos.aem.agent.runs.submission.input import input_for
+from xtreemos.aem.agent.runs.why import explaining
 from xtreemos.aem.definition import changes
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.attendance import Absent, Attendance

@@ -26,15 +26,16 @@ from xtreemos.aem.agent.login import whereabouts
 from xtreemos.aem.agent.login.session import Session
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.login.vouching import vouch
-from xtreemos.aem.agent.runs import noticing, submitting
 from xtreemos.aem.agent.runs.attributes import Attributes
-from xtreemos.aem.agent.runs.away import Away
+from xtreemos.aem.agent.runs.control.finding import JobFinder, mark_parents
 from xtreemos.aem.agent.runs.core import AgentCore, Before
-from xtreemos.aem.agent.runs.detached import Detached
-from xtreemos.aem.agent.runs.finding import JobFinder, mark_parents
-from xtreemos.aem.agent.runs.parallel import Driver, charged
-from xtreemos.aem.agent.runs.remote import Placement, RemoteRun
-from xtreemos.aem.agent.runs.subleases import AskLease, Subleases
+from xtreemos.aem.agent.runs.foreground.away import Away
+from xtreemos.aem.agent.runs.foreground.remote import Placement, RemoteRun
+from xtreemos.aem.agent.runs.foreground.subleases import AskLease, Subleases
+from xtreemos.aem.agent.runs.parts import noticing
+from xtreemos.aem.agent.runs.parts.parallel import Driver, charged
+from xtreemos.aem.agent.runs.submission import submitting
+from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.agent.temporary import AskCda, Holder
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.asking import has_sites, is_large

@@ -18,7 +18,7 @@ from xtreemos.aem import options
 from xtreemos.aem.agent.api import JobsApi, Submitted, Warn
 from xtreemos.aem.agent.commands import notebook, stat, sub
 from xtreemos.aem.agent.ghost.ports import Hello
-from xtreemos.aem.agent.runs.named import mark_arrays
+from xtreemos.aem.agent.runs.control.named import mark_arrays
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound

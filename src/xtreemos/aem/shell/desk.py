@@ -18,9 +18,9 @@ from typing import Any
 from xtreemos.aem import options
 from xtreemos.aem.agent.commands import listings
 from xtreemos.aem.agent.ghost.ports import Done, Hello, Launcher, NotMine, Run
-from xtreemos.aem.agent.runs import explaining
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.remote import RemoteRun
+from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
+from xtreemos.aem.agent.runs.why import explaining
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.shell import procfiles, rules, ties
 from xtreemos.aem.shell.files import OWN, Files

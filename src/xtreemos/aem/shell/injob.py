@@ -17,8 +17,8 @@ from typing import Any
 from xtreemos.aem import spread
 from xtreemos.aem.agent.ghost.ports import Done, Hello, Launcher, NotMine, Run
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.outage import PROMPT_S
-from xtreemos.aem.agent.runs.remote import RemoteRun
+from xtreemos.aem.agent.runs.foreground.outage import PROMPT_S
+from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool

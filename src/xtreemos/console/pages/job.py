@@ -12,7 +12,7 @@ import msgspec
 from aiohttp import web
 
 from xtreemos.aem import verdict
-from xtreemos.aem.agent.runs.details import JobDetails, why_there
+from xtreemos.aem.agent.runs.control.details import JobDetails, why_there
 from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.status import JobStatus
 from xtreemos.console import drawing, guards, jobrows, listings

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from xtreemos.aem import options
 from xtreemos.aem.agent.commands.scripts import DIRECTIVE
-from xtreemos.aem.agent.runs.submitting import names_document
+from xtreemos.aem.agent.runs.submission.submitting import names_document
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.console.session import SESSION, Session

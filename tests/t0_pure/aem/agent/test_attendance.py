@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from xtreemos.aem.agent.runs.control.finding import JobFinder
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.finding import JobFinder
 from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.nodes import NodePool, gather
 from xtreemos.fabric.rpc import NoConnection

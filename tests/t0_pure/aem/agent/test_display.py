@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from xtreemos.aem.agent.runs.display import COOKIE, cookie_in, has_windows, with_cookie
+from xtreemos.aem.agent.runs.foreground.display import COOKIE, cookie_in, has_windows, with_cookie
 
 
 def entry(family: int, *parts: bytes) -> bytes:

@@ -16,10 +16,12 @@ from xtreemos.aem import options
 from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.commands import listings
 from xtreemos.aem.agent.ghost.ports import Ended
-from xtreemos.aem.agent.runs import core, parallel, startable, submitting
-from xtreemos.aem.agent.runs.finding import JobFinder
-from xtreemos.aem.agent.runs.needs import needs_of
-from xtreemos.aem.agent.runs.remote import Placement
+from xtreemos.aem.agent.runs import core
+from xtreemos.aem.agent.runs.control.finding import JobFinder
+from xtreemos.aem.agent.runs.foreground.remote import Placement
+from xtreemos.aem.agent.runs.parts import parallel
+from xtreemos.aem.agent.runs.submission import startable, submitting
+from xtreemos.aem.agent.runs.why.needs import needs_of
 from xtreemos.aem.discovery.nodes import SCORERS, NodePool
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import FEATURES

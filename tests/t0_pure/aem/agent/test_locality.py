@@ -12,7 +12,7 @@ from kits.manager import answer_of
 from xtreemos.aem import redirect
 from xtreemos.aem.agent.hints import locality
 from xtreemos.aem.agent.hints.locality import File, Locality, data_of, large_files, paths_of
-from xtreemos.aem.agent.runs.details import JobDetails, why_there
+from xtreemos.aem.agent.runs.control.details import JobDetails, why_there
 from xtreemos.aem.discovery.nodes import SCORERS
 from xtreemos.aem.jobspec import Data, JobSpec
 from xtreemos.aem.manager.model import Row

@@ -2,7 +2,7 @@
 
 import pytest
 
-from xtreemos.aem.agent.runs.locating import claims_of
+from xtreemos.aem.agent.runs.control.locating import claims_of
 
 
 @pytest.mark.log_warnings("lists a malformed job")

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from kits.manager import job_name
+from xtreemos.aem.agent.runs.control.finding import JobFinder
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.finding import JobFinder
 from xtreemos.aem.discovery import nodes
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.status import JobStatus

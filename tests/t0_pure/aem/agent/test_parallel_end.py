@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from xtreemos.aem.agent.ghost.ports import Ended
-from xtreemos.aem.agent.runs.parallel import Driver, ParallelRun, parts_of
+from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun, parts_of
 from xtreemos.aem.discovery.attendance import Absent
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec

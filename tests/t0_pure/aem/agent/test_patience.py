@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from xtreemos.aem.agent.runs.patience import SAY_AFTER_S, Patience
+from xtreemos.aem.agent.runs.foreground.patience import SAY_AFTER_S, Patience
 from xtreemos.errors import PermissionRefused, RemoteError, Unreachable
 from xtreemos.node.jobs.refusals import NodeFull
 

@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 from xtreemos.aem.agent.ghost.ports import Ended
-from xtreemos.aem.agent.runs import parallel
 from xtreemos.aem.agent.runs.core import AgentCore
+from xtreemos.aem.agent.runs.parts import parallel
 from xtreemos.aem.discovery.nodes import WANTED, NodePool
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.holds import Use

@@ -4,8 +4,8 @@ import asyncio
 
 import msgspec
 
-from xtreemos.aem.agent.runs.patience import Patience
-from xtreemos.aem.agent.runs.queueing import Place, Queueing
+from xtreemos.aem.agent.runs.foreground.patience import Patience
+from xtreemos.aem.agent.runs.foreground.queueing import Place, Queueing
 from xtreemos.aem.jobspec import JobSpec, Part
 from xtreemos.aem.manager.model import Turn
 from xtreemos.aem.scheduling.foreground import Order

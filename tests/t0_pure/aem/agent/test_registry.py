@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from xtreemos.aem.agent.runs import startable
+from xtreemos.aem.agent.runs.submission import startable
 from xtreemos.aem.discovery import registry
 from xtreemos.aem.discovery.registry import FRESH_S, RegistryView
 from xtreemos.errors import RemoteError

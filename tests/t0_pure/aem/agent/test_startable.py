@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from xtreemos.aem.agent.runs import startable
+from xtreemos.aem.agent.runs.submission import startable
 from xtreemos.aem.discovery.nodes import NoNode
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.fabric.rpc import NoConnection

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from kits.virtualtime import run_virtual
-from xtreemos.aem.agent.runs.unmanaged import Unmanaged
+from xtreemos.aem.agent.runs.control.unmanaged import Unmanaged
 from xtreemos.aem.manager.model import NoManager
 from xtreemos.aem.status import JobStatus
 from xtreemos.fabric.rpc import NoConnection

@@ -7,7 +7,7 @@ import pytest
 
 from kits.manager import Bench, answer_of, job_name
 from kits.virtualtime import run_virtual
-from xtreemos.aem.agent.runs.origins import Origins
+from xtreemos.aem.agent.runs.submission.origins import Origins
 from xtreemos.aem.course import Course
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import BadSubmission, NoManager, Query, QueryReply, decode, encode

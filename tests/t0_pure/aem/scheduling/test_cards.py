@@ -11,8 +11,8 @@ import pytest
 from kits.definitions import repeated, spec_of
 from kits.manager import job_name
 from xtreemos.aem import options
-from xtreemos.aem.agent.runs import startable
-from xtreemos.aem.agent.runs.submitting import notices
+from xtreemos.aem.agent.runs.submission import startable
+from xtreemos.aem.agent.runs.submission.submitting import notices
 from xtreemos.aem.discovery import nodes as discovery
 from xtreemos.aem.jobspec import DRIVER_VARIABLE, RETRY_MAX, Ancestor, BadSpec, JobSpec
 from xtreemos.aem.manager import placement

@@ -24,7 +24,7 @@ from xtreemos.names import member_of
 
 if TYPE_CHECKING:
     from xtreemos.aem.agent.api import RelayTraffic
-    from xtreemos.aem.agent.runs.moving import Checkpoint
+    from xtreemos.aem.agent.runs.control.moving import Checkpoint
     from xtreemos.aem.discovery.nodes import Candidate
     from xtreemos.aem.scheduling.explanation import Explanation
 

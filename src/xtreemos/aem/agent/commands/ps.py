@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from xtreemos.aem import options
 from xtreemos.aem.agent.commands import listings
 from xtreemos.aem.agent.commands.since import since_at
-from xtreemos.aem.agent.runs.unmanaged import incomplete
+from xtreemos.aem.agent.runs.control.unmanaged import incomplete
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.jobspec import check_label
 from xtreemos.aem.manager.model import JobUnknown, NoManager

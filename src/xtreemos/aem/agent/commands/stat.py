@@ -11,7 +11,7 @@ import msgspec
 
 from xtreemos.aem import options, verdict
 from xtreemos.aem.agent.commands.listings import size_text, with_parts
-from xtreemos.aem.agent.runs.details import why_there
+from xtreemos.aem.agent.runs.control.details import why_there
 from xtreemos.aem.manager.model import NoManager
 from xtreemos.aem.status import JobStatus
 from xtreemos.aem.trail import Point, Trail
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from xtreemos.aem.agent.api import JobsApi
     from xtreemos.aem.agent.commands.invocation import Invocation
-    from xtreemos.aem.agent.runs.details import JobDetails
+    from xtreemos.aem.agent.runs.control.details import JobDetails
 
 BARS = "▁▂▃▄▅▆▇█"
 WIDTH = 16

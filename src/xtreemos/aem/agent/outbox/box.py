@@ -13,11 +13,11 @@ from xtreemos.aem.agent.ghost.ports import Hello, Owned
 from xtreemos.aem.agent.outbox.model import Entry, Request
 from xtreemos.aem.agent.outbox.sender import Sender
 from xtreemos.aem.agent.outbox.store import Store
-from xtreemos.aem.agent.runs import submitting
-from xtreemos.aem.agent.runs.copying import Copier
+from xtreemos.aem.agent.runs.copies.copying import Copier
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.description import describe
-from xtreemos.aem.agent.runs.input import input_for
+from xtreemos.aem.agent.runs.submission import submitting
+from xtreemos.aem.agent.runs.submission.description import describe
+from xtreemos.aem.agent.runs.submission.input import input_for
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.manager.model import short_name
 from xtreemos.aem.status import JobStatus

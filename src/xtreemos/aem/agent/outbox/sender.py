@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from xtreemos.aem.agent.outbox.model import Entry, OutboxFailed
 from xtreemos.aem.agent.outbox.store import Store
-from xtreemos.aem.agent.runs.detached import Detached
+from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.course import Course
 from xtreemos.aem.discovery.nodes import NoNode
 from xtreemos.aem.jobspec import JobSpec

@@ -25,24 +25,26 @@ from xtreemos.aem.agent.ghost.ports import Hello, Run
 from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.hints.locality import Locality
 from xtreemos.aem.agent.login.tickets import Need, Tickets
-from xtreemos.aem.agent.runs import beside, executing, exposed, piloting, startable, wide
-from xtreemos.aem.agent.runs.away import Away
-from xtreemos.aem.agent.runs.description import describe
-from xtreemos.aem.agent.runs.display import Display, has_windows
-from xtreemos.aem.agent.runs.imaging import Imaging
-from xtreemos.aem.agent.runs.keptparts import KeptParallelRun
-from xtreemos.aem.agent.runs.lines import Lines
-from xtreemos.aem.agent.runs.local import LocalNode
-from xtreemos.aem.agent.runs.localfolder import folder_hint
-from xtreemos.aem.agent.runs.locating import Locator
-from xtreemos.aem.agent.runs.outage import LOST_S, Timeouts
-from xtreemos.aem.agent.runs.parallel import Driver, ParallelRun, add_part, parts_of, tell_moves
-from xtreemos.aem.agent.runs.patience import AWAY, FULL, Patience, Refusals
-from xtreemos.aem.agent.runs.placing import Placing
-from xtreemos.aem.agent.runs.queueing import Place, Queueing
-from xtreemos.aem.agent.runs.remote import ANSWER_S, RECONNECT_EVERY_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
+from xtreemos.aem.agent.runs.control.locating import Locator
+from xtreemos.aem.agent.runs.copies.localfolder import folder_hint
+from xtreemos.aem.agent.runs.foreground import beside, executing, piloting
+from xtreemos.aem.agent.runs.foreground.away import Away
+from xtreemos.aem.agent.runs.foreground.display import Display, has_windows
+from xtreemos.aem.agent.runs.foreground.lines import Lines
+from xtreemos.aem.agent.runs.foreground.local import LocalNode
+from xtreemos.aem.agent.runs.foreground.outage import LOST_S, Timeouts
+from xtreemos.aem.agent.runs.foreground.patience import AWAY, FULL, Patience, Refusals
+from xtreemos.aem.agent.runs.foreground.placing import Placing
+from xtreemos.aem.agent.runs.foreground.queueing import Place, Queueing
+from xtreemos.aem.agent.runs.foreground.remote import ANSWER_S, RECONNECT_EVERY_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
+from xtreemos.aem.agent.runs.parts import wide
+from xtreemos.aem.agent.runs.parts.keptparts import KeptParallelRun
+from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun, add_part, parts_of, tell_moves
 from xtreemos.aem.agent.runs.reserving import Reserving
-from xtreemos.aem.agent.runs.within import entered
+from xtreemos.aem.agent.runs.software.imaging import Imaging
+from xtreemos.aem.agent.runs.submission import exposed, startable
+from xtreemos.aem.agent.runs.submission.description import describe
+from xtreemos.aem.agent.runs.submission.within import entered
 from xtreemos.aem.definition.compiler import within_volumes
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery import groups

@@ -9,7 +9,7 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, TypedDict
 
-from xtreemos.aem.agent.runs.detached import Detached
+from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.dialing import PATIENCE_S, AskCore, Dialer

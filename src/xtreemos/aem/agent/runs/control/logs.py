@@ -14,10 +14,10 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
-from xtreemos.aem.agent.runs.outage import LOST_S
-from xtreemos.aem.agent.runs.remote import RECONNECT_EVERY_S, SAY_AFTER_S
-from xtreemos.aem.agent.runs.saved import SavedCopies, written_streams
-from xtreemos.aem.agent.runs.silence import Silence
+from xtreemos.aem.agent.runs.control.saved import SavedCopies, written_streams
+from xtreemos.aem.agent.runs.foreground.outage import LOST_S
+from xtreemos.aem.agent.runs.foreground.remote import RECONNECT_EVERY_S, SAY_AFTER_S
+from xtreemos.aem.agent.runs.submission.silence import Silence
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, RemoteError, Unreachable, UsageError, XosError

@@ -18,14 +18,14 @@ from typing import Any, NamedTuple
 import msgspec
 
 from xtreemos.aem.agent.ghost.ports import Ended, Ending, How, Line, Message, RunEvent
-from xtreemos.aem.agent.runs import executing, queueing
-from xtreemos.aem.agent.runs.locating import Disputed, JobUnconfirmed, live_claims
-from xtreemos.aem.agent.runs.outage import LOST_S
-from xtreemos.aem.agent.runs.partwaits import relay_waits
-from xtreemos.aem.agent.runs.patience import AWAY, FULL, SAY_AFTER_S
-from xtreemos.aem.agent.runs.placing import Placing
-from xtreemos.aem.agent.runs.remote import ENDING_SIGNALS, EVENTS_MAX, Place, Placement, RemoteRun
-from xtreemos.aem.agent.runs.wide import Announcer
+from xtreemos.aem.agent.runs.control.locating import Disputed, JobUnconfirmed, live_claims
+from xtreemos.aem.agent.runs.foreground import executing, queueing
+from xtreemos.aem.agent.runs.foreground.outage import LOST_S
+from xtreemos.aem.agent.runs.foreground.patience import AWAY, FULL, SAY_AFTER_S
+from xtreemos.aem.agent.runs.foreground.placing import Placing
+from xtreemos.aem.agent.runs.foreground.remote import ENDING_SIGNALS, EVENTS_MAX, Place, Placement, RemoteRun
+from xtreemos.aem.agent.runs.parts.partwaits import relay_waits
+from xtreemos.aem.agent.runs.parts.wide import Announcer
 from xtreemos.aem.definition.legacy import is_driver
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.need import SOME, Need

@@ -19,8 +19,8 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from xtreemos.aem import keep, redirect
-from xtreemos.aem.agent.runs.detached import Detached
-from xtreemos.aem.agent.runs.named import Named, ids_of, resolve
+from xtreemos.aem.agent.runs.control.named import Named, ids_of, resolve
+from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.course import Course, When
 from xtreemos.aem.definition import changes, conflicts
 from xtreemos.aem.definition.compiler import recompiled

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from xtreemos.aem.agent.runs.remote import RemoteRun
+from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.waits import REPEAT_S, Wait, longest
 from xtreemos.errors import XosError

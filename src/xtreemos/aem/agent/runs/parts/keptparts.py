@@ -23,9 +23,9 @@ import msgspec
 
 from xtreemos.aem import keep
 from xtreemos.aem.agent.ghost.ports import Ended, Ending, How, InputRefused, InputSaved, Line, Message, RunEvent
-from xtreemos.aem.agent.runs.parallel import Driver, ParallelRun, named
-from xtreemos.aem.agent.runs.remote import ENDING_SIGNALS, EVENTS_MAX, KEPT_BYTES_MAX
-from xtreemos.aem.agent.runs.together import save_parts, settled
+from xtreemos.aem.agent.runs.foreground.remote import ENDING_SIGNALS, EVENTS_MAX, KEPT_BYTES_MAX
+from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun, named
+from xtreemos.aem.agent.runs.parts.together import save_parts, settled
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.jobspec import JobSpec, Winsize
 from xtreemos.aem.manager.model import PartsEnd

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from xtreemos.aem.agent.runs.patience import FULL, NO_FOLDER, Refusals
+from xtreemos.aem.agent.runs.foreground.patience import FULL, NO_FOLDER, Refusals
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.scheduling import pilots
 from xtreemos.names import login_node_of, member_of

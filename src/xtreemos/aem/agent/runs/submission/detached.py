@@ -15,9 +15,9 @@ from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.hints.locality import Locality
 from xtreemos.aem.agent.login.session import Session
 from xtreemos.aem.agent.login.tickets import Tickets
-from xtreemos.aem.agent.runs.origins import Origins
-from xtreemos.aem.agent.runs.silence import Silence
-from xtreemos.aem.agent.runs.within import entered
+from xtreemos.aem.agent.runs.submission.origins import Origins
+from xtreemos.aem.agent.runs.submission.silence import Silence
+from xtreemos.aem.agent.runs.submission.within import entered
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.registry import RegistryView, within_standing
 from xtreemos.aem.jobspec import JobSpec

@@ -16,12 +16,12 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos import urls
-from xtreemos.aem.agent.runs import locating
+from xtreemos.aem.agent.runs.control import locating
+from xtreemos.aem.agent.runs.control.finding import LIST_S, combine, mark_parents, subtrees, until_manager_answers
+from xtreemos.aem.agent.runs.control.named import mark_arrays
+from xtreemos.aem.agent.runs.control.signalling import JobEnded, Signalled
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.detached import Detached
-from xtreemos.aem.agent.runs.finding import LIST_S, combine, mark_parents, subtrees, until_manager_answers
-from xtreemos.aem.agent.runs.named import mark_arrays
-from xtreemos.aem.agent.runs.signalling import JobEnded, Signalled
+from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.manager.model import STOPPING_SIGNALS, NoManager
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import XosError

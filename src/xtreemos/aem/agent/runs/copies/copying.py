@@ -24,10 +24,11 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from xtreemos.aem.agent.ghost.ports import Hello, Run
-from xtreemos.aem.agent.runs import copychains, exposed, localfolder, relocating
-from xtreemos.aem.agent.runs.copiedrun import CopiedRun
-from xtreemos.aem.agent.runs.copyusers import CopyUsers, Queries
+from xtreemos.aem.agent.runs.copies import copychains, localfolder, relocating
+from xtreemos.aem.agent.runs.copies.copiedrun import CopiedRun
+from xtreemos.aem.agent.runs.copies.copyusers import CopyUsers, Queries
 from xtreemos.aem.agent.runs.core import AgentCore
+from xtreemos.aem.agent.runs.submission import exposed
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import COPY_NOTE, JobSpec, is_everywhere
 from xtreemos.aem.status import ExitRecord, JobStatus, has_lost_data

@@ -39,10 +39,10 @@ from xtreemos.aem.agent.ghost.ports import (
     Stopped,
     TerminalAway,
 )
-from xtreemos.aem.agent.runs.away import PASSING, Away
-from xtreemos.aem.agent.runs.lines import STREAM_KINDS, LongWay
-from xtreemos.aem.agent.runs.outage import LOST_S, Timeouts
-from xtreemos.aem.agent.runs.placing import Placing
+from xtreemos.aem.agent.runs.foreground.away import PASSING, Away
+from xtreemos.aem.agent.runs.foreground.lines import STREAM_KINDS, LongWay
+from xtreemos.aem.agent.runs.foreground.outage import LOST_S, Timeouts
+from xtreemos.aem.agent.runs.foreground.placing import Placing
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import moved_to
 from xtreemos.aem.status import JobStatus, has_lost_data, limit_code

@@ -13,14 +13,14 @@ from typing import Any, NotRequired, TypedDict, TypeVar, cast
 import msgspec
 
 from xtreemos.aem.agent.ghost.ports import Hello, Run
-from xtreemos.aem.agent.runs.again import notes_of_successor
+from xtreemos.aem.agent.runs.control.finding import JobFinder
+from xtreemos.aem.agent.runs.control.locating import undisputed
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.detached import Detached
-from xtreemos.aem.agent.runs.finding import JobFinder
-from xtreemos.aem.agent.runs.locating import undisputed
-from xtreemos.aem.agent.runs.outage import LOST_S
-from xtreemos.aem.agent.runs.parallel import named, parts_running
-from xtreemos.aem.agent.runs.together import save_parts, settled
+from xtreemos.aem.agent.runs.foreground.outage import LOST_S
+from xtreemos.aem.agent.runs.parts.parallel import named, parts_running
+from xtreemos.aem.agent.runs.parts.together import save_parts, settled
+from xtreemos.aem.agent.runs.submission.again import notes_of_successor
+from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.course import Course
 from xtreemos.aem.definition.compiler import recompiled
 from xtreemos.aem.definition.legacy import definition_of, is_driver

@@ -13,8 +13,8 @@ from collections.abc import Iterable
 import msgspec
 
 from xtreemos.aem.agent.login.tickets import Tickets
-from xtreemos.aem.agent.runs import objecting
-from xtreemos.aem.agent.runs.remote import ANSWER_S
+from xtreemos.aem.agent.runs.foreground.remote import ANSWER_S
+from xtreemos.aem.agent.runs.why import objecting
 from xtreemos.aem.discovery import groups
 from xtreemos.aem.discovery.need import LISTING, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode

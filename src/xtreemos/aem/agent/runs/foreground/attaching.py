@@ -7,11 +7,11 @@ import time
 from typing import Final
 
 from xtreemos.aem.agent.ghost.ports import Hello, Run
-from xtreemos.aem.agent.runs import locating
+from xtreemos.aem.agent.runs.control import locating
+from xtreemos.aem.agent.runs.control.finding import JobFinder
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.finding import JobFinder
-from xtreemos.aem.agent.runs.outage import LOST_S
-from xtreemos.aem.agent.runs.remote import Placement
+from xtreemos.aem.agent.runs.foreground.outage import LOST_S
+from xtreemos.aem.agent.runs.foreground.remote import Placement
 from xtreemos.aem.jobspec import JobSpec, Winsize, from_wire
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError

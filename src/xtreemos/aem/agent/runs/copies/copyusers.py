@@ -11,10 +11,10 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from xtreemos.aem.agent.runs.control.finding import JobFinder, until_manager_answers
+from xtreemos.aem.agent.runs.control.moving import Checkpoint, Moving
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.detached import Detached
-from xtreemos.aem.agent.runs.finding import JobFinder, until_manager_answers
-from xtreemos.aem.agent.runs.moving import Checkpoint, Moving
+from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.definition.legacy import has_keep
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.jobspec import COPY_NOTE, JobSpec

@@ -17,7 +17,7 @@ import struct
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from xtreemos.aem.agent.runs.remote import RemoteRun
+from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.errors import XosError
 from xtreemos.fabric.rpc import ClientCall

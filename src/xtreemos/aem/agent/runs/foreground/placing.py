@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from xtreemos.aem.agent.runs.patience import FULL, Refusals, about
+from xtreemos.aem.agent.runs.foreground.patience import FULL, Refusals, about
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.fit import explain

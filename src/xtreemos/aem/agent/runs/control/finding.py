@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from xtreemos import urls
 from xtreemos.aem.agent.ghost.ports import Run
-from xtreemos.aem.agent.runs import locating
+from xtreemos.aem.agent.runs.control import locating
+from xtreemos.aem.agent.runs.control.named import Named, ids_of, mark_arrays, resolve
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.detached import Detached
-from xtreemos.aem.agent.runs.named import Named, ids_of, mark_arrays, resolve
-from xtreemos.aem.agent.runs.remote import RemoteRun
+from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
+from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, ANYBODY, SMALL_MAX, Need
 from xtreemos.aem.discovery.nodes import GATHER_S, Candidate

@@ -10,13 +10,15 @@ from typing import NamedTuple
 import msgspec
 
 from xtreemos.aem.agent.ghost.ports import Hello
-from xtreemos.aem.agent.runs import objecting, parallel, startable
+from xtreemos.aem.agent.runs.control.details import details_of, why_there
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.description import describe
-from xtreemos.aem.agent.runs.detached import Detached
-from xtreemos.aem.agent.runs.details import details_of, why_there
-from xtreemos.aem.agent.runs.needs import needs_of
-from xtreemos.aem.agent.runs.placing import Placing
+from xtreemos.aem.agent.runs.foreground.placing import Placing
+from xtreemos.aem.agent.runs.parts import parallel
+from xtreemos.aem.agent.runs.submission import startable
+from xtreemos.aem.agent.runs.submission.description import describe
+from xtreemos.aem.agent.runs.submission.detached import Detached
+from xtreemos.aem.agent.runs.why import objecting
+from xtreemos.aem.agent.runs.why.needs import needs_of
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.need import LISTING, SOME

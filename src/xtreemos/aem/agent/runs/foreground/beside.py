@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from xtreemos.aem.agent.runs.locating import Locator
+from xtreemos.aem.agent.runs.control.locating import Locator
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.jobspec import JobSpec

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.aem.agent.runs.outage import LOST_S, Outage, Policy, Timeouts
+from xtreemos.aem.agent.runs.foreground.outage import LOST_S, Outage, Policy, Timeouts
 from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, NodePool, NodesSilent
 from xtreemos.aem.discovery.registry import RegistryView

@@ -22,7 +22,7 @@ import msgspec
 
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.login.tickets import Tickets
-from xtreemos.aem.agent.runs.capturing import Capturing, Found
+from xtreemos.aem.agent.runs.software.capturing import Capturing, Found
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.need import EXAMPLES
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, NodePool, NoNode

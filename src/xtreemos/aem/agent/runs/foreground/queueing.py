@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
-from xtreemos.aem.agent.runs.patience import FULL, Refusals
+from xtreemos.aem.agent.runs.foreground.patience import FULL, Refusals
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import TURN_REFUSALS_MAX, Turn, TurnWish
 from xtreemos.aem.scheduling.foreground import Order

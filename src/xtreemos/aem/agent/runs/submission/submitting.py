@@ -15,11 +15,11 @@ import msgspec
 
 from xtreemos.aem import jsdl
 from xtreemos.aem.agent.ghost.ports import Hello
+from xtreemos.aem.agent.runs.control.named import resolve
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.description import describe
-from xtreemos.aem.agent.runs.detached import Detached
-from xtreemos.aem.agent.runs.named import resolve
-from xtreemos.aem.agent.runs.within import entered
+from xtreemos.aem.agent.runs.submission.description import describe
+from xtreemos.aem.agent.runs.submission.detached import Detached
+from xtreemos.aem.agent.runs.submission.within import entered
 from xtreemos.aem.course import Condition, Course, When
 from xtreemos.aem.definition import legacy, wrappers
 from xtreemos.aem.definition.compiler import within_volumes

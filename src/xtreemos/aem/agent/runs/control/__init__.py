@@ -1,0 +1,1 @@
+"""Finds, inspects, signals and migrates existing jobs."""

@@ -1,0 +1,1 @@
+"""Runs jobs in a copy of the caller's folder (`--cwd copy`)."""

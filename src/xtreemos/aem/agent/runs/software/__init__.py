@@ -1,0 +1,1 @@
+"""Resolves the images of jobs, and captures this machine's software."""

@@ -1,0 +1,1 @@
+"""Completes and checks new jobs, and submits detached ones."""

@@ -1,0 +1,1 @@
+"""Explains what a job needs, and which nodes take it."""
