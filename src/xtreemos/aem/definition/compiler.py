@@ -39,7 +39,7 @@ def compiled(job: JobDefinition, context: Mapping[str, Any], *, queues_parts: bo
     return _spec(job, context, queues_parts=queues_parts)
 
 
-def recompiled(spec: JobSpec, job: JobDefinition, **context: Any) -> JobSpec:
+def recompiled(spec: JobSpec, job: JobDefinition, /, **context: Any) -> JobSpec:
     """Return `spec` with another definition. Its id, variables, folder, input and dependencies stay, unless `context` has others."""
     return _spec(job, msgspec.structs.asdict(spec) | context, queues_parts=bool(spec.course and spec.course.parts))
 

@@ -14,7 +14,9 @@ from typing import Any
 
 from xtreemos.aem import options
 from xtreemos.aem.course import LABEL_CHARS_MAX, When
+from xtreemos.aem.definition.keys import words_for
 from xtreemos.aem.definition.model import JobDefinition
+from xtreemos.aem.definition.table import STEP_OPTIONS
 from xtreemos.aem.flow.script import INDEX, only_appended
 from xtreemos.errors import UsageError
 from xtreemos.foundation.documents import BadDocument, text_of
@@ -25,11 +27,12 @@ FILES_MAX = 200_000
 """Names in `reads` and `makes` of all steps; a name with $XOS_INDEX counts for each task."""
 NAME_CHARS_MAX = 4096
 VARIABLES_MAX = 1000
+VALUES_MAX = 64
 KEY_PARTS_MAX = 8
 """tomllib needs time and memory by the square of the parts of a dotted key."""
 RETRY = 3
 """A flow outlives its nodes unless it says otherwise."""
-OPTIONS = ("cpus", "memory", "gpus", "time", "on", "node", "nodes", "cwd", "retry", "keep", "count", "image")
+OPTIONS = tuple(key for key in STEP_OPTIONS if key != "env")
 """Keys that are the options of `xos sub`."""
 _OF_STEP = ("run", "shell", "needs", "reads", "makes", "env", *OPTIONS)
 _OF_FLOW = ("notify", "shell", "env", *OPTIONS)
@@ -191,7 +194,7 @@ class _Reader:
     def _options(self, step: str) -> JobDefinition:
         table = {"retry": RETRY, "count": 1, **self._common, **self._tables[step]}
         given = [key for key in OPTIONS if key in table]
-        words = [self._word(step, key, table[key]) for key in given]
+        words = [word for key in given for word in self._words(step, key, table[key])]
         rows = []
         for env in (self._common.get("env", {}), self._tables[step].get("env", {})):
             if not isinstance(env, dict) or not all(isinstance(value, str | int | float) for value in env.values()):
@@ -200,25 +203,37 @@ class _Reader:
                 raise self._bad(step, "env", f"env has at most {VARIABLES_MAX} variables")
             rows += [f"{name}={str(value).lower() if isinstance(value, bool) else value}" for name, value in env.items()]
         for row in rows:
-            self._word(step, "env", row)
+            self._words(step, "env", row)
         index = [f"--env={row}" for row in rows if row.startswith("XOS_INDEX=")]  # the only variable that can clash with an option
-        return replace(self._parse(step, "env" if index else "nodes", [*words, *index]), env=rows)
-
-    def _word(self, step: str, key: str, value: object) -> str:
-        """Return a key as an option of `xos sub`, after checking it alone so that a mistake gets its line."""
-        if isinstance(value, bool) or not isinstance(value, str | int | float):
-            raise self._bad(step, key, f"{key} is a number, or a text in quotes")
-        word = f"--{key}={value}"
-        if word not in self._checked:
-            self._parse(step, key, [word])
-            self._checked.add(word)
-        return word
-
-    def _parse(self, step: str, key: str, words: list[str]) -> JobDefinition:
         try:
-            return options.parse("sub", [*words, "--", "true"])
+            chosen = options.parse("sub", [*words, *index, "--", "true"])
         except UsageError as error:
-            raise self._bad(step, key, error.message.removeprefix("sub: argument ").removeprefix("--")[:300]) from error
+            blamed = next((key for key in given if f"--{key}" in error.message), "")
+            raise self._bad(step, "env" if index else blamed, error.message[:300]) from error
+        if chosen.each and "makes" in table:
+            raise self._bad(
+                step, "each", "every part of a step with each would check and replace its makes", "use mpirun, or needs"
+            )
+        # An isolated temporary VO would otherwise choose another folder than the one in which the flow looks for files.
+        return replace(chosen, env=rows, cwd=chosen.cwd or ("." if chosen.within else None))
+
+    def _words(self, step: str, key: str, value: object) -> list[str]:
+        """Return a key as options of `xos sub`, after checking it alone so that a mistake gets its line."""
+        option = STEP_OPTIONS[key]
+        if not option.metavar and not isinstance(value, bool):
+            raise self._bad(step, key, f"{key} is true or false")
+        if (isinstance(value, bool) and option.metavar and option.bare is None) or (isinstance(value, list) and not option.join):
+            raise self._bad(step, key, f"{key} is a number, or a text in quotes")
+        if isinstance(value, list) and len(value) > VALUES_MAX:
+            raise self._bad(step, key, f"{key} has at most {VALUES_MAX} values")
+        try:
+            words = words_for(key, value)
+            if not self._checked.issuperset(words):
+                options.fields_of("sub", words)
+        except UsageError as error:
+            raise self._bad(step, key, re.sub(r"^(sub: argument )?(-\w/)?--", "", error.message)[:300]) from error
+        self._checked.update(words)
+        return words
 
     def _needs(self, step: str) -> dict[str, When]:
         needs: dict[str, When] = {}

@@ -140,6 +140,7 @@ class Plan:
         if (step.name, None) not in self._digests:
             needs = sorted((need, self._counts[need]) for need in step.named)
             does = [step.run, step.shell, chosen.env, chosen.cwd, chosen.nodes, needs, files.variables, files.common.sources]
+            does += ["each"] * chosen.each
             image = chosen.image_ref  # a machine's software is no input of a step, whether it is captured or not
             self._digests[step.name, None] = _hashed([*does, image.digest] if image and not image.stamp else does)
         if (step.name, indexes) not in self._digests:

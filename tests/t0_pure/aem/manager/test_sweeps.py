@@ -9,9 +9,9 @@ from kits.manager import Bench, accept, answer_of, orders_of
 from xtreemos import names
 from xtreemos.aem import keep, verdict
 from xtreemos.aem.agent.commands.listings import ps_table
-from xtreemos.aem.agent.runs.parts.parallel import DRIVER
 from xtreemos.aem.agent.runs.submission import again
 from xtreemos.aem.course import Course, Parts
+from xtreemos.aem.definition.wrappers import DRIVER
 from xtreemos.aem.flow import file
 from xtreemos.aem.flow.command import repetitions
 from xtreemos.aem.jobspec import Ancestor, JobSpec

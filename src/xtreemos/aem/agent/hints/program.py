@@ -48,7 +48,7 @@ def program_of(spec: JobSpec) -> Program | None:
             break
         if before == "-m" and name not in _SHELLS:
             return None if word.startswith("xtreemos.") else _named(f"{name} -m {word}", word)
-        if not word.startswith("-") and before not in _WITH_VALUE:
+        if not word.startswith("-") and before not in _WITH_VALUE and (name, before) != ("bash", "-O"):
             return _named(f"{name} {_absolute(word, cwd)}", posixpath.basename(word))
     return None
 
@@ -65,6 +65,11 @@ def _named(key: str, name: str) -> Program:
 def _whole_line(name: str, argv: Sequence[str], spec: JobSpec) -> Program:
     """Arguments may hold secrets, so the key has only their hash and the first word that looks like a program."""
     data = b"\0".join([*map(bytes_of, (spec.cwd or "", spec.command, *argv)), spec.input.data if spec.input else b""])
-    words = (word for argument in argv[1:] for word in argument.split(maxsplit=1)[:1])
+    words = (
+        word
+        for before, argument in itertools.pairwise(argv)
+        if before not in ("-o", "-O")
+        for word in argument.split(maxsplit=1)[:1]
+    )
     first = next((word for word in words if re.fullmatch(r"[A-Za-z./][\w./+-]{0,60}", word)), "")
     return _named(" ".join(filter(None, (name, first, f"#{hashlib.sha256(data).hexdigest()[:8]}"))), posixpath.basename(first))
