@@ -85,6 +85,7 @@ nav:
   - Look up:
       - Commands: reference/commands.md
       - Errors: reference/errors.md
+      - Job options: reference/options.md
       - Environment variables: reference/settings.md
       - Methods of nodes: reference/methods.md
       - Messages of the file system: reference/messages.md

@@ -1,4 +1,4 @@
-"""Writes the reference pages that come from the code: docs/reference/{commands,errors,settings,messages,methods}.md.
+"""Writes the reference pages that come from the code: docs/reference/{commands,options,errors,settings,messages,methods}.md.
 
 `python tools/reference.py` rewrites them, `--check` only tells whether they are out of date (exit 1). Commands come from the typer
 application and the agent's table of commands, errors from the subclasses of XosError, settings from the XOS_ names in the source with the meanings given here, messages and
@@ -12,7 +12,7 @@ import importlib
 import pkgutil
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,8 @@ import typer.main
 import reference_wire
 import xtreemos
 from xtreemos.aem.agent.commands import table
+from xtreemos.aem.definition import conflicts
+from xtreemos.aem.definition.table import OPTIONS, STEP_OPTIONS
 from xtreemos.errors import RemoteError, XosError
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -150,6 +152,27 @@ def commands() -> str:
     return f"# Commands\n\n{FROM_CODE}\n{EXIT_CODES}\n" + "".join(_walk(typer.main.get_command(app), "xos"))
 
 
+def _flags(names: Iterable[str], between: str = ", ") -> str:
+    return between.join(f"`{name}`".replace(" or ", "` or `") if name.startswith(("-", "xos")) else name for name in names)
+
+
+def job_options() -> str:
+    """Return the page that says where each option of a job is accepted, and which combinations are refused."""
+    lines = [f"# Job options\n\n{FROM_CODE}", "[Commands](commands.md#xos-sub) describes each option.\n"]
+    lines += ["| option | commands | key of a flow | with `--again` |", "|---|---|---|---|"]
+    for one in OPTIONS:
+        key = f"`{one.key}`" if one.key in STEP_OPTIONS else ""
+        lines.append(f"| `{one.flag}` | {one.only or 'run, sub'} | {key} | {'yes' * one.again} |")
+    lines += ["\n## Refused combinations\n", "| a job with | cannot have | unless it has | message |", "|---|---|---|---|"]
+    for row in conflicts.CONFLICTS:
+        message = _cell("; ".join(filter(None, (row.reason, row.hint))))
+        lines.append(f"| {_flags(row.these, ' and ')} | {_flags(row.others)} | {_flags([row.unless])} | {message} |")
+    lines += ["\n`--copies` and `--standby` imply `--always`. With `--gpus`, `--keep` acts as `--retry`."]
+    lines += ["\n## Options that need another one\n", "| option | needs |", "|---|---|"]
+    lines += [f"| {_flags(row.these)} | {_flags([row.needs])} |" for row in conflicts.DEPENDENCIES]
+    return "\n".join(lines) + "\n"
+
+
 def _subclasses(base: type[XosError]) -> Iterator[type[XosError]]:
     for child in base.__subclasses__():
         yield child
@@ -194,7 +217,14 @@ def methods() -> str:
     return f"# Methods of nodes\n\n{FROM_CODE}\n{reference_wire.methods()}"
 
 
-WRITERS = {"commands": commands, "errors": errors, "settings": settings, "messages": messages, "methods": methods}
+WRITERS = {
+    "commands": commands,
+    "options": job_options,
+    "errors": errors,
+    "settings": settings,
+    "messages": messages,
+    "methods": methods,
+}
 
 
 def main() -> int:

@@ -157,6 +157,12 @@ def test_a_child_does_not_wait_for_the_cards_of_its_parent(grid):
     grid.out(f"xos wait {later.stdout.decode().strip()}")
 
 
+def test_the_child_of_a_job_with_cards_needs_no_node_with_cards(grid):
+    script = "sh -ec 'xos run true; xos run --why true'"
+    said = grid.out(f"r --cwd home --gpus 2 -- {script} && xos logs -f $(xos sub --cwd home --gpus 2 -- {script})")
+    assert (said.count("--cpus"), said.count("gpus>=")) == (2, 0)
+
+
 def test_a_sif_file_keeps_both_its_own_libraries_and_the_driver(grid):
     script = b'export PATH="/usr/bin"\nexport LD_LIBRARY_PATH="${LD_LIBRARY_PATH:-"/opt/torch"}"\n'
     entries = [*images.programs("dash"), link("bin", "usr/bin"), link("usr/bin/sh", "dash"), file(".singularity.d/runscript", b"")]

@@ -60,6 +60,15 @@ def test_jobs_written_off_line_outlive_a_restart_and_run_once_with_the_folder_of
         laptop.sh("xos copies --forget project --force")
 
 
+def test_a_jsdl_document_is_read_before_it_waits(laptop):
+    document = """<JobDefinition xmlns="http://schemas.ggf.org/jsdl/2005/11/jsdl"><JobDescription><Application>
+        <POSIXApplication xmlns="http://schemas.ggf.org/jsdl/2005/11/jsdl-posix">
+        <Executable>echo</Executable><Argument>described</Argument><Input>/dev/null</Input>
+        </POSIXApplication></Application></JobDescription></JobDefinition>"""
+    job = laptop.out(f"echo '{document}' > a.jsdl; xos sub --later --cwd home a.jsdl && rm a.jsdl").strip()
+    assert laptop.out(f"xos wait {job} && xos logs {job}") == "described\n"
+
+
 @pytest.mark.guard
 def test_a_job_has_no_outbox(grid):
     done = grid.sh("xos run -- xos sub --later -- true")

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Any, NoReturn
 
+from xtreemos.aem.definition.keys import words_for
 from xtreemos.errors import EXIT_USAGE, JSON_ERRORS, UsageError, XosError
 from xtreemos.foundation import gpus
 from xtreemos.foundation.demands import BadArgument
@@ -83,6 +84,7 @@ def _demands(wanted: Wanted) -> list[str]:
         "--nodes": wanted.nodes > 1 and str(wanted.nodes),
     }
     words = [text for name, value in options.items() if value for text in (name, value)]
+    words += [word for key, value in wanted.options.items() for word in words_for(key, value)]
     return words if wanted.files is None else [*words, f"--files={wanted.files}"]
 
 
@@ -150,7 +152,7 @@ class Jobs:
             raise BadArgument(f"submit takes a Wanted, not {wanted!r:.60}", 'write Wanted(["program", "argument"])')
         count = sum(map(len, ranges(wanted.tasks))) if wanted.tasks else 1
         options = {
-            "--count": str(count),
+            "--count": (wanted.tasks or not wanted.options.get("name")) and str(count),  # a service is no array
             "--after": ",".join(wanted.after),
             "--retry": wanted.retry and str(wanted.retry),
             "--lost-after": wanted.lost_after_s and f"{wanted.lost_after_s:.0f}s",
@@ -158,8 +160,13 @@ class Jobs:
             "--begin": wanted.begin_at and datetime.fromtimestamp(wanted.begin_at, UTC).isoformat(),
         }
         words = [*(text for name, value in options.items() if value for text in (name, value)), *_demands(wanted)]
-        words += ["--", *wanted.label.words()]
         text, env, extras = _checked(script(wanted)), _environment(wanted), _extras(wanted)
+        if wanted.nodes > 1 and (wanted.options.get("each") or not (wanted.text or wanted.setup)):
+            # Only part 0 gets standard input. In a variable, every part has the script, and its node's rules see the program.
+            words += ["--env", SCRIPT_VARIABLE, "--", "sh", "-c", EVALUATE, *wanted.label.words()[2:]]
+            env[SCRIPT_VARIABLE], text = os.fsdecode(text), b""
+        else:
+            words += ["--", *wanted.label.words()]
         done = self._call("sub", [*extras, *words], given=text, env=env)
         if done.returncode and extras and _is_unknown_option(reports.last_error(done.returncode, done.stderr), extras):
             done = self._call("sub", words, given=text, env=env)

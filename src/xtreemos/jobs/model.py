@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
+from xtreemos.aem.definition import wrappers
 from xtreemos.errors import UsageError
 from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_NODE_MEMORY, REASON_TIME
 from xtreemos.names import ARRAY_TASKS_MAX, job_number, task_id, task_index
@@ -53,8 +54,8 @@ _REASONS = {REASON_TIME: State.TIME_LIMIT, REASON_MEMORY: State.MEMORY_LIMIT, RE
 _OUTCOMES = {"killed": State.CANCELLED, "lost": State.LOST, "rejected": State.REFUSED}
 _CANCELLING = frozenset({1, 2, 9, 15})
 """Signals by which people and programs end jobs; by any other a program ends itself."""
-SCRIPT_VARIABLE = "XOS_SCRIPT"
-EVALUATE = f'eval "${SCRIPT_VARIABLE}"'
+SCRIPT_VARIABLE = wrappers.SCRIPT_VARIABLE
+EVALUATE = wrappers.EVALUATE
 """How the shell of a foreground job gets its script: its standard input belongs to the program."""
 _LABEL = re.compile(
     rf"sh (?:-s|-c {re.escape(EVALUATE)}) (slurm|srun|pbs|sge|psij|drmaa|saga|bes|python) (-|\d+(?:[-:,]\d+)*) (.+)"

@@ -9,6 +9,7 @@ File names and variables may hold what is known only there: `Word` is a piece of
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 import shlex
@@ -21,6 +22,7 @@ from xtreemos.foundation.demands import BadArgument, Demands, checked
 from xtreemos.jobs.model import SCRIPT_VARIABLE, Label, ranges
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_NO_OPTIONS = {"count": "use the argument tasks", "nodes": "use the argument nodes"} | dict.fromkeys(("again", "why", "help"), "it describes no job")
 
 _FOLDER = """\
 for _f in /dev/shm/xos-job.*; do
@@ -113,6 +115,8 @@ class Wanted:
     """What each of its GPUs must match, such as "memory>=40G". Without a count of GPUs it gets one."""
     lost_after_s: float | None = None
     """How long its node may be unreachable before the job is retried or lost, as for `xos sub --lost-after`."""
+    options: Mapping[str, object] = field(default_factory=dict)
+    """Any other options of `xos sub`, by their names: `{"keep": "10m"}`. True is an option without a value; a list repeats one."""
 
     def __post_init__(self) -> None:
         """Refuse arguments of the wrong type. Raises BadArgument."""
@@ -132,6 +136,11 @@ class Wanted:
             raise BadArgument(f"env[{wrong[0]!r}] is a string, not {self.env[wrong[0]]!r:.60}")
         if isinstance(self.wall_s, str):
             raise BadArgument(f"wall_s is a number of seconds, not {self.wall_s!r:.60}")
+        if not isinstance(self.options, Mapping) or not all(isinstance(key, str) for key in self.options):
+            raise BadArgument(f'options is a dict such as {{"keep": "10m"}}, not {self.options!r:.60}')
+        for key, (name, hint) in itertools.product(self.options, _NO_OPTIONS.items()):
+            if name.startswith(key) and key != "node":  # `xos` accepts abbreviations
+                raise BadArgument(f"options cannot have {key!r}", hint)
         self.demands()
 
     def demands(self) -> Demands:

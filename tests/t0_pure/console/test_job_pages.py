@@ -7,10 +7,12 @@ import signal
 
 import pytest
 
+from kits import definitions
 from xtreemos.aem import options
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.course import FlowStep
+from xtreemos.aem.definition.legacy import as_typed
 from xtreemos.aem.status import JobStatus
 from xtreemos.console import drawing, jobrows
 from xtreemos.console.output import as_text
@@ -101,10 +103,27 @@ def test_a_form_like_an_earlier_job_keeps_its_limits_and_restrictions():
     first = spec_of(
         Form(command="a | b", cwd="~/new", cpus="0.5", memory="2G", time="2h", count="3", files="home:ro", recovery="keep")
     )
-    second = spec_of(form_like(first))
+    second = spec_of(form_like(as_typed(first)))
     for name in ("argv", "cwd", "cpus", "memory_bytes", "wall_s", "count", "volumes", "keep_s", "where"):
         assert getattr(second, name) == getattr(first, name)
     assert not first.own_folder
+
+
+@pytest.mark.parametrize(
+    "words", ["-e 'A=b c' --spread -o out", "--nodes 2 --cpus 4 --keep 10m --on site==a", "--retry 7 --gpus 1"]
+)
+def test_edit_and_run_shows_the_users_command_and_drops_no_option(words):
+    first = as_typed(definitions.spec_of(f"{words} -- python3 fit.py"))
+    assert form_like(first)["command"] == "python3 fit.py"
+    assert as_typed(definitions.spec_of(options.parse("sub", words_of(form_like(first))))) == first
+
+
+@pytest.mark.parametrize(
+    "more", ["--image ./a.tar", "--ima=./a.tar", "--cwd copy", "--again", "a.jsdl", "--", "-h", "'", "--kee 10m"]
+)
+def test_the_other_options_bypass_no_check_of_the_form(more):
+    with pytest.raises(UsageError):
+        words_of(Form(command="true", more=more))
 
 
 def test_output_loses_its_colours_and_the_earlier_states_of_a_progress_bar():

@@ -19,6 +19,7 @@ from xtreemos.aem.agent.api import JobsApi, Submitted, Warn
 from xtreemos.aem.agent.commands import notebook, stat, sub
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.control.named import mark_arrays
+from xtreemos.aem.definition import legacy
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound
@@ -55,7 +56,7 @@ def handlers(api: JobsApi) -> dict[str, Handler]:
 
         return serve
 
-    looking = (_list, _get, _stat, _flow, _logs, _nodes, _would, _submission)
+    looking = (_list, _get, _stat, _flow, _logs, _nodes, _would, _preview, _definition)
     acting = (_submit, _stop, _migrate, _checkpoint)
     apps = (_services, _forward, _notebook)
     return {f"jobs.{method.__name__.lstrip('_')}": served(method) for method in (*looking, *acting, *apps)}
@@ -138,12 +139,18 @@ async def _would(api: JobsApi, params: Params, _call: ServerCall) -> Any:
     return dataclasses.replace(await api.explain_run(chosen, params.caller, would=params.name or None), problems=())
 
 
-async def _submission(api: JobsApi, params: Params, _call: ServerCall) -> Any:
-    """The `JobSpec` of a detached job, without its tickets, input and variables."""
+async def _preview(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """The `Explanation` of `xos sub --why WORDS`."""
+    chosen = options.parse("sub", ["--why", *params.words])
+    return dataclasses.replace(await api.explain_submission(chosen, params.caller), problems=())
+
+
+async def _definition(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """The `JobDefinition` of a detached job, with the user's own command."""
     spec = await api.submission(params.name)
     if spec is None:
         raise NotFound(f"the submission of job {params.name} is not known any more")
-    return msgspec.structs.replace(spec, files=b"", input=None, env={}, env_named=[])
+    return legacy.as_typed(spec)
 
 
 async def _submit(api: JobsApi, params: Params, _call: ServerCall) -> Any:

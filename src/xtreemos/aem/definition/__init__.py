@@ -1,1 +1,1 @@
-"""The user's request for a job, and its translation to and from the `JobSpec` that nodes run. Pure; see README.md."""
+"""The user's request for a job, and its translation to and from the `JobSpec` that nodes run. No I/O; see README.md."""

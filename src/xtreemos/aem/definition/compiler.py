@@ -36,18 +36,19 @@ def compiled(job: JobDefinition, context: Mapping[str, Any], *, queues_parts: bo
     """
     if job.image_ref or job.node:  # the parser has judged everything else
         job = conflicts.settled(job, detached=context["detached"], is_resolved=True)
+    if job.nodes and job.keep_s is not None and not queues_parts:
+        raise TryLater("--keep with --nodes needs a job manager of this version, and none answers", "see `xos nodes`")
     return _spec(job, context, queues_parts=queues_parts)
 
 
 def recompiled(spec: JobSpec, job: JobDefinition, /, **context: Any) -> JobSpec:
     """Return `spec` with another definition. Its id, variables, folder, input and dependencies stay, unless `context` has others."""
-    return _spec(job, msgspec.structs.asdict(spec) | context, queues_parts=bool(spec.course and spec.course.parts))
+    queues_parts = job.keep_s is not None or bool(spec.course and spec.course.parts)
+    return _spec(job, msgspec.structs.asdict(spec) | context, queues_parts=queues_parts)
 
 
 def _spec(job: JobDefinition, context: Mapping[str, Any], *, queues_parts: bool) -> JobSpec:
     is_driver, is_kept = bool(job.nodes and context["detached"]), job.keep_s is not None
-    if is_driver and is_kept and not queues_parts:
-        raise TryLater("--keep with --nodes needs a job manager of this version, and none answers", "see `xos nodes`")
     argv, where = _argv(job, is_driver=is_driver), job.where
     for constraint in implied(job, context["user"], is_driver=is_driver):
         where = both(where, constraint.query)

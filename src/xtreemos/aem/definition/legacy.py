@@ -25,6 +25,7 @@ from xtreemos.aem.jobspec import ARGV_BYTES_MAX, RETRY_MAX, BadSpec, JobSpec
 from xtreemos.foundation import filescope, gpus, query
 from xtreemos.foundation.words import text_of
 from xtreemos.images.model import NODE
+from xtreemos.names import TEMPORARY_FACT
 from xtreemos.transfer.launch import ARGV as COPY_ARGV
 
 _LITERAL: Final = r"""[A-Za-z0-9_@%+=:,./-]|'[^']*+'|"'\""""
@@ -33,6 +34,7 @@ _WORD: Final = f"(?:{_LITERAL})+"
 _WORDS: Final = f"{_WORD}(?: {_WORD})*"
 _FILE: Final = rf'(?:{_LITERAL}|"\$[A-Za-z_]+"|\$[A-Za-z_]++|[*?])+'
 """A word that may also have variables and wildcards, but runs no command."""
+_EVALUATE: Final = ["sh", "-c", wrappers.EVALUATE]
 _DRIVER_OPTION: Final = re.compile(r"--[a-z-]+(?:=.*)?", re.DOTALL)
 
 
@@ -110,6 +112,17 @@ def definition_of(spec: JobSpec) -> JobDefinition:
     )
     added = [one.query for one in implied(job, spec.user, is_driver=bool(layers.driver))]
     return replace(job, where=query.without(spec.where, added))
+
+
+def as_typed(spec: JobSpec) -> JobDefinition:
+    """Return a job's definition for its user to edit: without our scripts, and so without a command if it is a batch script."""
+    job, argv = definition_of(spec), list(command_of(spec).argv)
+    return replace(
+        job,
+        argv=[] if argv[:2] == ["sh", "-s"] or argv[:3] == _EVALUATE else argv,
+        env=[row for row in job.env if not row.startswith(f"{wrappers.SCRIPT_VARIABLE}=")],
+        where=query.without(job.where, [TEMPORARY_FACT]),
+    )
 
 
 def _of_parts(words: Sequence[str]) -> dict[str, Any]:
@@ -192,8 +205,8 @@ def _in_script(argv: list[str], spec: JobSpec) -> list[str]:
     at = 3 if argv[:3] == ["bash", "--norc", "-c"] else 2 if argv[:2] == ["sh", "-c"] else 0
     if at and argv[at + 2 :] and argv[at].startswith("_m="):
         return argv[at + 2 :] if _step_script().fullmatch(argv[at]) else []
-    if argv[:3] == ["sh", "-c", 'eval "$XOS_SCRIPT"']:
-        text = spec.env.get("XOS_SCRIPT", "")
+    if argv[:3] == _EVALUATE:
+        text = spec.env.get(wrappers.SCRIPT_VARIABLE, "")
     elif argv[:2] == ["sh", "-s"] and argv[2:] and argv[2].isalnum() and spec.detached and spec.input and not spec.input.path:
         text = text_of(spec.input.data)
     else:

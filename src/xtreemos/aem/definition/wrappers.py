@@ -11,6 +11,8 @@ LINK: Final = ("/bin/sh", "-c", '/bin/mkdir -p "${1%/*}" && /bin/ln -sfT "$2" "$
 """Takes the path of a symbolic link, its target, and the command."""
 
 # Pieces of the script of `xtreemos.jobs`.
+SCRIPT_VARIABLE = "XOS_SCRIPT"
+EVALUATE = f'eval "${SCRIPT_VARIABLE}"'
 NUMBER = """\
 _a=abcdefghijklmnopqrstuvwxyz234567 _s=${_s#j} _raw=0 _index=${XOS_INDEX:-0}
 while [ -n "$_s" ]; do

@@ -12,19 +12,29 @@ from aiohttp import web
 from xtreemos.aem import options
 from xtreemos.aem.agent.commands.scripts import DIRECTIVE
 from xtreemos.aem.agent.runs.submission.submitting import names_document
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.definition import table
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import Form, View, done, form_of, page
 from xtreemos.errors import UsageError
-from xtreemos.foundation import filescope
 from xtreemos.images.sources import source_of
 from xtreemos.names import array_of
 
 routes = web.RouteTableDef()
 SIZES: Final = ("cpus", "memory", "time", "gpus")
-PLACING: Final = (*SIZES, "on", "node", "image", "files", "within")
+FIELDS: Final = {option.key: option for option in table.OPTIONS if option.form}
+"""The options that have a field of their own."""
+PLACING: Final = tuple(key for key, option in FIELDS.items() if option.only is None)
 """The fields that are options of both `xos run` and `xos sub`."""
+OTHERS: Final = tuple(
+    option
+    for option in table.OPTIONS
+    if not option.form
+    and option.only != "run"
+    and option.key not in ("cwd", "back", "again", "later", "why", "json", "vo", "show-as")
+)
+"""The options that the field `more` takes."""
 SHOWN_CHARS_MAX: Final = 200
 RECOVERY: Final = {"": [], "retry": ["--retry"], "keep": ["--keep"]}
 _QUOTED: Final = re.compile(r"'[^']*'|" + r'"[^"$`\\]*([$`\\])?[^"]*"')
@@ -54,60 +64,58 @@ def options_of(form: Form, fields: tuple[str, ...]) -> list[str]:
     return [f"--{name}={form[name].strip()}" for name in fields if form[name].strip()]
 
 
-def words_of(form: Form, fields: tuple[str, ...] = (*PLACING, "count", "label")) -> list[str]:
+def _other_options(text: str) -> list[str]:
+    try:
+        words = shlex.split(text)
+        given = options.parser("sub").parse_args(words)
+    except (ValueError, options.HelpWanted) as error:
+        raise UsageError("the other options are not clear", "write for example --nodes 2 --env 'NAME=a value'") from error
+    if "--" in words or vars(given).keys() - {option.field for option in OTHERS}:
+        raise UsageError(f"the other options can be {', '.join(option.flag for option in OTHERS)}")
+    return words
+
+
+def words_of(form: Form, fields: tuple[str, ...] = tuple(FIELDS)) -> list[str]:
     """Return the arguments of `xos sub`. They make the agent, which runs outside the sandbox, open no file and no address."""
     if form["recovery"] not in RECOVERY:
         raise UsageError("the form has a value that the console does not offer")
     if form["image"].strip() and source_of(form["image"].strip(), "/") is not None:
         raise UsageError("the console uses only images that are stored under a name", "first: xos image add REF NAME")
     folder = re.sub(r"^~(/+|$)", "", form["cwd"].strip())
-    given = options_of(form, fields)
+    given = [*options_of(form, fields), *_other_options(form["more"])]
     cwd = "home" if not folder else f"./{folder}" if folder in ("home", "new") else folder
     words = [*RECOVERY[form["recovery"]], *given, f"--cwd={cwd}", "--", *argv_of(form["command"])]
-    if names_document(options.parse("sub", words)):
+    chosen = options.parse("sub", words)
+    if chosen.cwd != cwd:  # a word of the other options was taken for the program
+        raise UsageError("the other options are not clear", "write their names in full")
+    if names_document(chosen):
         raise UsageError("the console submits no JSDL documents", "use `xos sub`")
     return words
 
 
-def _own_query(spec: JobSpec) -> str:
-    """Return a job's `--on` without the conditions that its other options have added."""
-    where = spec.where or ""
-    for added in ("serves", filescope.FACT, "checkpoints", *([spec.image.query] if spec.image else [])):
-        if where == added or (where.startswith("(") and where.endswith(f") and {added}")):
-            where = "" if where == added else where[1:].removesuffix(f") and {added}")
-    return where
-
-
-def form_like(spec: JobSpec) -> Form:
+def form_like(job: JobDefinition) -> Form:
     """Return the form for a job like an earlier one."""
-    is_script = len(spec.argv) == 3 and spec.argv[:2] == ["bash", "-c"]
-    values = {
-        "command": spec.argv[2] if is_script else shlex.join(spec.argv),
-        "cwd": spec.cwd,
-        "cpus": spec.cpus and f"{spec.cpus:g}",
-        "memory": spec.memory_bytes and f"{-(-spec.memory_bytes >> 20)}M",
-        "time": spec.wall_s and f"{spec.wall_s:.0f}s",
-        "gpus": f"{spec.gpus}:{spec.gpu_query}" if spec.gpu_query else spec.gpus,
-        "on": _own_query(spec),
-        "node": spec.node,
-        "image": spec.image and spec.image.name,
-        "files": None if spec.volumes is None else ",".join(f"{name}:{mode}" for name, mode in spec.volumes.items()) or "none",
-        "within": spec.within,
-        "count": spec.count > 1 and spec.count,
-        "label": spec.label,
-        "recovery": "keep" if spec.keep_s is not None else spec.retry and "retry",
-    }
-    return Form({name: str(value) for name, value in values.items() if value})
+    recovery = "keep" if job.keep_s == 0 else "retry" if job.retry == table.BY_FLAG["--retry"].bare else ""
+    more = table.words_of(
+        job, [option for option in OTHERS if option.key not in (recovery, "name", "begin", "reservation", "note")]
+    )
+    is_script = len(job.argv) == 3 and job.argv[:2] == ["bash", "-c"]
+    return Form(
+        {key: word.partition("=")[2] for key, option in FIELDS.items() for word in option.words(job)},
+        command=job.argv[2] if is_script else shlex.join(job.argv),
+        cwd=job.cwd if job.cwd and job.cwd.startswith("/") else "",
+        recovery=recovery,
+        more=shlex.join(more),
+    )
 
 
 @routes.get("/run")
 @page
 async def _form(request: web.Request, session: Session) -> View:
+    form = Form(cwd=request.query.get("cwd", ""))
     if like := request.query.get("like"):
-        return View(
-            "run.html", form=form_like(msgspec.convert(await session.agent.call("jobs.submission", {"name": like}), JobSpec))
-        )
-    return View("run.html", form=Form(cwd=request.query.get("cwd", "")))
+        form = form_like(msgspec.convert(await session.agent.call("jobs.definition", {"name": like}), JobDefinition))
+    return View("run.html", form=form, fields=list(FIELDS.values()))
 
 
 @routes.post("/run/preview")
@@ -115,7 +123,7 @@ async def _form(request: web.Request, session: Session) -> View:
 async def _preview(request: web.Request, session: Session) -> View:
     form = await form_of(request)
     line = shlex.join(["xos", "sub", *words_of(form)])
-    answer = await session.agent.call("jobs.would", {"words": words_of(form, PLACING), "caller": session.caller()})
+    answer = await session.agent.call("jobs.preview", {"words": words_of(form), "caller": session.caller()})
     why = msgspec.convert(answer, Explanation)
     count = len(why.nodes) + sum(len(group.nodes) for group in why.others if group.kind == "fits")
     return View("run_preview.html", why=why, count=count, line=line)

@@ -329,3 +329,15 @@ def test_a_foreground_job_that_waits_is_listed_explained_and_can_be_killed(line,
         assert (await ending)["reason"] == "it ended before a node took it"
 
     run(scene())
+
+
+def test_a_parallel_job_takes_a_cluster_as_its_node_but_no_machine():
+    async def standing_on():
+        return ""
+
+    agent = Agent()
+    agent.registry = SimpleNamespace(standing_on=standing_on, clusters={"rack"})
+    spec = run(agent.prepare(chosen("--nodes 2 --node rack true"), CALLER))
+    assert (spec.node, spec.where) == (None, "cluster=='rack'")
+    with pytest.raises(UsageError, match="cluster"):
+        run(agent.prepare(chosen("--nodes 2 --node n1 true"), CALLER))

@@ -305,7 +305,8 @@ def test_a_kept_job_is_repeated_under_its_id_and_without_its_checkpoint(is_paral
     [job] = vo.array(**{"argv": [DRIVER, "run", "--nodes=2", "--keep=60s", "--", "sim"]} if is_parallel else {"keep_s": 60.0})
     vo.end(job, 1)
     assert Line(vo).plan(job).checkpoints == (keep.checkpoints_of(job) if is_parallel else (job,))
-    assert Line(vo).again(job) == [job] == vo.placed()
+    assert Line(vo).again(job) == [job]
+    assert not vo.status(job).has_ended
 
 
 def test_a_job_repeats_its_kept_child_under_a_new_id_and_removes_no_checkpoint():
