@@ -21,8 +21,8 @@ pytestmark = [
     pytest.mark.story,
 ]
 
-CARDS = "sh -c 'echo $CUDA_VISIBLE_DEVICES /dev/nvidia[0-9]'"
-HOLD = "sh -c 'echo $CUDA_VISIBLE_DEVICES /dev/nvidia[0-9]; exec sleep 1000'"
+CARDS = "sh -c 'echo $XOS_GPUS /dev/nvidia[0-9]'"
+HOLD = "sh -c 'echo $XOS_GPUS /dev/nvidia[0-9]; exec sleep 1000'"
 TRY = """sh -c 'echo ready; until test -e /dev/planted1; do sleep 0.1; done; cat /dev/planted0 /dev/planted1 2>&1; true' trial"""
 FILTERED, ALLOWED = "Operation not permitted", "No such device or address"
 
@@ -100,7 +100,8 @@ def test_a_job_cannot_open_another_card_even_by_a_file_of_its_own(grid):
 
 @pytest.mark.guard
 def test_a_job_without_a_card_has_none(grid):
-    assert grid.out(f"CUDA_VISIBLE_DEVICES=0 r --cwd home -- {CARDS}") == "/dev/nvidia[0-9]\n"
+    assert grid.out(f"XOS_GPUS=GPU-1 r --cwd home -- {CARDS}") == "/dev/nvidia[0-9]\n"
+    assert grid.out("CUDA_VISIBLE_DEVICES=0 r --cwd home -- sh -c 'echo $CUDA_VISIBLE_DEVICES'") == "\n"
 
 
 def test_tasks_parts_and_workers_book_their_own_cards_and_drivers_none(grid):
@@ -124,14 +125,14 @@ def test_tasks_parts_and_workers_book_their_own_cards_and_drivers_none(grid):
 
 
 def test_each_task_of_srun_is_told_the_cards_of_its_own_node(grid):
-    said = grid.out("cd; xos batch slurm srun -N2 --gres=gpu:1 sh -c 'echo $XOS_NODE $CUDA_VISIBLE_DEVICES'")
+    said = grid.out("cd; xos batch slurm srun -N2 --gres=gpu:1 sh -c 'echo $XOS_NODE $XOS_GPUS'")
     assert dict(line.split() for line in said.splitlines()) == {node: uuids(grid, node)[0] for node in ("n1", "n2")}
 
 
 def test_gpus_per_task_gives_each_task_its_own_card(grid):
     srun = "cd; xos batch slurm srun -w n2 -n2 --gpus-per-task=1 {} printenv CUDA_VISIBLE_DEVICES"
     assert sorted(grid.out(srun.format("")).split()) == ["0", "1"]
-    assert grid.out(srun.format("--gpu-bind=none")).count("GPU-") == 4
+    assert grid.out(srun.format("--gpu-bind=none")).split() == ["0,1", "0,1"]
 
 
 def test_what_cannot_be_had_is_said_at_submission(grid):
@@ -208,7 +209,7 @@ def test_an_image_gets_the_present_driver_and_nothing_else_of_the_node(grid):
         script = "echo $LD_LIBRARY_PATH; ls /dev/nvidia* /run/xos/driver/lib"
         assert set(grid.out(f"r --cwd home --image cuda --gpus 1 -- sh -c '{script}'").split()) == {
             "/run/xos/driver/lib:/usr/lib/x", "/dev/nvidia-uvm", "/dev/nvidia0", "/dev/nvidiactl", "/run/xos/driver/lib:",
-            *(f"{name}.{ending}" for name in LIBRARIES for ending in ("1", version)),
+            *(f"{name}.{ending}" for name in LIBRARIES for ending in ("1", version)), "libcuda.so",
         }  # fmt: skip
         assert stat.S_ISCHR(grid.file("n2", "/dev/nvidia-uvm").stat().st_mode)
 

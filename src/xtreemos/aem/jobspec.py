@@ -67,6 +67,7 @@ ENV_DROPPED = frozenset({
     "NOTIFY_SOCKET", "LISTEN_FDS", "LISTEN_PID", "INVOCATION_ID", "MAIL", "TMUX", "TMUX_PANE", "STY", "WINDOWID", "XAUTHORITY",
     "TMPDIR", "OLDPWD", "_", "XOS_CWD", "XOS_IMAGE", "XOS_JSON_ERRORS", "XOS_ENV_EXCLUDE", "XOS_LOST_AFTER",
     "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK",
+    "XOS_GPUS",
 })  # fmt: skip
 # The far side's own, unless the user names one with --env: the identity belongs to the VO, not to the local account.
 ENV_OURS = frozenset({"HOME", "USER", "LOGNAME", "SHELL", "PATH"})

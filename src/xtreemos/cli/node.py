@@ -25,7 +25,7 @@ DISK_HELP = "A folder on a further disk for the VOs' files, beside the ones that
 DROP_DISK_HELP = "Give up an additional disk that has failed. Files with no other replica are lost. The other disks take new files again."
 TMP_HELP = "Size of the disk that each user's programs have as /tmp here, for example 20G; memory, or auto: 10G, less if the disk is small."
 IMAGES_HELP = "Disk space for each VO's cache of software images, for example 20G; none: run no jobs with images; auto: 10G, less if the disk is small."
-GPUS_HELP = "The GPUs that jobs can book; `xos doctor` lists the UUIDs. The default, auto, keeps those that drive a display."
+GPUS_HELP = "The GPUs that jobs can book; `xos doctor` lists the UUIDs. The default, auto, keeps integrated graphics and cards that drive a display."
 OVERBOOK_HELP = "How many times jobs may book each core with --cpus. The default is 1: further jobs wait."
 MEMORY_HELP = "How much memory all jobs together may book and use, for example 8G; auto, the default: all but about a tenth."
 SHARE_HELP = "A VO's weight, from 0.01 to 100, when several VOs want this machine; VO=default sets it back to 1. May be given again."

@@ -24,6 +24,8 @@ QUERY_CHARS_MAX: Final = 300
 NAMES: Final = ("memory", "vendor", "model", "driver", "uuid")
 """The attributes of a card."""
 NVIDIA: Final = "nvidia"
+VARIABLE: Final = "XOS_GPUS"
+"""Tells a job the UUIDs of its cards."""
 _WORDS_MAX: Final = 8
 _REPORTED: Final = re.compile(r"(\S{1,80}) (\S{1,20}) (\d{1,9})M (\S{1,40}) (.{0,80})")
 _REQUEST: Final = re.compile(r"\s*(-?\d{1,9})\s*(?::(.*))?", re.DOTALL)
@@ -49,6 +51,8 @@ class Card:
     model: str
     files: tuple[str, ...] = ()
     has_display: bool = False
+    is_accelerator: bool = True
+    """False for integrated graphics and for devices with an unknown driver. Only its node knows this, too."""
 
     def as_fact(self) -> str:
         """Return the card as its node reports it."""
@@ -96,9 +100,20 @@ def reported_busy(facts: Mapping[str, Any]) -> list[str]:
 
 
 def choose(cards: Iterable[Card], busy: Collection[str], count: int, wanted: str = "") -> list[Card]:
-    """Return up to `count` free cards that match, the smallest first, so that large ones stay free for jobs that need them."""
+    """Return up to `count` free cards of one vendor that match.
+
+    The smallest come first, so that large ones stay free for jobs that need them. Unknown sizes and integrated graphics come last.
+    """
     free = (card for card in cards if card.uuid not in busy and card.matches(wanted))
-    return sorted(free, key=lambda card: card.memory_bytes)[:count]
+    by_vendor: dict[str, list[Card]] = {}
+    for card in sorted(free, key=lambda card: (not card.is_accelerator, not card.memory_bytes, card.memory_bytes)):
+        by_vendor.setdefault(card.vendor, []).append(card)
+    return max((same[:count] for same in by_vendor.values()), key=len, default=[])
+
+
+def indexes(count: int) -> str:
+    """Return the CUDA_VISIBLE_DEVICES of a sandbox with `count` cards. UUIDs are legal there, but vLLM and DeepSpeed fail on them."""
+    return ",".join(map(str, range(count)))
 
 
 def parse_request(text: str) -> tuple[int, str]:

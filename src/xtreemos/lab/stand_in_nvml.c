@@ -1,8 +1,10 @@
 /* A stand-in for NVIDIA's management library, with the calls that node/gpus/nvml.py makes. See gpus.py.
  *
  * The file CARDS has the driver's version in its first line, and then one card a line: UUID MINOR MEBIBYTES DISPLAY MODEL.
+ * A card whose model contains "MIG" is in that mode.
  */
 #include <stdio.h>
+#include <string.h>
 
 enum { SUCCESS = 0, INVALID_ARGUMENT = 2, NOT_SUPPORTED = 3, DRIVER_NOT_LOADED = 9, CARDS_MAX = 16 };
 
@@ -58,6 +60,11 @@ int nvmlDeviceGetMemoryInfo(struct card *card, unsigned long long total_free_use
     total_free_used[0] = total_free_used[1] = (unsigned long long)card->mebibytes << 20;
     total_free_used[2] = 0;
     return SUCCESS;
+}
+
+int nvmlDeviceGetMigMode(struct card *card, unsigned *current, unsigned *pending) {
+    *current = *pending = 1;
+    return strstr(card->model, "MIG") ? SUCCESS : NOT_SUPPORTED;
 }
 
 int nvmlDeviceGetPciInfo_v3(struct card *card, void *to) {

@@ -110,7 +110,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     away_output_bytes: Annotated[int, msgspec.Meta(ge=0, le=1 << 30)] = 16 << 20
     """How much of each output of such a job is kept in memory meanwhile."""
     gpus: str = "auto"
-    """The GPUs that guests get: all, none, auto (those without a display), or UUIDs with commas between them."""
+    """The GPUs that guests get: all, none, auto (accelerators without a display), or UUIDs with commas between them."""
     audit_bytes: Annotated[int, msgspec.Meta(ge=0, lt=1 << 60)] = 0
     """Of each audit log, at least the newest so many bytes are kept and older segments are deleted; 0: all entries are kept."""
     metrics: str = ""

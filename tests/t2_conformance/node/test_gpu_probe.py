@@ -5,10 +5,14 @@ from __future__ import annotations
 import json
 import os
 import stat
+import subprocess
+from pathlib import Path
 
 import pytest
 
-from xtreemos.foundation.gpus import Device
+from xtreemos.foundation.gpus import Device, choose
+from xtreemos.foundation.sandbox import SandboxSpec, SystemTree
+from xtreemos.lab import gpus as stand_ins
 from xtreemos.node.gpus import driver, lending, probe
 
 
@@ -64,9 +68,74 @@ def test_the_driver_is_what_cdi_names_wherever_that_lies(tmp_path, monkeypatch, 
     (tmp_path / f"nvidia.{name}").write_text(text)
     tool(tmp_path, "nvidia-ctk", f"echo '{cdi}'" if source == "toolkit" else "exit 1")
     monkeypatch.setattr(driver, "PROGRAMS", str(tmp_path))
+    monkeypatch.setattr(driver, "DATA_FOLDERS", ())
     shown = driver.find_driver(probe.Nvml("550.1", "/nowhere/libnvidia-ml.so.550.1", [object()]), [tmp_path])
     assert {bind.target.removeprefix("/run/xos/driver/"): os.path.basename(bind.source) for bind in shown} == {
+        "lib/libcuda.so": "libcuda.so.550.1",
         "lib/libcuda.so.1": "libcuda.so.550.1",
         "lib/libcuda.so.550.1": "libcuda.so.550.1",
         "bin/nvidia-smi": "nvidia-smi",
     }
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("has_display", [False, True])
+def test_a_desktop_lends_its_accelerator_or_nothing(tmp_path, monkeypatch, has_display):
+    add_card(tmp_path, 128, "0000:00:02.0", "i915", {"vendor": "0x8086"})
+    apu = {"vendor": "0x1002", "mem_info_vram_total": 512 << 20, "hwmon/hwmon3/in1_label": "vddnb"}
+    add_card(tmp_path, 129, "0000:10:00.0", "amdgpu", apu)
+    add_card(tmp_path, 130, "0000:00:01.0", "virtio-pci", {"vendor": "0x1af4"})
+    (tmp_path / "dev/nvidiactl").touch()
+    rtx = probe._NvmlCard("GPU-1", "RTX 4090", 24 << 30, 0, "0000:01:00.0", has_display)
+    monkeypatch.setattr(probe, "ask_nvml", lambda: probe.Nvml("580.1", "", [rtx]))
+    cards = probe.find_cards(tmp_path).cards
+    assert [card.uuid for card in lending.lent(cards, "auto")] == ([] if has_display else ["GPU-1"])
+    assert len(lending.lent(cards, "all")) == 4
+    assert [card.uuid for card in choose(cards, (), 2)] == ["GPU-1"]
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("partitions", [1, 8])
+def test_an_mi300_counts_once_for_each_partition_in_use(tmp_path, partitions):
+    add_card(tmp_path, 128, "0000:05:00.0", "amdgpu", {"vendor": "0x1002", "unique_id": "a0", "mem_info_vram_total": 192 << 30})
+    for number in range(7):
+        add_card(tmp_path, 129 + number, f"platform/amdgpu_xcp_{number}", "none", {"uevent": ""})
+    for number, minor in enumerate([0, *range(128, 128 + partitions)]):  # the first node is the processor
+        (bank := tmp_path / f"sys/class/kfd/kfd/topology/nodes/{number}/mem_banks/0").mkdir(parents=True)
+        (bank / "properties").write_text(f"heap_type 1\nsize_in_bytes {(192 << 30) // partitions}\n")
+        (bank.parents[1] / "properties").write_text(f"mem_banks_count 1\ndrm_render_minor {minor}\n")
+    cards = probe.find_cards(tmp_path).cards
+    assert [(card.vendor, card.memory_bytes >> 30) for card in cards] == [("amd", 192 // partitions)] * partitions
+    assert lending.lent(cards, "auto") == list(cards)
+
+
+def test_a_card_in_mig_mode_is_left_out(tmp_path, monkeypatch):
+    (tmp_path / "cards").write_text("550.1\nGPU-0 0 81920 0 A100 MIG\nGPU-1 1 81920 0 A100\n")
+    source = Path(stand_ins.__file__).with_name("stand_in_nvml.c")
+    subprocess.run(
+        ["cc", "-shared", "-fPIC", f'-DCARDS="{tmp_path}/cards"', "-o", tmp_path / "libnvidia-ml.so.1", source], check=True
+    )
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path))
+    found = probe.ask_nvml()
+    assert [card.uuid for card in found.cards] == ["GPU-1"]
+    assert "card 0 is in MIG mode" in found.trouble
+
+
+def in_image(folder, **env):
+    system = SystemTree((), (), source=str(folder))
+    return SandboxSpec(5, 5, "n1", ("true",), tuple(env.items()), "/home/a", "/", "/f", "/i", "", system)
+
+
+def test_the_loaders_of_an_image_are_told_of_the_registration_files_that_exist(tmp_path, monkeypatch):
+    names = {"libnvidia-nvvm70.so.4", "nvoptix.bin", "nvidia.icd", "10_nvidia.json"}
+    for name in (*names, "50_mesa.json"):
+        (tmp_path / name).touch()
+    mounts = [{"hostPath": str(path)} for path in tmp_path.iterdir()]
+    tool(tmp_path, "nvidia-ctk", f"echo '{json.dumps({'kind': 'nvidia.com/gpu', 'containerEdits': {'mounts': mounts}})}'")
+    monkeypatch.setattr(driver, "PROGRAMS", str(tmp_path))
+    monkeypatch.setattr(driver, "DATA_FOLDERS", ())
+    shown = driver.find_driver(probe.Nvml("550.1", "/nowhere/libnvidia-ml.so.550.1", [object()]), [])
+    assert {os.path.basename(bind.target) for bind in shown} == names
+    env = dict(driver.with_driver(in_image(tmp_path, OCL_ICD_VENDORS="/mine"), shown).env)
+    assert env["__EGL_VENDOR_LIBRARY_FILENAMES"] == "/run/xos/driver/egl/10_nvidia.json"
+    assert (env["OCL_ICD_VENDORS"], env.get("VK_DRIVER_FILES")) == ("/mine", None)

@@ -36,9 +36,9 @@ size, data = int(sys.argv[1]), b""
 while len(data) < size:
     data += os.read(0, size - len(data)) or sys.exit(1)
 argv, env, cwd, pid_file = json.loads(data)
-env.update((name, os.environ[name]) for name in ("XOS_JOB", "XOS_NODE", "XOS_PART", "PET_NODE_RANK") if name in os.environ)
+env.update((name, os.environ[name]) for name in ("XOS_JOB", "XOS_NODE", "XOS_PART", "XOS_GPUS", "PET_NODE_RANK") if name in os.environ)
 cards = "CUDA_VISIBLE_DEVICES"
-if "GPU-" in env.get(cards, "GPU-"):  # UUIDs mean cards of the host of srun; indices are the user's own choice
+if "GPU-" in env.get(cards, "GPU-"):  # UUIDs mean cards of the host of srun; indices are valid on every host
     env.pop(cards, None)
     env.update({cards: os.environ[cards]} if cards in os.environ else {})
 with open(pid_file, "w") as file:

@@ -117,9 +117,10 @@ def step_of(chosen: Chosen, job: Allocation, env: Mapping[str, str]) -> Step:
 
 
 def _gpus_per_task(chosen: Chosen, env: Mapping[str, str]) -> int:
-    """Return the job's --gpus-per-task, unless the user has chosen the cards: the node names them by UUID."""
+    """Return the job's --gpus-per-task, unless the user has chosen the cards. A node of release 0.3 names them by UUID."""
     is_unbound = slurm_options.unbinds_gpus(chosen) or env.get("SLURM_GPU_BIND") == "none"
-    if is_unbound or "GPU-" not in env.get(_CARDS, ""):
+    cards, booked = env.get(_CARDS, ""), env.get("XOS_GPUS", "").split(",")
+    if is_unbound or not ("GPU-" in cards or cards == ",".join(map(str, range(len(booked))))):
         return 0
     return sum(number(one.rpartition(":")[2], "--gpus-per-task") for one in (env.get("SLURM_GPUS_PER_TASK") or "0").split(","))
 

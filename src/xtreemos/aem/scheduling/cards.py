@@ -29,7 +29,9 @@ def check_has_cards(request: Request, node: NodeState) -> Refusal | None:
         return None
     cards = gpus.reported(node.facts)
     if (fitting := sum(card.matches(request.gpu_query) for card in cards)) >= request.resources.gpus:
-        return None
+        if (same := len(gpus.choose(cards, (), fitting, request.gpu_query))) >= request.resources.gpus:
+            return None
+        return Refusal(Obstacle.UNSUITABLE, f"lends at most {_gpus(same)} of one vendor, {_wanted(request)}")
     if not (request.gpu_query and cards):
         return Refusal(Obstacle.UNSUITABLE, f"lends {_gpus(len(cards))}, {_wanted(request)}")
     kinds = Counter(f"{card.model} with {memory_text(card.memory_bytes)}" for card in cards)
@@ -54,4 +56,8 @@ def check_free_cards(request: Request, node: NodeState) -> Refusal | None:
         return Refusal(
             Obstacle.FULL, f"has booked {busy} of its {_gpus(len(fitting))} with {request.gpu_query}, {_wanted(request)}"
         )
+    if len({card.vendor for card in fitting}) > 1:
+        free = len(gpus.choose(fitting, gpus.reported_busy(node.facts)[: node.used.gpus], count))
+        if free < count:
+            return Refusal(Obstacle.FULL, f"has at most {_gpus(free)} of one vendor free, {_wanted(request)}")
     return None

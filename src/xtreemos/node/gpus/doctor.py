@@ -13,7 +13,8 @@ from xtreemos.node.gpus import driver, lending, probe
 def _of_card(card: Card, *, is_lent: bool) -> Check:
     text = f"{card.uuid}: {card.model}, {memory_text(card.memory_bytes)}, /dev/{card.files[0]}"
     if not is_lent:
-        return ok("gpu", f"{text}; not lent" + (", drives a display" if card.has_display else ""))
+        kind = "" if card.is_accelerator else ", integrated or with an unknown driver"
+        return ok("gpu", f"{text}; not lent" + (", drives a display" if card.has_display else kind))
     try:
         for name in card.files:
             os.close(os.open(f"/dev/{name}", os.O_RDWR | os.O_CLOEXEC))
@@ -31,8 +32,8 @@ def examine(choice: str) -> list[Check]:
     for uuid in sorted(set(lending.named(choice)) - {card.uuid for card in found.cards}):
         rows.append(Check("gpu", "warn", f"{uuid} is to be lent, but is not there", "", "xos up --gpus UUID,..."))  # noqa: PERF401
     if found.nvml.trouble:
-        mend = "make nvidia-smi work; after an upgrade of the driver, reboot"
-        rows.append(Check("gpu driver", "warn", found.nvml.trouble, "NVIDIA's cards that do not answer are not lent", mend))
+        mend = "make nvidia-smi work; after an upgrade of the driver, reboot; switch MIG off"
+        rows.append(Check("gpu driver", "warn", found.nvml.trouble, "these cards are not lent", mend))
     if not found.nvml.cards:
         return rows
     if os.geteuid() == 0 and (trouble := probe.load_uvm()):

@@ -25,6 +25,29 @@ LIBRARIES: Final = DRIVER_FOLDERS["LD_LIBRARY_PATH"]
 TOOLS: Final = DRIVER_FOLDERS["PATH"]
 CDI_FOLDERS: Final = (Path("/run/cdi"), Path("/etc/cdi"))
 _TOOLS: Final = ("nvidia-smi", "nvidia-debugdump")
+_TOP: Final = os.path.dirname(LIBRARIES)
+_COMPANIONS: Final = {
+    "libnvidia-nvvm70.so.4": LIBRARIES,
+    "nvoptix.bin": LIBRARIES,
+    "nvidia.icd": f"{_TOP}/opencl",
+    "nvidia_icd.json": f"{_TOP}/vulkan",
+    "10_nvidia.json": f"{_TOP}/egl",
+}
+"""The driver's files that lack its version in their names, each with its directory in the sandbox."""
+DATA_FOLDERS: Final = (
+    "/usr/share/nvidia",
+    "/etc/OpenCL/vendors",
+    "/etc/vulkan/icd.d",
+    "/usr/share/vulkan/icd.d",
+    "/usr/share/glvnd/egl_vendor.d",
+)
+_REGISTRATIONS: Final = {
+    "OCL_ICD_VENDORS": f"{_TOP}/opencl/",
+    "VK_DRIVER_FILES": f"{_TOP}/vulkan/nvidia_icd.json",
+    "VK_ICD_FILENAMES": f"{_TOP}/vulkan/nvidia_icd.json",
+    "__EGL_VENDOR_LIBRARY_FILENAMES": f"{_TOP}/egl/10_nvidia.json",
+}
+"""The variables by which an image's vendor-neutral loaders find the driver."""
 
 
 class _Mount(msgspec.Struct, rename="camel"):
@@ -64,8 +87,8 @@ def _of_cdi(folders: Iterable[Path]) -> list[Path]:
 def find_driver(nvml: Nvml, cdi_folders: Iterable[Path] = CDI_FOLDERS) -> tuple[Bind, ...]:
     """Return the mounts that show the driver in an image, each library under all the names that it has on the node. It blocks.
 
-    Only libraries that carry the driver's version count. They are NVIDIA's own and run with old C libraries, unlike those of the
-    distribution, such as libEGL. Where CDI names none, as after an upgrade, they are taken from the folder of NVML.
+    Only libraries that carry the driver's version count, and `_COMPANIONS`. They are NVIDIA's own and run with old C libraries,
+    unlike the distribution's, such as libEGL. Where CDI names none, as after an upgrade, they are taken from the folder of NVML.
     """
     if not nvml.cards:
         return ()
@@ -77,6 +100,12 @@ def find_driver(nvml: Nvml, cdi_folders: Iterable[Path] = CDI_FOLDERS) -> tuple[
         names = library.parent.glob(f"{library.name.partition('.so')[0]}.so*")
         for name in sorted(path.name for path in names if os.path.realpath(path) == str(library)):
             shown.setdefault(f"{LIBRARIES}/{name}", library)
+    if cuda := shown.get(f"{LIBRARIES}/libcuda.so.1"):
+        shown.setdefault(f"{LIBRARIES}/libcuda.so", cuda)  # Triton links against this name
+    usual = [Path(folder, name) for folder in (os.path.dirname(nvml.library), *DATA_FOLDERS) for name in _COMPANIONS]
+    for path in (*listed, *usual):
+        if path.name in _COMPANIONS and path.is_file():
+            shown.setdefault(f"{_COMPANIONS[path.name]}/{path.name}", path.resolve())
     for name in _TOOLS:
         if tool := next((str(path) for path in listed if path.name == name), None) or shutil.which(name, path=PROGRAMS):
             shown[f"{TOOLS}/{name}"] = Path(tool).resolve()
@@ -85,6 +114,7 @@ def find_driver(nvml: Nvml, cdi_folders: Iterable[Path] = CDI_FOLDERS) -> tuple[
 
 def with_driver(sandbox: SandboxSpec, driver: tuple[Bind, ...]) -> SandboxSpec:
     """Return the sandbox of an image in which the node's driver overrules the image's own copy."""
-    env = dict(sandbox.env)
+    env = {name: path for name, path in _REGISTRATIONS.items() if any(str(bind.target).startswith(path) for bind in driver)}
+    env |= dict(sandbox.env)
     env |= {name: ":".join(filter(None, [folder, env.get(name)])) for name, folder in DRIVER_FOLDERS.items()}
     return dataclasses.replace(sandbox, work=(*sandbox.work, *driver), env=tuple(env.items()))

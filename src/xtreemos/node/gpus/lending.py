@@ -19,9 +19,11 @@ def named(choice: str) -> list[str]:
 
 
 def lent(cards: Iterable[Card], choice: str) -> list[Card]:
-    """Return the cards that the owner lends. By default a card that drives a display is kept."""
+    """Return the cards that the owner lends. By default, these are the accelerators that drive no display."""
+    if choice == AUTO:
+        return [card for card in cards if card.is_accelerator and not card.has_display]
     uuids = named(choice)
-    return [card for card in cards if choice == ALL or (choice == AUTO and not card.has_display) or card.uuid in uuids]
+    return [card for card in cards if choice == ALL or card.uuid in uuids]
 
 
 def check_choice(choice: str, cards: Sequence[Card]) -> str:

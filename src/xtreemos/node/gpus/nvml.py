@@ -14,13 +14,12 @@ def _optional(ask: Any, handle: object, default: Any) -> Any:
     try:
         return ask(handle)
     except pynvml.NVMLError as error:
-        if error.value != pynvml.NVML_ERROR_NOT_SUPPORTED:
+        if error.value not in (pynvml.NVML_ERROR_NOT_SUPPORTED, pynvml.NVML_ERROR_FUNCTION_NOT_FOUND):
             raise
         return default
 
 
-def _card(index: int) -> dict[str, object]:
-    handle = pynvml.nvmlDeviceGetHandleByIndex(index)
+def _card(handle: object) -> dict[str, object]:
     pci = _optional(pynvml.nvmlDeviceGetPciInfo, handle, None)
     memory = _optional(pynvml.nvmlDeviceGetMemoryInfo, handle, None)  # a card that shares the machine's memory does not say
     return {
@@ -34,7 +33,7 @@ def _card(index: int) -> dict[str, object]:
 
 
 def main() -> None:
-    """Print a `probe.Nvml`. A card that does not answer is named in `trouble`, and the others are still listed."""
+    """Print a `probe.Nvml`. A card that cannot be used is named in `trouble`, and the others are still listed."""
     cards, trouble = [], ""
     try:
         pynvml.nvmlInit()
@@ -43,7 +42,11 @@ def main() -> None:
         sys.exit(str(error))
     for index in range(count):
         try:
-            cards.append(_card(index))
+            handle = pynvml.nvmlDeviceGetHandleByIndex(index)
+            if _optional(pynvml.nvmlDeviceGetMigMode, handle, [0])[0]:
+                trouble = f"NVIDIA's card {index} is in MIG mode, in which jobs cannot use it"
+            else:
+                cards.append(_card(handle))
         except pynvml.NVMLError as error:
             trouble = f"NVIDIA's card {index} does not answer: {error}"
     mapped = (line.split(None, 5)[-1] for line in Path("/proc/self/maps").read_text().splitlines())

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import stat
 import subprocess
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -24,6 +25,7 @@ UVM: Final = "nvidia-uvm"
 _SHARED: Final = {NVIDIA: ("nvidiactl", "nvidia-modeset", UVM, "nvidia-uvm-tools"), "amd": ("kfd",)}
 """The device files that programs need beside those of their cards."""
 _VENDORS: Final = {"0x10de": NVIDIA, "0x1002": "amd", "0x8086": "intel"}
+_TOPOLOGY: Final = "sys/class/kfd/kfd/topology"
 _SIGNS: Final = ("dev/nvidiactl", "proc/driver/nvidia/version")
 
 
@@ -88,17 +90,45 @@ def _render_nodes(root: Path) -> list[Path]:
     return sorted((root / "sys/class/drm").glob("renderD*"))
 
 
-def _card_of(node: Path) -> Card:
-    device = node / "device"
+def _properties(path: Path) -> dict[str, int]:
+    return {name: int(value) for name, value in re.findall(r"(\w+) (\d+)", _text(path))}
+
+
+def _amd_topology(root: Path) -> dict[str, int]:
+    """Return the memory in bytes of each card or partition that ROCm can use, by the name of its render node."""
+    found = {}
+    for node in (root / _TOPOLOGY / "nodes").glob("*"):
+        if minor := _properties(node / "properties").get("drm_render_minor"):
+            banks = map(_properties, node.glob("mem_banks/*/properties"))
+            found[f"renderD{minor}"] = sum(bank.get("size_in_bytes", 0) for bank in banks)
+    return found
+
+
+def _is_accelerator(device: Path, driver: str) -> bool:
+    """Sysfs has no flag for integrated graphics. Intel's have a fixed PCI address, and AMD's report a northbridge voltage."""
+    if driver in ("i915", "xe"):
+        return not device.name.startswith("0000:00:02.")
+    return driver == "amdgpu" and "vddnb" not in map(_text, device.glob("hwmon/*/in1_label"))
+
+
+def _card_of(node: Path, topology: Mapping[str, int]) -> Card | None:
+    """Return None for an unused partition: an MI300 has seven further render nodes, whether or not it is split."""
+    device, files = (node / "device").resolve(), (f"dri/{node.name}",)
+    if device.name.startswith("amdgpu_xcp"):
+        if node.name not in topology:
+            return None
+        return Card(f"amd-{device.name}", "amd", topology[node.name], "amdgpu", "amd partition", files)
     vendor, size = _VENDORS.get(_text(device / "vendor"), "other"), _text(device / "mem_info_vram_total")
+    driver = (device / "driver").resolve().name
     return Card(
-        uuid=f"{vendor}-{_text(device / 'unique_id') or device.resolve().name}",
+        uuid=f"{vendor}-{_text(device / 'unique_id') or device.name}",
         vendor=vendor,
-        memory_bytes=int(size) if size.isdecimal() else 0,
-        driver=(device / "driver").resolve().name,
+        memory_bytes=topology.get(node.name) or (int(size) if size.isdecimal() else 0),
+        driver=driver,
         model=_text(device / "product_name") or f"{vendor} {_text(device / 'device')}".strip(),
-        files=(f"dri/{node.name}",),
+        files=files,
         has_display=any(_text(status) == "connected" for status in device.glob("drm/card*/card*-*/status")),
+        is_accelerator=_is_accelerator(device, driver),
     )
 
 
@@ -106,17 +136,17 @@ def find_cards(root: Path = ROOT) -> Inventory:
     """Look at the machine. It blocks for up to ASK_S where NVIDIA's driver is loaded."""
     nvml = ask_nvml() if any((root / sign).exists() for sign in _SIGNS) else Nvml()
     nodes = {(node / "device").resolve().name: node for node in _render_nodes(root) if (root / "dev/dri" / node.name).exists()}
-    cards = []
-    for one in nvml.cards:
+    cards, topology = [], _amd_topology(root)
+    for one in sorted(nvml.cards, key=lambda one: one.slot):  # as CUDA numbers them in a job
         files = (f"nvidia{one.minor}", *([f"dri/{nodes[one.slot].name}"] if one.slot in nodes else []))
         cards.append(Card(one.uuid, NVIDIA, one.memory_bytes, nvml.driver, one.model, files, one.has_display))
-    cards += [card for node in nodes.values() if (card := _card_of(node)).driver != NVIDIA]
+    cards += [card for node in nodes.values() if (card := _card_of(node, topology)) and card.driver != NVIDIA]
     return Inventory(tuple(cards[:CARDS_MAX]), nvml)
 
 
 def fingerprint(root: Path = ROOT) -> object:
     """Return a value that changes when a card or NVIDIA's driver does. It is quick, and wakes no card."""
-    nodes = [node.name for node in _render_nodes(root)]
+    nodes = [node.name for node in _render_nodes(root)], _text(root / _TOPOLOGY / "generation_id")
     if not any((root / sign).exists() for sign in _SIGNS):
         return nodes
     libraries = root / "etc/ld.so.cache"

@@ -91,8 +91,9 @@ class Gpus(Component, JobHook):
         if len(cards) < len(start.running.cards):
             raise NodeFull(f"a GPU of node {self._node} does not answer", "wait, or ask for another node")
         nvidia = [card.uuid for card in cards if card.vendor == gpus.NVIDIA and card.files[0].startswith("nvidia")]
+        start.set_env({gpus.VARIABLE: ",".join(card.uuid for card in cards)})
         if nvidia:
-            start.set_env({"CUDA_VISIBLE_DEVICES": ",".join(nvidia)})
+            start.set_env({"CUDA_VISIBLE_DEVICES": gpus.indexes(len(nvidia)), "CUDA_DEVICE_ORDER": "PCI_BUS_ID"})
             if trouble := await asyncio.to_thread(probe.load_uvm):
                 start.running.notes.append(f"CUDA may fail on node {self._node}: {trouble}")
         try:

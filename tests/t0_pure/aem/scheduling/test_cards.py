@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from types import NoneType
+from types import NoneType, SimpleNamespace
 
 import msgspec
 import pytest
@@ -17,6 +17,7 @@ from xtreemos.aem.discovery import nodes as discovery
 from xtreemos.aem.jobspec import DRIVER_VARIABLE, RETRY_MAX, Ancestor, BadSpec, JobSpec
 from xtreemos.aem.manager import placement
 from xtreemos.aem.manager.model import Usage
+from xtreemos.aem.scheduling.cards import check_free_cards, check_has_cards
 from xtreemos.aem.scheduling.fairshare import HALF_LIFE_S, Accounts
 from xtreemos.aem.scheduling.family import Parent, inherit
 from xtreemos.aem.scheduling.fit import fits
@@ -185,3 +186,13 @@ def test_cards_count_in_the_fair_share_also_for_the_next_manager():
     successor.set_pool(pool)
     successor.restore(saved.by_user, 0.0, saved.gpus_by_user)
     assert successor.priority("alice") == (0.25, 0.25)
+
+
+def test_a_job_gets_cards_of_one_vendor_and_those_of_unknown_size_last():
+    arc = Card("intel-1", "intel", 0, "xe", "Arc")
+    assert gpus.choose([arc, LARGE], (), 1) == [LARGE]
+    assert gpus.choose([arc, LARGE, SMALL], (), 3) == [SMALL, LARGE]
+    two = SimpleNamespace(resources=Resources(gpus=2), gpu_query="")
+    assert "1 GPU of one vendor" in str(check_has_cards(two, node(cards=(arc, LARGE))))
+    assert "1 GPU of one vendor free" in str(check_free_cards(two, node(SMALL, cards=(arc, LARGE, SMALL))))
+    assert check_free_cards(two, node(arc, cards=(arc, LARGE, SMALL))) is None
