@@ -187,8 +187,8 @@ install_openid_provider() {
 	fi
 }
 
-# --- skopeo for images; umoci, siftool and a registry for their tests---------------------------------------------------------
-# Unpacked, not installed: the registry's package starts a server on all addresses, and skopeo's brings network plug-ins.
+# --- skopeo for images; for tests: umoci, siftool, a registry, the identity provider Glewlwyd and a proxy -------------------
+# Unpacked, not installed: the servers' packages start them on all addresses, and skopeo's brings network plug-ins.
 unpack_image_tools() { # unpack_image_tools STAMP PACKAGE...
 	local names="${*:2}" deb name missing=()
 	stamped "$1" "$names" && [ -x "build/images/usr/bin/$2" ] && return
@@ -237,4 +237,5 @@ install_group dev
 install_s3_server
 install_openid_provider
 unpack_image_tools images umoci docker-registry siftool
+unpack_image_tools login glewlwyd tinyproxy-bin
 [ "$1" != --browser ] || install_browser

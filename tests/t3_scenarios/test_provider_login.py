@@ -12,7 +12,8 @@ from joserfc.jwk import OctKey
 from msgspec.structs import replace
 
 from kits import provider as real
-from kits.vo import NOBODY, ROOT, World
+from kits.provider.vo import Vo
+from kits.vo import ROOT, World
 from xtreemos.errors import NotFound
 from xtreemos.node.vo.web import Web
 from xtreemos.vo import tokens
@@ -34,11 +35,12 @@ def server(tmp_path_factory):
         yield issuer, people
 
 
-class Institute:
+class Institute(Vo):
     """A VO whose provider admits the group `physics`. `tamper` may change what the provider answers."""
 
     def __init__(self, world, issuer, people):
-        self.world, self.issuer, self.file = world, issuer, people
+        super().__init__(world)
+        self.issuer, self.file = issuer, people
         self.web, self.tamper, self.asked = Web(lambda: [issuer]), lambda _url, answer: answer, []
         world.cda.desk.fetch_by(self.fetch)
         self.has(s1={"preferred_username": "Dora.Müller", "groups": ["physics"]})
@@ -50,9 +52,6 @@ class Institute:
     def has(self, **people):
         self.file.write_text(json.dumps(people))
 
-    def call(self, method, caller=NOBODY, **params):
-        return asyncio.run(self.world.cda.call(method, caller, params))
-
     def register(self, **more):
         params = {"issuer": self.issuer, "client_id": "xos", "client_secret": real.SECRET, "required": ["physics"]}
         self.call("add_provider", ROOT, **{"provider": "uni", "mapping": MAPPING, "replace": True, **params, **more})
@@ -63,27 +62,10 @@ class Institute:
         return {"flow": begun["flow"], "code": query["code"], "iss": query["iss"]}
 
     def log_in(self, subject="s1", **more):
-        answer = self.call("finish_login", **self.come_back(subject, **more))
-        return asyncio.run(self.world.login(answer["user"], answer["ticket"]))
+        return self.finish(**self.come_back(subject, **more))
 
     def groups(self, user):
         return asyncio.run(self.world.registry.public_users.get(user)).record.groups
-
-    def pass_time(self, seconds, cdas=()):
-        async def work():
-            await asyncio.gather(*(cda.providers.checks.check_due() for cda in (self.world.cda, *cdas)))
-
-        self.world.clock.now += seconds
-        asyncio.run(work())
-
-    def alive(self, session):
-        """Whether the session, and whether its detached jobs, are still valid."""
-        registry = self.world.registry
-        jobs = not asyncio.run(registry.is_revoked("f" * 32, session.name, session.issued_at))
-        return not asyncio.run(registry.is_session_revoked(session.sid)), jobs
-
-    def refusals(self):
-        return [row["why"] for row in self.world.audited() if not row["allowed"]]
 
 
 @pytest.fixture
@@ -235,7 +217,7 @@ def test_who_leaves_the_institute_loses_sessions_and_after_a_day_jobs(uni, retur
     if returns:
         uni.has(s1={"groups": ["physics"]})
         uni.log_in()
-    uni.pass_time(GRACE_S)
+    uni.run_for(GRACE_S)
     assert uni.alive(session) == (False, returns)
 
 
@@ -263,7 +245,7 @@ def test_two_core_nodes_use_each_refresh_token_once(uni):
     for _ in range(3):
         uni.pass_time(CHECK_S, [other])
     used = [form["refresh_token"] for form in uni.asked if "refresh_token" in form]
-    assert (len(used), len(set(used)), uni.alive(session)) == (3, 3, (True, True))
+    assert (len(used), len(set(used)), uni.alive(session)) == (4, 4, (True, True)), "one at the log-in, and one for each check"
     assert not [entry for entry in uni.world.vo_bucket.items.values() for token in used if token.encode() in entry.value]
 
 

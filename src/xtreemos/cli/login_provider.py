@@ -109,8 +109,19 @@ async def _by_browser(cda: CdaClient, params: dict[str, Any]) -> Any:
             if is_ours:
                 came.put_nowait(query)
 
-    with contextlib.closing(await asyncio.start_server(serve, "127.0.0.1", 0)) as server:
-        begun |= await cda.call("begin_login", {**params, "port": server.sockets[0].getsockname()[1]})
+    async def listen(port: int) -> int:
+        try:
+            server = await asyncio.start_server(serve, "127.0.0.1", port)
+        except OSError as error:
+            raise TryLater(f"the browser cannot return to port {port}: {error.strerror}", "leave out --browser") from error
+        servers.callback(server.close)
+        return int(server.sockets[0].getsockname()[1])
+
+    with contextlib.ExitStack() as servers:
+        port = await listen(0)
+        begun |= await cda.call("begin_login", {**params, "port": port})
+        if begun.get("port", port) != port:  # the provider accepts only one redirect address
+            await listen(begun["port"])
         print(f"If no browser opens, open this address on this machine: {begun['url']}", file=sys.stderr, flush=True)
         threading.Thread(target=_open, args=(begun["url"],), daemon=True).start()  # some browsers return only when they are closed
         query = await came.get()

@@ -18,6 +18,7 @@ from xtreemos.cli.vo_members import member_of
 from xtreemos.cli.vo_personal import note_removed
 from xtreemos.errors import RemoteError, UsageError
 from xtreemos.foundation.clocks import moment, span
+from xtreemos.foundation.namelists import first_names
 from xtreemos.vo.errors import CodeNeeded
 
 app = typer.Typer()
@@ -31,7 +32,8 @@ RobotName = Annotated[str, typer.Argument(metavar="ROBOT", help="The robot's use
 OUTCOMES = {
     "confirmed": "is confirmed by the provider",
     "not-admitted": "is in none of the required groups; the sessions and jobs have ended",
-    "refused": "is no longer confirmed; the sessions have ended, and detached jobs end after a day without a new log-in",
+    "refused": "is no longer confirmed; the sessions have ended, and detached jobs end after a day without a new log-in"
+    " (a week if there was an outage)",
     "unwatched": "has no current log-in through a provider",
 }
 
@@ -74,6 +76,14 @@ def provider_add(
         list[str] | None,
         typer.Option("--scope", metavar="SCOPE", help="Request this instead of the usual scopes; may be repeated."),
     ] = None,
+    groups_claim: Annotated[str, typer.Option(metavar="CLAIM", help="Read groups from this claim, such as isMemberOf.")] = "",
+    name_claim: Annotated[str, typer.Option(metavar="CLAIM", help="Name newcomers after this claim, such as eppn.")] = "",
+    auth: Annotated[str, typer.Option(metavar="HOW", help="Send the secret in a header (basic) or in the form (post).")] = "",
+    redirect_port: Annotated[
+        int | None, typer.Option(metavar="PORT", min=1024, max=65535, help="The fixed port of the client's redirect address.")
+    ] = None,
+    no_offline_scope: Annotated[bool, typer.Option("--no-offline-scope", help="Do not request offline_access.")] = False,
+    no_consent: Annotated[bool, typer.Option("--no-consent", help="Do not make the provider ask for consent.")] = False,
     replace: Annotated[bool, typer.Option("--replace", help="Replace all settings of the provider of this name.")] = False,
     as_json: Json = False,
     vo: Vo = None,
@@ -81,7 +91,17 @@ def provider_add(
     """Register an OpenID Connect provider (administrators). Without --require or --anybody, only members who link their account use it."""
 
     def work() -> None:
-        params = {"issuer": issuer, "client_id": client_id, "scopes": scope or [], "mapping": _mapping(mapping or [])}
+        params: dict[str, Any] = {
+            "issuer": issuer,
+            "client_id": client_id,
+            "scopes": scope or [],
+            "mapping": _mapping(mapping or []),
+        }
+        dialect = {"groups_claim": groups_claim, "name_claim": name_claim, "auth": auth, "redirect_port": redirect_port}
+        dialect |= {"no_offline_scope": no_offline_scope, "no_consent": no_consent}
+        params |= {key: value for key, value in dialect.items() if value}  # core nodes of release 0.3 refuse these names
+        if auth not in ("", "basic", "post"):
+            raise UsageError("--auth is either basic or post")
         if public and secret_stdin:
             raise UsageError("--public does not go with --secret-stdin", "give one of them")
         if not (public or secret_stdin or sys.stdin.isatty()):
@@ -89,7 +109,11 @@ def provider_add(
         params["client_secret"] = "" if public else context.read_password(secret_stdin, "Client secret")
         answer = _cda(vo, "add_provider", provider=name, required=require or [], anybody=anybody, replace=replace, **params)
         how = f"xos login {answer['vo']}" if require or anybody else f"xos login USER@{answer['vo']} --link"
-        text.show(answer, as_json, f"people log in through {name} by:\n  {how}\n{_link_text(answer)}")
+        tried = f"{name} accepts the client; log-ins request: {' '.join(answer['scopes'])}\n" if "scopes" in answer else ""
+        flag = " --browser" if answer.get("device_refusal") else ""
+        if flag:
+            tried += f"the device flow does not work ({answer['device_refusal']}), so the scopes are untested\n"
+        text.show(answer, as_json, f"{tried}people log in through {name} by:\n  {how}{flag}\n{_link_text(answer)}{flag}")
 
     context.guarded(work)
 
@@ -111,7 +135,7 @@ def _link_text(answer: dict[str, Any]) -> str:
 
 @provider.command("ls")
 def provider_ls(as_json: Json = False, vo: Vo = None) -> None:
-    """List the VO's identity providers, and show the VO's link (administrators)."""
+    """List the VO's identity providers and their failing checks, and show the VO's link (administrators)."""
     answer = _cda(vo, "providers")
     rows = [
         (
@@ -122,7 +146,12 @@ def provider_ls(as_json: Json = False, vo: Vo = None) -> None:
         )
         for row in answer["providers"]
     ]
-    listing = f"{text.table(('name', 'issuer', 'admits', 'groups'), rows)}\n{_link_text(answer)}"
+    failing = "".join(
+        f"{row['name']}: the checks of {first_names(one['users'], 5)} fail: {one['reason']}\n"
+        for row in answer["providers"]
+        for one in row.get("failing", ())
+    )
+    listing = f"{text.table(('name', 'issuer', 'admits', 'groups'), rows)}\n{failing}{_link_text(answer)}"
     text.show(answer, as_json, listing if rows else "the VO has no identity provider")
 
 

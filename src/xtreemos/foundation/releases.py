@@ -52,6 +52,7 @@ class Feature(enum.Enum):
 
     EXACT_TMP = Release(0, 4), "restores a job with a private /tmp, exact times and extended attributes"
     PATIENT_PARTS = Release(0, 4), "keeps parts, children and jobs with retries while their agent is unreachable"
+    PROVIDER_OPTIONS = Release(0, 4), "knows the options for identity providers that differ from the usual behaviour"
 
     def __init__(self, since: Release, description: str) -> None:
         self.since = since

@@ -85,6 +85,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Jobs may reach 169.254.0.0/16, where a cloud serves this machine's credentials."""
     private_providers: list[str] = []
     """Origins such as `https://login.internal` of identity providers that a core node may contact at a private address or by plain HTTP."""
+    provider_proxy: str = ""
+    """The HTTP proxy through which a core node reaches public identity providers, such as `http://proxy.example:3128`."""
+    provider_ca: str = ""
+    """A PEM file of certificate authorities that a core node trusts for identity providers, beside those of the system."""
     job_addresses: str = ""
     """This and the next two are the ranges of `jobranges`; "": the default."""
     part_addresses: str = ""

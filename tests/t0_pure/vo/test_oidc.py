@@ -90,7 +90,7 @@ def world(tmp_path):
     async def fetch(url, _headers, form):
         issuer = url.partition("/.well-known")[0]
         names = ("issuer", "token_endpoint", "jwks_uri", "authorization_endpoint", "device_authorization_endpoint")
-        document = dict.fromkeys(names, issuer) | {"authorization_response_iss_parameter_supported": "naming" in issuer}
+        document = dict.fromkeys(names, issuer) | {"authorization_response_iss_parameter_supported": "naming" in issuer, "keys": []}
         device = {"device_code": "d", "user_code": "u", "verification_uri": issuer, "expires_in": 600}
         return 200, json.dumps(document if form is None else device | {"error": "authorization_pending"}).encode()
 

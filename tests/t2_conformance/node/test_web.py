@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import ssl
 import subprocess
 
@@ -39,7 +40,7 @@ def test_other_urls_have_no_origin(url):
     assert web.origin_of(url) is None
 
 
-def fetch(answer: bytes | None, requests: list, *, listed=True, tls=None):
+def fetch(answer: bytes | None, requests: list, *, listed=True, tls=None, ca=""):
     """Fetch from a server on loopback that sends `answer`, or nothing; its requests are appended to `requests`."""
 
     async def serve(reader, writer):
@@ -54,7 +55,7 @@ def fetch(answer: bytes | None, requests: list, *, listed=True, tls=None):
         async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=tls) as server:
             origin = f"{'https' if tls else 'http'}://localhost:{server.sockets[0].getsockname()[1]}"
             try:
-                return await web.Web(lambda: [origin] if listed else []).fetch(f"{origin}/path?a=b", {}, None)
+                return await web.Web(lambda: [origin] if listed else [], ca=lambda: str(ca)).fetch(f"{origin}/path?a=b", {}, None)
             finally:
                 await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
 
@@ -75,7 +76,7 @@ def test_a_provider_gets_no_redirect_followed_and_only_bounded_time_and_memory(m
         fetch(None, requests)
 
 
-def test_https_needs_a_trusted_certificate_and_a_name_is_judged_by_its_addresses(tmp_path, monkeypatch):
+def test_https_needs_a_trusted_certificate_and_a_name_is_judged_by_its_addresses(tmp_path):
     chain, key = tmp_path / "chain.pem", tmp_path / "key.pem"
     make = (
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -addext subjectAltName=DNS:localhost"
@@ -86,11 +87,25 @@ def test_https_needs_a_trusted_certificate_and_a_name_is_judged_by_its_addresses
     answer = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n"
     with pytest.raises(ProviderFailed, match="not trusted"):
         fetch(answer, requests, tls=tls)
-    monkeypatch.setattr(web, "_tls_context", lambda: ssl.create_default_context(cafile=chain))
     with pytest.raises(UrlRefused):
-        fetch(answer, requests, tls=tls, listed=False)
+        fetch(answer, requests, tls=tls, ca=chain, listed=False)
     assert not requests
-    assert fetch(answer, requests, tls=tls) == (200, b"{}")
+    assert fetch(answer, requests, tls=tls, ca=chain) == (200, b"{}")
+
+
+def test_a_proxy_gets_a_checked_address_and_a_name_only_with_the_owners_consent(monkeypatch):
+    def route(*listed):
+        return asyncio.run(web.Web(lambda: listed, proxy=lambda: "proxy")._route(web.origin_of("https://login.example")))
+
+    def unknown(*_arguments):
+        raise socket.gaierror
+
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_arguments: [(0, 0, 0, "", (PUBLIC, 443))])
+    assert route() == ("proxy", [PUBLIC])
+    monkeypatch.setattr(socket, "getaddrinfo", unknown)
+    with pytest.raises(ProviderFailed, match="cannot be resolved"):
+        route()
+    assert route("https://login.example") == ("proxy", ["login.example"])
 
 
 def test_the_addresses_in_a_vos_link_need_the_owners_consent():

@@ -18,6 +18,7 @@ from xtreemos.fabric.caller import CallerKind
 from xtreemos.fabric.link import Message
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.fabric.sysaccount import SystemAccount
+from xtreemos.foundation import releases
 from xtreemos.node import start
 from xtreemos.node.address import moving
 from xtreemos.node.component import Component
@@ -132,7 +133,8 @@ class CoreService(Component):
 
     async def _serve_providers(self, runtime: VoRuntime) -> None:
         cda = await runtime.wait_cda()
-        web = Web(lambda: usable_settings(self._node.paths).private_providers)
+        settings = functools.partial(usable_settings, self._node.paths)
+        web = Web(lambda: settings().private_providers, proxy=lambda: settings().provider_proxy, ca=lambda: settings().provider_ca)
         cda.desk.fetch_by(web.fetch)
         cda.desk.ask_vos_by(OtherVos(web, self._node.vos).ask)
         await cda.providers.checks.run(lambda: not runtime.is_out and not runtime.clock_off_s)  # a wrong clock must end no jobs
@@ -147,8 +149,8 @@ class CoreService(Component):
         return await (await runtime.served_cda()).call(name, call.caller, params)
 
     async def _grid_facts(self, call: ServerCall) -> Any:
-        """`grid.facts` of anybody: `{grid, endpoints, fabric, was, now, guard}`, where the VO's core nodes are. `now` is this node's own address, `was` those that it had before. `guard`: its version has the reply guard."""
-        return {**self._facts_of(call.caller.vo), "guard": True}
+        """`grid.facts` of anybody: `{grid, endpoints, fabric, was, now, guard, release}`, where the VO's core nodes are. `now` is this node's own address, `was` those that it had before. `guard`: its version has the reply guard."""
+        return {**self._facts_of(call.caller.vo), "guard": True, releases.FACT: str(releases.CURRENT)}
 
     def _facts_of(self, vo: str) -> dict[str, Any]:
         entry = self._node.vos[vo].entry

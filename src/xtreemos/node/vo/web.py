@@ -3,23 +3,27 @@
 A VO's administrator chooses the URLs, and the machine's owner may not know that administrator. A request therefore goes only over
 HTTPS to a public address, unless the owner has listed its origin in the setting `private_providers`. The host name is resolved once,
 and the connection goes to an address that was checked. Redirects are not followed, and time and size are bounded.
+
+The owner's proxy is given the checked address, too, since it might resolve the name to a private one. Only a listed origin goes by name.
 """
 
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import functools
 import io
 import ipaddress
+import os
 import re
 import socket
 import ssl
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any, Final
-from urllib.parse import urlencode, urlsplit
+from typing import Final
+from urllib.parse import unquote, urlencode, urlsplit
 
 from xtreemos.vo.errors import Busy, ProviderFailed, UrlRefused
 
@@ -31,6 +35,8 @@ PENDING_MAX: Final = 160
 _GLOBAL_UNICAST: Final = ipaddress.ip_network("2000::/3")
 _NOT_PUBLIC: Final = (ipaddress.ip_network("192.0.0.0/24"), ipaddress.ip_network("168.63.129.16/32"))
 """`is_global` of some Pythons accepts these, but clouds serve a machine's own data there."""
+_BY_NAME: Final = 'the proxy gets the name if the owner of each core node adds the origin to "private_providers" in node.json'
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,10 +80,10 @@ def check_target(origin: Origin, addresses: Iterable[str], listed: Iterable[str]
 
 
 class Web:
-    """The requests of one VO. `listed` returns the owner's current setting."""
+    """The requests of one VO. The arguments return the owner's current settings."""
 
-    def __init__(self, listed: Callable[[], Iterable[str]]) -> None:
-        self._listed = listed
+    def __init__(self, listed: Callable[[], Iterable[str]], *, proxy: Callable[[], str] = str, ca: Callable[[], str] = str) -> None:
+        self._listed, self._proxy, self._ca = listed, proxy, ca
         self._pending = 0
         self._threads = ThreadPoolExecutor(2, thread_name_prefix="provider")  # a slow name server must not occupy xosd's threads
 
@@ -93,7 +99,8 @@ class Web:
         except TimeoutError as error:
             raise ProviderFailed(f"{origin} did not answer in time") from error
         except ssl.SSLCertVerificationError as error:
-            raise ProviderFailed(f"the certificate of {origin} is not trusted: {error.verify_message}", "") from error
+            hint = 'for a private authority, the owner of each core node sets "provider_ca" in node.json'
+            raise ProviderFailed(f"the certificate of {origin} is not trusted: {error.verify_message}", hint) from error
         except (OSError, UnicodeError) as error:
             raise ProviderFailed(f"{origin} cannot be reached") from error
 
@@ -130,22 +137,73 @@ class Web:
         check_target(origin, addresses, listed)
         return addresses
 
-    async def _connect(self, origin: Origin) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        loop, addresses = asyncio.get_running_loop(), await self.allowed_addresses(origin)
-        tls: dict[str, Any] = {}
-        if origin.scheme == "https":
-            tls = {"ssl": await loop.run_in_executor(self._threads, _tls_context), "server_hostname": origin.host}
-        for address in addresses[:-1]:
+    async def _route(self, origin: Origin) -> tuple[str, list[str]]:
+        """Return the proxy to use, or "", and the hosts to try. Private addresses are contacted directly."""
+        proxy = self._proxy() if origin.scheme == "https" else ""
+        is_listed = origin in map(origin_of, self._listed())
+        try:
+            addresses = await self.allowed_addresses(origin)
+        except socket.gaierror as error:
+            if not (proxy and is_listed):
+                raise ProviderFailed(f"the name of {origin} cannot be resolved", _BY_NAME if proxy else "") from error
+            addresses = []
+        if not (proxy and all(map(is_public, addresses))):
+            return "", addresses
+        return proxy, [origin.host] if is_listed else addresses
+
+    async def _connect(self, origin: Origin) -> Streams:
+        loop, (proxy, hosts) = asyncio.get_running_loop(), await self._route(origin)
+        tls = await loop.run_in_executor(self._threads, _tls_context, self._ca()) if origin.scheme == "https" else None
+
+        async def connect(host: str) -> Streams:
+            if proxy and tls:
+                return await _tunnel(proxy, host, origin, tls)
+            return await asyncio.open_connection(host, origin.port, ssl=tls, server_hostname=origin.host if tls else None)
+
+        for host in hosts[:-1]:
             try:
-                return await asyncio.wait_for(asyncio.open_connection(address, origin.port, **tls), CONNECT_S)
-            except OSError:  # the last address reports its error
+                return await asyncio.wait_for(connect(host), CONNECT_S)
+            except (OSError, ProviderFailed):  # the last address reports its error
                 continue
-        return await asyncio.open_connection(addresses[-1], origin.port, **tls)
+        return await connect(hosts[-1])
 
 
-@functools.cache
-def _tls_context() -> ssl.SSLContext:
-    return ssl.create_default_context()
+async def _tunnel(proxy: str, host: str, origin: Origin, tls: ssl.SSLContext) -> Streams:
+    """Open a TLS connection to `origin` at `host` through a proxy. Strangers read the errors, so these do not quote the setting."""
+    account, _at, place = proxy.removeprefix("http://").rpartition("@")
+    if not proxy.startswith("http://") or (server := origin_of(f"http://{place}")) is None:
+        raise ProviderFailed('"provider_proxy" of the core node is not http://[USER:PASSWORD@]HOST:PORT', "")
+    target = f"{f'[{host}]' if ':' in host else host}:{origin.port}"
+    proof = f"Proxy-Authorization: Basic {base64.b64encode(unquote(account).encode()).decode()}\r\n" if account else ""
+    with contextlib.ExitStack() as on_failure:
+        try:
+            reader, writer = await asyncio.open_connection(server.host, server.port)
+            on_failure.callback(writer.transport.abort)
+            writer.write(f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{proof}\r\n".encode())
+            status = int((await reader.readuntil(b"\r\n\r\n"))[9:12])
+        except (OSError, EOFError, ValueError, asyncio.LimitOverrunError) as error:
+            raise ProviderFailed("the proxy of the core node does not answer") from error
+        if status != 200:
+            hint = _BY_NAME if status == 403 and host != origin.host else ""
+            raise ProviderFailed(f"the proxy of the core node refuses {origin} with HTTP status {status}", hint)
+        await writer.start_tls(tls, server_hostname=origin.host)
+        on_failure.pop_all()
+    return reader, writer
+
+
+def _tls_context(ca: str) -> ssl.SSLContext:
+    try:
+        return _trusting(ca, os.stat(ca).st_mtime_ns if ca else 0)
+    except OSError as error:
+        raise ProviderFailed('"provider_ca" of the core node names no readable file of PEM certificates', "") from error
+
+
+@functools.lru_cache(1)
+def _trusting(ca: str, _changed_ns: int) -> ssl.SSLContext:
+    context = ssl.create_default_context()
+    if ca:
+        context.load_verify_locations(ca)
+    return context
 
 
 def _request(url: str, headers: Mapping[str, str], form: Mapping[str, str] | None) -> bytes:

@@ -42,7 +42,7 @@ def grants(desk: Desk) -> Shelf[Grant]:
 
 async def member_of(desk: Desk, provider: Provider, flow: Flow, claims: Mapping[str, Any]) -> User:
     """Return the active member whom verified claims name, after linking or creating the account if need be. Raises LoginRefused."""
-    key, values = identity_key(provider.issuer, claims["sub"]), group_values(claims)
+    key, values = identity_key(provider.issuer, claims["sub"]), group_values(claims, provider.groups_claim)
     if not provider.admits(values):
         raise LoginRefused(f"your account at {provider.name} is in none of the groups that VO {desk.vo} requires", _ASK)
     identity = await identities(desk).get(key)
@@ -82,7 +82,7 @@ async def _admit(desk: Desk, provider: Provider, claims: Mapping[str, Any], key:
         )
     # A user owns the group of the same name, and a group without members does not keep its name taken.
     groups = {group for one in await providers(desk).all() for group in one.groups.values()}
-    for name in proposed_names(claims, key):
+    for name in proposed_names(claims, key, provider.name_claim):
         held = await desk.registry.users.get(name)
         if name in groups or (held is not None and held.record.password != MARKER + key):  # else an earlier attempt got this far
             continue

@@ -5,7 +5,9 @@
 | confirms the member | the mapped groups are updated |
 | shows none of the required groups | sessions and detached jobs end |
 | refuses the refresh token, or was removed from the VO | sessions end; detached jobs end a day later, unless the member logs in again |
-| does not answer, or fails | nothing ends |
+| refuses the token, with an outage just before or afterwards | the same, but detached jobs get a week |
+| fails for this member, but passes the `trial` | sessions end after a day of such checks, and detached jobs after a week |
+| fails the trial, too | nothing ends |
 """
 
 from __future__ import annotations
@@ -21,8 +23,8 @@ from xtreemos.errors import XosError
 from xtreemos.fabric.errors import RevisionMismatch
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.desk import Desk
-from xtreemos.vo.errors import ProviderFailed
-from xtreemos.vo.oidc import accounts
+from xtreemos.vo.errors import BadIdToken, ProviderFailed, UrlRefused
+from xtreemos.vo.oidc import accounts, trial
 from xtreemos.vo.oidc.client import Client
 from xtreemos.vo.oidc.model import CHECK_S, GRACE_S, MARKER, Grant, Provider, Refresh, group_values, identity_key
 from xtreemos.vo.registry import Held
@@ -35,6 +37,8 @@ PASS_S: Final = 300.0
 AT_ONCE: Final = 8
 FAILURES_MAX: Final = 16
 """After so many failed checks in a row, a provider's other members wait for the next pass."""
+TRIAL_S: Final = 60
+"""The result of a trial serves the checks of other members for so long."""
 Outcome = Literal["confirmed", "not-admitted", "refused", "unwatched", "not-due"]
 
 
@@ -45,6 +49,8 @@ class Checks:
         self.desk = desk
         self.client = client
         self.audit = audit
+        self._trials: dict[str, tuple[int, bool]] = {}
+        """By issuer: when the provider was last tried, and whether it worked."""
 
     async def run(self, may_act: Callable[[], bool]) -> None:
         """Check whoever is due, for ever, while `may_act`. The due times are in the registry, so a restart delays nothing."""
@@ -92,16 +98,58 @@ class Checks:
             await shelf.delete(name, held)
             return "unwatched"
         if grant.refused_at:
-            return await self._enforce_refusal(held)
+            return await self._enforce_refusal(await self._note_outage(held))
         if grant.due_at > desk.now() and not early:
             return "not-due"
         provider, refresh = await accounts.providers(desk).get(grant.provider), unseal(desk, "refresh", grant.sealed, Refresh)
         if provider is None or refresh is None or refresh.issuer != provider.record.issuer:
             return await self._refuse(held, "the provider or the VO's keys were removed or replaced")
-        if not provider.record.link:
-            await self.client.metadata(provider.record)  # a provider that is away fails here, and the check stays due
-        held = await self._write(held, replace(grant, due_at=desk.now() + CHECK_S))  # the claim: a token must not be used twice
-        return await (self._ask_vo if provider.record.link else self._ask)(held, provider.record, refresh)
+        is_due = grant.due_at <= desk.now()
+        try:
+            if not provider.record.link:
+                await self.client.metadata(provider.record)  # a provider that is away fails here, and the check stays due
+            held = await self._write(held, replace(grant, due_at=desk.now() + CHECK_S))  # the claim: a token must not be used twice
+            return await (self._ask_vo if provider.record.link else self._ask)(held, provider.record, refresh)
+        except (ProviderFailed, BadIdToken, UrlRefused) as error:
+            counts = is_due and held.record is not grant and await self._works(provider.record)
+            await self._note_failure(held.record, error.message, counts=counts)
+            raise
+
+    async def _works(self, provider: Provider, *, fresh: bool = False) -> bool:
+        """Tell whether the provider answers and accepts our client, so that members can log in."""
+        at, works = self._trials.get(provider.issuer, (0, False))
+        if (fresh and works) or not 0 <= self.desk.now() - at < TRIAL_S:
+            try:
+                await trial.try_client(self.client, provider)
+                works = True
+            except (ProviderFailed, UrlRefused) as error:
+                log.info("VO %s: provider %s does not work: %s", self.desk.vo, provider.name, error)
+                works = False
+            self._trials[provider.issuer] = self.desk.now(), works
+        return works
+
+    async def _note_failure(self, checked: Grant, trouble: str, *, counts: bool) -> None:
+        """The token is kept, so a later confirmation saves the jobs without a log-in."""
+        held = await accounts.grants(self.desk).get(checked.user)  # the check may have stored a new token
+        if held is None or replace(held.record, sealed=checked.sealed) != checked:  # a log-in or another core node came between
+            return
+        grant = replace(held.record, trouble=trouble[:300], failures=checked.failures + counts)
+        if grant != held.record:
+            held = await self._write(held, grant)
+        if grant.is_barred:
+            await self._enforce_refusal(held)
+            if not checked.is_barred:
+                await self._record(grant, f"the checks at provider {grant.provider} have failed for a day; the sessions were ended")
+
+    async def _note_outage(self, held: Held[Grant]) -> Held[Grant]:
+        """During the day after a refusal, see at each check whether the member could have logged in again."""
+        grant, now = held.record, self.desk.now()
+        if grant.had_outage:
+            return held
+        provider = await accounts.providers(self.desk).get(grant.provider)
+        was_down = now >= max(grant.due_at, grant.refused_at + CHECK_S) + CHECK_S
+        had_outage = provider is not None and (was_down or not await self._works(provider.record))
+        return await self._write(held, replace(grant, due_at=min(now + CHECK_S, grant.refused_at + GRACE_S), had_outage=had_outage))
 
     async def _ask_vo(self, held: Held[Grant], provider: Provider, refresh: Refresh) -> Outcome:
         answer = await self.client.confirm(provider, refresh.token, again=True)
@@ -111,9 +159,10 @@ class Checks:
 
     async def _ask(self, held: Held[Grant], provider: Provider, refresh: Refresh) -> Outcome:
         desk, grant = self.desk, held.record
-        tokens = await self.client.tokens(provider, {"grant_type": "refresh_token", "refresh_token": refresh.token})
-        if tokens.error == "invalid_grant":
-            return await self._refuse(held, f"provider {provider.name} no longer confirms the member")
+        tokens = await self.client.refresh(provider, refresh.token)
+        # Another code than `invalid_grant` may also be the answer to a wrong secret, which must not end everybody's work.
+        if tokens.error == "invalid_grant" or (tokens.is_refusal and await self._works(provider, fresh=True)):
+            return await self._refuse(held, f"provider {provider.name} no longer confirms the member: {tokens.error}")
         if tokens.error:
             raise ProviderFailed(f"provider {provider.name} refused the request: {tokens.error}")
         if tokens.refresh_token not in ("", refresh.token):
@@ -126,10 +175,11 @@ class Checks:
         desk, grant = self.desk, held.record
         if identity_key(provider.issuer, claims["sub"]) != grant.identity:
             return await self._refuse(held, f"provider {provider.name} answered about another person")
-        values, member = group_values(claims), await desk.registry.users.get(grant.user)
+        values, member = group_values(claims, provider.groups_claim), await desk.registry.users.get(grant.user)
         if member is not None and member.record.state != "removed":
             await accounts.apply_groups(desk, member.record, grant.identity, provider.mapped(values))
         if provider.admits(values):
+            await self._write(held, replace(grant, confirmed_at=desk.now(), trouble="", failures=0))
             return "confirmed"
         if not (values or is_complete):  # this provider may name groups only in ID tokens, so the answer must not cost jobs
             return await self._refuse(held, f"provider {provider.name} shows no groups")
@@ -137,16 +187,16 @@ class Checks:
         return "not-admitted"
 
     async def _refuse(self, held: Held[Grant], why: str) -> Outcome:
-        held = await self._write(held, replace(held.record, sealed="", due_at=0, refused_at=self.desk.now()))
+        held = await self._write(held, held.record.refused(self.desk.now()))
         outcome = await self._enforce_refusal(held)
         await self._record(held.record, f"{why}; the sessions were ended")
         return outcome
 
     async def _enforce_refusal(self, held: Held[Grant]) -> Outcome:
-        """Every pass repeats this, which also completes the work of a core node that died."""
+        """Every check repeats this, which also completes the work of a core node that died."""
         grant = held.record
-        if self.desk.now() >= grant.refused_at + GRACE_S:
-            await self._revoke(held, f"no log-in for a day after provider {grant.provider} refused the member")
+        if grant.loses_jobs(self.desk.now()):
+            await self._revoke(held, f"provider {grant.provider} has not confirmed the member within the grace period")
         else:
             await Sessions(self.desk).end_all(grant.user, f"provider {grant.provider}")
         return "refused"

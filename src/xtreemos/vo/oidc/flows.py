@@ -12,21 +12,21 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.vo import proving
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.desk import ADDRESS_FREE_ATTEMPTS, Desk
-from xtreemos.vo.errors import BadIdToken, LoginRefused, Replayed
+from xtreemos.vo.errors import BadIdToken, LoginRefused, ProviderFailed, Replayed
 from xtreemos.vo.oidc import accounts
-from xtreemos.vo.oidc.client import Client, Tokens
-from xtreemos.vo.oidc.model import CHECK_S, MARKER, WATCHED_S, Flow, Grant, Provider, Refresh, vo_issuer
+from xtreemos.vo.oidc.client import Client, Tokens, client_refused
+from xtreemos.vo.oidc.model import CHECK_S, MARKER, WATCHED_S, Flow, Grant, Provider, Refresh, group_values, redirect_uri, vo_issuer
 from xtreemos.vo.passwords import Attempts
 from xtreemos.vo.sealing import seal, unseal
 
 FLOW_S: Final = 600
 POLL_S_MIN: Final = 1.0
-_DEVICE_GRANT: Final = "urn:ietf:params:oauth:grant-type:device_code"
 
 
 class BeginParams(msgspec.Struct, forbid_unknown_fields=True):
     """With `port`, a code flow that returns to that port of the client's loopback address; otherwise a device flow.
 
+    A provider's fixed port takes precedence, and the answer names the port.
     `user` and `password` link an existing member. `provider` may be empty if the VO has only one.
     """
 
@@ -64,7 +64,7 @@ class Flows:
         self._polls = Attempts(free=1, wait_s_max=POLL_S_MIN)
 
     async def begin_login(self, caller: Caller, params: BeginParams) -> dict[str, Any]:
-        """Answer `{flow, provider, url, expires_at}`, with `{user_code, interval_s}` for a device flow and `{state}` for a code flow."""
+        """Answer `{flow, provider, url, expires_at}`, with `{user_code, interval_s}` for a device flow and `{state, port}` for a code flow."""
         desk = self.desk
         self._unfinished.begin(caller.address, desk.clock())
         known = {one.name: one for one in await accounts.providers(desk).all() if not one.link}
@@ -72,16 +72,19 @@ class Flows:
         needs_iss = bool(params.port) and await self._needs_iss(provider, is_alone=len(known) == 1)
         flow = await self._new_flow(caller, provider, params.user, params.password)
         answer: dict[str, Any]
+        verifier = desk.rng(32).hex()
         if params.port:
-            back, state = f"http://127.0.0.1:{params.port}/callback", desk.rng(16).hex()
-            verifier, nonce = desk.rng(32).hex(), desk.rng(16).hex()
+            port = provider.redirect_port or params.port
+            back, state, nonce = redirect_uri(port), desk.rng(16).hex(), desk.rng(16).hex()
             flow = msgspec.structs.replace(flow, redirect_uri=back, verifier=verifier, nonce=nonce, needs_iss=needs_iss)
-            answer = {"url": await self.client.authorization_url(provider, flow, state), "state": state}
+            answer = {"url": await self.client.authorization_url(provider, flow, state), "state": state, "port": port}
         else:
-            device = await self.client.begin_device(provider)
+            device = await self.client.begin_device(provider, verifier)
+            if isinstance(device, str):
+                raise client_refused(provider, device)
             expires_at = desk.now() + max(0, min(FLOW_S, device.expires_in))
-            flow = msgspec.structs.replace(flow, device_code=device.device_code, expires_at=expires_at)
-            answer = {"url": device.verification_uri, "user_code": device.user_code, "interval_s": max(1, min(60, device.interval))}
+            flow = msgspec.structs.replace(flow, device_code=device.device_code, verifier=verifier, expires_at=expires_at)
+            answer = {"url": device.url, "user_code": device.user_code, "interval_s": max(1, min(60, device.interval))}
         return {**answer, "flow": seal(desk, "flow", flow), "provider": provider.name, "expires_at": flow.expires_at}
 
     async def finish_login(self, caller: Caller, params: FinishParams) -> dict[str, Any]:
@@ -95,7 +98,7 @@ class Flows:
             raise Replayed("the provider was removed or replaced meanwhile", hint="try again")
         provider = held.record
         tokens = await (self._poll(provider, flow) if flow.device_code else self._redeem(caller, provider, flow, params))
-        if tokens.error in ("authorization_pending", "slow_down"):
+        if tokens.is_pending:
             return {"pending": True, "slow_down": tokens.error == "slow_down"}
         if tokens.error:
             raise LoginRefused(f"provider {provider.name} refused the log-in: {tokens.error}", "try again")
@@ -104,7 +107,22 @@ class Flows:
         claims = await self.client.claims(provider, tokens, nonce=flow.nonce)
         if not tokens.refresh_token:  # nobody would notice when the person leaves
             raise LoginRefused(f"provider {provider.name} gave no refresh token", "its client must be allowed offline_access")
-        return await self._conclude(caller, provider, flow, claims, tokens.refresh_token)
+        return await self._conclude(caller, provider, flow, claims, await self._refreshed(provider, tokens.refresh_token, claims))
+
+    async def _refreshed(self, provider: Provider, token: str, claims: dict[str, Any]) -> str:
+        """Rehearse the periodic check, so that nobody gets a session that cannot be checked. Return the token for the next check."""
+        hint = "try again; if it fails again, an administrator checks the client's refresh tokens and the option --public"
+        try:
+            tokens = await self.client.refresh(provider, token)
+            if tokens.error:
+                raise LoginRefused(f"provider {provider.name} refused its new refresh token: {tokens.error}", hint)
+            later = await self.client.claims(provider, tokens)
+        except ProviderFailed as error:  # the code is spent, so the client must not repeat this call
+            raise LoginRefused(f"the refresh at provider {provider.name} has failed: {error.message}", hint) from error
+        was_admitted, is_admitted = (provider.admits(group_values(one, provider.groups_claim)) for one in (claims, later))
+        if was_admitted and not is_admitted:
+            raise LoginRefused(f"provider {provider.name} omits your groups after a refresh", "its userinfo answer must have them")
+        return tokens.refresh_token or token
 
     async def login_by_vo(self, caller: Caller, params: ByVoParams) -> dict[str, Any]:
         """Answer `{user, ticket}` for a member of a trusted VO."""
@@ -135,6 +153,7 @@ class Flows:
             sealed=seal(desk, "refresh", Refresh(issuer=provider.issuer, token=token)),
             due_at=desk.now() + CHECK_S,
             until=desk.now() + WATCHED_S,
+            confirmed_at=desk.now(),
         )
         ticket = await proving.make_ticket(desk, user)  # first, so that a check that deletes this grant also voids the ticket
         await accounts.grants(desk).put(user.name, grant)
@@ -146,14 +165,13 @@ class Flows:
         if self._polls.wait_s(flow.device_code[:256], self.desk.clock()):
             return Tokens(error="authorization_pending")
         self._polls.begin(flow.device_code[:256], self.desk.clock())
-        return await self.client.tokens(provider, {"grant_type": _DEVICE_GRANT, "device_code": flow.device_code})
+        return await self.client.poll(provider, flow.device_code, flow.verifier)
 
     async def _redeem(self, caller: Caller, provider: Provider, flow: Flow, params: FinishParams) -> Tokens:
         self._unfinished.begin(caller.address, self.desk.clock())  # a guessed code stays counted
         if (params.iss or flow.needs_iss) and params.iss != provider.issuer:
             raise LoginRefused("the browser came back from another issuer", "try again")  # RFC 9207
-        form = {"code": params.code, "redirect_uri": flow.redirect_uri, "code_verifier": flow.verifier}
-        tokens = await self.client.tokens(provider, {"grant_type": "authorization_code", **form})
+        tokens = await self.client.redeem(provider, params.code, back=flow.redirect_uri, verifier=flow.verifier)
         if not tokens.error:
             self._unfinished.succeeded(caller.address, clear=False)
         return tokens

@@ -16,6 +16,9 @@ from xtreemos.vo.model import JOB_S_MAX, SESSION_S_MAX, Record
 CHECK_S: Final = 1800
 GRACE_S: Final = 86400
 """Detached jobs survive a refused refresh token for so long."""
+OUTAGE_GRACE_S: Final = 7 * 86400
+"""Replaces GRACE_S if an outage may have spoilt the token, or kept the member from logging in again."""
+OFFLINE: Final = "offline_access"
 WATCHED_S: Final = SESSION_S_MAX + JOB_S_MAX
 """Nothing that was started after a log-in is valid for longer, so the checks stop then."""
 MARKER: Final = "!oidc:"
@@ -41,6 +44,15 @@ class Provider(Record, frozen=True, kw_only=True):
     groups: dict[str, str] = msgspec.field(default_factory=dict)
     required: tuple[str, ...] = ()
     anybody: bool = False
+    usable_scopes: tuple[str, ...] = ()
+    """All scopes of a log-in, if the provider has accepted them at its registration."""
+    auth: str = ""
+    """How the secret is sent: `basic`, `post`, or as the discovery document says."""
+    redirect_port: int = 0
+    groups_claim: str = ""
+    name_claim: str = ""
+    no_offline_scope: bool = False
+    no_consent: bool = False
 
     def __repr__(self) -> str:
         return f"Provider({self.name})"
@@ -71,6 +83,30 @@ class Grant(Record, frozen=True, kw_only=True):
     due_at: int
     until: int
     refused_at: int = 0
+    confirmed_at: int = 0
+    """0 if a core node of release 0.3 has written the record."""
+    trouble: str = ""
+    """Why the last check has failed."""
+    failures: int = 0
+    """The periodic checks since the last confirmation that have failed although the provider worked. Outages add none."""
+    had_outage: bool = False
+    """The provider or the core nodes were down just before the refusal, or since."""
+
+    @property
+    def is_barred(self) -> bool:
+        """Whether the member may have no session."""
+        return bool(self.refused_at) or self.failures * CHECK_S >= GRACE_S
+
+    def loses_jobs(self, now: int) -> bool:
+        """Tell whether the grace period of the member's detached jobs is over."""
+        if self.refused_at:
+            return now >= self.refused_at + (OUTAGE_GRACE_S if self.had_outage else GRACE_S)
+        return self.failures * CHECK_S >= OUTAGE_GRACE_S
+
+    def refused(self, now: int) -> Grant:
+        """Return the grant after a refusal. If a check was missed, the token may have expired, or its successor may be lost."""
+        had_outage = bool(self.trouble) or 0 < self.confirmed_at <= now - 2 * CHECK_S
+        return msgspec.structs.replace(self, sealed="", due_at=0, refused_at=now, trouble="", had_outage=had_outage)
 
 
 class Refresh(Record, frozen=True, kw_only=True):
@@ -81,7 +117,7 @@ class Refresh(Record, frozen=True, kw_only=True):
 
 
 class Flow(Record, frozen=True, kw_only=True):
-    """A pending log-in, which the client holds in sealed form: a device flow, or a code flow with the next four fields.
+    """A pending log-in, which the client holds in sealed form: a device flow if it has a `device_code`, else a code flow.
 
     `link` names an existing member who has shown their password, and `account` is that member's `proving.account_digest`.
     """
@@ -96,6 +132,11 @@ class Flow(Record, frozen=True, kw_only=True):
     needs_iss: bool = False
     link: str = ""
     account: bytes = b""
+
+
+def redirect_uri(port: int) -> str:
+    """Return the address at which `xos login --browser` waits."""
+    return f"http://127.0.0.1:{port}/callback"
 
 
 def vo_issuer(root_sha256: bytes) -> str:
@@ -113,16 +154,16 @@ def plain_value(value: str) -> str:
     return value.partition("#")[0] if value.startswith("urn:") else value
 
 
-def group_values(claims: Mapping[str, Any]) -> frozenset[str]:
-    """Collect the values of all group claims. A provider may send a single value without a list."""
-    found = (claims.get(name) for name in GROUP_CLAIMS)
+def group_values(claims: Mapping[str, Any], only: str = "") -> frozenset[str]:
+    """Collect the values of the usual group claims, or of the claim `only`. A provider may send a single value without a list."""
+    found = (claims.get(name) for name in ((only,) if only else GROUP_CLAIMS))
     values = (value for claim in found for value in (claim if isinstance(claim, list) else [claim]))
     return frozenset(plain_value(value) for value in values if isinstance(value, str))
 
 
-def proposed_names(claims: Mapping[str, Any], key: str) -> Iterator[str]:
+def proposed_names(claims: Mapping[str, Any], key: str, name_claim: str = "") -> Iterator[str]:
     """Yield valid user names for a new member, the best first. The last one is derived from the identity's `key`."""
-    wish = next((claims[name] for name in ("preferred_username", "email") if isinstance(claims.get(name), str)), "")
+    wish = next((claims[name] for name in (name_claim, "preferred_username", "email") if isinstance(claims.get(name), str)), "")
     letters = unicodedata.normalize("NFKD", wish[:256].partition("@")[0]).encode("ascii", "ignore").decode().lower()
     stem = re.sub(r"^[^a-z]+", "", re.sub(r"[^a-z0-9_-]+", "-", letters))[:22].rstrip("-") or "user"
     if stem not in RESERVED_USERS:

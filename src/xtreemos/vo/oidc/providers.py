@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final
+from collections.abc import Iterable
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
@@ -10,15 +11,16 @@ from xtreemos import names
 from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import RevisionMismatch
+from xtreemos.foundation import releases
 from xtreemos.vo.audit import Audit
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import AlreadyThere
 from xtreemos.vo.members import UserParams, check_groups
-from xtreemos.vo.oidc import accounts
+from xtreemos.vo.oidc import accounts, trial
 from xtreemos.vo.oidc.checks import Checks
-from xtreemos.vo.oidc.client import Client
+from xtreemos.vo.oidc.client import Client, scopes_of
 from xtreemos.vo.oidc.flows import BeginParams, ByVoParams, FinishParams, Flows
-from xtreemos.vo.oidc.model import Provider, plain_value, vo_issuer
+from xtreemos.vo.oidc.model import Grant, Provider, plain_value, vo_issuer
 from xtreemos.vo.sessions import NoParams
 from xtreemos.vo.tokens import Token, parse_token
 
@@ -26,8 +28,11 @@ PROVIDERS_MAX: Final = 16
 ENDPOINTS_MAX: Final = 8
 AUDITED_MAX: Final = 1024
 """Characters of a provider's settings in the audit."""
+_DIALECT: Final = ("auth", "redirect_port", "groups_claim", "name_claim", "no_offline_scope", "no_consent")
+"""The settings for providers that differ from the usual behaviour."""
 Name = Annotated[str, msgspec.Meta(pattern=r"\A[a-z_][a-z0-9_-]{0,30}\Z")]
 Text = Annotated[str, msgspec.Meta(pattern=r"\A[^\x00-\x1f\x7f-\x9f]{1,512}\Z")]
+Claim = Annotated[str, msgspec.Meta(pattern=r"\A[!-~]{0,256}\Z")]
 Texts = Annotated[list[Text], msgspec.Meta(max_length=64)]
 
 
@@ -46,6 +51,12 @@ class AddParams(_Admission):
     client_id: Text
     client_secret: Annotated[str, msgspec.Meta(max_length=1024)] = ""
     scopes: Texts = []
+    auth: Literal["", "basic", "post"] = ""
+    redirect_port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
+    groups_claim: Claim = ""
+    name_claim: Claim = ""
+    no_offline_scope: bool = False
+    no_consent: bool = False
 
 
 class TrustParams(_Admission):
@@ -71,26 +82,31 @@ class Providers:
         self.checks = Checks(desk, self.client, audit)
 
     async def add_provider(self, _caller: Caller, params: AddParams) -> dict[str, Any]:
-        """Register a provider, if its discovery document can be fetched; answers `{provider, vo, vo_link}`."""
+        """Register a provider, if it accepts the client; answers `{provider, vo, vo_link, scopes, device_refusal}`."""
         provider = Provider(
             name=params.provider,
             issuer=params.issuer,
             client_id=params.client_id,
             client_secret=params.client_secret,
             scopes=tuple(params.scopes),
+            **{name: getattr(params, name) for name in _DIALECT},
         )
         await self._check(provider, params)
-        await self.client.metadata(provider, fresh=True)
-        return await self._store(provider, params)
+        if any(getattr(params, name) for name in _DIALECT):
+            await self._check_core_releases()
+        provider = await trial.with_usable_scopes(self.client, provider)
+        refusal = await trial.try_client(self.client, provider)
+        scopes = scopes_of(provider, await self.client.metadata(provider))
+        return await self._store(provider, params) | {"scopes": scopes, "device_refusal": refusal}
 
     async def trust_vo(self, _caller: Caller, params: TrustParams) -> dict[str, Any]:
-        """Register another VO as a provider, if one of its core nodes answers; answers as `add_provider`."""
+        """Register another VO as a provider, if one of its core nodes answers; answers `{provider, vo, vo_link}`."""
         link = parse_token(params.link)
         if link.secret or not 0 < len(link.endpoints) <= ENDPOINTS_MAX or link.ca == self.desk.keys.secrets.root_sha256:
             raise UsageError("this is not the link of another VO", "an administrator of that VO gets it by: xos vo trust")
         provider = Provider(name=params.provider, issuer=vo_issuer(link.ca), link=link.text())
         await self._check(provider, params)
-        await self.client.confirm(provider, "", again=False)
+        await trial.try_client(self.client, provider)
         return await self._store(provider, params)
 
     async def _check(self, provider: Provider, params: _Admission) -> None:
@@ -107,6 +123,15 @@ class Providers:
         if len(known) >= PROVIDERS_MAX:
             raise UsageError(f"a VO has at most {PROVIDERS_MAX} providers", "remove one: xos vo provider rm")
 
+    async def _check_core_releases(self) -> None:
+        """An earlier core node would look for groups in the wrong claim, and end the jobs of members in good standing."""
+        desk, feature = self.desk, releases.Feature.PROVIDER_OPTIONS
+        for node in await desk.registry.public_nodes.all():
+            if node.core and node.name != desk.node:
+                facts = await desk.ask_node(node, "grid.facts", {})
+                if not releases.can(releases.parse(facts.get(releases.FACT)), feature):
+                    raise UsageError(f"core node {node.name} would ignore these options", f"upgrade it to release {feature.since}")
+
     async def _store(self, provider: Provider, params: _Admission) -> dict[str, Any]:
         groups = {plain_value(value): group for value, group in params.mapping.items()}
         required = tuple(map(plain_value, params.required))
@@ -115,10 +140,11 @@ class Providers:
         return {"provider": provider.name, "vo": self.desk.vo, "vo_link": self._link()}
 
     async def providers(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
-        """Answer `{providers: [{name, issuer, client_id, scopes, groups, required, anybody}], vo_link}`."""
-        fields = ("name", "issuer", "client_id", "scopes", "groups", "required", "anybody")
-        found = await accounts.providers(self.desk).all()
-        return {"providers": [{field: getattr(one, field) for field in fields} for one in found], "vo_link": self._link()}
+        """Answer `{providers: [{name, issuer, client_id, scopes, groups, required, anybody, failing, ...}], vo_link}`."""
+        fields = ("name", "issuer", "client_id", "scopes", "groups", "required", "anybody", *_DIALECT)
+        found, grants = await accounts.providers(self.desk).all(), await accounts.grants(self.desk).all()
+        rows = [{field: getattr(one, field) for field in fields} | {"failing": _failing(one, grants)} for one in found]
+        return {"providers": rows, "vo_link": self._link()}
 
     async def remove_provider(self, _caller: Caller, params: NameParams) -> dict[str, Any]:
         """Remove a provider; the sessions of its members end at their next check. Answers `{provider}`."""
@@ -141,6 +167,15 @@ class Providers:
         return Token(
             kind="invite", vo=desk.vo, id="", secret=b"", endpoints=desk.endpoints, ca=desk.keys.secrets.root_sha256
         ).text()
+
+
+def _failing(provider: Provider, grants: Iterable[Grant]) -> list[dict[str, Any]]:
+    """Return the members whose last check has failed, grouped by the reason."""
+    users: dict[str, list[str]] = {}
+    for grant in grants:
+        if grant.provider == provider.name and grant.trouble:
+            users.setdefault(grant.trouble, []).append(grant.user)
+    return [{"reason": reason, "users": sorted(some)} for reason, some in users.items()]
 
 
 def _audited(params: AddParams | TrustParams, _answer: Any) -> dict[str, str]:

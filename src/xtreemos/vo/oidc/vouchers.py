@@ -92,7 +92,7 @@ class Vouchers:
         if held.record.password.startswith(MARKER):
             grant = await accounts.grants(desk).get(voucher.user)
             provider = await accounts.providers(desk).get(grant.record.provider) if grant else None
-            if grant is None or grant.record.refused_at or provider is None:
+            if grant is None or grant.record.is_barred or provider is None:
                 raise Revoked("the member's own provider no longer confirms the member")
             if provider.record.link:
                 raise Revoked("the member is only a guest from another VO")
