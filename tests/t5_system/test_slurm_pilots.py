@@ -16,7 +16,7 @@ SUB = f"xos sub --node {NODE}"
 
 @pytest.fixture(scope="module")
 def hpc():
-    with own_lab(f"pilots-{os.getpid()}", *OPTIONS, timeout_s=240) as grid:
+    with own_lab(f"pilots-{os.getpid()}", *OPTIONS, "--with", "gpus", timeout_s=240) as grid:
         yield Cluster(grid)
 
 
@@ -59,6 +59,24 @@ def test_a_pilot_shows_no_secret_while_it_is_pending_and_then_runs_jobs_in_the_h
         done = grid.sh(f"xos run --node {NODE} -- sh -c 'tr a-z A-Z; exit 3'", stdin=b"piped")
         assert (done.returncode, done.stdout) == (3, b"PIPED")
         assert hpc.queue() == [pilot]
+
+
+@pytest.mark.parametrize("level", ["", pytest.param("--no-sandbox", marks=pytest.mark.soak(case="slurm-pilots"))])
+def test_a_pilot_reads_its_setup_file_and_lends_only_the_gpu_that_slurm_has_allotted(hpc, level):
+    grid = hpc.grid
+    hpc.out("rm -f ~/was-read; echo 'echo $CUDA_VISIBLE_DEVICES >~/was-read' >~/setup.sh")
+    with hpc.joined(f"{level} --pilots 1 --setup ~/setup.sh -- -c2 -w c1 --gres=gpu:1 --mem-per-gpu=1G --export=NONE"):
+        other = hpc.out("sbatch --parsable -w c1 --gres=gpu:1 -o /dev/null --wrap 'sleep 600'")
+        try:
+            assert "2 cores, 1 GPU and 1G" in hpc.out("xos status --user")
+            look = "printenv CUDA_VISIBLE_DEVICES" if level else "sh -c 'echo /dev/nvidia[0-9]'"
+            seen = "1\n" if level else "/dev/nvidia0\n"  # NVML lists /dev/nvidia0 second
+            assert grid.out(f"xos run --node {NODE} --gpus 1 -- {look}", timeout_s=PILOT_S) == seen
+            assert hpc.out("cat ~/was-read") == "1\n"
+            assert grid.out(f"job=$({SUB} --gpus 1 --memory 1G -- {look}); xos wait $job >&2; xos logs $job") == seen
+            assert grid.sh(f"xos run --node {NODE} --gpus 2 -- true").returncode
+        finally:
+            hpc.out(f"scancel {other}")
 
 
 @pytest.mark.soak(case="slurm-pilots")

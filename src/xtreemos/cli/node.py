@@ -386,6 +386,7 @@ def join(
     slurm: Annotated[bool, typer.Option("--slurm", help="On a login node, without root: join the Slurm cluster, which then runs your own jobs in pilot jobs. Implies --user.")] = False,
     pilots: Annotated[int | None, typer.Option(metavar="N", min=1, max=255, help="With --slurm: the most pilots at a time; 8 by default.")] = None,
     idle: Annotated[str | None, typer.Option(metavar="TIME", help="With --slurm: a pilot without jobs ends after this time; 5m by default.")] = None,
+    setup: Annotated[Path | None, typer.Option(metavar="FILE", exists=True, dir_okay=False, help="With --slurm: a shell file that each pilot reads first, for example to load modules.")] = None,
     sbatch: Annotated[list[str] | None, typer.Argument(metavar="[-- SBATCH-OPTIONS]", help="With --slurm: the options of one pilot, such as its partition, cores and time.")] = None,
 ) -> None:
     """Make this machine a resource of a VO. You, its owner, keep the last word on what guests may do."""
@@ -396,8 +397,8 @@ def join(
         from xtreemos.node.core.growing import is_candidate
         from xtreemos.node.files.space import Gives
 
-        if not slurm and (pilots or idle or sbatch):
-            raise UsageError("--pilots, --idle and further arguments go with --slurm")
+        if not slurm and (pilots or idle or setup or sbatch):
+            raise UsageError("--pilots, --idle, --setup and further arguments go with --slurm")
         text = sys.stdin.readline() if token == "-" else token  # noqa: S105  # not a secret but a sign
         if not (user or slurm):
             if no_sandbox or unenforced_limits:

@@ -23,7 +23,7 @@ from xtreemos.node.slurm.exchange import Exchange
 from xtreemos.node.slurm.model import Cluster, Role, SlurmError
 from xtreemos.vo.tokens import parse_token
 
-OPTIONS: Final = ("slurm", "sbatch", "pilots", "idle")
+OPTIONS: Final = ("slurm", "sbatch", "pilots", "idle", "setup")
 LABEL_CHARS_MAX: Final = 15
 """A pilot's label adds `-slurm` and up to ten digits."""
 PILOTS: Final = 8
@@ -65,6 +65,7 @@ def join(text: str, label: str, given: Mapping[str, Any]) -> None:
     cluster = Cluster(
         label=label, options=options, programs=programs, folder=str(folder), shape=shape,
         pilots_max=given["pilots"] or PILOTS, idle_s=idle_s, sandbox=not given["no_sandbox"],
+        setup=os.path.abspath(given["setup"]) if given["setup"] else "",
     )  # fmt: skip
     try:
         Exchange(cluster.folder).make()
@@ -79,9 +80,11 @@ def join(text: str, label: str, given: Mapping[str, Any]) -> None:
 def describe(cluster: Cluster) -> list[str]:
     """Return the lines about a cluster for `xos join` and `xos status`."""
     shape = cluster.shape
-    size = f"{shape.cpus} core{'s' * (shape.cpus > 1)} and {memory_text(shape.memory_bytes)} of memory"
+    gpus = f", {shape.gpus} GPU{'s' * (shape.gpus > 1)}" if shape.gpus else ""
+    size = f"{shape.cpus} core{'s' * (shape.cpus > 1)}{gpus} and {memory_text(shape.memory_bytes)} of memory"
     return [
         f"pilots: up to {cluster.pilots_max}, each with {size}, for jobs of at most {span(shape.job_s)}",
         f"their sbatch options: {shlex.join(cluster.options) or 'none'}",
+        *([f"their set-up file: {cluster.setup}"] if cluster.setup else []),
         f"their logs: {cluster.folder}",
     ]

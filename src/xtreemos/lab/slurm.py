@@ -6,7 +6,7 @@ import secrets
 import shutil
 
 from xtreemos.lab import product, store
-from xtreemos.lab.model import SLURM_LOGIN, SLURM_MACHINES, Lab, LabError, Node
+from xtreemos.lab.model import GPUS, SLURM_LOGIN, SLURM_MACHINES, Lab, LabError, Node
 from xtreemos.lab.view import search_path
 
 _CONFIGURATION = """\
@@ -36,6 +36,10 @@ echo '{_CONFIGURATION}' > /etc/slurm/slurm.conf
 echo CgroupPlugin=cgroup/v1 > /etc/slurm/cgroup.conf
 munged --force --key-file=/run/munge/key --log-file=/var/log/xtreemos/munged.log --seed-file=/run/munge/seed
 """
+_WITH_GPUS = """
+sed -i 's/^NodeName=.*/GresTypes=gpu\\n& Gres=gpu:2/' /etc/slurm/slurm.conf
+echo 'NodeName=c[1-2] Name=gpu File=/dev/nvidia[0-1]' > /etc/slurm/gres.conf
+"""
 _INSIDE = ", ".join(["127.0.0.0/8", *(one.address for one in SLURM_MACHINES)])
 _COMPUTE = f"""
 nft 'table ip cluster {{ chain output {{ type filter hook output priority 0; ip daddr != {{ {_INSIDE} }} drop; }}; }}'
@@ -56,7 +60,8 @@ def boot(lab: Lab, node: Node) -> None:
     key = store.lab_dir(lab.name) / "munge.key"
     if not key.exists():
         key.write_text(secrets.token_hex(64))
-    _run(lab, node, _COMMON + ("slurmctld" if node.name == SLURM_LOGIN.name else _COMPUTE), key.read_text())
+    common = _COMMON + (_WITH_GPUS if GPUS in lab.unkind else "")
+    _run(lab, node, common + ("slurmctld" if node.name == SLURM_LOGIN.name else _COMPUTE), key.read_text())
 
 
 def wait_ready(lab: Lab) -> None:

@@ -56,6 +56,8 @@ def test_a_process_number_that_was_used_again_is_in_no_job(tmp_path):
         (Request(Resources(cpus=1)), {"grid_home": True}, False),
         (Request(Resources(memory_bytes=1)), {"grid_home": True}, False),
         (Request(Resources(cpus=1)), {"grid_home": True, "takes_limits": True}, True),
+        (Request(Resources(gpus=1)), {"grid_home": True, "gpus": 0}, False),
+        (Request(Resources(gpus=1)), {"grid_home": True, "gpus": 1}, True),
         (Request(), {}, False),
         (Request(where="node!=n1"), {}, False),
         (Request(where="not node==n1"), {}, False),
@@ -68,7 +70,7 @@ def test_a_job_that_would_silently_get_less_is_placed_elsewhere(wanted, facts, i
     assert (fits(wanted, node) is None) == is_taken
 
 
-@pytest.mark.parametrize("option", [{}, {"keep_s": 0}, {"service": "web"}, {"display": True}, {"gpus": 1}])
+@pytest.mark.parametrize("option", [{}, {"keep_s": 0}, {"service": "web"}, {"display": True}])
 def test_the_node_itself_refuses_options_that_need_root(option):
     assert bool(needs_root(JobSpec(job="j" + "a" * 12, vo="demo", user="alice", argv=["true"], **option))) == bool(option)
 

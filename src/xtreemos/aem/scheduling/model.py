@@ -83,7 +83,6 @@ def needs_root(spec: JobSpec) -> str:
         "checkpoints": spec.keep_s is not None or spec.resume,
         "services": spec.service,
         "images": spec.image is not None,
-        "GPUs": spec.gpu_count,
         "reservations": spec.reservation,
         "temporary VOs": spec.within,
         "X11 forwarding": spec.display,

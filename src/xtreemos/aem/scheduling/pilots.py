@@ -74,6 +74,8 @@ def check_pilots_suit(request: Request, node: NodeState) -> Refusal | None:
     wanted = request.resources
     if wanted.cpus > (cpus := _number(node.facts, "cpus")):
         return Refusal(Obstacle.UNSUITABLE, f"has pilots of {cpus:g} cores, {wanted.cpus:g} are wanted")
+    if wanted.gpus > (gpus := _number(node.facts, "gpus")):
+        return Refusal(Obstacle.UNSUITABLE, f"has pilots with {gpus:g} GPUs, {wanted.gpus} are wanted")
     if wanted.memory_bytes > (size := _number(node.facts, "memory")):
         has, wants = memory_text(int(size)), memory_text(wanted.memory_bytes)
         return Refusal(Obstacle.UNSUITABLE, f"has pilots with {has} of memory, {wants} are wanted")

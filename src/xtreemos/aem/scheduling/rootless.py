@@ -30,6 +30,8 @@ def check_rootless(request: Request, node: NodeState) -> Refusal | None:
         return None
     if request.needs_root:
         return Refusal(Obstacle.UNSUITABLE, f"runs without root, and has no {request.needs_root}")
+    if request.resources.gpus and not node.facts.get("gpus"):  # only Slurm's pilots have some
+        return Refusal(Obstacle.UNSUITABLE, "runs without root, and has no GPUs")
     if (request.resources.cpus or request.resources.memory_bytes) and not node.facts.get(TAKES_LIMITS):
         return Refusal(Obstacle.UNSUITABLE, "runs without root, and cannot enforce --cpus or --memory")
     if not node.facts.get(GRID_HOME) and not _chooses(request):

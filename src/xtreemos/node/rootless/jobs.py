@@ -76,7 +76,7 @@ class RootlessJobs(JobHook, Component):
         name = self._config.name
         if spec.user != member_of(name):
             raise OwnerRefuses(f"node {name} runs only the jobs of {member_of(name)}", "use another node")
-        if lacking := needs_root(spec):
+        if lacking := needs_root(spec) or ("GPUs" if spec.gpu_count and not self._settings.slurm else ""):
             raise NotMatching(f"node {name} runs without root, and has no {lacking}", "use another node")
 
     async def prepare(self, start: Start) -> None:

@@ -77,7 +77,15 @@ def load(paths: NodePaths) -> tuple[NodeConfig, Rootless]:
 
 
 def enrol(
-    paths: NodePaths, text: str, *, label: str, address: str, wanted: Rootless, slots: int = 0, memory_bytes: int = 0
+    paths: NodePaths,
+    text: str,
+    *,
+    label: str,
+    address: str,
+    wanted: Rootless,
+    slots: int = 0,
+    memory_bytes: int = 0,
+    gpus: str = "none",
 ) -> None:
     """Spend a personal token, and write the node's keys and settings. Nothing is started."""
     check_machine()
@@ -88,7 +96,7 @@ def enrol(
     _make_folder(paths)
     config = NodeConfig(
         name=name, address=address, created_at=time.time(), slots=slots, memory_bytes=memory_bytes, rootless=wanted,
-        network="none", storage_bytes=0, tmp_bytes=0, image_cache_bytes=0, gpus="none",
+        network="none", storage_bytes=0, tmp_bytes=0, image_cache_bytes=0, gpus=gpus,
     )  # fmt: skip
     start.enrol(paths, token, config)
 

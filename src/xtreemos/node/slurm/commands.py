@@ -18,6 +18,7 @@ from xtreemos.node.slurm.model import Listed, Shape, SlurmError
 
 ANSWER_S: Final = 90.0
 _DROPPED: Final = (
+    "CUDA_VISIBLE_DEVICES",
     "SQUEUE_",
     "SINFO_",
     "SCANCEL_",
@@ -35,10 +36,14 @@ _DROPPED: Final = (
 _NOTHING: Final = "#!/bin/sh\n"
 
 
-def script(folder: Path, key: str) -> str:
+def script(folder: Path, key: str, setup: str) -> str:
     """Return a pilot's batch script. The controller stores it, so it has no secret."""
     words = ["env", f"PYTHONPATH={modules()}", sys.executable, "-m", "xtreemos.node.slurm.pilot", str(folder), key]
-    return f"{_NOTHING}exec {shlex.join(words)}\n"
+    # Only a login shell has the function `module` under --export=NONE.
+    head = (
+        f"#!/bin/bash -l\n. {shlex.quote(setup)} || {{ echo 'the --setup file has failed' >&2; exit 1; }}\n" if setup else _NOTHING
+    )
+    return f"{head}exec {shlex.join(words)}\n"
 
 
 class Slurm:
@@ -46,10 +51,11 @@ class Slurm:
 
     def __init__(self, programs: str, options: Sequence[str] = ()) -> None:
         self._programs, self._options = Path(programs), options
+        self._cluster = [f"--clusters={name}"] if (name := wire.cluster_in(options)) else []
 
     def _run(self, program: str, *words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         env = {name: value for name, value in os.environ.items() if not name.startswith(_DROPPED)}
-        argv = [str(self._programs / program), *words]
+        argv = [str(self._programs / program), *self._cluster, *words]
         try:
             done = subprocess.run(argv, input=stdin, env=env, capture_output=True, errors="replace", check=False, timeout=ANSWER_S)
         except subprocess.TimeoutExpired as error:
@@ -75,12 +81,15 @@ class Slurm:
             self._run("scancel", job)
         if f"JobName={wire.PREFIX}{key} " not in shown or " ArrayJobId=" in shown or " Command=/" in shown:
             raise UsageError("these options name a script, an array or the job", "give only resources, partition, account and time")
-        nodes = self._run("sinfo", "--noheader", "--Node", f"--partition={partition}", f"--format={wire.NODES_FORMAT}")
-        return wire.shape(cpus, shown, nodes.stdout)
+        try:
+            nodes = self._run("sinfo", "--noheader", "--Node", f"--partition={partition}", f"--format={wire.NODES_FORMAT}").stdout
+        except SlurmError:  # PrivateData=nodes; `wire.shape` says which options are needed then
+            nodes = ""
+        return wire.shape(cpus, shown, nodes)
 
-    def submit(self, folder: Path, key: str) -> str:
+    def submit(self, folder: Path, key: str, setup: str) -> str:
         """Submit a pilot, and return the id of its job."""
-        return wire.job_id(self._sbatch(key, script(folder, key), f"--chdir={folder}", "--output=slurm-%j.log").stdout)
+        return wire.job_id(self._sbatch(key, script(folder, key, setup), f"--chdir={folder}", "--output=slurm-%j.log").stdout)
 
     def queue(self, keys: Sequence[str]) -> dict[str, Listed]:
         """Return those of these pilots that Slurm has, also in hidden partitions."""

@@ -38,10 +38,19 @@ def enrol(paths: NodePaths, token: str, label: str, role: Role) -> None:
         sandbox=cluster.sandbox and bool(role.pilot),
         takes_limits=True,
         ends_at=int(role.ends_at),
-        attributes=attributes if role.pilot else attributes | _expected_of_pilots(cluster),
+        attributes=attributes if role.pilot else attributes | _expected_of_pilots(cluster) | {"gpus": shape.gpus},
         slurm=role,
     )
-    life.enrol(paths, token, label=label, address=guess_address(), wanted=wanted, slots=shape.cpus, memory_bytes=shape.memory_bytes)
+    life.enrol(
+        paths,
+        token,
+        label=label,
+        address=guess_address(),
+        wanted=wanted,
+        slots=shape.cpus,
+        memory_bytes=shape.job_memory_bytes,
+        gpus=",".join(role.cards) or "none",
+    )
 
 
 def clear_up(cluster: Cluster) -> None:
@@ -50,4 +59,4 @@ def clear_up(cluster: Cluster) -> None:
     keys = exchange.pilots()
     shutil.rmtree(exchange.folder, ignore_errors=True)  # NFS keeps the logs that pilots still have open
     for key in keys:
-        Slurm(cluster.programs).cancel(key)
+        Slurm(cluster.programs, cluster.options).cancel(key)

@@ -110,7 +110,7 @@ class LoginNode(Component):
             invited = await runtime.ask_cda("personal_invite", {"life_s": LIMIT_S_MAX})
             key = bytes.fromhex(invited["id"]).hex()  # it becomes a file's name
             await asyncio.to_thread(self._exchange.add, key, Order(cluster=self._cluster, token=invited["token"]))
-            job = await asyncio.to_thread(self._slurm.submit, self._exchange.folder, key)
+            job = await asyncio.to_thread(self._slurm.submit, self._exchange.folder, key, self._cluster.setup)
         except (XosError, OSError) as error:
             log.warning("no pilot was submitted: %s", error)
             return machine.Submitted(key, trouble=str(error))

@@ -27,6 +27,12 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
     limit_s: int
     partition_cpus: int
     partition_memory_bytes: int
+    gpus: int = 0
+
+    @property
+    def job_memory_bytes(self) -> int:
+        """The memory that jobs can book. The daemons and /tmp count against Slurm's limit, too."""
+        return self.memory_bytes - min(self.memory_bytes // 4, (512 << 20) + self.memory_bytes // 32)
 
     @property
     def closing_s(self) -> float:
@@ -52,6 +58,8 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     pilots_max: int
     idle_s: float
     sandbox: bool = True
+    setup: str = ""
+    """The path of a shell file that each pilot reads before it starts Python."""
 
 
 class Role(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,6 +68,8 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     cluster: Cluster
     pilot: str = ""
     ends_at: float = 0.0
+    cards: dict[str, int] = {}
+    """The result of `cards.allotted`."""
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):

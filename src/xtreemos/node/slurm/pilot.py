@@ -22,8 +22,9 @@ from xtreemos.fabric import gateway
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import pilot_label
+from xtreemos.node.gpus import probe
 from xtreemos.node.rootless import life
-from xtreemos.node.slurm import joining
+from xtreemos.node.slurm import cards, joining
 from xtreemos.node.slurm.commands import Slurm
 from xtreemos.node.slurm.exchange import Exchange, end_mark
 from xtreemos.node.slurm.forwarding import find_way
@@ -50,12 +51,22 @@ def _allotted(cluster: Cluster) -> Cluster:
     return msgspec.structs.replace(cluster, shape=shape)
 
 
+def _cards() -> dict[str, int]:
+    if not os.environ.get("SLURM_JOB_GPUS"):
+        return {}
+    found = cards.allotted(os.environ, nvml := probe.ask_nvml())
+    log.info(
+        "the pilot lends these GPUs: %s", ", ".join(found) or f"none; {nvml.trouble or f'{cards.VISIBLE} names no whole card'}"
+    )
+    return found
+
+
 def _join(paths: NodePaths, exchange: Exchange, key: str) -> None:
     if (order := exchange.order(key)) is None:
         raise SlurmError(f"{exchange.folder} has no order for this pilot", "it was withdrawn, or the home is not shared")
     exchange.report(key, Report(phase="starting"))
     job = os.environ["SLURM_JOB_ID"]
-    role = Role(cluster=_allotted(order.cluster), pilot=key, ends_at=_ends_at(order.cluster, job))
+    role = Role(cluster=_allotted(order.cluster), pilot=key, ends_at=_ends_at(order.cluster, job), cards=_cards())
     if (way := asyncio.run(find_way(parse_token(order.token).endpoints, exchange.door()))) is not None:
         write_atomically(paths.dir / "gateway", msgspec.json.encode(way))
         os.environ[gateway.VARIABLE] = str(paths.dir / "gateway")

@@ -13,7 +13,7 @@ from xtreemos.foundation import attested, query
 
 LOGIN, PILOT = "hpc_alice", "hpc-slurm1_alice"
 ROOTLESS = {"rootless": "namespace", "grid_home": True, "takes_limits": True}
-FACTS = {"slurm": "Slurm job 4711 is pending", "pilot_time": 3000, "cpus": 2, **ROOTLESS}
+FACTS = {"slurm": "Slurm job 4711 is pending", "pilot_time": 3000, "cpus": 2, "gpus": 2, **ROOTLESS}
 
 
 def pilot(bench, name=PILOT, left_s=3100, **more):
@@ -26,6 +26,8 @@ def pilot(bench, name=PILOT, left_s=3100, **more):
         ({}, "Slurm job 4711 is pending"),
         ({"wall_s": 4000}, "at most 0:50:00"),
         ({"cpus": 3}, "pilots of 2 cores"),
+        ({"gpus": 1}, "Slurm job 4711 is pending"),
+        ({"gpus": 3}, "pilots with 2 GPUs"),
         ({"keep_s": 0, "retry": 1}, "has no checkpoints"),
         ({"node": None}, "only jobs with --time or --node hpc_alice"),
         ({"node": None, "wall_s": 9, "course": Course(parts=Parts(2))}, "waiting"),
@@ -36,7 +38,7 @@ def test_a_login_node_runs_nothing_and_hears_only_of_jobs_that_fit_a_pilot(asked
     bench.beat(LOGIN, facts=FACTS)
     bench.submit(1, **{"node": LOGIN, **asked})
     (reply,) = (one.message for one in bench.beat(LOGIN, facts=FACTS) if isinstance(one, AnswerNode))
-    assert bool(reply.wanted) == (not asked)
+    assert bool(reply.wanted) == ("pending" in reason)
     assert reason in answer_of(bench.ask("status", jobs=[job_name(1)])).result["jobs"][0]["reason"]
 
 

@@ -112,7 +112,28 @@ def test_slurms_answers_are_read():
         wire.queue("7 batch xos-ab me R")
 
 
-@pytest.mark.parametrize("option", ["--array=1-3", "-Jname", "--wrap", ":", "--cluster=other", "--sig=USR1"])
+@pytest.mark.parametrize(
+    ("shown", "gpus"),
+    [
+        ("MinMemoryTRES=4G TresPerNode=gres/gpu:2", 2),
+        ("MinMemoryNode=0 MemPerTres=gres:gpu:2048 TresPerJob=gres:gpu:a100:4", 4),
+        ("MinMemoryNode=8G NumTasks=3 TresPerTask=cpu=2,gres/gpu=1", 3),
+        ("MinMemoryNode=8G TresPerNode=gpu:2080ti", 1),
+        ("MinMemoryNode=8G ReqTRES=cpu=2,gres/gpu=2,gres/gpu:a100=2", 2),
+        ("MinMemoryNode=8G TresPerNode=gres/gpumem:20", 0),
+    ],
+)
+def test_a_pilots_gpus_and_memory_are_read_in_the_forms_of_all_versions(shown, gpus):
+    shape = wire.shape(2, f"QOS=normal TimeLimit=01:00:00 {shown}", NODES)
+    assert (shape.gpus, shape.memory_bytes, shape.job_memory_bytes) == (gpus, 8 << 30, 7424 << 20)
+
+
+def test_a_centre_that_hides_its_machines_needs_a_stated_size():
+    with pytest.raises(UsageError, match="size is unknown"):
+        wire.shape(2, JOB.replace("1.50G", "0"), "")
+
+
+@pytest.mark.parametrize("option", ["--array=1-3", "-Jname", "--wrap", ":", "--cluster=one,other", "--sig=USR1"])
 def test_options_that_make_no_pilot_are_refused(option):
     wire.check_options(["-A", "project", "--wait-all-nodes=1"])
     with pytest.raises(UsageError):

@@ -1,0 +1,20 @@
+"""Which of a compute node's NVIDIA cards Slurm has allotted to a pilot. The other cards may be open to it, too. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from xtreemos.node.gpus.probe import Nvml
+
+VISIBLE = "CUDA_VISIBLE_DEVICES"
+
+
+def allotted(env: Mapping[str, str], nvml: Nvml) -> dict[str, int]:
+    """Return NVML's index of each allotted card, by UUID.
+
+    Slurm counts the cards that the job can open, as NVML does. If a card does not answer, the indices are unknown and none is lent.
+    """
+    if nvml.trouble:
+        return {}
+    named = env.get(VISIBLE, "").split(",")
+    return {card.uuid: index for index, card in enumerate(nvml.cards) if str(index) in named or card.uuid in named}
