@@ -46,6 +46,11 @@ def test_death_by_signal_is_mirrored(env, number):
     assert done.returncode == -number
 
 
+def test_death_by_signal_is_mirrored_where_core_files_are_forbidden(env):
+    done = sh("ulimit -c 0; exec setpriv --bounding-set -sys_resource xos run -- sh -c 'kill $$' </dev/null", env)
+    assert (done.returncode, done.stderr) == (-signal.SIGTERM, b"")
+
+
 @pytest.mark.integrity
 def test_streams_stay_separate_and_closed_ones_are_closed(env):
     done = sh("xos run -- sh -c 'cat; echo error >&2' < <(printf 'a\\0b\\n')", env)

@@ -302,7 +302,8 @@ class Ghost:
     def die_by(self, number: int, core: int = 0) -> None:
         typed = self.raw_on and self.typed == number and number in {signal.SIGINT, signal.SIGQUIT} and self.in_foreground()
         self.leave_raw()
-        resource.setrlimit(resource.RLIMIT_CORE, (1, 1))  # no file, and the kernel tells no collector (fs/coredump.c)
+        if resource.getrlimit(resource.RLIMIT_CORE)[1]:  # a hard limit of 0 cannot be raised
+            resource.setrlimit(resource.RLIMIT_CORE, (1, 1))  # no file, and the kernel tells no collector (fs/coredump.c)
         if core:
             self.say("the program dumped core on its node")  # ghost.c can have its own status say so
         if number != signal.SIGKILL:

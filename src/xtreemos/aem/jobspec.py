@@ -490,7 +490,7 @@ def carried_env(env: dict[str, str]) -> dict[str, str]:
     """
     told = {name for name, value in core_variables(env["XOS_CPUS"]).items() if env.get(name) == value} if "XOS_CPUS" in env else ()
     return {
-        k: v
+        k: "C.UTF-8" if k == "LC_CTYPE" and v == "UTF-8" else v  # a locale of macOS that Linux lacks
         for k, v in env.items()
         if k not in ENV_DROPPED and k not in told and k not in ENV_OURS and not k.startswith(("LD_", "GIT_ASKPASS"))
     }

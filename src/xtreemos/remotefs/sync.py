@@ -262,6 +262,7 @@ def arguments(pair: Pair, *, quick: bool) -> list[str]:
     ]
     words += ["-times", "-perms", "511", "-copyonconflict", "-prefer", pair.local, "-mountpoint", MARK]
     words += ["-ignorelocks"]  # Unison's locks outlive a kill; ours does not, and no other machine uses these archives
+    words += ["-rsrc", "false"]  # with a Mac at one end, the Finder's data would become `._` files
     words += ["-fastcheck", str(quick).lower()]  # it compares whole seconds, and so misses an edit that keeps the size
     words += ["-backup", "Regex .*", "-backuploc", "central"]  # `Name *` would leave out the names that begin with a dot
     for pattern in (*_ALWAYS_IGNORED, *pair.ignore):

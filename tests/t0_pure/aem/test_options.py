@@ -181,6 +181,7 @@ def test_environment_goes_along_without_what_is_unsafe_or_the_far_sides_own():
         "BASH_FUNC_a%%": "() {}",
         "TERM": "xterm",
     }
+    assert carried_env({"LC_CTYPE": "UTF-8", "CHARSET": "UTF-8"}) == {"LC_CTYPE": "C.UTF-8", "CHARSET": "UTF-8"}
     assert carried_env(env) == {"LANG": "C", "TERM": "xterm", "BASH_FUNC_a%%": "() {}"}
 
 

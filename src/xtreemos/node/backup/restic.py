@@ -253,8 +253,11 @@ def _backup_words(host: str, tags: Sequence[str]) -> list[str]:
     return ["backup", "--json", "--host", host, *(f"--tag={tag}" for tag in tags)]
 
 
-class _Unreadable(msgspec.Struct, frozen=True):
-    item: str
+class _Message(msgspec.Struct, frozen=True):
+    """An unreadable `item`, or the `message` with which a newer restic exits."""
+
+    item: str | None = None
+    message: str = ""
 
 
 def messages_of(stderr: str) -> list[str]:
@@ -262,7 +265,8 @@ def messages_of(stderr: str) -> list[str]:
     lines = []
     for line in filter(None, map(str.strip, stderr.split("\n"))):
         try:
-            lines.append(f"{msgspec.json.decode(line, type=_Unreadable).item}{_UNREADABLE}")
+            said = msgspec.json.decode(line, type=_Message)
+            lines.append(" ".join(said.message.split()) or line if said.item is None else f"{said.item}{_UNREADABLE}")
         except (msgspec.DecodeError, RecursionError):
             lines.append(line)
     return [line if line.isprintable() else "".join(letter if letter.isprintable() else "?" for letter in line) for line in lines]

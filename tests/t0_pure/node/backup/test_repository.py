@@ -55,6 +55,11 @@ def test_a_wrong_line_is_named_by_its_number_only(line):
     assert "hunter2" not in refused.value.line()
 
 
+def test_the_exit_error_of_a_newer_restic_is_shown_as_text():
+    said = '{"message_type":"exit_error","code":10,"message":"Fatal: no repository\\nIs there one?"}'
+    assert messages_of(said) == ["Fatal: no repository Is there one?"]
+
+
 def test_messages_have_no_secrets_and_no_control_characters():
     repository = Repository("/vault", {"RESTIC_PASSWORD": "hunter2"})
     said = 'no hunter2\n{"message_type":"error","item":"/files/\\u001b[2Ja"}\n'
