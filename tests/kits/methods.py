@@ -211,6 +211,8 @@ XOSD = (
     Row("program.check",        "F P + P F P F F F", lambda s: {"spec": _spec(s)}),
     Row("run.void",             "F 0 + 0 F 0 F F F", _job, shows=lambda s: "True"),
     Row("job.list",             "F 0 + 0 + + 0 F F", lambda s: {"everybody": True}, shows=_job_id),
+    Row("ssh.attend",           "F + + + F + F F F", waits=True),
+    Row("ssh.sessions",         "F + + + F + F F F"),
     Row("cluster.attend",       "F + + + F + F F F", then="not-found"),
     Row("cluster.vouch",        "F + + + F + F F F"),
     Row("cluster.processes",    "F + + + + + + + +", then="not-found"),

@@ -242,8 +242,8 @@ def test_only_a_grid_user_gets_a_link_and_only_one_for_a_connection(grid, config
     assert answers("0") == answers("65534") == ["not-for-you"] * 2
 
 
-def test_a_job_that_ignores_the_hang_up_ends_when_the_client_is_killed(grid, config):
-    argv = grid.inside("n1", "bash", "-c", f"exec ssh {config} n2 'trap \"\" HUP; echo $XOS_JOB; exec sleep 100'", user="alice")
+def test_a_command_ends_when_the_client_is_killed(grid, config):
+    argv = grid.inside("n1", "bash", "-c", f"exec ssh {config} n2 'echo $XOS_JOB; exec sleep 100'", user="alice")
     with subprocess.Popen(argv, env=grid.env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as session:
         job = session.stdout.readline().strip()
         assert grid.row(job)

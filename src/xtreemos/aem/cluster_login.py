@@ -1,4 +1,4 @@
-"""What an agent and a node agree on for `ssh CLUSTER`; see node/cluster/README.md. Pure."""
+"""What an agent and a node agree on for ssh sessions and `ssh CLUSTER`; see node/cluster/README.md. Pure."""
 
 from __future__ import annotations
 

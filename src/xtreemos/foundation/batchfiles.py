@@ -27,7 +27,7 @@ MODULES: Final = (
 
 IN_JOB: Final = """\
 #!/bin/bash -p
-[ -n "$XOS_JOB" ] || exec xos batch slurm "${0##*/}" "$@"
+[ -n "$XOS_JOB" ] && [ "$XOS_JOB" != "$XOS_INTERACTIVE" ] || exec xos batch slurm "${0##*/}" "$@"
 for python in /usr/bin/python3.[1-9][0-9] python3; do [ ! -x $python ] || break; done
 for lib in PLACES; do
   [ ! -f "$lib/xtreemos/adapters/batch/injob.py" ] || exec $python -I -S "$lib/xtreemos/adapters/batch/injob.py" "${0##*/}" "$@"
@@ -61,6 +61,8 @@ declare -F module >/dev/null || module() {{
 """
 """Read by every bash of the job. It also restores the PATH that /etc/profile resets for `#!/bin/bash -l`."""
 
+SLURM_COMMANDS: Final = ("sbatch", "salloc", "srun", "scancel", "squeue", "sacct", "sinfo", "scontrol", "sacctmgr", "sshare")
+_OF_SESSIONS: Final = {f"login/{name}": f'#!/bin/sh\nexec xos batch slurm {name} "$@"\n' for name in SLURM_COMMANDS}
 _SCRIPTS: Final = {"bash_env": _BASH_ENV, "bin/module": _MODULE, "slurm/srun": IN_JOB, "slurm/scontrol": IN_JOB}
 
 
@@ -68,7 +70,7 @@ def provide(folder: Path) -> None:
     """Make sure that a folder has all the files. Raises OSError."""
     for name in MODULES:
         write(folder / "xtreemos" / name, (modules() / "xtreemos" / name).read_bytes(), 0o644)
-    for name, text in _SCRIPTS.items():
+    for name, text in (_SCRIPTS | _OF_SESSIONS).items():
         write(folder / "batch" / name, text.encode(), 0o755)
 
 

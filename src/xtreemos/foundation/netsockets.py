@@ -34,9 +34,9 @@ def _made_in(netns: str, make: Callable[[], T]) -> T:
         return thread.submit(enter_and_make).result()
 
 
-def tcp_socket_in(netns: str | None) -> socket.socket:
-    """Return a new, non-blocking IPv4 socket of the network at this path, or of the caller's. Raises OSError."""
-    make = functools.partial(socket.socket, socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+def tcp_socket_in(netns: str | None, family: int = socket.AF_INET) -> socket.socket:
+    """Return a new, non-blocking TCP socket of the network at this path, or of the caller's. Raises OSError."""
+    make = functools.partial(socket.socket, family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     return make() if netns is None else _made_in(netns, make)
 
 

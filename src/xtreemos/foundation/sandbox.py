@@ -130,6 +130,8 @@ class SandboxSpec:
     input: tuple[str, int] | None = None
     serves_tasks: bool = False
     outlives: bool = False
+    lingers: bool = False
+    """The job is an ssh session, whose background processes outlive its connection."""
     check: tuple[str, float] | None = None
     """A health check: a command of sh, and every how many seconds."""
     shown: tuple[int, ...] = ()
@@ -241,6 +243,8 @@ def _init_argv(spec: SandboxSpec) -> list[str]:
         argv += ["--check", spec.check[0], "--check-ms", str(round(spec.check[1] * 1000))]
     if spec.outlives:
         argv += ["--outlive"]
+    if spec.lingers:
+        argv += ["--linger"]
     if spec.beside:
         argv += ["--beside"]
     for number in spec.shown:

@@ -2,7 +2,7 @@
  *
  *   init [--tty] [--umask OCTAL] [--nice N] [--rlimit RESOURCE=SOFT:HARD]... [--ignore SIG]... [--fifo PATH]
  *        [--own-folder] [--cwd DIR] [--input FILE [--input-at OFFSET]] [--stdio-from FD | --stderr-from FD] [--winsize ROWSxCOLS]
- *        [--shown FD]... [--outlive] [--beside] [--check COMMAND --check-ms N] -- PROG [ARG]...
+ *        [--shown FD]... [--outlive | --linger] [--beside] [--check COMMAND --check-ms N] -- PROG [ARG]...
  *
  * The job must not be PID 1 itself (the kernel drops default-action signals there) and must not be in an orphaned process
  * group (the kernel drops its stops); so init stays the session leader and the job is its child in a group of its own.
@@ -19,6 +19,8 @@
  *
  * With --check a second child, the doctor, runs COMMAND by sh every N ms. When it has failed or not ended in that time thrice in a row, the
  * doctor says "unwell" and ends the program: TERM, and KILL after a grace.
+ * With --linger, for an ssh session, the job lives as with --outlive, also after a hang-up. "left" is sent as soon as no process has the
+ * outputs open. Later sessions may be guests in the PID namespace, so init ends only its own descendants, and exits after the guests.
  * With --beside init is not PID 1 but a guest in another job's PID namespace: it keeps, and ends, only what is below itself.
  *
  * With --latin-1 as the first word, all others and the environment hold each byte as the character with its number: crun takes only UTF-8.
@@ -115,7 +117,7 @@ struct limit { int resource; rlim_t soft, hard; };
 struct file { uint32_t major, minor; uint64_t inode; };
 
 struct options {
-    int tty, nice, mask, own_folder, no_folder, stdio_from, stderr_from, serve, outlive, shown, beside;
+    int tty, nice, mask, own_folder, no_folder, stdio_from, stderr_from, serve, outlive, linger, shown, beside;
     long task, check_ms;
     const char *fifo, *cwd, *input, *check;
     off_t input_at;
@@ -188,6 +190,7 @@ static void parse(struct options *o, int argc, char **argv)
         if (!strcmp(name, "--tty")) { o->tty = 1; continue; }
         if (!strcmp(name, "--own-folder")) { o->own_folder = 1; continue; }
         if (!strcmp(name, "--outlive")) { o->outlive = 1; continue; }
+        if (!strcmp(name, "--linger")) { o->linger = 1; continue; }
         if (!strcmp(name, "--beside")) { o->beside = 1; continue; }
         if (i + 1 >= argc) usage(name);
         const char *value = argv[++i];
@@ -516,7 +519,7 @@ static int reap_ended(void)
 /* Send a signal to all that is left of the program. For a job that is all but ourselves, which the kernel does in one go. */
 static void signal_rest(const struct options *o, int sig)
 {
-    if (o->serve < 0 && !o->beside) kill(-1, sig);
+    if (o->serve < 0 && !o->beside && !o->linger) kill(-1, sig);
     else signal_below(getpid(), sig);
 }
 
@@ -611,6 +614,8 @@ static void look_at_rest(const struct options *o, struct rest *rest)
     }
 }
 
+static int has_told_left;
+
 /* Wait while what is left keeps the job going, and a moment for what is about to end. 0: nothing is left; 1: it is to be ended. The
    kernel tells us when a process ends, not when one closes a file: so we look now and then. */
 static int outlast(const struct options *o, const sigset_t *child)
@@ -621,10 +626,12 @@ static int outlast(const struct options *o, const sigset_t *child)
     for (;;) {
         look_at_rest(o, &rest);
         int64_t waited = now_ms() - begin;
-        if (!rest.keeps_going && (!rest.count || waited >= GRACE_MS)) break;
-        if (rest.keeps_going && waited >= SAY_LEFT_MS && strcmp(rest.names, said)) {
+        if (!rest.keeps_going && (!rest.count || (!o->linger && waited >= GRACE_MS))) break;
+        int is_due = o->linger ? !rest.keeps_going && waited >= GRACE_MS : rest.keeps_going && waited >= SAY_LEFT_MS;
+        if (is_due && strcmp(rest.names, said)) {
             tell(o, "left %d%s\n", rest.count, rest.names);
             strcpy(said, rest.names);
+            has_told_left = 1;
         }
         if (!wait_for_rest(child, pause)) return 0;
         pause = pause * 2 < LOOK_MS_MAX ? pause * 2 : LOOK_MS_MAX;
@@ -637,7 +644,8 @@ static int outlast(const struct options *o, const sigset_t *child)
    this comes to an end. Nothing outlives a program that was killed. */
 static void end_the_rest(const struct options *o, const sigset_t *child, int status)
 {
-    if (!reap_ended() || (!WIFSIGNALED(status) && !outlast(o, child))) return;
+    int is_killed = WIFSIGNALED(status) && !(o->linger && (WTERMSIG(status) == SIGHUP || WTERMSIG(status) == SIGPIPE));
+    if (!reap_ended() || (!is_killed && !outlast(o, child))) return;
     signal_rest(o, SIGHUP);
     signal_rest(o, SIGCONT);
     if (!wait_for_rest(child, GRACE_MS)) return;
@@ -646,6 +654,15 @@ static void end_the_rest(const struct options *o, const sigset_t *child, int sta
         signal_rest(o, SIGKILL);
         sigtimedwait(child, NULL, &pause);
     } while (reap_ended());
+}
+
+/* The exit of PID 1 would kill the later ssh sessions in its namespace. node/people/lingering.py knows the name. */
+static void wait_for_guests(const struct options *o)
+{
+    if (!has_told_left && kill(-1, 0)) return;
+    tell(o, "left 1 later-sessions\n");
+    do poll(NULL, 0, LOOK_MS_MAX); /* at least once: a guest may be starting */
+    while (reap_ended(), !kill(-1, 0));
 }
 
 /* ---- the health check ---- */
@@ -749,6 +766,7 @@ static int keep_job(struct options *o)
     int status = watch_job(o, job);
     if (doctor) kill(doctor, SIGKILL);
     end_the_rest(o, &child, status);
+    if (o->linger && !o->beside) wait_for_guests(o);
     remove_own_folder(o);
     return WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);
 }

@@ -4,13 +4,19 @@
  * Without a terminal the job gets our three descriptors themselves; we only wait. With one, it has a terminal of its own, and we move bytes between
  * sshd's, which is raw, and a link to the node's carrier. We keep the offsets: if xosd or the carrier is started anew, we connect again and go on.
  * A jobd of a version without a carrier, which has outlived an upgrade, gives no link. The same frames then go by the call.
+ *
+ * If the program leaves processes behind, the front exits with the program's status, and a fork of it follows the job to its end. That fork
+ * discards the terminal's output, so that no process blocks on it.
  */
 enum { AGAIN_S = 60, AGAIN_MS = 100 }; /* a restarting xosd is waited for as long as it lets jobs live without us */
+enum { LINGER_AGAIN_S = 86400 };       /* the same wait when no user is connected */
+enum { DRAIN_MS = 300 };               /* rounds of at most 1 ms for the last output of a program that has left processes */
 enum { CERTIFICATE_BYTES_MAX = 16384 };
 
 static char job[80];
 static int64_t attempt;
-static int has_tty, is_raw, is_attached, has_input = 1, signals;
+static int has_tty, is_raw, is_attached, has_input = 1, is_disconnected, signals;
+static struct buffer program_exit; /* the record of the event `left`, until it is passed on */
 static struct termios cooked;
 static int link_fd = -1;
 static struct buffer came, to_go; /* frames of the streams */
@@ -185,7 +191,7 @@ static void again(void)
 {
     if (!*job)
         die(EXIT_LOST, "the node's software ended while the program was started");
-    for (int tries = AGAIN_S * 1000 / AGAIN_MS; !connect_session(); tries--) {
+    for (int tries = (is_disconnected ? LINGER_AGAIN_S : AGAIN_S) * 1000 / AGAIN_MS; !connect_session(); tries--) {
         if (!tries)
             die(EXIT_LOST, "the node's software is gone; job %s may still run", job);
         poll(NULL, 0, AGAIN_MS);
@@ -219,11 +225,32 @@ static void __attribute__((noreturn)) end_as(const uint8_t *record, const uint8_
     exit(code & 255);
 }
 
+static void leave_job_behind(void)
+{
+    restore_terminal();
+    pid_t follower = fork();
+    if (follower < 0)
+        die(EXIT_LOST, "the background processes of job %s cannot be kept: %s", job, strerror(errno));
+    if (follower) {
+        const uint8_t *record = (const uint8_t *)program_exit.bytes;
+        if (has_tty)
+            fprintf(stderr, "xos: your background processes continue as job %s\n", job);
+        end_as(record, record + waiting(&program_exit));
+    }
+    int null = open("/dev/null", O_RDWR | O_CLOEXEC);
+    setsid();
+    dup2(null, 0), dup2(null, 1), dup2(null, 2), close(null);
+    is_disconnected = 1, has_input = 0;
+}
+
 static void on_event(const struct said *said)
 {
     char type[40] = "";
     text_in(said->body, said->end, "type", type, sizeof type);
     is_attached |= !strcmp(type, "attached");
+    const uint8_t *record = strcmp(type, "left") ? NULL : find(said->body, said->end, "exit");
+    if (record && !waiting(&program_exit))
+        append(&program_exit, record, (size_t)(said->end - record));
     if (strcmp(type, "started"))
         return;
     text_in(said->body, said->end, "job", job, sizeof job);
@@ -263,8 +290,10 @@ static void read_signals(void)
     struct signalfd_siginfo one;
     struct winsize size;
     while (read(signals, &one, sizeof one) == sizeof one)
-        if (one.ssi_signo != SIGWINCH)
-            send_event("signal", "signal", (int)one.ssi_signo, "tree", one.ssi_signo == SIGHUP); /* a hang-up is for all that runs here */
+        if (one.ssi_signo == SIGHUP) /* a jobd that does not know `hangup` signals all processes */
+            is_disconnected = 1, send_event("signal", "signal", SIGHUP, "hangup", 1);
+        else if (one.ssi_signo != SIGWINCH)
+            send_event("signal", "signal", (int)one.ssi_signo, "tree", 0);
         else if (has_tty && !ioctl(0, TIOCGWINSZ, &size))
             send_event("winsize", "rows", size.ws_row, "cols", size.ws_col);
 }
@@ -272,10 +301,13 @@ static void read_signals(void)
 static void __attribute__((noreturn)) follow(void)
 {
     struct said said;
-    for (int count = 1;;) {
+    for (int count = 1, drain_ms = has_tty ? DRAIN_MS : 0;;) {
+        int drains = waiting(&program_exit) && !is_disconnected;
+        if (drains && drain_ms-- <= 0)
+            leave_job_behind();
         int is_owed = serve_streams(!count), reads = has_tty && is_attached && has_input && source_room(&input, input_ring.size);
         struct pollfd ready[] = {{signals, POLLIN, 0}, {reads ? 0 : -1, POLLIN, 0}, {link_fd, POLLIN, 0}, {node, POLLIN, 0}};
-        if ((count = poll(ready, 4, is_owed ? ACK_DELAY_MS : -1)) < 0 && errno != EINTR)
+        if ((count = poll(ready, 4, drains ? 1 : is_owed ? ACK_DELAY_MS : -1)) < 0 && errno != EINTR)
             die(1, "poll: %s", strerror(errno));
         if (ready[0].revents)
             read_signals();

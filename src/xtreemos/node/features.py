@@ -79,13 +79,15 @@ from xtreemos.node.moves import wishes
 from xtreemos.node.moves.service import MoveService
 from xtreemos.node.parts.service import Parts
 from xtreemos.node.people.accounts import Guests
+from xtreemos.node.people.commands import SessionCommands
 from xtreemos.node.people.defaults import with_defaults
+from xtreemos.node.people.lingering import Lingering
 from xtreemos.node.people.logins import Logins
 from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.people.rule_service import RuleService
 from xtreemos.node.people.seats import Seats
 from xtreemos.node.people.ssh_login import SshLogins
-from xtreemos.node.people.sshd import SshDoors
+from xtreemos.node.people.vouching import Vouching
 from xtreemos.node.programs.service import Programs
 from xtreemos.node.rss.attributes import MemberAttributes
 from xtreemos.node.rss.service import Selection
@@ -196,6 +198,8 @@ class Features:
             self.parts,
             self.trees,
             self.trees.beside,
+            self.lingering,
+            SessionCommands(),
             JobShells(jobs, node.vos, self.cluster_logins.is_starting),
             self.moves,
             *self._services(),
@@ -208,7 +212,7 @@ class Features:
             self.file_service,
             GuestSocket(node, self.admin, self.deposits),
             self.cluster,
-            self.cluster_logins,
+            self.vouching,
             ClusterProcesses(jobs, node.vos, membership=self.cluster, logins=self.cluster_logins, pool=self.moves.leaving.pool),
             self.logins,
             self.consoles,
@@ -310,7 +314,8 @@ class Features:
 
     def _build_addresses(self) -> None:
         node = self._node
-        self.ssh = SshDoors(node.paths, node.config.name, self.networks.take, self.networks.give_back)
+        self.lingering = Lingering(self.jobs)
+        self.ssh = self.lingering.doors
         self.reachability = Reachability(node, self.ssh)
         self.lending = Lending(
             self.jobs,
@@ -349,6 +354,7 @@ class Features:
         )
         self.cluster = Membership(node, jobs, self.policy.trouble, self._wake_detached)
         self.cluster_logins = ClusterLogins(jobs, self.cluster.cluster_in)
+        self.vouching = Vouching(jobs, self.cluster.cluster_in)
         self.foreground_leases = ForegroundLeases(jobs, self.fencing)
         self.clocks = JobClocks(jobs, lambda vo: vo in node.vos and node.vos[vo].fabric.cut_s() > 0, self.reservations.book)
         for_agents: dict[str, Asked] = {
@@ -356,7 +362,7 @@ class Features:
             "waits": self.clocks.agent_waits,
             "child": lambda account, call: self.moves.agent_starts_child(account, call),  # noqa: PLW0108  # built later
         }
-        self.trees = Trees(jobs, node.vos, self._wake_detached, node.spawn, self.cluster_logins.ticket, for_agents=for_agents)
+        self.trees = Trees(jobs, node.vos, self._wake_detached, node.spawn, self.vouching.ticket, for_agents=for_agents)
         self.detached = Launcher(
             node,
             jobs=jobs,
@@ -406,7 +412,7 @@ class Features:
             jobs=jobs,
             accounts=jobs.accounts,
             vos=node.vos,
-            doors=self.ssh,
+            lingering=self.lingering,
             allowed=allowed,
             seats=seats,
             make_place=make_place,

@@ -171,7 +171,7 @@ def _sbatch(call: Call) -> int:
 
 
 def _foreground(call: Call) -> int:
-    if call.name == "srun" and "XOS_JOB" in os.environ:
+    if call.name == "srun" and os.environ.get("XOS_JOB") not in (None, os.environ.get("XOS_INTERACTIVE")):
         return injob.srun(call.words, os.environ)
     order = (slurm.srun if call.name == "srun" else slurm.salloc)(call.words, os.getcwd(), os.environ, call.grid)
     if not order.quiet:

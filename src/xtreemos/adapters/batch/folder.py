@@ -15,7 +15,7 @@ from xtreemos.foundation import batchfiles
 from xtreemos.foundation.tools import ToolMissing, native, remedy
 
 SYSTEMS: Final = {
-    "slurm": ("sbatch", "salloc", "srun", "scancel", "squeue", "sacct", "sinfo", "scontrol"),
+    "slurm": batchfiles.SLURM_COMMANDS,
     "pbs": ("qsub", "qstat", "qdel", "pbsnodes"),
     "sge": ("qsub", "qstat", "qdel"),
 }

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.aem import keep
+from xtreemos.aem import interactive, keep
 from xtreemos.aem.definition import legacy, table
 from xtreemos.aem.jobspec import Ancestor, Anchor, BadSpec, JobSpec, both
 from xtreemos.fabric.caller import Caller
@@ -99,6 +99,7 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float, certified: str | None 
         wish,
         **inherited,
         ancestors=parent.line,
+        notes=interactive.notes_of(wish, own),
         anchor=None if wish.detached else parent.anchor,
         subleased=parent.gives_subleases and not wish.detached,
         volumes=volumes,
@@ -113,6 +114,7 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float, certified: str | None 
 
 def limits_for(spec: JobSpec, started_at: float, above: str | None = None) -> Limits:
     """Return what a job's credentials say of it. `above` is the query in the certificate of its parent."""
+    spec = interactive.as_parent(spec)
     return Limits(
         where=legacy.handed_down(spec, above),
         volumes=spec.volumes,

@@ -9,7 +9,7 @@ from typing import Annotated, Final
 import msgspec
 from aiohttp import WSMsgType, web
 
-from xtreemos.aem import options
+from xtreemos.aem import interactive, options
 from xtreemos.console import guards, views
 from xtreemos.console.pages.run import SIZES, options_of
 from xtreemos.console.session import SESSION, Session
@@ -56,12 +56,8 @@ async def _show(request: web.Request) -> web.StreamResponse:
 async def _open(request: web.Request) -> web.Response:
     if (xos := native("xos") or xos_path()) is None:
         raise NotFound("the command xos is not on the console's PATH")
-    words = [
-        *options_of(await views.form_of(request), SIZES),
-        "--cwd=home",
-        "--",
-        "bash",
-    ]  # a login shell would drop `xos` from PATH
+    sizes = options_of(await views.form_of(request), SIZES)
+    words = [*sizes, "--cwd=home", f"--env={interactive.VARIABLE}=1", "--", "bash"]  # a login shell would drop `xos` from PATH
     options.parse("run", words)  # so that the form shows a mistake
     argv = [str(xos), "--vo", request.app[SESSION].who.vo, "run", *words]
     return views.done(request, f"/terminal/{await request.app[TERMINALS].start(argv)}")

@@ -43,6 +43,7 @@ from xtreemos.foundation.jobd.machine import (
     Effects,
     Event,
     Frozen,
+    HangUp,
     JobMachine,
     Moved,
     Ordered,
@@ -399,6 +400,8 @@ class Job:
                     self._signal_tree(number)
                 case SignalProgram(number, group):
                     self._signal_program(number, group=group)
+                case HangUp():
+                    self._signal_program(signals.SIGHUP, group=self.request.stdio is Stdio.PTY, else_tree=False)
                 case TellLeft(left):
                     if self._attachment:
                         self._attachment.event(type="left", count=left.count, names=left.names, ended=left.ended)
@@ -466,7 +469,7 @@ class Job:
         self.notice_signal(number)
         self._apply(Ordered(number, reach))
 
-    def _signal_program(self, number: int, *, group: bool) -> None:
+    def _signal_program(self, number: int, *, group: bool, else_tree: bool = True) -> None:
         assert self.pid is not None
 
         def is_over() -> bool:
@@ -474,7 +477,7 @@ class Job:
             return self.machine.program_is_over
 
         restorer = self._restorer.pid if self._restorer else 0
-        if not signal_program(self.pid, number, self._pids if group else None, is_over=is_over, restorer=restorer):
+        if not signal_program(self.pid, number, self._pids if group else None, is_over=is_over, restorer=restorer) and else_tree:
             self._apply(Ordered(number, Reach.TREE))
 
     def _signal_tree(self, number: int) -> None:
@@ -620,6 +623,7 @@ class Job:
             "attached": self._attachment is not None,
             "exit": self.machine.exit.to_wire() if self.machine.exit else None,
             "left": self.machine.left,
+            "program_exit": self.machine.program_exit,
             "suspension": msgspec.to_builtins(self.machine.suspension),
             "meta": self.request.meta,
         }

@@ -229,6 +229,11 @@ class SignalProgram:
 
 
 @dataclass(frozen=True, slots=True)
+class HangUp:
+    """Send SIGHUP as far as `Reach.HANGUP` says."""
+
+
+@dataclass(frozen=True, slots=True)
 class TellLeft:
     """Tell who is attached what the program left behind."""
 
@@ -257,7 +262,7 @@ class SetFreezer:
     """Freeze or thaw the container, as `stands_still` says."""
 
 
-Effect = Announce | Persist | SignalTree | SignalProgram | TellLeft | Arm | CallOff | SetFreezer
+Effect = Announce | Persist | SignalTree | SignalProgram | HangUp | TellLeft | Arm | CallOff | SetFreezer
 Effects = tuple[Effect, ...]
 
 
@@ -323,6 +328,11 @@ class JobMachine:
     def program_is_over(self) -> bool:
         """The program has ended; something that it left may run on."""
         return self._said is not None
+
+    @property
+    def program_exit(self) -> dict[str, int | None] | None:
+        """The exit code or signal of a program whose remaining processes keep the job running."""
+        return {"code": self._said.code, "signal": self._said.signal} if self._said and self.left else None
 
     def on(self, event: Event, now_s: float) -> Effects:
         """Take what happened; return what to do. Events that mean nothing in this state change nothing."""
@@ -449,6 +459,8 @@ class JobMachine:
 
     def _on_ordered(self, event: Ordered, now_s: float) -> Effects:
         number = event.signal
+        if event.reach is Reach.HANGUP:
+            return () if self.program_is_over else (HangUp(),)
         self._is_killed |= number == SIGKILL
         if number == SIGKILL and self.is_fenced:
             return (SignalTree(SIGKILL), *self._set_freezer())

@@ -27,10 +27,14 @@ class Reach(StrEnum):
     PROGRAM = "program"
     GROUP = "group"
     TREE = "tree"
+    HANGUP = "hangup"
+    """The program, with its process group if it has a terminal. The processes that an ended program has left get nothing."""
 
     @classmethod
     def asked(cls, params: dict[str, Any]) -> Reach:
         """Return what a caller wants by its fields `tree` and `group`; one that says nothing is older and knows the tree only."""
+        if params.get("hangup"):
+            return cls.HANGUP
         if params.get("tree", True):
             return cls.TREE
         return cls.GROUP if params.get("group") else cls.PROGRAM

@@ -118,6 +118,7 @@ class LocalJobs:
         """Whether it restores them without root."""
         self.jobd_suspends = False
         self.jobd_fences = False
+        self.jobd_lingers = False
         self._jobd_has_spares = False
         self.nests_groups = False
         self.spares = Spares(paths, self._cgroup_path, take_net, give_net)
@@ -177,7 +178,7 @@ class LocalJobs:
         known = {split_key(row["job"]): row for row in rows}
         self.life, self.jobd_saves, self._jobd_has_spares = life, bool(hello.get("saves")), bool(hello.get("spares"))
         self.jobd_restores, self.jobd_suspends = bool(hello.get("restores")), bool(hello.get("suspends"))
-        self.jobd_fences = bool(hello.get("fences"))
+        self.jobd_fences, self.jobd_lingers = bool(hello.get("fences")), bool(hello.get("lingers"))
         self.nests_groups = bool(hello.get("nests")) and self.paths.nested_groups.exists()
         for key, row in known.items():
             known_here = self.live.get(row["job"])
@@ -239,6 +240,8 @@ class LocalJobs:
             self._begin_end(running, body["exit"])
         elif state in ("running", "stopped"):
             running.changes(state, body)
+            if running.left:
+                await self._tell()
 
     def _begin_end(self, running: Running, record: dict[str, Any]) -> None:
         """Record an end once, in the background: its review may wait for long, and ends that come together share a commit."""
@@ -698,13 +701,13 @@ class LocalJobs:
             raise NoSuchJob(f"node {self.node} runs no job {job} of yours", "see `xos ps`")
         return found[-1]
 
-    async def signal(self, running: Running, number: int, *, tree: bool = False) -> None:
+    async def signal(self, running: Running, number: int, *, tree: bool = False, hangup: bool = False) -> None:
         """Send a signal to a job's program, or with `tree` to all its processes, as SIGKILL always is; to one that is just starting, as soon as it runs."""
         running.note_signal(number)
         if number == signal.SIGKILL:
             await self.break_off_restore(running)
         await running.started.wait()
-        await (await self.jobd()).call("signal", {"job": running.key, "signal": number, "tree": tree}, timeout_s=10)
+        await (await self.jobd()).call("signal", {"job": running.key, "signal": number, "tree": tree, "hangup": hangup}, timeout_s=10)
 
     async def suspend(self, running: Running, *, on: bool, reason: SuspendedFor = SuspendedFor.OWNER) -> None:
         """Have jobd freeze a job until further notice, or withdraw that reason. The sandbox of an array stands for its tasks."""
@@ -800,7 +803,7 @@ class LocalJobs:
         return self.paths.jobs / key / "spool", lambda: key not in self.live
 
     async def wait_change(self) -> None:
-        """Wait until some job of this node ended."""
+        """Wait until some job of this node has ended, or its program has left processes behind."""
         async with self._changed:
             await self._changed.wait()
 

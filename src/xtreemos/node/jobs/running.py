@@ -78,6 +78,8 @@ class Running:
 
     left: str = ""
     """Names of what keeps it going though its program has ended."""
+    program_exit: dict[str, int | None] | None = None
+    """The `code` and `signal` of that program."""
     why: str = ""
     """Why it has to end, if it has."""
 
@@ -215,6 +217,7 @@ class Running:
     def changes(self, state: str, event: dict[str, Any]) -> None:
         """Jobd tells that it runs or is stopped."""
         self.state, self.keeper, self.left = state, event.get("pid"), " ".join(event.get("left") or ())
+        self.program_exit = event.get("program_exit")
         self.take_suspension(event)
 
     def uses_memory(self, anonymous_bytes: int) -> None:
@@ -355,6 +358,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         array=str(meta.get("array", "")),
         keeper=row.get("pid"),
         left=" ".join(row.get("left") or ()),
+        program_exit=row.get("program_exit"),
         own_streams=row.get("stdio") == "fds",
         has_display=bool(meta.get("display")),
         part=msgspec.convert(meta.get("part"), Part | None),

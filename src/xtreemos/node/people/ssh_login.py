@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
 from typing import Any, Final, Protocol
 
+from xtreemos.aem import interactive
 from xtreemos.aem.jobspec import JobSpec, Winsize
 from xtreemos.errors import ConnectionLost, PermissionRefused, RemoteError, UsageError, XosError
 from xtreemos.fabric.caller import Caller
@@ -32,9 +33,11 @@ from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import OwnerRefuses
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import NotForYou
+from xtreemos.node.people.lingering import Lingering
 from xtreemos.node.people.policy import SshAction
 from xtreemos.node.people.seats import Seats
-from xtreemos.node.people.sshd import SHELL_IN_SANDBOX, SshDoors, command_user
+from xtreemos.node.people.sshd import SHELL_IN_SANDBOX, command_user
+from xtreemos.node.people.vouching import seeded
 from xtreemos.vo.admission import ADDRESS_MAX, Gated
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.errors import BadCredential
@@ -70,7 +73,7 @@ class SshLogins:
         jobs: LocalJobs,
         accounts: Accounts,
         vos: Mapping[str, Vo],
-        doors: SshDoors,
+        lingering: Lingering,
         allowed: Callable[[SshAction, str, str, str], None],
         seats: Seats,
         make_place: Callable[[str, str, int], object],
@@ -89,7 +92,8 @@ class SshLogins:
         self._home = home
         self._accounts = accounts
         self._vos = vos
-        self._doors = doors
+        self._lingering = lingering
+        self._doors = lingering.doors
         self._seats = seats
         self._links = NearLinks(jobs.paths)
         self._refused: dict[bytes, float] = {}
@@ -223,7 +227,7 @@ class SshLogins:
         network = self._network(call.fds[-1])
         spec = _spec(call, account, Winsize(_size(call, "rows"), _size(call, "cols")) if terminal else None)
         bound = self._to_cluster(spec, caller.sid)
-        spec, sits = bound or spec, self._seats.is_open and bound is None
+        spec, sits = bound or seeded(spec, caller.sid, self._jobs.node), self._seats.is_open and bound is None
         what: dict[str, str | int | bool] = {"address": address, "job": "" if sits else spec.job, "tty": terminal}
         await vo.audit.write(
             AuditRecord(at=int(time.time()), vo=account.vo, who=str(caller), what="ssh.open", allowed=True, detail=what)
@@ -233,12 +237,10 @@ class SshLogins:
             return {"sit": 1}
         fds = () if terminal else tuple(call.fds[:3])
         spec = self._with_defaults(spec)
-        with self._as_session(spec.job):
+        with self._as_session(spec.job), self._lingering.starting(spec, os.stat(network).st_ino):
             running = await self._jobs.run(spec, attempt=1, sid=caller.sid, fds=fds, netns=network, follow={"carry": self._links.way_of(call)} if terminal else None)
         call.send_event({"type": "started", "job": running.job, "attempt": running.attempt})
-        if terminal:
-            return await self._attach(running, call, {"offsets": {}})
-        return await self._wait(running, call)
+        return await self._follow(running, call, {"offsets": {}})
 
     async def again(self, call: ServerCall) -> Any:
         """`ssh.again {job, attempt, tty, output}` of a grid user: joins a session's program again, for the front lives on while xosd is started anew. `output` terminal bytes were written."""
@@ -246,9 +248,20 @@ class SshLogins:
         await self._jobs.wait_life()
         job, attempt = str(call.params.get("job", "")), int(call.params.get("attempt") or 1)
         running = self._jobs.find(job, account.vo, account.user, attempt)
-        if call.params.get("tty"):
-            return await self._attach(running, call, {"offsets": {"1": int(call.params.get("output") or 0)}, "steal": True})
-        return await self._wait(running, call)
+        return await self._follow(running, call, {"offsets": {"1": int(call.params.get("output") or 0)}, "steal": True})
+
+    async def _follow(self, running: Running, call: ServerCall, params: dict[str, Any]) -> Any:
+        reporting = asyncio.create_task(self._report_left(running, call), name=f"left {running.key}")
+        try:
+            return await (self._attach(running, call, params) if call.params.get("tty") else self._wait(running, call))
+        finally:
+            reporting.cancel()
+
+    async def _report_left(self, running: Running, call: ServerCall) -> None:
+        """Let ssh return when the program has exited, although its background processes keep the job running."""
+        while running.program_exit is None:
+            await self._jobs.wait_change()
+        call.send_event({"type": "left", "exit": running.program_exit})
 
     async def _attach(self, running: Running, call: ServerCall, params: dict[str, Any]) -> Any:
         try:
@@ -288,7 +301,7 @@ class SshLogins:
             number = frame.body.get("signal") if frame.kind is Kind.EVENT and isinstance(frame.body, dict) else None
             if isinstance(number, int) and 0 < number <= SIGNAL_MAX:
                 try:
-                    await self._jobs.signal(running, number, tree=bool(frame.body.get("tree", True)))
+                    await self._jobs.signal(running, number, tree=bool(frame.body.get("tree", True)), hangup=bool(frame.body.get("hangup")))
                 except XosError as error:
                     log.info("%s: signal %d: %s", running.key, number, error)
 
@@ -325,6 +338,7 @@ def _spec(call: ServerCall, account: Account, tty: Winsize | None) -> JobSpec:
         user=account.user,
         argv=[SHELL_IN_SANDBOX, "-c", command] if command else [SHELL_IN_SANDBOX, "-l"],
         env={_text(name): _text(value) for name, value in env.items()} if isinstance(env, dict) else {},
+        env_named=[interactive.VARIABLE],
         tty=tty,
         shown=(),
         submitted_at=time.time(),

@@ -5,7 +5,7 @@ of the connection run in that same network. So `-L`, `-R` and `-X` of plain ssh 
 never the node's. Besides, two VOs on one node need two host certificates and two user CAs, so each VO has a port of its own:
 `vo_ports` says which.
 
-A connection outlives xosd: it is noted in RUN/ssh/PID as long as it lives, from which a new xosd goes on. Nothing here decides
+A connection outlives xosd: it is noted in RUN/ssh as long as it or one of its jobs lives, from which a new xosd goes on. Nothing here decides
 who may log in: sshd asks `sshlogin` by our front program (native/sshfront.c), copied to DIR/bin because sshd wants a path that is
 root's alone.
 """
@@ -138,7 +138,7 @@ def write_files(folder: Path, front: Path, issued: Issued) -> Path:
 
 
 class Connection(msgspec.Struct, kw_only=True):
-    """One connection, as noted in RUN/ssh/PID. `pid` is sshd's; `user`, `sid` and `space` (inode of its network) are known
+    """One connection, as noted in RUN/ssh. `pid` is sshd's; `user`, `sid` and `space` (inode of its network) are known
     once a certificate was admitted. `network` is the pool's path, "" for one of its own.
     """
 
@@ -150,10 +150,17 @@ class Connection(msgspec.Struct, kw_only=True):
     space: int = 0
     user: str = ""
     sid: str = ""
+    jobs: dict[str, str] = {}
+    """The attempts of its sessions, each with the cluster that it is bound to, or "". They keep the network after sshd has exited."""
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether its sshd has exited."""
+        return start_ticks(self.pid) != self.ticks
 
 
 def noted(paths: NodePaths) -> list[Connection]:
-    """Return the connections that are alive, and forget the others."""
+    """Return the connections that are alive or may still have jobs, and forget the others."""
     found: list[Connection] = []
     for path in sorted((paths.run / "ssh").glob("[0-9]*")):
         with contextlib.suppress(FileNotFoundError):
@@ -162,7 +169,7 @@ def noted(paths: NodePaths) -> list[Connection]:
             except msgspec.DecodeError:
                 path.unlink()
                 continue
-            if start_ticks(one.pid) == one.ticks:
+            if one.jobs or not one.is_closed:
                 found.append(one)
             else:
                 path.unlink()
@@ -191,6 +198,14 @@ def processes_in(space: int) -> list[int]:
     return found
 
 
+def _processes_of(connection: Connection) -> list[int]:
+    """Return the processes of a connection that was closed long ago. Only a network of the pool has surely kept its inode."""
+    with contextlib.suppress(FileNotFoundError):
+        if os.stat(connection.network).st_ino == connection.space:
+            return processes_in(connection.space)
+    return []
+
+
 def _kill(pid: int, space: int) -> None:
     with contextlib.suppress(OSError):  # it is gone
         descriptor = portable.pidfd_open(pid)
@@ -204,6 +219,9 @@ def _kill(pid: int, space: int) -> None:
 def hang_up_all(paths: NodePaths) -> None:
     """End every connection: the node goes down."""
     for connection in noted(paths):
+        if connection.is_closed:
+            for pid in _processes_of(connection):
+                _kill(pid, connection.space)
         hang_up(connection)
 
 
@@ -221,8 +239,18 @@ class SshDoors(Component):
     """The listeners of a node and the connections they made."""
 
     def __init__(
-        self, paths: NodePaths, node: str, take_net: Callable[[str], Awaitable[str | None]], give_net: Callable[[str, str], None]
+        self,
+        paths: NodePaths,
+        node: str,
+        take_net: Callable[[str], Awaitable[str | None]],
+        give_net: Callable[[str, str], None],
+        *,
+        wait_jobs: Callable[[Connection], Awaitable[None]],
+        changed: Callable[[], None],
     ) -> None:
+        """`wait_jobs` waits for the end of a connection's jobs. `changed` is called when a network gets or loses its user."""
+        self._wait_jobs = wait_jobs
+        self._changed = changed
         self._paths = paths
         self._node = node
         self._take_net = take_net
@@ -233,6 +261,7 @@ class SshDoors(Component):
         self._beside = Tasks()
         self._starting = 0
         self.connections: dict[int, Connection] = {}
+        """By the process id of sshd. That id may be reused, so a closed connection has the negative inode of its network."""
 
     async def startup(self) -> None:
         """Make ready, and take over the connections that an earlier xosd left."""
@@ -241,8 +270,9 @@ class SshDoors(Component):
             log.warning("no C compiler was here at set-up: this node offers no ssh")
         (self._paths.run / "ssh").mkdir(parents=True, exist_ok=True, mode=0o700)
         for connection in noted(self._paths):
-            self.connections[connection.pid] = connection
-            self._spawn(self._watch_adopted(connection))
+            is_closed = connection.is_closed
+            self.connections[-connection.space if is_closed else connection.pid] = connection
+            self._spawn(self._ended(connection) if is_closed else self._watch_adopted(connection))
 
     def port(self, vo: str) -> int:
         """The port on which this node takes ssh for a VO; 0 if it does not."""
@@ -362,18 +392,28 @@ class SshDoors(Component):
             os.close(descriptor)
         await self._ended(connection)
 
+    def _note_path(self, connection: Connection) -> Path:
+        return self._paths.run / "ssh" / f"{connection.pid}-{connection.ticks}"
+
     def _note(self, connection: Connection) -> None:
-        path = self._paths.run / "ssh" / str(connection.pid)
+        path = self._note_path(connection)
         temporary = path.with_name(f".{connection.pid}")
         temporary.write_bytes(msgspec.json.encode(connection))
         temporary.replace(path)
+        path.with_name(str(connection.pid)).unlink(missing_ok=True)  # its name until release 0.3
 
     async def _ended(self, connection: Connection) -> None:
-        """Forget a connection. Its programs were hung up by their fronts; what stays is killed, for its network is taken away."""
-        self.connections.pop(connection.pid, None)
-        (self._paths.run / "ssh" / str(connection.pid)).unlink(missing_ok=True)
+        """Forget a connection when its jobs have ended. Any other process is killed, because the network is taken away."""
+        if self.connections.get(connection.pid) is connection:
+            del self.connections[connection.pid]
+        if connection.jobs:
+            self.connections[-connection.space] = connection
+            await self._wait_jobs(connection)
+            self.connections.pop(-connection.space, None)
+        self._changed()
+        self._note_path(connection).unlink(missing_ok=True)
         end = time.monotonic() + HANG_UP_S
-        while connection.space and (left := processes_in(connection.space)):
+        while connection.space and (left := _processes_of(connection) if connection.jobs else processes_in(connection.space)):
             if time.monotonic() > end:
                 for pid in left:
                     _kill(pid, connection.space)
@@ -388,6 +428,12 @@ class SshDoors(Component):
             connection.user, connection.sid = user, sid
             connection.space = os.stat(f"/proc/{pid}/ns/net").st_ino
             self._note(connection)
+            self._changed()
+
+    def set_jobs(self, connection: Connection, jobs: dict[str, str]) -> None:
+        """Record the jobs of a connection."""
+        connection.jobs = jobs
+        self._note(connection)
 
     def revoked(self, vo: str, kind: str, name: str, until: float = math.inf) -> None:
         """End the connections of a user (`kind` user) or a session (`sid`) of a VO that began until then (seconds since 1970)."""

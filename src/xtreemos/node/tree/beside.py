@@ -54,7 +54,7 @@ class Beside(JobHook):
                 raise UsageError(f"a program beside job {other.job} is in the same temporary VO as that job", "leave --within away")
             wire["within"] = its.within
             wire["image"] = msgspec.to_builtins(its.image)  # it gets the other one's software
-            with self._spaces(other) as spaces:
+            with namespaces_of(self._jobs, other) as spaces:
                 self._ready[name] = (spaces, None if its.own_folder else its.cwd)
                 try:
                     return await start(call)
@@ -62,33 +62,6 @@ class Beside(JobHook):
                     self._ready.pop(name, None)
 
         return handle
-
-    @contextlib.contextmanager
-    def _spaces(self, other: Running) -> Iterator[dict[str, str]]:
-        group = (
-            self._jobs.cgroups.adopt(f"{other.array}.{SANDBOX}", Account(other.vo, other.user))
-            if other.array
-            else self._jobs.group_of(other)
-        )
-        self._jobs.spares.discard(lambda spare: spare.name == other.spare)  # it must end with its job, and all in it
-        with contextlib.ExitStack() as held:
-
-            def hold(path: str, within: int | None = None) -> int:
-                fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC, dir_fd=within)
-                held.callback(os.close, fd)
-                return fd
-
-            for pid in self._jobs.cgroups.pids(group) if other.state in ("running", "stopped") else ():
-                try:
-                    process = hold(f"/proc/{pid}")
-                    if pid not in self._jobs.cgroups.pids(group):
-                        continue
-                    spaces = {kind: f"/proc/{os.getpid()}/fd/{hold(f'ns/{name}', process)}" for kind, name in SPACES.items()}
-                except (FileNotFoundError, ProcessLookupError):
-                    continue
-                yield spaces
-                return
-        raise NoSuchJob(f"job {other.job} does not run now", "see `xos ps`")
 
     async def prepare(self, start: Start) -> None:
         if start.spec.into:
@@ -105,3 +78,28 @@ class Beside(JobHook):
             netns=spaces["network"],
             cwd=own.cwd if spec.cwd else folder or own.cwd,
         )
+
+
+@contextlib.contextmanager
+def namespaces_of(jobs: LocalJobs, other: Running) -> Iterator[dict[str, str]]:
+    """Hold the namespaces of a job, and yield their paths by kind. Raises NoSuchJob."""
+    group = jobs.cgroups.adopt(f"{other.array}.{SANDBOX}", Account(other.vo, other.user)) if other.array else jobs.group_of(other)
+    jobs.spares.discard(lambda spare: spare.name == other.spare)  # it must end with its job, and all in it
+    with contextlib.ExitStack() as held:
+
+        def hold(path: str, within: int | None = None) -> int:
+            fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC, dir_fd=within)
+            held.callback(os.close, fd)
+            return fd
+
+        for pid in jobs.cgroups.pids(group) if other.state in ("running", "stopped") else ():
+            try:
+                process = hold(f"/proc/{pid}")
+                if pid not in jobs.cgroups.pids(group):
+                    continue
+                spaces = {kind: f"/proc/{os.getpid()}/fd/{hold(f'ns/{name}', process)}" for kind, name in SPACES.items()}
+            except (FileNotFoundError, ProcessLookupError):
+                continue
+            yield spaces
+            return
+    raise NoSuchJob(f"job {other.job} does not run now", "see `xos ps`")

@@ -24,7 +24,6 @@ WAITING_MAX: Final = 1024
 ANCESTORS_MAX: Final = 256  # processes between a ghost and the keeper of its task
 _PARENT: Final = 1  # of `stat_fields`
 _NO_PYTHON: Final = f"""\
-#!/bin/sh
 echo "xos: this command needs the Python of XtreemOS, which jobs on node $XOS_NODE do not see; here are run, sub, ps, kill, wait, logs, top, nodes and whoami" >&2
 exit {EXIT_UNREACHABLE}
 """
@@ -34,7 +33,9 @@ def python_script(shown: Iterable[str], python: str, needed: Iterable[Path]) -> 
     """Return what `xos` in a job starts for all that no agent answers: `python`, if all that it needs is in the `shown` folders. Pure."""
     folders = list(shown)
     is_seen = all(any(path.is_relative_to(folder) for folder in folders) for path in (Path(python), *needed))
-    return f'#!/bin/sh\nexec {shlex.quote(python)} "$@"\n' if is_seen else _NO_PYTHON
+    start = f'exec {shlex.quote(python)} "$@"\n'
+    in_session = f'[ "${{XOS_JOB:-none}}" = "$XOS_INTERACTIVE" ] && [ -x {shlex.quote(python)} ] && {start}'  # see `people.commands`
+    return "#!/bin/sh\n" + (start if is_seen else in_session + _NO_PYTHON)
 
 
 def furnish(folder: Path, shown: Iterable[str]) -> None:

@@ -41,7 +41,7 @@ OF_SESSIONS: Final = frozenset({"cluster.processes", "cluster.signal"})
 TRIES_EACH: Final = 4
 
 SessionTicket = Callable[[Running], Awaitable[bytes] | None]
-"""See `ClusterLogins.ticket`."""
+"""See `Vouching.ticket`."""
 
 
 class NoChildren(PermissionRefused):
@@ -98,9 +98,7 @@ class Rights:
             return await ticket
         follower = running.follower
         if running.attached and (follower is None or follower.caller.kind != "user"):
-            raise NoChildren(
-                "a session of ssh cannot start jobs", "have a shell that can, from where you are logged in: xos run -- bash"
-            )
+            raise NoChildren("this ssh session began under an earlier release, and cannot start jobs", "connect again")
         if follower is None:
             raise TryLater(f"nobody is attached to job {running.job}, so nobody vouches for it", f"first: xos attach {running.job}")
         answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()

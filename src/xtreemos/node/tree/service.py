@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.aem import spread
+from xtreemos.aem import interactive, spread
 from xtreemos.aem.agent.ghost import ghostwire
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.family import Parent
@@ -154,7 +154,7 @@ class Trees(Component):
     def _parent(self, running: Running) -> bytes:
         """Return what the agent has to know of a job: its limits and ancestors."""
         spec = msgspec.structs.replace(self._jobs.spec_of(running), argv=[running.name or "-"], env={}, input=None, files=b"")
-        spec = msgspec.structs.replace(spec, where=spread.scope_of(spec))
+        spec = msgspec.structs.replace(interactive.as_parent(spec), where=spread.scope_of(spec))
         shell = str(folder) if (folder := shell_of(self._jobs.paths, running.key)).exists() else ""
         parent = Parent(spec, running.attempt, running.started_at, running.again, self._jobs.node, shell)
         return msgspec.msgpack.encode(msgspec.structs.replace(parent, gives_subleases=self._gives_subleases(spec)))

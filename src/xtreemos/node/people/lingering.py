@@ -1,0 +1,133 @@
+"""Keeps the processes that an ssh session leaves behind, and lets the user's next sessions reach them.
+
+Such a *lingering* session remains the foreground job that it was, with its limits and its connection's network. A new session
+joins its PID namespace, and gets its ports through `mirrors`. The job ends with its login, or when the agent stays away too long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+from collections.abc import Iterator
+from typing import Any, Final
+
+from xtreemos.aem import cluster_login
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation.clocks import boot_clock_s, span
+from xtreemos.node.component import Component
+from xtreemos.node.jobs.hooks import JobHook, Start
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.orphans import ORPHAN_S
+from xtreemos.node.jobs.refusals import NoSuchJob
+from xtreemos.node.jobs.running import Running
+from xtreemos.node.jobs.service import after, guarded
+from xtreemos.node.people.mirrors import Mirrors, Network
+from xtreemos.node.people.sshd import SFTP_SERVER, Connection, SshDoors
+from xtreemos.node.tree.beside import namespaces_of
+
+LOOK_S: Final = 1.0
+ONLY_GUESTS: Final = "later-sessions"
+"""Init reports this name when the job has no process left, but other sessions still use its PID namespace."""
+
+
+class Lingering(JobHook, Component):
+    """The jobs of a node's ssh connections."""
+
+    def __init__(self, jobs: LocalJobs) -> None:
+        self._jobs = jobs
+        self.doors = SshDoors(jobs.paths, jobs.node, jobs.take_net, jobs.give_net, wait_jobs=self._wait_jobs, changed=self._mirror)
+        self._mirrors = Mirrors()
+        self._starting: dict[str, tuple[tuple[str, str], ...]] = {}
+        """By job: the namespaces that it joins."""
+        self._heard_s: dict[str, float] = {}
+        """By attempt: when its connection or its agent was last there."""
+        self._wanted = asyncio.Event()
+
+    def methods(self) -> dict[str, Handler]:
+        return {"ssh.sessions": guarded(frozenset({"user"}), after(self._jobs.wait_life, self._list))}
+
+    async def _list(self, call: ServerCall) -> Any:
+        """`ssh.sessions {cluster}` of a user's log-in: `{jobs}`, its ssh sessions for that cluster, or for none. Keeps those without a connection alive."""
+        wanted = call.caller.vo, call.caller.sid, call.params.get("cluster", "")
+        own = [job for connection, job in self._sessions() if (job.vo, job.sid, connection.jobs[job.key]) == wanted]
+        self._heard_s |= {job.key: boot_clock_s() for job in own}
+        return {"jobs": [job.job for job in own]}
+
+    def _jobs_of(self, connection: Connection) -> list[Running]:
+        found = filter(None, map(self._jobs.live.get, connection.jobs))
+        return [job for job in found if job.exit is None and (job.vo, job.user) == (connection.vo, connection.user)]
+
+    def _sessions(self) -> list[tuple[Connection, Running]]:
+        return [(connection, job) for connection in self.doors.connections.values() for job in self._jobs_of(connection)]
+
+    def _lingering(self) -> list[tuple[Connection, Running]]:
+        """Return the lingering sessions, the oldest first."""
+        found = [(one, job) for one, job in self._sessions() if job.left != ONLY_GUESTS and (job.left or one.is_closed)]
+        return sorted(found, key=lambda row: row[1].started_at)
+
+    async def _wait_jobs(self, connection: Connection) -> None:
+        await self._jobs.wait_life()
+        while self._jobs_of(connection):
+            await asyncio.sleep(LOOK_S)  # nothing announces a failed start
+
+    @contextlib.contextmanager
+    def starting(self, spec: JobSpec, space: int) -> Iterator[None]:
+        """Enclose the start of a session in the network with the inode `space`. A jobd of release 0.3 keeps no session."""
+        wanted, cluster = (space, spec.vo, spec.user), spec.env.get(cluster_login.CLUSTER, "")
+        connection = next((one for one in self.doors.connections.values() if (one.space, one.vo, one.user) == wanted), None)
+        with contextlib.ExitStack() as stack:
+            if connection is not None and self._jobs.jobd_lingers:
+                earlier = {job.key: connection.jobs[job.key] for job in self._jobs_of(connection)}
+                self.doors.set_jobs(connection, earlier | {f"{spec.job}.1": cluster})
+                # A grid shell has its own `ps`. SFTP is exempt from budgets, so no other program may trace it.
+                is_apart = cluster or spec.argv[-1].strip() == SFTP_SERVER
+                self._starting[spec.job] = () if is_apart else self._joined(spec, stack)
+                stack.callback(self._starting.pop, spec.job)
+                self._mirror()
+            yield
+
+    def _joined(self, spec: JobSpec, stack: contextlib.ExitStack) -> tuple[tuple[str, str], ...]:
+        for connection, job in self._lingering():
+            if (job.vo, job.user, connection.jobs[job.key]) == (spec.vo, spec.user, ""):
+                with contextlib.suppress(NoSuchJob):  # it has just ended
+                    return (("pid", stack.enter_context(namespaces_of(self._jobs, job))["pid"]),)
+        return ()
+
+    async def prepare(self, start: Start) -> None:
+        if (beside := self._starting.get(start.spec.job)) is not None:
+            start.adapt(lambda sandbox: dataclasses.replace(sandbox, lingers=True, beside=beside))
+
+    def _mirror(self) -> None:
+        def network(one: Connection) -> Network:
+            return Network(one.network, self._jobs.accounts.uid_for(one.user, one.vo))
+
+        self._wanted.set()
+        sources = [network(one) for one, _job in self._lingering() if one.network]
+        self._mirrors.update(
+            sources, [network(one) for one in self.doors.connections.values() if sources and one.user and one.network]
+        )
+
+    async def run(self) -> None:
+        await self._jobs.wait_life()
+        while True:
+            self._mirror()
+            await self._end_abandoned()
+            if not self.doors.connections:
+                self._wanted.clear()
+                await self._wanted.wait()
+            await asyncio.sleep(LOOK_S)
+
+    async def _end_abandoned(self) -> None:
+        now_s, wait_s = boot_clock_s(), max(ORPHAN_S, self._jobs.away_bounds().wait_s)
+        alone = [job for connection, job in self._sessions() if connection.is_closed]
+        self._heard_s = {job.key: self._heard_s.get(job.key, now_s) for job in alone}
+        for job in alone:
+            if now_s - self._heard_s[job.key] > wait_s and not job.why:
+                job.must_end(f"the machine from which you ran ssh was away for {span(wait_s)}")
+                self._jobs.say(job, job.why)
+                await self._jobs.end(job)
+
+    def close(self) -> None:
+        self._mirrors.update([], [])

@@ -1,0 +1,116 @@
+"""An ssh session serves as a login node: it submits jobs, and its background processes outlive the connection."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+
+import pexpect
+import pytest
+
+from kits.grid import WAIT_S, until
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")
+
+SSH = "ssh -F /tmp/t5-sessions-$USER"
+SERVER = "import socket; s = socket.create_server(('127.0.0.1', 8126))\nwhile 1: s.accept()[0].sendall(b'editor')"
+
+
+@pytest.fixture
+def ssh(grid):
+    """Return the command line that runs a script on n2."""
+    for user in ("alice", "bob"):
+        grid.out("xos ssh-config > /tmp/t5-sessions-$USER", user=user)
+    return lambda script: f"{SSH} n2 {shlex.quote(script)}"
+
+
+def wait_ended(grid, job):
+    until(lambda: grid.row(job).get("state") in (None, "exited"), f"the end of {job}")
+
+
+@pytest.mark.guard
+def test_only_its_user_reaches_a_server_that_a_session_has_left(grid, ssh):
+    done = grid.sh(ssh(f'nohup python3 -c "{SERVER}" >/dev/null 2>&1 & echo $XOS_JOB $!; exit 3'))
+    job, pid = done.stdout.decode().split()
+    tunnel = f"{SSH} -W localhost:8126 n2 </dev/null"
+    try:
+        assert (done.returncode, done.stderr, grid.row(job)["state"]) == (3, b"", "running")
+        until(lambda: grid.sh(tunnel).stdout == b"editor", "the server")
+        assert b"open failed" in grid.sh(tunnel, user="bob").stderr
+        assert grid.sh(ssh("pgrep python3"), user="bob").returncode == 1
+        assert grid.out(ssh("pgrep python3")) == f"{pid}\n"
+        later = grid.out(ssh(f"kill {pid}; nohup sleep 1000 >/dev/null 2>&1 & echo $XOS_JOB")).strip()
+        until(lambda: "later-sessions" in grid.row(job)["reason"], "the first job has no process left")
+        assert grid.out(ssh("pgrep -c sleep")) == "1\n"
+        grid.out(f"xos kill {later}")
+        wait_ended(grid, job)
+    finally:
+        grid.sh(f"xos kill {job}")
+
+
+def test_tmux_outlives_a_broken_connection_and_a_restart_of_xosd(grid, ssh):
+    argv = grid.inside("n1", "bash", "-c", f"exec {SSH} -t n2 tmux new -A -s work", user="alice")
+    with pexpect.spawn(argv[0], argv[1:], env={**grid.env, "TERM": "xterm"}, timeout=WAIT_S) as first:
+        first.expect(r"\$")
+        first.sendline("x=kept; echo job=$XOS_JOB.")
+        first.expect(r"job=(j\w+)\.")
+        job = first.match[1].decode()
+    try:
+        until(lambda: "tmux" in grid.row(job).get("reason", ""), "the job lingers")
+        grid.sh(f"kill -9 {grid.pid('n2', 'xosd')}", user=None, node="n2")
+        until(lambda: grid.sh(ssh("pgrep tmux")).returncode == 0, "ssh is offered again")
+        with pexpect.spawn(argv[0], argv[1:], env={**grid.env, "TERM": "xterm"}, timeout=WAIT_S) as second:
+            second.expect("job=")
+            second.sendline("srun echo $x-here")
+            second.expect("kept-here")
+            second.sendline("exit")
+            second.expect(pexpect.EOF)
+        wait_ended(grid, job)
+    finally:
+        grid.sh(f"xos kill {job}")
+
+
+def test_a_terminal_delivers_all_output_and_then_blocks_no_background_process(grid, ssh):
+    script = "rm -f /tmp/t5-go; (until rm /tmp/t5-go 2>&-; do sleep 0.1; done; seq 500000) & seq 200000; exit 5"
+    done = grid.sh(f"{SSH} -tt n2 {shlex.quote(script)}")
+    *numbers, notice = done.stdout.decode().splitlines()
+    grid.out(ssh("touch /tmp/t5-go"))
+    assert (done.returncode, len(numbers), "continue as job" in notice) == (5, 200000, True)
+    wait_ended(grid, notice.split()[-1])
+
+
+def test_a_command_under_nohup_outlives_its_client(grid, ssh):
+    argv = grid.inside("n1", "bash", "-c", "exec " + ssh("nohup sh -c 'echo $XOS_JOB; exec sleep 1000'"), user="alice")
+    with subprocess.Popen(argv, env=grid.env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as session:
+        job = session.stdout.readline().strip()
+        session.terminate()
+    until(lambda: grid.sh(ssh("pkill sleep")).returncode == 0, "the next session sees the command")
+    wait_ended(grid, job)
+
+
+@pytest.mark.guard
+def test_a_session_submits_jobs_that_survive_the_logout_and_has_only_a_jobs_rights(grid, ssh):
+    def out(command):
+        return grid.out(command, user="bob").strip()
+
+    other = out("xos sub -- sleep 1000")
+    try:
+        waiting = "until rm t5-go 2>&-; do sleep 0.2; done; echo survived"
+        number = out(ssh(f"sbatch --parsable -o t5-session.out --wrap '{waiting}'"))
+        out(ssh("nohup sleep 1234 >/dev/null 2>&1 &"))
+        assert grid.sh(ssh("xos ssh-config"), user="bob").returncode == 77
+        assert b"no job" in grid.sh(ssh(f"xos kill {other}"), user="bob").stderr
+        assert out(ssh("pgrep -c sleep")) == "1"
+        out("xos logout")  # the next command logs in again
+        until(lambda: grid.sh("pgrep -fx 'sleep 1234'", user=None, node="n2").returncode == 1, "the end of the session")
+        assert out(ssh("squeue -h -o %i; touch t5-go")) == number
+        until(lambda: out("cat t5-session.out") == "survived", "the job's output")
+    finally:
+        grid.sh(f"xos kill {other}; rm -f t5-session.out", user="bob")
+
+
+def test_a_small_terminal_of_the_console_submits_a_larger_job(grid):
+    script = "sbatch -Q -W --mem=600M -o /dev/null --wrap 'python3 -c \"bytearray(400 << 20)\"'"
+    done = grid.sh(f"xos run --memory 200M --env=XOS_INTERACTIVE=1 -- bash -c {shlex.quote(script)}")
+    assert (done.returncode, done.stderr) == (0, b"")
