@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 
 from xtreemos.aem.status import JobStatus, has_lost_data, is_success
@@ -9,6 +10,8 @@ from xtreemos.foundation.jobd import reasons
 from xtreemos.foundation.signals import signal_name
 
 TAIL_CHARS_MAX = 200
+_ESCAPE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\(B)")
+"""Colours and cursor movements."""
 
 _PROGRAM, _NODE, _ASKED = "the program's fault", "the node's fault", "not the program's fault"
 _REASONS = {
@@ -57,7 +60,7 @@ def line(job: JobStatus, called: str = "", stderr: str = "") -> str:
     if is_success(job.exit or {}):
         though = what if fault else plain(job.exit_reason)  # a program may exit with 0 when an administrator ends it
         return f"{who} ended well{where}" + (f", though {though}" if though else "")
-    last = next((one for one in map(str.strip, reversed(stderr.splitlines())) if one), "")
+    last = next((one for one in map(str.strip, reversed(_ESCAPE.sub("", stderr).splitlines())) if one), "")
     return plain(f"{who} failed{where}: {what} ({fault})" + (f": {last[-TAIL_CHARS_MAX:]}" if last else ""))
 
 

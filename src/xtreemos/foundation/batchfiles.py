@@ -14,7 +14,7 @@ from xtreemos.foundation.tools import modules
 
 PLACES: Final = '/run/xos/app "${XDG_DATA_HOME:-$HOME/.local/share}/xtreemos/batch/lib"'
 """Where a job's shell looks for the files, in this order."""
-_OF_BATCH: Final = ("__init__", "hostlists", "injob", "launcher", "options", "slurm_options", "steps")
+_OF_BATCH: Final = ("__init__", "hostlists", "injob", "launcher", "mpi", "options", "slurm_options", "steps")
 MODULES: Final = (
     "__init__.py",
     "errors.py",

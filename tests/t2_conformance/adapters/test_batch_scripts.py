@@ -141,3 +141,27 @@ def test_scripts_from_windows_are_read_from_files_and_from_standard_input(tmp_pa
     finally:
         os.dup2(saved, 0)
         os.close(saved)
+
+
+def test_srun_names_mpirun_for_an_mpi_program_and_runs_a_single_rank(run, tmp_path):
+    (tmp_path / "sim.c").write_text(
+        "int MPI_Init(void *, void *), MPI_Finalize(void);\nint main(void) { MPI_Init(0, 0); MPI_Finalize(); return 7; }"
+    )
+    (tmp_path / "sim.py").write_text("from mpi4py import MPI\n")
+    subprocess.run(["gcc", "-o", "sim", "sim.c", "-l:libmpi.so.40"], cwd=tmp_path, check=True)
+    text = "#!/bin/sh\nsrun ./sim; srun sim; srun python3 -u sim.py; srun printenv SLURM_LAUNCH_NODE_IPADDR; srun -n1 ./sim\n"
+    code, lines = run(text, "-n2")
+    assert all("mpirun -n 2" in line for line in lines[:3])
+    assert (code, lines[3:5]) == (7, ["127.0.0.1"] * 2), lines
+
+
+def test_the_account_commands_list_nothing_and_change_nothing(capsys):
+    assert commands.main(["sacctmgr", "-n", "-s", "list", "user", "alice", "format=account%256"]) == 0
+    assert commands.main(["sshare", "-U", "--format", "Account%256", "--noheader"]) == 0
+    assert commands.main(["sacctmgr", "add", "account", "physics"]) == 1
+    assert capsys.readouterr().out == ""
+
+
+def test_options_of_later_slurm_versions_are_known_and_spoil_no_abbreviation():
+    chosen = slurm.SBATCH.parse(["--oom-kill-step=1", "--segment", "2", "--res=night", "s.sh"])
+    assert (chosen.get("--reservation"), chosen.words) == ("night", ["s.sh"])

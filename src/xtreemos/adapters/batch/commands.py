@@ -22,6 +22,7 @@ from xtreemos.adapters.batch import (
     pbs_looking,
     scontrol,
     slurm,
+    slurm_accounts,
     slurm_looking,
     slurm_nodes,
     tables,
@@ -126,7 +127,7 @@ def _submit(call: Call, order: Order, receipt: Callable[[int], str]) -> int:
         call.say(*order.notes, *missing)
     if order.test_only:
         return _test(call, order)
-    ids = call.jobs.submit(order.wanted, warn=lambda line: call.say(f"warning: {line}"))
+    ids = call.jobs.submit(order.wanted, warn=call.say)
     if text := receipt(Job(ids[0], State.WAITING, order.wanted.label).array_number):
         print(text, flush=True)
     if not order.wait:
@@ -241,6 +242,8 @@ COMMANDS: Final[dict[str, Callable[[Call], int]]] = {
     "sacct": lambda call: call.show(slurm_looking.sacct(call.words, call.mine, os.environ, time.time())),
     "sinfo": lambda call: call.show(slurm_nodes.sinfo(call.words, call.all_nodes, time.time())),
     "scontrol": _scontrol,
+    "sacctmgr": lambda call: call.show(slurm_accounts.sacctmgr(call.words)),
+    "sshare": lambda call: call.show(slurm_accounts.sshare(call.words)),
     "qsub": _qsub_of_pbs,
     "qstat": lambda call: call.show(pbs_looking.qstat(call.words, call.mine)),
     "qdel": lambda call: _cancel(call, pbs_looking.qdel(call.words, call.mine), UNKNOWN_JOB),

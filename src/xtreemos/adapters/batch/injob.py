@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -17,7 +18,7 @@ from pathlib import Path
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).parents[3]))
 
-from xtreemos.adapters.batch import hostlists, launcher, slurm_options, steps
+from xtreemos.adapters.batch import hostlists, launcher, mpi, slurm_options, steps
 from xtreemos.adapters.batch.options import Answered, number
 from xtreemos.errors import UsageError, XosError
 
@@ -30,11 +31,30 @@ def srun(words: Sequence[str], env: Mapping[str, str]) -> int:
     commands = [chosen.words] * sum(step.counts)
     if chosen.has("--multi-prog"):
         commands = steps.programs(os.fsdecode(Path(chosen.words[0]).read_bytes()), chosen.words[1:], len(commands))
+    is_mpi = any(mpi.is_mpi_program(argv, cwd=step.cwd, path=env.get("PATH", "")) for argv in set(map(tuple, commands)))
+    if is_mpi and len(commands) > 1 and not chosen.has("--mpi"):
+        raise UsageError(
+            f"{commands[0][0]} is an MPI program, and srun cannot join its tasks",
+            f"use `mpirun -n {len(commands)}` in place of srun, in sbatch or salloc; --mpi=none starts independent copies",
+        )
     for note in () if chosen.has("--quiet") else chosen.notes():
         print(f"srun: {note}", file=sys.stderr, flush=True)
     folder = Path(env.get("XOS_BATCH_DIR") or "/dev/shm/xos-batch")  # noqa: S108  # each job has its own
     step_id, hosts = launcher.claim(folder, step, job)
-    return launcher.Launch(step, job, steps.tasks_of(step, job, hosts, step_id, env), commands, env).run()
+    tasks = steps.tasks_of(step, job, hosts, step_id, {**env, "SLURM_LAUNCH_NODE_IPADDR": _own_address(job)})
+    for task in tasks if is_mpi else ():  # by this variable Open MPI would expect a PMI server
+        task.env.pop("SLURM_NODELIST", None)
+    return launcher.Launch(step, job, tasks, commands, env).run()
+
+
+def _own_address(job: steps.Allocation) -> str:
+    """Return the address at which all tasks reach the host of `srun`."""
+    if len(job.hosts) == 1:
+        return "127.0.0.1"
+    try:
+        return socket.gethostbyname(job.hosts[job.here])
+    except socket.gaierror:  # most steps do not need the address
+        return job.hosts[job.here]
 
 
 def host_lines(words: Sequence[str], env: Mapping[str, str]) -> list[str] | None:

@@ -20,6 +20,8 @@ from xtreemos.errors import UsageError
 Fate = Literal["obeyed", "implied", "ignored", "refused"]
 UNUSED: Final = "without effect in this command line"
 COUNT_MAX: Final = 1_000_000
+_NEWER: Final = frozenset({"--resources", "--resv-ports", "--consolidate-segments", "--spread-segments", "--wait-for-children"})
+"""These options of later Slurm versions do not make an abbreviation such as `--res` ambiguous."""
 _NUMBER_MAY_FOLLOW: Final = ("--nice", "--kill-on-bad-exit")
 """Slurm wants the optional values of these attached, but scripts for earlier releases have `--nice 10`."""
 _SPEC: Final = re.compile(r"(.+?)(==|=|\[=\])?")
@@ -209,6 +211,7 @@ class Table:
         if name in self._by_name:
             return name
         found = {option: full for full, option in self._by_name.items() if full.startswith(name) and name != "--"}
+        found = {option: full for option, full in found.items() if full not in _NEWER} or found
         if len(found) > 1:
             raise UsageError(f"the option {name} is ambiguous", f"write one of {', '.join(sorted(found.values()))}")
         if not found:

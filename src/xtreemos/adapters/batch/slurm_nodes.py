@@ -20,7 +20,7 @@ SINFO: Final = Table(
     INFO,
     obeyed("-h --noheader, -o --format=, -O --Format=, -l --long, -N --Node, -s --summarize, -R --list-reasons, -S --sort="),
     obeyed("-n --nodes=, -p --partition=, -t --states --state=, -d --dead, -r --responding"),
-    implied("-a --all, -e --exact, --federation, --hide, --local, --noconvert"),
+    implied("-a --all, -e --exact, -F --future, --federation, --hide, --local, --noconvert"),
     ignored("-M --clusters=", "there is one cluster"),
     ignored("-v --verbose", "there is no debug output"),
     refused("-i --iterate=", "use `watch sinfo` or `xos top`"),

@@ -1,6 +1,6 @@
 """The option tables of `sbatch`, `salloc` and `srun`, and the values that they share. Pure; it also runs inside jobs.
 
-Source: the manual pages of Slurm 22.05, with the options that later versions have added. A soak test compares the tables with
+Source: the manual pages of Slurm 22.05, with the options that versions up to 26.05 have added. A soak test compares the tables with
 the installed pages.
 """
 
@@ -44,12 +44,15 @@ _SHARED: Final = (
     ignored("--contiguous, --spread-job, --switches=, --network=", "the scheduler prefers nodes in one network by itself"),
     ignored("--acctg-freq=, --cluster-constraint=, --cpu-freq=, --gpu-freq=, --delay-boot=, --reboot, --mcs-label=", NO_SITE),
     ignored("--power=, --profile=, --extra=, -v --verbose", NO_SITE),
+    ignored("--segment=, --consolidate-segments, --spread-segments, --stepmgr, --resv-ports[=], --mem-update=", NO_SITE),
+    ignored("--oom-kill-step[=]", "the kernel kills single processes; see `srun --kill-on-bad-exit`"),
+    refused("--resources=", "nobody counts hierarchical resources"),
     ignored("-k --no-kill[=]", "a job ends when one of its nodes fails"),
     refused("-H --hold", "submit the job later, or use --begin or --dependency"),
     refused("-L --licenses=", "nobody counts licences"),
     refused("--bb=, --bbf=", "there are no burst buffers"),
     obeyed("--container-image="),
-    refused("--container=, --container-id=", "name an OCI image with --container-image"),
+    refused("--container=, --container-id=, --container-type=", "name an OCI image with --container-image"),
     refused("--container-mounts=", "a job in an image sees your home and /xos at their usual paths"),
     refused("--container-workdir=", "use --chdir"),
     refused("--container-name=, --container-save=, --container-writable", "images are read-only; see `xos image add`"),
@@ -100,14 +103,17 @@ SRUN: Final = Table(
     _FILES,
     obeyed("-l --label, --pty, -K --kill-on-bad-exit[=], -W --wait=, --exact, --overlap, -r --relative=, --multi-prog, --mpi="),
     obeyed("--jobid=, -E --preserve-env"),
-    implied("-u --unbuffered, -X --disable-status, --quit-on-interrupt"),
+    implied("-u --unbuffered, -X --disable-status, --quit-on-interrupt, --external-launcher"),
     _LIMITS,
     _WAITS,
     _X11,
     ignored("--accel-bind=", LAYOUT),
-    ignored("--msg-timeout=, --resv-ports[=], --slurmd-debug=, -T --threads=", NO_SITE),
+    ignored("--msg-timeout=, --treewidth=, --slurmd-debug=, -T --threads=", NO_SITE),
     ignored("--bcast[=], --bcast-exclude=, --compress[=], --send-libs[=]", "your home is the same on all nodes"),
     refused("--prolog=, --epilog=, --task-prolog=, --task-epilog=", "call these programs in the script"),
+    refused("--async, --parsable", "start srun in the background with &"),
+    refused("--ignore-signals=", "let the program ignore them"),
+    refused("--wait-for-children", "let the program wait for its children"),
     refused("-Z --no-allocate", "every program runs in a job"),
     takes_program=True,
     version=VERSION,
