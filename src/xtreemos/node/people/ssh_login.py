@@ -239,6 +239,8 @@ class SshLogins:
         spec = self._with_defaults(spec)
         with self._as_session(spec.job), self._lingering.starting(spec, os.stat(network).st_ino):
             running = await self._jobs.run(spec, attempt=1, sid=caller.sid, fds=fds, netns=network, follow={"carry": self._links.way_of(call)} if terminal else None)
+        while call.fds:  # sshd waits for the end of the outputs, and this call may last much longer
+            os.close(call.fds.pop())
         call.send_event({"type": "started", "job": running.job, "attempt": running.attempt})
         return await self._follow(running, call, {"offsets": {}})
 
