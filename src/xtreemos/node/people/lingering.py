@@ -17,6 +17,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.clocks import boot_clock_s, span
 from xtreemos.node.component import Component
+from xtreemos.node.jobs.auxiliary import as_transfer
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.orphans import ORPHAN_S
@@ -24,7 +25,7 @@ from xtreemos.node.jobs.refusals import NoSuchJob
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.people.mirrors import Mirrors, Network
-from xtreemos.node.people.sshd import SFTP_SERVER, Connection, SshDoors
+from xtreemos.node.people.sshd import Connection, SshDoors
 from xtreemos.node.tree.beside import namespaces_of
 
 LOOK_S: Final = 1.0
@@ -82,7 +83,7 @@ class Lingering(JobHook, Component):
                 earlier = {job.key: connection.jobs[job.key] for job in self._jobs_of(connection)}
                 self.doors.set_jobs(connection, earlier | {f"{spec.job}.1": cluster})
                 # A grid shell has its own `ps`. SFTP is exempt from budgets, so no other program may trace it.
-                is_apart = cluster or spec.argv[-1].strip() == SFTP_SERVER
+                is_apart = cluster or as_transfer(spec) is not None
                 self._starting[spec.job] = () if is_apart else self._joined(spec, stack)
                 stack.callback(self._starting.pop, spec.job)
                 self._mirror()
