@@ -48,7 +48,9 @@ from xtreemos.aem.agent.runs.foreground.local import LocalNode
 from xtreemos.aem.agent.runs.services import Services
 from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.agent.ssh.clusters import ClusterDoor
+from xtreemos.aem.agent.ssh.sessions import SshSessions
 from xtreemos.aem.agent.ssh.sshagent import SshAgent
+from xtreemos.aem.agent.ssh.sshclients import client_of
 from xtreemos.aem.agent.temporary import Holder
 from xtreemos.aem.discovery.asking import gather_on, has_sites, is_large
 from xtreemos.aem.discovery.attendance import Attendance
@@ -154,7 +156,9 @@ class Agent:
         self._ending = Ending(session, self.ghosts, is_cut=self._is_cut, say=self._say, leave=self._leave_vo, end=self._end)
         self._stop = asyncio.Event()
         self._beside = Tasks(self._failed)
-        self._clusters = ClusterDoor(session, self.pool, self.registry, self._beside)
+        hosts = directory / f"ssh-{session.entry.vo}.json"
+        self._ssh_sessions = SshSessions(session, self.pool, self.registry, self.tickets, beside=self._beside, kept_at=hosts)
+        self._clusters = ClusterDoor(self.pool, self.registry, self._ssh_sessions)
 
     async def start(self) -> None:
         """Connect and listen."""
@@ -208,6 +212,7 @@ class Agent:
         self._beside.start(self._serve_topics(), "topics")
         if not self._resumed or default_vo(self.directory) is None:
             set_default(self.directory, vo)
+        self._ssh_sessions.resume()
         await self.ssh.start()
         self.session.tell(self._renewed)
         if not self._attached:
@@ -375,6 +380,8 @@ class Agent:
             async with asyncio.timeout(UPLINK.allow(TICKET_S, CONNECT_TRIPS)):
                 try:
                     nodes = [node] if node else await self.ssh.reached_by(pid)
+                    for one in nodes:
+                        self._ssh_sessions.add(client_of(one, pid))
                     await asyncio.gather(*(self.tickets.before_ssh(one, pid) for one in nodes))
                 except XosError as error:
                     log.info("ssh to %s: no ticket for files is there: %s", node or "a node", error)
@@ -537,6 +544,7 @@ class Agent:
     def _end(self) -> None:
         self.session.forget()
         self.tickets.forget()
+        self._ssh_sessions.forget()
         self.shells.close()
         self._leave_sockets()  # at once: a command typed behind the log-out must not find a session that ends
         leave_default(self.directory, self.session.entry.vo)

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from xtreemos.aem import interactive
 from xtreemos.aem.agent.api import JobsApi, Submitted, Warn
 from xtreemos.aem.agent.commands import dispatch, table
 from xtreemos.aem.agent.ghost.ports import Done, Hello, Owned, Run
@@ -115,10 +116,13 @@ class Kin:
         return spec
 
     def among(self, statuses: Iterable[JobStatus]) -> list[JobStatus]:
-        """Return the descendants among these jobs."""
+        """Return the descendants among these jobs, and for an interactive session the detached jobs of other sessions."""
         own = set(self._own)
         marked = (one.having(ancestors=self.parent.line) if one.job in own or array_of(one.job) in own else one for one in statuses)
-        return [one for one in marked if one.descends_from([self.parent.spec.job])]
+        is_session = interactive.is_session(self.parent.spec)
+        return [
+            one for one in marked if one.descends_from([self.parent.spec.job]) or (is_session and interactive.NOTE in one.notes)
+        ]
 
 
 class _Core(AgentCore):
