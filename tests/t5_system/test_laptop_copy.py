@@ -149,3 +149,33 @@ def test_a_project_runs_with_the_laptops_software_under_strict_rules_on_a_node_w
         rule = 'forbid (principal, action == Action::"run", resource) when { context.unlimited.contains("time") || context.wall_s > 900 };'
         lab.out(f"echo '{rule}' >rules; xos vo policy --set rules; until xos run -- true; [ $? = 77 ]; do sleep 0.2; done")
         assert laptop.out("cd p; xos run --cwd copy --time 1m -- cp out again && cat again", timeout_s=90) == "laptop\n" * 3
+
+
+@pytest.mark.integrity
+def test_a_flow_runs_from_a_folder_and_repeats_only_what_an_edit_affects(sh):
+    steps = """
+[upper]
+run = "tr a-z A-Z <in >out; echo upper >>ran"
+reads = "in"
+makes = "out"
+[join]
+run = "cat out data/* >all; echo join >>ran"
+reads = ["out", "data"]
+makes = "all"
+"""
+    assert "--cwd copy" in sh(f"echo {shlex.quote(steps)} >f.toml; mkdir data; echo a >data/a; ! xos flow f.toml")
+    assert sh("xos flow --cwd copy f.toml && xos flow f.toml && cat all ran").endswith("\nONE\na\nupper\njoin\n")
+    assert "lacks your changes of data/b" in sh("echo b >data/b; xos flow --show f.toml")
+    assert sh("xos flow -d f.toml && xos flow --watch f.toml && cat all ran").endswith("\nONE\na\nb\nupper\njoin\njoin\n")
+    assert sh("echo two >in; rm ran; xos flow f.toml && cat all ran").endswith("\nTWO\na\nb\nupper\njoin\n")
+    [job] = [row["job"] for row in json.loads(sh("xos copies --json")) if row["job"] and "a_flow_runs" in row["folder"]]
+    sh(f"xos copies --forget {job}")
+
+
+@pytest.mark.integrity
+def test_again_says_which_script_runs_and_sends_the_correction_on_request(sh):
+    sh("echo '[ $XOS_INDEX = 0 ] && echo old >r$XOS_INDEX' >task.sh")
+    array = sh("xos sub --cwd copy --count 2 -- sh task.sh 2>/dev/null").replace("\n", " ")
+    said = sh(f"xos wait {array}; echo 'echo new >r$XOS_INDEX' >task.sh; xos sub --again {array}; ! xos wait {array}")
+    assert "without your changes of task.sh; to send them, add --cwd copy" in said
+    assert sh(f"xos sub --again --cwd copy {array} && xos wait {array} && cat r0 r1").endswith("\nold\nnew\n")

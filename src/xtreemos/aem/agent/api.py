@@ -31,7 +31,7 @@ from xtreemos.aem.agent.runs.control.named import Named, ids_of
 from xtreemos.aem.agent.runs.control.saved import SavedCopies
 from xtreemos.aem.agent.runs.control.signalling import Signalled, Signaller
 from xtreemos.aem.agent.runs.control.unmanaged import Unmanaged
-from xtreemos.aem.agent.runs.copies.copying import Copier, Plan
+from xtreemos.aem.agent.runs.copies.copying import COPY, Copier, Plan
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.foreground.attaching import Attacher
 from xtreemos.aem.agent.runs.reserving import Reservation, ReservationRequest
@@ -154,6 +154,8 @@ class JobsApi:
             raise UsageError("--why submits nothing", "leave it out here")
         if options.again:
             parent, resolved = self.own_job.job if self.own_job else None, functools.partial(self._core.resolved, hello=caller)
+            if corrects := self.copier is not None and options.cwd == COPY:
+                options = dataclasses.replace(options, cwd=None, given=tuple(one for one in options.given if one != "cwd"))
             plan = await again.plan(self._detached, options, self.vo, parent, resolved=resolved)
             if plan.note():
                 await warn(plan.note())
@@ -163,7 +165,7 @@ class JobsApi:
             for line in await startable.warnings(plan.specs, self._core.pool, self._core.registry):
                 await warn(line)
             if self.copier:
-                await self.copier.repeat(plan.specs, warn)
+                await (self.copier.correct(plan.specs, caller, warn) if corrects else self.copier.repeat(plan.specs, warn))
             await again.remove_checkpoints(plan.checkpoints, self.remove_checkpoint)
             return await self.submit_specs(plan.specs)
         async with self.copier.submission(options, caller) if self.copier else contextlib.nullcontext() as copy:

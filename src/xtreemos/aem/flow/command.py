@@ -9,19 +9,23 @@ import argparse
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import hashlib
 import os
 import signal
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TypeVar
 
 import msgspec
 
 from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.commands import stat
 from xtreemos.aem.agent.commands.invocation import Invocation
+from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.course import Course, FlowStep, When
-from xtreemos.aem.flow import file, picture, plan, released, script, survey
+from xtreemos.aem.flow import disk, file, picture, plan, released, script, survey
+from xtreemos.aem.flow.copy import FlowCopy
 from xtreemos.aem.jobspec import JobSpec, is_everywhere
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import TryLater, UsageError, XosError
@@ -31,6 +35,7 @@ from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.foundation.words import bytes_of, readable
 from xtreemos.names import task_id, task_index, unix_name
 
+_T = TypeVar("_T")
 LOOK_S = (0.1, 1.0)
 """The pause between two looks: after a change, and at last; and a millisecond more for each job."""
 FAILURES_TOLD = 10
@@ -60,6 +65,7 @@ class FlowCommand:
         self._name = self._key = ""
         self._caller = call.hello
         self._as_read = self._flow = file.Flow((), ())
+        self._copy: FlowCopy | None = None
         self._settings: dict[str, survey.Setting] = {}
         self._home = f"/home/{unix_name(api.user, api.vo)}"
 
@@ -67,6 +73,20 @@ class FlowCommand:
         """Resolve a step's image before its digest is made: a step runs again when its image has changed."""
         with self._blaming(step):
             return dataclasses.replace(step, chosen=await self._api.with_image(step.chosen, self._caller, wrapper="a step"))
+
+    async def _placed(self, step: file.Step, cwd: str | None) -> file.Step:
+        """Move a step to the flow's copy if it runs in a copied folder. `cwd` is the default of the command line."""
+        step = dataclasses.replace(step, chosen=dataclasses.replace(step.chosen, cwd=step.chosen.cwd or cwd))
+        with self._blaming(step):
+            if (copier := self._api.copier) and (
+                found := await copier.plan(step.chosen, self._caller, detached=True, flow=self._key)
+            ):
+                self._copy = self._copy or FlowCopy(copier, found, self._call, self._name)
+                return self._copy.add(step, found)
+        return step
+
+    def _caller_of(self, step: file.Step) -> Hello:
+        return self._copy.callers.get(step.name, self._caller) if self._copy else self._caller
 
     async def run(self, chosen: argparse.Namespace) -> int:
         """Carry it out; the exit code is 1 if it was waited for and not all steps are done."""
@@ -79,22 +99,24 @@ class FlowCommand:
         self._caller = dataclasses.replace(hello, cwd=os.path.dirname(path))  # steps run there, wherever the command was typed
         self._as_read = await asyncio.to_thread(lambda: file.read(documents.read(path, self._name), self._name))
         self._as_read = dataclasses.replace(
-            self._as_read, steps=tuple([await self._with_image(one) for one in self._as_read.steps])
+            self._as_read, steps=tuple([await self._with_image(await self._placed(one, chosen.cwd)) for one in self._as_read.steps])
         )
         for step in self._as_read.steps:
             with self._blaming(step):
-                spec = self._api.describe(step.chosen, self._caller)
+                spec = self._api.describe(step.chosen, self._caller_of(step))
             self._settings[step.name] = survey.Setting(None if spec.own_folder else spec.cwd or self._home, spec.env)
         rows = await self._api.flow(self._key)  # before the files: what a job that has ended made is there then
         tasks = plan.by_step(self._as_read, rows)
-        seen = await asyncio.to_thread(self._survey, tasks)
+        once = chosen.show or chosen.svg or chosen.json
+        if self._copy:
+            await self._copy.prepare(submits=not (once or chosen.watch), is_live=not all(row.has_ended for row in rows))
+        seen = await self._with_files(functools.partial(self._survey, tasks))
         self._flow, planned = seen.flow, plan.Plan(seen.flow, tasks, seen.files)
         if unseen := [name for name, files in seen.files.items() if not files.is_seen]:
             await self._call.warn(
                 f"this machine does not have the folder of step {unseen[0]}: a step with reads runs every time, "
                 "and changes of other files are not noticed"
             )
-        once = chosen.show or chosen.svg or chosen.json
         stale = await asyncio.to_thread(planned.due, failed=not (once or chosen.watch), everything=chosen.all)
         if not (once or chosen.watch):
             await self._submit(seen, planned, tasks, stale)
@@ -118,13 +140,18 @@ class FlowCommand:
         except UsageError as error:
             raise BadDocument(f"{step.place}step {step.name}: {error.message}", error.hint) from error
 
-    def _survey(self, tasks: plan.Tasks) -> survey.Survey:
+    async def _with_files(self, work: Callable[[disk.Source], _T]) -> _T:
+        """Call a function in a thread, with the files as the steps see them."""
+        return await (self._copy.look(work) if self._copy else asyncio.to_thread(work, os))
+
+    def _survey(self, tasks: plan.Tasks, source: disk.Source) -> survey.Survey:
         """Look at the flow's files. Blocks."""
         user, vo = self._api.user, self._api.vo
         same = {f"{GRID_FILES}/{vo}/{filescope.home_of(user)}": self._home}
-        seen = survey.look(
-            self._as_read, self._settings, survey.Site(self._key, self._home, lambda path: is_everywhere(path, user, vo), same)
-        )
+        site = survey.Site(self._key, self._home, lambda path: is_everywhere(path, user, vo), same, source)
+        seen = survey.look(self._as_read, self._settings, site)
+        if self._copy and tasks:  # its files cannot be looked at later
+            seen = dataclasses.replace(seen, argv={name: argv().copy for name, argv in seen.argv.items()})
         counts = {name: count for name, rows in tasks.items() if (count := plan.released_count(rows))}
         if not counts:
             return seen
@@ -172,7 +199,9 @@ class FlowCommand:
         for step in (step for step in self._flow.steps if due[step.name]):
             with self._blaming(step):
                 argv = await asyncio.to_thread(seen.argv[step.name])
-                spec = await self._api.job_of(dataclasses.replace(step.chosen, argv=argv), self._caller)
+                spec = await self._api.job_of(dataclasses.replace(step.chosen, argv=argv), self._caller_of(step))
+                if self._api.copier:
+                    self._api.copier.check_folder(spec, self._caller)
                 if line := self._api.secrets_warning(spec, self._caller):
                     await self._call.warn(line)
             if step.chosen.remark:
@@ -199,6 +228,8 @@ class FlowCommand:
                 groups.append(await self._api.notices(self._flow.notify, like, every, self._name))
             except UsageError as error:
                 raise BadDocument(self._flow.notify_place + error.message.removeprefix("--"), error.hint) from error
+        if groups and self._copy:
+            await self._copy.note_job(groups[0][0].job)
         for group in groups:
             if errors := (await self._api.submit_specs(group)).errors:
                 raise errors[0]
@@ -225,7 +256,7 @@ class FlowCommand:
             rows = [row for step in tasks.values() for row in step.values()]
             culprits: dict[str, str] = {}
             if over := all(row.has_ended for row in rows):
-                overtaken, culprits = await asyncio.to_thread(self._overtaken, tasks, files)
+                overtaken, culprits = await self._with_files(functools.partial(self._overtaken, tasks, files))
                 stale = {name: [*indexes, *stale.get(name, ())] for name, indexes in overtaken.items()}
             steps = plan.shown(self._flow, tasks, stale, time.time())
             changed = [step for step in steps if before.get(step.name, "waiting") != step.state]
@@ -244,14 +275,18 @@ class FlowCommand:
                         f"{readable(changed_file)} has changed since step {name} began: run the flow again; "
                         "if a step writes this file, name it in the makes of that step"
                     )
+                if self._copy:
+                    await self._copy.fetch()
                 return int(any(step.state != "done" for step in steps))
             pause_s, before = LOOK_S[0] if changed else min(LOOK_S[1], 1.5 * pause_s), {step.name: step.state for step in steps}
             await asyncio.sleep(pause_s + len(rows) / 1000)
             tasks = await self._look()
 
-    def _overtaken(self, tasks: plan.Tasks, before: Mapping[str, plan.Files]) -> tuple[dict[str, list[int]], dict[str, str]]:
+    def _overtaken(
+        self, tasks: plan.Tasks, before: Mapping[str, plan.Files], source: disk.Source
+    ) -> tuple[dict[str, list[int]], dict[str, str]]:
         """See `Plan.overtaken`. Blocks."""
-        return plan.Plan(self._flow, tasks, self._survey({}).files).overtaken(before)
+        return plan.Plan(self._flow, tasks, self._survey({}, source).files).overtaken(before)
 
     async def _draw(self, steps: list[plan.Shown], drawn: int, *, whole: bool, colour: bool) -> int:
         """Draw over the `drawn` lines before; return how many there are now. What does not fit the window is left out until the end."""

@@ -9,6 +9,7 @@ import re
 import stat
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 from xtreemos.aem.flow.makers import Name, Wildcard
 from xtreemos.errors import TryLater, UsageError
@@ -47,10 +48,19 @@ def names_of(path: str) -> list[Name]:
     return list(filter(None, path.split("/")))
 
 
+class Source(Protocol):
+    """The calls of `os` by which files are looked at."""
+
+    def lstat(self, path: bytes, /) -> os.stat_result: ...
+    def readlink(self, path: bytes, /) -> bytes: ...
+    def listdir(self, path: bytes, /) -> list[bytes]: ...
+
+
 class Disk:
     """One look at the files. `same` maps the second mount point of a volume to its first."""
 
-    def __init__(self, same: Mapping[str, str]) -> None:
+    def __init__(self, same: Mapping[str, str], source: Source = os) -> None:
+        self._source = source
         self._same = same
         self._statuses: dict[str, os.stat_result | None] = {}
         self._listings: dict[str, list[str]] = {}
@@ -61,7 +71,7 @@ class Disk:
         if path in self._statuses:
             return self._statuses[path]
         try:
-            status = os.lstat(bytes_of(path))
+            status = self._source.lstat(bytes_of(path))
         except OSError as error:
             if error.errno not in _ABSENT:
                 raise TryLater(f"{readable(path)} cannot be looked at: {error.strerror}") from error
@@ -91,7 +101,7 @@ class Disk:
             if status and stat.S_ISLNK(status.st_mode) and len(links) < LINKS_MAX:
                 links.append(path)
                 try:
-                    path = self._follow(folder, text_of(os.readlink(bytes_of(path))), links)
+                    path = self._follow(folder, text_of(self._source.readlink(bytes_of(path))), links)
                 except OSError as error:
                     raise TryLater(f"{readable(path)} cannot be looked at: {error.strerror}") from error
         return path
@@ -131,7 +141,7 @@ class Disk:
             return []
         if folder.path not in self._listings:
             try:
-                self._listings[folder.path] = sorted(map(text_of, os.listdir(bytes_of(folder.path))))
+                self._listings[folder.path] = sorted(map(text_of, self._source.listdir(bytes_of(folder.path))))
             except OSError as error:
                 if error.errno not in _ABSENT:
                     raise TryLater(f"{readable(folder.path)} cannot be looked at: {error.strerror}") from error

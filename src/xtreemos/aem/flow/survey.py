@@ -9,6 +9,7 @@ folder, so both times come from the same clock.
 from __future__ import annotations
 
 import hashlib
+import os
 import posixpath
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -24,12 +25,13 @@ _PER_SESSION = ("PATH", "PWD", "SHLVL", "TERM", "DISPLAY", "HOSTNAME", "COLUMNS"
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """Where a user's flow runs. `key` names the flow, and `same` is that of `Disk`."""
+    """Where a user's flow runs. `key` names the flow, and `same` and `source` are those of `Disk`."""
 
     key: str
     home: str
     is_shared: Callable[[str], bool]
     same: Mapping[str, str] = field(default_factory=dict)
+    source: disk.Source = os
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +53,7 @@ class Survey:
 
 def look(flow: Flow, settings: Mapping[str, Setting], site: Site) -> Survey:
     """Look at the files of a flow as it was read. Raises BadDocument, UsageError, TryLater."""
-    files, makers = Disk(site.same), Makers(flow.steps[0].place)
+    files, makers = Disk(site.same, site.source), Makers(flow.steps[0].place)
     declared: dict[tuple[Name, ...], str] = {}
     steps = [_StepFiles(step, settings[step.name], site, files, makers) for step in flow.steps]
     for one in steps:

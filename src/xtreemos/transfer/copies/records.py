@@ -67,7 +67,7 @@ class Record(msgspec.Struct, kw_only=True):
     with_software: bool = False
     back: list[str] = []
     tasks: int = 0
-    """How many detached jobs run in it."""
+    """How many detached jobs run in it; 0 in the lasting copies of folders and flows."""
     sent_ns: int = 0
     """When the folder was looked at for the earliest job whose results are not here yet; 0 if there is none."""
     inputs_ns: int = 0
@@ -157,6 +157,11 @@ class Record(msgspec.Struct, kw_only=True):
         self.with_software, self.back = self.with_software or with_software, back
 
 
+def flow_key(shared: Record, flow: str) -> str:
+    """Return the key and name of the copy in which a flow of a folder runs."""
+    return f"flow-{hashlib.sha256(f'{shared.name} {flow}'.encode()).hexdigest()[:16]}"
+
+
 class Records:
     """The records of one user in one VO. All methods block, and raise OSError."""
 
@@ -171,6 +176,11 @@ class Records:
         """Return the nearest folder, from `here` upwards, that has a shared copy."""
         roots = map(str, (Path(here), *Path(here).parents))
         return next((root for root in roots if os.path.exists(self.folder / f"{self.key_of(root)}.json")), None)
+
+    def remember(self, shared: Record) -> None:
+        """Store the empty record of a folder's shared copy, unless the folder has one."""
+        if self.remembered(shared.root) != shared.root:
+            self.save(shared)
 
     def shared(self, root: str) -> Record:
         """Return an empty record of a folder's shared copy. Its name differs from that on any other machine."""

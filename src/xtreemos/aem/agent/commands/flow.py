@@ -23,6 +23,7 @@ def parser() -> options.Parser:
     )
     made.add_argument("file", metavar="FILE", help="the TOML file that describes the steps")
     made.add_argument("-d", "--detach", action="store_true", help="return after submitting; Ctrl-C also leaves a flow running")
+    made.add_argument("--cwd", metavar="DIR", help="the working directory of steps without a key `cwd`; `copy` sends this folder")
     action = made.add_mutually_exclusive_group()
     action.add_argument("--all", action="store_true", help="run all steps, including those that are done")
     action.add_argument("--stop", action="store_true", help="end the flow's jobs")

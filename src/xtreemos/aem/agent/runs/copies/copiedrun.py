@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
 from xtreemos.aem.agent.ghost.ports import Ended, InputRefused, Line, Message, RawMode, Run, RunEvent
@@ -24,6 +24,7 @@ class CopiedRun:
         *,
         fetch: Callable[[Say, dict[str, Any]], Coroutine[Any, Any, None]],
         on_detach: Callable[[], None],
+        on_attempt: Callable[[], Awaitable[None]],
         program_words: int = 0,
     ) -> None:
         self.token, self.reads_input = run.token, run.reads_input
@@ -32,6 +33,7 @@ class CopiedRun:
         self._run = run
         self._fetch = fetch
         self._on_detach = on_detach
+        self._on_attempt = on_attempt
         self._fetching: asyncio.Task[None] | None = None
         self._lines = asyncio.Queue[str | None]()
         self._exit: dict[str, Any] = {}
@@ -45,6 +47,8 @@ class CopiedRun:
 
     async def _of_job(self) -> list[RunEvent]:
         event = await self._run.read()
+        if isinstance(event, Line):
+            await self._on_attempt()
         if isinstance(event, Line) and self._run.wants_tty and not self._was_raw:
             self._was_raw = True
             return [RawMode(True), event]

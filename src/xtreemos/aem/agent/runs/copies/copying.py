@@ -40,9 +40,9 @@ from xtreemos.foundation.words import readable, text_of
 from xtreemos.images.model import MINE, VARIABLE
 from xtreemos.names import array_of, unix_name
 from xtreemos.transfer import guard, launch
-from xtreemos.transfer.copies import far, model, sending, tree
+from xtreemos.transfer.copies import far, looking, model, sending, tree
 from xtreemos.transfer.copies.keeper import IDLE_S, Keeper, local_errors
-from xtreemos.transfer.copies.records import KEY, UNFETCHED_DAYS, Record, Records
+from xtreemos.transfer.copies.records import KEY, SHARED, UNFETCHED_DAYS, Record, Records, flow_key
 from xtreemos.transfer.copies.syncing import Caller, Syncer, differences, rules_of
 from xtreemos.transfer.errors import CopyFailed, CopyTooLarge, FarFailed, ResultsStale
 from xtreemos.transfer.farend import FarEnd, Say
@@ -178,7 +178,7 @@ class Copier:
     async def _start(self, say: Say) -> FarEnd:
         if self._is_closed:
             raise CopyFailed("no files are copied, because the session has ended", "log in again")
-        return await launch.start(far.MODULES, vo=self._core.vo, idle_s=int(IDLE_S) + 60, say=say)
+        return await launch.start((*far.MODULES, looking.__name__), vo=self._core.vo, idle_s=int(IDLE_S) + 60, say=say)
 
     async def close(self, *, for_good: bool = False) -> None:
         """End the far end. `for_good`: the session ends, so jobs must end without waiting for their results."""
@@ -187,17 +187,20 @@ class Copier:
 
     # -- deciding --------------------------------------------------------------------------------------------------------
 
-    async def plan(self, chosen: JobDefinition, hello: Hello, *, detached: bool) -> Plan | None:
-        """Return how a command runs in a copy, or None if it uses none. It needs no network. Raises UsageError, CopyFailed."""
+    async def plan(self, chosen: JobDefinition, hello: Hello, *, detached: bool, flow: str = "") -> Plan | None:
+        """Return how a command runs in a copy, or None if it uses none. It needs no network. Raises UsageError, CopyFailed.
+
+        `flow` is the key of the flow of which the command is a step. All runs of a flow share one copy.
+        """
         is_shared = is_everywhere(text_of(hello.cwd), self._core.user, self._core.vo)
         if chosen.cwd not in (None, COPY) or chosen.again or not hello.cwd or (is_shared and not chosen.cwd):
             return None
         if not chosen.cwd and (chosen.into or text_of(hello.cwd) in ("/", *localfolder.NEVER_COPIED)):
             return None  # without a look at the records: on a node they lie in the grid home, which may be down
-        return await _on_disk(lambda: self._plan(chosen, hello, detached=detached, is_shared=is_shared))
+        return await _on_disk(lambda: self._plan(chosen, hello, detached=detached, is_shared=is_shared, flow=flow))
 
     def _plan(
-        self, chosen: JobDefinition, hello: Hello, *, detached: bool, is_shared: bool = False, followed: str = ""
+        self, chosen: JobDefinition, hello: Hello, *, detached: bool, is_shared: bool = False, followed: str = "", flow: str = ""
     ) -> Plan | None:
         here = os.fsdecode(hello.cwd)
         if is_shared:
@@ -219,8 +222,8 @@ class Copier:
         back = [one.removeprefix(root) if one.startswith(f"{root}/") else one for one in chosen.back]
         record = shared = msgspec.structs.replace(self._records.shared(root), with_software=is_mine, back=back)
         if detached:
-            key = followed or f"job-{os.urandom(8).hex()}"
-            record = msgspec.structs.replace(shared, key=key, name=key, tasks=chosen.count, inode=os.stat(root).st_ino, rows={})
+            key, tasks = (flow_key(shared, flow), 0) if flow else (followed or f"job-{os.urandom(8).hex()}", chosen.count)
+            record = msgspec.structs.replace(shared, key=key, name=key, tasks=tasks, inode=os.stat(root).st_ino, rows={})
             chosen = dataclasses.replace(chosen, notes=chosen.notes | {COPY_NOTE: key})
         source, copy = text_of(os.fsencode(root)), text_of(os.fsencode(f"{self.top}/{record.place}"))
         lines = [] if self._node else relocating.warnings(chosen, hello, source, str(Path.home()), is_mine=is_mine)
@@ -287,6 +290,17 @@ class Copier:
                 self._idle_until_s.pop(key, None)  # the job may have left children
             self._running[key].difference_update(jobs)
 
+        async def note_retry() -> None:
+            if jobs and (retried_at := getattr(run, "retried_at", 0.0)):
+                await _on_disk(lambda: self._records.note_killed(key, {}, {f"{jobs[0]} {retried_at}": retried_at}))
+
+        async def note_attempt() -> None:
+            """Record a retry at once, because another agent may fetch the results."""
+            try:
+                await note_retry()
+            except XosError as error:
+                log.warning("a retry is recorded only at the job's end: %s", error.line())
+
         async def fetch(say: Say, exit_record: ExitRecord) -> None:
             caller, back = _caller(say, bytes_max), plan.record.back if plan else None
 
@@ -298,15 +312,15 @@ class Copier:
             if jobs:
                 if _was_killed(exit_record):
                     await _on_disk(lambda: self._records.note_killed(key, {jobs[0]: 0.0}, {}))
-                elif retried_at := getattr(run, "retried_at", 0.0):
-                    await _on_disk(lambda: self._records.note_killed(key, {}, {jobs[0]: retried_at}))
+                else:
+                    await note_retry()
                 await self._keeper.do(key, step, say)
                 leave()
                 if key in self._holding:
                     self._beside.start(self._release(record), "free the replaced files of a copy")
 
         words = plan.program_words if plan and run.program_words else 0
-        return CopiedRun(run, fetch=fetch, on_detach=leave, program_words=words)
+        return CopiedRun(run, fetch=fetch, on_attempt=note_attempt, on_detach=leave, program_words=words)
 
     async def _is_idle(self, shared: Record) -> bool:
         """Tell whether it is certain that no job uses a shared copy: neither a run, nor its child, nor a run without a ghost."""
@@ -399,7 +413,7 @@ class Copier:
         await self._keeper.do(key, step, caller.say, idle_s=BRIEF_S)
 
     async def repeat(self, specs: Sequence[JobSpec], warn: Warn) -> None:
-        """Expect new results of jobs that run again, and warn if their copies lack the user's corrections."""
+        """Expect new results of jobs that run again, and say if their copies lack the user's corrections."""
 
         def reopen(name: str) -> list[str]:
             if (found := self._records.named(name)) is None:
@@ -414,7 +428,31 @@ class Copier:
         for name in sorted(set(map(self._users.copy_of, specs)) - {""}):
             if paths := await _on_disk(functools.partial(reopen, name)):
                 lacking = model.names_text(paths)
-                await warn(f"--again runs in the earlier copy, without your changes of {lacking}; to use them, submit a new job")
+                await warn(f"--again runs in the earlier copy, without your changes of {lacking}; to send them, add --cwd copy")
+
+    async def correct(self, specs: Sequence[JobSpec], hello: Hello, warn: Warn) -> None:
+        """Send the user's changes to the copies of jobs that are about to run again. Raises UsageError, TryLater."""
+        for name in sorted(set(map(self._users.copy_of, specs))):
+            record = await _on_disk(functools.partial(self._records.named, name))
+            if record is None or record.is_removed:
+                raise UsageError("--again --cwd copy is for jobs that ran in a copy of a folder of this machine", "leave out --cwd")
+            await _on_disk(functools.partial(_check_same_folder, record, hello))
+            if name in await self._users.busy():
+                raise TryLater("a job that has not ended uses this copy, so its files cannot change", "`xos wait` for it first")
+            await self._note_killed(record, (await self._users.detached(record.inputs_ns / 1e9))[name])
+            await self._update(record, _limit(hello), warn)
+            await warn("--again runs with the present files of your folder")
+
+    async def _update(self, record: Record, bytes_max: int, warn: Warn) -> None:
+        """Fetch the results of a copy that no job uses, and then send the folder's changes."""
+        async with _saying(warn) as say:
+            caller = _caller(say, bytes_max)
+
+            def step(syncer: Syncer) -> None:
+                if syncer.send(record, caller):
+                    syncer.release(record.key, time.time_ns())
+
+            await self._keeper.do(record.key, step, say, idle_s=BRIEF_S)
 
     async def freeze(self, plan: Plan, job: str, warn: Warn) -> str:
         """In place of `send`: store the folder's present files on this machine. Return the key for `send_frozen` or `discard`."""
@@ -431,8 +469,7 @@ class Copier:
                 self._records.remove(record.key)
                 raise
             self._records.note_job(array_of(job), record.key)
-            if self._records.remembered(record.root) != record.root:
-                self._records.save(plan.shared)
+            self._records.remember(plan.shared)
             return line
 
         for line in plan.warnings:
@@ -543,12 +580,47 @@ class Copier:
                 key, lambda syncer: syncer.fetch(key, caller, is_last=is_last, back=back), say, idle_s=BRIEF_S
             )
 
+    # -- flows -----------------------------------------------------------------------------------------------------------
+
+    async def unsent(self, plan: Plan, *, with_new: bool) -> list[str]:
+        """Return the paths that have changed in the folder since a flow's copy was last updated."""
+
+        def compare() -> list[str]:
+            record = self._records.load(plan.record.key)
+            changed, new = differences(self._records, record) if record else ([], [])
+            return changed + new if with_new else changed
+
+        return await _on_disk(compare)
+
+    async def send_flow(self, plan: Plan, warn: Warn) -> None:
+        """Create or update the copy of a flow, none of whose jobs is live."""
+        for line in plan.warnings:
+            await warn(line)
+        await self._update(plan.record, plan.bytes_max, warn)
+        await _on_disk(lambda: self._records.remember(plan.shared))
+        self._sweep_soon()
+
+    async def note_step(self, plan: Plan, job: str) -> None:
+        """Let `xos copies` know a flow's copy by one of its jobs."""
+        await _on_disk(lambda: self._records.note_job(array_of(job), plan.record.key))
+
+    async def look(self, plan: Plan, work: Callable[[looking.FarFiles], _T]) -> _T:
+        """Call `work` in a thread, with the files as a flow's jobs see them."""
+        key = plan.record.key
+        return await self._keeper.do(key, lambda syncer: work(looking.FarFiles(syncer.link.parts)), log.info, idle_s=BRIEF_S)
+
+    async def fetch_flow(self, plan: Plan, hello: Hello, warn: Warn) -> None:
+        """Fetch the results of a flow whose jobs have all ended."""
+        await self._fetch(plan.record, hello, warn, is_last=True)
+
     # -- `xos copies` ----------------------------------------------------------------------------------------------------
 
     async def listing(self) -> Sequence[tuple[Record, str]]:
         """Return the copies, each with its detached job or ""."""
         jobs = {key: job for job, key in (await _on_disk(self._records.jobs)).items()}
-        return await _on_disk(lambda: [(one, jobs.get(one.key, "?") if one.tasks else "") for one in self._records.all()])
+        return await _on_disk(
+            lambda: [(one, "" if one.key.startswith(SHARED) else jobs.get(one.key, "?")) for one in self._records.all()]
+        )
 
     async def _named(self, name: str, hello: Hello) -> Record:
         """Return the copy of a job or a folder."""
@@ -577,13 +649,13 @@ class Copier:
                 await warn(f"the results may be incomplete, because the state of their jobs is unknown: {error.message}")
         await self._fetch(record, hello, warn, is_last=is_idle, back=[])
         pending = [job for one, job in await self.listing() if job and one.sent_ns and one.root == record.root]
-        if pending and not record.tasks:
+        if pending and record.key.startswith(SHARED):
             await warn(f"the jobs that you submitted here have copies of their own; to fetch those: xos wait {' '.join(pending)}")
 
     async def forget(self, name: str, hello: Hello, *, force: bool) -> None:
         """Remove the copy of a job or a folder, and the choice for that folder."""
         record = await self._named(name, hello)
-        asks_grid = record.tasks or not force  # a run that the user has given up must not keep its folder's copy
+        asks_grid = not (force and record.key.startswith(SHARED))  # a run that the user has given up must not keep that copy
         if self._running[record.key] or (asks_grid and record.name in await self._users.busy()):
             raise TryLater("a job that has not ended uses this copy", "see `xos ps`")
         unfetched = UsageError("this copy may have results that were not fetched", "use --fetch first, or add --force")
