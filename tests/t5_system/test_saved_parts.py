@@ -120,6 +120,17 @@ def test_kept_parts_go_on_together_when_one_is_lost_and_no_output_is_lost_or_rep
     check_kept(grid, secrets)
 
 
+def test_a_parallel_job_with_retry_begins_anew_with_its_input_when_a_part_is_lost(grid):
+    program = "echo p$XOS_PART $(cat); until [ -e go ]; do sleep 0.05; done"
+    run_it = f"echo in | xos run --nodes 2 --each --retry -- sh -c '{program}' >out 2>err; echo $? >code"
+    lines = "until [ $(wc -l <out) = {} ] || [ -s code ]; do sleep 0.05; done"
+    grid.out(f"mkdir retried; cd retried; touch out; ({run_it}) >/dev/null 2>&1 & {lines.format(2)}")
+    grid.out(f"kill -9 {grid.pid('n2', 'jobd')}", user=None, node="n2")
+    said = grid.out(f"cd retried; {lines.format(4)}; touch go; until [ -s code ]; do sleep 0.05; done; cat err", timeout_s=100)
+    assert grid.out("echo $(cat retried/code; sort retried/out); rm -r retried") == "0 p0 in p0 in p1 p1\n", said
+    assert "all parts begin anew" in said
+
+
 def test_a_kept_parallel_job_shows_its_users_command_and_its_notices_and_is_repeated_from_its_beginning(grid):
     script = r"""
         job=$(xos sub --keep 1s --nodes 2 --show-as simulate -- sh -c 'echo $XOS_JOB >job; test -e good || sleep 1000'); part=$(job_of)
@@ -142,7 +153,7 @@ def test_a_detached_kept_parallel_job_goes_on_from_its_checkpoint(grid, lost):
     grid.out(f"kill -9 {grid.pid(node, 'jobd')}", user=None, node=node)
     until(lambda: b"goes on as it was" in grid.sh(f"xos logs {job}").stderr, "the restore", 90)
     assert any("goes on as it was" in text for _at, text in json.loads(grid.out(f"xos stat --json {job}"))["notices"])
-    assert "p0 begins" in grid.out(f"xos logs {'--earlier' if lost == 'its driver' else ''} {job}")
+    assert "p0 begins" in grid.out(f"xos logs {job}")
     grid.out(f"touch moves/kept.end; xos wait {job}")
     check_kept(grid, secrets)
 

@@ -46,7 +46,7 @@ def test_neighbours_are_preferred_and_all_jobs_take_nodes_in_one_order(count, no
     assert choose(NodePool(None, None, None), ANY_JOB, NODES, count, {}) == nodes.split()
 
 
-@pytest.mark.parametrize("words", ["--nodes 0", "--nodes 4095", "--each", "--lose-part", "--nodes 2 --into j", "--nodes 2 --keep --lose-part", "--nodes 2 --retry"])
+@pytest.mark.parametrize("words", ["--nodes 0", "--nodes 4095", "--each", "--lose-part", "--nodes 2 --into j", "--nodes 2 --keep --lose-part", "--nodes 2 --retry --lose-part"])
 def test_what_no_parallel_job_can_be_is_refused(words):
     with pytest.raises(UsageError):
         options.parse("run", [*words.split(), "--", "true"])

@@ -40,8 +40,9 @@ from xtreemos.aem.agent.runs.submission import again, startable, submitting
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.agent.runs.submission.input import input_for
-from xtreemos.aem.agent.runs.why import explaining
+from xtreemos.aem.agent.runs.why import explaining, stalls
 from xtreemos.aem.definition import changes
+from xtreemos.aem.definition.legacy import has_keep
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import LISTING
@@ -376,9 +377,17 @@ class JobsApi:
         ]
         if earlier:
             return await logs.copy_earlier_logs(sources, wanted, streams, write=write, say=warn)
+        wanted = [dataclasses.replace(one, is_continued=await self._is_continued(one.status)) for one in wanted]
         if follow:
             return await logs.follow_logs(sources, wanted, streams, status_of=self.get_detached, write=write, say=warn)
         return await logs.copy_logs(sources, wanted, streams, write=write, say=warn)
+
+    async def _is_continued(self, status: JobStatus) -> bool:
+        """Tell whether a parallel job with `--keep` has had several drivers. The attempts before an `--again` do not belong to it."""
+        if not (status.parts and (status.losses or status.before)) or status.seq != status.first_seq:
+            return False
+        spec = await self._detached.submission(status.job)
+        return spec is not None and has_keep(spec)
 
     # -- waiting ---------------------------------------------------------------------------------------------------------
 
@@ -393,7 +402,8 @@ class JobsApi:
         others = [job for job in found if job not in managed]
         records = dict(zip(others, await asyncio.gather(*(self._exit_of(found[job], warn) for job in others)), strict=True))
         if managed:
-            records |= await self._detached.wait(managed, warn)
+            async with stalls.watching(lambda: self._detached.statuses_of(managed), self._core.away.notice):
+                records |= await self._detached.wait(managed, warn)
         return [Finished(one, [found[job].having(state="ended", exit=records[job]) for job in one.jobs]) for one in named]
 
     async def _exit_of(self, status: JobStatus, warn: Warn) -> ExitRecord:

@@ -42,7 +42,7 @@ class Dependency(NamedTuple):
 CONFLICTS: Final = (
     Conflict(("--nodes",), (MACHINE,), "a parallel job takes no --node but a cluster", "choose its nodes with --on"),
     Conflict(("--nodes",), ("--into",), "a parallel job cannot run inside another job", "choose one"),
-    Conflict(("--nodes", FOREGROUND), ("--retry",), "a parallel job takes --retry only with --keep or `xos sub`", unless="--keep"),
+    Conflict(("--retry", FOREGROUND), ("--lose-part",), "--retry starts all parts again, and --lose-part none", "choose one"),
     Conflict(
         ("--nodes", "--keep"),
         ("--lose-part", "--drop-connections"),
@@ -140,6 +140,4 @@ def settled(
         redirect.check(job.output, is_array=job.count > 1)
     if job.keep_s is None or not job.gpu_count or (job.again and not is_resolved):
         return job
-    if job.nodes and not detached:  # it has no `--retry`, and starts anew only by `--keep`
-        return replace(job, remark=KEEP_AS_RETRY)
     return replace(job, keep_s=None, retry=job.retry or RETRY_MAX, remark=KEEP_AS_RETRY)

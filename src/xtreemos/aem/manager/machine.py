@@ -31,6 +31,7 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.aem import verdict
+from xtreemos.aem.definition.restart import Decision, decide
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import model, parallel
 from xtreemos.aem.manager.access import FileAccess
@@ -674,14 +675,16 @@ class Machine:
         row = job.row
         while job.cannot_restore:  # the attempt may have made a newer checkpoint
             job.excluded.pop(job.cannot_restore.popitem()[0], None)
-        if row.cancelled:
+        is_free = job.always or (row.state is State.PLACED and job.outlives_pilot(row.node) and self._is_over(row))
+        decision = decide(row.retry, row.losses, is_cancelled=row.cancelled, is_free=is_free)
+        if decision is Decision.CANCELLED:
             self._end(job, Outcome.KILLED, f"killed; {reason}")
-        elif job.always:
+        elif decision is Decision.RESTART and job.always:
             self._requeue(job, restarts=row.restarts + 1, reason=reason, before=_with(row, reason))
-        elif row.state is State.PLACED and job.outlives_pilot(row.node) and self._is_over(row):
+        elif decision is Decision.RESTART:
             job.note_interrupted(0.0 if job.started_at is None else self._node(row.node).last_s - job.placed_s)
             self._requeue(job, restarts=row.restarts + 1, reason=reason, before=_with(row, "its pilot ended"))
-        elif row.losses >= row.retry:
+        elif decision is Decision.NO_RETRY:
             self._end(job, Outcome.LOST, reason)
         else:
             self._requeue(job, losses=row.losses + 1, reason=reason, before=_with(row, reason))

@@ -12,6 +12,7 @@ import dataclasses
 import functools
 import itertools
 import logging
+import math
 import signal
 import time
 import weakref
@@ -45,6 +46,7 @@ from xtreemos.aem.agent.runs.software.imaging import Imaging
 from xtreemos.aem.agent.runs.submission import exposed, startable
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.agent.runs.submission.within import entered
+from xtreemos.aem.agent.runs.why import stalls
 from xtreemos.aem.definition.compiler import within_volumes
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery import groups
@@ -244,7 +246,7 @@ class AgentCore:
             )
             return run
 
-        if specs[0].part is None or specs[0].part.keep_s is None:
+        if specs[0].part is None or not specs[0].retry:
             return start(specs, self.driver)
         return KeptParallelRun(specs, pool=self.pool, start=start, no_stdin=no_stdin, driver=self.driver, own_node=own_node)
 
@@ -461,6 +463,7 @@ class AgentCore:
         startable.check_personal(spec, self.registry)
         patience = Patience(time.monotonic(), round(UPLINK.allow(LOST_S, CONNECT_TRIPS)), lost=avoid)
         placing = run.placing if (run := self.runs.get(spec.job)) is not None else Placing()
+        stalls_s = time.monotonic() + stalls.STALL_S
         # A script would fail with its child. A spreading job runs the program itself instead.
         waits = self.own_job is not None and not self.own_job.spreads and wait_for_room
         outage_ends_s = time.monotonic() + (self.away.policy.lost_after_s(spec) if waits else 0)
@@ -507,9 +510,22 @@ class AgentCore:
             placing.note_refusals(patience.refusals, place.why)
             if line := patience.line(time.monotonic(), place.why, piloting.news(found, refusals)):
                 say(line)
+            if time.monotonic() > stalls_s and not patience.some_were_there:
+                stalls_s = math.inf if self._warn_of_stall(spec, placing.reason, say) else time.monotonic() + stalls.STALL_S
             if spec.pipes is not None:  # only now, because free cores on any node are better than shared ones
                 spec = msgspec.structs.replace(spec, pipes=msgspec.structs.replace(spec.pipes, may_share=True))
             await place.wait(refusals, LOOK_AGAIN_S)
+
+    def _warn_of_stall(self, spec: JobSpec, reason: str, say: Say) -> bool:
+        """Tell whether there was a warning. Of several waiting children, only the first gives its parent a notice."""
+        running = [run.spec for run in self.runs.values() if run.node]
+        is_first = next(iter(self.runs), None) == spec.job
+        line = stalls.warning(spec, reason, running, is_child=self.own_job is not None and is_first)
+        if line and self.away.notice is not None:
+            self._beside.start(self.away.notice(line), f"notice of {spec.job}")
+        elif line:
+            say(f"xos: {line}")
+        return bool(line)
 
     async def _take_turn(self, spec: JobSpec, attempt: int, say: Say, place: Place) -> Placement | None:
         """Start a job on the node that keeps room for it. If the node does not take it after all, the turn is over."""

@@ -13,6 +13,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from xtreemos.aem import verdict
+from xtreemos.aem.definition.restart import decide
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.events import SendSync, TellSite
 from xtreemos.aem.manager.model import Handover, MovedTo, Outcome, State
@@ -63,7 +64,7 @@ def _handover(job: Job) -> Handover:
 
 
 def _may_rerun(job: Job) -> bool:
-    return not job.row.cancelled and (job.always or job.row.retry > job.row.losses)
+    return decide(job.row.retry, job.row.losses, is_cancelled=job.row.cancelled, is_free=job.always).starts_again
 
 
 class Origin:

@@ -52,6 +52,8 @@ class Log:
     status: JobStatus
     name: str
     prefix: bytes = b""
+    is_continued: bool = False
+    """The job goes on from a checkpoint under a new driver, so its output begins with that of the earlier drivers."""
 
 
 class Lines:
@@ -254,6 +256,16 @@ class Sources:
         if not await self._copy_attempts(log, last, streams, write=write, say=say):
             raise NotFound(f"there is no saved output of an earlier attempt of job {log.name}", f"see `xos stat {log.name}`")
 
+    async def copy_beginning(self, log: Log, streams: Sequence[int], *, write: Write, say: Say) -> None:
+        """Write the saved output that comes before the present attempt of a log that `is_continued`."""
+        if not log.is_continued:
+            return
+        last = log.status.attempt - bool(log.status.node)
+        try:
+            await self._copy_attempts(Log(log.status, log.name), last, streams, write=write, say=say)
+        except XosError as error:
+            await say(f"the output of the earlier attempts of job {log.name} cannot be read: {error.message}")
+
     async def copy_forgotten(self, job: str, streams: Sequence[int], *, write: Write, say: Say) -> bool:
         """Write the saved output of a job that no manager knows, as after the removal of its site; tell whether there is any."""
         return await self._copy_attempts(Log(JobStatus(job=job), job), EARLIER_MAX, streams, write=write, say=say)
@@ -297,6 +309,7 @@ async def copy_logs(sources: Sources, logs: Sequence[Log], streams: Sequence[int
             await pieces.put((data, stream))
 
         try:
+            await sources.copy_beginning(log, streams, write=keep, say=say)
             await sources.copy(log, streams, write=keep, say=say)
         except XosError as error:
             await pieces.put(error)
@@ -341,6 +354,7 @@ async def follow_logs(
     for log in logs:
         lines = Lines(log.prefix, write)
         try:
+            await sources.copy_beginning(log, streams, write=lines.write, say=say)
             if written_streams(log.status) is None and not await sources.is_lost_with_node(log.status):
                 await follow_log(sources.pool, log, streams, status_of=status_of, write=lines.write, say=say)
             else:

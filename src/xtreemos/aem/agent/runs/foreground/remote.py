@@ -43,6 +43,7 @@ from xtreemos.aem.agent.runs.foreground.away import PASSING, Away
 from xtreemos.aem.agent.runs.foreground.lines import STREAM_KINDS, LongWay
 from xtreemos.aem.agent.runs.foreground.outage import LOST_S, Timeouts
 from xtreemos.aem.agent.runs.foreground.placing import Placing
+from xtreemos.aem.definition.restart import Decision, decide
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import moved_to
 from xtreemos.aem.status import JobStatus, has_lost_data, limit_code
@@ -569,7 +570,7 @@ class RemoteRun:
     @property
     def has_retry(self) -> bool:
         """Whether the job may lose one more attempt."""
-        return self._losses < self.spec.retry
+        return decide(self.spec.retry, self._losses).starts_again
 
     @property
     def _is_typed(self) -> bool:
@@ -604,13 +605,14 @@ class RemoteRun:
         """`is_down`: the node still does not answer, so neither does its object server."""
         spec, lost, attempt = self.spec, self.placement.node, self.placement.attempt + 1
         is_kept, is_typed = spec.keep_s is not None, self._is_typed
+        decision = decide(spec.retry, self._losses, has_input=self._has_input)
         self._losses += 1
-        if self._losses > spec.retry or spec.part is not None:  # parts start again only together
+        if decision is Decision.NO_RETRY or spec.part is not None:  # parts start again only together
             hint = "use --retry to have it started again elsewhere" if spec.retry == 0 else f"that was attempt {self._losses}"
             what = f"job {spec.job}; {hint}" if spec.part is None else f"part p{spec.part.index}"
             await self._end_with(EXIT_TRY_LATER, f"xos: {why} while it ran {what}", lost=True)
             return False
-        if not self._has_input:
+        if decision is Decision.NO_INPUT:
             await self._end_with(
                 EXIT_TRY_LATER,
                 f"xos: {why}; the program cannot start again: its standard input is {'used up' if self._retryable else 'not known here'}",

@@ -1,4 +1,5 @@
 """A parallel job with `--keep`: the agent saves all parts periodically, and restores them all when one is lost with its node.
+In the foreground, one with only `--retry` takes the same course without checkpoints.
 
 Each restore is a new `ParallelRun`; the ghost sees one run. The nodes know nothing of `--keep` here, since no part can be saved alone.
 The images of several parts cannot replace older ones atomically, so checkpoints alternate between two names (`keep.checkpoints_of`),
@@ -26,6 +27,7 @@ from xtreemos.aem.agent.ghost.ports import Ended, Ending, How, InputRefused, Inp
 from xtreemos.aem.agent.runs.foreground.remote import ENDING_SIGNALS, EVENTS_MAX, KEPT_BYTES_MAX
 from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun, named
 from xtreemos.aem.agent.runs.parts.together import save_parts, settled
+from xtreemos.aem.definition.restart import decide
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.jobspec import JobSpec, Winsize
 from xtreemos.aem.manager.model import PartsEnd
@@ -74,7 +76,7 @@ def restored(specs: list[JobSpec], saved: Saved | None, job: str) -> list[JobSpe
 
 
 class KeptParallelRun:
-    """See aem/agent/ghost/ports.py, Run. `specs`: of the parts, with `Part.keep_s` and `retry`.
+    """See aem/agent/ghost/ports.py, Run. `specs`: of the parts, with `retry`.
 
     `driver`, `own_node`: the detached job that holds this one, if there is one, and the node on which that runs.
     """
@@ -105,6 +107,8 @@ class KeptParallelRun:
         self._saved: Saved | None = None
         self._run: ParallelRun | None = None
         self._losses = 0
+        self.retried_at = 0.0
+        """When the job last began anew on the files of a lost attempt."""
         self._can_replay = True
         self._is_told_to_end = False
         self._broken: set[int] = set()
@@ -125,7 +129,8 @@ class KeptParallelRun:
             await self._say(InternalError(f"the job could not be kept: {error!r}", "report this as a bug").line())
             record = {"code": 1}
         if keep.ended_well(record):
-            await self._remove_all()
+            if self._every_s is not None:
+                await self._remove_all()
         elif checkpoint := self._saved.name if self._saved else self._specs[0].resume:
             await self._warn(keep.how_to_go_on(checkpoint), is_advice=True)
         await self._events.put(Ended(record))
@@ -136,8 +141,6 @@ class KeptParallelRun:
         if self._driver is not None and self._driver.attempt > 1:
             self._saved = await self._find()
             specs = restored(specs, self._saved._replace(ran_s=0.0), specs[0].job) if self._saved else specs
-            if self._saved:
-                await self._warn(f"the job's output before this restore is shown by `xos logs --earlier {self._driver.job}`")
         while not self._is_told_to_end:
             driver = self._driver and dataclasses.replace(self._driver, send=self._report)
             run = self._run = self._start(specs, driver)
@@ -155,6 +158,8 @@ class KeptParallelRun:
             run.detach()
             self._losses += 1
             specs = restored(self._specs, self._saved, job_id(os.urandom(8)))
+            if not specs[0].resume:
+                self.retried_at = time.time()
             how = (
                 "go on from their checkpoint"
                 if self._saved or specs[0].resume
@@ -173,7 +178,8 @@ class KeptParallelRun:
     def _goes_on(self) -> bool:
         """Tell whether the present parts, which are ending, will be followed by others."""
         is_lost = self._run is not None and self._run.has_lost_part
-        return is_lost and not self._is_told_to_end and self._losses < self._specs[0].retry and self._has_input()
+        decision = decide(self._specs[0].retry, self._losses, is_cancelled=self._is_told_to_end, has_input=self._has_input())
+        return is_lost and decision.starts_again
 
     async def _report(self, end: PartsEnd) -> None:
         """The manager would end the driver of lost parts, and with it their output so far."""
@@ -188,7 +194,8 @@ class KeptParallelRun:
             if isinstance(event, Line) and self._losses and event.part not in begun:
                 begun.add(event.part)
                 is_typed = not event.part and self._specs[0].tty is not None
-                event = dataclasses.replace(event, how=How.ANEW | How.INPUT_BEGINS if is_typed else How.INPUT_GOES_BACK)
+                anew = How.ANEW if is_typed or self._every_s is None else How(0)
+                event = dataclasses.replace(event, how=anew | (How.INPUT_BEGINS if is_typed else How.INPUT_GOES_BACK))
                 for stream in self._broken:
                     await run.output_broken(stream)
             if isinstance(event, Message) and not (run.is_ending or event.for_person):
@@ -220,7 +227,7 @@ class KeptParallelRun:
         self._note_wait(None)
         began_s, ran_s, has_warned = time.monotonic(), self._saved.ran_s if self._saved else 0.0, False
         schedule = keep.Schedule(began_s + min(self._every_s or FIRST_S, FIRST_S), limit_s=began_s + wall_s, wall_s=wall_s)
-        while not run.is_ending:
+        while self._every_s is not None and not run.is_ending:
             await asyncio.sleep(LOOK_S)
             now_s, paused_s = time.monotonic(), run.paused_s
             schedule.move_limit(began_s + wall_s + paused_s)

@@ -510,7 +510,7 @@ class ParallelRun:
             self._reason = record
             if record.get("lost") and self._outcome is None:
                 self._how = {"how": "lost", "reason": f"node {run.node} died or was cut off while it ran part p{index}"}
-        if record.get("lost") and _part(self._specs[0]).keep_s is not None:  # the others would only print errors, and are restored
+        if record.get("lost") and self._specs[0].retry:  # the others would only print errors, and start again
             await self._end(record, signal.SIGKILL)
             return
         if self._outcome is None and index and has_failed:
