@@ -25,7 +25,7 @@ def open_below(top: int, names: Iterable[str | bytes], flags: int, *, create_mod
     """
     fd = os.dup(top)
     try:
-        for name in filter(None, names):
+        for name in (one for one in names if one):
             above, fd = fd, _step(fd, name, flags, create_mode)
             os.close(above)
     except BaseException:
