@@ -35,7 +35,11 @@ from xtreemos.jobs import Jobs, Wanted
 Jobs().wait(job, check=True)
 print(Jobs().look()[job].name)
 """
-    assert out(f"xos run python3 -c {shlex.quote(program)} && ls part*").split() == ["both", "part0", "part1"]
+    assert out(f"xos run -e PYTHONPATH=/run/xos/app python3 -c {shlex.quote(program)} && ls part*").split() == [
+        "both",
+        "part0",
+        "part1",
+    ]
 
 
 @pytest.mark.guard
