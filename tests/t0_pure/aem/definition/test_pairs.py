@@ -190,3 +190,12 @@ def test_needs_are_learned_for_the_users_program():
     assert program_of(spec_of(f"--image py -o out {PROGRAM}")).name == "fit.py"
     steps = [spec_of(shlex.join(wrapper.wrapped(script.shell_words((), text), [], "/m"))) for text in ("fit a", "plot b")]
     assert [program_of(step).name for step in steps] == ["fit", "plot"]
+
+
+def test_a_driver_and_an_outbox_entry_of_release_0_3_keep_their_meaning():
+    new, where = spec_of("--nodes 2 --on site==a --gpus 2 --memory 1G fit"), "(site==a) and gpus>=2"
+    words = ["--nodes=2", f"--on={where}", "--memory=1073741824", "--gpus=2", "--", "fit"]
+    old = msgspec.structs.replace(new, argv=[*new.argv[:2], *words], where=f"({where}) and trees and parallel")
+    assert meaning(repeated(old)) == meaning(new)
+    entry = msgspec.convert({"options": {"argv": ["fit"], "where": where, "gpus": 2}, "caller": {"argv": []}}, Request)
+    assert meaning(spec_of(entry.options)) == meaning(spec_of("--on site==a --gpus 2 fit"))
