@@ -34,7 +34,7 @@ from xtreemos.vo.admission import Admission
 from xtreemos.vo.audit import Audit
 from xtreemos.vo.client import Issued
 from xtreemos.vo.credentials import Issuer, SessionKeys
-from xtreemos.vo.model import Node, Session
+from xtreemos.vo.model import DefaultLimits, Node, Session
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.tls import Gate
 
@@ -113,7 +113,12 @@ class Grid:
             user="alice",
             grid=Path(),
             pool=self.pool,
-            registry=SimpleNamespace(clusters=(), standing_on=self._standing, default_image=lambda: asyncio.sleep(0, "")),
+            registry=SimpleNamespace(
+                defaults=lambda _user: asyncio.sleep(0, DefaultLimits()),
+                clusters=(),
+                standing_on=self._standing,
+                default_image=lambda: asyncio.sleep(0, ""),
+            ),
         )
         detached = self.detached = SimpleNamespace(statuses_of=self._managed, tasks=None)
         self.finder = JobFinder(self.agent, detached)

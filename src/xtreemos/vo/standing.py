@@ -78,14 +78,13 @@ def table(desk: Desk) -> dict[str, Method]:
         caller. `clusters` names the VO's clusters, and `lost_after_s` is the VO's setting. `defaults` has the caller's default
         limits. Every submission needs all of these.
         """
-        held, images, closing, spent, clusters, settings, limits = await asyncio.gather(
+        held, images, closing, (spent, limits), clusters, settings = await asyncio.gather(
             shelf.get(caller.name),
             desk.registry.images.get("vo"),
             desk.registry.closing.get("vo"),
-            _spent(desk, caller.name),
+            asyncio.gather(_spent(desk, caller.name), defaults.of_member(desk, caller.name)),
             desk.registry.cluster_names.get("vo"),
             desk.registry.settings.get("vo"),
-            defaults.of_member(desk, caller.name),
         )
         return answer_of(
             held.record if held else None,

@@ -56,7 +56,7 @@ from xtreemos.aem.discovery.asking import gather_on, has_sites, is_large
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, LISTING, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, candidate
-from xtreemos.aem.discovery.registry import RegistryView
+from xtreemos.aem.discovery.registry import CHANGING_METHODS, RegistryView
 from xtreemos.aem.discovery.sites import gather_across
 from xtreemos.aem.shell.desk import Desk
 from xtreemos.aem.shell.folder import Folder
@@ -464,7 +464,7 @@ class Agent:
         try:
             return await at_sites.with_warning(method, await self.session.cda.call(method, params), self.pool)
         finally:
-            if method in ("attest_node", "set_standing_on", "offer_image", "set_default_image", "close", "reopen", "set_budget"):
+            if method in CHANGING_METHODS:
                 self.registry.forget()
 
     async def _isolate(self) -> Any:

@@ -7,6 +7,10 @@ from typing import Final
 DRIVER: Final = "/run/xos/app/bin/xos"
 """The driver of a detached parallel job runs `xos run --nodes`, so the parts are its children."""
 NOTIFICATION: Final = ("python3", "-I", "/run/xos/app/xtreemos/aem/flow/notice.py")
+NOTIFICATION_S: Final = 300.0
+NOTIFICATION_BYTES: Final = 128 << 20
+NOTIFICATION_VARIABLES: Final = ("http_proxy", "https_proxy", "no_proxy", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE")
+"""With other variables or limits, nodes judge a notification as any other job."""
 LINK: Final = ("/bin/sh", "-c", '/bin/mkdir -p "${1%/*}" && /bin/ln -sfT "$2" "$1" && shift 2 && exec "$@"', "xos")
 """Takes the path of a symbolic link, its target, and the command."""
 

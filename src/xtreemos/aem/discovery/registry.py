@@ -41,6 +41,10 @@ CALL_S: Final = 3.0
 OUTAGE_S: Final = 600.0
 """For this time after no core node could be reached, and until one answers, a start waits only WAIT_S for them."""
 
+CHANGING_METHODS: Final = frozenset(
+    {"attest_node", "set_standing_on", "offer_image", "set_default_image", "close", "reopen", "set_budget", "set_defaults"}
+)
+"""The CDA's methods after which a view must `forget`."""
 COPY_S: Final = 5.0
 """For this time after a change of its own, a login at a site asks the core nodes: the site's copy may lag."""
 EXCERPTS_MAX: Final = 32

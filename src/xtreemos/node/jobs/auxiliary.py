@@ -27,8 +27,7 @@ class Bounds(NamedTuple):
 
 
 DRIVER: Final = Bounds(0.5, 256 << 20)
-NOTIFICATION: Final = Bounds(0.5, 128 << 20)
-NOTIFICATION_S: Final = 300.0
+NOTIFICATION: Final = Bounds(0.5, wrappers.NOTIFICATION_BYTES)
 TRANSFER: Final = Bounds(1.0, 512 << 20)
 TRANSFERS_PER_USER: Final = 8
 """A node runs so many sealed transfers of one user, even when it is full."""
@@ -36,9 +35,7 @@ TRANSFER_COMMANDS: Final = (" ".join(sealed.ARGV), f"{sealed.SFTP_SERVER} -f AUT
 """As `Running.name` has them. The option states the default, and marks the sealed SFTP server."""
 _SFTP: Final = tuple(TRANSFER_COMMANDS[1].split())
 _TRANSFER_VARIABLES: Final = frozenset({sealed.VARIABLE, LINK_VARIABLE, "MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_"})
-_NOTIFICATION_VARIABLES: Final = frozenset(
-    {ENDS, "http_proxy", "https_proxy", "no_proxy", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE"}
-)
+_NOTIFICATION_VARIABLES: Final = frozenset({ENDS, *wrappers.NOTIFICATION_VARIABLES})
 
 
 def _is_bare(spec: JobSpec) -> bool:
@@ -53,7 +50,7 @@ def is_notification(spec: JobSpec) -> bool:
     """Tell whether a job is a sealed notification."""
     if tuple(spec.argv) != wrappers.NOTIFICATION or not (spec.wall_s and spec.memory_bytes):
         return False
-    is_small = spec.wall_s <= NOTIFICATION_S and spec.memory_bytes == NOTIFICATION.memory_bytes and spec.count == 1
+    is_small = spec.wall_s <= wrappers.NOTIFICATION_S and spec.memory_bytes == NOTIFICATION.memory_bytes and spec.count == 1
     return is_small and _is_bare(spec) and spec.env.keys() <= _NOTIFICATION_VARIABLES
 
 

@@ -35,6 +35,7 @@ from xtreemos.errors import UsageError
 from xtreemos.foundation import query
 from xtreemos.node.jobs.ledger import Ledger
 from xtreemos.node.jobs.running import Running
+from xtreemos.vo.model import DefaultLimits
 
 G = 1 << 30
 CALLER = SimpleNamespace(
@@ -70,7 +71,12 @@ class Agent(core.AgentCore):
             return []
 
         registry = SimpleNamespace(
-            clusters=(), standing_on=standing, default_image=standing, standing_on_to_show=standing, attested_to_show=registered
+            defaults=lambda _user: asyncio.sleep(0, DefaultLimits()),
+            clusters=(),
+            standing_on=standing,
+            default_image=standing,
+            standing_on_to_show=standing,
+            attested_to_show=registered,
         )
         super().__init__(vo="demo", user="alice", grid=Path(), pool=NodePool(None, None, self._gather), registry=registry)
         self.live = {node: {} for node in sizes}
@@ -336,7 +342,9 @@ def test_a_parallel_job_takes_a_cluster_as_its_node_but_no_machine():
         return ""
 
     agent = Agent()
-    agent.registry = SimpleNamespace(standing_on=standing_on, clusters={"rack"})
+    agent.registry = SimpleNamespace(
+        defaults=lambda _user: asyncio.sleep(0, DefaultLimits()), standing_on=standing_on, clusters={"rack"}
+    )
     spec = run(agent.prepare(chosen("--nodes 2 --node rack true"), CALLER))
     assert (spec.node, spec.where) == (None, "cluster=='rack'")
     with pytest.raises(UsageError, match="cluster"):

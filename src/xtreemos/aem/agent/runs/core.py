@@ -48,6 +48,7 @@ from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.agent.runs.submission.within import entered
 from xtreemos.aem.agent.runs.why import stalls
 from xtreemos.aem.definition.compiler import within_volumes
+from xtreemos.aem.definition.defaults import with_defaults
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery import groups
 from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode, in_order, is_for_bursts
@@ -149,11 +150,13 @@ class AgentCore:
 
     # -- running ---------------------------------------------------------------------------------------------------------
 
-    async def resolved(self, chosen: JobDefinition, hello: Hello, *, wrapper: str = "") -> JobDefinition:
+    async def resolved(self, chosen: JobDefinition, hello: Hello, *, wrapper: str = "", other_user: str = "") -> JobDefinition:
         """Complete a definition with what the VO knows, before it is compiled. A second call changes nothing.
 
-        `wrapper` names a part of the job that needs a shell in its image.
+        `wrapper` names a part of the job that needs a shell in its image. With `other_user`, the default limits are that user's.
         """
+        if self.registry:
+            chosen = with_defaults(chosen, await self.registry.defaults(other_user), self.own_job)
         if chosen.nodes and chosen.node and self.registry:
             await self.registry.standing_on()  # this also fetches the clusters
             if chosen.node in self.registry.clusters:

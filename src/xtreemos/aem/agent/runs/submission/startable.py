@@ -1,7 +1,7 @@
 """Refuses a detached job that would wait for ever: its VO is closing, its `--on` excludes its `--node`, or its `--files` names no volume.
 
 Warns of one that no present node can take, or whose budget is spent.
-A job without any demands causes no call to a node, unless the VO has rules.
+A job without any demands causes no call to a node, unless the VO or the owners of all its nodes have rules.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import msgspec
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.runs.foreground.remote import ANSWER_S
 from xtreemos.aem.agent.runs.why import objecting
+from xtreemos.aem.definition.legacy import command_of
 from xtreemos.aem.discovery import groups
 from xtreemos.aem.discovery.need import LISTING, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
@@ -26,6 +27,7 @@ from xtreemos.errors import XosError
 from xtreemos.foundation import attested, attributes, filescope, gpus, query
 from xtreemos.names import member_of
 from xtreemos.vo.errors import VoClosing
+from xtreemos.vo.rule_questions import OWNER_RULES_FACT
 from xtreemos.vo.sites import CORE_SITE
 from xtreemos.xtreemfs.errors import VolumeUnknown
 
@@ -102,8 +104,11 @@ def with_limits_of_parts(spec: JobSpec) -> JobSpec:
 
 
 async def warnings(specs: Iterable[JobSpec], pool: NodePool, registry: RegistryView | None) -> list[str]:
-    """Return a spent budget and the different results of `why_no_node`, `why_refused` and `shared_cards` for many jobs. Jobs with equal demands are judged once."""
-    kinds = {(Request.of(spec)._replace(wall_s=None, data=None), spec.course and spec.course.parts): spec for spec in specs}
+    """Return a spent budget and the different results of `why_no_node`, `why_refused` and `shared_cards` for many jobs. Jobs with equal demands and programs are judged once."""
+    kinds = {
+        (Request.of(spec)._replace(wall_s=None, data=None), spec.course and spec.course.parts, command_of(spec).argv[0]): spec
+        for spec in specs
+    }
     spent = await registry.spent_budget() if registry else ""
     lines = [spent and f"{spent}; the job waits in the queue (see `xos vo budget`)"] if kinds else []
     lines += [
@@ -116,13 +121,15 @@ async def warnings(specs: Iterable[JobSpec], pool: NodePool, registry: RegistryV
 
 
 async def why_refused(spec: JobSpec, pool: NodePool, registry: RegistryView | None) -> str:
-    """Return the warning for a job that all nodes refuse in a VO with rules; "" for any other. Usually one node is asked."""
-    if registry is None or not await registry.has_rules():
+    """Return the warning for a job that all nodes refuse; "" for any other. Usually at most one node is asked."""
+    if registry is None:
         return ""
     spec = await _narrowed(with_limits_of_parts(spec), registry)
     try:
-        nodes = [one.node for one in await pool.candidates(spec.where, spec.node)]
-        if not (await objecting.ask_nodes(pool, spec, nodes[:1])).refused:
+        known = await pool.candidates(spec.where, spec.node)
+        if not (all(one.facts.get(OWNER_RULES_FACT) for one in known) or await registry.has_rules()):
+            return ""
+        if not (await objecting.ask_nodes(pool, spec, [one.node for one in known[:1]])).refused:
             return ""
         nodes = [one.node for one in await _matching(spec, pool, LISTING)]
     except XosError as error:

@@ -36,12 +36,9 @@ from xtreemos.names import job_id, task_index
 
 WARN_AFTER_S = SUBMIT_S_MAX + 7  # by then, a submission that was never sent has failed
 NOTICES_MAX = 8
-NOTICE_S = 300.0
-NOTICE_BYTES = 128 << 20
 _ADDRESS = re.compile(r"[\w.+'=-]{1,64}@[A-Za-z0-9][A-Za-z0-9.-]{0,254}", re.ASCII)
 _SERVER = re.compile(r"[A-Za-z0-9.-]{1,255}(:[0-9]{1,5})?")
 _CONDITIONS: dict[str, Condition] = {"failed": "failed", "started": "started"}
-_FOR_NOTICES = ("http_proxy", "https_proxy", "no_proxy", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE")
 
 
 def names_document(chosen: JobDefinition) -> bool:
@@ -175,7 +172,8 @@ async def notices(pool: NodePool, targets: Sequence[str], like: JobSpec, jobs: I
     specs = [
         JobSpec(
             job=job_id(os.urandom(8)), vo=like.vo, user=like.user, argv=list(wrappers.NOTIFICATION), command="notification of --notify", detached=True, retry=3, where=legacy.definition_of(like).where, submitted_at=time.time(),
-            env={name: like.env[name] for name in _FOR_NOTICES if name in like.env}, wall_s=NOTICE_S, memory_bytes=NOTICE_BYTES, gpus=0,
+            env={name: like.env[name] for name in wrappers.NOTIFICATION_VARIABLES if name in like.env},
+            wall_s=wrappers.NOTIFICATION_S, memory_bytes=wrappers.NOTIFICATION_BYTES, gpus=0,
             input=Input(data=json.dumps({**_target(target, like.env.get("XOS_SMTP", "")), "flow": flow}).encode()),
             course=Course(after=dict.fromkeys(jobs, "any"), told=True),
         )

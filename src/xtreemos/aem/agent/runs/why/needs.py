@@ -41,6 +41,8 @@ def needs_of(spec: JobSpec, options: JobDefinition | None, parent: JobSpec | Non
         given = ("catalogue", options.catalogue) if options.catalogue else ("option", "option")
 
     def source(name: str) -> tuple[str, str]:
+        if options is not None and getattr(options, name) is None and getattr(parent, name, None) is None:
+            return "default", "the default of your VO or group"
         return inherited if options is not None and parent is not None and getattr(options, name) != getattr(spec, name) else given
 
     needs = [
