@@ -164,8 +164,9 @@ class Shelf:
     def _while_space_lasts(self, files: Path, image: Image, file: BinaryIO) -> Iterator[bytes]:
         """Yield the pieces of an image. Other checkpoints may be written meanwhile, and a replica may share the disk with `files`."""
         left, margin_bytes = image.size_bytes, space.free_on(files.parent.parent) // space.MARGIN_PART
-        fits_here = left + left // space.MARGIN_PART <= space.free_on(files) - margin_bytes
-        is_reserved = left >= RESERVED_BYTES_MIN and fits_here and self.reserve(file, left)
+        is_large = left >= RESERVED_BYTES_MIN  # the label at a job's start has no image, and no folder `files`
+        fits_here = is_large and left + left // space.MARGIN_PART <= space.free_on(files) - margin_bytes
+        is_reserved = fits_here and self.reserve(file, left)
         for number, piece in enumerate(members.pieces(files, image)):
             if not is_reserved and not number % PIECES_A_CHECK:
                 self.check_space(left)
