@@ -62,6 +62,7 @@ def test_work_starts_under_the_usual_rules_once_there_are_defaults(lab):
         lab.out("xos vo defaults --cpus 2 --memory 300M --time 1h; xos vo defaults students --cpus 0.5")
         until(lambda: not lab.sh("xos run -- true", user="bob").returncode, "the agent knows the defaults")
         assert bob(lab, f"ssh {SSH} n2 printenv XOS_CPUS; xos run --keep -- printenv XOS_CPUS") == "1\n1\n"
+        assert bob(lab, f"ssh {SSH} n2 xos run -- printenv XOS_CPUS") == "1\n"
         assert lab.sh("xos fs mkvol mine", user="bob").returncode == 77
         assert lab.sh("xos run --time 3d -- true", user="bob").returncode == 77
         bob(lab, "xos wait $(xos sub --nodes 2 --each -o parts -- hostname); grep n2 parts")
