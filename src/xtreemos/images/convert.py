@@ -29,23 +29,28 @@ _WHITEOUT: Final = b".wh."
 _OPAQUE: Final = b".wh..wh..opq"
 _TIME_S_MAX: Final = 1 << 33
 _FOLDER_MODE: Final = stat.S_IFDIR | 0o755
+_EXTENDED_HEADERS: Final = (
+    tarfile.XHDTYPE,
+    tarfile.XGLTYPE,
+    tarfile.SOLARIS_XHDTYPE,
+    tarfile.GNUTYPE_LONGNAME,
+    tarfile.GNUTYPE_LONGLINK,
+)
 _TAR_ERRORS: Final = (tarfile.TarError, ValueError, ArithmeticError, RecursionError, IndexError)
 
 Progress = Callable[[int, int], None]
 """Hears how many bytes of how many are done."""
 
 
-class _Bounded:
-    """A layer that refuses large reads: `tarfile` reads an extended header whole, whatever size it claims."""
+class _BoundedInfo(tarfile.TarInfo):
+    """Refuses a large extended header, which `tarfile` would read whole. `_proc_member` is its hook for subclasses."""
 
-    def __init__(self, layer: IO[bytes]) -> None:
-        self._layer = layer
-        self.seek, self.tell = layer.seek, layer.tell
+    __slots__ = ()
 
-    def read(self, size: int) -> bytes:
-        if not 0 <= size <= PIECE_BYTES:
+    def _proc_member(self, tar: tarfile.TarFile) -> object:
+        if self.type in _EXTENDED_HEADERS and not 0 <= self.size <= PIECE_BYTES:
             raise tarfile.ReadError("a header is too large")
-        return self._layer.read(size)
+        return super()._proc_member(tar)  # type: ignore[misc]
 
 
 def _bytes(name: str) -> bytes:
@@ -92,7 +97,7 @@ class Tree:
             return
         layer.seek(0)
         try:
-            tar = tarfile.TarFile(fileobj=cast("IO[bytes]", _Bounded(layer)), encoding="utf-8")
+            tar = tarfile.TarFile(fileobj=layer, tarinfo=_BoundedInfo, encoding="utf-8")
             self._tars.append(tar)
             for member in tar:
                 self._count()

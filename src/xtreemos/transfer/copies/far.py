@@ -50,7 +50,11 @@ class FarCopy:
             self._hashes = {}
 
     def _exists(self) -> bool:
-        return self._keep.exists() and self._root.is_dir()
+        try:  # from Python 3.14 on, `Path.exists` takes an outage for a missing file
+            self._keep.stat()
+            return stat.S_ISDIR(self._root.stat().st_mode)
+        except (FileNotFoundError, NotADirectoryError):
+            return False
 
     def _check(self) -> None:
         if not self._exists():
