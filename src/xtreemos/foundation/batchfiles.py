@@ -28,7 +28,7 @@ MODULES: Final = (
 IN_JOB: Final = """\
 #!/bin/bash -p
 [ -n "$XOS_JOB" ] && [ "$XOS_JOB" != "$XOS_INTERACTIVE" ] || exec xos batch slurm "${0##*/}" "$@"
-for python in /usr/bin/python3.[1-9][0-9] python3; do [ ! -x $python ] || break; done
+for python in /usr/bin/python3.[1-9][0-9] /opt/xtreemos/bin/python python3; do [ ! -x $python ] || break; done
 for lib in PLACES; do
   [ ! -f "$lib/xtreemos/adapters/batch/injob.py" ] || exec $python -I -S "$lib/xtreemos/adapters/batch/injob.py" "${0##*/}" "$@"
 done

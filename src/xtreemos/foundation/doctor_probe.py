@@ -12,12 +12,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import astuple
+from dataclasses import astuple, replace
 from pathlib import Path
 from typing import Any
 
 from xtreemos.foundation import doctor, jobrules, loopdisk, paths, tools
 from xtreemos.foundation.checks import Check
+from xtreemos.foundation.distribution import local_hint
 from xtreemos.foundation.firewall import Rules, legacy_ruleset
 from xtreemos.foundation.jobd.container import PRELOAD
 from xtreemos.foundation.jobranges import DEFAULTS, PREFIX, Ranges
@@ -286,4 +287,5 @@ def examine(ranges: Ranges = DEFAULTS) -> Iterator[Check]:
     """Run every probe in the order of the table, one row at a time, in about a second."""
     for probe in PROBES:
         row = _probe_job_network(ranges) if probe is _probe_job_network else probe()
-        yield row if tools.checkout() else doctor.mend_installed(row)
+        row = row if tools.checkout() else doctor.mend_installed(row)
+        yield replace(row, mend=local_hint(row.mend))

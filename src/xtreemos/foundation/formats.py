@@ -33,12 +33,13 @@ class NewerFormat(XosError):
 def refuse_newer(path: Path, held: int, known: int) -> None:
     """Raise NewerFormat if `held`, the format of the file, is beyond `known`, the newest one that the caller can read."""
     if held > known:
+        from xtreemos.foundation.distribution import local_hint
         from xtreemos.foundation.tools import checkout  # only then: each command would start later
 
         install = "`git pull && make setup`" if checkout() else "`apt install ./xtreemos_*.deb` with the newest one"
         raise NewerFormat(
             f"{path} was written by a newer version of XtreemOS (format {held}, this one reads up to {known})",
-            f"upgrade this machine: {install}, then `xos up --restart`",
+            f"upgrade this machine: {local_hint(install)}, then `xos up --restart`",
         )
 
 

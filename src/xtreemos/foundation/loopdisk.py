@@ -21,6 +21,7 @@ from typing import Final
 from xtreemos.errors import XosError
 from xtreemos.foundation import portable
 from xtreemos.foundation.checks import Check, ok
+from xtreemos.foundation.distribution import local_hint
 from xtreemos.foundation.tools import SYSTEM_PATH
 
 BLOCK_BYTES: Final = 4096  # of the device too: direct I/O works on disks whose sectors are that large
@@ -73,7 +74,7 @@ def _format(image: int, size_bytes: int) -> None:
     """Give an empty file the size and file system of the disk. It is made in memory, for mkfs waits for the disk below again and again."""
     program = shutil.which("mkfs.ext4", path=SYSTEM_PATH)
     if program is None:
-        raise NoLoopDisk("mkfs.ext4 is not installed", "apt-get install e2fsprogs")
+        raise NoLoopDisk("mkfs.ext4 is not installed", local_hint("apt-get install e2fsprogs"))
     draft = portable.memfd_create("disk")
     try:
         os.truncate(draft, size_bytes)

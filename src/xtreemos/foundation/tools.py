@@ -1,7 +1,7 @@
 """Where the programs of others are that we start: crun, CRIU, nats-server, sshd, and our own native ones.
 
 Knows the three ways to have this software: a checkout, wherever it is mounted (build/tools and build/bin, by tools/setup.sh); a wheel
-(programs in the package, by setup.py); the Debian package (a wheel, and tools in /opt/xtreemos, by tools/package.sh). What is not there is
+(programs in the package, by setup.py); a package (a wheel with its own Python and tools, by tools/package.sh). What is not there is
 looked for along PATH. Must not know what the programs are for.
 """
 
@@ -15,13 +15,14 @@ from pathlib import Path
 
 from xtreemos.errors import XosError
 from xtreemos.foundation import platform
+from xtreemos.foundation.distribution import local_hint
 
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _ON_LINUX = "use a Linux machine with an x86-64 or arm64 processor"
 
 
 class ToolMissing(XosError):
-    """A program that this machine should have is not there; `make setup` or `apt install` brings it."""
+    """A program that this machine should have is not there; `make setup` or the package manager brings it."""
 
     fault = "environment"
     code = "tool-missing"
@@ -60,7 +61,7 @@ def checkout() -> Path | None:
 
 def remedy(packages: str) -> str:
     """Tell what to type to get what these Debian packages hold."""
-    return "run `make setup`" if checkout() else f"run `apt install {packages}`"
+    return "run `make setup`" if checkout() else local_hint(f"run `apt install {packages}`")
 
 
 def _find(name: str, packages: str, *folders: Path) -> Path:

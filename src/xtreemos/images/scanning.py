@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from xtreemos.errors import UsageError
+from xtreemos.foundation import rpmdb
 from xtreemos.images import selection
 from xtreemos.images.catalog import DEPTH_MAX, NAMES_MAX, Node
 from xtreemos.images.errors import BadImage
@@ -69,6 +70,7 @@ class Scan:
         self._unreadable = unreadable
         self._selection = rules_of(self._top)
         self._packaged = {row for path in _PACKAGE_LISTS for row in selection.packaged(_text(self._top + path))}
+        self._packaged |= rpmdb.settings(root)
         self._count = 0
         self.files: list[File] = []
         """In the order of their paths, so that the files of a directory share a pack."""
@@ -115,6 +117,6 @@ class Scan:
     def _is_harmless(self, path: str) -> bool:
         with open(os.open(self._top + path, READ_FLAGS), "rb") as file:
             data = file.read(SETTING_BYTES_MAX + 1)
-        if (path, hashlib.md5(data, usedforsecurity=False).hexdigest()) in self._packaged:
+        if any((path, hashlib.new(kind, data, usedforsecurity=False).hexdigest()) in self._packaged for kind in ("md5", "sha256")):
             return True
         return selection.is_generated(path) and len(data) <= SETTING_BYTES_MAX and b"PRIVATE KEY" not in data

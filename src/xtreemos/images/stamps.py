@@ -10,12 +10,13 @@ from pathlib import Path
 from typing import Final
 
 from xtreemos.errors import UsageError
+from xtreemos.foundation import rpmdb
 from xtreemos.images.model import ImageRef
 from xtreemos.images.scanning import rules_of
 from xtreemos.images.selection import RULES_FILE
 
 _WATCHED: Final = (
-    "/var/lib/dpkg/status", "/var/lib/rpm/rpmdb.sqlite", "/usr/lib/sysimage/rpm/rpmdb.sqlite", "/var/lib/pacman/local",
+    "/var/lib/dpkg/status", *(f"/{name}" for name in rpmdb.FILES), "/var/lib/pacman/local",
     "/lib/apk/db/installed", "/etc/ld.so.cache", "/etc/alternatives", "/usr/bin", "/usr/sbin", "/usr/lib", "/usr/lib64",
     "/usr/include", "/usr/share", f"/usr/lib/{os.uname().machine}-linux-gnu", "/usr/local/include", "/usr/local/share",
     "/usr/local/lib", "/usr/local/lib/R/site-library", RULES_FILE,

@@ -10,6 +10,7 @@ import subprocess
 from collections.abc import Sequence
 from typing import Final
 
+from xtreemos.foundation.distribution import local_hint
 from xtreemos.foundation.tools import ToolMissing
 from xtreemos.remotefs import mounters
 
@@ -28,7 +29,7 @@ _SYSTEM: Final = (
 
 def _sandbox(program: str) -> list[str]:
     if (bwrap := mounters.find("bwrap")) is None:
-        raise ToolMissing("bubblewrap is not installed", "on Linux, run `apt install bubblewrap`")
+        raise ToolMissing("bubblewrap is not installed", local_hint("on Linux, run `apt install bubblewrap`"))
     words = [bwrap, "--unshare-all", "--cap-drop", "ALL", "--new-session", "--die-with-parent", "--dev", "/dev"]
     for path in (*_SYSTEM, program):
         words += ["--ro-bind-try", path, path]

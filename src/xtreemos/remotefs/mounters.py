@@ -12,6 +12,7 @@ from typing import Final, Literal
 
 from xtreemos.errors import UsageError
 from xtreemos.foundation import doctor
+from xtreemos.foundation.distribution import local_hint
 from xtreemos.foundation.tools import SYSTEM_PATH, ToolMissing
 from xtreemos.remotefs.errors import UserMountFailed
 
@@ -42,7 +43,7 @@ def choose(wanted: str = "") -> Mounter:
     program = next((name for name in ([wanted] if wanted else ["sshfs", "rclone"]) if find(name)), None)
     if program is None:
         missing = f"{wanted} is not installed" if wanted else "neither sshfs nor rclone is installed"
-        raise ToolMissing(missing, f"run `apt install {wanted or 'sshfs'}`, or on macOS `brew install rclone`")
+        raise ToolMissing(missing, local_hint(f"run `apt install {wanted or 'sshfs'}`, or on macOS `brew install rclone`"))
     if program == "rclone":
         said = subprocess.run([find(program) or program, "version"], capture_output=True, text=True, check=False).stdout
         if (version := re.match(r"rclone v1\.(\d+)", said)) and int(version[1]) < RCLONE_MINOR_MIN:
@@ -55,7 +56,7 @@ def choose(wanted: str = "") -> Mounter:
         row = doctor.judge_fuse(error.strerror or str(error))
         raise UserMountFailed(f"this account cannot open {row.detail}", f"ask root to run: {row.mend}") from error
     if not _fusermount():
-        raise ToolMissing("fusermount3 is not installed", "run `apt install fuse3`")
+        raise ToolMissing("fusermount3 is not installed", local_hint("run `apt install fuse3`"))
     return "sshfs" if program == "sshfs" else "rclone"
 
 

@@ -103,7 +103,7 @@ def mount(session: Session, place: GridPath, folder: Path, *, read_only: bool = 
     """
     mounter = mounters.choose(program)
     path = session.path_of(place)
-    limits = session.check([SFTP_SERVER], package="openssh-sftp-server", cwd=path).limits
+    limits = session.check([SFTP_SERVER], package="openssh-sftp-server (on RHEL: openssh-server)", cwd=path).limits
     _records().mkdir(mode=0o700, exist_ok=True)
     with (_records() / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -28,6 +28,7 @@ import msgspec
 
 from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.foundation import formats
+from xtreemos.foundation.distribution import local_hint
 from xtreemos.foundation.files import sync_path, write_atomically
 from xtreemos.foundation.paths import user_state_dir
 from xtreemos.foundation.tools import ToolMissing
@@ -101,7 +102,7 @@ class Pair(msgspec.Struct, frozen=True):
 def unison() -> str:
     """Return the path of Unison, or raise ToolMissing."""
     if (found := mounters.find("unison")) is None:
-        raise ToolMissing("unison is not installed", "run `apt install unison`, or on macOS `brew install unison`")
+        raise ToolMissing("unison is not installed", local_hint("run `apt install unison`, or on macOS `brew install unison`"))
     return found
 
 

@@ -201,7 +201,7 @@ def test_json_has_every_field_of_every_row(monkeypatch, capsys):
     ("check", "mend"),
     [
         (doctor.judge_crun(None), "apt-get install crun"),
-        (doctor.judge_crun("crun version 1.8"), "install XtreemOS by its .deb, which has one that works"),
+        (doctor.judge_crun("crun version 1.8"), "install XtreemOS by its package, which has one that works"),
         (doctor.judge_native(("init",)), "apt-get install gcc libc6-dev; install XtreemOS anew"),
         (doctor.judge_fuse("gone"), doctor.judge_fuse("gone").mend),
     ],

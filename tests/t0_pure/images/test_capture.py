@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from kits.images import listing
+from kits.rpms import install_rpm
 from xtreemos.errors import UsageError
 from xtreemos.images import capture, scanning
 from xtreemos.images.errors import ImportFailed
@@ -87,6 +88,15 @@ def test_no_secret_of_etc_travels(machine):
     found = machine.captured()
     assert sorted(path for path, row in found.items() if "/etc/" in path and row[0] == "file" and row[3]) == kept
     assert found["/etc/passwd"][3] == b""
+
+
+def test_settings_travel_as_rpm_installed_them(machine):
+    install_rpm(machine.root, "1", {"/etc/kept": "packaged", "/etc/wgetrc": "packaged"})
+    machine.put("/etc/kept", b"packaged")
+    machine.put("/etc/wgetrc", b"token=secret")
+    before = stamp(machine.root)
+    assert machine.captured().keys() & {"/etc/kept", "/etc/wgetrc"} == {"/etc/kept"}
+    assert stamp(machine.root) == before
 
 
 def test_the_owners_rules_add_and_remove_directories(machine):

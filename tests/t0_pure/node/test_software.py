@@ -10,6 +10,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from kits.rpms import install_rpm
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.foundation.criu.fitness import Machine, misfit
 from xtreemos.foundation.criu.wire import BadImage
@@ -39,6 +40,15 @@ def test_machines_with_the_same_files_have_the_same_fingerprint(root):
     other = shutil.copytree(root, root.with_name("two"))
     os.utime(other / "usr/lib/x86_64-linux-gnu", (0, 0))
     assert Fingerprint(root).refresh() == Fingerprint(other).refresh()
+
+
+def test_the_fingerprint_follows_rpms_packages_and_not_their_history(tmp_path):
+    install_rpm(tmp_path / "one", "1", {})
+    install_rpm(tmp_path / "two", "2", {})
+    one, two = Fingerprint(tmp_path / "one"), Fingerprint(tmp_path / "two")
+    assert one.refresh() != two.refresh()
+    install_rpm(tmp_path / "one", "2", {})
+    assert one.refresh() == two.refresh()
 
 
 @pytest.mark.parametrize("name", [LIBRARY, "usr/bin/make", "var/lib/dpkg/status", "usr/local/lib/python3.11/dist-packages/new.py"])

@@ -17,7 +17,7 @@ __attribute__((constructor)) static void begin(void)
 {
     struct stat st;
     find_folder();
-    if (!NEXT(stat)("/proc/self", &st))
+    if (!fstatat(AT_FDCWD, "/proc/self", &st, 0))
         proc_device = st.st_dev;
 }
 
@@ -98,7 +98,7 @@ COVERED(FILE *, fopen, mode, const char *mode)
 COVERED(FILE *, fopen64, mode, const char *mode)
 
 /* `ps` takes the owner of a folder for the user of the process. All of ours are the viewer's, so another user's have a file `owner`. */
-int stat(const char *path, struct stat *st)
+static int stat_covered(const char *path, struct stat *st)
 {
     char room[ROOM + sizeof "/owner"], number[16] = "";
     const char *covered = cover(AT_FDCWD, path, room);
@@ -112,7 +112,12 @@ int stat(const char *path, struct stat *st)
     return result;
 }
 
-int stat64(const char *path, struct stat64 *st) { return stat(path, (struct stat *)st); }
+int stat(const char *path, struct stat *st) { return stat_covered(path, st); }
+int stat64(const char *path, struct stat64 *st) { return stat_covered(path, (struct stat *)st); }
+
+/* Programs that were built before glibc 2.33 call these instead. */
+int __xstat(int version __attribute__((unused)), const char *path, struct stat *st) { return stat_covered(path, st); }
+int __xstat64(int version __attribute__((unused)), const char *path, struct stat64 *st) { return stat_covered(path, (struct stat *)st); }
 
 DIR *opendir(const char *path)
 {

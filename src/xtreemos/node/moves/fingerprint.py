@@ -1,4 +1,4 @@
-"""A short name for a machine's software, which is equal on machines that have the same packages. It takes milliseconds.
+"""A short name for a machine's software, which is equal on machines that have the same packages.
 
 It covers the package database, and the entries of the directories that have programs, libraries and Python's packages. It may miss a
 file that was changed by hand further down. CRIU then notices the difference if the job has that file mapped.
@@ -12,6 +12,8 @@ import os
 import stat
 from pathlib import Path
 from typing import Final
+
+from xtreemos.foundation import rpmdb
 
 FACT: Final = "software"
 _FOLDERS: Final = (
@@ -40,7 +42,7 @@ class Fingerprint:
 
     def _stamps_of(self, folders: list[Path]) -> list[tuple[int, int]]:
         stamps = []
-        for path in (self._root / _PACKAGES, *folders):
+        for path in (*(self._root / name for name in (_PACKAGES, *rpmdb.FILES)), *folders):
             with contextlib.suppress(OSError):  # its absence changes the list
                 stamps.append(((found := path.stat()).st_ino, found.st_ctime_ns))
         return stamps
@@ -49,6 +51,8 @@ class Fingerprint:
         summed = hashlib.sha256()
         with contextlib.suppress(OSError):  # another distribution
             summed.update((self._root / _PACKAGES).read_bytes())
+        with contextlib.suppress(OSError):  # the value then differs from that of machines whose rpm works
+            summed.update(os.fsencode("\n".join(rpmdb.packages(self._root))))  # the database itself has the times of installation
         for folder in folders:
             with contextlib.suppress(OSError), os.scandir(folder) as entries:  # a change meanwhile has changed the stamps, too
                 for entry in sorted(entries, key=lambda entry: entry.name):

@@ -28,6 +28,7 @@ from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.accounts import Account, Accounts
 from xtreemos.foundation.clocks import boot_clock_s
+from xtreemos.foundation.distribution import pam_hint
 from xtreemos.foundation.grouppaths import path_of_process
 from xtreemos.foundation.paths import SEATS, NodePaths
 from xtreemos.foundation.reaping import stat_fields
@@ -63,7 +64,7 @@ class Vo(Gated, Protocol):
 
 
 class NobodySits(PermissionRefused):
-    """The owner of this machine lets nobody of the grid sit down at it. `pam-auth-update --enable xtreemos` allows it, as root."""
+    """The owner of this machine lets nobody of the grid sit down at it. Root allows it in PAM, on Debian by `pam-auth-update --enable xtreemos`."""
 
     code = "nobody-sits"
 
@@ -175,7 +176,7 @@ class Seats:
         if not self.is_open:
             raise NobodySits(
                 "the owner of this machine lets nobody of the grid sit down at it",
-                "use `xos run` or ssh; as root: pam-auth-update --enable xtreemos",
+                f"use `xos run` or ssh; as root: {pam_hint()}",
             )
         return await self.check_member(account, address)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import functools
 import logging
 import os
@@ -28,6 +29,7 @@ from xtreemos.node.jobs.service import guarded
 from xtreemos.node.jobs.topic_door import INNER_FOLDER, folder_of
 from xtreemos.node.moves.volume import Whose, acting_as
 from xtreemos.node.programs.judging import Judge, Misfit, programs_of
+from xtreemos.node.programs.substitutes import substituted
 from xtreemos.node.programs.view import View
 
 log = logging.getLogger(__name__)
@@ -69,6 +71,8 @@ class Programs(JobHook, Component):
         return {"reason": misfit.reason if misfit else ""}
 
     async def prepare(self, start: Start) -> None:
+        if start.spec.image is None and substituted(start.spec.argv) != tuple(start.spec.argv):
+            start.adapt(lambda box: dataclasses.replace(box, argv=substituted(box.argv)))
         if not start.spec.detached or self._manager_reacts(start.spec.vo):  # an earlier manager would try again for ever
             start.unless_restored(functools.partial(self._check, start))
 
@@ -84,7 +88,7 @@ class Programs(JobHook, Component):
         """Return why the job's program cannot start, or else a warning. `mounted`: the places that hooks show to the job."""
         if spec.image is not None or spec.into or (spec.part is not None and spec.part.index and not spec.part.each):
             return None, ""
-        names = [os.fsdecode(bytes_of(name)) for name in programs_of(legacy.executed(spec), spec.env)]
+        names = [os.fsdecode(bytes_of(name)) for name in programs_of(substituted(legacy.executed(spec)), spec.env)]
         home = f"/home/{unix_name(spec.user, spec.vo)}"
         env = self._jobs.sandboxes.environment(spec, home)
         if env["PATH"] == JOB_PATH and all(map(programs.is_installed, names)):

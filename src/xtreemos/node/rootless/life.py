@@ -50,7 +50,10 @@ def check_machine() -> None:
     if os.geteuid() == 0:
         raise UsageError("--user is for an ordinary account: its jobs would run as root", "leave out --user, or leave out sudo")
     if native("tether") is None:
-        raise ToolMissing("the native programs of a node are not built", "install XtreemOS again where a C compiler is")
+        raise ToolMissing(
+            "the native programs of a node are not built",
+            "use the tar file of XtreemOS; pip builds them only with a C compiler and a static C library (on RHEL: glibc-static)",
+        )
     try:
         os.close(portable.pidfd_open(os.getpid()))
         Path("/proc/thread-self/children").read_bytes()
