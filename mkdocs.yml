@@ -64,6 +64,7 @@ nav:
       - Ways of logging in: run/login.md
       - The shared console: run/console.md
       - Erase a person, dissolve a VO: run/ending.md
+      - Packages: run/install.md
       - Operators: run/grid.md
       - A node without root: run/without-root.md
       - Sites: run/sites.md

@@ -1,12 +1,13 @@
 """What pyproject.toml cannot say: where a C compiler is, the native programs are built into the wheel; else it is of Python alone.
 
-They are linked statically, so that one wheel fits all Linux machines of its processor.
+Most are linked statically. The others decide which glibc the wheel's tag demands; XOS_SYSROOT names an older one to build them against.
 """
 
 from __future__ import annotations
 
 import functools
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -21,6 +22,7 @@ from setuptools.dist import Distribution
 SOURCES = Path(__file__).parent / "src/xtreemos/native"
 PYTHON_FRONT = "#!python\nfrom xtreemos.cli.front import run\n\nrun()\n"  # the installer puts its Python there
 LIBRARY = ("-shared", "-fPIC", "-fvisibility=hidden", "-Wl,-soname,libdrmaa.so.1.0")  # the C library is its program's own
+CARRIER = ("-pie", "-fPIE", "-Wl,-rpath,$ORIGIN")  # they load OpenSSL, which the packages put beside them
 SHORT = {"xsub": "sub", "xps": "ps", "xkill": "kill", "xwait": "wait"}
 
 
@@ -45,12 +47,28 @@ def compiler() -> str:
     return "gcc" if shutil.which("gcc") else "cc"
 
 
+def dynamic_options() -> list[str]:
+    """Return the compiler's last options for a dynamically linked file."""
+    options = ["-Werror=implicit-function-declaration", "-Wl,-z,defs,--as-needed"]
+    options += ["-ldl", "-lpthread", "-lrt"]  # separate libraries before glibc 2.34
+    if root := os.environ.get("XOS_SYSROOT"):  # Debian's compilers search their own directories before a sysroot
+        options += [f"--sysroot={root}", f"-isystem{root}/usr/include"]
+        options += [f"-B{root}/usr/lib64", f"-L{root}/usr/lib64", f"-L{root}/lib64"]
+    return options
+
+
+def platform_of(native: Path) -> str:
+    """Return the tag of the oldest systems on which these files load, without the processor."""
+    dynamic = [*native.glob("*.so"), *native.glob("*-carrier")]
+    minors = [int(minor) for path in dynamic for minor in re.findall(rb"\0GLIBC_2\.(\d+)", path.read_bytes())]
+    return f"manylinux_2_{max(17, *minors)}" if minors else "linux"
+
+
 def build(name: str, target: Path, *kind: str) -> None:
     """Compile a program, or another kind, as tools/setup.sh does."""
     target.parent.mkdir(parents=True, exist_ok=True)
-    subprocess.run(
-        [compiler(), "-O2", "-s", "-Wall", *(kind or ("-static",)), str(SOURCES / f"{name}.c"), "-o", str(target)], check=True
-    )
+    options = [*kind, *dynamic_options()] if kind else ["-static"]
+    subprocess.run([compiler(), "-O2", "-s", "-Wall", str(SOURCES / f"{name}.c"), "-o", str(target), *options], check=True)
     target.chmod(0o755)
 
 
@@ -67,9 +85,7 @@ class Modules(build_py):
                 build(name, Path(self.build_lib) / "xtreemos/native" / name)
             build("ghost", Path(self.build_lib) / "xtreemos/native/xos")  # for jobs, wherever the command is installed
             for name in ("node", "session"):
-                build(
-                    f"carrier/{name}", Path(self.build_lib) / f"xtreemos/native/{name}-carrier", "-pie", "-fPIE"
-                )  # they load OpenSSL
+                build(f"carrier/{name}", Path(self.build_lib) / f"xtreemos/native/{name}-carrier", *CARRIER)
             build("drmaa/drmaa", Path(self.build_lib) / "xtreemos/native/libdrmaa.so", *LIBRARY)
             for name in ("criu", "restore", "catch", "view", "shm"):
                 build(f"preload/{name}", Path(self.build_lib) / f"xtreemos/native/libxos{name}.so", "-shared", "-fPIC")
@@ -90,11 +106,12 @@ class Commands(Distribution().get_command_class("build_scripts")):
 
 
 class Wheel(bdist_wheel):
-    """Any Python 3; any Linux of this processor if there are native programs in it."""
+    """Any Python 3; with native programs, a Linux of this processor whose C library they can use."""
 
     def get_tag(self) -> tuple[str, str, str]:
         machine = sysconfig.get_platform().rpartition("-")[2]
-        return "py3", "none", f"manylinux_2_17_{machine}" if compiles() else "any"
+        native = Path(self.get_finalized_command("build_py").build_lib) / "xtreemos/native"
+        return "py3", "none", f"{platform_of(native)}_{machine}" if compiles() else "any"
 
 
 setup(scripts=["src/xtreemos/native/ghost.c"], cmdclass={"build_py": Modules, "build_scripts": Commands, "bdist_wheel": Wheel})

@@ -3,7 +3,7 @@
 #
 # The mirror, its key and the way to it come from the machine's own apt configuration. apt resolves the packages against an empty
 # status file, so the prefix gets the loader and all libraries too. Layout: libexec/{crun,criu}, lib/ (with the loader as ld.so),
-# bin/{crun,criu} = tools/prefixed.c, which finds its prefix wherever it is mounted.
+# bin/{crun,criu} = tools/prefixed.c, which finds its prefix wherever it is mounted, and licenses/.
 #
 # Debian needs two suites: its CRIU 4.1 cannot save any socket on Linux 6.16 or newer, and crun 1.24 to 1.28, which come with CRIU 4.2, cannot
 # restore a sandbox that hides a folder.
@@ -42,6 +42,11 @@ mkdir -p "$prefix.new"/{bin,lib,libexec}
 find "$work/root" -path '*/bin/crun' -o -path '*/sbin/criu' | xargs -I{} install -m 755 {} "$prefix.new/libexec/"
 find "$work/root" -regex '.*/lib/[^/]*-linux-gnu[^/]*/lib[^/]*\.so[^/]*' \( -type f -o -type l \) -exec cp -P {} "$prefix.new/lib/" \;
 cp -L "$(find "$work/root" -name 'ld-linux*.so*' | head -n 1)" "$prefix.new/lib/ld.so"
+for package in "$work"/cache/archives/*.deb; do
+	name=$(dpkg-deb -f "$package" Package)
+	install -Dm 644 -t "$prefix.new/licenses/apt/$name" "$work/root/usr/share/doc/$name/copyright"
+	dpkg-deb -W --showformat "$origin"' ${source:Package} ${source:Version}\n' "$package" >"$prefix.new/licenses/apt/$name/VERSION"
+done
 gcc -O2 -Wall -Wextra -Werror -static "$here/prefixed.c" -o "$prefix.new/bin/crun"
 cp "$prefix.new/bin/crun" "$prefix.new/bin/criu"
 if [ "$architecture" = "$(dpkg --print-architecture)" ]; then

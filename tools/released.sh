@@ -10,12 +10,13 @@ folder=$PWD/build/released/$commit
 mkdir -p "$folder"
 exec 9>"$folder.lock"
 flock 9
+fetched_by() { grep -E 'suite=|--download-only' "$1/tools/private-crun.sh"; }
 if [ ! -e "$folder/ready" ]; then
 	git archive "$commit" | tar -x -C "$folder"
-	if cmp -s tools/private-crun.sh "$folder/tools/private-crun.sh" && [ -e build/stamps/crun ]; then # what is fetched is the same
+	if cmp -s <(fetched_by .) <(fetched_by "$folder") && [ -e build/stamps/crun ]; then
 		mkdir -p "$folder/build/stamps"
 		cp -a build/tools "$folder/build/"
-		cp -a build/stamps/crun "$folder/build/stamps/"
+		cat "$folder"/tools/{private-crun.sh,prefixed.c} | sha256sum | cut -c1-16 >"$folder/build/stamps/crun"
 	fi
 	sed -i '/^dev = \[/,/^]/{//!d}' "$folder/pyproject.toml" # what only its own tests need takes most of the time
 	sed -i -E '/^install_(s3_server|openid_provider)$/d' "$folder/tools/setup.sh" # release 0.3 installs these test tools unasked

@@ -72,11 +72,16 @@ CASES = (
     Case("moved-programs", f"<XOS_ALL_PROGRAMS=1|> {T5}/test_moved_programs.py", 60, 15),
     Case("real-software", f"{LAMMPS_PACKAGES} && tools/torch-wheels.sh && {T5}/test_real_software.py -s", 90),
 
+    # The packages.
+    Case("package-rpm", f"make package && {T5}/test_package_rpm.py", 30),
+    Case("package-upgrade", f"make deb && {T5}/test_package_from_release.py", 30),
+    Case("python-3.14", "tools/test-python.sh 3.14", 90),
+
     # `pip install` on other platforms.
     Case("install-crun", f"{INSTALLS_PACKAGES} && {INSTALLS}", 20),
     Case("install-conda", INSTALLS, 30),
     Case("install-arm64", f"{INSTALLS_PACKAGES} && {INSTALLS}", 20),
-    Case("arm64-client", f"{INSTALLS_PACKAGES} && make package ARCH=arm64 && {T5}/test_arm64_client.py", 40),
+    Case("arm64-client", f"{INSTALLS_PACKAGES} && make deb ARCH=arm64 && {T5}/test_arm64_client.py", 40),
     Case("client-macos", PLATFORMS, 20),
     Case("client-termux", PLATFORMS, 20),
     Case("client-conda", PLATFORMS, 30),

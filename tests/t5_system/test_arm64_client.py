@@ -1,4 +1,4 @@
-"""The arm64 package's client, under qemu-user with Debian's arm64 Python, uses a grid of this machine: `make soak CASE=arm64-client`."""
+"""The arm64 package's client, under qemu-user with Debian's arm64 C library, uses a grid of this machine: `make soak CASE=arm64-client`."""
 
 from __future__ import annotations
 
@@ -22,18 +22,17 @@ QEMU = "qemu-aarch64"
 
 @pytest.fixture(scope="module")
 def root(tmp_path_factory):
-    """The package that `make package ARCH=arm64` has made and a Python, unpacked where a lab's nodes see them."""
+    """The package that `make deb ARCH=arm64` has made and a C library, unpacked where a lab's nodes see them."""
     root = ROOT / "build" / f"arm64-{os.getpid()}"
-    packages = software.download("trixie", tmp_path_factory.mktemp("apt"), ("python3", "libstdc++6"), architecture="arm64")
+    packages = software.download("trixie", tmp_path_factory.mktemp("apt"), ("libstdc++6",), architecture="arm64")
     try:
         for package in (*packages, *(ROOT / "build").glob("xtreemos_*_arm64.deb")):
             subprocess.run(["dpkg-deb", "-x", package, root], check=True)
         (root / "lib").symlink_to("usr/lib")
         # No binfmt_misc entry is made, since that would change the whole machine. So the package's Python is a script that calls qemu.
         home = root / "opt/xtreemos"
-        (home / "pyvenv.cfg").write_text(f"home = {root}/usr/bin\n")
-        (home / "bin/python").unlink()
-        (home / "bin/python").write_text(f'#!/bin/sh\nexec {QEMU} -L {root} -0 {home}/bin/python {root}/usr/bin/python3 "$@"\n')
+        (home / "bin/python").rename(home / "bin/emulated")
+        (home / "bin/python").write_text(f'#!/bin/sh\nexec {QEMU} -L {root} -0 {home}/bin/python {home}/bin/emulated "$@"\n')
         (home / "bin/python").chmod(0o755)
         yield root
     finally:

@@ -8,6 +8,7 @@ import pytest
 
 from kits.grid import LABS, ROOT
 from kits.lacking import REMOVE
+from kits.packages import elf_files, glibc_needed
 from kits.wheel import build_wheel, environment_with
 
 
@@ -47,6 +48,12 @@ def test_it_holds_what_a_node_needs_and_no_test_tools(installed):
     said = subprocess.run([installed / "bin/python", "-c", ask], cwd="/", capture_output=True, text=True, check=True).stdout.split()
     assert "None" not in said
     assert said[-1] == "False"
+
+
+def test_the_tag_names_the_glibc_that_the_native_files_need(installed):
+    (description,) = installed.glob("lib/*/site-packages/xtreemos-*.dist-info/WHEEL")
+    needed = max(map(glibc_needed, elf_files(description.parents[1] / "xtreemos/native")))
+    assert f"Tag: py3-none-manylinux_2_{needed}_" in description.read_text()
 
 
 def test_it_holds_the_pages_and_libraries_of_the_console(installed):

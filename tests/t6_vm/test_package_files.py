@@ -1,0 +1,59 @@
+"""The tree that all packages share, taken from the .deb and unpacked at another place. These tests need no guest."""
+
+import os
+import subprocess
+
+import pytest
+
+from bench.packages import self_signed
+from kits.packages import built, elf_files, glibc_needed
+
+COUNT_AUTHORITIES = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory):
+    root = tmp_path_factory.mktemp("package") / "another place"
+    subprocess.run(["dpkg-deb", "-x", built("xtreemos_*_amd64.deb"), root], check=True)
+    return root / "opt/xtreemos"
+
+
+def printed(*argv, **env) -> str:
+    return subprocess.check_output(argv, env={"PATH": os.defpath, **env}, cwd="/", text=True).strip()
+
+
+def test_no_file_needs_more_than_glibc_2_28(home):
+    """crun and CRIU in tools/ have their own C library."""
+    needed = {path: glibc_needed(path) for folder in ("bin", "lib", "tools/bin") for path in elf_files(home / folder)}
+    assert {"python", "node-carrier", "libxoscatch.so", "libssl.so.3"} <= {path.name for path, minor in needed.items() if minor}
+    assert not [path for path, minor in needed.items() if minor > 28]
+
+
+def test_the_programs_start(home):
+    assert "Usage" in printed(home / "bin/xos", "--help")
+    assert "+CRIU" in printed(home / "tools/bin/crun", "--version")
+
+
+def test_python_ignores_the_users_other_python(home):
+    ask = "import site, sys; print(sys.base_prefix, site.ENABLE_USER_SITE)"
+    assert printed(home / "bin/python", "-c", ask, PYTHONHOME="/usr") == f"{home} False"
+
+
+def test_openssl_reads_no_settings_that_a_user_could_write(home):
+    assert b'OPENSSLDIR: "/opt/xtreemos/ssl"' in (home / "lib/libcrypto.so.3").read_bytes()
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("bundle", ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"])
+def test_python_trusts_the_systems_authorities_unless_the_user_names_others(home, tmp_path, bundle):
+    self_signed(tmp_path / "key", tmp_path / "authority")
+    script = f'mount -t tmpfs etc /etc; "$@"; install -D {tmp_path}/authority {bundle}; "$@"; SSL_CERT_FILE=/dev/null "$@"'
+    assert printed("unshare", "--mount", "sh", "-ec", script, "sh", home / "bin/python", "-c", COUNT_AUTHORITIES) == "0\n1\n0"
+
+
+def test_every_component_has_its_licence(home):
+    components = [*home.glob("licenses/apt/*"), *home.glob("licenses/conda-forge/*"), *home.glob("lib/common/*.dist-info")]
+    assert {"python", "openssl", "crun", "criu", "libc6"} <= {one.name for one in components}
+    texts = ("license", "licence", "copying", "copyright")
+    without = [one.name for one in components if not any(path.name.lower().startswith(texts) for path in one.rglob("*"))]
+    assert {name.partition("-")[0] for name in without} <= {"libsqlite", "nvidia_ml_py"}  # public domain; in the module's header
