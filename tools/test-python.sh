@@ -1,11 +1,11 @@
 #!/bin/bash
-# test-python.sh VERSION [COMMAND...]: runs a command, by default `make test`, in a copy of this checkout with conda-forge's Python.
+# test-python.sh VERSION COMMAND...: runs a command in a copy of this checkout with conda-forge's Python.
 # The packages include that Python, whereas a checkout uses the distribution's. The copy stays in build/python-VERSION.
+# A few tests call functions that this Python lacks (tests/kits/lacking.py), and fail there.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 version=$1 place=$PWD/build/python-$1
 shift
-[ $# != 0 ] || set -- make test
 if [ ! -d "$place/checkout/.venv" ]; then
 	rm -rf "$place"
 	micromamba create -q -y -p "$place/python" --override-channels -c conda-forge "python=$version" </dev/null

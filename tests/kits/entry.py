@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import ctypes
 import functools
 import json
 import os
@@ -16,10 +17,12 @@ import selectors
 import signal
 import socket
 import subprocess
+import tempfile
 import time
 from collections.abc import Mapping, Sequence
 
 READ_BYTES = 1 << 16
+PIDFD_OPEN = 434  # conda-forge's `os` lacks it, and the server may have a release without `foundation.portable`
 
 
 def run(
@@ -35,7 +38,7 @@ def run(
             for reading, writing in outputs:
                 ours.callback(os.close, reading)
                 theirs.callback(os.close, writing)
-            request = theirs.enter_context(open(os.memfd_create("request"), "w+"))
+            request = theirs.enter_context(tempfile.TemporaryFile("w+"))
             json.dump([arguments, dict(env)], request)
             request.seek(0)
             if stdin == subprocess.DEVNULL:
@@ -113,7 +116,8 @@ def _supervise(enter, stdin: int, stdout: int, stderr: int, result: int, request
     if (pid := os.fork()) == 0:
         os.close(result)
         enter(arguments)
-    if result in select.select([os.pidfd_open(pid), result], [], [])[0]:  # a pipe without a reader counts as readable
+    ended = ctypes.CDLL(None).syscall(PIDFD_OPEN, pid, 0)
+    if result in select.select([ended, result], [], [])[0]:  # a pipe without a reader counts as readable
         os.kill(pid, signal.SIGKILL)
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     with contextlib.suppress(BrokenPipeError):

@@ -12,10 +12,10 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from xtreemos.foundation import tools
+from xtreemos.foundation import distribution, tools
 
 VARIABLE: Final = "XOS_FAR_END"
-SFTP_SERVER: Final = "/usr/lib/openssh/sftp-server"
+SFTP_SERVER: Final = distribution.SFTP_SERVER
 ARGV: Final = (
     "python3",
     "-Xxos-files",
