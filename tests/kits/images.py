@@ -96,7 +96,9 @@ def registry(lab: Grid, place: str) -> Iterator[None]:
         server.wait()
 
 
-def write_layout(place: Path, tag: str, layers: Sequence[bytes], *, arch: str = ARCH, **config: list[str]) -> None:
+def write_layout(
+    place: Path, tag: str, layers: Sequence[bytes], *, arch: str = ARCH, layer_type: str = "", **config: list[str]
+) -> None:
     """Add an image to the OCI layout in `place`, or move its tag. `config`: Env, Entrypoint, Cmd."""
     (place / "blobs/sha256").mkdir(parents=True, exist_ok=True)
 
@@ -111,7 +113,10 @@ def write_layout(place: Path, tag: str, layers: Sequence[bytes], *, arch: str = 
         "config": blob(
             "config.v1+json", json.dumps({"architecture": arch, "os": "linux", "config": config, "rootfs": rootfs}).encode()
         ),
-        "layers": [blob("layer.v1.tar+gzip", gzip.compress(one, 1, mtime=0)) for one in layers],
+        "layers": [
+            blob("layer.v1.tar+gzip", gzip.compress(one, 1, mtime=0)) | ({"mediaType": layer_type} if layer_type else {})
+            for one in layers
+        ],
     }
     named = {"org.opencontainers.image.ref.name": tag}
     index = place / "index.json"

@@ -6,6 +6,7 @@ Source: OCI Image Format Specification, "Image Layer Filesystem Changeset".
 
 from __future__ import annotations
 
+import os
 import stat
 import tarfile
 from collections.abc import Callable, Iterator, Sequence
@@ -87,13 +88,15 @@ class Tree:
         self._tars: list[tarfile.TarFile] = []
         self._content: dict[Node, tuple[int, tarfile.TarInfo]] = {}
         self._entries = 0
+        self._dropped: set[tuple[Node, bytes]] = set()
+        """The names of devices and FIFOs, by directory."""
         self._upper: set[tuple[Node, bytes]] = set()
         """The names that the present layer has made or passed, by directory. Its whiteouts spare them."""
 
     def apply(self, layer: IO[bytes]) -> None:
         """Apply an uncompressed layer, which must stay open until `pack` has returned. Raises BadImage."""
         self._upper = set()
-        if not layer.read(1):
+        if not (size_bytes := layer.seek(0, os.SEEK_END)):
             return
         layer.seek(0)
         try:
@@ -104,6 +107,8 @@ class Tree:
                 self._take(member)
                 if tar.offset <= member.offset or len(tar.pax_headers) > NAME_BYTES_MAX:
                     raise _refusal(member, "has a malformed header")
+                if member.offset_data + member.size <= size_bytes < tar.offset:
+                    break  # `umoci insert` does not pad the last file
             layer.seek(tar.offset)
             if any(layer.read(tarfile.BLOCKSIZE)):  # `tarfile` takes a damaged header for the end
                 raise BadImage("a layer of the image has a damaged header")
@@ -131,6 +136,7 @@ class Tree:
         self._upper.add((folder, name))
         node, before = self._node(member), folder.children.get(name)
         if node is None:
+            self._dropped.add((folder, name))
             folder.children.pop(name, None)
             return
         if before is not None and stat.S_ISDIR(before.mode) and stat.S_ISDIR(node.mode):
@@ -139,7 +145,7 @@ class Tree:
             folder.children[name] = node
 
     def _node(self, member: tarfile.TarInfo) -> Node | None:
-        """Return what an entry makes; None for a device or a FIFO."""
+        """Return what an entry makes; None for a device, a FIFO or a hard link to one."""
         if member.isdir():
             return Node(_mode(stat.S_IFDIR, member), _mtime_ns(member))
         if member.issym():
@@ -150,6 +156,8 @@ class Tree:
         if member.islnk():
             *above, name = _parts(member, member.linkname) or [b""]
             folder = self._walk(member, above, make=False)
+            if folder is not None and name not in folder.children and (folder, name) in self._dropped:
+                return None
             if folder is None or name not in folder.children or stat.S_ISDIR(folder.children[name].mode):
                 raise _refusal(member, "is a hard link to no file")
             return folder.children[name]

@@ -15,6 +15,12 @@ DRIVER_FOLDERS: Final = {"LD_LIBRARY_PATH": "/run/xos/driver/lib", "PATH": "/run
 """Where a job with a GPU has the node's driver, by the variable that begins with the directory."""
 _SIF_SCRIPTS: Final = "/.singularity.d/env"
 _DROPPED: Final = frozenset({"PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV"})
+_OF_SOFTWARE: Final = frozenset({
+    "JAVA_HOME", "CUDA_HOME", "CUDA_PATH", "ROCM_PATH", "R_HOME", "GOROOT", "CC", "CXX", "FC",
+    "SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE",
+    "OCL_ICD_VENDORS", "VK_DRIVER_FILES", "VK_ICD_FILENAMES", "__EGL_VENDOR_LIBRARY_FILENAMES",
+})  # fmt: skip
+"""These name files of the caller's system, which the image lacks, unless they lead into the job's home or a volume."""
 _IDENTITY: Final = frozenset({"HOME", "USER", "LOGNAME"})
 
 
@@ -30,6 +36,8 @@ def environment(plain: Mapping[str, str], config: Config, *, fixed: Collection[s
     if config.is_capture:  # the caller's variables describe this very software
         return dict(plain)
     env = {name: value for name, value in plain.items() if name not in _DROPPED and not name.startswith("CONDA_")}
+    seen = (f"{plain.get('HOME')}/", "/xos/")
+    env = {name: value for name, value in env.items() if name not in _OF_SOFTWARE or value.startswith(seen)}
     env |= {"PYTHONNOUSERSITE": "1", "SHELL": "/bin/sh", "PATH": DEFAULT_PATH}
     env |= {name: value for name, value in config.env if name not in _IDENTITY and not name.startswith("XOS_")}
     env["PATH"] += f":{xos_folder}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gzip
 import hashlib
 import os
 import platform
@@ -10,6 +11,7 @@ import re
 import subprocess
 import tempfile
 import time
+import zlib
 from collections.abc import Callable
 from io import BufferedReader
 from pathlib import Path
@@ -19,10 +21,10 @@ import msgspec
 
 from xtreemos.foundation import tools
 from xtreemos.images.catalog import Catalog
-from xtreemos.images.convert import convert
+from xtreemos.images.convert import IMAGE_BYTES_MAX, convert
 from xtreemos.images.errors import BadImage, ImportFailed
 from xtreemos.images.layout import layout_of
-from xtreemos.images.model import MACHINES, Config
+from xtreemos.images.model import MACHINES, PIECE_BYTES, Config
 from xtreemos.images.packs import Packer
 from xtreemos.images.sources import Source, file_name
 from xtreemos.images.store import Named, Store
@@ -30,6 +32,7 @@ from xtreemos.images.store import Named, Store
 LAYERS_MAX: Final = 256
 JSON_BYTES_MAX: Final = 4 << 20
 PROGRESS_S: Final = 2.0
+_GZIP: Final = b"\x1f\x8b\x08"
 _POLICIES: Final = ("~/.config/containers/policy.json", "/etc/containers/policy.json")
 _FULL: Final = re.compile("no space left on device|disk quota exceeded", re.IGNORECASE)
 _HINTS: Final = {
@@ -201,10 +204,30 @@ def _convert(folder: Path, store: Store, say: Say, arch: str) -> bytes:
 
     with contextlib.ExitStack() as opened:
         paths = [folder / blob.digest.removeprefix("sha256:") for blob in manifest.layers or ()]
-        layers = [opened.enter_context(path.open("rb")) for path in paths]
+        layers = [opened.enter_context(_uncompressed(path).open("rb")) for path in paths]
         if [_digest_of(layer) for layer in layers] != (said.rootfs.diff_ids or []):
             raise BadImage("the image's layers are not those that its configuration names")
         return convert(layers, config, Packer(store.put_pack), progress)
+
+
+def _uncompressed(path: Path) -> Path:
+    """Return a layer's tar file. Skopeo leaves a layer compressed if it has Docker's type in an OCI manifest."""
+    with path.open("rb") as layer:
+        if layer.read(len(_GZIP)) != _GZIP:
+            return path
+    try:
+        with gzip.open(path) as packed, path.with_suffix(".tar").open("wb") as plain:
+            while piece := packed.read(PIECE_BYTES):
+                plain.write(piece)
+                if plain.tell() > IMAGE_BYTES_MAX:
+                    raise BadImage(f"a layer of the image is larger than {IMAGE_BYTES_MAX >> 30} GiB")
+    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+        raise BadImage("a layer of the image is no valid gzip file") from error
+    except OSError as error:
+        raise ImportFailed(
+            f"cannot unpack a layer in {path.parent}: {error.strerror}", "set TMPDIR to another directory"
+        ) from error
+    return path.with_suffix(".tar").replace(path)
 
 
 def _digest_of(layer: BufferedReader) -> str:

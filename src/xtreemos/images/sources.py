@@ -66,7 +66,8 @@ def source_of(text: str, cwd: str) -> Source | None:
     has_host = bool(slash and repository) and bool(_HOST.fullmatch(host))
     if _REMOTE.fullmatch(remote) and (has_host or remote != text):
         tagged = remote if ":" in remote.rpartition("/")[2] else f"{remote}:latest"
-        return Source(tagged if has_host else f"docker://{tagged}", f"docker://{tagged}")
+        pinned = re.sub(r":[^/:@]+@", "@", tagged)  # skopeo refuses a tag beside a digest
+        return Source(tagged if has_host else f"docker://{tagged}", f"docker://{pinned}")
     if _NAME.fullmatch(text):
         return None
     raise UsageError(f"{text[:100]!r} is neither the name of an image nor a reference", _FORMS)
