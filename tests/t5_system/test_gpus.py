@@ -193,7 +193,7 @@ def test_the_owner_chooses_the_cards(grid):
 def test_an_image_gets_the_present_driver_and_nothing_else_of_the_node(grid):
     """The CDI file also names a library of the distribution and a hook, and is stale after the upgrade."""
     own = [file("usr/lib/x/libcuda.so.1", b"old"), link("bin", "usr/bin"), link("usr/bin/sh", "dash")]
-    top = layer([*images.programs("dash", "ls", "cat"), *own])
+    top = layer([*images.programs("dash", "ls", "cat"), *own, file("etc/ld.so.cache", Path("/etc/ld.so.cache").read_bytes())])
     images.write_layout(grid.file("n1", "/var/tmp/oci"), "1", [top], Env=["LD_LIBRARY_PATH=/usr/lib/x", "PATH=/usr/bin"])
     grid.out("xos image add oci:/var/tmp/oci:1 cuda")
     driver, path = grid.file("n2", str(FOLDER)), grid.file("n2", "/etc/cdi/nvidia.json")
@@ -214,6 +214,8 @@ def test_an_image_gets_the_present_driver_and_nothing_else_of_the_node(grid):
         assert stat.S_ISCHR(grid.file("n2", "/dev/nvidia-uvm").stat().st_mode)
 
     seen(VERSION)
+    loaded = grid.out("r --cwd home --image cuda --gpus 1 -- sh -c 'LD_LIBRARY_PATH= LD_PRELOAD=libcuda.so.1 cat /proc/self/maps'")
+    assert "/run/xos/driver/lib/libcuda.so.1" in loaded
     for name in LIBRARIES:
         (driver / f"{name}.{VERSION}").rename(driver / f"{name}.570.1")
         (driver / f"{name}.1").unlink()

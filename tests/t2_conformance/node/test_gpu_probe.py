@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from xtreemos.foundation.gpus import Device, choose
+from xtreemos.foundation.gpus import Card, Device, choose
 from xtreemos.foundation.sandbox import SandboxSpec, SystemTree
 from xtreemos.lab import gpus as stand_ins
-from xtreemos.node.gpus import driver, lending, probe
+from xtreemos.node.gpus import driver, ldcache, lending, linking, probe
 
 
 def add_card(root, number, slot, kernel_driver, files):
@@ -139,3 +139,31 @@ def test_the_loaders_of_an_image_are_told_of_the_registration_files_that_exist(t
     env = dict(driver.with_driver(in_image(tmp_path, OCL_ICD_VENDORS="/mine"), shown).env)
     assert env["__EGL_VENDOR_LIBRARY_FILENAMES"] == "/run/xos/driver/egl/10_nvidia.json"
     assert (env["OCL_ICD_VENDORS"], env.get("VK_DRIVER_FILES")) == ("/mine", None)
+
+
+@pytest.mark.parametrize(
+    ("model", "version", "is_used"),
+    [("NVIDIA A100", "535.1", True), ("NVIDIA A100", "570.1", False), ("GeForce RTX 4090", "535.1", False)],
+)
+def test_an_images_newer_driver_is_used_on_data_centre_cards_and_none_of_its_links_is_followed(tmp_path, model, version, is_used):
+    (compat := tmp_path / "usr/local/cuda-12.8/compat").mkdir(parents=True)
+    (library := compat / "libcuda.so.570.86.10").touch()
+    (tmp_path / "secret").touch()
+    for name in ("libcuda.so.1", "libother.so.570.86.10"):
+        (compat / name).symlink_to(tmp_path / "secret")
+    (tmp_path / "etc").symlink_to("/etc")
+    work = linking.linked(in_image(tmp_path), [Card("GPU-1", "nvidia", 0, version, model)], tmp_path).work
+    assert {os.path.basename(bind.target): bind.source for bind in work} == dict.fromkeys(
+        ["libcuda.so.1", library.name] * is_used, str(library)
+    )
+
+
+def test_the_linkers_cache_keeps_the_order_of_ldconfig(tmp_path):
+    def listed(path):
+        lines = subprocess.run(["/sbin/ldconfig", "-pC", path], capture_output=True, text=True, check=True).stdout.splitlines()
+        return [line.partition(" => ")[2] for line in lines if " => " in line and "hwcap" not in line]
+
+    (tmp_path / "cache").write_bytes(ldcache.with_libraries(Path(linking.CACHE).read_bytes(), {b"libcuda.so.1": b"/new"}, 3))
+    after = listed(tmp_path / "cache")
+    after.remove("/new")
+    assert after == listed(linking.CACHE)

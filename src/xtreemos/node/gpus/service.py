@@ -17,7 +17,8 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.sandbox import Bind, SandboxSpec
 from xtreemos.node.component import Component
 from xtreemos.node.config import usable_settings
-from xtreemos.node.gpus import driver, lending, probe
+from xtreemos.node.files.threads import in_mount_thread
+from xtreemos.node.gpus import driver, lending, linking, probe
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.ledger import Ledger
 from xtreemos.node.jobs.refusals import NodeFull
@@ -102,6 +103,8 @@ class Gpus(Component, JobHook):
             raise NodeFull(f"a GPU of node {self._node} is gone: {error}", "wait, or ask for another node") from error
         start.forbid_spare()
         start.adapt(functools.partial(_with_cards, devices, self._driver if nvidia else (), start.spec.memory_bytes or 0))
+        if nvidia and start.spec.image:
+            start.customize(lambda sandbox: in_mount_thread(linking.linked, sandbox, cards, start.make_folder()))
 
 
 def _with_cards(devices: tuple[Device, ...], of_driver: tuple[Bind, ...], memory_bytes: int, sandbox: SandboxSpec) -> SandboxSpec:
