@@ -31,6 +31,7 @@ nav:
       - Sleep and bad networks: use/away.md
       - Software images: use/images.md
       - GPUs: use/gpus.md
+      - Containers inside jobs: use/containers.md
       - The grid shell: use/shell.md
       - Parallel jobs and services: use/network.md
       - Workflows and unattended jobs: use/flows.md

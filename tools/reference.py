@@ -77,6 +77,8 @@ SETTINGS = {
     "XOS_JOB": "Set in a job: its job id.",
     "XOS_JSON_ERRORS": 'Not empty: `xos` writes each error as one line of JSON, `{"error": {"code": ..., "message": ...}}`. Warnings, and the messages about a foreground job that is being placed or runs, stay text.',
     "XOS_KEEP": "Set by the supervisor for a mount process: two descriptors, in which its mount outlives it.",
+    "XOS_CONTAINER_BINDS": "Set in a job that may run containers: the entries that the node has added to `APPTAINER_BINDPATH`.",
+    "XOS_GPUS": "Set in a job with GPUs: their UUIDs, with commas between them.",
     "XOS_NODE": "Set in a job: the node that it runs on.",
     "XOS_SMTP": "`HOST` or `HOST:PORT` of the mail server to which `--notify ADDRESS` hands its mail.",
     "XOS_VO": "Set in a job: the virtual organisation that it runs in.",

@@ -172,6 +172,20 @@ install_s3_server() {
 		say "MinIO is missing, which the tests of backups to S3 need (build/s3.log); the next set-up tries again"
 }
 
+# --- Apptainer for the tests of containers inside jobs: Debian 12 has none ---------------------------------------------------
+install_apptainer() {
+	stamped apptainer 1.4.5 && [ -x build/apptainer/bin/apptainer ] || ! command -v micromamba >/dev/null && return
+	say "installing Apptainer from conda-forge into build/apptainer"
+	rm -rf build/apptainer
+	# The tests show it to jobs at /opt/apptainer.
+	if micromamba create -q -y -p "$PWD/build/apptainer" --relocate-prefix /opt/apptainer -c conda-forge apptainer=1.4.5 \
+		>build/apptainer.log 2>&1 </dev/null; then
+		stamp apptainer 1.4.5
+	else
+		say "Apptainer is missing, which the tests of containers need (build/apptainer.log); the next set-up tries again"
+	fi
+}
+
 # --- an OpenID provider for the tests of log-in: Debian has no certified one -------------------------------------------------
 install_openid_provider() {
 	local want
@@ -234,6 +248,7 @@ unpack_image_tools skopeo skopeo
 install_packages tools/apt-packages-dev.txt
 install_slurm
 install_group dev
+install_apptainer
 install_s3_server
 install_openid_provider
 unpack_image_tools images umoci docker-registry siftool

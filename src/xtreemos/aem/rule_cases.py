@@ -19,7 +19,7 @@ from xtreemos.vo.rule_questions import Size
 
 COLUMNS: Final = (
     "expect", "user", "groups", "roles", "action", "topic", "node", "site", "core", "tags", "gpus", "program", "cpus", "memory", "time",
-    "image", "network", "day", "hour", "note",
+    "image", "network", "containers", "day", "hour", "note",
 )  # fmt: skip
 ANY_NODE: Final = {"node": "any", "cpus": 64}
 """The node of a case that names none."""
@@ -158,6 +158,7 @@ PARSERS: Final[dict[str, Callable[[str], Any]]] = {
     "action": _choice({action: action for action in get_args(policy.Action)}),
     "core": _choice(_YES),
     "network": _choice(_YES),
+    "containers": _choice(_YES),
     "tags": _words,
     "gpus": _count,
     "program": lambda cell: cell.split()[0],
@@ -210,6 +211,7 @@ def case_of(row: Row, name: str, vo: str, members: Mapping[str, Any], nodes: Map
         core=node.get("core", False),
         tags=tuple(node.get("tags", ())),
         network=given.get("network", True),
+        containers=given.get("containers", False),
         weekday=given.get("day", 1),
         hour=given.get("hour", 12),
         topic=given.get("topic", "").partition(".")[0],

@@ -29,7 +29,7 @@ from xtreemos.node.gpus.lending import AUTO
 from xtreemos.node.jobs import addressing
 from xtreemos.node.rootless.settings import has_own_node
 from xtreemos.node.supervisor.supervise import read_pids
-from xtreemos.node.trial import run_trial_job
+from xtreemos.node.trial import run_trial_job, try_containers
 
 _COLOURS = {"ok": "green", "warn": "yellow", "fail": "bold red"}
 _STATE_COLUMNS = 6
@@ -101,10 +101,15 @@ def _of_machine(config: NodeConfig | None) -> list[Check]:
     return [*([probe_job_rules()] if is_running else []), *examine(ranges), *of_addresses, *of_vxlan]
 
 
+def _of_devices(config: NodeConfig | None) -> list[Check]:
+    rows = [*gpu_doctor.examine(config.gpus if config else AUTO)]
+    return [*rows, *try_containers()] if config and config.containers else rows
+
+
 def _as_node() -> list[Check]:
     config, mistakes = _settings()
     of_node = [row for row in _of_node() if not any(row.detail.startswith(one.detail) for one in mistakes)]
-    return [*of_node, *mistakes, *_of_machine(config), *gpu_doctor.examine(config.gpus if config else AUTO), run_trial_job()]
+    return [*of_node, *mistakes, *_of_machine(config), *_of_devices(config), run_trial_job()]
 
 
 def _without_root() -> list[Check]:

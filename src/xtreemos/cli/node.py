@@ -26,6 +26,7 @@ DROP_DISK_HELP = "Give up an additional disk that has failed. Files with no othe
 TMP_HELP = "Size of the disk that each user's programs have as /tmp here, for example 20G; memory, or auto: 10G, less if the disk is small."
 IMAGES_HELP = "Disk space for each VO's cache of software images, for example 20G; none: run no jobs with images; auto: 10G, less if the disk is small."
 GPUS_HELP = "The GPUs that jobs can book; `xos doctor` lists the UUIDs. The default, auto, keeps integrated graphics and cards that drive a display."
+CONTAINERS_HELP = "Let jobs run containers with Apptainer. This is off by default, because guests then reach much more of the kernel."
 OVERBOOK_HELP = "How many times jobs may book each core with --cpus. The default is 1: further jobs wait."
 MEMORY_HELP = "How much memory all jobs together may book and use, for example 8G; auto, the default: all but about a tenth."
 SHARE_HELP = "A VO's weight, from 0.01 to 100, when several VOs want this machine; VO=default sets it back to 1. May be given again."
@@ -104,13 +105,13 @@ def tmp_bytes(text: str | None) -> int | None:
     return int(value)
 
 
-def gpu_choice(text: str | None) -> str | None:
-    """Check --gpus; None if it was not given."""
-    if text is None:
-        return None
+def lent_devices(gpus: str | None) -> dict[str, str | None]:
+    """Check --gpus, and return them by the names of their settings."""
     from xtreemos.node.gpus import lending, probe
 
-    return lending.check_choice(text, probe.find_cards().cards if lending.named(text) else ())
+    if gpus is not None:
+        lending.check_choice(gpus, probe.find_cards().cards if lending.named(gpus) else ())
+    return {"gpus": gpus}
 
 
 def overbook_factor(factor: float | None) -> float | None:
@@ -143,6 +144,8 @@ def vo_shares(texts: list[str] | None) -> dict[str, float | None]:
 def _set_shares(paths: NodePaths, shares: Mapping[str, float | None]) -> None:
     from xtreemos.node.config import load_node, save_node, with_shares
 
+    if not shares:
+        return
     config = with_shares(load_node(paths), shares)
     save_node(paths, config)
     for vo in sorted(shares.keys() & config.shares.keys() - set(config.vos)):
@@ -193,6 +196,7 @@ def up(
     tmp: Annotated[str | None, typer.Option(metavar="SIZE", help=TMP_HELP)] = None,
     images: Annotated[str | None, typer.Option(metavar="SIZE", help=IMAGES_HELP)] = None,
     gpus: Annotated[str | None, typer.Option(metavar="all|none|auto|UUID,...", help=GPUS_HELP)] = None,
+    containers: Annotated[bool | None, typer.Option("--containers/--no-containers", help=CONTAINERS_HELP, show_default=False)] = None,
     overbook: Annotated[float | None, typer.Option(metavar="FACTOR", help=OVERBOOK_HELP)] = None,
     memory: Annotated[str | None, typer.Option(metavar="SIZE", help=MEMORY_HELP)] = None,
     share: Annotated[list[str] | None, typer.Option(metavar="VO=N", help=SHARE_HELP)] = None,
@@ -217,7 +221,7 @@ def up(
 
         context.need_root()
         paths, given, factor = context.node_paths(), given_address(address), overbook_factor(overbook)
-        shares, cards, lent_bytes = vo_shares(share), gpu_choice(gpus), lent_memory_bytes(memory)
+        shares, devices, lent_bytes = vo_shares(share), lent_devices(gpus), lent_memory_bytes(memory)
         new_terms = terms.changes_of(hours, when_idle, idle_after, guests)
         shared = switch.chosen(console, console_certificate, console_key)
         _make_node(paths, name, given, grid_name, core=core)
@@ -230,10 +234,8 @@ def up(
         if ended := takes_back(load_node(paths), gives):
             asyncio.run(_tell_files_here(ended, "it gives space again"))
         start.set_files(paths, gives)
-        if cards is not None:
-            start.set_gpus(paths, cards)
-        if shares:
-            _set_shares(paths, shares)
+        start.set_devices(paths, containers=containers, **devices)
+        _set_shares(paths, shares)
         if new_terms:
             print(terms.change(paths, new_terms).text())
         for full in full_disks(paths):

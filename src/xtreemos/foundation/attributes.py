@@ -6,6 +6,7 @@ what is said here is for people who type a query, before it is sent.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, Literal
 
@@ -21,7 +22,7 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "clock_off": "count", "checkpoints": "switch", "trusts": "words", "busy": "count", "relayed": "switch",
     "parallel": "switch", "serves": "switch", "services": "words", "trees": "switch", "spreads": "switch", "reservations": "words", "part_addresses": "word",
     "file_scopes": "switch", "images": "switch", "software": "word",
-    "gpu_cards": "words", "gpus_busy": "words",
+    "gpu_cards": "words", "gpus_busy": "words", "containers": "switch",
     "temporary_vos": "switch", "isolation": "switch", "owner_rules": "switch",
     "programs": "words",
     "rootless": "word", "takes_limits": "switch", "grid_home": "switch",
@@ -51,6 +52,18 @@ def tests(part: Query) -> Iterable[Test]:
     else:
         for one in part.parts:
             yield from tests(one)
+
+
+@functools.lru_cache(256)
+def demands(where: str | None, name: str) -> bool:
+    """Tell whether a query matches only nodes that report an attribute. Raises BadQuery."""
+
+    def needs(part: Query) -> bool:
+        if isinstance(part, Test):
+            return part.name == name and not part.matches({})
+        return not isinstance(part, Not) and (any if part.every else all)(map(needs, part.parts))
+
+    return name in (where or "").lower() and needs(query.parse(where))
 
 
 def unknown(asked: Query, others: Collection[str] = ()) -> list[str]:

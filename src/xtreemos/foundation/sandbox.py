@@ -5,7 +5,7 @@
 What a job sees: the machine's programs and libraries read-only, its own /tmp, /run and /dev (with the GPUs that it has booked), its home and working folders, its
 own PID, mount, IPC, UTS, network and cgroup namespaces, no capability, no way to gain one, the filter of `seccomp`, a filter for devices.
 There is **no user namespace**: a grid user has a uid of its own per VO and node, which keeps people apart, and a job is refused to
-make user namespaces of its own. PID 1 is `native/init.c`; the job is its child (see there why).
+make user namespaces of its own unless it has `containers`. PID 1 is `native/init.c`; the job is its child (see there why).
 A job may write to the FIFO of its own init: what comes through it is the job's word about itself, never more.
 
 Layout of a job's folder: `bundle/` (config.json, rootfs/), `fifo/events`, later `exit.json`, `crun.log`, `spool/`.
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 import stat
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -143,6 +143,8 @@ class SandboxSpec:
     tmp_bytes: int = TMP_BYTES
     beside: tuple[tuple[str, str], ...] = ()
     """Namespaces of another job that it joins, rows of (kind, path); one of them is that of the processes."""
+    containers: bool = False
+    """The job may create user namespaces and mount in them. Nothing covers its /proc, or the kernel would refuse it a new one."""
     is_spare: bool = False
     """Its init waits for jobs (see `spare_of`)."""
 
@@ -204,11 +206,17 @@ def _mounts(spec: SandboxSpec, resolver: ResolverFile | None) -> list[dict[str, 
     return mounts
 
 
+def with_devices(spec: SandboxSpec, devices: tuple[Device, ...]) -> SandboxSpec:
+    """Return the sandbox with further devices."""
+    return replace(spec, system=replace(spec.system, devices=(*spec.system.devices, *devices)))
+
+
 def spare_of(spec: SandboxSpec) -> SandboxSpec:
     """Return the sandbox of a job without the job: all with the same one can run in it, one after the other. It has no name, folder or network yet."""
     return SandboxSpec(
         uid=spec.uid, gid=spec.gid, groups=spec.groups, hostname=spec.hostname, home=spec.home, init_path=spec.init_path, system=spec.system, root=spec.root,
         work=spec.work, userdb_dir=spec.userdb_dir, hidden=spec.hidden, tmp_bytes=spec.tmp_bytes, argv=("",), env=(), cwd="/", fifo_dir="/", cgroup_path="", is_spare=True,
+        containers=spec.containers,
     )  # fmt: skip
 
 
@@ -298,9 +306,9 @@ def bundle_config(spec: SandboxSpec, resolver: ResolverFile | None = None) -> di
             ],
             "resources": {"devices": _device_filter(spec.system.devices)},
             "cgroupsPath": spec.cgroup_path,
-            "maskedPaths": [*_MASKED, *spec.hidden],
-            "readonlyPaths": list(_READ_ONLY),
-            "seccomp": seccomp_profile(MACHINE),
+            "maskedPaths": [*(path for path in _MASKED if not (spec.containers and path.startswith("/proc/"))), *spec.hidden],
+            "readonlyPaths": [] if spec.containers else list(_READ_ONLY),
+            "seccomp": seccomp_profile(MACHINE, containers=spec.containers),
         },
     }
 

@@ -39,6 +39,11 @@ REFUSED = (
     "acct", "settimeofday", "clock_settime", "clock_settime64", "clock_adjtime", "adjtimex", "syslog", "lookup_dcookie",
     "nfsservctl", "vhangup", "iopl", "ioperm", "uselib", "fanotify_init",
 )  # fmt: skip
+FOR_CONTAINERS = (
+    "mount", "umount2", "mount_setattr", "move_mount", "open_tree", "fsopen", "fsconfig", "fsmount", "fspick", "pivot_root", "chroot",
+    "setns",
+)  # fmt: skip
+"""Allowed, with user namespaces, to jobs that may run containers. The kernel still refuses them outside a new user namespace."""
 
 
 def _rule(names: tuple[str, ...], errno: int, *args: dict[str, Any]) -> dict[str, Any]:
@@ -57,15 +62,18 @@ def _differs(index: int, value: int) -> dict[str, Any]:
     return {"index": index, "value": value, "op": "SCMP_CMP_NE"}
 
 
-def seccomp_profile(machine: str) -> dict[str, Any]:
+def seccomp_profile(machine: str, *, containers: bool = False) -> dict[str, Any]:
     """Return the filter for a processor as `uname -m` names it: everything is allowed but what the module's header names."""
+    if containers:
+        refusals = [_rule(tuple(name for name in REFUSED if name not in FOR_CONTAINERS), EPERM)]
+    else:
+        refusals = [_rule(REFUSED, EPERM), _rule(("clone", "unshare"), EPERM, _masked(0, CLONE_NEWUSER, CLONE_NEWUSER))]
     return {
         "defaultAction": "SCMP_ACT_ALLOW",
         "architectures": list(ARCHITECTURES.get(machine, ())),
         "syscalls": [
             _rule(ABSENT, ENOSYS),
-            _rule(REFUSED, EPERM),
-            _rule(("clone", "unshare"), EPERM, _masked(0, CLONE_NEWUSER, CLONE_NEWUSER)),
+            *refusals,
             # the request is 32 bits wide in the kernel: high bits set by a caller must not slip past the comparison
             _rule(("ioctl",), EPERM, _masked(1, 0xFFFFFFFF, TIOCSTI)),
             _rule(("ioctl",), EPERM, _masked(1, 0xFFFFFFFF, TIOCLINUX)),

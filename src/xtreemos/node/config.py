@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import itertools
 from collections.abc import Mapping
@@ -115,6 +116,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """How much of each output of such a job is kept in memory meanwhile."""
     gpus: str = "auto"
     """The GPUs that guests get: all, none, auto (accelerators without a display), or UUIDs with commas between them."""
+    containers: bool = False
+    """Jobs may create user namespaces, as Apptainer needs."""
     audit_bytes: Annotated[int, msgspec.Meta(ge=0, lt=1 << 60)] = 0
     """Of each audit log, at least the newest so many bytes are kept and older segments are deleted; 0: all entries are kept."""
     metrics: str = ""
@@ -179,6 +182,24 @@ def usable_settings(paths: NodePaths) -> NodeConfig:
         if paths not in _last_usable:
             raise
         return _last_usable[paths]
+
+
+class FollowedSettings:
+    """Gives `usable_settings` for the price of one `stat` while the file is unchanged."""
+
+    def __init__(self, paths: NodePaths) -> None:
+        self._paths = paths
+        self._file = paths.private / "node.json"
+        self._version: tuple[int, int] | None = None
+        self._config = usable_settings(paths)
+
+    def now(self) -> NodeConfig:
+        """Return the present settings, or the last ones while an editor replaces the file."""
+        with contextlib.suppress(FileNotFoundError, NoGrid):
+            status = self._file.stat()
+            if (version := (status.st_ino, status.st_mtime_ns)) != self._version:
+                self._config, self._version = usable_settings(self._paths), version
+        return self._config
 
 
 def mistakes(paths: NodePaths) -> list[str]:

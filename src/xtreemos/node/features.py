@@ -23,6 +23,7 @@ from xtreemos.node.cluster.logins import ClusterLogins
 from xtreemos.node.cluster.membership import Membership
 from xtreemos.node.cluster.processes import ClusterProcesses
 from xtreemos.node.component import Background, Component, PerVo
+from xtreemos.node.config import FollowedSettings
 from xtreemos.node.console.service import Consoles
 from xtreemos.node.context import Node, Protocols
 from xtreemos.node.core.quorum import Quorum
@@ -47,6 +48,7 @@ from xtreemos.node.jobs import addressing
 from xtreemos.node.jobs.advertising import Advertising
 from xtreemos.node.jobs.audit import ProgramAudit
 from xtreemos.node.jobs.clocks import JobClocks
+from xtreemos.node.jobs.containers import Containers
 from xtreemos.node.jobs.descriptors import Deposits
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
 from xtreemos.node.jobs.detached.launcher import Launcher
@@ -143,7 +145,7 @@ class Features:
 
     def in_order(self) -> list[Component | JobHook]:
         """Return the node's components and hooks. Each of their methods is called in this order."""
-        node, jobs = self._node, self.jobs
+        node, jobs, settings = self._node, self.jobs, FollowedSettings(self._node.paths).now
         volumes = [SharedVolumes(node.vos), ScopedVolumes(self.home_rule)] if self._has_grid_files else []
         return [
             self.admin,  # first, so that `xos status` is answered while the others start
@@ -193,6 +195,7 @@ class Features:
             Gpus(node.config.name, node.paths, jobs.ledger),  # after the image, into which it puts the driver
             Programs(jobs, self.home_rule.hand_over if self._has_grid_files else None, self.detached.manager_knows_programs),
             self.scratch,
+            Containers(jobs, node.vos, settings, self.policy),  # after the hooks that show folders
             self.reaching,
             Displays(jobs),
             self.parts,

@@ -138,9 +138,10 @@ def set_files(paths: NodePaths, gives: Gives) -> None:
         renew(paths, "xosd")
 
 
-def set_gpus(paths: NodePaths, choice: str) -> None:
-    """Write which GPUs the owner lends. xosd follows the setting while it runs."""
-    save_node(paths, msgspec.structs.replace(load_node(paths), gpus=choice))
+def set_devices(paths: NodePaths, **chosen: str | bool | None) -> None:
+    """Write those of the settings for GPUs and containers that are not None. xosd follows them while it runs."""
+    if given := {name: value for name, value in chosen.items() if value is not None}:
+        save_node(paths, msgspec.structs.replace(load_node(paths), **given))
 
 
 def services(paths: NodePaths, config: NodeConfig) -> list[dict[str, Any]]:

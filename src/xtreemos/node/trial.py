@@ -17,7 +17,7 @@ from pathlib import Path
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation import sandbox
-from xtreemos.foundation.checks import Check
+from xtreemos.foundation.checks import Check, ok
 from xtreemos.foundation.doctor import judge_trial_job
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.grouppaths import cgroup_path, node_path
@@ -32,26 +32,40 @@ END_S_MAX = 30.0
 POLL_S = 0.02
 JOB = "trial.1"
 SCRIPT = 'echo ran > "$HOME/file" && cat "$HOME/file"'
+CONTAINER = ("unshare", "--map-root-user", "--pid", "--fork", "--mount-proc")
 OUTPUT = "ran\n"
 
 
 def run_trial_job() -> Check:
     """Run a job in a sandbox and return the row for it. Nothing is left behind."""
+    return judge_trial_job(None if os.geteuid() else _try(containers=False))
+
+
+def try_containers() -> list[Check]:
+    """Create a container's namespaces in a job, and return the row for that; none unless root asks."""
     if os.geteuid():
-        return judge_trial_job(None)
+        return []
+    if failure := _try(containers=True):
+        effect = "Apptainer fails in jobs, unless an AppArmor profile allows it user namespaces"
+        mend = "see the sysctls user.max_user_namespaces and kernel.apparmor_restrict_unprivileged_userns"
+        return [Check("containers", "warn", f"failed: {failure.splitlines()[-1][:400]}", effect, mend)]
+    return [ok("containers", "a job can create the namespaces of a container")]
+
+
+def _try(*, containers: bool) -> str:
     umask = os.umask(0o022)  # as a node has it: the job must get through the folders above its mount points
     try:
         with tempfile.TemporaryDirectory(prefix="xtreemos-trial.", dir="/run") as folder:
-            return judge_trial_job(asyncio.run(_try_in(Path(folder))))
+            return asyncio.run(_try_in(Path(folder), containers=containers))
     except XosError as error:
-        return judge_trial_job(error.message)
+        return error.message
     except OSError as error:
-        return judge_trial_job(str(error))
+        return str(error)
     finally:
         os.umask(umask)
 
 
-async def _try_in(folder: Path) -> str:
+async def _try_in(folder: Path, *, containers: bool) -> str:
     """Return the reason why the job failed; empty if it ran."""
     tag = folder.name.removeprefix("xtreemos-")  # has a dot, which no node's name has
     view = [sys.executable, "-m", "xtreemos.node.supervisor.cgroup_view", str(folder / "cgroup1")]
@@ -66,7 +80,7 @@ async def _try_in(folder: Path) -> str:
                 except Unreachable:  # jobd does not listen yet
                     await asyncio.sleep(POLL_S)
                 else:
-                    return await _run_job(peer, folder, tag)
+                    return await _run_job(peer, folder, tag, containers=containers)
             _, said = await jobd.communicate()
             return said.decode(errors="replace").strip() or f"jobd ended with exit code {jobd.returncode}"
     except TimeoutError:
@@ -78,10 +92,10 @@ async def _try_in(folder: Path) -> str:
         await jobd.wait()
 
 
-async def _run_job(peer: rpc.Peer, folder: Path, tag: str) -> str:
+async def _run_job(peer: rpc.Peer, folder: Path, tag: str, *, containers: bool) -> str:
     output = b""
     with contextlib.closing(peer):
-        bundle = _write_bundle(folder, tag)
+        bundle = _write_bundle(folder, tag, containers=containers)
         call = peer.open("start", {"job": JOB, "bundle": str(bundle), "cgroup": {"pids_max": PIDS_MAX}, "attach": True})
         while (frame := await call.receive()).kind is not Kind.RESULT:
             if frame.kind is Kind.DATA:
@@ -94,7 +108,7 @@ async def _run_job(peer: rpc.Peer, folder: Path, tag: str) -> str:
     return f"{text.strip() or 'no output'} ({how})"
 
 
-def _write_bundle(folder: Path, tag: str) -> Path:
+def _write_bundle(folder: Path, tag: str, *, containers: bool) -> Path:
     job, home, uid = folder / "jobs" / JOB, folder / "home", LAST_GRID_UID
     job.mkdir(mode=0o700)
     home.mkdir(mode=0o700)
@@ -103,7 +117,8 @@ def _write_bundle(folder: Path, tag: str) -> Path:
         uid=uid,
         gid=uid,
         hostname="trial",
-        argv=("sh", "-c", SCRIPT),
+        argv=(*(CONTAINER if containers else ()), "sh", "-c", SCRIPT),
+        containers=containers,
         env=(("PATH", SYSTEM_PATH), ("HOME", str(home))),
         home=str(home),
         cwd=str(home),

@@ -60,7 +60,7 @@ action run, login, forward, home, mkvol, mkvo appliesTo {
     resource: [Node],
     context: {
         program: String, cpus: Long, memory_bytes: Long, wall_s: Long, network: Bool, hour: Long, weekday: Long,
-        millicpus: Long, gpus: Long, unlimited: Set<String>, image: String, image_of_vo: Bool,
+        millicpus: Long, gpus: Long, unlimited: Set<String>, image: String, image_of_vo: Bool, containers: Bool,
     },
 };
 action publish, listen appliesTo {
@@ -68,7 +68,7 @@ action publish, listen appliesTo {
     resource: [Node],
     context: {
         program: String, cpus: Long, memory_bytes: Long, wall_s: Long, network: Bool, hour: Long, weekday: Long, topic: Topic,
-        millicpus: Long, gpus: Long, unlimited: Set<String>, image: String, image_of_vo: Bool,
+        millicpus: Long, gpus: Long, unlimited: Set<String>, image: String, image_of_vo: Bool, containers: Bool,
     },
 };
 """
@@ -115,6 +115,8 @@ class Request:
     """The digest of a job's image; "" for the node's own software."""
     image_of_vo: bool = False
     """The VO's administrators offer that image to all members."""
+    containers: bool = False
+    """The job would be able to run containers."""
 
     def __post_init__(self) -> None:
         """Refuse what the schema would: then a side without policies need not be asked."""
@@ -357,6 +359,7 @@ def _cedar(request: Request) -> tuple[dict[str, Any], cedarpy.Entities]:
         "gpus": request.gpus,
         "image": request.image,
         "image_of_vo": request.image_of_vo,
+        "containers": request.containers,
         "unlimited": list(request.unlimited),
     }
     if request.action in ("publish", "listen"):

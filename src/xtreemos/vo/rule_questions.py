@@ -32,6 +32,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     wall_s: Annotated[float, msgspec.Meta(ge=0, le=1e15)] | None = None
     gpus: Count = 0
     image: Text = ""
+    containers: bool = False
 
 
 class Objection(msgspec.Struct, frozen=True):

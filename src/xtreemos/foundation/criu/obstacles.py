@@ -68,6 +68,8 @@ def obstacle(pids: Sequence[int], *, drop_connections: bool = False, inside: tup
     names = open_files(pids)
     if any(GPU.match(name) for name in names):
         return Obstacle(Kind.GPU, "holds a GPU")
+    if any(map(_is_in_container, pids)):
+        return Obstacle(Kind.OTHER, "is running a container")
     if any(re.search(r"^TracerPid:\s*[1-9]", _text(f"/proc/{pid}/status"), re.MULTILINE) for pid in pids):
         return Obstacle(Kind.TRACER, "is being traced")
     temporary = {name for name in names if os.fsencode(name).startswith(WRITABLE)}
@@ -81,6 +83,14 @@ def obstacle(pids: Sequence[int], *, drop_connections: bool = False, inside: tup
     peers = [(Kind.TCP, end) for end in far if not end.startswith(inside)]
     peers += [(Kind.UNIX, path) for path in served_outside(_text(f"{net}/unix"), sockets)]
     return next((Obstacle(kind, f"talks to {peer}", peer) for kind, peer in peers), None)
+
+
+def _is_in_container(pid: int) -> bool:
+    """Tell whether a process is in another user namespace than the caller."""
+    try:
+        return os.readlink(f"/proc/{pid}/ns/user") != os.readlink("/proc/self/ns/user")
+    except (FileNotFoundError, ProcessLookupError, PermissionError):  # each can mean that it has just exited
+        return False
 
 
 def _half_listed(pid: int, names: set[str]) -> Iterator[str]:

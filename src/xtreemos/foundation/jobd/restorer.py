@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import json
 import os
 import re
 import signal
@@ -40,14 +41,16 @@ MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_REMOUNT, MS_BIND = 1, 2, 4, 8, 32,
 MNT_DETACH = 2
 
 
-def seal(pid: int) -> None:
+def seal(pid: int, bundle: Path) -> None:
     """Give the sandbox of process `pid` the mounts of a new job. The caller stays in that sandbox. No user can change these paths."""
+    covered = json.loads((bundle / "config.json").read_bytes())["linux"]["readonlyPaths"]
     with open(f"/proc/{pid}/ns/mnt", "rb") as mounts:
         portable.setns(mounts.fileno())
     portable.umount(RESTORE_FOLDER, MNT_DETACH)
     os.rmdir(RESTORE_FOLDER)
-    portable.mount("/proc/sys", "/proc/sys", MS_BIND)
-    portable.mount("/proc/sys", "/proc/sys", MS_BIND | MS_REMOUNT | MS_RDONLY | MS_NOSUID | MS_NODEV | MS_NOEXEC)
+    if "/proc/sys" in covered:
+        portable.mount("/proc/sys", "/proc/sys", MS_BIND)
+        portable.mount("/proc/sys", "/proc/sys", MS_BIND | MS_REMOUNT | MS_RDONLY | MS_NOSUID | MS_NODEV | MS_NOEXEC)
 
 
 def has_capability(group: Group) -> bool:
@@ -170,7 +173,7 @@ class Restorer:
             return
         if not child:
             try:
-                seal(self._init)
+                seal(self._init, self._folder / "bundle")
             except BaseException:  # noqa: BLE001  # a copy of jobd must not go on
                 traceback.print_exc()
                 os._exit(1)

@@ -14,7 +14,7 @@ from xtreemos.errors import XosError
 from xtreemos.foundation import gpus
 from xtreemos.foundation.gpus import Card, Device
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.foundation.sandbox import Bind, SandboxSpec
+from xtreemos.foundation.sandbox import Bind, SandboxSpec, with_devices
 from xtreemos.node.component import Component
 from xtreemos.node.config import usable_settings
 from xtreemos.node.files.threads import in_mount_thread
@@ -109,6 +109,5 @@ class Gpus(Component, JobHook):
 
 def _with_cards(devices: tuple[Device, ...], of_driver: tuple[Bind, ...], memory_bytes: int, sandbox: SandboxSpec) -> SandboxSpec:
     """The data loaders of GPU programs pass their batches through /dev/shm, so it may be as large as the job's memory."""
-    system = dataclasses.replace(sandbox.system, devices=devices)
-    sandbox = dataclasses.replace(sandbox, system=system, tmp_bytes=max(sandbox.tmp_bytes, memory_bytes))
-    return driver.with_driver(sandbox, of_driver) if system.source and of_driver else sandbox
+    sandbox = dataclasses.replace(with_devices(sandbox, devices), tmp_bytes=max(sandbox.tmp_bytes, memory_bytes))
+    return driver.with_driver(sandbox, of_driver) if sandbox.system.source and of_driver else sandbox

@@ -47,6 +47,8 @@ TMP_NAME = "tmp.tar"
 AGENT_SOCKET = "ghost.sock"
 COMPANIONS = (notices.FILE, progress.FILE)
 """Files of an attempt's folder that go with the job."""
+CONTAINERS = "proc setting for containers"
+"""Among the `places` of a job that may run containers, so that nodes of earlier releases refuse the job, too."""
 WAITING_MAX = 2  # requests for one job: a periodic checkpoint, and one of its user
 DELIVERY_S = 15.0
 NO_SPACE = os.strerror(errno.ENOSPC)
@@ -317,7 +319,8 @@ class Saver:
     def _places(self, running: Running) -> frozenset[str]:
         """Return the mounts that a restore needs. CRIU mounts the job's control group by itself, also on a released node that would not."""
         config = json.loads((self.jobs.bundle_of(running) / "config.json").read_bytes())
-        return frozenset(f"{mount['type']} {mount['destination']}" for mount in config["mounts"] if mount["type"] != "cgroup")
+        mounts = frozenset(f"{mount['type']} {mount['destination']}" for mount in config["mounts"] if mount["type"] != "cgroup")
+        return mounts if config["linux"]["readonlyPaths"] else mounts | {CONTAINERS}
 
     @contextlib.asynccontextmanager
     async def held(self, running: Running, about: Image, target: releases.Release = releases.CURRENT) -> AsyncIterator[Held]:
@@ -415,7 +418,7 @@ class Saver:
         """Raise CannotRestore if this machine, or the sandbox that the job has here, is not like the one that it was saved in."""
         here = self.describe(running, image.spec)
         machine, places = software.as_seen(image, here)
-        lacking = [place.partition(" ")[2] for place in sorted(places - here.places)]
+        lacking = [place.partition(" ")[2] for place in sorted(places - here.places - {CONTAINERS})]
         if self.restore_trouble:
             raise CannotRestore(self.restore_trouble)
         if image.init_protocol > builds.PROTOCOL:
@@ -424,6 +427,11 @@ class Saver:
         why = why or jobranges.misfit(image.ranges, self.jobs.ranges, is_part=running.part is not None)
         if why or lacking:
             raise CannotRestore(why or f"its programs have another {lacking[0]}, or none", is_lasting=True)
+        if CONTAINERS in places - here.places:
+            if running.arrives:
+                raise CannotRestore("the job may run containers, which that node does not allow", is_lasting=True)
+            # Most such jobs never start a container, and a refusal could cost them their checkpoint.
+            running.notes.append(f"the job cannot run containers on node {self.jobs.node}")
 
     @contextlib.asynccontextmanager
     async def restoring(self, running: Running, image: Image) -> AsyncIterator[Restore]:

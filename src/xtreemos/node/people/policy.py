@@ -13,10 +13,13 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
+import msgspec
+
 from xtreemos.aem.definition.legacy import command_of
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.holds import Hold
 from xtreemos.fabric.caller import Caller
+from xtreemos.foundation.attributes import demands
 from xtreemos.foundation.words import readable
 from xtreemos.images.stamps import digest_here
 from xtreemos.node.config import NodeConfig
@@ -24,7 +27,7 @@ from xtreemos.node.jobs import auxiliary
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.refusals import OwnerRefuses
 from xtreemos.vo.admission import Admission
-from xtreemos.vo.model import PublicUser
+from xtreemos.vo.model import PublicUser, TemporaryVo
 from xtreemos.vo.rule_questions import Size
 
 FILE = "policy.cedar"
@@ -40,7 +43,8 @@ PROGRAMS_TRIED_MAX = 32
 
 
 def _wish(spec: JobSpec) -> dict[str, Any]:
-    return {"action": "run", "program": readable(command_of(spec).argv[0]), "image": digest_here(spec.image)}
+    asked = {name: demands(spec.where, name) for name in ("containers",)}
+    return asked | {"action": "run", "program": readable(command_of(spec).argv[0]), "image": digest_here(spec.image)}
 
 
 def _now() -> When:
@@ -113,14 +117,14 @@ class NodePolicy(JobHook):
         changed, self._seen = seen != self._seen, seen
         return changed
 
-    def admit(self, spec: JobSpec) -> None:
+    def admit(self, spec: JobSpec, *, audited: bool = True) -> None:
         """Refuse a program that a policy does not allow.
 
         Raises:
             OwnerRefuses: with the side and the policy's own reason. Definite.
         """
         if not (auxiliary.is_sealed(spec) and self._allows_some_job(spec.user, spec.vo)):
-            self._check(user=spec.user, vo=spec.vo, size=auxiliary.size_of(spec), **_wish(spec))
+            self._check(user=spec.user, vo=spec.vo, audited=audited, size=auxiliary.size_of(spec), **_wish(spec))
 
     def _allows_some_job(self, user: str, vo: str) -> bool:
         """Tell whether a user may run any small job here now. So rules about users, places and hours hold for sealed jobs, too."""
@@ -138,6 +142,18 @@ class NodePolicy(JobHook):
         decision = policy.decide(request, policy.no_rules("user"), policy.load_vo(rules), policy.no_rules("site"))
         if not decision.allowed:
             raise OwnerRefuses(f"within {name}, {decision.why}", "ask the owner of that temporary VO")
+
+    def allows_containers(self, spec: JobSpec, within: TemporaryVo | None) -> bool:
+        """Tell whether all rules would admit a job if it demanded containers. The audit does not hear of it."""
+        where = "containers"
+        asking = msgspec.structs.replace(spec, where=where, gpus=spec.gpu_count)  # the query may have had the count
+        try:
+            self.admit(asking, audited=False)
+            if within is not None and within.rules:
+                self.admit_within(asking, within.name, within.rules)
+        except OwnerRefuses:
+            return False
+        return True
 
     def check_hold(self, hold: Hold) -> None:
         """Refuse a reservation unless a program of its size might start at each of its hours that are to come; errors as of `admit`."""

@@ -80,7 +80,7 @@ class RuleService(Component):
             raise NotAllowed(why)
 
     async def _ask(self, call: ServerCall) -> Any:
-        """`policy.ask {user, program, cpus?, memory_bytes?, wall_s?, gpus?, image?}` of that user or an administrator: `{objections: [{who, why, remedy}]}`, all who would refuse such a job here now."""
+        """`policy.ask {user, program, cpus?, memory_bytes?, wall_s?, gpus?, image?, containers?}` of that user or an administrator: `{objections: [{who, why, remedy}]}`, all who would refuse such a job here now."""
         job, runtime = _params(call, Job), self._vos[call.caller.vo]
         if job.user != call.caller.name:
             self._need_admin(call, "ask for another user")
@@ -108,6 +108,7 @@ class RuleService(Component):
                 base,
                 user=job.user,
                 program=job.program,
+                containers=job.containers,
                 image_of_vo=bool(job.image) and runtime.offers_image(job.image),
                 roles=member.roles if member else (),
                 groups=member.groups if member else (),
@@ -144,6 +145,8 @@ def objections(job: Job, base: Request, facts: Mapping[str, Any], vo: Policies, 
     """Return an objection for each set of rules that refuses a job. A remedy satisfies both sets if one can, and else its own set."""
     from xtreemos.vo import policy
 
+    base = dataclasses.replace(base, containers=job.containers)
+
     @functools.cache
     def opinions(wish: Wish) -> dict[str, policy.Opinion]:
         return {one.side: one for one in policy.decide(_varied(base, wish, facts), policy.no_rules("user"), vo, site).opinions}
@@ -175,6 +178,7 @@ def _job_of(row: Mapping[str, Any]) -> Job:
         wall_s=detail.get("wall_s"),
         gpus=detail.get("gpus", 0),
         image=detail.get("image", ""),
+        containers=bool(detail.get("containers")),
     )
 
 

@@ -98,6 +98,8 @@ def namespaces_of(jobs: LocalJobs, other: Running) -> Iterator[dict[str, str]]:
                 if pid not in jobs.cgroups.pids(group):
                     continue
                 spaces = {kind: f"/proc/{os.getpid()}/fd/{hold(f'ns/{name}', process)}" for kind, name in SPACES.items()}
+                if os.readlink("ns/user", dir_fd=process) != os.readlink("/proc/self/ns/user"):
+                    continue  # it is in a container; this is checked last, because a process cannot leave one
             except (FileNotFoundError, ProcessLookupError):
                 continue
             yield spaces

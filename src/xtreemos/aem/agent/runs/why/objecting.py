@@ -13,6 +13,7 @@ from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.explanation import Refused
 from xtreemos.errors import XosError
+from xtreemos.foundation.attributes import demands
 from xtreemos.foundation.words import readable
 from xtreemos.vo.audit_search import printable
 from xtreemos.vo.rule_questions import Job, Objections
@@ -41,6 +42,7 @@ async def ask_nodes(pool: NodePool, spec: JobSpec, nodes: Iterable[str]) -> Answ
         wall_s=spec.wall_s,
         gpus=spec.gpu_count,
         image=spec.image.digest if spec.image else "",
+        containers=demands(spec.where, "containers"),
     )
     turns, found = asyncio.Semaphore(AT_ONCE), Answers({}, [])
 
