@@ -610,13 +610,16 @@ class LockPause(Message, frozen=True, array_like=True):
     depth: Annotated[int, msgspec.Meta(ge=0, le=255)]
 
 
+PAUSES_MAX = 4096
+
+
 class PausedLocks(Message, frozen=True, array_like=True):
     """`mrc.pausedlocks` -> [LockPause]: reports, for 5 s, the client's locks whose holders' clocks have stopped.
 
     Returns the client's own requests that wait for such a lock of any client.
     """
 
-    held: tuple[LockPause, ...]
+    held: Annotated[tuple[LockPause, ...], msgspec.Meta(max_length=PAUSES_MAX)]
 
 
 class TestLock(Message, frozen=True, array_like=True):

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from xtreemos.xtreemfs.lease.locks import Locks
-from xtreemos.xtreemfs.protocol import LockPause, LockRow
+from xtreemos.xtreemfs.protocol import PAUSES_MAX, LockPause, LockRow
 
 OFFER_S: Final = 5.0
 """An offer or a report of pauses ends unless it is repeated within this time."""
@@ -32,8 +32,8 @@ class Contention:
         self._locks = locks
         self._offers: dict[str, dict[tuple[int, str, int], _Offer]] = {}
         """By client, then by (inode, kind, owner)."""
-        self._pauses: dict[str, tuple[float, list[LockPause]]] = {}
-        """By client: when its report ends, and the reported locks that have waiters."""
+        self._pauses: dict[str, tuple[float, dict[tuple[int, str, int], LockPause]]] = {}
+        """By client: when its report ends, and the reported locks by (inode, kind, owner)."""
         self._lapsed_s: dict[str, float] = {}
         self._returned_s: dict[str, float] = {}
 
@@ -66,16 +66,16 @@ class Contention:
 
     def exchange_pauses(self, client: str, held: Iterable[LockPause], now_s: float) -> tuple[LockPause, ...]:
         """Replace a client's report of paused holders; return its requests that wait for a paused holder."""
-        by_owner = {(one.row.ino, one.row.kind, one.row.owner): one for one in held}
-        self._pauses[client] = now_s + OFFER_S, [one for one in by_owner.values() if self._locks.waiters(client, one.row)]
-        self._pauses = {holder: (ends_s, pauses) for holder, (ends_s, pauses) in self._pauses.items() if pauses and now_s < ends_s}
-        return tuple(
-            LockPause(request.row, pause.for_s, pause.depth)
-            for holder, (_ends_s, pauses) in self._pauses.items()
-            for pause in pauses
-            for request in self._locks.waiters(holder, pause.row)
-            if request.client == client
-        )
+        by_owner: dict[tuple[int, str, int], LockPause] = {
+            (one.row.ino, one.row.kind, one.row.owner): one for one in held if self._locks.holds(client, one.row)
+        }
+        self._pauses[client] = now_s + OFFER_S, by_owner
+        found = []
+        for row, (holder, owner) in self._locks.waits_of(client):
+            ends_s, pauses = self._pauses.get(holder, (now_s, {}))
+            if now_s < ends_s and (pause := pauses.get((row.ino, row.kind, owner))) is not None:
+                found.append(LockPause(row, pause.for_s, pause.depth))
+        return tuple(found[:PAUSES_MAX])
 
     def request(self, client: str, row: LockRow, now_s: float) -> bool:
         """Note a refused request. Return whether only offered locks of other clients are in its way."""

@@ -121,6 +121,7 @@ class Locks:
         self._files: dict[tuple[int, str], _File] = {}
         self._clients: dict[str, _Client] = {}
         self._waits: dict[int, _Wait] = {}
+        self._waits_by_client: dict[str, dict[int, _Wait]] = {}
         self._asking: dict[Owner, dict[int, Lock]] = {}
         """What owners of ranges wait for, by request."""
         self._turns = itertools.count()
@@ -160,12 +161,12 @@ class Locks:
 
     def is_awaited(self, client: str, row: LockRow) -> bool:
         """Tell whether another client waits for a lock that the owner of a row has on its file."""
-        return any(request.client != client for request in self.waiters(client, row))
-
-    def waiters(self, client: str, row: LockRow) -> list[Lock]:
-        """Return the requests that wait for a lock that the owner of a row has on its file."""
         file = self._files.get((row.ino, row.kind))
-        return [wait.event for wait in file.behind([(client, row.owner)], 0, END)] if file is not None else []
+        return file is not None and any(wait.event.client != client for wait in file.behind([(client, row.owner)], 0, END))
+
+    def waits_of(self, client: str) -> list[tuple[LockRow, Owner]]:
+        """Return a client's waiting requests, each with an owner that is in its way."""
+        return [(wait.event.row, wait.behind) for wait in self._waits_by_client.get(client, {}).values()]
 
     def rows(self, client: str | None = None) -> list[tuple[str, LockRow]]:
         """Return all held locks, or those of one client, as (client, row)."""
@@ -207,6 +208,7 @@ class Locks:
             self._out.append(refusal)
         else:
             wait = self._waits[event.request] = _Wait(event, next(self._turns), blocker[1])
+            self._waits_by_client.setdefault(event.client, {})[event.request] = wait
             file.park(wait, blocker[1])
             if row.kind == "p":
                 self._asking.setdefault((event.client, row.owner), {})[event.request] = event
@@ -283,6 +285,9 @@ class Locks:
         """It waits no more."""
         file.unpark(wait)
         event = self._waits.pop(wait.event.request).event
+        del self._waits_by_client[event.client][event.request]
+        if not self._waits_by_client[event.client]:
+            del self._waits_by_client[event.client]
         if event.row.kind == "p":
             asking = self._asking[event.client, event.row.owner]
             del asking[event.request]

@@ -14,7 +14,7 @@ from xtreemos.xtreemfs.client.ledger import job_key
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.fuse.constants import Op
-from xtreemos.xtreemfs.protocol import LockPause, PausedLocks
+from xtreemos.xtreemfs.protocol import PAUSES_MAX, LockPause, PausedLocks
 
 log = logging.getLogger(__name__)
 
@@ -29,8 +29,8 @@ async def lock_waits(client: Client, paused: Mapping[str, tuple[float, int]]) ->
     pauses, book = {job_key(job): pause for job, pause in paused.items()}, client.locks
 
     async def ask(session: Session) -> tuple[LockPause, ...]:
-        rows = book.rows(session.mrc) if pauses else ()
-        held = tuple(LockPause(row, *pause) for row in rows if (pause := pauses.get(book.holder_of(row))))
+        rows = {(row.ino, row.kind, row.owner): row for row in book.rows(session.mrc)}.values() if pauses else ()
+        held = tuple(LockPause(row, *pause) for row in rows if (pause := pauses.get(book.holder_of(row))))[:PAUSES_MAX]
         if not (held or any(job for job, _ino in ages_s)) or not session.valid_ns() or METHOD in session.link.unknown:
             return ()
         try:
