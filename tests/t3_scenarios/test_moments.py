@@ -112,6 +112,20 @@ class Job:
         wait_for(lambda: asyncio.run(folder_of(self.node.paths, ALICE, make=False)), "the volume of checkpoints")
         return asyncio.run(Moments(self.node.paths).go_back(ALICE, moment, self.name, Terms(**how)))
 
+    def refuses(self, moment, reason, **how):
+        """Check that a rollback is refused and changes nothing; return the hint."""
+        before = self.files()
+        with pytest.raises(FilesCannotGoBack, match=reason) as refusal:
+            self.go_back(moment, **how)
+        assert self.files() == before
+        return refusal.value.hint
+
+    def bystander(self, first, then=":", whose=ALICE):
+        """Run `first` in a shell outside the job. Return a function that runs `then` there, and returns its output."""
+        shell = self.groups.start(self.node.top / self.below, "sh", "-ec", f"{first}; echo; read _; {then}", whose=whose)
+        assert shell.stdout.readline()
+        return lambda: shell.communicate("\n")[0]
+
     def drop(self, moment):
         asyncio.run(Moments(self.node.paths).drop(ALICE, moment))
 
@@ -136,11 +150,13 @@ def job(nodes):
     assert [node.mount.ask("fs.status")["bugs"] for node in nodes] == [0, 0]
 
 
-def test_a_rollback_warns_only_of_children_that_were_started_since_its_moment(job):
+def test_only_children_that_were_started_since_its_moment_refuse_a_rollback(job):
     before = job.take()
     asyncio.run(Moments(job.node.paths).note_child(ALICE, job.name))
     assert job.go_back(job.take()) == []
-    assert "has started child jobs" in job.go_back(before)[-1]
+    job.does("echo 1 > f")
+    job.refuses(before, "has started child jobs")
+    assert "may run twice" in job.go_back(before, force=True)[-1]
 
 
 @pytest.mark.guard
@@ -410,7 +426,7 @@ def test_a_rollback_sees_the_open_transaction_of_another_program_and_never_undoe
     other = job.groups.start(job.node.top / job.below, "python3", "-c", TRANSACTION, "other")
     other.stdout.readline()
     with acting_as(ALICE), contextlib.ExitStack() as held:
-        assert writers.keep_out(held, [db := bytes(job.node.top / job.below / "db")], wait_s=0) == db
+        assert writers.keep_out(held, [db := bytes(job.node.top / job.below / "db")], wait_s=0, heeds_flock=bool) == db
     other.communicate("\n")
     since = job.files()
     with pytest.raises(FilesCannotGoBack, match="/db since the checkpoint"):
@@ -426,10 +442,87 @@ def test_a_new_lock_file_stays_while_another_program_holds_the_lock(job):
     other.stdout.readline()
     with acting_as(ALICE), contextlib.ExitStack() as held:
         fcntl.flock(held.enter_context((pid := job.node.top / job.below / "pid").open()), fcntl.LOCK_EX)
-        assert writers.keep_out(held, [bytes(pid)], wait_s=0) == bytes(pid)
-    assert sum("another program has locked it" in line for line in job.go_back(moment)) == 2
+        assert writers.keep_out(held, [bytes(pid)], wait_s=0, heeds_flock=bool) == bytes(pid)
+    assert sum("another program uses it" in line for line in job.go_back(moment)) == 2
     assert job.does("flock -n d/bsd echo stolen || echo *") == "d posix\n"
     other.communicate("\n")
+
+
+def test_new_empty_files_and_folders_stay_for_a_program_that_has_only_opened_them(job):
+    moment = job.take()
+    job.does("flock lock true; : > later; : >> log; : > watched; mkdir -p cwd held unused")
+    job.groups.start(job.node.top / job.below, "tail", "-vf", "watched").stdout.readline()
+    then = "flock 9; flock -n ../lock echo stolen || echo B | tee f /dev/fd/6/f >&7"
+    finish = job.bystander("exec 9< lock 8> later 7>> log 6< held; cd cwd", then)
+    for _node in job.nodes:
+        job.go_back(moment)
+    assert finish() == ""
+    assert job.other("echo * $(cat cwd/f held/f log)") == "cwd held later lock log B B B\n"
+
+
+@pytest.mark.parametrize("make", ["mkdir d", "python3 -Sc 'import os; os.mkdir(\"d\")'"])
+def test_a_folder_whose_mkdir_might_fail_a_second_time_never_stays(job, make):
+    moment = job.take()
+    job.does(make)
+    finish = job.bystander("cd d", "echo B > theirs")
+    job.refuses(moment, r"another program uses \S+/d,")
+    finish()
+    assert "move such files away" in job.refuses(moment, "/d/theirs in a directory", is_task=make == "mkdir d")
+    if make != "mkdir d":
+        assert "and stays" in job.go_back(moment, is_task=True)[0]
+
+
+def test_a_rollback_does_not_break_the_mkdir_lock_of_another_program(job):
+    job.does("mkdir held")
+    moment = job.take()
+    job.does("mkdir lock; rmdir lock held")
+    job.far("mkdir lock held")
+    job.refuses(moment, r"another program uses \S+/held and 1 more")
+    job.far("rmdir lock held")
+    job.go_back(moment)
+    assert job.other("ls") == "held\n"
+
+
+@pytest.mark.guard
+def test_the_flock_of_a_reader_neither_blocks_a_rollback_nor_keeps_a_file(job):
+    job.does("chmod o+x ..; echo 0 > state; echo 0 > result")
+    moment, then = job.take(), job.files()
+    job.does("flock state echo 1 > state; echo 1 > result; touch step.done")
+    job.bystander("exec 8< state 9< step.done; flock 8; flock 9", whose=BOB)
+    job.bystander("exec 8< result; flock 8")
+    job.go_back(moment)
+    assert job.files() == then
+    job.does("chmod o-x ..; touch step.done")
+    job.bystander("exec 9< step.done; flock 9")  # the job might lock this file later
+    job.refuses(moment, "another program uses")
+    job.go_back(moment, force=True)
+    assert job.files() == then
+
+
+def test_git_status_is_no_conflict_but_a_staged_change_is(job):
+    commit = "echo {} > f; touch -d 2001-01-01 f; git add f; git -c user.name=a -c user.email=a@b commit -qm.; touch f".format
+    look = "was=$(stat -c %i .git/index); git status -s; test $was != $(stat -c %i .git/index)"
+    job.does(f"git init -q --template=; {commit(1)}")
+    moment = job.take()
+    for number in (22, 333):
+        job.does(commit(number))
+        job.far(look)
+    job.go_back(moment)
+    assert job.does("git fsck; git status -s; git show :f") == "1\n"
+    job.does(commit(22))
+    job.far("echo B > theirs; git add theirs")
+    job.refuses(moment, "/.git/index since")
+
+
+def test_the_refusal_after_a_query_of_a_wal_database_leads_to_the_remedy(job):
+    run = 'python3 -Sc \'import os, sqlite3; db = sqlite3.connect("db"); db.executescript("{}"); {}\''.format
+    job.does(run("pragma journal_mode=wal; create table t(x)", "db.close()"))
+    moment, then = job.take(), job.files()
+    job.does(run("insert into t values (1)", "os._exit(0)"))
+    job.far(run("select * from t", "db.close()"))
+    assert job.refuses(moment, "/db since").startswith("use `xos restart --force` if the other programs have only run")
+    job.go_back(moment, force=True)
+    assert job.files() == then
 
 
 def test_the_symbolic_link_of_another_program_refuses_the_rollback_and_those_of_the_job_do_not(job):

@@ -1,6 +1,7 @@
 """A seeded model: a job works beside a bystander, while it is migrated, saved and restored at random.
 
 The job uses /tmp, SQLite, git, a shared log, an open input and read-only folders. Its user may edit the input or add to those folders.
+The user may also run `git status`, lock the job's results, or be about to use its lock files. The job may start children.
 The job's result equals the undisturbed one, or its restore is refused and changes no file. The bystander never notices any of that.
 """
 
@@ -41,6 +42,10 @@ def step(number, wait=lambda: None):
     git("add", who), git("commit", "-qm", row)
     publish = "mkdir -p $0.w/sub; cat >$0.w/sub/read; chmod -R a-w $0.w/sub; mv $0.w out.$0"
     subprocess.run(["sh", "-ec", publish, row], input=source.read(1), check=True)
+    mark = "mkdir dir.$0; mkdir -p pool.$0; flock lock.$0 true; test ! -e done.$0; touch done.$0"
+    subprocess.run(["sh", "-ec", mark, row], check=True)
+    if os.path.exists(f"spawn.{row}"):
+        subprocess.run(["xos", "run", "-n", "--", "sh", "-c", f"echo {row} >>children"], check=True)
 def wait():
     Path("at").write_text(str(number))
     while not os.path.exists(f"allow.{number}"):
@@ -71,10 +76,10 @@ def undisturbed(who: str, steps: int) -> dict:
 class Scene:
     """The job and the bystander. `store` names the job's database and repository; the bystander's are `shared`."""
 
-    def __init__(self, grid: Grid, store: str) -> None:
+    def __init__(self, grid: Grid, store: str, *, is_thorough: bool) -> None:
         self.grid, self.store, self.folder = grid, store, grid.out("mktemp -dp ~").strip()
         self.steps = self.others_steps = 0
-        self.is_refused = False
+        self.is_refused, self.is_thorough, self.after_restore = False, is_thorough, "true"
         self.out("cat >work.py; git init -q --template= own; git init -q --template= shared", stdin=WORK.encode())
         self.out("head -c 1100000 /dev/zero | tr '\\0' a >input")  # too large to go into a checkpoint
         self.job = self.out(f"xos sub --node n2 -- python3 work.py job {store} loop").strip()
@@ -127,6 +132,34 @@ class Scene:
             notes = f"out.job{self.steps_then}/notes"
             self._meddle(node, f"echo mine >{notes}", f"mv {notes} .", "another program")
 
+    def fill_folder(self, node: str) -> None:
+        if self.steps > self.steps_then:
+            notes = f"dir.job{self.steps_then}/notes"
+            self._meddle(node, f"echo mine >{notes}", f"mv {notes} .", "in a directory that the job made")
+
+    def lock_marker(self, node: str) -> None:
+        if self.steps > self.steps_then and self.is_thorough:  # the nodes retry this refusal many times
+            finish = self._hold(f"exec 9<done.job{self.steps_then}; flock 9", "true")
+            self._meddle(node, "true", finish, "another program uses")
+
+    def look(self, _node: str) -> None:
+        self.out("git -C own status")
+
+    def open_new_paths(self, _node: str) -> None:
+        """The bystander locks and fills them only after the restore."""
+        if self.steps > self.steps_then:
+            row = f"job{self.steps_then}"
+            first = f"exec 8<own.db 9<lock.{row}; flock 8; cd pool.{row}"
+            self.after_restore = self._hold(first, f"flock 9; test /dev/fd/9 -ef ../lock.{row}; echo mine >theirs")
+
+    def _hold(self, first: str, then: str) -> str:
+        """Start a bystander that runs `first`. Return the command that lets it run `then`, and fails if that fails."""
+        gate = self.out("mktemp -dp ~").strip()
+        script = f"{first}; touch {gate}/ready; until [ -e {gate}/go ]; do sleep 0.2; done; {then}"
+        job = self.out(f"xos sub --node n1 -- sh -ec '{script}'").strip()
+        until(lambda: self.out(f"ls {gate}"), "the bystander's start", 100)
+        return f"touch {gate}/go; xos wait {job}"
+
     def restore(self, node: str, meddling: list[Callable[[str], None]]) -> None:
         self.out(f"xos kill {self.job}; xos wait {self.job} || true")
         for meddle in meddling:
@@ -135,6 +168,8 @@ class Scene:
         before = self.out(LISTING)
         self.job = self.out(f"xos restart --node {node} {self.saved}").strip()
         self.is_refused = not self._keeps_running()
+        self.out(self.after_restore)
+        self.after_restore = "true"
         if self.is_refused:
             assert "both the job and another program have changed" in self.out(f"xos wait {self.job} 2>&1 || true")
             assert (self.store, self.others_steps > self.others_steps_then) == ("shared", True), "nobody has built on its changes"
@@ -144,8 +179,11 @@ class Scene:
 
     def check(self) -> None:
         if not self.is_refused:
-            said = self.out(f"touch last.{self.steps} allow.{self.steps}; xos wait {self.job}; xos logs {self.job}")
+            said = self.out(
+                f"touch spawn.job{self.steps} last.{self.steps} allow.{self.steps}; xos wait {self.job}; xos logs {self.job}"
+            )
             assert json.loads(said) == undisturbed("job", self.steps + 1)
+            self._meddle("n2", "true", f"test $(cat children) = job{self.steps}", "has started child jobs")
         self.bystander()
         said = self.out("xos run -n --node n1 -- python3 work.py other shared report")
         assert json.loads(said) == undisturbed("other", self.others_steps)
@@ -154,14 +192,13 @@ class Scene:
 def play(grid: Grid, seed: int, store: str, rounds: int) -> None:
     chance = random.Random(seed)
     try:
-        scene = Scene(grid, store)
+        scene = Scene(grid, store, is_thorough=rounds > 1)
         for _round in range(rounds):
             for action in chance.sample([scene.step, scene.step, scene.bystander, scene.move, scene.save], 5):
                 print(action.__name__)
                 action()
-            scene.restore(
-                chance.choice(("n1", "n2")), chance.sample([scene.edit_input, scene.add_notes], 2 if store == "own" else 0)
-            )
+            meddling = chance.sample([scene.edit_input, scene.add_notes, scene.fill_folder, scene.lock_marker, scene.look], 5)
+            scene.restore(chance.choice(("n1", "n2")), [*meddling, scene.open_new_paths] if store == "own" else [])
             print("refused" if scene.is_refused else "restored")
             if scene.is_refused:
                 break

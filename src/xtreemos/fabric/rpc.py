@@ -387,6 +387,10 @@ class Peer:
 
     # -- calling ---------------------------------------------------------------------------------------------------------
 
+    def offer(self, handlers: Mapping[str, Method]) -> None:
+        """Let the other end call these methods from now on."""
+        self.handlers = handlers
+
     def end_on(self, codes: frozenset[str]) -> None:
         """Treat errors with these codes as the end of the connection: they are about the server, and answer no call."""
         self._fatal_codes = codes

@@ -42,6 +42,8 @@ class Activity(msgspec.Struct, frozen=True, array_like=True):
     runs: tuple[Run, ...] = ()
     idle: tuple[int, ...] = ()
     """The inodes that it does not change before a further record."""
+    locked: tuple[int, ...] = ()
+    """Files that the job has begun to lock."""
 
 
 class Tracker:
@@ -53,11 +55,21 @@ class Tracker:
         self._unrecorded: dict[tuple[int, int], Run] = {}
         self._appended: dict[int, int] = {}
         """Inode -> when the job last wanted to change it."""
+        self._locked: set[int] = set()
+        self._newly_locked: set[int] = set()
 
     @property
     def has_news(self) -> bool:
         """Whether there are changes that no record has yet."""
-        return bool(self._unrecorded)
+        return bool(self._unrecorded or self._newly_locked)
+
+    def locks(self, ino: int) -> None:
+        """The job requests a lock on a file."""
+        if len(self._locked) >= REMEMBERED_MAX:
+            self._locked.clear()
+        if ino not in self._locked:
+            self._locked.add(ino)
+            self._newly_locked.add(ino)
 
     def appends_to(self, ino: int, now_ns: int) -> None:
         """The job has a file open for appending, so its claims leave that file out while it is idle."""
@@ -93,10 +105,11 @@ class Tracker:
     def record(self, now_ns: int, until_ns: int) -> Activity:
         """Return the next record."""
         idle = tuple(ino for ino, wanted_ns in self._appended.items() if until_ns and now_ns - wanted_ns >= IDLE_NS)
-        return Activity(self._name, now_ns, until_ns, tuple(self._unrecorded.values()), idle)
+        return Activity(self._name, now_ns, until_ns, tuple(self._unrecorded.values()), idle, tuple(self._newly_locked))
 
     def recorded(self, activity: Activity) -> None:
         """That record is on the disks."""
+        self._newly_locked.difference_update(activity.locked)
         for run in activity.runs:
             if self._unrecorded.get((run.ino, run.first_ns)) is run:
                 del self._unrecorded[run.ino, run.first_ns]
@@ -109,9 +122,12 @@ class Authorship:
         self._runs: dict[int, dict[int, Run]] = {}
         self._claims: dict[str, tuple[int, int, tuple[int, ...]]] = {}
         """The latest (from, until, idle) of each tracker."""
+        self.locked: set[int] = set()
+        """The files on which the job has requested locks."""
 
     def add(self, activity: Activity) -> None:
         """Take a record."""
+        self.locked.update(activity.locked)
         claim = activity.from_ns, activity.until_ns, activity.idle
         self._claims[activity.tracker] = max(self._claims.get(activity.tracker, claim), claim)
         for run in activity.runs:
@@ -128,9 +144,13 @@ class Authorship:
         """Return few records that say the same."""
         runs = tuple(run for its in self._runs.values() for run in its.values())
         return [
-            Activity(name, from_ns, until_ns, () if at else runs, idle)
+            Activity(name, from_ns, until_ns, () if at else runs, idle, () if at else tuple(self.locked))
             for at, (name, (from_ns, until_ns, idle)) in enumerate(self._claims.items())
         ]
+
+    def has_changed(self, ino: int) -> bool:
+        """Tell whether the job is known to have created or changed an inode."""
+        return ino in self._runs
 
     def is_shared(self, ino: int, mtime_ns: int, noted_ns: Iterable[int] = (), *, claims: bool = True) -> bool:
         """Tell whether another program has written to a file whose mtime is now `mtime_ns`. `noted_ns`: the mtimes to which it would go back.

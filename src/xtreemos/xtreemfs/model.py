@@ -60,6 +60,16 @@ def place_of(folder: int, name: bytes) -> bytes:
     return b"/%x/%s" % (folder, name)
 
 
+class Use(IntEnum):
+    """How a program uses an inode. A working directory counts as open for reading."""
+
+    NONE = 0
+    READ_ONLY = 1
+    """It is open for reading, by a user who may not change it."""
+    READING = 2
+    WRITING = 3
+
+
 class Level(IntEnum):
     """What a client may do with an inode by itself, from the MRC's grant until it gives it back or its session expires."""
 

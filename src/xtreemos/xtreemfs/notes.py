@@ -75,7 +75,9 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     activity: Activity | None = None
     """Such a record. The note then says nothing else, so earlier versions pass over it."""
     rewrites: bool | None = None
-    """Whether the job may do more to this name or file than append, change attributes or `mkdir`. Release 0.3 does not say."""
+    """Whether the job may do more to this name or file than append, change attributes or `mkdir -p`. Release 0.3 does not say."""
+    exist_ok: bool = False
+    """The job creates a directory, and is known to accept an existing one."""
 
     @property
     def path(self) -> bytes:
@@ -133,7 +135,7 @@ class Then:
         self._rewritten: set[Name | int] = set()
         self._unclassified: set[Name | int] = set()
         """Names and inodes with a note whose `rewrites` is True, and None."""
-        self._overwritten: dict[int, Note] = {}
+        self._overwritten: dict[int, tuple[int, Note]] = {}
         """Files that were made since the moment, perhaps by another program, and that the job has then replaced or changed."""
         self.authorship = Authorship()
         self._is_tracked = True
@@ -158,7 +160,7 @@ class Then:
             if old.depth == Depth.BYTES:
                 self.contents.setdefault(old.ino, (segment, note))
         elif old is not None and old.size and note.rewrites and self.authorship.is_shared(old.ino, old.mtime_ns, claims=False):
-            self._overwritten.setdefault(old.ino, note)
+            self._overwritten.setdefault(old.ino, (segment, note))
         self.passed.update(note.way[:-1])
         if note.rewrites is not False:
             marked = self._rewritten if note.rewrites else self._unclassified
@@ -170,9 +172,9 @@ class Then:
         noted_ns = [olds[ino].mtime_ns for olds in (self.attributes, self.lengths) if ino in olds]
         return self._is_tracked and self.authorship.is_shared(ino, mtime_ns, noted_ns)
 
-    def overwritten(self) -> list[bytes]:
-        """Return the paths at which another program has put a file between two changes of the job. A record may follow its note."""
-        return [note.path for note in self._overwritten.values() if note.old and self.is_shared(note.old.ino, note.old.mtime_ns)]
+    def overwritten(self) -> list[tuple[int, Note]]:
+        """Return (segment, note) of the files that another program has put between two changes of the job. A record may follow its note."""
+        return [row for row in self._overwritten.values() if (old := row[1].old) and self.is_shared(old.ino, old.mtime_ns)]
 
     def is_rewritten(self, *keys: Name | int) -> bool | None:
         """Tell whether the job may have done more than append to a file with one of these names or inodes; None if the notes do not say."""

@@ -13,7 +13,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from xtreemos.xtreemfs.model import FILE_BYTES_MAX, WIDTH_MAX, Attr, Layout, Untold
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, WIDTH_MAX, Attr, Layout, Untold, Use
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True):
@@ -620,6 +620,25 @@ class PausedLocks(Message, frozen=True, array_like=True):
     """
 
     held: Annotated[tuple[LockPause, ...], msgspec.Meta(max_length=PAUSES_MAX)]
+
+
+USES_MAX = 1024
+UseRows = tuple[tuple[int, Use], ...]
+
+
+class FindUses(Message, frozen=True, array_like=True):
+    """`mrc.uses` -> [(inode, Use)]: the strongest use of each inode by programs on nodes, except jobs of `line`. For the inodes' owner."""
+
+    who: Who
+    inos: Annotated[tuple[int, ...], msgspec.Meta(max_length=USES_MAX)]
+    line: Annotated[str, msgspec.Meta(max_length=32)]
+
+
+class LocalUses(Message, frozen=True, array_like=True):
+    """`mount.uses` -> [(inode, Use)]: the MRC passes `FindUses` on to a node, over the connection of that node's session."""
+
+    inos: Annotated[tuple[int, ...], msgspec.Meta(max_length=USES_MAX)]
+    line: str
 
 
 class TestLock(Message, frozen=True, array_like=True):

@@ -9,10 +9,6 @@ import os
 from typing import Final
 
 ATTRIBUTE: Final = "user.xos.children"
-WARNING: Final = (
-    "warning: the job has started child jobs since the checkpoint; "
-    "their changes to files are not rolled back, and are made twice if the job starts them again"
-)
 
 
 def mark(line: int, segment: int) -> None:

@@ -8,18 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import secrets
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
 
-from xtreemos.errors import InternalError, RemoteError, Unreachable
+from xtreemos.errors import InternalError, RemoteError, Unreachable, XosError
 from xtreemos.fabric import rpc
+from xtreemos.foundation.beneath import open_below
+from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import modules
 from xtreemos.node.jobs.lease import file_operation
@@ -34,9 +37,12 @@ from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 from xtreemos.xtreemfs.client.jobs.segment import Followed
 from xtreemos.xtreemfs.notes import bytes_name, snapshot_prefix
 
+log = logging.getLogger(__name__)
+
 T = TypeVar("T")
 
 LINES: Final = "moments"
+MARK_AGAIN_S: Final = 5.0
 _FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
@@ -54,8 +60,9 @@ class Moments:
 
     def __init__(self, paths: NodePaths) -> None:
         self._paths = paths
-        self._with_children: dict[str, Followed] = {}
-        """By group, the segment that `note_child` has marked last."""
+        self._with_children: dict[str, tuple[Followed, asyncio.Future[None]]] = {}
+        """By group, the segment that `note_child` has marked last or is marking."""
+        self._marking = Tasks()
 
     async def presync(self, whose: Whose) -> None:
         """Sync a user's files while the job still runs, so that `take` has little to do. Raises as `take`."""
@@ -124,11 +131,23 @@ class Moments:
         await self._in_line(whose, moment, lambda line: succession.claim(line, job, generation))
 
     async def note_child(self, whose: Whose, group: str) -> None:
-        """Do `childmarks.mark` for a job that has a checkpoint."""
-        if (followed := self._followed(whose, group)) is not None and followed != self._with_children.get(group):
-            moment = msgspec.msgpack.encode(Moment(followed.line, followed.number))
-            await self._in_line(whose, moment, lambda line: childmarks.mark(line, followed.number))
-            self._with_children[group] = followed
+        """Do `childmarks.mark` for a job that has a checkpoint. That continues if the caller gives up, as it does in an outage."""
+        if (followed := self._followed(whose, group)) is None:
+            return
+        if group not in self._with_children or self._with_children[group][0] != followed:
+            marking = self._marking.start(self._mark_child(whose, group, followed), f"record a child of {group}")
+            self._with_children[group] = followed, marking
+        await asyncio.wait([self._with_children[group][1]])
+
+    async def _mark_child(self, whose: Whose, group: str, followed: Followed) -> None:
+        moment = msgspec.msgpack.encode(Moment(followed.line, followed.number))
+        while self._followed(whose, group) is not None:
+            try:
+                return await self._in_line(whose, moment, lambda line: childmarks.mark(line, followed.number))
+            except XosError as error:
+                log.info("the child of %s is not recorded yet: %s", group, error)
+                await asyncio.sleep(MARK_AGAIN_S)
+        return None
 
     async def _in_line(self, whose: Whose, moment: bytes, work: Callable[[int], T]) -> T | None:
         """Work on the open folder of a line. None: the line is gone, which `go_back` reports."""
@@ -152,22 +171,28 @@ class Moments:
             FilesCannotGoBack: the job must not be restored.
         """
         at, folder = _moment(moment), await folder_of(self._paths, whose, make=False)
-        moments = await threads.for_user(whose.uid, _moments_beside, whose, folder, at) if folder is not None else []
+        moments = await self._in_line(whose, moment, lambda line: _moments_beside(line, at)) or []
         if folder is None or at.number not in moments:
             raise FilesCannotGoBack("the notes of what the job has changed since its checkpoint are gone", "run the job anew")
         await self._tell(whose, group, await self._begin(whose, at.line))
         has_children = await self._in_line(whose, moment, lambda line: childmarks.is_marked_since(line, at.number))
         anywhere = frozenset(row["name"] for row in await ask(self._paths, whose, "volumes") if row.get("disks") == "")
+        terms = msgspec.structs.replace(terms, has_children=bool(has_children))
         task = msgspec.structs.replace(_task("undo", whose, folder, at), aside=f"{folder.name}/{REPLACED}/{group}", anywhere=anywhere, terms=terms)
         # Later moments need what is replaced now: the job may be restarted from one of those next.
         async with _program() as program, self._as_job(whose, group, program.pid, whole=moments[-1] > at.number):
-            done = await _do(program, task)
+            done = await _do(program, task, lambda inos: self._find_uses(whose, at.line, inos))
         if done.refusal is not None:
-            reason, hint = done.refusal
-            if has_children and "another program" in reason:
-                reason += " (child jobs count as other programs)"
-            raise FilesCannotGoBack(reason, hint, is_lasting=done.is_lasting)
-        return [*done.lines, childmarks.WARNING] if has_children else done.lines
+            raise FilesCannotGoBack(*done.refusal, is_lasting=done.is_lasting)
+        return done.lines
+
+    async def _find_uses(self, whose: Whose, line: str, inos: list[int]) -> object:
+        try:
+            return await ask_mount(self._paths, whose.vo, "fs.uses", timeout_s=None, uid=whose.uid, inos=inos, line=line)
+        except RemoteError as error:
+            if error.code != rpc.NoSuchMethod.code:  # the mount process may still be of an earlier release
+                raise FilesCannotGoBack(error.message, "try again later", is_lasting=False) from error
+            return []
 
     async def drop(self, whose: Whose, moment: bytes) -> None:
         """No checkpoint needs a moment any more: free what was kept for it alone. FilesNotKept: that has not worked."""
@@ -271,27 +296,18 @@ def _regular(whose: Whose, opened: list[Opened]) -> list[Opened]:
 @contextlib.contextmanager
 def _line(folder: Path, line: str, *, make: bool) -> Iterator[int]:
     """Open the folder of a line, through no link."""
-    fd = os.open(folder, _FOLDER)
-    try:
-        for name in (LINES, line):
-            if make:
-                with contextlib.suppress(FileExistsError):
-                    os.mkdir(name, 0o700, dir_fd=fd)
-            above, fd = fd, os.open(name, _FOLDER, dir_fd=fd)
-            os.close(above)
+    with contextlib.ExitStack() as opened:
+        opened.callback(os.close, top := os.open(folder, _FOLDER))
+        opened.callback(os.close, fd := open_below(top, (LINES, line), _FOLDER, create_mode=0o700 if make else None))
         yield fd
-    finally:
-        os.close(fd)
 
 
-def _moments_beside(whose: Whose, folder: Path, at: Moment) -> list[int]:
-    """End the other moments of a checkpoint; return all of its line that are left."""
-    with contextlib.suppress(FileNotFoundError, NotADirectoryError), acting_as(whose), _line(folder, at.line, make=False) as fd:
-        same = numbers(os.listdir(fd), f".{at.name}.moment")
-        for number in set(same) - {at.number} if at.name and at.number in same else ():
-            os.unlink(f"{number}.{at.name}.moment", dir_fd=fd)
-        return numbers(os.listdir(fd), ".moment")
-    return []
+def _moments_beside(line: int, at: Moment) -> list[int]:
+    """End the other moments of a checkpoint; return all of its open line that are left."""
+    same = numbers(os.listdir(line), f".{at.name}.moment")
+    for number in set(same) - {at.number} if at.name and at.number in same else ():
+        os.unlink(f"{number}.{at.name}.moment", dir_fd=line)
+    return numbers(os.listdir(line), ".moment")
 
 
 def _make_segment(whose: Whose, folder: Path, line: str, mark: str) -> Followed:
@@ -350,8 +366,15 @@ async def _program() -> AsyncIterator[asyncio.subprocess.Process]:
         await program.wait()
 
 
-async def _do(program: asyncio.subprocess.Process, task: Task) -> Done:
-    said, errors = await program.communicate(msgspec.json.encode(task))
+async def _do(
+    program: asyncio.subprocess.Process, task: Task, find_uses: Callable[[list[int]], Awaitable[object]] | None = None
+) -> Done:
+    assert program.stdin is not None
+    assert program.stdout is not None
+    program.stdin.write(msgspec.json.encode(task) + b"\n")
+    while (line := await program.stdout.readline()).startswith(b"[") and find_uses is not None:
+        program.stdin.write(msgspec.json.encode(await find_uses(msgspec.json.decode(line, type=list[int]))) + b"\n")
+    said, errors = await program.communicate()
     if program.returncode:
         last = errors.decode(errors="replace").strip().rpartition("\n")[2]
         raise InternalError(f"the notes in {task.top}/{task.line} could not be worked on: {last[:200] or 'the program was killed'}")

@@ -1,7 +1,8 @@
 """The program that works on a line of notes (`xtreemfs.notes`): it brings files back, or removes the notes that no moment needs.
 
 The user can write these notes. So it runs with the user's rights alone, sees nothing but the VO's volumes, and is a process of its own.
-It reads a `Task` on standard input and writes a `Done`.
+It reads a `Task` on standard input and writes an empty line and a `Done`. In between it may write lines with lists of inodes,
+each of which is answered by a line with the result of `fs.uses`.
 
 A line is a folder of NUMBER.notes and NUMBER.bytes; NUMBER.NAME.moment is there as long as the checkpoint NAME needs the moment at which
 that segment begins.
@@ -24,9 +25,11 @@ from xtreemos.node.moves.aside import Aside
 from xtreemos.node.moves.undoing import FilesCannotGoBack, Terms, Undoing
 from xtreemos.xtreemfs import sealing
 from xtreemos.xtreemfs.authorship import CLAIM_NS, Authorship
+from xtreemos.xtreemfs.model import Use
 from xtreemos.xtreemfs.notes import COPIED_BYTES, GAP_ATTRIBUTE, Note, Then, line_of, notes_in
 
 MEMORY_BYTES: Final = 4 << 30  # some millions of names
+ASKED_MAX: Final = 2048  # inodes: asyncio reads lines of at most 64 KiB
 LOOK_AGAIN_S: Final = 0.2
 GAP: Final = "not all files can be rolled back, because the volume of checkpoints was full when the job changed them"
 
@@ -95,10 +98,17 @@ def _undo(task: Task) -> Done:
         raise FilesCannotGoBack(
             GAP, "run the job anew, or accept files that are newer than the job's memory: `xos restart --force`"
         )
-    return Done(
-        lines=[GAP] * has_gap
-        + Undoing(then, os.fsencode(task.line), Aside(os.fsencode(task.aside), task.anywhere), task.top, task.terms).run()
-    )
+    undoing = Undoing(then, os.fsencode(task.line), Aside(os.fsencode(task.aside), task.anywhere), task.top, task.terms)
+    return Done(lines=[GAP] * has_gap + undoing.run(_find_uses))
+
+
+def _find_uses(inos: list[int]) -> dict[int, Use]:
+    found: dict[int, Use] = {}
+    for at in range(0, len(inos), ASKED_MAX):
+        sys.stdout.buffer.write(msgspec.json.encode(inos[at : at + ASKED_MAX]) + b"\n")
+        sys.stdout.buffer.flush()
+        found.update(msgspec.json.decode(sys.stdin.buffer.readline(), type=list[tuple[int, Use]]))
+    return found
 
 
 def _then(task: Task) -> Then:
@@ -161,7 +171,7 @@ def _drop(task: Task) -> Done:
 
 def main() -> None:
     """Do one task."""
-    task = msgspec.json.decode(sys.stdin.buffer.read(), type=Task)
+    task = msgspec.json.decode(sys.stdin.buffer.readline(), type=Task)
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
     sealing.load()
     os.chroot(task.top)
@@ -177,7 +187,7 @@ def main() -> None:
     except OSError as error:
         name = f"{task.top}/{os.fsdecode(error.filename)}" if isinstance(error.filename, str | bytes) else "a file"
         done = Done((f"{name!a}: {error.strerror}", "mend that and try again"), is_lasting=isinstance(error, PermissionError))
-    sys.stdout.buffer.write(msgspec.json.encode(done))
+    sys.stdout.buffer.write(b"\n" + msgspec.json.encode(done))
 
 
 if __name__ == "__main__":

@@ -4,7 +4,8 @@ A rollback is whole, or it changes nothing. First it looks where the noted inode
 programs have built on the job's changes (`xtreemfs.authorship`). Then it copies aside all that it will replace. Only then does it go down from
 the top folders and give each noted name what it had, moving out of the way what is there. Last it takes away, from the bottom up, what was not
 there then. A file that others have written to, and that the job has only appended to, is left as it is.
-A new empty file that another program has locked stays too, because a second file of that name would give the lock two holders.
+A new empty file stays too if another program is about to write it, or shares it with the job as a lock file: a second file of that name
+would give the lock two holders. A new folder that others use stays only if the job accepts an existing one.
 Files and folders that the job has made read-only or unreadable get their owner's permissions for the duration of the rollback.
 Its own changes are noted as the job's, so it can be killed and begun again at any time.
 """
@@ -13,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import itertools
 import os
 import secrets
@@ -24,17 +26,21 @@ from zlib import crc32
 import msgspec
 
 from xtreemos.errors import XosError
-from xtreemos.node.moves import writers
+from xtreemos.node.moves import sideeffects, writers
 from xtreemos.node.moves.aside import Aside
 from xtreemos.xtreemfs import sealing
-from xtreemos.xtreemfs.model import NUMBER_BITS, make_ino, volume_of
+from xtreemos.xtreemfs.model import NUMBER_BITS, Use, make_ino, volume_of
 from xtreemos.xtreemfs.notes import TAIL_BYTES, Input, Name, Note, Old, Then, bytes_name
 
 PART_BYTES: Final = 1 << 20
 LINES_MAX: Final = 10
-PATH_CHARS_MAX: Final = 200  # the manager cuts a long refusal, and the remedy comes last
+PATH_CHARS_MAX: Final = 150  # the manager cuts a long refusal, and the remedy comes last
 CACHES: Final = frozenset({b"__pycache__", b".cache", b".nv", b".triton"})
 """Jobs that run side by side replace each other's files in these directories, and any version will do."""
+CHILDREN: Final = "the job has started child jobs since the checkpoint, whose changes to files cannot be rolled back"
+
+FindUses = Callable[[list[int]], dict[int, Use]]
+"""Tells which of these inodes other programs have open, or as their working directory."""
 
 
 class FilesCannotGoBack(XosError):
@@ -56,6 +62,10 @@ class Terms(msgspec.Struct, frozen=True):
     """Conflicts with other programs are no obstacle."""
     inputs: tuple[Input, ...] = ()
     """Files that must have these versions afterwards."""
+    has_children: bool = False
+    """The job has started child jobs since the moment."""
+    is_task: bool = False
+    """The job is a task of an array. Any task may come first, so all accept an existing directory that they share."""
 
 
 def _stat(path: bytes) -> os.stat_result | None:
@@ -82,8 +92,16 @@ def _is_cache(path: bytes) -> bool:
     return not CACHES.isdisjoint(path.split(b"/"))
 
 
-def _is_held_lock_file(path: bytes, found: os.stat_result) -> bool:
-    return stat.S_ISREG(found.st_mode) and not found.st_size and writers.is_locked(path)
+def _is_empty_file(found: os.stat_result) -> bool:
+    return stat.S_ISREG(found.st_mode) and not found.st_size
+
+
+def _head(path: bytes, count: int) -> bytes:
+    """Return the first bytes of a regular file; none if it is missing or unreadable."""
+    if (found := _stat(path)) is None or not stat.S_ISREG(found.st_mode) or not os.access(path, os.R_OK):
+        return b""
+    with open(path, "rb") as file:
+        return file.read(count)
 
 
 class _Entry(NamedTuple):
@@ -128,8 +146,8 @@ class Undoing:
         self._shareable: set[int] = set()
         """The new folders that may stay for the files of others."""
         self._surplus: list[Name] = []
-        self._lock_files: set[int] = set()
-        """The new empty files that other programs had locked when the rollback began."""
+        self._in_use: set[int] = set()
+        """The new empty files and the new folders that stay, because other programs use them."""
         self._was_called: dict[bytes, bytes] = {}
         """Temporary name -> the name that the user knows."""
         self._final_modes: dict[int, int] = {}
@@ -137,7 +155,7 @@ class Undoing:
         self._changed: set[bytes] = set()
         self._lines: list[str] = []
 
-    def run(self) -> list[str]:
+    def run(self, find_uses: FindUses) -> list[str]:
         """Do it; return what the user is to be told. FilesCannotGoBack; OSError."""
         tops = [ino for ino, volume in self._tops.items() if (found := _stat(volume)) is not None and found.st_ino == ino]
         with contextlib.ExitStack() as held:
@@ -147,7 +165,7 @@ class Undoing:
                     self._permit(self._path(top))
                 self._look(top)
             self._check(tops)
-            self._prepare(tops, held)
+            self._prepare(tops, held, find_uses)
             for top in tops:
                 self._fill(top)
             for name in reversed(self._surplus):
@@ -163,7 +181,7 @@ class Undoing:
             )
             kept = " and ".join(map(self._said, self._aside.folders[:LINES_MAX]))
             lines.insert(0, f"{what} at the checkpoint" + (f"; what was written since is in {kept}" if kept else ""))
-        return lines
+        return lines + [f"warning: {CHILDREN}; they may run twice"] * self._terms.has_children
 
     def _called(self, path: bytes) -> bytes:
         return b"/".join(self._was_called.get(name, name) for name in path.split(b"/"))
@@ -264,9 +282,9 @@ class Undoing:
         )
 
     @contextlib.contextmanager
-    def _old_bytes(self, ino: int, start: int = 0) -> Iterator[Callable[[int], bytes]]:
+    def _old_bytes(self, ino: int, start: int = 0, noted: tuple[int, Note] | None = None) -> Iterator[Callable[[int], bytes]]:
         """Yield a reader of the bytes that a file had, from `start` on. They are in a copy, a snapshot, or the file itself if it has only grown."""
-        segment, note = self._then.contents.get(ino, (0, None))
+        segment, note = noted or self._then.contents.get(ino, (0, None))
         if note is None or note.old is None:
             path, at = self._path(ino), 0
         elif note.old.snapshot:
@@ -284,27 +302,22 @@ class Undoing:
 
     # --------------------------------------------------------------------------------------------------------- preparing
 
-    def _prepare(self, tops: list[int], locks: contextlib.ExitStack) -> None:
+    def _prepare(self, tops: list[int], locks: contextlib.ExitStack, find_uses: FindUses) -> None:
         """Refuse a rollback that could not be whole, and copy aside all that it will replace. No file of the job changes yet."""
 
         def entries() -> list[_Entry]:
             return [one for top in tops for one in self._entries(self._path(top), (top, top))]
 
-        older_first = sorted(entries(), key=lambda one: one.old is None)
-        busy = writers.keep_out(locks, [one.path for one in older_first if self._needs_lock(one)])
-        if busy is not None and not self._terms.force:
-            raise FilesCannotGoBack(f"another program has locked {self._said(busy)}", "try again later", is_lasting=False)
+        self._lock(entries(), locks, find_uses)
         planned = [(one, self._replaced_from(one)) for one in entries()]
         self._never_spared = {one.file.st_ino for one, start in planned if one.file and not self._may_spare(one, start)}
         spared = {one.path for one, start in planned if one.file and start is not None and self._is_spared(one.file)}
-        for (path, found, old, _is_rewritten), _start in planned:
-            if found is not None and old is None and not self._is_wanted(found.st_ino) and _is_held_lock_file(path, found):
-                self._lock_files.add(found.st_ino)
-                spared.add(path)
-        exclusive = self._classify_new_folders([one for one, _start in planned])
+        found = [one for one, _start in planned]
+        exclusive = self._classify_new_folders(found)
+        contested = self._classify_used(found, find_uses) | {one.path for one in found if self._is_foreign_marker(one)}
+        spared |= {one.path for one in found if one.found and one.found.st_ino in self._in_use}
         if not self._terms.force:
-            self._check_conflicts(planned)
-            self._check_new_folders(exclusive, spared)
+            self._check_others(planned, exclusive, spared, contested)
         for saved in self._terms.inputs:
             self._check_input(saved, self._after_rollback(saved.path, spared))
         planned = [(one, start) for one, start in planned if one.path not in spared]
@@ -315,6 +328,55 @@ class Undoing:
                 self._keep_aside(one.path, one.path, start)
             elif self._is_foreign_link(one):
                 self._lines.append(f"{self._said(one.path)} was another program's link to {os.fsdecode(os.readlink(one.path))!r}")
+
+    def _lock(self, entries: list[_Entry], locks: contextlib.ExitStack, find_uses: FindUses) -> None:
+        """Keep writers out. A BSD lock counts if its holder writes, or may write and takes turns with the job."""
+        files = {
+            one.file.st_ino: one for one in sorted(entries, key=lambda one: one.old is None) if one.file and self._needs_lock(one)
+        }
+
+        @functools.cache
+        def heeds_flock(ino: int) -> bool:
+            is_own = ino in files and (file := files[ino].file) is not None and file.st_uid == os.getuid()
+            use = find_uses([ino]).get(ino) if is_own else None  # None: the holder is unknown
+            return use in (None, Use.WRITING) or (use == Use.READING and ino in self._then.authorship.locked)
+
+        busy = writers.keep_out(locks, [one.path for one in files.values()], heeds_flock=heeds_flock)
+        if busy is not None and not self._terms.force:
+            raise FilesCannotGoBack(
+                f"another program has locked {self._first_of({busy})}",
+                "restore the job again when that program has finished, or ignore the lock with `xos restart --force`",
+                is_lasting=False,
+            )
+
+    def _classify_used(self, entries: list[_Entry], find_uses: FindUses) -> set[bytes]:
+        """Fill `_in_use`. Return the new paths that other programs use, but that might mislead the job if they stayed."""
+        new = {
+            path: found
+            for path, found, old, _is_rewritten in entries
+            if found and not old and not self._is_wanted(found.st_ino) and (_is_empty_file(found) or stat.S_ISDIR(found.st_mode))
+        }
+        uses, contested = find_uses([found.st_ino for found in new.values() if found.st_uid == os.getuid()]), set()
+        for path, found in new.items():
+            ino, use = found.st_ino, uses.get(found.st_ino, Use.NONE)
+            is_lock_file = (use and ino in self._then.authorship.locked) or self._is_held_lock_file(path, found)
+            if is_lock_file or use == Use.WRITING or (use == Use.READING and (ino in self._shareable or _is_cache(path))):
+                self._in_use.add(ino)
+            elif use == Use.READING or (not use and _is_empty_file(found) and writers.is_locked(path)):
+                contested.add(path)
+        return contested
+
+    def _is_held_lock_file(self, path: bytes, found: os.stat_result) -> bool:
+        return found.st_ino in self._then.authorship.locked and _is_empty_file(found) and writers.is_locked(path)
+
+    def _is_foreign_marker(self, one: _Entry) -> bool:
+        """Tell whether another program has created an empty file or folder, such as a `mkdir` lock, where the job has had its own."""
+        if one.found is None or not one.is_rewritten or _is_cache(one.path):
+            return False
+        ino = one.found.st_ino
+        if self._is_wanted(ino) or ino in self._in_use or self._then.authorship.has_changed(ino) or not self._is_shared(one.found):
+            return False
+        return _is_empty_file(one.found) or (stat.S_ISDIR(one.found.st_mode) and not os.listdir(one.path))
 
     def _needs_lock(self, one: _Entry) -> bool:
         """Tell whether the rollback may rewrite or remove a file with bytes."""
@@ -363,54 +425,109 @@ class Undoing:
         """Tell whether another program has moved or removed an inode of which the notes have no copy."""
         return ino not in self._places and ino not in self._then.lengths
 
-    def _check_conflicts(self, planned: list[tuple[_Entry, int | None]]) -> None:
-        """Refuse if another program has built on what the job did to a file."""
-        conflicts = {path for path in self._then.overwritten() if not _is_cache(path)}
+    def _check_others(
+        self, planned: list[tuple[_Entry, int | None]], exclusive: dict[bytes, int], spared: set[bytes], contested: set[bytes]
+    ) -> None:
+        """Refuse if the rollback would harm other programs, or their work would mislead the job.
+
+        One `--force` overrides all these reasons, so the refusal names them all.
+        """
+        reasons: list[tuple[str, str]] = []  # each with the condition under which --force is right
+        remedy = "run the job anew"
+        if conflicts := self._conflicts(planned, spared):
+            edited = {
+                path for path in conflicts if not sideeffects.is_written_by_readers(path, _head(path, sideeffects.HEADER_BYTES))
+            }
+            reason = f"both the job and another program have changed {self._first_of(edited or conflicts)} since the checkpoint"
+            looked = "the other programs have only run `git status` or SQLite queries (which write too) and have ended"
+            reasons.append((reason, "the other program's changes may be undone too" if edited else looked))
+        if foreign := self._foreign_in(exclusive, spared):
+            reason = f"another program has written {self._first_of(foreign)} in a directory that the job made after the checkpoint"
+            reasons.append((reason, "the job accepts an existing directory, as `mkdir -p` does"))
+            remedy = remedy if conflicts else f"move such files away and restore the job again, or {remedy}"
+        if self._terms.has_children:
+            reasons.append((CHILDREN, "those child jobs have ended and can safely run twice"))
+        is_lasting = bool(reasons)
+        if contested and not foreign:
+            reason = f"another program uses {self._first_of(contested)}, which is newer than the checkpoint"
+            reasons.append((reason, "the program that uses the new path can do without it"))
+            remedy = remedy if is_lasting else "restore the job again when that program has finished"
+        if reasons:
+            messages, conditions = zip(*reasons, strict=True)
+            hint = f"use `xos restart --force` if {', and '.join(conditions)}; otherwise {remedy}"
+            raise FilesCannotGoBack("; ".join(messages), hint, is_lasting=is_lasting)
+
+    def _is_refreshed_index(self, path: bytes, spared: set[bytes], noted: tuple[int, Note] | None = None) -> bool:
+        """Tell whether another program's git index has only what the job has committed, or had at the moment, as after `git status`.
+
+        `noted`: of a version that the job has replaced since.
+        """
+        git = path.removesuffix(b"index")
+        if not sideeffects.is_git_index(path) or git + b"logs/HEAD" in spared:
+            return False
+        tree = self._tree_in(noted) if noted else sideeffects.tree_of(_head(path, sideeffects.INDEX_BYTES_MAX))
+        if tree is None:
+            return False
+        if (first := self._git_notes.get(git + tree)) is not None and first.old is None:
+            return True
+        old = first.old if (first := self._git_notes.get(path)) is not None else None
+        return old is not None and old.ino in self._then.contents and tree == self._tree_in(self._then.contents[old.ino])
+
+    @functools.cached_property
+    def _git_notes(self) -> dict[bytes, Note]:
+        return {note.path: note for note in reversed(self._then.names.values()) if b"/.git/" in note.path}
+
+    def _tree_in(self, noted: tuple[int, Note]) -> bytes | None:
+        if (old := noted[1].old) is None or (old.at < 0 and not old.snapshot):
+            return None
+        with contextlib.suppress(FileNotFoundError), self._old_bytes(old.ino, noted=noted) as read:
+            return sideeffects.tree_of(read(min(old.size, sideeffects.INDEX_BYTES_MAX)))
+        return None
+
+    def _conflicts(self, planned: list[tuple[_Entry, int | None]], spared: set[bytes]) -> set[bytes]:
+        """Return the files in which another program has built on the job's changes."""
+        conflicts = {
+            note.path
+            for segment, note in self._then.overwritten()
+            if not _is_cache(note.path) and not self._is_refreshed_index(note.path, spared, (segment, note))
+        }
         for name, note in self._then.names.items():
             if note.old is not None and self._is_taken(note.old.ino) and self._then.is_rewritten(name) is not False:
                 conflicts.add(note.path)  # the job has renamed it, and another program has taken it from there
         for one, start in planned:
-            if one.file and start is not None and one.file.st_ino in self._never_spared and self._is_shared(one.file):
+            is_mixed = one.file and start is not None and one.file.st_ino in self._never_spared and self._is_shared(one.file)
+            if (is_mixed and not self._is_refreshed_index(one.path, spared)) or self._is_foreign_link(one):
                 conflicts.add(one.path)
-            if self._is_foreign_link(one):
-                conflicts.add(one.path)
-        if conflicts:
-            raise FilesCannotGoBack(
-                f"both the job and another program have changed {self._first_of(conflicts)} since the checkpoint",
-                "run the job anew, or undo the changes of both with `xos restart --force`, "
-                "which is safe only if the other programs merely ran `git status` or SQLite queries",
-            )
+        return conflicts
 
     def _classify_new_folders(self, entries: list[_Entry]) -> dict[bytes, int]:
         """Fill `_shareable`, and return the inodes of the other new folders by path.
 
         A folder that the job has renamed or copied into place must go, or its `mv a b` or `cp -r a b` would make `b/a`.
+        So must one whose `mkdir` might fail the second time. Release 0.3 does not record that.
         """
         exclusive: dict[bytes, int] = {}
         for path, found, old, is_rewritten in entries:  # a folder comes before its content
             if found is None or not stat.S_ISDIR(found.st_mode) or self._is_wanted(found.st_ino):
                 continue
             is_moved = found.st_ino in self._then.called if is_rewritten is None else is_rewritten
-            if (_is_cache(path) or not (old or is_moved)) and os.path.dirname(path) not in exclusive:
+            note = self._then.names.get(self._places.get(found.st_ino, (0, b"")))
+            exist_ok = self._terms.is_task or is_rewritten is None or (note is not None and note.exist_ok)
+            if (_is_cache(path) or (exist_ok and not (old or is_moved))) and os.path.dirname(path) not in exclusive:
                 self._shareable.add(found.st_ino)
             elif old is None or not self._is_taken(old.ino):
                 exclusive[path] = found.st_ino
         return exclusive
 
-    def _check_new_folders(self, folders: dict[bytes, int], spared: set[bytes]) -> None:
-        """Refuse if one of these folders would stay."""
+    def _foreign_in(self, folders: dict[bytes, int], spared: set[bytes]) -> set[bytes]:
+        """Return the paths for which one of these folders would stay."""
         foreign: set[bytes] = set()
         for path, ino in folders.items():
             for name in {*os.listdir(path), *(name for name in self._in.get(ino, ()) if (ino, name) in self._order)}:
                 note, below = self._then.names.get((ino, name)), b"%b/%b" % (path, name)
                 if note is None or note.old is not None or below in spared:
                     foreign.add(below)
-        if foreign:
-            raise FilesCannotGoBack(
-                f"another program has written {self._first_of(foreign)} in a directory that the job made after the checkpoint",
-                "move such files away and restore again, or run the job anew; "
-                "if the job accepts an existing directory, use `xos restart --force`",
-            )
+        return foreign
 
     def _check_permitted(self, one: _Entry, start: int | None) -> None:
         """Raise the PermissionError that would otherwise stop the rollback halfway."""
@@ -538,8 +655,8 @@ class Undoing:
         if not self._is_wanted(found.st_ino) and found.st_ino not in self._settled and self._spares(path, found):
             return
         is_new = called == path and not self._is_wanted(found.st_ino)
-        if is_new and (found.st_ino in self._lock_files or _is_held_lock_file(path, found)):
-            self._lines.append(f"{self._said(path)} was made after the checkpoint, and stays: another program has locked it")
+        if is_new and (found.st_ino in self._in_use or self._is_held_lock_file(path, found)):
+            self._lines.append(f"{self._said(path)} was made after the checkpoint, and stays: another program uses it")
             return
         if stat.S_ISDIR(found.st_mode):
             if not _remove_if_empty(path):
@@ -559,10 +676,7 @@ class Undoing:
                 f"the rollback is unfinished, because another program has put files into {self._first_of({path})} meanwhile",
                 "move those files away, and restore the job again",
             )
-        self._lines.append(
-            f"{self._said(path)} was made after the checkpoint, and stays: other programs have put files there; "
-            "the job has to accept an existing directory, as `mkdir -p` does"
-        )
+        self._lines.append(f"{self._said(path)} was made after the checkpoint, and stays: other programs have put files there")
 
     # ------------------------------------------------------------------------------------------------------------- modes
 

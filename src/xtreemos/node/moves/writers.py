@@ -8,6 +8,7 @@ import fcntl
 import os
 import struct
 import time
+from collections.abc import Callable
 from typing import Final
 
 LOCKED_MAX: Final = 256  # files: each needs a descriptor
@@ -17,12 +18,17 @@ _WHOLE_FILE: Final = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0)
 _ANY_LOCK: Final = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
 
 
-def keep_out(held: contextlib.ExitStack, paths: list[bytes], wait_s: float = WAIT_S) -> bytes | None:
-    """Read-lock the first LOCKED_MAX files until `held` is closed. Return a file whose writer has not let go within `wait_s`, if any."""
+def keep_out(
+    held: contextlib.ExitStack, paths: list[bytes], wait_s: float = WAIT_S, *, heeds_flock: Callable[[int], bool]
+) -> bytes | None:
+    """Read-lock the first LOCKED_MAX files until `held` is closed. Return a file whose writer has not let go within `wait_s`, if any.
+
+    Any reader can take an exclusive BSD lock, so `heeds_flock` decides by the inode whether such a lock is an obstacle.
+    """
     end_s = time.monotonic() + wait_s
     for path in paths[:LOCKED_MAX]:
         fd = _open(held, path)
-        while fd is not None and not _lock(fd):
+        while fd is not None and not ((_flock(fd) or not heeds_flock(os.fstat(fd).st_ino)) and _lock(fd)):
             if time.monotonic() >= end_s:
                 return path
             time.sleep(AGAIN_S)
@@ -53,9 +59,16 @@ def _open(held: contextlib.ExitStack, path: bytes) -> int | None:
     return fd
 
 
-def _lock(fd: int) -> bool:
+def _flock(fd: int) -> bool:
     try:
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _lock(fd: int) -> bool:
+    try:
         fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _WHOLE_FILE)  # closing another descriptor of the file would end a process's lock
     except OSError as error:
         if error.errno not in (errno.EAGAIN, errno.EACCES):

@@ -391,6 +391,10 @@ class Leasing:
             raise
         return box.ended, opened
 
+    def connections(self) -> list[tuple[Peer, str]]:
+        """Return the connections that have a session, each with its client."""
+        return list(self._by_peer.items())
+
     def detach(self, call: ServerCall, client: str) -> None:
         """The connection of a session is gone (unless another one has taken over)."""
         current = self._boxes.get(client)

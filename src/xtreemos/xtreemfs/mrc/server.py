@@ -51,6 +51,7 @@ from xtreemos.xtreemfs.mrc.methods.names import Files
 from xtreemos.xtreemfs.mrc.methods.readers import Readers
 from xtreemos.xtreemfs.mrc.methods.sessions import Opening
 from xtreemos.xtreemfs.mrc.methods.snapshots import Snapshots
+from xtreemos.xtreemfs.mrc.methods.uses import Uses
 from xtreemos.xtreemfs.mrc.methods.volumes import Admin
 from xtreemos.xtreemfs.mrc.osds import Osds
 from xtreemos.xtreemfs.mrc.placements import Placements, through_node
@@ -270,7 +271,7 @@ class Server:
             self.files.handlers(), self.attrs.handlers(), self.opening.handlers(), self.locking.handlers(), self.admin.handlers(),
             self.making.handlers(), self.copies.handlers(), self.repairing.handlers(), self.lost.handlers(), self.snapshots.handlers(),
             self.backups.handlers(), {"mrc.relocate": Relocating(self.core, self.files.layout).relocate},
-            Reporting(self.core, self.repairing).handlers(), self.readers.handlers(),
+            Reporting(self.core, self.repairing).handlers(), self.readers.handlers(), {"mrc.uses": Uses(self.core).find},
             {"mrc.follow": self.shipping.follow, "mrc.alone": self.shipping.be_alone},
         )  # fmt: skip
         return {method: self._guarded(handler) for handlers in tables for method, handler in handlers.items()}

@@ -1,10 +1,11 @@
 """Which requests for locks are postponed because of an outage."""
 
+import msgspec
 import pytest
 
 from xtreemos.xtreemfs.lease.contention import OFFER_S, RECLAIM_S, Contention
-from xtreemos.xtreemfs.lease.locks import ClientGone, Lock, Locks
-from xtreemos.xtreemfs.protocol import LockPause, LockRow
+from xtreemos.xtreemfs.lease.locks import Cancel, ClientGone, Lock, Locks
+from xtreemos.xtreemfs.protocol import PAUSES_MAX, LockPause, LockRow, PausedLocks
 
 HELD, WANTED = (LockRow(7, "p", owner, 0, 9, True, 1) for owner in (1, 2))
 
@@ -56,3 +57,17 @@ def test_only_the_waiter_learns_of_a_pause_and_only_from_the_holder(locks):
     assert contention.exchange_pauses("holder", held, 0) == ()
     assert contention.exchange_pauses("waiter", [], 0) == (LockPause(WANTED, 9.0, 1),)
     assert contention.exchange_pauses("waiter", [], OFFER_S) == ()
+
+
+def test_a_request_that_has_ended_is_not_paused(locks):
+    locks.on(Lock(2, "waiter", WANTED, True))
+    contention = Contention(locks)
+    contention.exchange_pauses("holder", [LockPause(HELD, 9.0, 1)], 0)
+    locks.on(Cancel(2))
+    assert contention.exchange_pauses("waiter", [], 0) == ()
+
+
+def test_a_report_of_too_many_pauses_is_refused():
+    report = PausedLocks((LockPause(HELD, 9.0, 1),) * (PAUSES_MAX + 1))
+    with pytest.raises(msgspec.ValidationError, match="length"):
+        msgspec.msgpack.decode(msgspec.msgpack.encode(report), type=PausedLocks)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import fcntl
 import inspect
 import logging
 import os
@@ -27,6 +28,7 @@ from xtreemos.errors import XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.filescope import is_checkpoints_of
 from xtreemos.xtreemfs.client.cache.inodes import Inode
+from xtreemos.xtreemfs.client.jobs.programs import accepts_existing
 from xtreemos.xtreemfs.client.jobs.roll import Roll, job_of
 from xtreemos.xtreemfs.client.jobs.segment import Followed, Segment
 from xtreemos.xtreemfs.client.jobs.syncing import Syncing, unless_stalled
@@ -48,8 +50,6 @@ RECORDED: Final = (stat.S_IFREG, stat.S_IFLNK)
 """The types of inodes whose mtimes are recorded."""
 THREADS_MAX: Final = 4096
 GAP_SUFFIX: Final = ".gap"
-COPIERS: Final = frozenset({b"cp", b"mv", b"scp"})
-"""These programs put a directory inside their target if that exists, and create the target otherwise."""
 
 
 class FilesNotKept(XosError):
@@ -80,6 +80,7 @@ class Following:
         operations.locks.name_lines_by(self._line_of)
         for name in (*MAKING, *OTHERS):
             setattr(operations, name, self._followed(name, getattr(operations, name)))
+        operations.locks.report_requests(self._locking)
 
     def methods(self) -> dict[str, Handler]:
         """Return those of the control socket."""
@@ -115,9 +116,20 @@ class Following:
 
         return followed
 
-    def _line_of(self, q: m.Request) -> str:
-        followed = self._roll.entries.get(self._client.stakes.job_of(q.pid)) if q.uid in self._uids else None
+    def line_of_job(self, job: str) -> str:
+        """Return the line of a job's notes; "" if it has none."""
+        followed = self._roll.entries.get(job)
         return followed.line if followed is not None else ""
+
+    def _line_of(self, q: m.Request) -> str:
+        return self.line_of_job(self._client.stakes.job_of(q.pid)) if q.uid in self._uids else ""
+
+    def _locking(self, q: m.Lock) -> None:
+        """Record the locks that guard a whole file. SQLite's begin at a high offset, and a rollback's own locks do not count."""
+        if q.uid in self._uids and not q.start and q.pid not in self._undoing:
+            segment = self._segments.get(self._client.stakes.job_of(q.pid))
+            if segment is not None and not segment.has_gap and (q.type == fcntl.F_WRLCK or segment.has(q.nodeid, Depth.NAME)):
+                segment.recording.locks(q.nodeid)
 
     def _job_of(self, q: m.Request) -> str:
         if not isinstance(q, m.Write):
@@ -150,7 +162,7 @@ class Following:
         try:
             with self.waiting(q):
                 await self._note(segment, q, deepest)
-                if (isinstance(q, m.Write | m.Symlink) or _may_set_mtime(q)) and not segment.recording.has_claim(_target(q)):
+                if (makes or isinstance(q, m.Write) or _may_set_mtime(q)) and not segment.recording.has_claim(_target(q)):
                     await segment.recording.claim(_target(q))
         except FuseError as error:
             if error.errno in FULL and q.pid not in self._undoing:
@@ -176,8 +188,8 @@ class Following:
             made = answer.entry if isinstance(answer, m.Created) else answer
             if not made.attr.size or not isinstance(q, m.Create):  # else another node has made it in this moment
                 segment.made(made.nodeid, rewrites=_rewrites(q, deepest))
-                if stat.S_IFMT(made.attr.mode) in RECORDED:  # if this node fails, the MRC may get a size, but no later mtime
-                    segment.recording.changed(made.nodeid, 0, made.attr.mtime_ns, is_set=True)
+                # If this node fails, the MRC may get a size, but no later mtime.
+                segment.recording.changed(made.nodeid, 0, made.attr.mtime_ns, is_set=True)
         return answer
 
     def _is_passed(self, ino: int) -> bool:
@@ -246,7 +258,8 @@ class Following:
                 if not segment.covers(written.ino, offset):
                     await inode(written.ino, Depth.BYTES)
             case _:  # a name is made: the kernel has seen that there is none
-                await segment.note_name((q.nodeid, q.name), 0, Depth.NAME, rewrites=rewrites)
+                exist_ok = isinstance(q, m.MkDir) and bool(accepts_existing(q.pid))
+                await segment.note_name((q.nodeid, q.name), 0, Depth.NAME, rewrites=rewrites, exist_ok=exist_ok)
 
     async def _is_dropped(self, job: str, segment: Segment) -> bool:
         """Whether the notes have been removed with the job's last checkpoint: then it is followed no more."""
@@ -326,15 +339,8 @@ def _rewrites(q: m.Request, deepest: Depth) -> bool:
         case m.SetAttr():
             return q.size is not None
         case m.MkDir():
-            return _is_copier(q.pid)
+            return accepts_existing(q.pid) is False
     return True
-
-
-def _is_copier(thread: int) -> bool:
-    try:
-        return Path(f"/proc/{thread}/comm").read_bytes().strip() in COPIERS
-    except (FileNotFoundError, ProcessLookupError):
-        return True
 
 
 def _may_set_mtime(q: m.Request) -> bool:

@@ -81,7 +81,6 @@ class Gate:
         self._read_leases()
         for name in _CHANGES:
             setattr(operations, name, self._gated(getattr(operations, name)))
-        self._client.gate_sessions(self._wait_open)
         self._client.stakes.report_lost_locks(self._stop_holder)
 
     def methods(self) -> dict[str, Handler]:
@@ -166,7 +165,7 @@ class Gate:
 
     # ---------------------------------------------------------------------------------------------------------- sessions
 
-    async def _wait_open(self, mrc: str, peer: Peer) -> None:
+    async def wait_open(self, mrc: str, peer: Peer) -> None:
         """Return when a new connection to an MRC may be used. Raises XosError if the server does not serve."""
         if self._is_closed(mrc):
             await self._check_serves(peer)

@@ -38,6 +38,12 @@ class Recording:
         """See `Tracker.appends_to`."""
         self._tracker.appends_to(ino, self._now_ns())
 
+    def locks(self, ino: int) -> None:
+        """See `Tracker.locks`. The lock does not wait for the record."""
+        self._tracker.locks(ino)
+        if self._tracker.has_news:
+            self._tick_soon(0)
+
     def has_claim(self, ino: int) -> bool:
         """Tell whether the job may change a file now; else it has to `claim` first."""
         self._active_ns = self._now_ns()

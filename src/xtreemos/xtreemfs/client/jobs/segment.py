@@ -93,11 +93,12 @@ class Segment:
         """Files may have other paths than in the snapshots so far."""
         self._snapshots.clear()
 
-    async def note_name(self, name: Name, ino: int, depth: Depth, *, rewrites: bool) -> None:
+    async def note_name(self, name: Name, ino: int, depth: Depth, *, rewrites: bool, exist_ok: bool = False) -> None:
         """Note what a name stands for (0: nothing), and so much of that."""
         async with self._turn:
             if not self.has_name(name) or (ino and not self.has(ino, depth)) or (rewrites and not self.is_rewritten(name)):
-                await self._note(volume_of(name[0]), await self.within.way_to(*name), ino, depth, rewrites=rewrites)
+                way = await self.within.way_to(*name)
+                await self._note(volume_of(name[0]), way, ino, depth, rewrites=rewrites, exist_ok=exist_ok)
 
     async def note_inode(self, ino: int, depth: Depth, *, rewrites: bool) -> None:
         """Note so much of an inode, and the name by which it was found."""
@@ -110,7 +111,7 @@ class Segment:
                     way = await self.within.way_to(*name) if name is not None else ()
                 await self._note(volume_of(ino), way, ino, depth, rewrites=rewrites)
 
-    async def _note(self, volume: int, way: tuple[Name, ...], ino: int, depth: Depth, *, rewrites: bool) -> None:
+    async def _note(self, volume: int, way: tuple[Name, ...], ino: int, depth: Depth, *, rewrites: bool, exist_ok: bool = False) -> None:
         record = self.within.client.directory.state.volume_by_id(volume)
         if record is None:
             return
@@ -124,7 +125,7 @@ class Segment:
             if inode is not None
             else None
         )
-        note = Note(record.name, way, old, tracked=True, rewrites=rewrites)
+        note = Note(record.name, way, old, tracked=True, rewrites=rewrites, exist_ok=exist_ok)
         if is_secret:
             self._key = self._key or await self.within.attribute(self.followed.notes, sealing.KEY_ATTRIBUTE, sealing.new_key())
             note = sealing.sealed(note, volume, self._key)

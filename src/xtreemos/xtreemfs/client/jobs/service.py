@@ -6,11 +6,12 @@ import asyncio
 from pathlib import Path
 from typing import Final
 
-from xtreemos.fabric.rpc import Handler
+from xtreemos.fabric.rpc import Handler, Peer
 from xtreemos.xtreemfs.client.jobs.following import Following
 from xtreemos.xtreemfs.client.jobs.gate import Gate
 from xtreemos.xtreemfs.client.jobs.heirs import Heirs
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
+from xtreemos.xtreemfs.client.jobs.uses import Uses
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.housekeeping import Housekeeping
 
@@ -23,12 +24,18 @@ class JobService:
     def __init__(self, operations: Operations, control: Path, housekeeping: Housekeeping) -> None:
         self._parts = Heirs(operations, folder_beside(control)), Following(operations, folder_beside(control))
         self._gate = Gate(operations, self._parts[1], control)
+        self._uses = Uses(operations, self._parts[1])
+        operations.client.gate_sessions(self._connected)
         housekeeping.keep("following the leases of jobs", self._gate.run)
         housekeeping.keep("forgetting jobs that have ended", self._sweep)
 
     def methods(self) -> dict[str, Handler]:
         """Return its methods for the control socket."""
-        return {name: method for part in self._parts for name, method in part.methods().items()} | self._gate.methods()
+        return self._parts[0].methods() | self._parts[1].methods() | self._gate.methods() | self._uses.methods()
+
+    async def _connected(self, mrc: str, peer: Peer) -> None:
+        peer.offer(self._uses.methods_for(mrc))
+        await self._gate.wait_open(mrc, peer)
 
     async def _sweep(self) -> None:
         while True:

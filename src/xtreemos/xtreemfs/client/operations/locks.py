@@ -44,6 +44,7 @@ class Locks:
         self.attributes = attributes
         self._lenders_of: Callable[[int], Lenders | None] = lambda _thread: None
         self._line_of: Callable[[m.Request], str] = lambda _request: ""
+        self._requested: Callable[[m.Lock], None] = lambda _request: None
 
     def inherit_by(self, lenders_of: Callable[[int], Lenders | None]) -> None:
         """`lenders_of` tells whose locks a thread inherits, if its job is being restored (see `jobs.heirs`)."""
@@ -52,6 +53,10 @@ class Locks:
     def name_lines_by(self, line_of: Callable[[m.Request], str]) -> None:
         """`line_of` returns `protocol.SetLock.line` for a request."""
         self._line_of = line_of
+
+    def report_requests(self, requested: Callable[[m.Lock], None]) -> None:
+        """`requested` is called before each attempt to take a lock."""
+        self._requested = requested
 
     def handlers(self) -> dict[str, Handler]:
         """Return operation -> method."""
@@ -84,6 +89,7 @@ class Locks:
         if q.type == fcntl.F_UNLCK:
             await self._give_back(session, row, q.fh)
             return
+        self._requested(q)
         if self.client.ledger.locker(q.fh) is None:
             self.client.ledger.note_locker(q.fh, self.client.stakes.task_of(q.pid))
         handle.lock_owners.add((row.kind, q.owner))
