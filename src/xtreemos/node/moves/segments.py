@@ -70,6 +70,13 @@ def numbers(names: Iterable[str], suffix: str) -> list[int]:
     return sorted(int(stem) for stem in stems if stem.isascii() and stem.isdigit())
 
 
+def _names_in(line: Path) -> list[str]:
+    try:
+        return os.listdir(line)
+    except FileNotFoundError:
+        return []
+
+
 def _notes(line: Path, number: int) -> Iterator[Note]:
     with (
         contextlib.suppress(FileNotFoundError),
@@ -113,9 +120,10 @@ def _find_uses(inos: list[int]) -> dict[int, Use]:
 
 def _then(task: Task) -> Then:
     line, then = Path(task.line), Then()
-    if not (line / f"{task.number}.notes").exists():
+    present = numbers(_names_in(line), ".notes")
+    if task.number not in present:
         raise FilesCannotGoBack(f"the notes of what the job has changed are gone from {task.top}/{line}", "run the job anew")
-    for number in numbers(os.listdir(line), ".notes"):
+    for number in present:
         for note in _notes(line, number) if number >= task.number else ():
             if note.sealed:
                 raise FilesCannotGoBack(
@@ -146,7 +154,7 @@ def _drop(task: Task) -> Done:
     line = Path(task.line)
     for mark in line.glob(f"{task.number}.*.moment"):
         mark.unlink(missing_ok=True)
-    names = os.listdir(line) if line.exists() else []
+    names = _names_in(line)
     moments, then = numbers(names, ".moment"), None
     done = Done(open_from=moments[-1] if moments else max(numbers(names, ".notes"), default=task.number) + 1)
     for number in numbers(names, ".notes"):

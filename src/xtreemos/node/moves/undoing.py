@@ -284,7 +284,7 @@ class Undoing:
     @contextlib.contextmanager
     def _old_bytes(self, ino: int, start: int = 0, noted: tuple[int, Note] | None = None) -> Iterator[Callable[[int], bytes]]:
         """Yield a reader of the bytes that a file had, from `start` on. They are in a copy, a snapshot, or the file itself if it has only grown."""
-        segment, note = noted or self._then.contents.get(ino, (0, None))
+        segment, note = noted or self._then.contents.get(ino) or (0, None)
         if note is None or note.old is None:
             path, at = self._path(ino), 0
         elif note.old.snapshot:

@@ -90,6 +90,8 @@ class Uses:
         rows = set()
         for one in references:
             inode = known[one.ino]
+            if inode.attr.is_file and all(uid != one.uid for _handle, _writes, uid in inode.opened.openers):
+                continue  # it is a file of another mount
             may_write = inode.mode & 0o022 or one.uid == client.sessions[mrc].principals.local("u", inode.attr.uid)
             job = client.stakes.helpers.get(one.pid, one.job)
             if self._following.line_of_job(job) != m.line:  # neither the rollback nor a frozen earlier attempt is another program
