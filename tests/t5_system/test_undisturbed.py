@@ -138,9 +138,13 @@ class Scene:
             self._meddle(node, f"echo mine >{notes}", f"mv {notes} .", "in a directory that the job made")
 
     def lock_marker(self, node: str) -> None:
-        if self.steps > self.steps_then and self.is_thorough:  # the nodes retry this refusal many times
-            finish = self._hold(f"exec 9<done.job{self.steps_then}; flock 9", "true")
-            self._meddle(node, "true", finish, "another program uses")
+        """This refusal may pass, so the job waits in the queue."""
+        if self.steps > self.steps_then and self.is_thorough:
+            finish, before = self._hold(f"exec 9<done.job{self.steps_then}; flock 9", "true"), self.out(LISTING)
+            job = self.out(f"xos restart --node {node} {self.saved}").strip()
+            until(lambda: "another program uses" in self.out(f"xos ps --why {job}"), "the refusal", 100)
+            self.out(f"xos kill {job}; xos wait {job} || true; {finish}")
+            assert self.out(LISTING) == before
 
     def look(self, _node: str) -> None:
         self.out("git -C own status")
