@@ -296,11 +296,11 @@ class JobsAgent:
         return await self._xosd.call(method, params, timeout_s=timeout_s)
 
     async def announce_child(self, parent: Parent) -> None:
-        """Tell xosd that a job starts a child, so that a restore can warn of it. An outage must not fail the child."""
+        """Tell xosd that a job starts a child, so that a restore does not repeat it. An outage must not fail the child."""
         try:
             await self._ask_xosd("child", {"attempt": parent.key}, ANNOUNCE_S)
         except XosError as error:
-            log.info("a restore of %s may not warn of its child: %s", parent.key, error)
+            log.info("a restore of %s may not know of its child: %s", parent.key, error)
 
     async def report_wait(self, parent: Parent, wait: Wait | None) -> float:
         """Report a job's wait, or its end; return the time that does not count against the job's `--time`."""
