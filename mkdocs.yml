@@ -60,6 +60,7 @@ nav:
       - OGSA-BES, JSDL and GridRPC: use/standards.md
   - Run:
       - Owners of machines: run/owners.md
+      - Existing data and accounts: run/folders.md
       - Administrators of a VO: run/vo.md
       - Rules and budgets: run/rules.md
       - Ways of logging in: run/login.md

@@ -13,6 +13,7 @@ from xtreemos.errors import UsageError
 ENV_EXCLUDE = "XOS_ENV_EXCLUDE"  # the setting that keeps variables out of jobs
 FIRST_GRID_UID = 1879048192
 LAST_GRID_UID = 2147483647 - 1
+NOGROUP = 65534
 
 _NAME = re.compile(r"[a-z_][a-z0-9_-]{0,30}")
 _NODE = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
@@ -173,6 +174,16 @@ def split_user_at_vo(text: str) -> tuple[str, str]:
     if not at:
         raise BadName(f"{text[:64]!r} names no VO", "write USER@VO, for example alice@demo")
     return check_user(user), check_vo(vo)
+
+
+def is_local_person(number: int) -> bool:
+    """Tell whether a uid or gid belongs neither to the system nor to the grid. Source: systemd's UIDS-GIDS.md."""
+    return 1000 <= number < FIRST_GRID_UID - 1 and not 61184 <= number <= 65535
+
+
+def own_gid(uid: int) -> int:
+    """Return the group of a member's processes outside jobs. The uid of a mapped member may be the number of somebody else's group."""
+    return NOGROUP if is_local_person(uid) else uid
 
 
 def unix_name(user: str, vo: str) -> str:

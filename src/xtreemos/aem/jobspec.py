@@ -12,6 +12,7 @@ from typing import Annotated, Any
 import msgspec
 
 from xtreemos.aem.course import LABEL_CHARS_MAX, Course
+from xtreemos.aem.folders import FOLDERS_MAX, is_plain
 from xtreemos.errors import UsageError
 from xtreemos.foundation import filescope, gpus, query
 from xtreemos.foundation.jobd.model import Seen
@@ -304,6 +305,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """It spreads, but has no volume for shared memory."""
     file_timeouts: bool = False
     """Its file calls time out when a server is unreachable. On nodes of earlier releases they always do."""
+    folders: Annotated[tuple[str, ...], msgspec.Meta(max_length=FOLDERS_MAX)] = ()
+    """The owner's folders that it needs. `where` then asks for them: earlier releases ignore this field."""
 
     def __post_init__(self) -> None:
         check_job(self.job)
@@ -354,6 +357,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     def _check_names(self) -> None:
         if self.notes and len(repr(self.notes).encode()) > NOTES_BYTES_MAX:
             raise BadSpec(f"the notes of a job have at most {NOTES_BYTES_MAX} bytes")
+        if self.folders and (len(self.folders) > FOLDERS_MAX or not all(map(is_plain, self.folders))):
+            raise BadSpec(f"a job names at most {FOLDERS_MAX} folders, each by an absolute path")
         if self.within:
             check_within(self.within)
         if self.label:

@@ -71,6 +71,8 @@ COMMANDS: Final[dict[str, tuple[str, str, str] | None]] = {
     "fs": ("fs", "app", table.FILES),
     "health": ("health", "health", table.ADMINISTRATION),
     "vo": ("vo", "app", table.ADMINISTRATION),
+    "folder": ("folder", "app", table.MACHINE),
+    "account": ("account", "app", table.MACHINE),
     "cluster": ("cluster", "app", table.MACHINE),
     "site": ("site", "app", table.ADMINISTRATION),
     "lab": ("lab", "app", table.ADMINISTRATION),

@@ -12,8 +12,9 @@ import secrets
 import sqlite3
 from collections.abc import Iterable
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -40,6 +41,16 @@ CREATE TABLE IF NOT EXISTS team (
     UNIQUE (name, vo)
 ) STRICT;
 """
+MAPPINGS = """
+CREATE TABLE IF NOT EXISTS mapping (   -- made with the first offer; earlier releases ignore it
+    user     TEXT NOT NULL,
+    vo       TEXT NOT NULL,
+    account  TEXT NOT NULL,            -- the name of a local account
+    uid      INTEGER NOT NULL UNIQUE,  -- its uid at the time of the offer
+    accepted INTEGER NOT NULL,         -- 1: the member has this uid in place of the one in `account`
+    PRIMARY KEY (user, vo)
+) STRICT
+"""
 _NEW_ACCOUNT = "INSERT INTO account (uid, user, vo) VALUES (?, ?, ?)"
 
 
@@ -64,6 +75,8 @@ class Account:
     user: str
     vo: str
     uid: int
+    is_mapped: bool = field(default=False, compare=False)
+    """The uid is that of a local account."""
 
     @property
     def unix_name(self) -> str:
@@ -81,6 +94,16 @@ class Team:
     members: tuple[str, ...]
 
 
+class AccountMapping(NamedTuple):
+    """A local account that the node's owner has offered to a member."""
+
+    user: str
+    vo: str
+    account: str
+    uid: int
+    accepted: bool = False
+
+
 class Accounts:
     """The node's table of numbers, in `path` (SQLite). Not for several threads."""
 
@@ -95,6 +118,9 @@ class Accounts:
             self._db.execute("PRAGMA synchronous=FULL")  # an answered uid owns files at once: it must survive a power cut
             if written != FORMAT:  # a full disk takes nothing, and the node has to start all the same
                 self._db.executescript(f"{SCHEMA}PRAGMA user_version = {FORMAT};")
+            has_mappings = self._db.execute("SELECT 1 FROM sqlite_master WHERE name = 'mapping'").fetchone()
+            rows = self._db.execute("SELECT user, vo, account, uid, accepted FROM mapping") if has_mappings else ()
+            self._mappings = {(user, vo): AccountMapping(user, vo, name, uid, bool(is_on)) for user, vo, name, uid, is_on in rows}
             opened.pop_all()
         self._uids: dict[tuple[str, str], int] = {}  # of those asked for: a number is given once and for ever
 
@@ -160,6 +186,11 @@ class Accounts:
 
     def find(self, user: str, vo: str) -> int | None:
         """Return the uid of a user who was entered before, else None."""
+        mapping = self.mapping(user, vo)
+        return mapping.uid if mapping is not None and mapping.accepted else self.grid_uid(user, vo)
+
+    def grid_uid(self, user: str, vo: str) -> int | None:
+        """As `find`, but never the uid of a local account. Whoever kills processes by their uid must use this."""
         if (user, vo) not in self._uids:
             row = self._db.execute("SELECT uid FROM account WHERE user = ? AND vo = ?", (user, vo)).fetchone()
             if row is None:
@@ -170,10 +201,30 @@ class Accounts:
     def by_uid(self, uid: int) -> Account | None:
         """Return whose uid this is, None if nobody's."""
         row = self._db.execute("SELECT user, vo, uid FROM account WHERE uid = ?", (uid,)).fetchone()
+        row = row or next(((one.user, one.vo, uid, True) for one in self.mappings() if one.accepted and one.uid == uid), None)
         return Account(*row) if row else None
 
+    def mapping(self, user: str, vo: str) -> AccountMapping | None:
+        """Return the local account that is offered to a member."""
+        return self._mappings.get((user, vo))
+
+    def mappings(self) -> list[AccountMapping]:
+        """Return all offers, accepted or not."""
+        return list(self._mappings.values())
+
+    def set_mapping(self, mapping: AccountMapping) -> None:
+        """Store an offer or a change of consent. The caller knows that no other member has that uid."""
+        self._db.execute(MAPPINGS)
+        self._db.execute("INSERT OR REPLACE INTO mapping VALUES (?, ?, ?, ?, ?)", mapping)
+        self._mappings[mapping.user, mapping.vo] = mapping
+
+    def remove_mapping(self, user: str, vo: str) -> None:
+        """Remove an existing offer."""
+        self._db.execute("DELETE FROM mapping WHERE user = ? AND vo = ?", (user, vo))
+        del self._mappings[user, vo]
+
     def all(self) -> list[Account]:
-        """Everybody ever entered, by uid."""
+        """Everybody ever entered, by grid uid. Local uids are never listed: a purge kills the processes of these numbers."""
         return [Account(*row) for row in self._db.execute("SELECT user, vo, uid FROM account ORDER BY uid")]
 
     def teams(self, vo: str) -> list[str]:
@@ -183,6 +234,8 @@ class Accounts:
     def retire(self, vo: str) -> None:
         """Erase the names of a VO's users and groups. Their numbers stay taken, so a later VO of that name gets new ones."""
         self._db.execute("PRAGMA secure_delete = ON")
+        for mapping in [one for one in self.mappings() if one.vo == vo]:
+            self.remove_mapping(mapping.user, vo)
         self._db.execute("UPDATE team SET name = gid, vo = '' WHERE vo = ?", (vo,))
         self._db.execute("UPDATE account SET user = uid, vo = '' WHERE vo = ?", (vo,))
         self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -219,13 +272,14 @@ def write_snapshot(
     """Write what `userdb` answers from, replaced atomically; it notices by itself.
 
     Form: JSON `{"users": [{"user", "vo", "uid", "home", "sandbox_home", "shell", "sandbox_shell"}], "groups": [{"group", "vo", "gid",
-    "members"}]}`.
+    "members"}]}`. Only a mapped member has a "gid".
     """
     users = [
         {
             "user": account.user,
             "vo": account.vo,
             "uid": account.uid,
+            **({"gid": names.NOGROUP} if account.is_mapped else {}),
             "home": f"/home/{account.unix_name}",  # never /home/NAME: that may be a local person's
             "sandbox_home": f"/home/{account.unix_name}",  # the same path inside and outside
             "shell": shell,  # what sshd starts outside of any sandbox

@@ -422,7 +422,7 @@ def _resident_bytes(pids: list[int]) -> int:
 def make_private_view(v1_dir: Path) -> None:
     """Make `/sys/fs/cgroup` pure v2 for this process and its children, v1 controllers mounted below `v1_dir`.
 
-    The caller must have its own mount namespace (`unshare -m`); its mounts become private. On a pure v2 machine nothing is
+    The caller must have its own mount namespace (`unshare -m`); its mounts stay in there. On a pure v2 machine nothing is
     changed. Raises CgroupError when a mount fails.
     """
     import subprocess  # here: jobd, which also imports this module, starts nothing this way and stays small
@@ -430,7 +430,7 @@ def make_private_view(v1_dir: Path) -> None:
     rows = list(_mounts(mount_list()))
     if rows and all(kind == "cgroup2" for kind, _, _ in rows):
         return
-    commands = [["mount", "--make-rprivate", "/"]]
+    commands = [["mount", "--make-rslave", "/"]]  # the owner's later mounts must still arrive
     sets = {options & {*CONTROLLERS, "cpuacct"}: options for kind, _, options in rows if kind == "cgroup"}
     for controllers in sets:
         if controllers & set(CONTROLLERS):

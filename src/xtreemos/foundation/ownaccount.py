@@ -20,7 +20,9 @@ def own_name() -> str | None:
     """Return the full name of a grid account, None for an account of the machine's own."""
     uid = os.geteuid()
     if not FIRST_GRID_UID <= uid <= LAST_GRID_UID:
-        return None
+        folder, _slash, name = os.environ.get("HOME", "").rpartition("/")
+        is_mapped = "XOS_JOB" in os.environ and folder == "/home" and name.endswith(f".{os.environ.get('XOS_VO')}")
+        return name if is_mapped else None  # a job of a member who runs as a local account
     try:
         return pwd.getpwuid(uid).pw_gecos
     except KeyError:

@@ -13,6 +13,7 @@ Layout of a job's folder: `bundle/` (config.json, rootfs/), `fifo/events`, later
 
 from __future__ import annotations
 
+import enum
 import os
 import stat
 from dataclasses import dataclass, replace
@@ -83,6 +84,13 @@ class SystemTree:
     of_node: tuple[str, ...] = ()
 
 
+class Submounts(enum.Enum):
+    """Which mounts below a bind a job sees: those that exist at its start, or later ones too. The value is the propagation."""
+
+    PRESENT = "rprivate"
+    FOLLOWED = "rslave"
+
+
 @dataclass(frozen=True, slots=True)
 class Bind:
     """A host path shown inside. `target` None: at the same path."""
@@ -90,6 +98,8 @@ class Bind:
     source: str
     target: str | None = None
     writable: bool = True
+    submounts: Submounts | None = None
+    """Set only for a folder of the node's owner."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,6 +186,23 @@ def _bind_system(path: str) -> dict[str, Any]:
     return mount("bind", path, "rbind", "rro", "rnosuid", "rnodev", source=path) if path in SOFTWARE else bind(path, path)
 
 
+def _bind_work(one: Bind, target: str) -> dict[str, Any]:
+    if one.submounts is None:
+        return bind(one.source, target, writable=one.writable)
+    access = () if one.writable else ("rro",)
+    return mount("bind", target, "rbind", *access, "rnosuid", "rnodev", one.submounts.value, source=one.source)
+
+
+def _with_propagation(config: dict[str, Any]) -> dict[str, Any]:
+    """Let later mounts reach the binds that follow them, and no others: a later mount is writable even below a read-only bind."""
+    if any("rslave" in one["options"] for one in config["mounts"]):
+        config["linux"]["rootfsPropagation"] = "rslave"
+        for one in config["mounts"]:
+            if one["type"] == "bind" and not {"rslave", "rprivate"} & set(one["options"]):
+                one["options"].append("rprivate")
+    return config
+
+
 def _mounts(spec: SandboxSpec, resolver: ResolverFile | None) -> list[dict[str, Any]]:
     quiet = ("nosuid", "nodev", "noexec")
     image = spec.system.source
@@ -202,7 +229,7 @@ def _mounts(spec: SandboxSpec, resolver: ResolverFile | None) -> list[dict[str, 
     own = [place for place in ("/tmp", "/var/tmp") if place not in binds]  # noqa: S108  # the job's own, where it is given none
     mounts += [mount("tmpfs", place, "nosuid", "nodev", "mode=1777", f"size={spec.tmp_bytes}") for place in own]
     # outer folders first: a bind below another must not be covered by it
-    mounts += [bind(one.source, target, writable=one.writable) for target, one in sorted(binds.items())]
+    mounts += [_bind_work(one, target) for target, one in sorted(binds.items())]
     return mounts
 
 
@@ -282,7 +309,7 @@ def bundle_config(spec: SandboxSpec, resolver: ResolverFile | None = None) -> di
     network = {"type": "network", "path": spec.netns} if spec.netns else {"type": "network"}
     spaces: list[dict[str, str]] = [{"type": kind} for kind in ("pid", "mount", "ipc", "uts", "cgroup")]
     spaces = [space | {"path": path} if (path := dict(spec.beside).get(space["type"])) else space for space in spaces]
-    return {
+    config = {
         "ociVersion": "1.0.0",
         "process": {
             "terminal": spec.terminal is not None,
@@ -311,6 +338,7 @@ def bundle_config(spec: SandboxSpec, resolver: ResolverFile | None = None) -> di
             "seccomp": seccomp_profile(MACHINE, containers=spec.containers),
         },
     }
+    return _with_propagation(config)
 
 
 def probe_system() -> SystemTree:

@@ -129,8 +129,10 @@ def ending_with_us(signal_name: str) -> list[str]:
 
 def as_user(uid: int, gids: Sequence[int] = ()) -> list[str]:
     """Return the arguments that root puts before a command in order to run it as a grid user, with these further groups."""
+    from xtreemos.names import own_gid  # only here: every command imports this module
+
     groups = f"--groups={','.join(map(str, gids))}" if gids else "--clear-groups"
-    return ["/usr/bin/setpriv", f"--reuid={uid}", f"--regid={uid}", groups, "--"]
+    return ["/usr/bin/setpriv", f"--reuid={uid}", f"--regid={own_gid(uid)}", groups, "--"]
 
 
 def native(name: str) -> Path | None:

@@ -80,8 +80,11 @@ class Directory:
             shell = user["shell"] if self.vo is None else user.get("sandbox_shell", user["shell"])
             real = f"{user['user']}.{user['vo']}"
             record = {"name": names[0], "uid": user["uid"], "home": home, "shell": shell, "real": real}
-            self.by_uid[user["uid"]] = record
             self.by_name |= dict.fromkeys(names, record)
+            if "gid" in user:  # a mapped member, whose number stays the local account's
+                record["gid"] = user["gid"]
+                continue
+            self.by_uid[user["uid"]] = record
             self._enter_group(names, user["uid"])  # everybody's own
 
     def _enter_group(self, names: tuple[str, ...], gid: int) -> dict[str, Any]:
@@ -181,7 +184,7 @@ def _user_reply(found: dict[str, Any], *, privileged: bool) -> Reply:
     record: dict[str, Any] = {
         "userName": found["name"],
         "uid": found["uid"],
-        "gid": found["uid"],
+        "gid": found.get("gid", found["uid"]),
         "realName": found["real"],
         "homeDirectory": found["home"],
         "shell": found["shell"],

@@ -15,8 +15,6 @@ import contextlib
 import errno
 import fcntl
 import hashlib
-import os
-import pwd
 import re
 import time
 from collections.abc import Callable, Collection, Iterator
@@ -26,7 +24,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from xtreemos.errors import UsageError
-from xtreemos.foundation.ownaccount import own_vo
+from xtreemos.foundation.ownaccount import own_name, own_vo
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.images import catalog
 from xtreemos.images.errors import BadImage, ImageUnknown
@@ -93,7 +91,7 @@ class Store:
                 f"images are stored in the files of VO {vo}, which this account cannot enter",
                 "log in to a node as your grid user, and add, list or remove them there",
             )
-        folder = GRID_FILES / vo / volume_of(pwd.getpwuid(os.geteuid()).pw_gecos.removesuffix(f".{vo}"))
+        folder = GRID_FILES / vo / volume_of((own_name() or "").removesuffix(f".{vo}"))
         with contextlib.suppress(FileNotFoundError):
             check_owner(folder, folder.stat())
         return cls(folder)

@@ -52,6 +52,7 @@ from xtreemos.node.lending.service import Lending
 from xtreemos.node.moves import wishes
 from xtreemos.node.moves.service import MoveService
 from xtreemos.node.outdated import Outdated
+from xtreemos.node.people.mapping import MappedAccounts
 from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.people.sshd import SshDoors
 from xtreemos.node.services.exposing import Ingress
@@ -106,6 +107,7 @@ class Features(Protocol):
     consoles: Consoles
     cluster: Membership
     health: Health
+    mapped: MappedAccounts
 
 
 class Admin(Component):
@@ -129,6 +131,7 @@ class Admin(Component):
             "leave": self._leave,
             "pause": self._pause,
             **self._features.cluster.methods_of_root(),
+            **self._features.mapped.methods_of_root(),
             "trust": self._trust,
             "move_away": self._move_away,
             "audit.noted": self._audit_noted,

@@ -41,6 +41,7 @@ from xtreemos.node.files.servers import Files
 from xtreemos.node.files.service import FileService
 from xtreemos.node.files.shared import SharedVolumes
 from xtreemos.node.files.timeouts import FileTimeouts
+from xtreemos.node.folders.service import OwnerFolders
 from xtreemos.node.gpus.service import Gpus
 from xtreemos.node.health.service import Health
 from xtreemos.node.images.jobs import Images
@@ -85,6 +86,7 @@ from xtreemos.node.people.commands import SessionCommands
 from xtreemos.node.people.defaults import with_defaults
 from xtreemos.node.people.lingering import Lingering
 from xtreemos.node.people.logins import Logins
+from xtreemos.node.people.mapping import MappedAccounts
 from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.people.rule_service import RuleService
 from xtreemos.node.people.seats import Seats
@@ -191,8 +193,10 @@ class Features:
             Pinning(node.config.name, jobs.ledger),
             *volumes,
             FileTimeouts(node.paths, node.vos),
+            self.mapped,
             self.images,  # after the home, whose ticket opens the image
             Gpus(node.config.name, node.paths, jobs.ledger),  # after the image, into which it puts the driver
+            OwnerFolders(node, self._is_isolated),  # after the image, whose directories a folder may replace
             Programs(jobs, self.home_rule.hand_over if self._has_grid_files else None, self.detached.manager_knows_programs),
             self.scratch,
             Containers(jobs, node.vos, settings, self.policy),  # after the hooks that show folders
@@ -339,6 +343,7 @@ class Features:
     def _build_files(self) -> None:
         node, uid_for = self._node, self.jobs.accounts.uid_for
         self.files = Files(node.paths, node.config.name, uid_for)
+        self.mapped = MappedAccounts(node, self.jobs, self.files.call)
         self.home_rule = HomeRule(self.files, self.policy, self.jobs)
         self.homes = self.home_rule if self._has_grid_files else self._folder_homes()
         self.file_service = FileService(

@@ -44,6 +44,9 @@ class NodeIdentities:
         self._vo = vo
         self._clock = clock
         self._seen_ns = 0
+        self.mapped: set[int] = set()
+        """The local accounts as which members run."""
+        self._remapped: set[int] = set()
         self.changes = 0
         """How many snapshots were read: numbers may differ from one to the next."""
         self._numbers: dict[tuple[Literal["u", "g"], str], int] = {}
@@ -198,6 +201,11 @@ class NodeIdentities:
             self.look()
         return self._names.get((kind, number))
 
+    def take_remapped(self) -> set[int]:
+        """Return the local accounts whose mapping has begun or ended since the last call."""
+        taken, self._remapped = self._remapped, set()
+        return taken
+
     def look(self) -> None:
         """Read the snapshot again if it is a new one."""
         try:
@@ -211,7 +219,10 @@ class NodeIdentities:
             ("u", row["user"] if row["vo"] == self._vo else f"{row['user']}@{row['vo']}", row["uid"]) for row in found["users"]
         ]
         rows += [("g", row["group"], row["gid"]) for row in found.get("groups", []) if row["vo"] == self._vo]
+        mapped = {row["uid"] for row in found["users"] if "gid" in row}
+        self._remapped |= mapped ^ self.mapped
         self._former |= self._numbers
+        self.mapped = mapped
         self._numbers = {(kind, name): number for kind, name, number in rows}
         self._names = {(kind, number): name for kind, name, number in rows}
         self._vos |= {number: name.partition("@")[2] for kind, name, number in rows if kind == "u"}

@@ -50,7 +50,7 @@ def test_a_thread_gets_its_users_numbers_and_the_sandboxs_limits_and_keeps_only_
         return image([*inside(3, limits), *inside(5, [*inside(10, [*ids, (9, VARINT, 77), *((14, VARINT, gid) for gid in groups)]), *more])])
 
     def adapted(saved):
-        return images.core(saved, filters, uid=6000, groups=(12, 11), hard_limit=lambda _resource: 100)
+        return images.core(saved, filters, uid=6000, gid=6000, groups=(12, 11), hard_limit=lambda _resource: 100)
 
     def chain(first):
         return image([*inside(1, [(1, SIZED, first)]), *inside(1, [(1, SIZED, b"own"), (2, VARINT, 0)])])

@@ -186,6 +186,7 @@ class Agent:
         )
         dispatch.load_commands()
         handlers = {
+            "account": self._account,
             "audit": lambda call: search_audit(self.pool, self.session.cda, call.params),
             "budgets": lambda _call: asking.ask_core(self.session.cda, "usage.budgets", {}),
             "core_console": lambda _call: core_console(self.pool, self.session.cda),
@@ -478,6 +479,11 @@ class Agent:
         if self.local.name:
             return await self.pool.call(self.local.name, "health.vo", timeout_s=HEALTH_S)
         return await self.session.cda.ask("health.vo", timeout_s=HEALTH_S)
+
+    async def _account(self, call: ServerCall) -> Any:
+        """Send `account.consent {account}` to the node `node`."""
+        await self.pool.candidates(None, node := str(call.params["node"]))
+        return await self.pool.call(node, "account.consent", {"account": call.params["account"]}, timeout_s=30.0)
 
     async def _usage(self, call: ServerCall) -> Any:
         """Ask a core node for `usage.summary`; the answer also names the `vo`."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, Literal
 
-from xtreemos.aem import spread
+from xtreemos.aem import folders, spread
 from xtreemos.aem.definition import values
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import PARTS_MAX, check_label
@@ -342,6 +342,17 @@ OPTIONS: Final = (
         requires=filescope.FACT,
         again=True,
         form=("Only these volumes", "For example home:ro"),
+    ),
+    Option(
+        "--folder",
+        "folders",
+        "use a node whose owner shows you this folder, for example /data; may be repeated",
+        "PATH",
+        read=folders.check_path,
+        join=tuple,
+        spec="folders",
+        requires=folders.query_for,
+        again=True,
     ),
     Option(
         "--file-timeouts",

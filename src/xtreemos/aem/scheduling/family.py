@@ -103,6 +103,7 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float, certified: str | None 
         anchor=None if wish.detached else parent.anchor,
         subleased=parent.gives_subleases and not wish.detached,
         volumes=volumes,
+        folders=tuple(dict.fromkeys((*own.folders, *wish.folders))) if volumes == own.volumes else wish.folders,
         wall_s=_least(wish.wall_s, left_s),
         where=wish.where if where in (None, wish.where) else both(wish.where, f"({where})"),
         lost_after_s=wish.lost_after_s or (None if wish.detached else own.lost_after_s),

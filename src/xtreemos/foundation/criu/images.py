@@ -114,13 +114,13 @@ class Filters:
         return fields if has_own else _without(_FILTER_MODE, _FILTER)(fields)
 
 
-def core(image: bytes, filters: Filters, *, uid: int, groups: Sequence[int], hard_limit: Callable[[int], int]) -> bytes:
+def core(image: bytes, filters: Filters, *, uid: int, gid: int, groups: Sequence[int], hard_limit: Callable[[int], int]) -> bytes:
     """Return a `core-*.img` for a user with these numbers. `hard_limit(resource)`: what the sandbox allows, as an unsigned number."""
-    ids: list[Field] = [(number, VARINT, uid) for number in range(1, 9)]
+    ids: list[Field] = [(number, VARINT, uid if number % 2 else gid) for number in range(1, 9)]  # uid, gid, euid, egid, ...
     replaced = _without(*range(1, 9), _GROUPS, *_LABELS)
 
     def credentials(fields: list[Field]) -> list[Field]:
-        return [*ids, *replaced(fields), *((_GROUPS, VARINT, gid) for gid in sorted(groups))]
+        return [*ids, *replaced(fields), *((_GROUPS, VARINT, one) for one in sorted(groups))]
 
     def limits(rows: list[Field]) -> list[Field]:
         return [wire.below((1,), _at_most(hard_limit(resource)))([row])[0] for resource, row in enumerate(rows)]

@@ -70,7 +70,9 @@ def changed_images(folder: str, names: list[str], work: str) -> dict[str, bytes]
     """Return the images that differ from the saved ones, by name. Raises BadImage, OSError."""
     filters = images.Filters(_read(folder, "seccomp.img") if "seccomp.img" in names else b"", _read(folder, "core-1.img"))
     changed = {
-        name: images.core(_read(folder, name), filters, uid=os.getuid(), groups=os.getgroups(), hard_limit=_hard_limit)
+        name: images.core(
+            _read(folder, name), filters, uid=os.getuid(), gid=os.getgid(), groups=os.getgroups(), hard_limit=_hard_limit
+        )
         for name in names
         if name.startswith("core-")
     }

@@ -18,6 +18,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
+
 from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.foundation.jobd.model import FDS_FROM, RESTORE_CONFIG, SOFTWARE, StartFailed, StartRequest, Stdio
 from xtreemos.foundation.jobd.sealed import SealedProgram
@@ -82,12 +84,16 @@ class Runtime:
         The save fails rather than leave less than `reserve_bytes` free on the disk.
         """
         config = job_folder(request) / "criu.conf"
-        config.write_bytes(b"ghost-limit %d\n" % GHOST_BYTES_MAX + external_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes()))
+        mounts = [] if request.spare else msgspec.json.decode(Path(request.bundle, "config.json").read_bytes())["mounts"]
+        trees = {*SOFTWARE, *(one["destination"] for one in mounts if "rbind" in one["options"])}
+        external = external_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes(), trees)
+        config.write_bytes(b"ghost-limit %d\n" % GHOST_BYTES_MAX + external)
         return {
             "PATH": f"{self.crun.folder}:{CRUN_PATH}",
             "LD_PRELOAD": str(self.init.with_name(PRELOAD)),
             "CRIU_CONFIG_FILE": str(config),
             "CRIU_JOB_ROOT": f"/proc/{pid}/root",
+            "CRIU_JOB_IDS": _ids_of(pid),
             "CRIU_DISK_RESERVE": f"{config.stat().st_dev} {reserve_bytes}",
             # CRIU archives file systems in memory with tar, whose default format has whole seconds and no attributes.
             "TAR_OPTIONS": "--format=posix --xattrs --sparse-version=0.1 --atime-preserve=system",
@@ -122,6 +128,12 @@ class Runtime:
         with os.scandir(self.state_dir) as entries:
             for entry in list(entries):
                 self.bury(entry.name)
+
+
+def _ids_of(pid: int) -> str:
+    """Return the uid, the gid and the further groups of a process, separated by spaces."""
+    status = dict(line.partition(b":")[::2] for line in Path(f"/proc/{pid}/status").read_bytes().split(b"\n"))
+    return b" ".join([status[b"Uid"].split()[0], status[b"Gid"].split()[0], *status[b"Groups"].split()]).decode()
 
 
 def _handed_on(request: StartRequest) -> int:
@@ -229,10 +241,10 @@ def complaint(stderr: int, status: int) -> str:
     return f"{lines[-1][:300]} ({end})" if lines else f"the container runtime gave no reason ({end})"
 
 
-def external_mounts(mountinfo: bytes) -> bytes:
+def external_mounts(mountinfo: bytes, trees: Iterable[str] = SOFTWARE) -> bytes:
     """Return the lines of CRIU's configuration for the mounts below a job's recursive binds. crun declares only the binds themselves."""
     places = {row.split(b" ")[4] for row in mountinfo.split(b"\n") if row}
-    below = tuple(f"{folder}/".encode() for folder in SOFTWARE)
+    below = tuple(f"{folder}/".encode() for folder in trees)
     # The kernel escapes white space with a backslash, and CRIU 4.2 misreads quoted values in a file of several lines.
     plain = sorted(place for place in places if place.startswith(below) and set(place).isdisjoint(b'\\"#]\r\v\f'))
     return b"".join(b"external mnt[%b]:below%d\n" % (place, number) for number, place in enumerate(plain))

@@ -17,7 +17,8 @@ def _mount(entry: Config) -> Config:
         return entry | {"type": "bind", "source": "/sys", "options": ["rbind", "rro"]}
     if "bind" not in entry["options"]:
         return entry
-    return entry | {"options": ["rbind", "rnosuid", "rnodev", *(["rro"] if "ro" in entry["options"] else [])]}
+    kept = [new for old, new in (("ro", "rro"), ("rprivate", "rprivate")) if old in entry["options"]]
+    return entry | {"options": ["rbind", "rnosuid", "rnodev", *kept]}
 
 
 def in_user_namespace(config: Config, *, uid: int, gid: int, oom_score: int) -> Config:

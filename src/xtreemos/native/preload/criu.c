@@ -6,6 +6,9 @@
  * Files of the grid. When another machine changes a folder, the kernel forgets its names, and /proc calls what is open in it "(deleted)". With
  * CRIU_JOB_ROOT set to the job's root, CRIU is told the plain name if that still leads to the same file.
  *
+ * Root squashing. An NFS server treats root as nobody. With CRIU_JOB_IDS set to "UID GID GROUP...", a refused stat or read-only open is
+ * repeated with these ids.
+ *
  * Disk space. With CRIU_DISK_RESERVE set to "DEVICE BYTES", a write fails with ENOSPC if it would leave less free on that device. CRIU then
  * releases the job in order, which it could not do if it were killed. The gzip that CRIU starts inherits this library.
  *
@@ -159,6 +162,33 @@ ssize_t recvmsg(int line, struct msghdr *message, int flags)
     return length;
 }
 
+/* ---- root squashing ---- */
+
+/* Make a system call on a path, and repeat it with the job's ids if root is refused. The raw calls change this thread only. */
+static int with_job_ids(long number, int folder, const char *path, long third, long fourth)
+{
+    static gid_t ids[NGROUPS_MAX + 2], own[NGROUPS_MAX];
+    int result = (int)syscall(number, folder, path, third, fourth), count = 0;
+    char *text = result < 0 && errno == EACCES ? getenv("CRIU_JOB_IDS") : NULL;
+    while (text && *text && count < NGROUPS_MAX + 2) ids[count++] = (gid_t)strtoul(text, &text, 10);
+    if (count < 2) return result;
+    int own_count = getgroups(NGROUPS_MAX, own);
+    if (own_count < 0 || syscall(SYS_setgroups, count - 2, ids + 2)) return errno = EACCES, -1;
+    long gid = syscall(SYS_setfsgid, ids[1]), uid = syscall(SYS_setfsuid, ids[0]);
+    result = (int)syscall(number, folder, path, third, fourth);
+    int why = errno;
+    syscall(SYS_setfsuid, uid);
+    syscall(SYS_setfsgid, gid);
+    syscall(SYS_setgroups, own_count, own);
+    errno = why;
+    return result;
+}
+
+int fstatat64(int folder, const char *path, struct stat64 *status, int flags)
+{
+    return with_job_ids(SYS_newfstatat, folder, path, (long)status, flags);
+}
+
 /* ---- all opens ---- */
 
 static int ends_in(const char *path, const char *end)
@@ -171,6 +201,7 @@ static int opened(int folder, const char *path, int flags, va_list rest)
 {
     int mode = flags & O_CREAT || (flags & O_TMPFILE) == O_TMPFILE ? va_arg(rest, int) : 0;
     if (ends_in(path, "fs/nr_open") && !may_raise_limits()) return own_nr_open();
+    if (!(flags & (O_ACCMODE | O_CREAT | O_TRUNC))) return with_job_ids(SYS_openat, folder, path, flags, 0);
     return (int)syscall(SYS_openat, folder, path, flags, mode);
 }
 

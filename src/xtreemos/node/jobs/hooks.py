@@ -50,6 +50,11 @@ class Start:
         """Show paths of this machine in the sandbox. Of two binds with the same target, the later one counts."""
         self.binds += binds
 
+    @property
+    def owner_folders(self) -> list[str]:
+        """The places of the owner's folders among the binds."""
+        return [one.target or one.source for one in self.binds if one.submounts]
+
     def set_env(self, variables: Mapping[str, str]) -> None:
         """Give the program environment variables. The user's own variables take precedence."""
         self.env |= variables

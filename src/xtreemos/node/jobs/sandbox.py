@@ -9,9 +9,10 @@ import errno
 import math
 import os
 import stat
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
+from xtreemos.aem import folders
 from xtreemos.aem.jobspec import JobSpec, carried_env, core_variables, is_everywhere
 from xtreemos.foundation import sandbox
 from xtreemos.foundation.paths import NodePaths
@@ -34,9 +35,31 @@ INNER_INPUT = "/run/xos/input"
 JOB_PATH = f"/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:{INNER_FOLDER}/bin"
 
 
-def search_path(of_caller: str, user: str, vo: str) -> str:
-    """Return PATH for a program: the caller's folders that are the same on every node (virtual environments, ~/bin), then the node's own."""
-    return ":".join([*(folder for folder in of_caller.split(":") if is_everywhere(folder, user, vo)), JOB_PATH])
+def search_path(of_caller: str, user: str, vo: str, shown: Sequence[str] = ()) -> str:
+    """Return PATH for a program: the caller's folders that are the same on every node or lie in `shown`, then the node's own."""
+    return ":".join([*folders.kept_entries(of_caller, lambda one: is_everywhere(one, user, vo) or folders.is_in(one, shown)), JOB_PATH])
+
+
+def keeps_modules(spec: JobSpec, of_owner: Sequence[str]) -> bool:
+    """Tell whether the caller has loaded modules, and the job sees all of them. An image has a PATH of its own."""
+    files, shown = folders.module_files(spec.env), (*sandbox.SYSTEM, *of_owner)
+    if not files or (spec.image is not None and not spec.image.stamp):
+        return False
+    return all(is_everywhere(one, spec.user, spec.vo) or folders.is_in(one, shown) for one in files)
+
+
+def callers_variables(spec: JobSpec, of_owner: Sequence[str]) -> dict[str, str]:
+    """Return the caller's variables for a job with these owner's folders. Modules come with their search paths, or not at all."""
+    env, has_modules = carried_env(spec.env), keeps_modules(spec, of_owner)
+    shown = (*of_owner, *(sandbox.SYSTEM if has_modules else ()))
+    if not has_modules and env.get("LOADEDMODULES"):
+        env = folders.without_modules(env)
+    libraries = folders.kept_entries(
+        spec.env.get("LD_LIBRARY_PATH", "") if has_modules or spec.image is None else "",
+        lambda one: folders.is_in(one, shown) or (has_modules and is_everywhere(one, spec.user, spec.vo)),
+    )
+    env |= {"LD_LIBRARY_PATH": ":".join(libraries)} if libraries else {}
+    return env | {"PATH": search_path(spec.env.get("PATH", ""), spec.user, spec.vo, shown)}
 
 
 def lacks(folder: str, shown: Mapping[str, str], links: Iterable[str]) -> bool:
@@ -87,13 +110,15 @@ class Sandboxes:
         home = f"/home/{unix_name(spec.user, spec.vo)}"
         if spec.input is not None and not spec.input.path:
             work = (*work, keep_input(folder, spec.input.data, uid))
+        if spec.env.get("LOADEDMODULES") and spec.image is None and not keeps_modules(spec, start.owner_folders):
+            start.running.notes.append(f"your modules are not loaded in the job, since node {self._node} does not show their folder")
         return SandboxSpec(
             uid=uid,
             gid=uid,
             groups=groups,
             hostname=self._node,
             argv=tuple(spec.argv),
-            env=tuple((start.env | self.environment(spec, home)).items()),
+            env=tuple((start.env | self.environment(spec, home, start.owner_folders)).items()),
             home=home,
             cwd=f"{home}/{OWN_FOLDERS}" if spec.own_folder else spec.cwd or home,
             own_folder=spec.own_folder,
@@ -139,7 +164,7 @@ class Sandboxes:
         ):  # site software may lie on a disk of the network
             raise FolderMissing(f"programs on node {self._node} find no folder {readable(spec.cwd)}", CHOOSE)
 
-    def environment(self, spec: JobSpec, home: str) -> dict[str, str]:
+    def environment(self, spec: JobSpec, home: str, of_owner: Sequence[str] = ()) -> dict[str, str]:
         """Return the variables that the program finds: its caller's, but for what is this node's to say; and whatever was named by `--env`."""
         name = self._shown(spec.user, spec.vo)
         ours = {
@@ -147,11 +172,11 @@ class Sandboxes:
             "USER": name,
             "LOGNAME": name,
             "SHELL": "/bin/bash",
-            "PATH": search_path(spec.env.get("PATH", ""), spec.user, spec.vo),
         }
         named = {name: spec.env[name] for name in spec.env_named if name in spec.env}
         cores = core_variables(str(math.ceil(spec.cpus))) if spec.cpus else {}
-        return cores | carried_env(spec.env) | ours | named | {"XOS_JOB": spec.job, "XOS_NODE": self._node, "XOS_VO": spec.vo}
+        told = {"XOS_JOB": spec.job, "XOS_NODE": self._node, "XOS_VO": spec.vo}
+        return cores | callers_variables(spec, of_owner) | ours | named | told
 
     def _root_of(self, uid: int) -> str:
         """Return the folder that is the root of a user's sandboxes, all read-only: made once, it spares each job twenty folders."""

@@ -27,7 +27,7 @@ from xtreemos.node.jobs.hooks import Start
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import CannotRestore, NeverRestored
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves import expiry, progress, shelf, software, threads, volume
+from xtreemos.node.moves import expiry, folderfiles, progress, shelf, software, threads, volume
 from xtreemos.node.moves.captures import AGAIN_S, NotCaptured, Tell
 from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import CannotMove, Image
@@ -299,11 +299,14 @@ class Checkpoints:
             if image.members:
                 _check_same_job(image.spec, spec)
                 self._saver.check_fit(running, image)
+                if spec.forced != shelf.checkpoint_of(label.id):
+                    await folderfiles.check_unchanged(image, self._jobs.bundle_of(running))
                 if label.id != spec.job:
                     await threads.locally(_reset_time_used, self._saver.folder(running) / SAVED_NAME)
                 await self._saver.restore_tmp(running)
             if not index:  # part 0 comes first, and takes the files of all back
                 running.notes.extend([_goes_on(label), *await self._roll_back(running, spec, found[0], label, image)])
+                running.notes.extend(folderfiles.notices(image))
             if spec.forced == shelf.checkpoint_of(label.id):
                 image = replace(image, locked=())
             self._saver.note_moment(running, image.moment)

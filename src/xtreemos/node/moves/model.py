@@ -14,6 +14,7 @@ from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation.criu.fitness import Machine
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.jobranges import DEFAULTS, Ranges
+from xtreemos.node.folders.model import Shown
 from xtreemos.xtreemfs.notes import Input
 from xtreemos.xtreemfs.protocol import MarkedLocks
 
@@ -60,6 +61,15 @@ class LockedFile(msgspec.Struct, frozen=True):
     marked: MarkedLocks
 
 
+class FolderFile(msgspec.Struct, frozen=True):
+    """A file that the job of a checkpoint has open in an owner's folder. `is_overwritten`: it neither reads nor appends."""
+
+    path: bytes
+    size_bytes: int
+    mtime_ns: int
+    is_overwritten: bool
+
+
 class Image(msgspec.Struct, frozen=True, kw_only=True):
     """One job at one moment. Without `members` it is what a node needs to say whether it would take the job.
 
@@ -90,6 +100,9 @@ class Image(msgspec.Struct, frozen=True, kw_only=True):
     """The files that the job of a checkpoint reads and that are no `originals`. Releases 0.2 and 0.3 record none."""
     locked: tuple[LockedFile, ...] = ()
     """Empty for a migration, and if the node or the metadata server is of those releases."""
+    folders: tuple[Shown, ...] = ()
+    """The owner's folders. Nodes of those releases refuse such a job, because they lack its `places`."""
+    folder_files: tuple[FolderFile, ...] = ()
 
     @property
     def size_bytes(self) -> int:

@@ -30,11 +30,13 @@ from xtreemos.foundation.criu import bundle, fitness, obstacles
 from xtreemos.foundation.criu.obstacles import Kind, Obstacle
 from xtreemos.foundation.jobd.model import RESTORE_LOG, NotSaved, Restore, StartFailed
 from xtreemos.foundation.jobd.spool import SPOOL_NAMES
+from xtreemos.node.folders.model import misfit as folders_misfit
+from xtreemos.node.folders.store import noted as noted_folders
 from xtreemos.node.jobs import notices, privatetmp, scratch
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.jobs.running import IMAGE_FILE, Running
-from xtreemos.node.moves import builds, downgrade, inputs, originals, progress, software, space, threads, tmpfiles
+from xtreemos.node.moves import builds, downgrade, folderfiles, inputs, originals, progress, software, space, threads, tmpfiles
 from xtreemos.node.moves.captures import Captures
 from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import CannotMove, Image
@@ -258,12 +260,15 @@ class Saver:
             spec=spec, sid=running.sid, uid=uid, places=self._places(running), ranges=self.jobs.ranges,
             machine=replace(machine, os=software.IN_IMAGE) if spec.image or captured else machine,
             software=None if spec.image else captured or self.captures.stored(running), init_protocol=builds.PROTOCOL,
+            folders=noted_folders(self.jobs.paths.jobs / running.key),
         )  # fmt: skip
 
     async def measured(self, running: Running, spec: JobSpec, *, is_checkpoint: bool) -> Image:
         """Return `describe` with the job's sizes, and book the space to save it for the rest of its `turn`. Raises NoSpaceForJob, CannotMove."""
         await self.check_no_loss(running)
         about, folder = self.describe(running, spec), self.folder(running)
+        if about.folders and not is_checkpoint:
+            await threads.locally(folderfiles.check_no_lock, self.pids(running), about.folders)
         dumped = await threads.locally(space.memory_in_image, self.pids(running))
         tmp = await threads.for_user(about.uid, space.tmp_in_image, self._tmp_of(running, about.uid))
         if tmp > tmpfiles.BYTES_MAX:
@@ -401,7 +406,8 @@ class Saver:
         copied = await threads.for_user(held.image.uid, originals.add, folder, self.whose_job(running), held.pids)
         read = await threads.for_user(held.image.uid, inputs.read_by, self.whose_job(running), held.pids, copied)
         locked = await self._locks.mark(self.whose_job(running), held.pids) if held.image.locks else ()
-        return replace(held.image, inputs=read, locked=locked, members=await threads.locally(_members, folder))
+        used = await threads.for_user(held.image.uid, folderfiles.versions, held.pids, held.image.folders, copied)
+        return replace(held.image, inputs=read, locked=locked, folder_files=used, members=await threads.locally(_members, folder))
 
     def moment_of(self, running: Running) -> bytes:
         """Return the job's last moment, b"" if it has none."""
@@ -423,7 +429,7 @@ class Saver:
             raise CannotRestore(self.restore_trouble)
         if image.init_protocol > builds.PROTOCOL:
             raise CannotRestore("the job was started by a newer version of XtreemOS", "upgrade this node", is_lasting=True)
-        why = fitness.misfit(machine, here.machine)
+        why = fitness.misfit(machine, here.machine) or folders_misfit(image.folders, here.folders)
         why = why or jobranges.misfit(image.ranges, self.jobs.ranges, is_part=running.part is not None)
         if why or lacking:
             raise CannotRestore(why or f"its programs have another {lacking[0]}, or none", is_lasting=True)

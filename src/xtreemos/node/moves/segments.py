@@ -21,6 +21,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from xtreemos.names import own_gid
 from xtreemos.node.moves.aside import Aside
 from xtreemos.node.moves.undoing import FilesCannotGoBack, Terms, Undoing
 from xtreemos.xtreemfs import sealing
@@ -185,7 +186,7 @@ def main() -> None:
     os.chroot(task.top)
     os.chdir("/")
     os.setgroups(task.groups)
-    os.setgid(task.uid)
+    os.setgid(own_gid(task.uid))
     os.setuid(task.uid)
     os.umask(0o077)
     try:

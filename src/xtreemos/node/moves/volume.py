@@ -18,6 +18,7 @@ from xtreemos.errors import PermissionRefused, RemoteError, TryLater
 from xtreemos.fabric import rpc
 from xtreemos.foundation import filescope
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.names import own_gid
 from xtreemos.node.jobs.lease import file_operation
 
 ASK_S: Final = 30.0
@@ -112,7 +113,7 @@ async def _find(paths: NodePaths, whose: Whose, name: str) -> Path | None:
 @contextlib.contextmanager
 def acting_as(whose: Whose) -> Iterator[None]:
     """Let the calling thread use files as a user, without root's power over them. Never around an `await`."""
-    gid = _libc.setfsgid(whose.uid)
+    gid = _libc.setfsgid(own_gid(whose.uid))
     uid = _libc.setfsuid(whose.uid)
     try:
         if _libc.setfsuid(-1) != whose.uid:  # it tells no failure, only what was

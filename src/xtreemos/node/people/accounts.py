@@ -71,6 +71,8 @@ class Guests:
         accounts = []
         for user in sorted(users):
             try:
+                if (mapping := self._accounts.mapping(user, vo)) is not None:
+                    known[user] = Account(user, vo, self._accounts.uid_for(user, vo), mapping.accepted)
                 accounts.append(known.get(user) or Account(user, vo, self._accounts.uid_for(user, vo)))
             except NameTaken as error:
                 log.warning("%s@%s has no account here: %s", user, vo, error)
@@ -137,7 +139,7 @@ def _last_written(snapshot: Path) -> dict[str, Members]:
     except (ValueError, KeyError, TypeError) as error:
         log.warning("the list of members in %s cannot be read and is written anew: %s", snapshot, error)
         return {}
-    accounts = [Account(row["user"], row["vo"], row["uid"]) for row in users]
+    accounts = [Account(row["user"], row["vo"], row["uid"], "gid" in row) for row in users]
     teams = [Team(row["group"], row["vo"], row["gid"], tuple(row["members"])) for row in groups]
     return {
         vo: (tuple(one for one in accounts if one.vo == vo), tuple(team for team in teams if team.vo == vo))

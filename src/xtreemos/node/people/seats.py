@@ -163,7 +163,7 @@ class Seats:
         if uid == 0:
             uid = await _uid_of(str(call.params.get("user", "")))
         account = self._accounts.by_uid(uid) if uid else None
-        if account is None or account.vo not in self._vos:
+        if account is None or account.is_mapped or account.vo not in self._vos:  # a local person's logins are not ours
             raise NotForYou("this is no account of the grid")
         return account
 
@@ -232,6 +232,8 @@ class Seats:
         """
         caller, by = call.caller, call.params.get("uid")
         account = Account(caller.name, caller.vo, self._accounts.uid_for(caller.name, caller.vo))
+        if account.uid != self._accounts.grid_uid(caller.name, caller.vo):
+            raise NobodySits("you run as a local account on this machine", "log in to the machine as that account")
         if not isinstance(by, int):
             raise UsageError(f"{by!r} is no uid")
         await self._judge(account, caller.address)
@@ -247,7 +249,7 @@ class Seats:
 
     async def revoked(self, vo: str, user: str, until: float = math.inf) -> None:
         """End what a user of a VO began here until then (seconds since 1970), but for jobs, which end by themselves."""
-        uid = self._accounts.find(user, vo)
+        uid = self._accounts.grid_uid(user, vo)
         if uid is None or not self.is_open:
             return
         for number in (signal.SIGHUP, signal.SIGKILL):

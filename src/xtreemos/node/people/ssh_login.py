@@ -227,7 +227,8 @@ class SshLogins:
         network = self._network(call.fds[-1])
         spec = _spec(call, account, Winsize(_size(call, "rows"), _size(call, "cols")) if terminal else None)
         bound = self._to_cluster(spec, caller.sid)
-        spec, sits = bound or seeded(spec, caller.sid, self._jobs.node), self._seats.is_open and bound is None
+        spec = bound or seeded(spec, caller.sid, self._jobs.node)
+        sits = self._seats.is_open and not account.is_mapped and bound is None
         what: dict[str, str | int | bool] = {"address": address, "job": "" if sits else spec.job, "tty": terminal}
         await vo.audit.write(
             AuditRecord(at=int(time.time()), vo=account.vo, who=str(caller), what="ssh.open", allowed=True, detail=what)

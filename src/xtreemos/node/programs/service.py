@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from xtreemos.aem.definition import legacy
+from xtreemos.aem.folders import is_in
 from xtreemos.aem.jobspec import JobSpec, from_wire, is_everywhere
 from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.rpc import Handler, ServerCall
@@ -67,7 +68,7 @@ class Programs(JobHook, Component):
         if (spec.user, spec.vo) != (call.caller.name, call.caller.vo):
             raise PermissionRefused(f"{call.caller} cannot start programs as {spec.user}@{spec.vo}")
         self._jobs.hooks.admit(spec)
-        misfit, _warning = await self._judge(spec, self._jobs.accounts.uid_for(spec.user, spec.vo), (), is_start=False)
+        misfit, _warning = await self._judge(spec, self._jobs.accounts.uid_for(spec.user, spec.vo), spec.folders, is_start=False)
         return {"reason": misfit.reason if misfit else ""}
 
     async def prepare(self, start: Start) -> None:
@@ -90,7 +91,7 @@ class Programs(JobHook, Component):
             return None, ""
         names = [os.fsdecode(bytes_of(name)) for name in programs_of(substituted(legacy.executed(spec)), spec.env)]
         home = f"/home/{unix_name(spec.user, spec.vo)}"
-        env = self._jobs.sandboxes.environment(spec, home)
+        env = self._jobs.sandboxes.environment(spec, home, [place for place in mounted if not is_in(place, _OWN)])
         if env["PATH"] == JOB_PATH and all(map(programs.is_installed, names)):
             return None, ""  # the usual case needs no thread
         ours = folder_of(self._jobs.paths, spec.vo) / "bin"

@@ -11,6 +11,7 @@ from xtreemos.node.features import Features
 from xtreemos.node.files.folder_homes import FolderHomes
 from xtreemos.node.files.scoped import ScopedVolumes
 from xtreemos.node.files.shared import SharedVolumes
+from xtreemos.node.folders.service import OwnerFolders
 from xtreemos.node.jobs.event_door import serve_events
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.output.saving import SavedOutput
@@ -52,6 +53,7 @@ class RootlessFeatures(Features):
             Processes(jobs),
             self.homes,
             Pinning(node.config.name, jobs.ledger),
+            OwnerFolders(node, self._is_isolated),
             *(of_files if self._has_grid_files else []),
             *([self.trees] if node.config.rootless.level == "namespace" else []),  # a ghost finds its node below /run/xos
             self.file_service,

@@ -14,6 +14,7 @@ from xtreemos.errors import XosError
 from xtreemos.foundation.addresses import own_addresses
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
+from xtreemos.node.folders import store as folders
 from xtreemos.node.jobs.detached.launcher import Launcher
 from xtreemos.node.slurm import machine
 from xtreemos.node.slurm.commands import Slurm
@@ -109,7 +110,8 @@ class LoginNode(Component):
         try:
             invited = await runtime.ask_cda("personal_invite", {"life_s": LIMIT_S_MAX})
             key = bytes.fromhex(invited["id"]).hex()  # it becomes a file's name
-            await asyncio.to_thread(self._exchange.add, key, Order(cluster=self._cluster, token=invited["token"]))
+            order = Order(cluster=self._cluster, token=invited["token"], folders=folders.read(self._node.paths))
+            await asyncio.to_thread(self._exchange.add, key, order)
             job = await asyncio.to_thread(self._slurm.submit, self._exchange.folder, key, self._cluster.setup)
         except (XosError, OSError) as error:
             log.warning("no pilot was submitted: %s", error)

@@ -7,6 +7,7 @@ from typing import Final, Literal
 import msgspec
 
 from xtreemos.errors import XosError
+from xtreemos.node.folders.model import Folder
 
 LIMIT_S_MAX: Final = 7 * 86400
 """A pilot ends after this time at the latest, and its token is valid for as long."""
@@ -77,6 +78,8 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
 
     cluster: Cluster
     token: str
+    folders: tuple[Folder, ...] = ()
+    """Those of the login node."""
 
 
 class Door(msgspec.Struct, frozen=True, kw_only=True):

@@ -22,6 +22,7 @@ from xtreemos.fabric import gateway
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import pilot_label
+from xtreemos.node.folders import store as folders
 from xtreemos.node.gpus import probe
 from xtreemos.node.rootless import life
 from xtreemos.node.slurm import cards, joining
@@ -72,6 +73,8 @@ def _join(paths: NodePaths, exchange: Exchange, key: str) -> None:
         os.environ[gateway.VARIABLE] = str(paths.dir / "gateway")
     log.info("the grid is reached %s", "directly" if way is None else f"through {way.host}:{way.port}")
     joining.enrol(paths, order.token, pilot_label(order.cluster.label, job), role)
+    with folders.editing(paths) as shown:
+        shown.update((one.path, one) for one in order.folders)
 
 
 def _serve(paths: NodePaths) -> None:

@@ -53,6 +53,7 @@ class Beside(JobHook):
             if spec.within not in ("", its.within):
                 raise UsageError(f"a program beside job {other.job} is in the same temporary VO as that job", "leave --within away")
             wire["within"] = its.within
+            wire["folders"] = list(dict.fromkeys((*its.folders, *spec.folders)))
             wire["image"] = msgspec.to_builtins(its.image)  # it gets the other one's software
             with namespaces_of(self._jobs, other) as spaces:
                 self._ready[name] = (spaces, None if its.own_folder else its.cwd)

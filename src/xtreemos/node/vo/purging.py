@@ -38,6 +38,7 @@ from xtreemos.names import unix_name
 from xtreemos.node import start
 from xtreemos.node.config import load_node
 from xtreemos.node.files import binds, mounts
+from xtreemos.node.folders import store as folders
 from xtreemos.node.images import service as images
 from xtreemos.node.jobs import reservations
 from xtreemos.node.jobs.detached.nodestore import NodeStore
@@ -242,6 +243,7 @@ def _purge(paths: NodePaths, vo: str) -> None:
     with contextlib.closing(Accounts(paths.private / "accounts.sqlite")) as accounts:
         uids = {one.uid for one in accounts.all() if one.vo == vo}
         _kill_processes(uids)
+        uids |= {one.uid for one in accounts.mappings() if one.vo == vo}  # not earlier: local people keep their processes
         binds.unbind_all(vo)
         mounts.abandon_all(paths, vo)
         mounts.take_away(str(GRID_FILES / vo))
@@ -259,6 +261,7 @@ def _purge(paths: NodePaths, vo: str) -> None:
             if folder.is_dir() and not folder.is_symlink() and not any(folder.iterdir()) and not os.path.ismount(folder):
                 folder.rmdir()
         reservations.forget_vo(paths.private / reservations.FILE, vo)
+        folders.forget_vo(paths, vo)
         drop_from_snapshot(paths, vo)
         accounts.retire(vo)
     save_grid(paths.dir, without_vo(grid, vo))

@@ -16,7 +16,6 @@ from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import Peer
 from xtreemos.foundation.daemon import run_server
 from xtreemos.foundation.reaping import is_ending
-from xtreemos.names import FIRST_GRID_UID, LAST_GRID_UID
 from xtreemos.xtreemfs.client import gridtime, takeover
 from xtreemos.xtreemfs.client.access import Guard, NodeGuard, OwnerGuard
 from xtreemos.xtreemfs.client.backups import BackupService, ManifestIdentities
@@ -24,7 +23,7 @@ from xtreemos.xtreemfs.client.cache.inodes import INODES_MAX
 from xtreemos.xtreemfs.client.control import Control
 from xtreemos.xtreemfs.client.data.osds import Dialer
 from xtreemos.xtreemfs.client.data.passthrough import SMALLEST_BYTES
-from xtreemos.xtreemfs.client.identity import Identities, PlainIdentities
+from xtreemos.xtreemfs.client.identity import Identities, PlainIdentities, StandIns
 from xtreemos.xtreemfs.client.jobs.service import JobService
 from xtreemos.xtreemfs.client.jobs.writers import Writers
 from xtreemos.xtreemfs.client.ledger import Ledger
@@ -211,7 +210,7 @@ async def _serve(found: argparse.Namespace, place: _Place, client: Client, house
         nodev=not found.allow_devices,
         readonly=found.read_only,
         # CRIU opens the files of a job as root. No new right: root can become anybody whose ticket is here.
-        stand_ins=range(0) if client.identities.plain else range(FIRST_GRID_UID, LAST_GRID_UID + 1),
+        stand_ins=range(0) if client.identities.plain else StandIns(client.identities),
         gives_up=is_ending,  # a signal that a program survives ends no call on a disk, and hardly any program expects that
         verdict=Waiting(client).verdict,
         max_background=4096,  # read-ahead that waits for one server must leave room for that of other files

@@ -415,6 +415,8 @@ class NodeGuard(Guard):
         before = [(inode, self._shown_by(inode)) for inode in self._client.inodes]
         for session in self._client.sessions.values():
             session.principals.relearn()
+        for uid in self.people.take_remapped():
+            self._forget_actors(uid)
         stale = [
             inode for inode, shown in before if any(ident in ABSENT for _tag, ident in shown) or shown != self._shown_by(inode)
         ]

@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from xtreemos.errors import RemoteError
 from xtreemos.fabric.rpc import Peer
+from xtreemos.names import FIRST_GRID_UID, LAST_GRID_UID
 from xtreemos.xtreemfs import calls, protocol
 from xtreemos.xtreemfs.client.session.connection import Link, is_busy
 from xtreemos.xtreemfs.errors import FsError, TicketRefused
@@ -86,6 +87,21 @@ class PlainIdentities:
     def name_of(self, kind: Literal["u", "g"], number: int) -> str | None:  # noqa: ARG002
         """See `Identities`."""
         return None
+
+
+def is_mapped(identities: Identities, uid: int) -> bool:
+    """Tell whether a member runs as the local account with this uid. Only a node's identities know such accounts."""
+    return uid in getattr(identities, "mapped", ())
+
+
+class StandIns:
+    """The uids of members, for which root may ask by taking one as its group."""
+
+    def __init__(self, identities: Identities) -> None:
+        self._identities = identities
+
+    def __contains__(self, uid: object) -> bool:
+        return isinstance(uid, int) and (FIRST_GRID_UID <= uid <= LAST_GRID_UID or is_mapped(self._identities, uid))
 
 
 def groups_of(pid: int) -> tuple[int, ...]:
@@ -300,6 +316,8 @@ class Principals:
     def _enter(self, principal: Principal) -> None:
         local = self._identities.local_id(principal.kind, principal.name)
         for kind in ("u", "g") if principal.kind == "u" else ("g",):  # a user's own group has the user's number
+            if kind != principal.kind and is_mapped(self._identities, local):
+                local = NOBODY  # the group with that number may be somebody else's
             self._local[kind, principal.number] = local
             if local != NOBODY:
                 self._number[kind, local] = principal.number

@@ -93,7 +93,7 @@ class VolumeService:
 
     def root_methods(self) -> dict[str, Handler]:
         """`delegate {ticket}`; `leave {user, sid?}`; `home {user, uid}` -> {path, ino}: below the mount. A mount as root has not the last."""
-        table: dict[str, Handler] = {"delegate": self._delegate, "leave": self._leave}
+        table: dict[str, Handler] = {"delegate": self._delegate, "leave": self._leave, "renumber": self._renumber}
         return table if isinstance(self._identities, OwnerRoot) else {**table, "home": self._home}
 
     async def start(self, path: Path) -> None:
@@ -140,6 +140,11 @@ class VolumeService:
             session.actors.forget(uid)
             if uid is not None and had_actor and not peek_ticket(record).job:
                 session.actors.renew(uid)
+        await self._guard.welcome()
+        return {}
+
+    async def _renumber(self, _call: ServerCall) -> Any:
+        """A member has another uid: answer when the kernel shows it."""
         await self._guard.welcome()
         return {}
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass
 
 from xtreemos.xtreemfs.fuse.constants import PAGE_BYTES, InitFlag
@@ -40,7 +40,7 @@ class MountOptions:
     noexec: bool = False
     readonly: bool = False
     noatime: bool = False
-    stand_ins: range = range(0)  # root with one of these as its group asks as the user of that number
+    stand_ins: Container[int] = range(0)  # root with one of these as its group asks as the user of that number
     # signals
     gives_up: Callable[[int], bool] = lambda _pid: True  # whether a process that had a signal waits for its answer no longer
     verdict: Verdict | None = None  # is asked about each slow request once a second; without it, slow requests count as all others

@@ -33,6 +33,7 @@ EXAMPLES = {
     "--within": "team",
     "--into": "jbbbbbbbbbbbb",
     "--part": "--into jbbbbbbbbbbbb",
+    "--folder": "/data/lab --folder /apps",
     "--count": "3",
     "--at-once": "2 --count 3",
     "--nodes": "2",

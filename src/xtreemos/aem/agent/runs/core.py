@@ -45,6 +45,7 @@ from xtreemos.aem.agent.runs.reserving import Reserving
 from xtreemos.aem.agent.runs.software.imaging import Imaging
 from xtreemos.aem.agent.runs.submission import exposed, startable
 from xtreemos.aem.agent.runs.submission.description import describe
+from xtreemos.aem.agent.runs.submission.folders import ImpliedFolders
 from xtreemos.aem.agent.runs.submission.within import entered
 from xtreemos.aem.agent.runs.why import stalls
 from xtreemos.aem.definition.compiler import within_volumes
@@ -132,6 +133,7 @@ class AgentCore:
         self.reserving = Reserving(pool, vo, user, registry)
         self.queueing = Queueing()
         self.unable = executing.Unable()
+        self._folders = ImpliedFolders(vo, user, pool)
         self.imaging = Imaging(vo, user, pool, tickets, registry)
         self.local = local
         self.tickets = tickets
@@ -161,7 +163,8 @@ class AgentCore:
             await self.registry.standing_on()  # this also fetches the clusters
             if chosen.node in self.registry.clusters:
                 chosen = dataclasses.replace(chosen, node=None, where=query.narrowed(chosen.where, groups.query_of(chosen.node)))
-        return await self.imaging.resolved(chosen, hello, self.own_job, wrapper=wrapper)
+        chosen = await self.imaging.resolved(chosen, hello, self.own_job, wrapper=wrapper)
+        return await self._folders.resolved(chosen, hello)
 
     async def prepare(self, chosen: JobDefinition, hello: Hello) -> JobSpec:
         """Check a command line of `xos run`, and return the job that it asks for."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+from xtreemos.aem.folders import is_in
 from xtreemos.aem.jobspec import JobSpec, is_everywhere
 from xtreemos.errors import UsageError
 from xtreemos.foundation.words import readable
@@ -27,7 +28,7 @@ def folder_hint(folder: str) -> str:
 def check(spec: JobSpec, here: str) -> None:
     """Refuse a detached job that would start in or below the caller's local folder, and so be lost. Raises UsageError."""
     folder = spec.cwd or "/"
-    if not f"{folder}/".startswith(f"{here}/") or is_everywhere(folder, spec.user, spec.vo):
+    if not f"{folder}/".startswith(f"{here}/") or is_everywhere(folder, spec.user, spec.vo) or is_in(folder, spec.folders):
         return
     if folder not in ("/", *NEVER_COPIED[:2]) and not f"{folder}/".startswith(_ON_NODES):
         raise UsageError(f"the nodes do not have the folder {readable(folder)}", folder_hint(folder))

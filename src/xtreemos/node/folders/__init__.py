@@ -1,0 +1,1 @@
+"""Folders of a node's owner that chosen members see in their jobs: `xos folder`."""

@@ -1,0 +1,59 @@
+"""Asks whether a folder's file server answers. A call to a dead NFS server never returns, so no shared thread may make it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Final
+
+from xtreemos.aem.folders import is_in
+from xtreemos.node.folders.model import Folder
+from xtreemos.node.folders.store import mount_of
+
+ANSWER_S: Final = 5.0
+WAITING_MAX: Final = 64  # threads for one folder
+SILENT: Final = "its file server does not answer"
+
+
+def trouble_of(folder: Folder, cwd: str) -> str:
+    """Say why a folder cannot be used; "" if it can. This also triggers the automounts on the way to `cwd`. Blocks."""
+    try:
+        with contextlib.suppress(PermissionError):  # a server that refuses root has answered
+            os.statvfs(folder.source)  # unlike stat, this is never answered from a cache
+    except OSError as error:
+        return str(error.strerror)
+    if len(mount_of(folder.source)) < len(folder.mount):
+        return f"{folder.mount} is not mounted"
+    with contextlib.suppress(OSError, ValueError):  # any answer will do: `Sandboxes.check_folder` judges the directory
+        os.statvfs(cwd)  # it may lie on another server
+    return ""
+
+
+class Probes:
+    """Jobs share a probe that is under way, so only the first jobs of an outage wait for its timeout."""
+
+    def __init__(self, probe: Callable[[Folder, str], str] = trouble_of, answer_s: float = ANSWER_S) -> None:
+        self._probe = probe
+        self._answer_s = answer_s
+        self._waiting: dict[tuple[str, str], tuple[asyncio.Future[str], float]] = {}
+        """By source and working directory: the answer, and when it is due."""
+
+    async def trouble(self, folder: Folder, cwd: str) -> str:
+        """Return `trouble_of`, or SILENT."""
+        key = folder.source, cwd if is_in(cwd, folder.places) else ""
+        self._waiting = {one: row for one, row in self._waiting.items() if not row[0].done()}
+        if key not in self._waiting:
+            if key[1] and sum(source == folder.source for source, _cwd in self._waiting) >= WAITING_MAX:
+                return SILENT
+            result = Future[str]()
+            # Python would wait at its exit for a thread of a pool.
+            threading.Thread(target=lambda: result.set_result(self._probe(folder, key[1])), name="folder", daemon=True).start()
+            self._waiting[key] = asyncio.wrap_future(result), time.monotonic() + self._answer_s
+        answer, due_s = self._waiting[key]
+        await asyncio.wait([answer], timeout=max(0.0, due_s - time.monotonic()))
+        return answer.result() if answer.done() else SILENT

@@ -1,0 +1,172 @@
+"""Runs a member as a local account: `xos account`. The owner offers the mapping, the member accepts it, and either ends it.
+
+While a mapping is accepted, `Accounts` gives the member the local uid, so every part of the node follows. Idmapped mounts would
+leave the uid alone, but NFS refuses them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import functools
+import os
+import pwd
+import time
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final, NamedTuple
+
+from xtreemos.errors import NotFound, TryLater, UsageError
+from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation.accounts import AccountMapping
+from xtreemos.foundation.sandbox import SandboxSpec
+from xtreemos.names import is_local_person
+from xtreemos.node.component import Component
+from xtreemos.node.context import Node
+from xtreemos.node.jobs.hooks import JobHook, Start
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.refusals import OwnerRefuses
+from xtreemos.node.jobs.service import guarded
+from xtreemos.vo.audit import AuditRecord
+
+USERS_GID: Final = 100
+"""The group `users`, which is everybody's primary group on some systems."""
+LOOK_UP_S: Final = 5.0
+
+
+class LocalAccount(NamedTuple):
+    """An account of the machine, without its system groups."""
+
+    name: str
+    uid: int
+    gid: int
+    groups: tuple[int, ...]
+
+
+def look_up(name: str) -> LocalAccount:
+    """Return a person's account. Blocks, perhaps for a directory server. Raises UsageError."""
+    try:
+        entry = pwd.getpwnam(name)
+    except (KeyError, ValueError):
+        raise UsageError(f"the machine has no account {name[:80]!r}") from None
+    groups = tuple(gid for gid in os.getgrouplist(name, entry.pw_gid) if is_local_person(gid) or gid == USERS_GID)
+    if not is_local_person(entry.pw_uid) or entry.pw_gid not in groups:
+        raise UsageError(f"{name} is an account of the system or the grid", "name a person's account, with ids from 1000 on")
+    return LocalAccount(name, entry.pw_uid, entry.pw_gid, groups)
+
+
+class MappedAccounts(Component, JobHook):
+    """Changes the mappings, and gives a mapped member's jobs the local groups. `call_mount`: see `Files.call`."""
+
+    def __init__(self, node: Node, jobs: LocalJobs, call_mount: Callable[[str, str, dict[str, Any]], Awaitable[object]]) -> None:
+        self._node = node
+        self._jobs = jobs
+        self._accounts = jobs.accounts
+        self._call_mount = call_mount
+        self._directory = ThreadPoolExecutor(2, "local-accounts")
+        self._turn = asyncio.Lock()
+
+    def methods(self) -> dict[str, Handler]:
+        return {"account.consent": guarded(frozenset({"user"}), self._consent)}
+
+    def methods_of_root(self) -> dict[str, Handler]:
+        """Return the methods for the admin socket."""
+        return {"account.map": self._map, "account.unmap": self._unmap, "account.list": self._list}
+
+    async def _map(self, call: ServerCall) -> Any:
+        """`account.map {user, vo, account}` of root: offers a local account to a member; answers `{node, accepted}`."""
+        user, vo, name = (str(call.params.get(key, "")) for key in ("user", "vo", "account"))
+        if vo not in self._node.vos or user not in self._node.vos[vo].users:
+            raise NotFound(f"{user}@{vo} is no member of a VO of this machine", "write: xos account map USER@VO ACCOUNT")
+        if self._node.config.files != "grid":
+            raise UsageError("a node with local homes cannot map accounts, because the homes belong to the grid's uids")
+        offer = AccountMapping(user, vo, name, (await self._look_up(name)).uid)
+        async with self._turn:
+            other = next((one for one in self._accounts.mappings() if one.uid == offer.uid or one[:2] == (user, vo)), None)
+            if other is None:
+                self._accounts.set_mapping(offer)
+                await self._audit(call, offer)
+            elif other._replace(accepted=False) != offer:
+                member = f"{other.user}@{other.vo}"
+                raise UsageError(f"{member} is mapped to {other.account} already", f"end that first: xos account unmap {member}")
+        return {"node": self._jobs.node, "accepted": other is not None and other.accepted}
+
+    async def _unmap(self, call: ServerCall) -> Any:
+        """`account.unmap {user, vo}` of root: removes a mapping or an offer."""
+        async with self._turn:
+            mapping = self._need(str(call.params.get("user", "")), str(call.params.get("vo", "")))
+            await self._switch(call, mapping, accepted=False)
+            self._accounts.remove_mapping(mapping.user, mapping.vo)
+        return {}
+
+    async def _list(self, _call: ServerCall) -> Any:
+        """`account.list` of root: rows of `{user, vo, account, uid, accepted}`."""
+        return [one._asdict() for one in self._accounts.mappings()]
+
+    async def _consent(self, call: ServerCall) -> Any:
+        """`account.consent {account}` of a member's log-in: accepts the owner's offer of that account; "" withdraws the consent."""
+        async with self._turn:
+            mapping, name = self._need(call.caller.name, call.caller.vo), call.params.get("account")
+            if name not in ("", mapping.account):
+                raise UsageError(
+                    f"node {self._jobs.node} offers you the account {mapping.account}", "accept it only if it is yours"
+                )
+            await self._switch(call, mapping, accepted=bool(name))
+        return {}
+
+    def _need(self, user: str, vo: str) -> AccountMapping:
+        if (mapping := self._accounts.mapping(user, vo)) is None:
+            raise NotFound(f"node {self._jobs.node} offers {user}@{vo} no account", "its owner does so by `xos account map`")
+        return mapping
+
+    async def _switch(self, call: ServerCall, mapping: AccountMapping, *, accepted: bool) -> None:
+        """Change a member's uid. Nothing waits between the check for jobs and the change."""
+        if mapping.accepted == accepted:
+            return
+        await self._jobs.wait_life()
+        await self._renumber()  # a mount process that is down, or of an earlier release, prevents the change
+        if busy := [one.job for one in self._jobs.live.values() if (one.user, one.vo) == mapping[:2] and one.exit is None]:
+            raise TryLater(f"job {busy[0]} of {mapping.user} runs on node {self._jobs.node}", "wait for its end, or end it")
+        mapping = mapping._replace(accepted=accepted)
+        self._accounts.set_mapping(mapping)
+        self._jobs.spares.discard(lambda spare: (spare.kind.user, spare.kind.vo) == mapping[:2])
+        (self._node.paths.run / "agents" / f"{mapping.uid}.sock").unlink(missing_ok=True)  # an idle agent serves one member
+        self._jobs.guests.update({vo: self._node.vos.get(vo) for vo in self._node.config.vos})
+        await self._audit(call, mapping)
+        await self._renumber()
+
+    async def _renumber(self) -> None:
+        for vo in list(self._node.vos):
+            await self._call_mount(vo, "renumber", {})
+
+    async def _audit(self, call: ServerCall, mapping: AccountMapping) -> None:
+        if (runtime := self._node.vos.get(mapping.vo)) is not None:
+            who, detail = str(call.caller), mapping._asdict()
+            await runtime.audit.write(
+                AuditRecord(at=int(time.time()), vo=mapping.vo, who=who, what=call.method, allowed=True, detail=detail)
+            )
+
+    async def _look_up(self, name: str) -> LocalAccount:
+        try:
+            return await asyncio.wait_for(asyncio.get_running_loop().run_in_executor(self._directory, look_up, name), LOOK_UP_S)
+        except TimeoutError:
+            raise TryLater(f"the user database of node {self._jobs.node} does not answer", "try again") from None
+
+    async def prepare(self, start: Start) -> None:
+        """Look the account up for each job, so that its removal and changes of its groups count."""
+        mapping = self._accounts.mapping(start.spec.user, start.spec.vo)
+        if mapping is None or not mapping.accepted:
+            return
+        gone = OwnerRefuses(f"your account {mapping.account} on node {self._jobs.node} is gone", "see `xos account withdraw`")
+        try:
+            local = await self._look_up(mapping.account)
+        except UsageError as error:
+            raise gone from error
+        if local.uid != mapping.uid:
+            raise gone
+        start.adapt(functools.partial(_as_local, local, {"USER", "LOGNAME"} - set(start.spec.env_named)))
+
+
+def _as_local(local: LocalAccount, variables: set[str], sandbox: SandboxSpec) -> SandboxSpec:
+    env = dict(sandbox.env) | dict.fromkeys(variables, local.name)
+    return dataclasses.replace(sandbox, gid=local.gid, groups=(*local.groups, *sandbox.groups), env=tuple(env.items()))

@@ -1,0 +1,133 @@
+"""The folders of a node's owner, and members who run as local accounts. Real NFS is tested in `t6_vm`."""
+
+import os
+
+import pytest
+
+from kits import images
+from kits.grid import own_lab, until
+from kits.rootless import Lender
+
+pytestmark = [pytest.mark.root, pytest.mark.guard]
+
+LOOK = "sh -c 'cat /srv/data/note 2>&- || test -e /srv/data || echo hidden'"
+
+
+@pytest.fixture(scope="module")
+def lab():
+    """Only n2 shows /srv/data, to alice's group."""
+    with own_lab(f"folders{os.getpid()}", "--nodes", "2") as lab:
+        for node in ("n1", "n2"):
+            owner(lab, "mount -t tmpfs -o mode=755 srv /srv; mount --make-shared /srv; mkdir -m 777 /srv/data", node)
+        lab.out("xos vo group alice lab")
+        owner(lab, "echo secret >/srv/data/note; cp /bin/cat /srv/data/show; xos folder add /srv/data --to group:lab@demo")
+        yield lab
+
+
+def owner(lab, script, node="n2"):
+    return lab.out(f"set -e; umask 022; {script}", user=None, node=node)
+
+
+def refusal(lab, script, **how):
+    done = lab.sh(script, **how)
+    assert done.returncode, done.stdout
+    return done.stderr.decode()
+
+
+def begin(lab, options, script):
+    job = lab.out(f"xos sub {options} sh -c '{script}'").strip()
+    until(lambda: b"ready" in lab.sh(f"xos logs {job}").stdout, "the job's start")
+    return job
+
+
+def test_a_job_goes_to_the_folder_that_it_names_and_cannot_write_without_the_owners_word(lab):
+    layer = images.layer([*images.programs("cat"), images.file("srv/of-image", b"")])
+    images.write_layout(lab.file("n1", "/var/tmp/small"), "1", [layer])
+    lab.out("xos image add oci:/var/tmp/small:1 small")
+    for words in (
+        "--cwd /srv/data cat note",
+        "/srv/data/show /srv/data/note",
+        f"--folder /srv/data {LOOK}",
+        f"--cwd /srv/data xos run --cwd home {LOOK}",
+        "--image small --cwd /srv/data cat note",
+    ):
+        assert lab.out(f"xos run {words}") == "secret\n", words
+    assert lab.out(f"xos run --node n2 {LOOK}") == "hidden\n"
+    assert "Read-only file system" in refusal(lab, "xos run --cwd /srv/data touch new")
+
+
+def test_another_member_cannot_see_a_groups_folder_or_add_one(lab):
+    for words in ("--folder /srv/data true", "--cwd /srv/data true", "/srv/data/show", "xos run --folder /srv/data true"):
+        assert "does not show /srv/data to bob" in refusal(lab, f"xos run {words}", user="bob")
+    for start in (f"xos run --node n2 {LOOK}", f"job=$(xos sub --node n2 {LOOK}); xos wait $job; xos logs $job"):
+        for user, sees in (("alice", "secret\n"), ("bob", "hidden\n")):
+            assert lab.out(f"PATH=$PATH:/srv/data; {start}", user=user) == sees
+    assert "needs root" in refusal(lab, "xos folder add /srv/data --to demo", user="bob")
+    swappable = "mkdir -m 777 /srv/open /srv/open/sub; xos folder add /srv/open/sub --to demo"
+    assert "others than root" in refusal(lab, swappable, user=None)
+
+
+def test_a_module_that_was_loaded_before_leads_the_job_to_its_folder(lab):
+    loaded = "LOADEDMODULES=show _LMFILES_=/srv/data/module PATH=/srv/data:$PATH LD_LIBRARY_PATH=/srv/data:/absent"
+    said = lab.out(f"{loaded} xos run sh -c 'echo $LOADEDMODULES $LD_LIBRARY_PATH | show'")
+    assert said == "show /srv/data\n"
+
+
+def test_later_mounts_reach_only_a_folder_with_automount(lab):
+    owner(lab, "mkdir -p /srv/auto/late /srv/data/late; xos folder add /srv/auto --to demo --write --automount")
+    script = "echo ready; until test -e late/here; do sleep 0.1; done; ls /srv/data/late"
+    job = begin(lab, "--cwd /srv/auto --folder /srv/data", script)
+    owner(lab, "for at in /srv/data/late /srv/auto/late; do mount -t tmpfs late $at; touch $at/here; done")
+    assert lab.out(f"xos wait {job}; xos logs {job}") == "ready\n"
+
+
+def test_a_job_migrates_only_to_the_same_data_and_is_not_restored_over_its_later_appends(lab):
+    add = "xos folder add /srv/work --to demo --write --shared"
+    for node in ("n1", "n2"):
+        owner(lab, f"mkdir /srv/work; install -m 666 /dev/null /srv/work/log; {add} of-{node}", node)
+    job = begin(lab, "--node n1 --cwd /srv/work", "exec 3>>log; echo ready; until test -e go; do sleep 0.1; done; echo line >&3")
+    assert "is not the same data" in refusal(lab, f"xos migrate {job} n2")
+    owner(lab, f"{add} of-n1")
+    checkpoint = lab.out(f"xos migrate {job} n2 >&2 && xos checkpoint {job}").strip()
+    owner(lab, "touch /srv/work/go")
+    lab.out(f"xos wait {job}")
+    restart = f"job=$(xos restart --node n2 %s {checkpoint}) && xos wait $job && xos logs $job 2>&1"
+    assert "/srv/work/log has changed since the checkpoint" in refusal(lab, restart % "")
+    assert "writes in /srv/work are not rolled back" in lab.out(restart % "--force")
+
+
+def test_a_member_runs_as_a_local_account_only_while_both_agree(lab):
+    owner(lab, "groupadd -g 6001 staffers; groupadd -g 5001 strangers; useradd -u 5001 -g staffers -G disk anna")
+    as_anna = "setpriv --reuid 5001 --regid 6001 --clear-groups cat /xos/demo/home-bob/mine"
+    who = "xos run --node n2 sh -c 'echo word >mine && id -un'"
+    assert "offers bob@demo no account" in refusal(lab, "xos account accept anna n2", user="bob")
+    assert "of the system" in refusal(lab, "xos account map bob@demo daemon", user=None, node="n2")
+    owner(lab, "xos account map bob@demo anna")
+    assert "offers alice@demo no account" in refusal(lab, "xos account accept anna n2")
+    assert lab.out(who, user="bob") == "bob\n"
+    assert "Permission denied" in refusal(lab, as_anna, user=None, node="n2")
+
+    assert lab.out(f"xos account accept anna n2 >&2; {who}", user="bob") == "anna\n"
+    assert owner(lab, as_anna) == "word\n"
+    script = "id -G; test $(stat -c %g mine) != 5001 && cp -p mine copy && xos run --node n1 cat copy"
+    assert lab.out(f"xos run --node n2 sh -c '{script}'; xos ssh-config >config; ssh -F config n2 id -un", user="bob").split() == [
+        "6001",
+        "word",
+        "anna",
+    ]
+    job = lab.out("xos sub --node n2 sh -c 'exec 3>>mine; echo ready; sleep 1000'", user="bob").strip()
+    until(lambda: b"ready" in lab.sh(f"xos logs {job}", user="bob").stdout)
+    assert f"job {job} of bob runs" in refusal(lab, "xos account withdraw n2", user="bob")
+    lab.out(f"set -e; xos migrate {job} n1; xos migrate {job} n2; xos kill -9 {job}; xos wait {job} || true", user="bob")
+
+    assert lab.out(f"xos account withdraw n2 >&2; {who}", user="bob") == "bob\n"
+    assert "Permission denied" in refusal(lab, as_anna, user=None, node="n2")
+
+
+def test_a_node_without_root_shows_a_folder_read_only(lab):
+    lender = Lender(lab, "n2", 4321)
+    with lender.joined():
+        lender.out("xos folder add --user /srv/data --to demo")
+        said = lender.use("run --cwd /srv/data sh -c 'cat note; ! touch new'")
+    assert "secret" in said
+    assert "Read-only file system" in said
