@@ -22,6 +22,14 @@ _LIMITS: Final[tuple[tuple[str, str, Callable[[Any], str]], ...]] = (
 """The option, its field in both `JobDefinition` and `JobSpec`, and how its value is written."""
 
 
+def _stated_by(spec: JobSpec, options: JobDefinition | None, parent: str) -> tuple[str, str]:
+    if options is not None:
+        return ("catalogue", options.catalogue) if options.catalogue else ("option", "option")
+    is_step = spec.course is not None and spec.course.step is not None
+    kind, words = ("workflow", "the workflow's step") if is_step else spec.stated_in or ("submission", "as submitted")
+    return kind, words + (f", within the limits of {parent}" if parent else "")
+
+
 def needs_of(spec: JobSpec, options: JobDefinition | None, parent: JobSpec | None, standing: str) -> list[Need]:
     """Return the demands of a job.
 
@@ -33,12 +41,7 @@ def needs_of(spec: JobSpec, options: JobDefinition | None, parent: JobSpec | Non
     """
     job = legacy.definition_of(spec)
     inherited = "parent", f"parent job {spec.ancestors[-1].job}" if spec.ancestors else ""
-    if options is None:
-        is_step = spec.course is not None and spec.course.step is not None
-        kind, words = ("workflow", "the workflow's step") if is_step else spec.stated_in or ("submission", "as submitted")
-        given = kind, words + (f", within the limits of {inherited[1]}" if spec.ancestors else "")
-    else:
-        given = ("catalogue", options.catalogue) if options.catalogue else ("option", "option")
+    given = _stated_by(spec, options, inherited[1])
 
     def source(name: str) -> tuple[str, str]:
         if options is not None and getattr(options, name) is None and getattr(parent, name, None) is None:
