@@ -65,7 +65,7 @@ def test_work_starts_under_the_usual_rules_once_there_are_defaults(lab):
         assert bob(lab, f"ssh {SSH} n2 xos run -- printenv XOS_CPUS") == "1\n"
         assert lab.sh("xos fs mkvol mine", user="bob").returncode == 77
         assert lab.sh("xos run --time 3d -- true", user="bob").returncode == 77
-        bob(lab, "xos wait $(xos sub --nodes 2 --each -o parts -- hostname); grep n2 parts")
+        bob(lab, "xos wait $(xos sub --nodes 2 --each -o parts -- printenv XOS_NODE); cat parts; grep n2 parts")
         bob(lab, """printf '[step]\\nrun = ["hostname"]\\n' > flow.toml; xos flow flow.toml""")
         bob(lab, "xos sub --notify http://127.0.0.1:9/ -- true")  # nothing listens in the job's own network
         [notice] = [row["job"] for row in json.loads(bob(lab, "xos ps --json")) if "notification" in json.dumps(row)]
