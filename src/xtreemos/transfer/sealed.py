@@ -29,7 +29,7 @@ MODULES: Final = frozenset(
         "": "errors names",
         "foundation.": "beneath platform portable",
         "transfer.": "backups databases errors guard serving wire",
-        "transfer.copies.": "far replaced tree",
+        "transfer.copies.": "far looking replaced tree",
         "remotefs.cp.": "model reading within writing",
         "console.files.": "calls changing places reading sharing uploads",
         "xtreemfs.copying.": "attributes copier entry part tally",

@@ -109,7 +109,7 @@ class FlowCommand:
         tasks = plan.by_step(self._as_read, rows)
         once = chosen.show or chosen.svg or chosen.json
         if self._copy:
-            await self._copy.prepare(submits=not (once or chosen.watch), is_live=not all(row.has_ended for row in rows))
+            await self._copy.prepare(rows, submits=not (once or chosen.watch))
         seen = await self._with_files(functools.partial(self._survey, tasks))
         self._flow, planned = seen.flow, plan.Plan(seen.flow, tasks, seen.files)
         if unseen := [name for name, files in seen.files.items() if not files.is_seen]:
@@ -276,7 +276,7 @@ class FlowCommand:
                         "if a step writes this file, name it in the makes of that step"
                     )
                 if self._copy:
-                    await self._copy.fetch()
+                    await self._copy.fetch(rows)
                 return int(any(step.state != "done" for step in steps))
             pause_s, before = LOOK_S[0] if changed else min(LOOK_S[1], 1.5 * pause_s), {step.name: step.state for step in steps}
             await asyncio.sleep(pause_s + len(rows) / 1000)

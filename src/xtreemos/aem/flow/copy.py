@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from xtreemos.aem.agent.commands.invocation import Invocation
@@ -14,6 +14,7 @@ from xtreemos.aem.agent.runs.copies import relocating
 from xtreemos.aem.agent.runs.copies.copying import Copier, Plan
 from xtreemos.aem.flow.disk import Source
 from xtreemos.aem.flow.file import Step
+from xtreemos.aem.status import JobStatus
 from xtreemos.errors import TryLater
 from xtreemos.foundation.words import text_of
 from xtreemos.transfer.copies.model import names_text
@@ -44,10 +45,10 @@ class FlowCopy:
             makes=tuple(map(moved, step.makes)),
         )
 
-    async def prepare(self, *, submits: bool, is_live: bool) -> None:
+    async def prepare(self, jobs: Sequence[JobStatus], *, submits: bool) -> None:
         """Send the folder before steps are submitted. The files of live jobs never change. Raises TryLater."""
-        if submits and not is_live:
-            await self._copier.send_flow(self._plan, self._call.warn)
+        if submits and all(one.has_ended for one in jobs):
+            await self._copier.send_flow(self._plan, jobs, self._call.warn)
         elif submits and (paths := await self._copier.unsent(self._plan, with_new=False)):
             raise TryLater(
                 f"the flow still runs, so your changes of {names_text(paths)} cannot be sent",
@@ -64,6 +65,6 @@ class FlowCopy:
         """Let `xos copies` name the copy by a job that is about to be submitted."""
         await self._copier.note_step(self._plan, job)
 
-    async def fetch(self) -> None:
+    async def fetch(self, jobs: Sequence[JobStatus]) -> None:
         """Fetch the results, after all jobs have ended."""
-        await self._copier.fetch_flow(self._plan, self._call.hello, self._call.warn)
+        await self._copier.fetch_flow(self._plan, jobs, self._call.hello, self._call.warn)

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from xtreemos.transfer import backups, databases, guard
-from xtreemos.transfer.copies import replaced, tree
+from xtreemos.transfer.copies import looking, replaced, tree
 from xtreemos.transfer.errors import PathRefused
 from xtreemos.transfer.wire import Frame
 
@@ -428,4 +428,4 @@ def _renew(_data: bytes, name: str, days: int) -> None:
 
 
 OPERATIONS: Final = {"copy": _on_copy, "copy.drop": _drop, "copy.expired": _expired, "copy.expire": _expire, "copy.renew": _renew}
-MODULES: Final = (guard.__name__, backups.__name__, databases.__name__, replaced.__name__, tree.__name__, __name__)
+MODULES: Final = (guard.__name__, backups.__name__, databases.__name__, looking.__name__, replaced.__name__, tree.__name__, __name__)

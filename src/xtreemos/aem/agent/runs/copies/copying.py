@@ -178,7 +178,7 @@ class Copier:
     async def _start(self, say: Say) -> FarEnd:
         if self._is_closed:
             raise CopyFailed("no files are copied, because the session has ended", "log in again")
-        return await launch.start((*far.MODULES, looking.__name__), vo=self._core.vo, idle_s=int(IDLE_S) + 60, say=say)
+        return await launch.start(far.MODULES, vo=self._core.vo, idle_s=int(IDLE_S) + 60, say=say)
 
     async def close(self, *, for_good: bool = False) -> None:
         """End the far end. `for_good`: the session ends, so jobs must end without waiting for their results."""
@@ -592,8 +592,15 @@ class Copier:
 
         return await _on_disk(compare)
 
-    async def send_flow(self, plan: Plan, warn: Warn) -> None:
-        """Create or update the copy of a flow, none of whose jobs is live."""
+    async def _note_killed_steps(self, plan: Plan, jobs: Sequence[JobStatus]) -> None:
+        """A flow deals with its retries by itself. The results of the steps before a killed attempt must keep their dates."""
+        killed = _killed_attempts([one for one in jobs if one.notes.get(COPY_NOTE) == plan.record.name])
+        if starts := {_attempt_of(one): one.started_at or 0.0 for one in jobs if _attempt_of(one) in killed}:
+            await _on_disk(lambda: self._records.note_killed(plan.record.key, starts, {}))
+
+    async def send_flow(self, plan: Plan, jobs: Sequence[JobStatus], warn: Warn) -> None:
+        """Create or update the copy of a flow whose `jobs` have all ended."""
+        await self._note_killed_steps(plan, jobs)
         for line in plan.warnings:
             await warn(line)
         await self._update(plan.record, plan.bytes_max, warn)
@@ -609,8 +616,9 @@ class Copier:
         key = plan.record.key
         return await self._keeper.do(key, lambda syncer: work(looking.FarFiles(syncer.link.parts)), log.info, idle_s=BRIEF_S)
 
-    async def fetch_flow(self, plan: Plan, hello: Hello, warn: Warn) -> None:
-        """Fetch the results of a flow whose jobs have all ended."""
+    async def fetch_flow(self, plan: Plan, jobs: Sequence[JobStatus], hello: Hello, warn: Warn) -> None:
+        """Fetch the results of a flow whose `jobs` have all ended."""
+        await self._note_killed_steps(plan, jobs)
         await self._fetch(plan.record, hello, warn, is_last=True)
 
     # -- `xos copies` ----------------------------------------------------------------------------------------------------
