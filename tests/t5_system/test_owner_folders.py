@@ -75,7 +75,7 @@ def test_a_module_that_was_loaded_before_leads_the_job_to_its_folder(lab):
 
 def test_later_mounts_reach_only_a_folder_with_automount(lab):
     owner(lab, "mkdir -p /srv/auto/late /srv/data/late; xos folder add /srv/auto --to demo --write --automount")
-    script = "echo ready; until test -e late/here; do sleep 0.1; done; ls /srv/data/late"
+    script = "echo ready; until test -e late/here; do sleep 0.1; done; ls /srv/data/late; ! grep /scratch/ /proc/mounts"
     job = begin(lab, "--cwd /srv/auto --folder /srv/data", script)
     owner(lab, "for at in /srv/data/late /srv/auto/late; do mount -t tmpfs late $at; touch $at/here; done")
     assert lab.out(f"xos wait {job}; xos logs {job}") == "ready\n"

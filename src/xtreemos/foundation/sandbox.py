@@ -199,7 +199,8 @@ def _with_propagation(config: dict[str, Any]) -> dict[str, Any]:
         config["linux"]["rootfsPropagation"] = "rslave"
         for one in config["mounts"]:
             if one["type"] == "bind" and not {"rslave", "rprivate"} & set(one["options"]):
-                one["options"].append("rprivate")
+                # For crun, "rprivate" would also make a plain bind recursive.
+                one["options"].append("rprivate" if "rbind" in one["options"] else "private")
     return config
 
 

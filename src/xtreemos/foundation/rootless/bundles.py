@@ -17,7 +17,7 @@ def _mount(entry: Config) -> Config:
         return entry | {"type": "bind", "source": "/sys", "options": ["rbind", "rro"]}
     if "bind" not in entry["options"]:
         return entry
-    kept = [new for old, new in (("ro", "rro"), ("rprivate", "rprivate")) if old in entry["options"]]
+    kept = [new for old, new in (("ro", "rro"), ("private", "rprivate")) if old in entry["options"]]
     return entry | {"options": ["rbind", "rnosuid", "rnodev", *kept]}
 
 
