@@ -32,6 +32,7 @@ nav:
       - Software images: use/images.md
       - GPUs: use/gpus.md
       - Containers inside jobs: use/containers.md
+      - InfiniBand and RoCE: use/rdma.md
       - The grid shell: use/shell.md
       - Parallel jobs and services: use/network.md
       - Workflows and unattended jobs: use/flows.md

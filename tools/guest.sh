@@ -81,6 +81,7 @@ install_package() {
 	copy_base
 	cp build/xtreemos_*_amd64.deb "$root/root/"
 	inside "$root" 'apt-get -q update && apt-get -q -y install /root/xtreemos_*.deb'
+	inside "$root" 'apt-get -q -y install --no-install-recommends ibverbs-providers ibverbs-utils' # for the test of RDMA
 }
 
 install_checkout() { # the system and what set-up has made stay for the next time

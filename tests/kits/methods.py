@@ -210,6 +210,7 @@ XOSD = (
     Row("run.carry",            "F + + + + + + F F"),
     Row("run.start",            "F P + P F P F F F", lambda s: {"spec": _spec(s)}),
     Row("run.start",            "F P + P F P F F F", lambda s: {"spec": _spec(s) | {"where": "containers"}}, then="not-matching", variant="containers"),
+    Row("run.start",            "F P + P F P F F F", lambda s: {"spec": _spec(s) | {"where": "rdma"}}, then="not-matching", variant="rdma"),
     Row("program.check",        "F P + P F P F F F", lambda s: {"spec": _spec(s)}),
     Row("run.void",             "F 0 + 0 F 0 F F F", _job, shows=lambda s: "True"),
     Row("job.list",             "F 0 + 0 + + 0 F F", lambda s: {"everybody": True}, shows=_job_id),

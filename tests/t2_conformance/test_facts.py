@@ -37,7 +37,7 @@ def test_every_attribute_is_known_to_those_who_check_queries(tmp_path):
     said |= probe_all().keys() & ATTRIBUTES.keys()  # an agent learns the other names from the nodes
     assert ATTRIBUTES.keys() - said == {
         "users", "reachable", "busy", "checkpoints", "trusts", "trees", "spreads", "clock_off", "relayed", "parallel", "serves", "services", "reservations", "part_addresses",
-        "file_scopes", "site", "owner", "labels", "images", "software", "gpus", "gpu_cards", "gpus_busy", "containers",
+        "file_scopes", "site", "owner", "labels", "images", "software", "gpus", "gpu_cards", "gpus_busy", "containers", "rdma",
         "temporary_vos", "isolation", "owner_rules", "wide_parallel", "drained", "troubles",
         "programs", "folders", "cluster", "rootless", "takes_limits", "grid_home", "group", "time_left", "pilot_time",
     }, "these are the daemon's"  # fmt: skip

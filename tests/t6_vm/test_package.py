@@ -285,6 +285,28 @@ def test_a_job_cannot_open_a_foreign_device_even_if_it_has_the_file(node):
     assert node.out(f"xos logs {job}").endswith("Operation not permitted\n1")
 
 
+def test_only_jobs_that_ask_get_the_lent_rdma_device_and_none_of_an_isolated_vo(node):
+    """Soft-RoCE is the kernel's own RDMA driver for any network device. The buffers exceed the usual 8 MiB of locked memory."""
+    node.out("modprobe -a rdma_rxe rdma_ucm; rdma link add rxe0 type rxe netdev lan")
+    try:
+        assert node.sh(f"{RUN} --on rdma -- true").returncode
+        node.out("xos up --rdma rxe0 --rdma-fabric hall")
+        assert node.out(f"{RUN} -- sh -c 'echo /dev/infiniband/*'") == "/dev/infiniband/*"
+        both = """echo /dev/infiniband/*; ping="ibv_rc_pingpong -g 1 -n 1"
+            listening() { until ss -Htl | grep -q :$1; do kill -0 $! || exit; sleep 0.2; done; }
+            $ping -p 5001 -s 9000000 & listening 5001; $ping -p 5002 & listening 5002; $ping -p 5002 127.0.0.1; echo ready; wait"""
+        job = begin(node, both, options="--on rdma==hall")
+        said = node.out(f"xos logs {job}")
+        assert "/dev/infiniband/rdma_cm /dev/infiniband/uverbs0\n" in said
+        assert "8192 bytes in" in said
+        assert "holds an RDMA device" in node.sh(f"xos checkpoint {job}").stdout
+        node.out("xos vo isolate on")
+        assert node.sh(f"timeout 60 xos wait {job}").returncode == 128 + 9
+        assert "isolated VO get no RDMA device" in node.sh(f"{RUN} --on rdma -- true").stdout
+    finally:
+        node.out("xos vo isolate off; xos up --rdma none; timeout 60 rdma link delete rxe0")
+
+
 def test_a_member_signs_in_at_the_shared_console_and_leaves_no_process(node):
     node.out("xos up --console http://localhost:8080")
     try:

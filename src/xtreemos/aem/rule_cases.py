@@ -19,7 +19,7 @@ from xtreemos.vo.rule_questions import Size
 
 COLUMNS: Final = (
     "expect", "user", "groups", "roles", "action", "topic", "node", "site", "core", "tags", "gpus", "program", "cpus", "memory", "time",
-    "image", "network", "containers", "day", "hour", "note",
+    "image", "network", "containers", "rdma", "day", "hour", "note",
 )  # fmt: skip
 ANY_NODE: Final = {"node": "any", "cpus": 64}
 """The node of a case that names none."""
@@ -159,6 +159,7 @@ PARSERS: Final[dict[str, Callable[[str], Any]]] = {
     "core": _choice(_YES),
     "network": _choice(_YES),
     "containers": _choice(_YES),
+    "rdma": _choice(_YES),
     "tags": _words,
     "gpus": _count,
     "program": lambda cell: cell.split()[0],
@@ -212,6 +213,7 @@ def case_of(row: Row, name: str, vo: str, members: Mapping[str, Any], nodes: Map
         tags=tuple(node.get("tags", ())),
         network=given.get("network", True),
         containers=given.get("containers", False),
+        rdma=given.get("rdma", False),
         weekday=given.get("day", 1),
         hour=given.get("hour", 12),
         topic=given.get("topic", "").partition(".")[0],

@@ -25,8 +25,9 @@ from xtreemos.foundation.tools import need_node
 from xtreemos.node import ownerfiles
 from xtreemos.node.config import NodeConfig, complaints, load_node, private_networks
 from xtreemos.node.gpus import doctor as gpu_doctor
-from xtreemos.node.gpus.lending import AUTO
+from xtreemos.node.gpus.lending import AUTO, NONE
 from xtreemos.node.jobs import addressing
+from xtreemos.node.rdma import devices as rdma
 from xtreemos.node.rootless.settings import has_own_node
 from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.trial import run_trial_job, try_containers
@@ -102,7 +103,7 @@ def _of_machine(config: NodeConfig | None) -> list[Check]:
 
 
 def _of_devices(config: NodeConfig | None) -> list[Check]:
-    rows = [*gpu_doctor.examine(config.gpus if config else AUTO)]
+    rows = [*gpu_doctor.examine(config.gpus if config else AUTO), *rdma.examine(config.rdma if config else NONE)]
     return [*rows, *try_containers()] if config and config.containers else rows
 
 

@@ -27,6 +27,8 @@ TMP_HELP = "Size of the disk that each user's programs have as /tmp here, for ex
 IMAGES_HELP = "Disk space for each VO's cache of software images, for example 20G; none: run no jobs with images; auto: 10G, less if the disk is small."
 GPUS_HELP = "The GPUs that jobs can book; `xos doctor` lists the UUIDs. The default, auto, keeps integrated graphics and cards that drive a display."
 CONTAINERS_HELP = "Let jobs run containers with Apptainer. This is off by default, because guests then reach much more of the kernel."
+RDMA_HELP = "The InfiniBand and RoCE devices that jobs with `--on rdma` get; none by default. Their traffic passes no firewall."
+FABRIC_HELP = "The name of the network of these devices, which jobs select with `--on rdma==NAME`."
 OVERBOOK_HELP = "How many times jobs may book each core with --cpus. The default is 1: further jobs wait."
 MEMORY_HELP = "How much memory all jobs together may book and use, for example 8G; auto, the default: all but about a tenth."
 SHARE_HELP = "A VO's weight, from 0.01 to 100, when several VOs want this machine; VO=default sets it back to 1. May be given again."
@@ -105,13 +107,18 @@ def tmp_bytes(text: str | None) -> int | None:
     return int(value)
 
 
-def lent_devices(gpus: str | None) -> dict[str, str | None]:
-    """Check --gpus, and return them by the names of their settings."""
+def lent_devices(gpus: str | None, rdma: str | None, fabric: str | None) -> dict[str, str | None]:
+    """Check --gpus, --rdma and --rdma-fabric, and return them by the names of their settings."""
     from xtreemos.node.gpus import lending, probe
+    from xtreemos.node.rdma import devices
 
     if gpus is not None:
         lending.check_choice(gpus, probe.find_cards().cards if lending.named(gpus) else ())
-    return {"gpus": gpus}
+    if rdma is not None:
+        devices.check_choice(rdma)
+    if fabric is not None:
+        devices.check_fabric(fabric)
+    return {"gpus": gpus, "rdma": rdma, "rdma_fabric": fabric}
 
 
 def overbook_factor(factor: float | None) -> float | None:
@@ -197,6 +204,8 @@ def up(
     images: Annotated[str | None, typer.Option(metavar="SIZE", help=IMAGES_HELP)] = None,
     gpus: Annotated[str | None, typer.Option(metavar="all|none|auto|UUID,...", help=GPUS_HELP)] = None,
     containers: Annotated[bool | None, typer.Option("--containers/--no-containers", help=CONTAINERS_HELP, show_default=False)] = None,
+    rdma: Annotated[str | None, typer.Option(metavar="all|none|DEVICE,...", help=RDMA_HELP)] = None,
+    rdma_fabric: Annotated[str | None, typer.Option(metavar="NAME", help=FABRIC_HELP)] = None,
     overbook: Annotated[float | None, typer.Option(metavar="FACTOR", help=OVERBOOK_HELP)] = None,
     memory: Annotated[str | None, typer.Option(metavar="SIZE", help=MEMORY_HELP)] = None,
     share: Annotated[list[str] | None, typer.Option(metavar="VO=N", help=SHARE_HELP)] = None,
@@ -221,7 +230,7 @@ def up(
 
         context.need_root()
         paths, given, factor = context.node_paths(), given_address(address), overbook_factor(overbook)
-        shares, devices, lent_bytes = vo_shares(share), lent_devices(gpus), lent_memory_bytes(memory)
+        shares, devices, lent_bytes = vo_shares(share), lent_devices(gpus, rdma, rdma_fabric), lent_memory_bytes(memory)
         new_terms = terms.changes_of(hours, when_idle, idle_after, guests)
         shared = switch.chosen(console, console_certificate, console_key)
         _make_node(paths, name, given, grid_name, core=core)

@@ -22,7 +22,7 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "clock_off": "count", "checkpoints": "switch", "trusts": "words", "busy": "count", "relayed": "switch",
     "parallel": "switch", "serves": "switch", "services": "words", "trees": "switch", "spreads": "switch", "reservations": "words", "part_addresses": "word",
     "file_scopes": "switch", "images": "switch", "software": "word",
-    "gpu_cards": "words", "gpus_busy": "words", "containers": "switch",
+    "gpu_cards": "words", "gpus_busy": "words", "containers": "switch", "rdma": "word",
     "temporary_vos": "switch", "isolation": "switch", "owner_rules": "switch",
     "programs": "words", "folders": "words",
     "rootless": "word", "takes_limits": "switch", "grid_home": "switch",
@@ -56,7 +56,7 @@ def tests(part: Query) -> Iterable[Test]:
 
 @functools.lru_cache(256)
 def demands(where: str | None, name: str) -> bool:
-    """Tell whether a query matches only nodes that report an attribute. Raises BadQuery."""
+    """Tell whether a query matches only nodes that report an attribute, as `rdma` and `rdma==a or rdma==b` do. Raises BadQuery."""
 
     def needs(part: Query) -> bool:
         if isinstance(part, Test):

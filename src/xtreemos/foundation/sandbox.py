@@ -50,6 +50,7 @@ _USUAL_DEVICES = (
     (136, None),
 )  # null zero full random urandom tty ptmx pts/*
 _READ_ONLY = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
+_ANY_LOCKED = {"type": "RLIMIT_MEMLOCK", "soft": 2**64 - 1, "hard": 2**64 - 1}
 SYSTEM = (
     "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/opt", "/nix", "/gnu", "/snap",
     "/var/lib", "/var/cache",
@@ -155,6 +156,8 @@ class SandboxSpec:
     """Namespaces of another job that it joins, rows of (kind, path); one of them is that of the processes."""
     containers: bool = False
     """The job may create user namespaces and mount in them. Nothing covers its /proc, or the kernel would refuse it a new one."""
+    locks_memory: bool = False
+    """RLIMIT_MEMLOCK is unlimited. Locked pages still count against the limits of the job's control groups."""
     is_spare: bool = False
     """Its init waits for jobs (see `spare_of`)."""
 
@@ -244,7 +247,7 @@ def spare_of(spec: SandboxSpec) -> SandboxSpec:
     return SandboxSpec(
         uid=spec.uid, gid=spec.gid, groups=spec.groups, hostname=spec.hostname, home=spec.home, init_path=spec.init_path, system=spec.system, root=spec.root,
         work=spec.work, userdb_dir=spec.userdb_dir, hidden=spec.hidden, tmp_bytes=spec.tmp_bytes, argv=("",), env=(), cwd="/", fifo_dir="/", cgroup_path="", is_spare=True,
-        containers=spec.containers,
+        containers=spec.containers, locks_memory=spec.locks_memory,
     )  # fmt: skip
 
 
@@ -321,6 +324,7 @@ def bundle_config(spec: SandboxSpec, resolver: ResolverFile | None = None) -> di
             "capabilities": dict.fromkeys(("bounding", "effective", "inheritable", "permitted", "ambient"), empty),
             "noNewPrivileges": True,
             "oomScoreAdj": OOM_SCORE,
+            **({"rlimits": [_ANY_LOCKED]} if spec.locks_memory else {}),
         },
         "root": {"path": spec.root or "rootfs", "readonly": True},
         "hostname": spec.hostname,

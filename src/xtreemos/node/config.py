@@ -118,6 +118,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The GPUs that guests get: all, none, auto (accelerators without a display), or UUIDs with commas between them."""
     containers: bool = False
     """Jobs may create user namespaces, as Apptainer needs."""
+    rdma: str = "none"
+    """The InfiniBand and RoCE devices that guests get: all, none, or names with commas between them."""
+    rdma_fabric: str = "default"
+    """The name that all nodes have whose RDMA devices reach each other."""
     audit_bytes: Annotated[int, msgspec.Meta(ge=0, lt=1 << 60)] = 0
     """Of each audit log, at least the newest so many bytes are kept and older segments are deleted; 0: all entries are kept."""
     metrics: str = ""

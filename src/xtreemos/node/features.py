@@ -93,6 +93,7 @@ from xtreemos.node.people.seats import Seats
 from xtreemos.node.people.ssh_login import SshLogins
 from xtreemos.node.people.vouching import Vouching
 from xtreemos.node.programs.service import Programs
+from xtreemos.node.rdma.service import Rdma
 from xtreemos.node.rss.attributes import MemberAttributes
 from xtreemos.node.rss.service import Selection
 from xtreemos.node.services.authority import Authority
@@ -200,6 +201,7 @@ class Features:
             Programs(jobs, self.home_rule.hand_over if self._has_grid_files else None, self.detached.manager_knows_programs),
             self.scratch,
             Containers(jobs, node.vos, settings, self.policy),  # after the hooks that show folders
+            Rdma(jobs, node.vos, settings),
             self.reaching,
             Displays(jobs),
             self.parts,

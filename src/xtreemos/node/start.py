@@ -139,7 +139,7 @@ def set_files(paths: NodePaths, gives: Gives) -> None:
 
 
 def set_devices(paths: NodePaths, **chosen: str | bool | None) -> None:
-    """Write those of the settings for GPUs and containers that are not None. xosd follows them while it runs."""
+    """Write those of the settings for GPUs, RDMA and containers that are not None. xosd follows them while it runs."""
     if given := {name: value for name, value in chosen.items() if value is not None}:
         save_node(paths, msgspec.structs.replace(load_node(paths), **given))
 

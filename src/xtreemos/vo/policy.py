@@ -60,7 +60,7 @@ action run, login, forward, home, mkvol, mkvo appliesTo {
     resource: [Node],
     context: {
         program: String, cpus: Long, memory_bytes: Long, wall_s: Long, network: Bool, hour: Long, weekday: Long,
-        millicpus: Long, gpus: Long, unlimited: Set<String>, image: String, image_of_vo: Bool, containers: Bool,
+        millicpus: Long, gpus: Long, unlimited: Set<String>, image: String, image_of_vo: Bool, containers: Bool, rdma: Bool,
     },
 };
 action publish, listen appliesTo {
@@ -68,7 +68,7 @@ action publish, listen appliesTo {
     resource: [Node],
     context: {
         program: String, cpus: Long, memory_bytes: Long, wall_s: Long, network: Bool, hour: Long, weekday: Long, topic: Topic,
-        millicpus: Long, gpus: Long, unlimited: Set<String>, image: String, image_of_vo: Bool, containers: Bool,
+        millicpus: Long, gpus: Long, unlimited: Set<String>, image: String, image_of_vo: Bool, containers: Bool, rdma: Bool,
     },
 };
 """
@@ -117,6 +117,8 @@ class Request:
     """The VO's administrators offer that image to all members."""
     containers: bool = False
     """The job would be able to run containers."""
+    rdma: bool = False
+    """The job asks for the node's RDMA devices."""
 
     def __post_init__(self) -> None:
         """Refuse what the schema would: then a side without policies need not be asked."""
@@ -360,6 +362,7 @@ def _cedar(request: Request) -> tuple[dict[str, Any], cedarpy.Entities]:
         "image": request.image,
         "image_of_vo": request.image_of_vo,
         "containers": request.containers,
+        "rdma": request.rdma,
         "unlimited": list(request.unlimited),
     }
     if request.action in ("publish", "listen"):

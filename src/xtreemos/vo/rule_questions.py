@@ -33,6 +33,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     gpus: Count = 0
     image: Text = ""
     containers: bool = False
+    rdma: bool = False
 
 
 class Objection(msgspec.Struct, frozen=True):

@@ -68,6 +68,8 @@ def obstacle(pids: Sequence[int], *, drop_connections: bool = False, inside: tup
     names = open_files(pids)
     if any(GPU.match(name) for name in names):
         return Obstacle(Kind.GPU, "holds a GPU")
+    if any(name.startswith("/dev/infiniband/") for name in names):
+        return Obstacle(Kind.OTHER, "holds an RDMA device")
     if any(map(_is_in_container, pids)):
         return Obstacle(Kind.OTHER, "is running a container")
     if any(re.search(r"^TracerPid:\s*[1-9]", _text(f"/proc/{pid}/status"), re.MULTILINE) for pid in pids):

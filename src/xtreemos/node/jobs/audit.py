@@ -39,7 +39,7 @@ def _limits(spec: JobSpec) -> dict[str, int]:
     """Return the limits of a job, and whether it is a notification or a transfer. Only earlier versions omit `millicpus`."""
     size = auxiliary.size_of(spec)
     given = {"memory_bytes": size.memory_bytes, "wall_s": size.time and min(size.time, 1 << 53), "gpus": size.gpus}
-    given |= {name: demands(spec.where, name) for name in ("containers",)}
+    given |= {name: demands(spec.where, name) for name in ("containers", "rdma")}
     given["auxiliary"] = auxiliary.is_sealed(auxiliary.as_transfer(spec) or spec)
     return {"millicpus": math.ceil(round((size.cpus or 0) * 1000, 6))} | {
         name: max(1, int(value)) for name, value in given.items() if value

@@ -43,7 +43,7 @@ PROGRAMS_TRIED_MAX = 32
 
 
 def _wish(spec: JobSpec) -> dict[str, Any]:
-    asked = {name: demands(spec.where, name) for name in ("containers",)}
+    asked = {name: demands(spec.where, name) for name in ("containers", "rdma")}
     return asked | {"action": "run", "program": readable(command_of(spec).argv[0]), "image": digest_here(spec.image)}
 
 
@@ -145,7 +145,7 @@ class NodePolicy(JobHook):
 
     def allows_containers(self, spec: JobSpec, within: TemporaryVo | None) -> bool:
         """Tell whether all rules would admit a job if it demanded containers. The audit does not hear of it."""
-        where = "containers"
+        where = "containers and rdma" if demands(spec.where, "rdma") else "containers"
         asking = msgspec.structs.replace(spec, where=where, gpus=spec.gpu_count)  # the query may have had the count
         try:
             self.admit(asking, audited=False)

@@ -80,7 +80,7 @@ class RuleService(Component):
             raise NotAllowed(why)
 
     async def _ask(self, call: ServerCall) -> Any:
-        """`policy.ask {user, program, cpus?, memory_bytes?, wall_s?, gpus?, image?, containers?}` of that user or an administrator: `{objections: [{who, why, remedy}]}`, all who would refuse such a job here now."""
+        """`policy.ask {user, program, cpus?, memory_bytes?, wall_s?, gpus?, image?, containers?, rdma?}` of that user or an administrator: `{objections: [{who, why, remedy}]}`, all who would refuse such a job here now."""
         job, runtime = _params(call, Job), self._vos[call.caller.vo]
         if job.user != call.caller.name:
             self._need_admin(call, "ask for another user")
@@ -109,6 +109,7 @@ class RuleService(Component):
                 user=job.user,
                 program=job.program,
                 containers=job.containers,
+                rdma=job.rdma,
                 image_of_vo=bool(job.image) and runtime.offers_image(job.image),
                 roles=member.roles if member else (),
                 groups=member.groups if member else (),
@@ -145,7 +146,7 @@ def objections(job: Job, base: Request, facts: Mapping[str, Any], vo: Policies, 
     """Return an objection for each set of rules that refuses a job. A remedy satisfies both sets if one can, and else its own set."""
     from xtreemos.vo import policy
 
-    base = dataclasses.replace(base, containers=job.containers)
+    base = dataclasses.replace(base, containers=job.containers, rdma=job.rdma)
 
     @functools.cache
     def opinions(wish: Wish) -> dict[str, policy.Opinion]:
@@ -179,6 +180,7 @@ def _job_of(row: Mapping[str, Any]) -> Job:
         gpus=detail.get("gpus", 0),
         image=detail.get("image", ""),
         containers=bool(detail.get("containers")),
+        rdma=bool(detail.get("rdma")),
     )
 
 

@@ -43,6 +43,7 @@ async def ask_nodes(pool: NodePool, spec: JobSpec, nodes: Iterable[str]) -> Answ
         gpus=spec.gpu_count,
         image=spec.image.digest if spec.image else "",
         containers=demands(spec.where, "containers"),
+        rdma=demands(spec.where, "rdma"),
     )
     turns, found = asyncio.Semaphore(AT_ONCE), Answers({}, [])
 

@@ -1,0 +1,1 @@
+"""The InfiniBand and RoCE devices of this machine, and how jobs get them."""
