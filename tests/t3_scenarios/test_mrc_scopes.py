@@ -73,6 +73,7 @@ class Scene:
             "new_dir": self.roots[volume],
             "row": lock,
             "rows": (lock,),
+            "inos": (self.files[volume],),
             "marked": p.MarkedLocks(self.files[volume], 1, ()),
             "kind": "shared",
             "level": 2,

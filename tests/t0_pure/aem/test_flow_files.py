@@ -22,7 +22,7 @@ from xtreemos.names import task_id, task_index
 class Bench:
     """The job API and the invocation of `xos flow`, for a folder that is the user's home."""
 
-    user, vo, terminal = "alice", "demo", False
+    user, vo, terminal, copier = "alice", "demo", False, None
 
     def __init__(self, home: Path):
         self.home, self.rows, self.waiting, self.ran, self.warnings, self.seq = home, {}, [], [], [], 0

@@ -97,7 +97,7 @@ def test_a_name_that_nobody_knows_is_refused_with_those_that_there_are() -> None
     with pytest.raises(attributes.UnknownAttribute, match="'memroy'") as refused:
         attributes.refuse_unknown("memroy", {"licences"})
     assert refused.value.exit_code == 2
-    assert refused.value.hint.startswith("did you mean memory? there are arch, busy, checkpoints, clock_off, cluster, cpus, ")
+    assert refused.value.hint.startswith("did you mean memory? there are arch, busy, checkpoints, clock_off, cluster, ")
     assert "licences" in refused.value.hint
     with pytest.raises(attributes.UnknownAttribute) as refused:
         attributes.refuse_unknown("free", ())

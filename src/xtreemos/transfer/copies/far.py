@@ -428,4 +428,12 @@ def _renew(_data: bytes, name: str, days: int) -> None:
 
 
 OPERATIONS: Final = {"copy": _on_copy, "copy.drop": _drop, "copy.expired": _expired, "copy.expire": _expire, "copy.renew": _renew}
-MODULES: Final = (guard.__name__, backups.__name__, databases.__name__, looking.__name__, replaced.__name__, tree.__name__, __name__)
+MODULES: Final = (
+    guard.__name__,
+    backups.__name__,
+    databases.__name__,
+    looking.__name__,
+    replaced.__name__,
+    tree.__name__,
+    __name__,
+)

@@ -38,6 +38,9 @@ class People:
 
     last_id = local_id
 
+    def take_remapped(self):
+        return set()
+
     def name_of(self, kind, number):
         return next((name for (one, name), local in NUMBERS.items() if (one, local) == (kind, number)), None)
 
