@@ -109,6 +109,14 @@ def test_checks_that_keep_failing_at_a_working_provider_end_sessions_and_after_a
     uni.run_for(OUTAGE_GRACE_S - GRACE_S - CHECK_S)
     uni.answers["refresh"] = None if heals else answer
     uni.run_for(CHECK_S)
+    assert uni.alive(session)[1], "no other member was confirmed, so this may be an outage"
+    if not heals:
+        uni.claims |= {"sub": "2", "preferred_username": "emil"}
+        uni.answers |= {"poll": None, "refresh": None}
+        uni.pass_time(CHECK_S // 2)
+        uni.finish(flow=uni.call("begin_login")["flow"])
+        uni.answers |= {"poll": (400, "authorization_pending"), "refresh": answer}
+        uni.pass_time(CHECK_S // 2)
     assert (uni.alive(session)[1], uni.failing()) == (heals, [])
 
 

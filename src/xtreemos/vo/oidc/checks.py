@@ -6,7 +6,7 @@
 | shows none of the required groups | sessions and detached jobs end |
 | refuses the refresh token, or was removed from the VO | sessions end; detached jobs end a day later, unless the member logs in again |
 | refuses the token, with an outage just before or afterwards | the same, but detached jobs get a week |
-| fails for this member, but passes the `trial` | sessions end after a day of such checks, and detached jobs after a week |
+| fails for this member, but passes the `trial` | sessions end after a day of such checks, jobs after a week if others are confirmed |
 | fails the trial, too | nothing ends |
 """
 
@@ -111,7 +111,9 @@ class Checks:
             held = await self._write(held, replace(grant, due_at=desk.now() + CHECK_S))  # the claim: a token must not be used twice
             return await (self._ask_vo if provider.record.link else self._ask)(held, provider.record, refresh)
         except (ProviderFailed, BadIdToken, UrlRefused) as error:
-            counts = is_due and held.record is not grant and await self._works(provider.record)
+            counts = (
+                is_due and held.record is not grant and not isinstance(error, UrlRefused) and await self._works(provider.record)
+            )
             await self._note_failure(held.record, error.message, counts=counts)
             raise
 
@@ -195,11 +197,16 @@ class Checks:
     async def _enforce_refusal(self, held: Held[Grant]) -> Outcome:
         """Every check repeats this, which also completes the work of a core node that died."""
         grant = held.record
-        if grant.loses_jobs(self.desk.now()):
+        if grant.loses_jobs(self.desk.now()) and (grant.refused_at or await self._confirms_others(grant)):
             await self._revoke(held, f"provider {grant.provider} has not confirmed the member within the grace period")
         else:
             await Sessions(self.desk).end_all(grant.user, f"provider {grant.provider}")
         return "refused"
+
+    async def _confirms_others(self, grant: Grant) -> bool:
+        """Tell whether the provider has confirmed a member in the last day. If not, its errors may be a partial outage."""
+        since = max(grant.confirmed_at, self.desk.now() - GRACE_S)
+        return any(one.provider == grant.provider and one.confirmed_at > since for one in await accounts.grants(self.desk).all())
 
     async def _revoke(self, held: Held[Grant], why: str) -> None:
         grant = held.record
