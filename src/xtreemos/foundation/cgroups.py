@@ -209,9 +209,15 @@ class Cgroups:
 
     def limit_accounts(self, limits: Mapping[Account, int]) -> None:
         """Limit the memory of all jobs of these users, in bytes for each, and lift the limit of the other users."""
-        for account, group in sorted(self.each_account().items(), key=lambda row: row[0] in limits):  # only a new limit can fail
-            if (file := self._memory_limit_file(group)) is not None and file.exists():
-                _write(file, str(limits.get(account, "max" if file.name == "memory.max" else -1)))
+        errors: list[OSError] = []
+        for account, group in self.each_account().items():
+            try:
+                if (file := self._memory_limit_file(group)) is not None and file.exists():
+                    _write(file, str(limits.get(account, "max" if file.name == "memory.max" else -1)))
+            except OSError as error:  # the other accounts still get their limits
+                errors.append(error)
+        if errors:
+            raise errors[0]
 
     def memory_fraction(self) -> float:
         """Return the part of their common limit that all jobs hold, without the page cache; 0 if there is no limit."""

@@ -128,6 +128,7 @@ class Protection(JobHook, Component):
         self._cgroups = cgroups
         self._live = live
         self._wake = asyncio.Event()
+        self._has_failed = False
         self._limiting = asyncio.Lock()
         self._has_scores = True  # an earlier xosd may have set some
 
@@ -159,12 +160,15 @@ class Protection(JobHook, Component):
     async def _update_limits(self) -> None:
         async with self._limiting:
             limits = borrowers_limits(self._bookings(("starting", "held", "running", "stopped")), self._capacity_bytes)
-            if limits != self._limits:
+            if limits != self._limits or self._has_failed:
                 self._limits = limits
                 try:
                     await asyncio.to_thread(self._cgroups.limit_accounts, limits)
+                    self._has_failed = False
                 except OSError as error:  # cgroup v1 refuses a limit below the present use; the scores still protect other users
-                    log.warning("cannot limit the memory that child jobs have borrowed: %s", error)
+                    if not self._has_failed:
+                        log.warning("cannot limit the memory that child jobs have borrowed: %s", error)
+                    self._has_failed = True
 
     async def _update_scores(self) -> None:
         try:

@@ -57,6 +57,11 @@ def plan(tables: dict[Network, str], targets: Sequence[Network]) -> list[Mirror]
     return list(found.values())
 
 
+def may_grow(own: int, total: int) -> bool:
+    """A user gets another socket only while holding less than half as many as are free, which leaves room for others. Pure."""
+    return 2 * own < SOCKETS_MAX - total
+
+
 class Mirrors:
     """The listeners and their streams."""
 
@@ -84,7 +89,8 @@ class Mirrors:
                     log.debug("ssh: port %d of uid %d is not mirrored: %s", mirror.address[1], uid, error)
 
     def _has_room(self, uid: int) -> bool:
-        return self._sockets[uid] < SOCKETS_EACH_MAX and self._sockets.total() + len(self._listeners) < SOCKETS_MAX
+        own = self._sockets[uid] + sum(one.source.uid == uid for one in self._listeners)
+        return self._sockets[uid] < SOCKETS_EACH_MAX and may_grow(own, self._sockets.total() + len(self._listeners))
 
     def _listen(self, mirror: Mirror) -> None:
         with tcp_socket_in(mirror.target.path) as sock:
