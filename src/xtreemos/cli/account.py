@@ -35,6 +35,7 @@ def offer(member: Member, account: Local) -> None:
         return
     print(f"{member} runs as {account} after typing: xos account accept {account} {answer['node']}")
     print(f"this hands {account} over to that member, and to the VO's administrators, who can act as any member")
+    print(f"root on any node that runs a job of that member can also use {account}, by starting a child job here")
 
 
 @app.command()
