@@ -145,6 +145,17 @@ def test_jobs_get_a_week_if_an_outage_may_have_spoilt_the_token_or_prevented_a_l
     assert not uni.alive(session)[1]
 
 
+@failing_checks
+def test_requests_that_time_out_end_nothing_although_the_trial_passes(uni):
+    def time_out():
+        raise ProviderFailed("did not answer in time") from TimeoutError()
+
+    session = uni.log_in()
+    uni.tokens = time_out
+    uni.run_for(GRACE_S + CHECK_S)
+    assert uni.alive(session) == (True, True)
+
+
 def test_a_login_whose_refresh_fails_is_refused_as_at_entra_id_with_a_secret(uni):
     uni.answers["refresh"] = 401, "invalid_client"
     with pytest.raises(LoginRefused, match="invalid_client"):

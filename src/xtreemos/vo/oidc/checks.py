@@ -111,9 +111,8 @@ class Checks:
             held = await self._write(held, replace(grant, due_at=desk.now() + CHECK_S))  # the claim: a token must not be used twice
             return await (self._ask_vo if provider.record.link else self._ask)(held, provider.record, refresh)
         except (ProviderFailed, BadIdToken, UrlRefused) as error:
-            counts = (
-                is_due and held.record is not grant and not isinstance(error, UrlRefused) and await self._works(provider.record)
-            )
+            is_unreachable = isinstance(error, UrlRefused) or isinstance(error.__cause__, OSError)
+            counts = is_due and held.record is not grant and not is_unreachable and await self._works(provider.record)
             await self._note_failure(held.record, error.message, counts=counts)
             raise
 
