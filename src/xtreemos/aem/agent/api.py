@@ -154,7 +154,8 @@ class JobsApi:
         if options.why:
             raise UsageError("--why submits nothing", "leave it out here")
         if options.again:
-            parent, resolved = self.own_job.job if self.own_job else None, functools.partial(self._core.resolved, hello=caller)
+            parent = self.own_job.job if self.own_job else None
+            resolved = functools.partial(self._core.resolved, hello=caller, is_new=False)
             if corrects := self.copier is not None and options.cwd == COPY:
                 options = dataclasses.replace(options, cwd=None, given=tuple(one for one in options.given if one != "cwd"))
             plan = await again.plan(self._detached, options, self.vo, parent, resolved=resolved)

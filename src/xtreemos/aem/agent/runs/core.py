@@ -152,12 +152,15 @@ class AgentCore:
 
     # -- running ---------------------------------------------------------------------------------------------------------
 
-    async def resolved(self, chosen: JobDefinition, hello: Hello, *, wrapper: str = "", other_user: str = "") -> JobDefinition:
+    async def resolved(
+        self, chosen: JobDefinition, hello: Hello, *, wrapper: str = "", other_user: str = "", is_new: bool = True
+    ) -> JobDefinition:
         """Complete a definition with what the VO knows, before it is compiled. A second call changes nothing.
 
         `wrapper` names a part of the job that needs a shell in its image. With `other_user`, the default limits are that user's.
+        Only a job that `is_new` gets default limits.
         """
-        if self.registry:
+        if self.registry and is_new:
             chosen = with_defaults(chosen, await self.registry.defaults(other_user), self.own_job)
         if chosen.nodes and chosen.node and self.registry:
             await self.registry.standing_on()  # this also fetches the clusters
