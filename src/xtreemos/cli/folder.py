@@ -67,6 +67,8 @@ def add(
         of_node = [os.path.realpath(one) for one in (str(paths.dir), *config.disks)]
         found = store.examine(path, [*others, *of_node], config.vos)
         old = folders.get(path, found)
+        if old.source != found.source:
+            raise UsageError(f"{path} now leads to {found.source}, not to {old.source}", "remove the folder, then add it again")
         folders[path] = new = replace(
             found,
             grants=old.grants | grants,
@@ -80,6 +82,8 @@ def add(
                 "add --write; a file system that is mounted read-only, such as CVMFS, stays so",
             )
     print(f"new jobs of {', '.join(grants)} can {'read and write' if write else 'read'} {path}")
+    if new.source != path:
+        print(f"{path} leads to {new.source}")
     if not new.shared and not own:
         print(f"jobs that see {path} cannot migrate; if other nodes have the same data, add --shared NAME on each")
 

@@ -58,10 +58,18 @@ def mount_of(source: str) -> str:
     return max((row.place for row in mount_rows(mount_list()) if is_in(source, [row.place])), key=len, default="/")
 
 
+def directories_passed(path: Path) -> Iterator[Path]:
+    """Yield every directory in which a name is looked up to resolve an existing absolute path, also through links."""
+    for step in (*reversed(path.parents), path)[1:]:
+        yield (parent := step.parent.resolve())
+        if step.is_symlink():
+            yield from directories_passed(parent / step.readlink())
+
+
 def examine(path: str, taken: Iterable[str], vos: Iterable[str]) -> Folder:
     """Return a new folder without grants. `taken`: the other folders and the node's own directories. Blocks. Raises UsageError."""
     source = os.path.realpath(path)
-    if source == "/" or not os.path.isdir(source):
+    if source == "/" or not os.path.isdir(path):
         raise UsageError(f"{path} is no directory below /")
     for place in (path, source):
         if is_in(place, SYSTEM):
@@ -71,7 +79,7 @@ def examine(path: str, taken: Iterable[str], vos: Iterable[str]) -> Folder:
     for other in (*SYSTEM, *_OF_SANDBOX, *taken):
         if is_in(other, (path, source)) or is_in(path, [other]) or is_in(source, [other]):
             raise UsageError(f"{path} overlaps {other}, which is in use", "see `xos folder list`")
-    for parent in Path(source).parents if os.geteuid() == 0 else ():  # root mounts by this path, and would follow a link
+    for parent in directories_passed(Path(path)) if os.geteuid() == 0 else ():  # root mounts by this path, and would follow a link
         if (found := parent.stat()).st_uid or found.st_mode & 0o022:
             raise UsageError(
                 f"others than root can change {parent}, and so replace {path} by a link",

@@ -26,6 +26,7 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import Attached, Handler, ServerCall
 from xtreemos.foundation.accounts import Account, Accounts
 from xtreemos.foundation.frames import Kind
+from xtreemos.foundation.userdb import local_names
 from xtreemos.foundation.words import text_of
 from xtreemos.names import job_id, unix_name
 from xtreemos.node.jobs.links import NearLinks
@@ -151,12 +152,16 @@ class SshLogins:
     def _opened(self, call: ServerCall) -> str:
         """Return which account sshd is about to open, by the name that certificates have.
 
-        sshd tells its number. What was typed would not do: `alice` may be short for `alice.demo`, or a local account.
+        sshd tells `UID:NAME`. The name alone would not do: `alice` may be short for `alice.demo`, or a local account.
         """
-        user = str(call.params.get("user", ""))
+        user, _colon, name = str(call.params.get("user", "")).partition(":")
         if not (user.isascii() and user.isdecimal()):
             return user
         account = self._accounts.by_uid(int(user))
+        if account and account.is_mapped:  # the local account has this uid too, and its shell runs outside the sandbox
+            local = local_names() | {one.account for one in self._accounts.mappings()}
+            if name in local or name not in (account.user, account.unix_name):
+                account = None
         return account.unix_name if account else f"uid {user}"
 
     def _address(self, pid: int) -> str:

@@ -83,10 +83,10 @@ def configuration(folder: Path, front: Path, user: str) -> str:
         "HostKey": folder / "host_key",
         "HostCertificate": folder / "host_key-cert.pub",
         "TrustedUserCAKeys": folder / "user_ca.pub",
-        "AuthorizedPrincipalsCommand": f"{front} principals %U %t %k",  # the node's own verifier, revocations, audit
+        "AuthorizedPrincipalsCommand": f"{front} principals %U:%u %t %k",  # the node's own verifier, revocations, audit
         "AuthorizedPrincipalsCommandUser": user,
         "AuthorizedKeysFile": "none",
-        "AuthorizedKeysCommand": f"{front} keys %U %t %k",  # never allows: so that what sshd itself refuses is audited
+        "AuthorizedKeysCommand": f"{front} keys %U:%u %t %k",  # never allows: so that what sshd itself refuses is audited
         "AuthorizedKeysCommandUser": user,
         "PubkeyAcceptedAlgorithms": "ssh-ed25519-cert-v01@openssh.com",
         "CASignatureAlgorithms": "ssh-ed25519",
