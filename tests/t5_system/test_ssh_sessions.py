@@ -49,6 +49,18 @@ def test_only_its_user_reaches_a_server_that_a_session_has_left(grid, ssh):
         grid.sh(f"xos kill {job}")
 
 
+def test_a_later_session_survives_the_kill_of_the_session_that_it_has_joined(grid, ssh):
+    first, later = (grid.out(ssh(f"nohup sleep {seconds} >/dev/null 2>&1 & echo $XOS_JOB")).strip() for seconds in (1001, 1002))
+    try:
+        grid.out(f"xos kill -9 {first}")
+        until(lambda: "later-sessions" in grid.row(first).get("reason", ""), "the first job has no process left")
+        grid.out(f"xos kill -9 {first}")
+        assert grid.out(ssh("ps -C sleep -o args=")) == "sleep 1002\n"
+    finally:
+        grid.sh(f"xos kill {later}")
+    wait_ended(grid, first)
+
+
 def test_tmux_outlives_a_broken_connection_and_a_restart_of_xosd(grid, ssh):
     argv = grid.inside("n1", "bash", "-c", f"exec {SSH} -t n2 tmux new -A -s work", user="alice")
     with pexpect.spawn(argv[0], argv[1:], env={**grid.env, "TERM": "xterm"}, timeout=WAIT_S) as first:
