@@ -39,6 +39,6 @@ def test_every_attribute_is_known_to_those_who_check_queries(tmp_path):
         "users", "reachable", "busy", "checkpoints", "trusts", "trees", "spreads", "clock_off", "relayed", "parallel", "serves", "services", "reservations", "part_addresses",
         "file_scopes", "site", "owner", "labels", "images", "software", "gpus", "gpu_cards", "gpus_busy", "containers", "rdma",
         "temporary_vos", "isolation", "owner_rules", "wide_parallel", "drained", "troubles",
-        "programs", "folders", "cluster", "rootless", "takes_limits", "grid_home", "group", "time_left", "pilot_time",
+        "programs", "folders", "folder_ids", "cluster", "rootless", "takes_limits", "grid_home", "group", "time_left", "pilot_time",
     }, "these are the daemon's"  # fmt: skip
     assert not said - ATTRIBUTES.keys()

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from kits import images
+from kits import images, shared_console
 from kits.grid import own_lab, until
 from kits.rootless import Lender
 
@@ -73,6 +73,26 @@ def test_a_module_that_was_loaded_before_leads_the_job_to_its_folder(lab):
     assert said == "show /srv/data\n"
 
 
+def test_a_module_in_etc_needs_the_folder_of_its_software(lab):
+    run = "LOADEDMODULES=m _LMFILES_=/etc/m PATH=%s:/usr/bin $(which xos) run sh -c 'echo $(hostname) [$LOADEDMODULES]' 2>&1"
+    assert lab.out(run % "/srv/data") == "n2 [m]\n"
+    said = lab.out(run % "/apps/bin")
+    assert "[]" in said
+    assert "does not show /apps/bin" in said
+
+
+def test_an_implied_folder_has_the_data_of_the_submitting_node_or_the_parent(lab):
+    for node in ("n1", "n2"):
+        owner(lab, f"mkdir /srv/own; echo {node} >/srv/own/at; xos folder add /srv/own --to demo", node)
+    run = "cd /srv/own; xos run"
+    assert lab.out(f"{run} cat at; {run} --folder /srv/own --node n2 xos run cat at") == "n1\nn2\n"
+    assert "is not the same data" in refusal(lab, f"{run} --node n2 true")
+    assert "/srv/own is not shared" in refusal(lab, f"{run} --nodes 2 true")
+    assert "/srv/own node:n2" in refusal(lab, f"{run} --folder /srv/own --node n2 xos run --cwd home --on node==n1 true")
+    parts = "job=$(xos sub --nodes 2 --folder /srv/own --cwd /srv/own cat at) && xos wait $job && xos logs $job"
+    assert {"n1", "n2"} & set(lab.out(parts).split())
+
+
 def test_later_mounts_reach_only_a_folder_with_automount(lab):
     owner(lab, "mkdir -p /srv/auto/late /srv/data/late; xos folder add /srv/auto --to demo --write --automount")
     script = "echo ready; until test -e late/here; do sleep 0.1; done; ls /srv/data/late; ! grep /scratch/ /proc/mounts"
@@ -85,7 +105,8 @@ def test_a_job_migrates_only_to_the_same_data_and_is_not_restored_over_its_later
     add = "xos folder add /srv/work --to demo --write --shared"
     for node in ("n1", "n2"):
         owner(lab, f"mkdir /srv/work; install -m 666 /dev/null /srv/work/log; {add} of-{node}", node)
-    job = begin(lab, "--node n1 --cwd /srv/work", "exec 3>>log; echo ready; until test -e go; do sleep 0.1; done; echo line >&3")
+    script = "exec 3>>log; echo ready; until test -e go; do sleep 0.1; done; echo line >&3"
+    job = begin(lab, "--node n1 --folder /srv/work --cwd /srv/work", script)
     assert "is not the same data" in refusal(lab, f"xos migrate {job} n2")
     owner(lab, f"{add} of-n1")
     checkpoint = lab.out(f"xos migrate {job} n2 >&2 && xos checkpoint {job}").strip()
@@ -122,6 +143,22 @@ def test_a_member_runs_as_a_local_account_only_while_both_agree(lab):
 
     assert lab.out(f"xos account withdraw n2 >&2; {who}", user="bob") == "bob\n"
     assert "Permission denied" in refusal(lab, as_anna, user=None, node="n2")
+
+
+def test_the_owner_ends_a_mapping_with_all_processes_of_the_member(lab):
+    owner(lab, "useradd -u 5002 berta; xos account map alice@demo berta")
+    lab.out("xos account accept berta n2; xos ssh-config >config; ssh -F config -fN n2 </dev/null >/dev/null 2>&1")
+    job = begin(lab, "--node n2", "xos run true; echo ready; sleep 1000")
+    shared_console.make_certificate(lab)
+    owner(lab, shared_console.ON)
+    shared_console.Visitor(lab).sign_in("alice")
+    processes = "ps -ww -u 5002 -o args= || true"
+    before = owner(lab, processes)
+    assert all(name in before for name in ("sshd", "jobsagent", "console.shared.worker", "sleep")), before
+    assert "--force" in refusal(lab, "xos account unmap alice@demo", user=None, node="n2")
+    assert owner(lab, f"xos account unmap --force alice@demo >&2; {processes}") == ""
+    assert "ends your use of berta" in lab.out(f"xos logs {job} 2>&1")
+    assert lab.out("xos run --node n2 id -un") == "alice\n"
 
 
 def test_a_node_without_root_shows_a_folder_read_only(lab):

@@ -7,14 +7,20 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import Final
+from urllib.parse import quote
 
 from xtreemos.errors import UsageError
+from xtreemos.names import login_node_of
 
 FACT: Final = "folders"
 """The paths that a node's owner shows to at least one member of the VO."""
+IDS_FACT: Final = "folder_ids"
+"""The results of `identity` for these paths. A shared folder also has the identity that it had before it was shared."""
 FOLDERS_MAX: Final = 16  # of one job
 PATH_CHARS_MAX: Final = 200
 SEARCH_PATHS: Final = ("PATH", "LD_LIBRARY_PATH", "MODULEPATH")
+_ONLY_MODULE_FILES: Final = ("/etc", "/usr", "/home", "/xos")
+_PERSONAL: Final = ("/home", "/root", "/run", "/tmp")  # noqa: S108
 _MODULE_STATE: Final = re.compile(
     r"LOADEDMODULES|_LMFILES_.*|_*MODULES_(LM|SHARE_).*|.*_modshare|_ModuleTable.*|__LMOD_REF_COUNT_.*"
 )
@@ -56,15 +62,45 @@ def any_of(folders: Iterable[str]) -> str:
     return f"({' or '.join(tests)})" if tests[1:] else tests[0]
 
 
-def module_files(env: Mapping[str, str]) -> list[str]:
-    """Return the files of the loaded modules."""
-    return [path for path in env.get("_LMFILES_", "").split(":") if path]
+def identity(path: str, node: str, shared: str = "", owner: str = "") -> str:
+    """Return a text that is equal on the nodes with the same data at a path. Pilots have the folders of their login node."""
+    if not shared:
+        return f"{path} node:{login_node_of(node) or node}"
+    return f"{path} shared:{quote(shared)}" + (f"@{owner}" if owner else "")
+
+
+def is_shared(folder_id: str) -> bool:
+    """Tell whether an identity comes from `--shared`."""
+    return folder_id.rpartition(" ")[2].startswith("shared:")
+
+
+def ids_in(facts: Mapping[str, object]) -> dict[str, str]:
+    """Return the identity of each folder in a node's facts, by path. The shared identity is preferred."""
+    listed = facts.get(IDS_FACT)
+    ids = sorted(map(str, listed), key=is_shared) if isinstance(listed, list) else []
+    return {one.rpartition(" ")[0]: one for one in ids if "'" not in one}
+
+
+def module_paths(env: Mapping[str, str]) -> list[str]:
+    """Return the files of the loaded modules, and the entries of the search paths that count as their software.
+
+    The environment does not say which module added an entry. An entry counts if it has a module's name. If a module's file lies
+    apart from the software, as in /etc, every entry counts that is not personal.
+    """
+    if not (files := [path for path in env.get("_LMFILES_", "").split(":") if path]):
+        return []
+    is_apart = any(is_in(path, _ONLY_MODULE_FILES) for path in files)
+    names = [f"/{one.partition('/')[0]}{end}" for one in env.get("LOADEDMODULES", "").lower().split(":") if one for end in "/-"]
+    return files + kept_entries(
+        f"{env.get('PATH', '')}:{env.get('LD_LIBRARY_PATH', '')}",
+        lambda entry: (is_apart and not is_in(entry, _PERSONAL)) or any(name in f"{entry.lower()}/" for name in names),
+    )
 
 
 def paths_used(cwd: str | None, argv: Sequence[str], env: Mapping[str, str]) -> list[str]:
     """Return the paths by which a job names a folder without `--folder`: its directory, its program and its modules."""
     programs = [posixpath.join(cwd or "", program) for program in argv[:1] if "/" in program]
-    return [posixpath.normpath(path) for path in (cwd or "", *programs, *module_files(env)) if path.startswith("/")]
+    return [posixpath.normpath(path) for path in (cwd or "", *programs, *module_paths(env)) if path.startswith("/")]
 
 
 def without_modules(env: Mapping[str, str]) -> dict[str, str]:

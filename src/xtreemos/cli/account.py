@@ -39,9 +39,11 @@ def offer(member: Member, account: Local) -> None:
 
 
 @app.command()
-def unmap(member: Member) -> None:
+def unmap(
+    member: Member, force: Annotated[bool, typer.Option("--force", help="Kill the member's jobs on this node first.")] = False
+) -> None:
     """As root: end a mapping, or take an offer back."""
-    context.run(context.admin_call("account.unmap", _member(member)))
+    context.run(context.admin_call("account.unmap", {**_member(member), "force": force}))
     print(f"{member} has no local account here")
 
 

@@ -24,7 +24,7 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "file_scopes": "switch", "images": "switch", "software": "word",
     "gpu_cards": "words", "gpus_busy": "words", "containers": "switch", "rdma": "word",
     "temporary_vos": "switch", "isolation": "switch", "owner_rules": "switch",
-    "programs": "words", "folders": "words",
+    "programs": "words", "folders": "words", "folder_ids": "words",
     "rootless": "word", "takes_limits": "switch", "grid_home": "switch",
     "group": "word", "pilot_time": "count", "time_left": "count",
     "wide_parallel": "switch", "release": "word", "troubles": "words",

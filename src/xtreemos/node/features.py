@@ -433,6 +433,7 @@ class Features:
         )
         self.logins = Logins(node, by_ssh, seats)
         self.consoles = Consoles(node, seats, jobs.accounts.uid_for, jobs.guests.gids)
+        self.mapped.use_enders(self.consoles.end_all_of, self.ssh.end_all_of, self.trees.end_agent_of)
         self.revocations = Revocations(node, jobs=jobs, availability=self.availability, core=self.core, ssh=self.ssh, seats=seats)
 
     def _with_defaults(self, spec: JobSpec) -> JobSpec:

@@ -37,6 +37,7 @@ from xtreemos.aem.agent.runs.parts import noticing
 from xtreemos.aem.agent.runs.parts.parallel import Driver, charged
 from xtreemos.aem.agent.runs.submission import submitting
 from xtreemos.aem.agent.runs.submission.detached import Detached
+from xtreemos.aem.agent.runs.submission.folders import ImpliedFolders
 from xtreemos.aem.agent.temporary import AskCda, Holder
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.asking import has_sites, is_large
@@ -155,6 +156,7 @@ class _Core(AgentCore):
         self._kin = kin
         self._session = session
         self.own_job = spec
+        self._folders = ImpliedFolders(spec.vo, spec.user, pool, kin.parent.node, kin.parent)
         self.queueing.use(detached.turn)
         self._tickets = tickets
         if spec.course is not None and spec.course.parts is not None:

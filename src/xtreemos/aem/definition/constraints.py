@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.definition.table import CHECKPOINTS, OPTIONS
+from xtreemos.aem.folders import IDS_FACT
 from xtreemos.aem.jobspec import parallel_fact
 from xtreemos.aem.scheduling import holds
 from xtreemos.foundation import gpus
@@ -26,6 +27,7 @@ def implied(job: JobDefinition, user: str, *, is_driver: bool = False) -> list[C
         "--gpus": job.gpus and gpus.nodes_with(job.gpus, job.gpu_query),
         "--nodes": is_driver and f"trees and {parallel_fact(job.nodes)}",
         "the grid shell": job.needs,
+        "a folder that the job uses": " and ".join(f"{IDS_FACT}=='{one}'" for one in job.folder_ids),
         "--reservation": job.reservation and holds.query(user, job.reservation),
         "--image": job.image_ref and job.image_ref.query,
         "xos restart": job.resume and job.keep_s is None and CHECKPOINTS,

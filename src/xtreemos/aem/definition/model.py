@@ -52,6 +52,8 @@ class JobDefinition:
     lose_part: bool = False
     needs: str | None = None
     """A query beside `where` that no user has typed."""
+    folder_ids: tuple[str, ...] = ()
+    """The identities of the owner's folders that it uses without `--folder`."""
     catalogue: str = ""
     """The catalogue of the grid shell that has supplied these options, as users call it."""
     why: bool = False

@@ -33,6 +33,8 @@ class Parent(msgspec.Struct, frozen=True):
     """The folder of its grid shell, if it has one."""
     gives_subleases: bool = False
     """Whether its agent passes its lease on to its foreground children."""
+    folder_ids: dict[str, str] = {}
+    """The identity of each owner's folder that it sees, by path."""
 
     @property
     def key(self) -> str:

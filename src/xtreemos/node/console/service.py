@@ -158,6 +158,14 @@ class Consoles(Component):
             return ""
         return f"the console at {setting.origin} has not started; see {paths.log}/{switch.SERVICE}.log"
 
+    async def end_all_of(self, account: Account) -> None:
+        """Sign a member out of every browser, and wait until the workers have ended."""
+        ending = {one for one in self._sign_ins if (one.request.user, one.request.vo) == (account.user, account.vo)}
+        for one in ending:
+            one.left.set()
+        while ending & self._sign_ins:
+            await asyncio.sleep(LOOK_S)
+
     def _setting(self) -> SharedConsole:
         if (setting := usable_settings(self._node.paths).console) is None:
             raise NotFound("the console of this machine is switched off")
@@ -229,7 +237,7 @@ class Consoles(Component):
             await self._seats.check_member(account, sign_in.request.address)
             check_room([(one.request.user, one.request.vo) for one in self._sign_ins], user, vo)
             self._sign_ins.add(sign_in)
-            await self._work(sign_in, runtime, account)
+            await self._work(sign_in, runtime, Account(user, vo, self._uid_for(user, vo)))  # a mapping may have changed the uid
         except XosError as error:
             log.info("the sign-in of %s@%s: %s", user, vo, error.line())
             failure = error

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from xtreemos.aem.definition.legacy import command_of
-from xtreemos.aem.folders import SEARCH_PATHS, is_in, paths_used
+from xtreemos.aem.folders import SEARCH_PATHS, identity, is_in, paths_used
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.names import check_user, check_vo
 
@@ -47,6 +47,11 @@ class Shown(msgspec.Struct, frozen=True):
     node: str
     shared: str = ""
     owner: str = ""
+
+    @property
+    def identity(self) -> str:
+        """The entry of `folder_ids` that nodes with this data have."""
+        return identity(self.path, self.node, self.shared, self.owner)
 
 
 def check_audience(text: str) -> str:

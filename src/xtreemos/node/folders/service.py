@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from xtreemos.aem.folders import FACT, is_in
+from xtreemos.aem.folders import FACT, IDS_FACT, identity, is_in
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation.sandbox import Bind, SandboxSpec, Submounts
@@ -49,8 +49,12 @@ class OwnerFolders(Component, JobHook):
         return [one for one in self._folders if vo in map(vo_of, one.grants)]
 
     def facts(self, vo: str) -> Mapping[str, Any]:
-        places = sorted(place for one in self._offered(vo) for place in one.places)
-        return {FACT: places} if places else {}
+        places = {place: one.shared for one in self._offered(vo) for place in one.places}
+        if not places or vo not in self._node.vos:
+            return {}
+        node, owner = self._node.config.name, self._node.vos[vo].issued.attested.owner
+        ids = {identity(place, node, name, owner) for place, shared in places.items() for name in ("", shared)}
+        return {FACT: sorted(places), IDS_FACT: sorted(ids)}
 
     def _chosen(self, spec: JobSpec) -> list[Choice]:
         if not (offered := self._offered(spec.vo)):

@@ -40,12 +40,17 @@ def search_path(of_caller: str, user: str, vo: str, shown: Sequence[str] = ()) -
     return ":".join([*folders.kept_entries(of_caller, lambda one: is_everywhere(one, user, vo) or folders.is_in(one, shown)), JOB_PATH])
 
 
+def missing_for_modules(spec: JobSpec, of_owner: Sequence[str]) -> str:
+    """Return a path of the caller's modules that the job does not see, or ""."""
+    paths, shown = folders.module_paths(spec.env), (*sandbox.SYSTEM, *of_owner)
+    return next((one for one in paths if not (is_everywhere(one, spec.user, spec.vo) or folders.is_in(one, shown))), "")
+
+
 def keeps_modules(spec: JobSpec, of_owner: Sequence[str]) -> bool:
     """Tell whether the caller has loaded modules, and the job sees all of them. An image has a PATH of its own."""
-    files, shown = folders.module_files(spec.env), (*sandbox.SYSTEM, *of_owner)
-    if not files or (spec.image is not None and not spec.image.stamp):
+    if not folders.module_paths(spec.env) or (spec.image is not None and not spec.image.stamp):
         return False
-    return all(is_everywhere(one, spec.user, spec.vo) or folders.is_in(one, shown) for one in files)
+    return not missing_for_modules(spec, of_owner)
 
 
 def callers_variables(spec: JobSpec, of_owner: Sequence[str]) -> dict[str, str]:
@@ -111,7 +116,8 @@ class Sandboxes:
         if spec.input is not None and not spec.input.path:
             work = (*work, keep_input(folder, spec.input.data, uid))
         if spec.env.get("LOADEDMODULES") and spec.image is None and not keeps_modules(spec, start.owner_folders):
-            start.running.notes.append(f"your modules are not loaded in the job, since node {self._node} does not show their folder")
+            missing = readable(missing_for_modules(spec, start.owner_folders)) or "their folder"
+            start.running.notes.append(f"your modules are not loaded in the job, since node {self._node} does not show {missing}")
         return SandboxSpec(
             uid=uid,
             gid=uid,

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.fabric.rpc import Handler, ServerCall
-from xtreemos.foundation.accounts import AccountMapping
+from xtreemos.foundation.accounts import Account, AccountMapping
 from xtreemos.foundation.sandbox import SandboxSpec
 from xtreemos.names import is_local_person
 from xtreemos.node.component import Component
@@ -26,12 +26,15 @@ from xtreemos.node.context import Node
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import OwnerRefuses
+from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import guarded
 from xtreemos.vo.audit import AuditRecord
 
 USERS_GID: Final = 100
 """The group `users`, which is everybody's primary group on some systems."""
 LOOK_UP_S: Final = 5.0
+END_S: Final = 12.0
+POLL_S: Final = 0.1
 
 
 class LocalAccount(NamedTuple):
@@ -65,6 +68,13 @@ class MappedAccounts(Component, JobHook):
         self._call_mount = call_mount
         self._directory = ThreadPoolExecutor(2, "local-accounts")
         self._turn = asyncio.Lock()
+        self._evicted: tuple[str, str] | None = None
+        self._vacating: dict[int, asyncio.Future[list[None]]] = {}
+        self._enders: list[Callable[[Account], Awaitable[None]]] = []
+
+    def use_enders(self, *enders: Callable[[Account], Awaitable[None]]) -> None:
+        """Each ends one kind of process that the node runs for an account outside its jobs, and waits for the exit."""
+        self._enders += enders
 
     def methods(self) -> dict[str, Handler]:
         return {"account.consent": guarded(frozenset({"user"}), self._consent)}
@@ -92,11 +102,12 @@ class MappedAccounts(Component, JobHook):
         return {"node": self._jobs.node, "accepted": other is not None and other.accepted}
 
     async def _unmap(self, call: ServerCall) -> Any:
-        """`account.unmap {user, vo}` of root: removes a mapping or an offer."""
+        """`account.unmap {user, vo, force}` of root: removes a mapping or an offer. `force` kills the member's jobs first."""
         async with self._turn:
             mapping = self._need(str(call.params.get("user", "")), str(call.params.get("vo", "")))
-            await self._switch(call, mapping, accepted=False)
+            await self._switch(call, mapping, accepted=False, force=bool(call.params.get("force")))
             self._accounts.remove_mapping(mapping.user, mapping.vo)
+        await self._wait_vacated(mapping.uid)
         return {}
 
     async def _list(self, _call: ServerCall) -> Any:
@@ -112,6 +123,7 @@ class MappedAccounts(Component, JobHook):
                     f"node {self._jobs.node} offers you the account {mapping.account}", "accept it only if it is yours"
                 )
             await self._switch(call, mapping, accepted=bool(name))
+        await self._wait_vacated(mapping.uid)
         return {}
 
     def _need(self, user: str, vo: str) -> AccountMapping:
@@ -119,21 +131,50 @@ class MappedAccounts(Component, JobHook):
             raise NotFound(f"node {self._jobs.node} offers {user}@{vo} no account", "its owner does so by `xos account map`")
         return mapping
 
-    async def _switch(self, call: ServerCall, mapping: AccountMapping, *, accepted: bool) -> None:
+    async def _switch(self, call: ServerCall, mapping: AccountMapping, *, accepted: bool, force: bool = False) -> None:
         """Change a member's uid. Nothing waits between the check for jobs and the change."""
         if mapping.accepted == accepted:
             return
         await self._jobs.wait_life()
         await self._renumber()  # a mount process that is down, or of an earlier release, prevents the change
-        if busy := [one.job for one in self._jobs.live.values() if (one.user, one.vo) == mapping[:2] and one.exit is None]:
-            raise TryLater(f"job {busy[0]} of {mapping.user} runs on node {self._jobs.node}", "wait for its end, or end it")
+        if accepted and mapping.uid in self._vacating and not self._vacating[mapping.uid].done():
+            raise TryLater(f"processes of the last mapping to {mapping.account} are still ending", "try again")
+        busy = [one for one in self._jobs.live.values() if (one.user, one.vo) == mapping[:2] and one.exit is None]
+        if force:
+            await self._evict(mapping, busy)
+        elif busy:
+            hint = "wait for its end, or " + ("end it" if call.caller.kind == "user" else "kill the member's jobs with --force")
+            raise TryLater(f"job {busy[0].job} of {mapping.user} runs on node {self._jobs.node}", hint)
+        former = Account(mapping.user, mapping.vo, self._accounts.uid_for(mapping.user, mapping.vo))
         mapping = mapping._replace(accepted=accepted)
         self._accounts.set_mapping(mapping)
+        self._vacating[former.uid] = asyncio.gather(*(end(former) for end in self._enders))  # outlives a cancelled call
         self._jobs.spares.discard(lambda spare: (spare.kind.user, spare.kind.vo) == mapping[:2])
         (self._node.paths.run / "agents" / f"{mapping.uid}.sock").unlink(missing_ok=True)  # an idle agent serves one member
         self._jobs.guests.update({vo: self._node.vos.get(vo) for vo in self._node.config.vos})
         await self._audit(call, mapping)
         await self._renumber()
+
+    async def _evict(self, mapping: AccountMapping, busy: list[Running]) -> None:
+        """Kill these jobs of a member, and refuse new ones meanwhile."""
+
+        async def kill(running: Running) -> None:
+            self._jobs.say(running, f"the owner of node {self._jobs.node} ends your use of {mapping.account}, and with it this job")
+            await self._jobs.end(running)
+            while running.exit is None and self._jobs.live.get(running.key) is running:
+                await asyncio.sleep(POLL_S)
+
+        self._evicted = mapping[:2]
+        try:
+            await asyncio.wait_for(asyncio.gather(*map(kill, busy)), END_S)
+        except TimeoutError:
+            raise TryLater(f"the jobs of {mapping.user} are still ending, so the mapping remains", "try again") from None
+        finally:
+            self._evicted = None
+
+    async def _wait_vacated(self, uid: int) -> None:
+        if uid in self._vacating:
+            await asyncio.wait([self._vacating[uid]], timeout=END_S)
 
     async def _renumber(self) -> None:
         for vo in list(self._node.vos):
@@ -154,7 +195,10 @@ class MappedAccounts(Component, JobHook):
 
     async def prepare(self, start: Start) -> None:
         """Look the account up for each job, so that its removal and changes of its groups count."""
-        mapping = self._accounts.mapping(start.spec.user, start.spec.vo)
+        member = start.spec.user, start.spec.vo
+        if member == self._evicted or start.uid != self._accounts.uid_for(*member):
+            raise TryLater(f"your account on node {self._jobs.node} is changing", "try again")
+        mapping = self._accounts.mapping(*member)
         if mapping is None or not mapping.accepted:
             return
         gone = OwnerRefuses(f"your account {mapping.account} on node {self._jobs.node} is gone", "see `xos account withdraw`")

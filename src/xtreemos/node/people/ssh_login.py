@@ -117,6 +117,8 @@ class SshLogins:
         uid = self._accounts.uid_for(caller.name, caller.vo)
         self._make_place(caller.name, caller.vo, uid)  # sshd steps into it before it starts our front
         await self._bring_home(caller, uid)
+        if uid != self._accounts.uid_for(caller.name, caller.vo):  # a mapping began or ended meanwhile
+            return {"lines": []}
         self._doors.admitted(pid, caller.name, caller.sid)
         principal = unix_name(caller.name, caller.vo)
         if self._vos[caller.vo].is_isolated:

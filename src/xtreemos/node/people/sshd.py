@@ -30,6 +30,7 @@ import msgspec
 
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.foundation import portable
+from xtreemos.foundation.accounts import Account
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.files import write_atomically
@@ -434,6 +435,15 @@ class SshDoors(Component):
         """Record the jobs of a connection."""
         connection.jobs = jobs
         self._note(connection)
+
+    async def end_all_of(self, account: Account) -> None:
+        """End the connections of a member who has no job here, and wait until their processes have ended."""
+        ending = [one for one in self.connections.values() if (one.user, one.vo) == (account.user, account.vo)]
+        left = {pid: start_ticks(pid) for one in ending if not one.is_closed for pid in processes_in(one.space)}
+        for one in ending:
+            hang_up(one)
+        while any(ticks is not None and start_ticks(pid) == ticks for pid, ticks in left.items()):
+            await asyncio.sleep(_POLL_S)
 
     def revoked(self, vo: str, kind: str, name: str, until: float = math.inf) -> None:
         """End the connections of a user (`kind` user) or a session (`sid`) of a VO that began until then (seconds since 1970)."""

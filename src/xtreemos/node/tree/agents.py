@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import functools
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -20,6 +21,10 @@ from xtreemos.foundation.jobd.launch import init_path
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import SYSTEM_PATH, as_user, modules
 from xtreemos.node.people.scope import member_scope
+from xtreemos.node.renewing import end_process
+
+MODULE = "xtreemos.aem.agent.jobsagent"
+END_S = 5.0
 
 Asked = Callable[[Account, rpc.ServerCall], Awaitable[Any]]
 
@@ -55,6 +60,26 @@ class Agents:
                 raise TryLater(f"node {self._node} cannot start an agent for your jobs: {error}", "tell its owner") from error
             return await self._connect(account)
 
+    async def end(self, account: Account) -> None:
+        """End the agent of an account without jobs. An agent that has lost xosd exits by itself; it is killed after END_S."""
+        async with self._turn:
+            self._socket(account).unlink(missing_ok=True)
+            if (peer := self._peers.pop(account, None)) is not None:
+                peer.close()
+            pids = await asyncio.to_thread(self._pids, account)
+        for pid in pids:
+            if not await asyncio.to_thread(end_process, pid, 0, END_S):
+                await asyncio.to_thread(end_process, pid, signal.SIGKILL, END_S)
+
+    def _pids(self, account: Account) -> list[int]:
+        """The uid alone does not identify an agent, because a mapped account also has the local person's processes."""
+        words, found = os.fsencode(f"{MODULE}\0{self._paths.dir}\0{account.vo}\0{self._node}\0"), []
+        for process in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+                if process.stat().st_uid == account.uid and (process / "cmdline").read_bytes().endswith(words):
+                    found.append(int(process.name))
+        return found
+
     async def _connect(self, account: Account) -> rpc.Peer:
         peer = self._peers.pop(account, None)
         if peer is None or peer.is_lost:
@@ -72,7 +97,7 @@ class Agents:
             log.chmod(0o640)
             listener.bind(str(path))
             listener.listen()
-            agent = [sys.executable, "-s", "-m", "xtreemos.aem.agent.jobsagent", str(self._paths.dir), account.vo, self._node]
+            agent = [sys.executable, "-s", "-m", MODULE, str(self._paths.dir), account.vo, self._node]
             scope, become = member_scope(f"agent of the jobs of {account.unix_name}"), as_user(account.uid)
             folders = [str(modules())]
             if account.uid == os.geteuid():  # a node without root

@@ -25,6 +25,7 @@ from xtreemos.foundation.accounts import Account
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.peers import peer_ids
 from xtreemos.node.component import Component, Spawn
+from xtreemos.node.folders import store as folders
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import guarded
@@ -92,6 +93,10 @@ class Trees(Component):
     def facts(self, _vo: str) -> dict[str, Any]:
         return {"trees": True}
 
+    async def end_agent_of(self, account: Account) -> None:
+        """See `Agents.end`."""
+        await self._agents.end(account)
+
     # -- ghosts ----------------------------------------------------------------------------------------------------------
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
@@ -156,7 +161,8 @@ class Trees(Component):
         spec = msgspec.structs.replace(self._jobs.spec_of(running), argv=[running.name or "-"], env={}, input=None, files=b"")
         spec = msgspec.structs.replace(interactive.as_parent(spec), where=spread.scope_of(spec))
         shell = str(folder) if (folder := shell_of(self._jobs.paths, running.key)).exists() else ""
-        parent = Parent(spec, running.attempt, running.started_at, running.again, self._jobs.node, shell)
+        ids = {one.path: one.identity for one in folders.noted(self._jobs.paths.jobs / running.key)}
+        parent = Parent(spec, running.attempt, running.started_at, running.again, self._jobs.node, shell, folder_ids=ids)
         return msgspec.msgpack.encode(msgspec.structs.replace(parent, gives_subleases=self._gives_subleases(spec)))
 
     def _gives_subleases(self, spec: JobSpec) -> bool:

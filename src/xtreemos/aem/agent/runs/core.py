@@ -133,7 +133,7 @@ class AgentCore:
         self.reserving = Reserving(pool, vo, user, registry)
         self.queueing = Queueing()
         self.unable = executing.Unable()
-        self._folders = ImpliedFolders(vo, user, pool)
+        self._folders = ImpliedFolders(vo, user, pool, local.name if local else "")
         self.imaging = Imaging(vo, user, pool, tickets, registry)
         self.local = local
         self.tickets = tickets

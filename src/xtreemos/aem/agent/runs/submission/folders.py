@@ -1,4 +1,4 @@
-"""Adds `--folder` for the owner's folders that hold a job's working directory, program or modules."""
+"""Adds `--folder` for the owner's folders that hold a job's working directory, program or modules, and requires the same data there."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import GATHER_S, NodePool
 from xtreemos.aem.jobspec import both, is_everywhere
-from xtreemos.errors import TryLater, Unreachable
+from xtreemos.aem.scheduling.family import Parent
+from xtreemos.errors import TryLater, Unreachable, UsageError
 from xtreemos.foundation.words import text_of
 
 REMEMBER_S: Final = 30.0
@@ -22,40 +23,77 @@ _NO_FOLDERS: Final = ("/usr", "/bin", "/sbin", "/etc", "/opt", "/nix", "/gnu", "
 
 
 class ImpliedFolders:
-    """Asks which folders the nodes show. A node applies the same rule by itself, so a missing answer only affects placement."""
+    """Asks which folders the nodes show. `here` is the submitting node, if any, and `parent` the submitting job."""
 
-    def __init__(self, vo: str, user: str, pool: NodePool) -> None:
+    def __init__(self, vo: str, user: str, pool: NodePool, here: str, parent: Parent | None = None) -> None:
         self._vo = vo
         self._user = user
         self._pool = pool
-        self._answers: dict[str, tuple[float, set[str]]] = {}
+        self._here = here
+        self._parent = parent
+        self._answers: dict[tuple[str, str], tuple[float, list[dict[str, str]]]] = {}
 
     async def resolved(self, chosen: JobDefinition, hello: Hello) -> JobDefinition:
-        """Return the definition with its implied folders. A job in the grid's files, with the node's software, causes no query."""
-        if chosen.again or chosen.resume or chosen.into:
-            return chosen
-        cwd = working_folder(chosen.cwd or hello.environment.get("XOS_CWD", ""), text_of(hello.cwd))
-        paths = [
-            path
-            for path in folders.paths_used(cwd, chosen.argv, {} if chosen.image_ref else hello.environment)
-            if not is_everywhere(path, self._user, self._vo) and not folders.is_in(path, (*_NO_FOLDERS, *chosen.folders))
-        ]
-        asked = sorted({one for path in paths for one in folders.holders_of(path)}, key=lambda one: (one.count("/"), one))
-        if not asked:
-            return chosen
-        shown = await self._shown(both(chosen.node and f"node=={chosen.node}", folders.any_of(asked[:ASKED_MAX])))
-        # The innermost folder also matches the nodes that show one above it.
-        implied = (next((one for one in folders.holders_of(path) if one in shown), "") for path in paths)
-        return dataclasses.replace(chosen, folders=tuple(dict.fromkeys((*chosen.folders, *filter(None, implied)))))
+        """Return the definition with its implied folders. A job in the grid's files, with the node's software, causes no query.
 
-    async def _shown(self, query: str) -> set[str]:
-        now_s = time.monotonic()
+        Raises UsageError if it is unclear which data the job means, or if its `--node` has other data.
+        """
+        if chosen.again or chosen.resume or chosen.into or not (paths := self._paths(chosen, hello)):
+            return chosen
+        asked = sorted({one for path in paths for one in folders.holders_of(path)}, key=lambda one: (one.count("/"), one))
+        nodes = await self._ask(both(chosen.node and f"node=={chosen.node}", folders.any_of(asked[:ASKED_MAX])))
+        implied = dict([found for path in paths if (found := await self._meant(path, nodes, chosen))])
+        return dataclasses.replace(chosen, folders=(*chosen.folders, *implied), folder_ids=(*chosen.folder_ids, *implied.values()))
+
+    def _paths(self, chosen: JobDefinition, hello: Hello) -> list[str]:
+        cwd = working_folder(chosen.cwd or hello.environment.get("XOS_CWD", ""), text_of(hello.cwd))
+        paths = folders.paths_used(cwd, chosen.argv, {} if chosen.image_ref else hello.environment)
+        settled = [*_NO_FOLDERS, *chosen.folders]
+        if self._parent is not None:
+            above = self._parent.spec
+            if above.course and above.course.parts:  # the parts inherit the driver's query, which has the submitter's identities
+                settled += above.folders
+            elif chosen.files is None:
+                paths += above.folders
+        return [
+            path
+            for path in paths
+            if not is_everywhere(path, self._user, self._vo) and not folders.is_in(path, settled) and folders.holders_of(path)
+        ]
+
+    async def _meant(self, path: str, nodes: list[dict[str, str]], chosen: JobDefinition) -> tuple[str, str] | None:
+        """Return the folder that holds a path, and its identity: the parent's, else this node's, else the only one on offer."""
+        offered, own = _holding(path, nodes), _holding(path, [self._parent.folder_ids] if self._parent else [])
+        target, is_silent = chosen.node, False
+        if offered and not own and self._here:
+            answers = await self._ask(f"node=={self._here}", about=min(offered)[0])
+            own, is_silent = _holding(path, answers), not answers
+        if not (own or offered):
+            return None
+        folder, folder_id = meant = min(own or offered)
+        hint = f"add --folder {folder} to accept any node's data; if the data is the same, the owner should declare it --shared"
+        if target and target != self._here and offered and meant not in offered:
+            raise UsageError(f"{folder} on node {target} is not the same data as on node {self._here}", hint)
+        if not own and len(offered) > 1:
+            raise UsageError(f"the nodes have different data in {folder}", f"choose one with --node, or {hint}")
+        if is_silent and not target and not folders.is_shared(folder_id):
+            raise UsageError(f"node {self._here} does not answer, and other nodes have their own {folder}", hint)
+        if chosen.nodes > 1 and not folders.is_shared(folder_id):
+            raise UsageError(f"the job wants {chosen.nodes} nodes, but {folder} is not shared between nodes", hint)
+        return meant
+
+    async def _ask(self, query: str, about: str = "") -> list[dict[str, str]]:
+        """Return the identities on each matching node. An answer `about` one folder is not reused for another, which may be new."""
+        now_s, key = time.monotonic(), (query, about)
         self._answers = {one: row for one, row in self._answers.items() if now_s - row[0] < REMEMBER_S}
-        if query not in self._answers:
+        if key not in self._answers:
             try:
                 nodes = await self._pool.ask(query, SOME, GATHER_S, Need(limit=SOME, enough=SOME))
             except (TryLater, Unreachable):  # the search for a node reports the outage
-                nodes = []
-            lists = (one.facts.get(folders.FACT) for one in nodes)
-            self._answers[query] = now_s, {str(path) for paths in lists if isinstance(paths, list) for path in paths}
-        return self._answers[query][1]
+                return []
+            self._answers[key] = now_s, [folders.ids_in(one.facts) for one in nodes]
+        return self._answers[key][1]
+
+
+def _holding(path: str, nodes: list[dict[str, str]]) -> set[tuple[str, str]]:
+    return {(folder, ids[folder]) for ids in nodes for folder in folders.holders_of(path) if folder in ids}

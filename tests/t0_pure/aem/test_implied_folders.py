@@ -1,0 +1,62 @@
+"""Which nodes a job may use when it has an owner's folder without `--folder`."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from xtreemos.aem import folders
+from xtreemos.aem.agent.runs.submission.folders import ImpliedFolders
+from xtreemos.aem.course import Course, Parts
+from xtreemos.aem.definition.compiler import compiled
+from xtreemos.aem.definition.model import JobDefinition
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.scheduling.family import Parent
+from xtreemos.errors import UsageError
+from xtreemos.foundation.query import parse
+
+WHO = {"job": "jaaaaaaaaaaaa", "vo": "demo", "user": "alice", "detached": True}
+SHARING = {"n1": ("", ""), "n2": ("nas", "inst"), "n3": ("nas", "inst"), "n4": ("nas", "stranger")}
+
+
+def placed(here, parent=None, nodes=SHARING, **options):
+    """Return the nodes for a job in /data/lab."""
+
+    def matching(where):
+        ids = {node: [folders.identity("/data", node, *SHARING[node]), folders.identity("/data", node)] for node in nodes}
+        return list(filter(parse(where).matches, ({"node": node, "folders": ["/data"], "folder_ids": ids[node]} for node in nodes)))
+
+    async def ask(where, *_bounds):
+        return [SimpleNamespace(facts=one) for one in matching(where)]
+
+    implied = ImpliedFolders("demo", "alice", SimpleNamespace(ask=ask), here, parent)
+    hello = SimpleNamespace(environment={}, cwd=b"/data/lab")
+    job = asyncio.run(implied.resolved(JobDefinition(["true"], **options), hello))
+    assert asyncio.run(implied.resolved(job, hello)) == job
+    return [one["node"] for one in matching(compiled(job, WHO).where)]
+
+
+def test_every_attempt_has_the_data_of_the_submitting_node():
+    assert [placed(here, retry=3) for here in ("n1", "n2", "n4")] == [["n1"], ["n2", "n3"], ["n4"]]
+    assert placed("n1", folders=("/data",)) == list(SHARING)
+
+
+def test_without_a_submitting_node_the_data_must_be_unambiguous():
+    assert placed("", nodes=["n2", "n3"]) == placed("", node="n2") == ["n2", "n3"]
+    with pytest.raises(UsageError, match="different data"):
+        placed("")
+    with pytest.raises(UsageError, match="n2 does not answer"):
+        placed("n2", nodes=["n1"])
+
+
+def test_a_child_has_its_parents_data_but_a_drivers_node_does_not_bind_the_parts():
+    for course, expected in ((None, ["n1"]), (Course(parts=Parts(2)), list(SHARING))):
+        spec = JobSpec(**WHO, argv=["-"], folders=("/data",), course=course)
+        parent = Parent(spec, 1, 0.0, folder_ids={"/data": folders.identity("/data", "n1")})
+        assert placed("n1", parent) == placed("n1", parent, cwd="home") == expected
+
+
+@pytest.mark.parametrize(("file", "more"), [("/etc/fit", ["/apps/bin"]), ("/modules/fit", [])])
+def test_a_module_needs_its_software_but_no_personal_folder(file, more):
+    env = {"LOADEDMODULES": "Fit/1", "_LMFILES_": file, "PATH": "/sw/fit-1/bin:/apps/bin:/home/anna/bin"}
+    assert folders.module_paths(env) == [file, "/sw/fit-1/bin", *more]
