@@ -76,7 +76,7 @@ CASES = (
     # The packages.
     Case("package-rpm", f"make package && {T5}/test_package_rpm.py", 30),
     Case("package-upgrade", f"make deb && {T5}/test_package_from_release.py", 30),
-    Case("python-3.14", f"tools/test-python.sh 3.14 make dev && tools/test-python.sh 3.14 {T5}/test_{{grid_shell,volatile}}.py tests/t0_pure", 60),
+    Case("python-3.14", f"tools/test-python.sh 3.14 make dev && tools/test-python.sh 3.14 {T5}/test_grid_shell.py tests/t5_system/test_volatile.py tests/t0_pure", 60),
 
     # `pip install` on other platforms.
     Case("install-crun", f"{INSTALLS_PACKAGES} && {INSTALLS}", 20),
