@@ -156,6 +156,8 @@ def test_only_children_that_were_started_since_its_moment_refuse_a_rollback(job)
     assert job.go_back(job.take()) == []
     job.does("echo 1 > f")
     job.refuses(before, "has started child jobs")
+    job.refuses(before, "without --repeatable-children")
+    assert "may run twice" in job.go_back(before, repeatable_children=True)[-1]
     assert "may run twice" in job.go_back(before, force=True)[-1]
 
 

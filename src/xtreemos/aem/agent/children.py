@@ -174,6 +174,8 @@ class _Core(AgentCore):
         return self.subleases.starting(node) if self.subleases else super().lease_on(node)
 
     def own(self, wish: JobSpec) -> JobSpec:
+        if self.driver is not None:  # not on the driver's command line, where an earlier release would refuse it
+            wish = msgspec.structs.replace(wish, repeatable_children=self._kin.parent.spec.repeatable_children)
         return self._kin.child(charged(wish, of_driver=self.driver is not None), self._session.limits.where)
 
     async def run(self, chosen: JobDefinition, hello: Hello, before: Before | None = None) -> Run:

@@ -254,6 +254,13 @@ OPTIONS: Final = (
         to_parts=True,
     ),
     Option(
+        "--repeatable-children",
+        "repeatable_children",
+        "declare that the job's child jobs can safely run twice, so that they do not prevent a restore",
+        spec="repeatable_children",
+        again=True,
+    ),
+    Option(
         "--lost-after",
         "lost_after_s",
         "retry the job, or give it up, when its node has been unreachable this long (default: 1h, and 23s to 10m before a "

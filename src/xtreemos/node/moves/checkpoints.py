@@ -320,7 +320,8 @@ class Checkpoints:
         if spec.forced != label.id and (locked := [one for part in parts for one in part.locked]):
             await Locks(self._jobs.paths).check_marked(whose, locked, line_of(image.moment))
         inputs = {one for part in parts for one in part.inputs}
-        terms = Terms(spec.forced == label.id, tuple(inputs), is_task="XOS_INDEX" in image.spec.env)
+        is_task, repeatable = "XOS_INDEX" in image.spec.env, image.spec.repeatable_children
+        terms = Terms(spec.forced == label.id, tuple(inputs), is_task=is_task, repeatable_children=repeatable)
         try:
             await moments.claim(whose, image.moment, spec.job, spec.generation)
             return await moments.go_back(whose, image.moment, running.container, terms)

@@ -31,6 +31,10 @@ FIRST_S = 60.0  # until the first checkpoint has told what one costs
 EVERY_S = (30.0, 3600.0)
 SAME_DEATH_S = 60.0
 AT_ONCE_MAX = 2
+CHILD_NOTICE = (
+    "after the start of a child job, --keep cannot restore this job until its next checkpoint; "
+    "if its children can safely run twice, submit it with --repeatable-children"
+)
 
 
 def interval_s(cost_s: float, deaths: int) -> float:
@@ -67,12 +71,22 @@ class Keeping(JobHook):
         self._jobs = saver.jobs
         self._checkpoints = checkpoints
         self._kept: dict[str, _Kept] = {}
+        self._parents: set[str] = set()
         self._saving = Tasks()
         self._beside = Tasks()
 
     def trouble(self, running: Running) -> str:
         """Say why a job's last checkpoints have failed; "" if they have not."""
         return self._kept[running.key].trouble if running.key in self._kept else ""
+
+    def warn_of_child(self, running: Running) -> None:
+        """At an attempt's first child, tell the user if children can prevent its restore."""
+        if running.key in self._parents or running.exit is not None:
+            return
+        self._parents = {running.key, *(self._parents & self._jobs.live.keys())}
+        spec = self._jobs.spec_of(running)
+        if (spec.part or spec).keep_s is not None and not spec.repeatable_children:
+            self._jobs.say(running, CHILD_NOTICE)
 
     def look(self) -> None:
         """Begin the checkpoints that are due, the most overdue first. The last one before a time limit waits for no other."""

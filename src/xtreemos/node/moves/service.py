@@ -81,6 +81,7 @@ class MoveService(JobHook, Component):
         running = job_of_agent(self._jobs, account, call, may_have_exited=True)
         if self._has_files:
             await self.saver.moments.note_child(self.saver.whose_job(running), running.container)
+            self.keeping.warn_of_child(running)
         return {}
 
     async def startup(self) -> None:

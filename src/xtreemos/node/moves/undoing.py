@@ -66,6 +66,8 @@ class Terms(msgspec.Struct, frozen=True):
     """The job has started child jobs since the moment."""
     is_task: bool = False
     """The job is a task of an array. Any task may come first, so all accept an existing directory that they share."""
+    repeatable_children: bool = False
+    """The job's children may run twice."""
 
 
 def _stat(path: bytes) -> os.stat_result | None:
@@ -445,8 +447,9 @@ class Undoing:
             reason = f"another program has written {self._first_of(foreign)} in a directory that the job made after the checkpoint"
             reasons.append((reason, "the job accepts an existing directory, as `mkdir -p` does"))
             remedy = remedy if conflicts else f"move such files away and restore the job again, or {remedy}"
-        if self._terms.has_children:
-            reasons.append((CHILDREN, "those child jobs have ended and can safely run twice"))
+        if self._terms.has_children and not self._terms.repeatable_children:
+            reason = f"{CHILDREN}, and it was submitted without --repeatable-children"
+            reasons.append((reason, "those child jobs have ended and can safely run twice"))
         is_lasting = bool(reasons)
         if contested and not foreign:
             reason = f"another program uses {self._first_of(contested)}, which is newer than the checkpoint"
