@@ -117,6 +117,22 @@ def test_a_job_migrates_only_to_the_same_data_and_is_not_restored_over_its_later
     assert "writes in /srv/work are not rolled back" in lab.out(restart % "--force")
 
 
+def test_a_restore_accepts_a_longer_log_and_repeatable_children_but_no_rewritten_or_replaced_file(lab):
+    owner(lab, "mkdir -m 777 /srv/runs; xos folder add /srv/runs --to demo --write")
+    script = "exec 2>>log 3>out; echo a >&3; echo ready; until test -e go; do sleep 0.1; done; echo b >&3; echo line >&2"
+    job = begin(lab, "--keep 1h --repeatable-children --cwd /srv/runs", f"{script}; xos run -n -- true")
+    assert "can be restored only on node n2" in lab.out(f"xos stat {job}")
+    checkpoint = lab.out(f"xos checkpoint {job}").strip()
+    owner(lab, "touch /srv/runs/go")
+    restart = f"job=$(xos restart --node n2 {checkpoint}) && xos wait $job && xos logs $job 2>&1"
+    said = lab.out(f"xos wait {job} && {restart}")
+    assert "/srv/runs/log may get the job's output" in said
+    assert "they may run twice" in said
+    for change in ("cp -p out copy; echo another run >out", "mv copy out"):
+        owner(lab, f"cd /srv/runs; {change}")
+        assert "/srv/runs/out has changed since the checkpoint" in refusal(lab, restart)
+
+
 def test_a_member_runs_as_a_local_account_only_while_both_agree(lab):
     owner(lab, "groupadd -g 6001 staffers; groupadd -g 5001 strangers; useradd -u 5001 -g staffers -G disk anna")
     as_anna = "setpriv --reuid 5001 --regid 6001 --clear-groups cat /xos/demo/home-bob/mine"

@@ -13,7 +13,7 @@ from xtreemos.foundation.accounts import AccountMapping, Accounts, write_snapsho
 from xtreemos.foundation.useranswers import Directory
 from xtreemos.foundation.userdb import load_snapshot
 from xtreemos.node.folders import probes, store
-from xtreemos.node.folders.model import Folder, Shown, choose, misfit
+from xtreemos.node.folders.model import Folder, Shown, choose, keep_notices, misfit
 from xtreemos.node.jobs.sandbox import JOB_PATH, callers_variables
 from xtreemos.node.moves.folderfiles import is_usable
 from xtreemos.node.moves.model import FolderFile
@@ -61,6 +61,11 @@ def test_the_same_path_is_not_the_same_data():
     assert "not the same" in misfit([shared], [replace(shared, node="n2", owner="stranger")])
     assert "read-only" in misfit([shared], [replace(shared, writable=False)])
     assert "does not show" in misfit([shared], [])
+
+
+def test_a_kept_job_is_told_that_an_unshared_folder_ties_it_to_its_node():
+    assert "only on node n1" in keep_notices([Shown("/apps", False, "n1")])[0]
+    assert keep_notices([Shown("/apps", False, "n1", "nas")]) == []
 
 
 def test_only_a_file_that_the_job_overwrites_may_have_grown():

@@ -85,6 +85,19 @@ def choose(folders: Iterable[Folder], spec: JobSpec, groups: Iterable[str]) -> l
     return chosen
 
 
+def keep_notices(shown: Sequence[Shown]) -> list[str]:
+    """Return the warnings for a job with `--keep` that starts with these folders."""
+    lines = []
+    if written := ", ".join(one.path for one in shown if one.writable):
+        lines.append(f"a restore will not roll back the job's writes in {written}")
+    if local := ", ".join(one.path for one in shown if not one.shared):
+        lines.append(
+            f"the job can be restored only on node {shown[0].node}, whose owner has not declared {local} --shared; "
+            "a folder counts even if it is only in a search path such as PATH"
+        )
+    return lines
+
+
 def misfit(saved: Iterable[Shown], here: Sequence[Shown]) -> str:
     """Say why a saved job would not find the same data on this node; "" if it would."""
     for old in saved:

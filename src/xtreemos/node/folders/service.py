@@ -17,7 +17,7 @@ from xtreemos.foundation.words import bytes_of
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.folders import store
-from xtreemos.node.folders.model import Choice, Folder, Shown, choose, vo_of
+from xtreemos.node.folders.model import Choice, Folder, Shown, choose, keep_notices, vo_of
 from xtreemos.node.folders.probes import Probes
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.refusals import FolderMissing
@@ -86,8 +86,8 @@ class OwnerFolders(Component, JobHook):
         store.note(start.make_folder(), shown)
         start.forbid_spare()
         start.adapt(_with_own_root)
-        if spec.keep_s is not None and start.running.attempt == 1 and (written := [one.path for one in shown if one.writable]):
-            start.running.notes.append(f"a restore will not roll back the job's writes in {', '.join(written)}")
+        if (spec.part or spec).keep_s is not None and start.running.attempt == 1:
+            start.running.notes.extend(keep_notices(shown))
 
     async def _answering(self, start: Start, chosen: Sequence[Choice]) -> list[Choice]:
         spec, origin = start.spec, start.origin

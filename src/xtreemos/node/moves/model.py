@@ -68,6 +68,16 @@ class FolderFile(msgspec.Struct, frozen=True):
     size_bytes: int
     mtime_ns: int
     is_overwritten: bool
+    is_log: bool = False
+    """It is a standard output or error to which the job only appends."""
+    offset: int = 0
+    identity: bytes = b""
+    """If the file may grow: its inode number, and a checksum of bytes before `offset`."""
+
+    @property
+    def may_grow(self) -> bool:
+        """Whether the job can go on after its own later writes."""
+        return self.is_overwritten or self.is_log
 
 
 class Image(msgspec.Struct, frozen=True, kw_only=True):

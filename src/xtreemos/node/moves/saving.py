@@ -407,6 +407,7 @@ class Saver:
         read = await threads.for_user(held.image.uid, inputs.read_by, self.whose_job(running), held.pids, copied)
         locked = await self._locks.mark(self.whose_job(running), held.pids) if held.image.locks else ()
         used = await threads.for_user(held.image.uid, folderfiles.versions, held.pids, held.image.folders, copied)
+        used = await folderfiles.identified(used, self.jobs.bundle_of(running))
         return replace(held.image, inputs=read, locked=locked, folder_files=used, members=await threads.locally(_members, folder))
 
     def moment_of(self, running: Running) -> bytes:
