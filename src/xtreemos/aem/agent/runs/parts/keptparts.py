@@ -29,7 +29,7 @@ from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun, named
 from xtreemos.aem.agent.runs.parts.together import save_parts, settled
 from xtreemos.aem.definition.restart import decide
 from xtreemos.aem.discovery.nodes import NodePool
-from xtreemos.aem.jobspec import JobSpec, Winsize
+from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Winsize
 from xtreemos.aem.manager.model import PartsEnd
 from xtreemos.aem.roster import roster_in
 from xtreemos.aem.status import JobStatus
@@ -49,6 +49,19 @@ LOOK_S: Final = 0.5
 ASK_S: Final = 20.0
 
 Start = Callable[[list[JobSpec], Driver | None], ParallelRun]
+
+
+class LostUnsaved(XosError):
+    """A parallel job with `--keep` has lost a node before its first checkpoint, so its files cannot be rolled back."""
+
+    fault = "environment"
+    code = "lost-unsaved"
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the job has lost a node before its first checkpoint, and its files cannot be rolled back",
+            "check what it has written, and run it again; with both --keep and --retry it begins anew by itself",
+        )
 
 
 class Saved(NamedTuple):
@@ -140,6 +153,8 @@ class KeptParallelRun:
         specs = self._specs
         if self._driver is not None and self._driver.attempt > 1:
             self._saved = await self._find()
+            if self._lacks_checkpoint() and self._driver.was_lost is not None and await self._driver.was_lost():
+                raise LostUnsaved
             specs = restored(specs, self._saved._replace(ran_s=0.0), specs[0].job) if self._saved else specs
         while not self._is_told_to_end:
             driver = self._driver and dataclasses.replace(self._driver, send=self._report)
@@ -156,6 +171,8 @@ class KeptParallelRun:
                     await self._say("the job cannot go on: its standard input is used up")
                 return record
             run.detach()
+            if self._lacks_checkpoint() and run.may_have_run:
+                raise LostUnsaved
             self._losses += 1
             specs = restored(self._specs, self._saved, job_id(os.urandom(8)))
             if not specs[0].resume:
@@ -171,6 +188,11 @@ class KeptParallelRun:
     def _note_wait(self, wait: Wait | None) -> None:
         if self._driver is not None:
             self._driver.restore.note(wait, time.monotonic())
+
+    def _lacks_checkpoint(self) -> bool:
+        """Tell whether the job would begin anew without its user's consent. `--keep` without `--retry` gives RETRY_MAX."""
+        first = self._specs[0]
+        return self._every_s is not None and first.retry == RETRY_MAX and not (self._saved or first.resume)
 
     def _has_input(self) -> bool:
         return self._can_replay or self._specs[0].tty is not None

@@ -194,6 +194,8 @@ class Driver:
     """Records a text for `xos stat`, and whether that is advice on how to go on."""
     restore: ReportedWait = dataclasses.field(default_factory=lambda: ReportedWait(math.inf))
     """The wait while lost parts are restored. It stops the driver's clock, from which the new parts get their time limit."""
+    was_lost: Callable[[], Awaitable[bool]] | None = None
+    """Asks the manager whether an earlier attempt was lost, and did not merely wait for nodes."""
 
     async def report(self, **fields: Any) -> bool:
         """Tell the manager that the parts started, or how they ended; return whether it has heard. A manager of an earlier release does not listen."""
@@ -263,6 +265,8 @@ class ParallelRun:
         self._runs: dict[int, RemoteRun] = {}
         self._living: set[int] = set()
         self._is_placed = asyncio.Event()
+        self.may_have_run = False
+        """Whether any part may have started the program."""
         self._events: asyncio.Queue[RunEvent] = asyncio.Queue(EVENTS_MAX)
         self._reason: dict[str, Any] | None = None
         """The exit record of the first part whose end ends the job."""
@@ -325,6 +329,7 @@ class ParallelRun:
             if self._runs[0].spec.wall_s is not None:
                 self._beside.start(relay_waits(self._pool, self._living_runs), f"waits of {self.token}")
             roster = self._roster().to_wire()
+            self.may_have_run = True
             await side_by_side(lambda index: self._join(index, roster), self._runs)
         except XosError as error:
             self._how = self._how or {"how": "lost" if self._living and error.retry else "refused", "reason": error.message}

@@ -1,0 +1,36 @@
+"""A parallel job with --keep that loses a node before its first checkpoint."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from xtreemos.aem.agent.ghost.ports import Ended
+from xtreemos.aem.agent.runs.parts.keptparts import KeptParallelRun
+from xtreemos.aem.agent.runs.parts.parallel import Driver
+from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Part
+
+JOB = "jaaaaaaaaaaaa"
+
+
+def parts(code, may_have_run=True):
+    calls = {"read": AsyncMock(return_value=Ended({"code": code})), "wait_started": AsyncMock(return_value=None)}
+    return Mock(token=JOB, is_ending=True, has_lost_part=code != 0, may_have_run=may_have_run, **calls)
+
+
+@pytest.mark.parametrize("lost", ["part", "driver"])
+@pytest.mark.parametrize(("retry", "has_run", "is_refused"), [(RETRY_MAX, True, True), (RETRY_MAX, False, False), (3, True, False)])
+def test_it_begins_anew_only_with_retry_or_if_nothing_has_run(lost, retry, has_run, is_refused):
+    driver = Driver(JOB, 2, None, was_lost=AsyncMock(return_value=has_run)) if lost == "driver" else None
+    start = Mock(side_effect=[parts(0)] if driver else [parts(75, has_run), parts(0)])
+    spec = JobSpec(job=JOB, vo="demo", user="alice", argv=["true"], retry=retry, part=Part(JOB, 0, 1, keep_s=1))
+
+    async def follow():
+        pool, said = SimpleNamespace(call=AsyncMock(return_value=None)), ""
+        run = KeptParallelRun([spec], pool=pool, start=start, no_stdin=True, driver=driver)
+        while not isinstance(event := await run.read(), Ended):
+            said += event.text
+        return event.exit["code"] != 0, "before its first checkpoint" in said
+
+    assert asyncio.run(follow()) == (is_refused, is_refused)
