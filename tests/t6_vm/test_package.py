@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from kits import institute
 from kits.guest import booted
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
@@ -316,6 +317,42 @@ def test_a_member_signs_in_at_the_shared_console_and_leaves_no_process(node):
     finally:
         node.out("xos up --console off")
     node.wait("! pgrep -f '[c]onsole.shared|[-]-attached'")
+
+
+@pytest.fixture
+def nfs(node, dave):
+    """An institute's /apps and /data, where dave runs as the local account anna. Yields the prefix of his commands."""
+    node.out(institute.SET_UP)
+    node.out(f"xos vo group dave lab; xos account map dave@physics anna; {dave} xos account accept anna n1")
+    node.out("xos folder add /apps --to physics; xos folder add /data --to group:lab@physics --write --automount")
+    yield dave
+    node.out(f"xos folder remove /apps; xos folder remove /data; xos account unmap dave@physics; {institute.TEAR_DOWN}")
+
+
+@pytest.mark.guard
+def test_a_batch_script_uses_a_module_and_a_groups_nfs_folder_that_others_cannot_see(node, nfs):
+    anna = f"export {nfs}; . /etc/profile.d/modules.sh; module use /apps/modules; cd /data;"
+    assert "Permission denied" in node.sh("ls /data/lab").stdout, "root is squashed"
+    node.out(f"{anna} xos batch sbatch /apps/fit.sh")
+    node.wait("grep -qs hello /export/lab/fit.out")
+    job = node.out("head -n 1 /export/lab/fit.out")
+    checkpoint = node.out(f"{nfs} xos checkpoint {job}").split()[-1]
+    node.out(f"{anna} xos kill -9 {job}; xos wait {job} || test $? = 137; touch /export/lab/go")
+    again = node.out(f"{nfs} xos restart {checkpoint}").split()[-1]
+    assert "writes in /data are not rolled back" in node.out(f"{anna} xos wait {again}; xos logs {again}")
+    assert node.out("cat /export/lab/result; stat -c %U:%G /export/lab/result").split() == [job, "anna:staffers", "anna:lab-nfs"]
+
+    assert node.sh("xos run --cwd /data true").returncode
+    look = "'test -e /data || echo hidden'"
+    assert node.out(f"PATH=$PATH:/data {RUN} sh -c {look}; ssh n1 {look}").split() == ["hidden"] * 2
+
+    node.out("rpc.nfsd 0")
+    try:
+        waits = node.out(f"{nfs} xos sub --cwd /data/lab true").split()[-1]
+        node.wait(f"{nfs} xos ps --why {waits} | grep -q 'file server does not answer'")
+        assert node.out(f"{nfs} {RUN} /apps/hello/hello; {nfs} xos kill {waits} >/dev/null") == "hello"
+    finally:
+        node.out("rpc.nfsd 2")
 
 
 def test_the_kernel_has_logged_no_io_error(node):
