@@ -121,6 +121,22 @@ def test_a_signal_or_a_node_that_returns_without_the_job_ends_the_wait(signal_s,
     assert run_virtual(scene()) == (end, pytest.approx(ends_s, abs=AGAIN_S_MAX), later)
 
 
+@pytest.mark.parametrize("is_in_job", [False, True])
+def test_a_part_that_is_ended_during_an_outage_adds_nothing_to_the_log_of_a_detached_job(is_in_job):
+    async def scene():
+        world, logged = Grid(), []
+        away = Away(world, notice=asyncio.Queue().put if is_in_job else None)
+        placement, spec = Placement("n2", SimpleNamespace(receive=world.reach), 1), replace(SPEC, part=PART)
+        run = RemoteRun(spec, placement, place=None, reattach=lambda *_: world.reach(), unwanted=None, retryable=True, away=away)
+        await asyncio.sleep(10)
+        await run.signal(15)
+        while not isinstance(event := await run.read(), Ended):
+            logged += [] if event.for_person else [event.text.partition(";")[0]]
+        return logged
+
+    assert run_virtual(scene()) == ([] if is_in_job else ["xos: no contact with node n2", "xos: gave up waiting"])
+
+
 @pytest.mark.parametrize(("grid", "why"), [({"node_s": 900}, ""), ({"removed_s": 60}, f"pilot {PILOT} ended")])
 def test_a_pilot_is_waited_for_until_its_login_node_has_removed_it(grid, why):
     async def scene():

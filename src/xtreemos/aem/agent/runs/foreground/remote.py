@@ -288,7 +288,8 @@ class RemoteRun:
             return
         self._end = {"code": None, "signal": number, "core": False}
         self._end_later()
-        self.say(f"xos: gave up waiting; job {self.spec.job} will be ended when its node can be reached")
+        line = f"xos: gave up waiting; job {self.spec.job} will be ended when its node can be reached"
+        self.say(line, for_person=self._absence.notice is not None)  # see `_tell`
         if self._checkpoint:
             self.say(f"xos: {keep.how_to_go_on(self._checkpoint)}")
 
@@ -640,9 +641,9 @@ class RemoteRun:
         await self._events.put(Message(f"xos: {'goes on' if is_kept else 'started again'} on node {self.placement.node}{note}"))
         return True
 
-    def say(self, text: str) -> None:
+    def say(self, text: str, *, for_person: bool = False) -> None:
         with contextlib.suppress(asyncio.QueueFull):
-            self._events.put_nowait(Message(text))
+            self._events.put_nowait(Message(text, for_person))
 
     async def _end_with(self, code: int, text: str, *, lost: bool = False) -> None:
         self._placed.set()
