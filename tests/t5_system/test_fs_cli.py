@@ -171,7 +171,7 @@ def test_events_name_what_happens(grid, volume):
     text = bytearray()
 
     def told():
-        grid.out(f"touch /xos/demo/{volume}/event; rm /xos/demo/{volume}/event")
+        grid.out(f"cd /xos/demo/{volume}; touch event; sync event; rm event")  # without the sync, the MRC may never hear of the file
         with contextlib.suppress(BlockingIOError):
             text.extend(os.read(watching.stdout.fileno(), 65536))
         rows = [json.loads(line) for line in text.splitlines(keepends=True) if line.endswith(b"\n")]
