@@ -66,6 +66,7 @@ def test_a_kept_program_ends_with_the_result_that_it_has_without_faults(three, s
     grid, folder, fault = three, f"round{seed}", FAULTS[seed % len(FAULTS)]
     how = "--keep 2s --on 'node!=n1' -- python3 ../../program.py"
     start = f"job=$(xos sub {how}) && xos wait $job && xos logs $job" if seed // len(FAULTS) % 2 else f"xos run {how}"
+    started_s = time.monotonic()
     grid.out(f"mkdir -p {folder}/work; cd {folder}/work; ({start}; echo $? >../code) </dev/null >../out 2>../err &")
     ballast = until(lambda: grid.sh(f"cat {folder}/work/ballast.first").stdout, "the program runs", BACK_S).decode()
     began_at = time.time()
@@ -85,6 +86,8 @@ def test_a_kept_program_ends_with_the_result_that_it_has_without_faults(three, s
     grid.lab("heal" if fault == "cut" else "start", victim)
     until(lambda: victim in grid.out("xos nodes"), "the node is back", BACK_S)
     until(lambda: not runs_on(grid, victim), "the superseded attempt is killed")
+    printed_max = (hit_s - started_s) / 0.1  # output is not rolled back, so the program must not be stopped at an earlier step
+    until(lambda: int(grid.out(f"wc -l <{folder}/work/log")) > printed_max, "the lost steps are repeated", BACK_S)
     grid.out(f"cd {folder}; touch end; until [ -s code ]; do sleep 0.1; done", timeout_s=BACK_S)
     assert grid.out(f"cat {folder}/code") == "0\n", grid.out(f"cat {folder}/err")
     grid.out(f"cd {folder}/work; python3", stdin=CHECK.encode())
