@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import random
 import signal
@@ -197,6 +198,21 @@ def test_after_a_power_cut_all_read_the_same_bytes(down):
             assert [name for name in names if patiently((path / name).read_bytes) != first[name]] == []
         assert len(down) == 2 or first == written, "the other server has it all"
         assert {data[:30_000] for data in first.values()} == {b"synced" * 5000}
+
+
+def test_a_replica_is_readable_after_its_node_has_restarted_without_a_new_boot_id():
+    """A container loses its /run at a restart, but keeps the host's kernel."""
+    with FsGrid(osds=2, mounts=2, policy=TWO) as grid:
+        here, there = grid.paths
+        write_synced(here / "f", data := os.urandom(200_000))
+        verdicts = grid.osd_socket("n2").with_suffix(".judged")
+        wait_for(lambda: json.loads(verdicts.read_text())["mrcs"], "the MRC's verdict")
+        wait_for(lambda: time.time() > verdicts.stat().st_mtime + 1, "a restart takes at least a second")
+        grid.osds[1].kill()
+        verdicts.unlink()
+        grid.osds[1].start()
+        grid.osds[0].kill()
+        assert (there / "f").read_bytes() == data
 
 
 def test_the_kernel_reads_the_copy_on_its_own_node_by_itself():

@@ -495,6 +495,8 @@ class OsdRecord(msgspec.Struct, frozen=True, kw_only=True):
     """It accepts the metadata servers of sites, each for its own volumes. Earlier versions accept none of them."""
     retracted: bool = False
     """It is away because its node gives no storage any more, so new files do not wait for it."""
+    verdicts_since: int = 0
+    """Since when it remembers `osd.judged`, seconds since 1970. A restarted container forgets that, and has the same `boot`."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.free_bytes <= self.total_bytes <= OSD_BYTES_MAX or self.damaged_blocks < 0:

@@ -51,8 +51,8 @@ class Losses:
         self._doubted: dict[int, asyncio.Future[bool]] = {}
         """Files to be shortened if they lack bytes, once nobody writes them; the result says whether they were."""
         self._shortened: set[int] = set()
-        self._judged: dict[str, str] = {}
-        """OSD -> the boot of which it was told that we know what was lost before."""
+        self._judged: dict[str, tuple[str, int]] = {}
+        """OSD -> its `boot` and `verdicts_since` when it was told that we know what was lost before."""
         self._telling: set[str] = set()
         self._tasks = Tasks()
         self._unknown: dict[str, tuple[str, set[int]]] = {}
@@ -86,27 +86,28 @@ class Losses:
     def _tell_judged(self) -> None:
         """Have the OSDs know for which of their boots it is settled what was lost: until then nobody reads their copies of files that others have."""
         records = self._core.directory.state.osds.items()
-        if not (untold := {osd: record.boot for osd, record in records if record.boot and self._judged.get(osd) != record.boot}):
+        untold = {osd: now for osd, one in records if one.boot and self._judged.get(osd) != (now := (one.boot, one.verdicts_since))}
+        if not untold:
             return
         known = schema.to_synced(self._core.journal.store.kv.get(schema.SYNCED))
-        for osd, boot in untold.items():
+        for osd, (boot, since) in untold.items():
             is_settled = osd in known and known[osd].boot == boot and osd not in self._checks
             is_settled |= self._unknown.get(osd, ("",))[0] == boot  # the files that are left have one replica, or nobody gets them
             if is_settled and osd not in self._telling and self._patience.ready(osd, time.monotonic()):
                 self._telling.add(osd)
-                self._tasks.start(self._tell(osd, boot), f"telling {osd} what is known")
+                self._tasks.start(self._tell(osd, boot, since), f"telling {osd} what is known")
 
-    async def _tell(self, osd: str, boot: str) -> None:
+    async def _tell(self, osd: str, boot: str, verdicts_since: int) -> None:
         try:
             await self._core.leasing.ordered(None)  # what was struck out is on the disk first
             await self._osds.judged(osd, self._core.group, boot)
         except XosError as error:
             if isinstance(error, RemoteError) and error.code == NoSuchMethod.code:  # of an earlier version: it holds no copy back
-                self._judged[osd] = boot
+                self._judged[osd] = boot, verdicts_since
             elif self._patience.failed(osd, time.monotonic()):
                 log.info("%s does not take what is known of its losses yet: %s", osd, error)
         else:
-            self._judged[osd] = boot
+            self._judged[osd] = boot, verdicts_since
             self._patience.answered(osd)
         finally:
             self._telling.discard(osd)

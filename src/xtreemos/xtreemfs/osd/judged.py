@@ -38,6 +38,11 @@ class Judged:
                 log.warning("which metadata servers know what was lost is forgotten: %s", error)
         self._look(now_s)
 
+    @property
+    def since_s(self) -> int:
+        """Since when the MRCs' verdicts are remembered."""
+        return self._told.since_s
+
     def _look(self, now_s: int) -> None:
         if self._told.boot != self._boot.name:
             self._told = _Told(self._boot.name, now_s)

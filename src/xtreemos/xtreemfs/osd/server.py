@@ -78,7 +78,7 @@ class Server:
         self.store = Store(self._disks.shelves, self._space, boot=boot, is_whole=is_whole)
         lending = Lending(self.store)
         self.audit = Audit(options.audit or self._disks.writable() / "audit.jsonl")
-        judged = Judged(boot, options.socket.with_suffix(".judged"), int(directory.now()))
+        judged = self._judged = Judged(boot, options.socket.with_suffix(".judged"), int(directory.now()))
         self.service = Service(
             self.store, lending, directory, self.audit, single=not options.listen, now=directory.now, since=self._disks.since, judged=judged,
             status=self._status,
@@ -156,6 +156,7 @@ class Server:
             leaving=self._leaving.is_on,
             scrubbed_at=self.keeper.scrubbed.ended_at,
             snapshot_bytes=self._space.taken_in(FOLDER),
+            verdicts_since=self._judged.since_s,
         )
 
     async def _beat(self) -> None:
