@@ -32,6 +32,7 @@ RESCUED: Final = f"{backups.OWN}/rescued"
 HELD: Final = "held"
 NAMES_MAX: Final = 1000
 Entries = dict[str, os.stat_result]
+Listing = frozenset[tuple[str, int, int]]
 
 
 class Order(NamedTuple):
@@ -67,18 +68,16 @@ def _parents(path: str) -> Iterator[str]:
         yield path
 
 
-def _renames(removed: Entries, arrived: Entries) -> dict[str, str]:
-    """Return the new paths of folders by their old ones. A folder was renamed if its files have arrived in one other folder."""
-    alike, targets = defaultdict(list), defaultdict(set)
-    for path, status in arrived.items():
-        alike[os.path.basename(path), status.st_size, status.st_mtime_ns // 10**9].append(path)
-    for path, status in removed.items():
-        found = alike[os.path.basename(path), status.st_size, status.st_mtime_ns // 10**9]
-        for old, new in zip(_parents(path), _parents(found[0] if len(found) == 1 else ""), strict=False):
-            targets[old].add(new)
-            if os.path.basename(old) != os.path.basename(new):
-                break
-    return {old: new.pop() for old, new in targets.items() if len(new) == 1}
+def _by_listing(entries: Entries) -> dict[Listing, list[str]]:
+    """Group the folders above some entries by all that they hold. Unison keeps whole seconds, and not the times of links."""
+    rows, folders = defaultdict(list), defaultdict(list)
+    for path, status in entries.items():
+        at_s = status.st_mtime_ns // 10**9 if stat.S_ISREG(status.st_mode) else 0
+        for parent in _parents(path):
+            rows[parent].append((path.removeprefix(parent), status.st_size, at_s))
+    for parent, listing in rows.items():
+        folders[frozenset(listing)].append(parent)
+    return folders
 
 
 class _Side:
@@ -98,7 +97,7 @@ class _Side:
         """Put the ignored entries of a staging folder back, and make it a backup."""
         name = staging.removeprefix(self._order.staging)
         staged = dict(walk(f"{self._folder.root}/{staging}", self._is_ignored))
-        renames = _renames(staged, self._arrived)
+        renames = self._renames(staging, staged)
         for path in sorted(staged):
             if self._is_ignored(path):
                 moved = [renames[old] + path.removeprefix(old) for old in _parents(path) if old in renames]
@@ -117,6 +116,36 @@ class _Side:
             os.fchmod(fd, 0o700)  # Unison does not keep the modes of the folders above a file
             os.utime(fd)
         self._folder.rename(staging, f"{backups.OLD}/{name}")
+
+    def _renames(self, staging: str, staged: Entries) -> dict[str, str]:
+        """Return the new paths of the removed folders that hold ignored entries, by their old ones.
+
+        Unrelated folders often share some files or subfolders. So a folder counts as renamed only as a whole, and only if exactly
+        one removed and one new folder have that content.
+        """
+        holders = {parent for path in filter(self._is_ignored, staged) for parent in _parents(path)}
+        if not holders:
+            return {}
+        synced = {path: one for path, one in self._files.items() if not any(map(self._is_ignored, tree.lineage(path)))}
+        older = {parent for path in synced.keys() - self._arrived.keys() for parent in _parents(path)}
+        present, renames = _by_listing(synced), dict[str, str]()
+        for listing, olds in _by_listing({path: one for path, one in staged.items() if not self._is_ignored(path)}).items():
+            news = set(present.get(listing, ())) - older
+            if holders.isdisjoint(olds) or not news:
+                continue
+            alike = defaultdict[tuple[str, ...], tuple[list[str], list[str]]](lambda: ([], []))
+            with contextlib.suppress(FileNotFoundError, PermissionError, PathRefused):  # the ignored entries keep their paths
+                for old in olds:
+                    if Path(self._folder.root, old).parent.is_dir():
+                        alike[self._content(f"{staging}/{old}", listing)][0].append(old)
+                for new in news:
+                    alike[self._content(new, listing)][1].append(new)
+                renames |= {gone[0]: made[0] for gone, made in alike.values() if len(gone) == len(made) == 1}
+        return renames
+
+    def _content(self, top: str, listing: Listing) -> tuple[str, ...]:
+        paths = sorted(top + row[0] for row in listing)
+        return tuple(tree.signature(self._folder, path, os.lstat(f"{self._folder.root}/{path}")) for path in paths)
 
     def _use_held(self, staging: str, path: str) -> None:
         """Replace a backup by the held file, if that has the same content or more, and is no longer the file in the root."""

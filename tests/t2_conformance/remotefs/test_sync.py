@@ -85,6 +85,17 @@ def test_a_merge_removes_only_what_the_other_side_has_had_and_keeps_a_backup(cha
     assert "gone/w.o, run1/w.o" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("difference", ["echo 2 >cfg", "echo 1 >more", "rm cfg"])
+def test_ignored_files_do_not_move_into_a_similar_folder(difference):
+    sh("mkdir -p here/run1/src; cd here/run1; echo 1 | tee cfg src/same")
+    merge()
+    sh(
+        f"touch there/run1/{{,src/}}res.o; cd here; cp -a run1 run2; cd run2; {difference}; touch -cr ../run1/cfg cfg; rm -r ../run1"
+    )
+    merge()
+    assert sh("find there -name res.o | sort") == "there/run1/res.o\nthere/run1/src/res.o\n"
+
+
 @pytest.mark.parametrize("ignore", [[], ["*-wal", "*-shm"]])
 def test_a_database_and_its_logs_conflict_as_one(ignore):
     sync.remember(SESSION, Path("here"), GridPath(inside="there"), ignore)
