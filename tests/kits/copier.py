@@ -64,6 +64,9 @@ class _Run:
     async def read(self) -> Ended:
         return Ended(self._job.exit or {})
 
+    async def signal(self, number: int, *, group: bool = False) -> None:
+        self._job.exit = {"code": None, "signal": number}
+
     def detach(self) -> None:
         self._job.ghost = None
 

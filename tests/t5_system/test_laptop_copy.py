@@ -168,6 +168,8 @@ makes = "all"
     assert "lacks your changes of data/b" in sh("echo b >data/b; xos flow --show f.toml")
     assert sh("xos flow -d f.toml && xos flow --watch f.toml && cat all ran").endswith("\nONE\na\nb\nupper\njoin\njoin\n")
     assert sh("echo two >in; rm ran; xos flow f.toml && cat all ran").endswith("\nTWO\na\nb\nupper\njoin\n")
+    said = sh("echo 3 >in; xos flow -d f.toml; echo c >data/c; ! xos flow --watch f.toml")
+    assert ("data/c has changed since step join began" in said, "upper: done" in said, "join: due" in said) == (True,) * 3
     killed = shlex.quote('[killed]\nrun = "echo half >half; kill -9 $$"')
     assert sh(f"echo {killed} >>f.toml; xos flow f.toml; date -r half +%Y").endswith("\n1980\n")
     [job] = [row["job"] for row in json.loads(sh("xos copies --json")) if row["job"] and "a_flow_runs" in row["folder"]]

@@ -109,6 +109,21 @@ def bench(tmp_path, monkeypatch):
     return Bench(home)
 
 
+@pytest.mark.parametrize(
+    ("reads", "unsent", "code"),
+    [
+        ("d/x", "d/x", 1), ("d", "d/e/new", 1), ("d/*", "d/new", 1), ("**/x", "e/f/x", 1), ("links", "d/new", 1), ("d", "job.sh", 1),
+        ("d/x", "d/xy", 0), ("d", "d0", 0), ("**/x", "d/y", 0), ("d", "d/__pycache__/x", 0),
+    ],
+)  # fmt: skip
+def test_an_edit_that_the_copy_lacks_makes_only_its_readers_due(bench, monkeypatch, reads, unsent, code):
+    bench.sh("mkdir d links; touch d/x job.sh; ln -s ../d links/d")
+    site = command.survey.Site
+    monkeypatch.setattr(command.survey, "Site", lambda *args: site(*args[:-1], {f"{bench.home}/{unsent}": unsent}))
+    bench.run(f"[a]\nrun = 'sh job.sh'\nreads = '{reads}'", code)
+    assert [line.split()[0] for line in bench.warnings] == [unsent] * code
+
+
 def two_steps(makes, reads):
     """The reader comes first in the file, and an old output exists."""
     return f"[n]\nrun = 'cat o/x > y'\nreads = '{reads}'\n[m]\nrun = 'echo new | tee o/x >/dev/null'\nmakes = '{makes}'"

@@ -4,6 +4,8 @@ import asyncio
 import contextlib
 import dataclasses
 import os
+import shutil
+import signal
 import subprocess
 import time
 
@@ -226,6 +228,49 @@ async def test_the_files_of_a_killed_job_are_out_of_date_everywhere_until_they_a
 
 
 @with_client
+async def test_again_before_wait_rebuilds_the_unfinished_files_even_if_they_stay_in_the_grid(client):
+    sh(client.root, r"printf 'out a.o mid: in\n\tcp in $@\n' >Makefile; echo whole >in; echo '*.o' >.xosignore; touch mid")
+    for again in (client.copier.repeat, client.copier.correct):
+        sh((job := await client.submit(back=["out"])).folder, "echo part | tee out a.o mid; touch -r in out a.o mid")
+        await client.end(job, 137)
+        await again([job.spec], client.hello, client.warn)
+        job.exit = None
+        assert sh(job.folder, "make -s out a.o mid; cat a.o mid") == ["whole"] * 2
+        await client.wait(job)
+        assert sh(client.root, "make -sq out; cat out; rm out*") == ["whole"]
+
+
+@with_client
+async def test_another_machine_repeats_a_failed_job_but_no_killed_one(client):
+    await client.end(job := await client.submit(), 1)
+    await client.restart()
+    shutil.rmtree(client.root.with_name("home"))
+    await client.copier.repeat([job.spec], client.hello, client.warn)
+    await client.end(job, 137)
+    with pytest.raises(UsageError, match="unfinished files"):
+        await client.copier.repeat([job.spec], client.hello, client.warn)
+
+
+@with_client
+async def test_the_run_after_a_killed_command_finds_its_files_out_of_date(client):
+    sh(client.root, "touch in")
+    for name in ("alone", "beside"):
+        sh((job := await client.run()).folder, f"echo part >{name}; touch -r in {name}")
+        await job.ghost.signal(signal.SIGKILL)
+        job.ghost.detach()
+        sh((await client.run()).folder, f"test in -nt {name}")
+
+
+@with_client
+async def test_files_in_the_grid_do_not_follow_the_inode_of_a_folder_to_other_content(client):
+    sh(client.root, "echo '*.out' >.xosignore; mkdir run1; echo 1 >run1/cfg")
+    sh((job := await client.run()).folder, "touch run1/res.out")
+    await client.end(job)
+    sh(client.root, "rm run1/cfg; mv run1 run2; echo 2 >run2/cfg")
+    sh((await client.run()).folder, "test -e run1/res.out")
+
+
+@with_client
 async def test_a_lost_job_casts_no_doubt_on_the_results_from_before_its_start(client):
     first = await client.submit()
     second = await client.submit(after=[first.id])
@@ -278,7 +323,7 @@ async def test_a_repeated_job_names_the_edits_that_it_lacks_and_its_results_are_
     await client.end(job := await client.submit(), 1)
     await client.wait(job)
     sh(client.root, "echo right >script")
-    await client.copier.repeat([job.spec], client.warn)
+    await client.copier.repeat([job.spec], client.hello, client.warn)
     assert "without your changes of script" in client.said[-1]
     sh(job.folder, "cp script out")
     await client.wait(job)

@@ -167,7 +167,7 @@ class JobsApi:
             for line in await startable.warnings(plan.specs, self._core.pool, self._core.registry):
                 await warn(line)
             if self.copier:
-                await (self.copier.correct(plan.specs, caller, warn) if corrects else self.copier.repeat(plan.specs, warn))
+                await (self.copier.correct if corrects else self.copier.repeat)(plan.specs, caller, warn)
             await again.remove_checkpoints(plan.checkpoints, self.remove_checkpoint)
             return await self.submit_specs(plan.specs)
         async with self.copier.submission(options, caller) if self.copier else contextlib.nullcontext() as copy:

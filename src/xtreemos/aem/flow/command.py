@@ -110,7 +110,7 @@ class FlowCommand:
         once = chosen.show or chosen.svg or chosen.json
         if self._copy:
             await self._copy.prepare(rows, submits=not (once or chosen.watch))
-        seen = await self._with_files(functools.partial(self._survey, tasks))
+        seen = await self._with_files(functools.partial(self._survey, tasks, {}))
         self._flow, planned = seen.flow, plan.Plan(seen.flow, tasks, seen.files)
         if unseen := [name for name, files in seen.files.items() if not files.is_seen]:
             await self._call.warn(
@@ -144,11 +144,11 @@ class FlowCommand:
         """Call a function in a thread, with the files as the steps see them."""
         return await (self._copy.look(work) if self._copy else asyncio.to_thread(work, os))
 
-    def _survey(self, tasks: plan.Tasks, source: disk.Source) -> survey.Survey:
+    def _survey(self, tasks: plan.Tasks, unsent: Mapping[str, str], source: disk.Source) -> survey.Survey:
         """Look at the flow's files. Blocks."""
         user, vo = self._api.user, self._api.vo
         same = {f"{GRID_FILES}/{vo}/{filescope.home_of(user)}": self._home}
-        site = survey.Site(self._key, self._home, lambda path: is_everywhere(path, user, vo), same, source)
+        site = survey.Site(self._key, self._home, lambda path: is_everywhere(path, user, vo), same, source, unsent)
         seen = survey.look(self._as_read, self._settings, site)
         if self._copy and tasks:  # its files cannot be looked at later
             seen = dataclasses.replace(seen, argv={name: argv().copy for name, argv in seen.argv.items()})
@@ -256,7 +256,8 @@ class FlowCommand:
             rows = [row for step in tasks.values() for row in step.values()]
             culprits: dict[str, str] = {}
             if over := all(row.has_ended for row in rows):
-                overtaken, culprits = await self._with_files(functools.partial(self._overtaken, tasks, files))
+                unsent = await self._copy.unsent() if self._copy else {}
+                overtaken, culprits = await self._with_files(functools.partial(self._overtaken, tasks, files, unsent))
                 stale = {name: [*indexes, *stale.get(name, ())] for name, indexes in overtaken.items()}
             steps = plan.shown(self._flow, tasks, stale, time.time())
             changed = [step for step in steps if before.get(step.name, "waiting") != step.state]
@@ -283,10 +284,10 @@ class FlowCommand:
             tasks = await self._look()
 
     def _overtaken(
-        self, tasks: plan.Tasks, before: Mapping[str, plan.Files], source: disk.Source
+        self, tasks: plan.Tasks, before: Mapping[str, plan.Files], unsent: Mapping[str, str], source: disk.Source
     ) -> tuple[dict[str, list[int]], dict[str, str]]:
         """See `Plan.overtaken`. Blocks."""
-        return plan.Plan(self._flow, tasks, self._survey({}, source).files).overtaken(before)
+        return plan.Plan(self._flow, tasks, self._survey({}, unsent, source).files).overtaken(before)
 
     async def _draw(self, steps: list[plan.Shown], drawn: int, *, whole: bool, colour: bool) -> int:
         """Draw over the `drawn` lines before; return how many there are now. What does not fit the window is left out until the end."""

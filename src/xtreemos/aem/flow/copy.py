@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import functools
 import os
@@ -20,6 +21,10 @@ from xtreemos.foundation.words import text_of
 from xtreemos.transfer.copies.model import names_text
 
 _T = TypeVar("_T")
+
+
+def _is_file_or_link(path: str) -> bool:
+    return os.path.isfile(path) or os.path.islink(path)
 
 
 class FlowCopy:
@@ -56,6 +61,15 @@ class FlowCopy:
             )
         elif paths := await self._copier.unsent(self._plan, with_new=True):
             await self._call.warn(f"the flow's copy lacks your changes of {names_text(paths)}; its next run sends them")
+
+    async def unsent(self) -> dict[str, str]:
+        """Return `Site.unsent`. As in the grid, removed files do not count."""
+        record = self._plan.record
+        if not await asyncio.to_thread(os.path.isdir, record.root):  # the fetch says how to get the results
+            return {}
+        paths = await self._copier.unsent(self._plan, with_new=True)
+        files = await asyncio.to_thread(lambda: [path for path in paths if _is_file_or_link(f"{record.root}/{path}")])
+        return {text_of(os.fsencode(f"{self._copier.top}/{record.place}/{path}")): text_of(os.fsencode(path)) for path in files}
 
     async def look(self, work: Callable[[Source], _T]) -> _T:
         """Call a function in a thread, with the files of the grid."""

@@ -48,6 +48,18 @@ def names_of(path: str) -> list[Name]:
     return list(filter(None, path.split("/")))
 
 
+def covers(pattern: Sequence[Name], names: Sequence[str]) -> bool:
+    """Tell whether `Disk.matches` and `Disk.walk` would lead from a pattern to the file with this relative path."""
+    depths = {0}
+    for part in pattern:
+        if part == Wildcard("**"):
+            depths = set(range(min(depths, default=len(names)), len(names)))
+        else:
+            fitting = (at for at, name in enumerate(names) if (name == part if isinstance(part, str) else part.matches(name)))
+            depths = {at + 1 for at in depths.intersection(fitting)}
+    return any(NO_INPUT.isdisjoint(names[at:]) for at in depths)
+
+
 class Source(Protocol):
     """The calls of `os` by which files are looked at."""
 

@@ -60,6 +60,8 @@ class Inputs:
     """Of the other inputs: for each set of makers, the latest mtime."""
     changed: Mapping[frozenset[Part], Change] = field(default_factory=dict)
     """The same for the ctime, which also moves when a file is replaced by an older one, or removed from a folder."""
+    unsent: str = ""
+    """An input that the user has written since the flow's copy was updated."""
 
     def unseen(self) -> Inputs:
         """Return what remains true if this machine lacks the step's folder."""
@@ -186,8 +188,9 @@ class Plan:
             change = max(
                 [*(self._by_others(one)[0] for one in inputs), *(one.newest for one in inputs if one.newest not in earlier)]
             )
-            if change.at_ns > self._span(step.name, index)[0]:
-                culprits.setdefault(step.name, change.name)
+            unsent = max(one.unsent for one in inputs)
+            if unsent or change.at_ns > self._span(step.name, index)[0]:
+                culprits.setdefault(step.name, unsent or change.name)
                 return True
             return False
 

@@ -8,6 +8,7 @@ folder, so both times come from the same clock.
 
 from __future__ import annotations
 
+import bisect
 import hashlib
 import os
 import posixpath
@@ -32,6 +33,8 @@ class Site:
     is_shared: Callable[[str], bool]
     same: Mapping[str, str] = field(default_factory=dict)
     source: disk.Source = os
+    unsent: Mapping[str, str] = field(default_factory=dict)
+    """The names of the user's files that are newer than the flow's copy, by their paths in the copy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +79,7 @@ class _Collector:
         self.lost: list[str] = []
         self.makers: set[Part] = set()
         self.newest = plan.Change()
+        self.unsent = ""
         self._written: dict[frozenset[Part], plan.Change] = {}
         self._changed: dict[frozenset[Part], plan.Change] = {}
 
@@ -96,7 +100,14 @@ class _Collector:
         """Return what was gathered."""
         sources = hashlib.sha256(b"".join(sorted(self.sources))).hexdigest()[:16] if self.sources else ""
         return plan.Inputs(
-            sources, self.newest, tuple(self.missing), tuple(self.lost), frozenset(self.makers), self._written, self._changed
+            sources,
+            self.newest,
+            tuple(self.missing),
+            tuple(self.lost),
+            frozenset(self.makers),
+            self._written,
+            self._changed,
+            self.unsent,
         )
 
 
@@ -107,6 +118,7 @@ class _StepFiles:
         self._setting, self._site, self._disk, self._makers = setting, site, files, makers
         self._folder = replace(files.entry(setting.folder or site.home), name="")
         self._text = step.run if isinstance(step.run, str) else " ".join(step.run)
+        self._unsent = sorted(site.unsent)
         self._revealed = script.revealed(step.run)
         is_at_home = f"{self._folder.path}/".startswith(f"{site.home}/")
         marks = posixpath.join(f"{site.home}/.cache" if is_at_home else self._folder.path, disk.MARKS)
@@ -214,11 +226,14 @@ class _StepFiles:
         self.read_paths.add((*names_of(start.path), *rest))
         above, below = self._find(start, rest)
         found.makers |= above | below
+        self._note_unsent(start, rest, found)
         if not (matches := self._disk.matches(start, rest)):
             (found.lost if above or below else found.missing).append(name)
         for entry in (one for match in matches for one in self._disk.walk(match)):
             above, below = self._find(entry) if entry.links or found.makers else (set(), set())
             found.makers |= above | below
+            if entry.links:
+                self._note_unsent(entry, (), found)
             if above:
                 self._watch(entry, above | below, found, is_written=not entry.is_folder)
             elif entry.status and not entry.is_folder:
@@ -229,10 +244,20 @@ class _StepFiles:
         start, rest = self._disk.split(name, self._folder, "*?")
         if not self._site.is_shared(start.path) or (start.is_folder and not rest):
             return
+        self._note_unsent(start, rest, found)
         if not rest:
             found.makers |= self._find(start)[0]
         for entry in self._disk.matches(start, rest):
             self._watch(entry, self._find(entry)[0], found, is_written=not may_be_own)
+
+    def _note_unsent(self, start: Entry, rest: Sequence[Name], found: _Collector) -> None:
+        """Compare by name, because the copy lacks the new files."""
+        if self._site.unsent and not found.unsent:
+            paths = [path for path in self._unsent_below(start.path) if disk.covers(rest, path[len(start.path) :].split("/")[1:])]
+            found.unsent = next(filter(None, map(self._site.unsent.get, (start.path, *start.links, *paths))), "")
+
+    def _unsent_below(self, folder: str) -> list[str]:
+        return self._unsent[bisect.bisect(self._unsent, f"{folder}/") : bisect.bisect_left(self._unsent, f"{folder}0")]  # "/" + 1
 
     def _find(self, entry: Entry, rest: Sequence[Name] = ()) -> tuple[set[Part], set[Part]]:
         """As `Makers.find`; who makes a link on the way also decides what is read."""

@@ -16,6 +16,7 @@ import errno
 import hashlib
 import json
 import os
+import re
 import stat
 import time
 import zlib
@@ -360,6 +361,22 @@ class FarCopy:
                 self._hashes[path] = ["", self._known.get(path, ""), str(tree.SUSPECT_NS[rank])]
                 return Frame({"is_suspect": True})
         return Frame({})
+
+    def backdate_rest(self, _data: bytes, rules: list[Any], since_at: float) -> Frame:
+        """Mark the results that were written since a time and that no fetch takes, and answer with their paths."""
+        chosen, paths = tree.Rules(*rules), list[str]()
+        everything = tree.Rules([(re.escape(name), True) for name in tree.CACHES], with_software=True)
+        with self._folder() as folder:
+            for path, status in tree.scan(str(self._root), everything)[0].items():
+                known = self._known.get(path, "")
+                is_fetched = known and chosen.wants_back(path, is_folder=False)
+                if is_fetched or not stat.S_ISREG(status.st_mode) or status.st_mtime < since_at:
+                    continue
+                with contextlib.suppress(FileNotFoundError), folder.parent(path) as (fd, name):  # another job may remove it
+                    if not self._is_agreed(folder, path, status, known):
+                        os.utime(name, ns=(tree.SUSPECT_NS[len(paths)],) * 2, dir_fd=fd)
+                        paths.append(path)
+        return Frame({"paths": paths[:LEFT_MAX]})
 
     def changed_paths(self, _data: bytes, rules: list[Any]) -> Frame:
         """Answer with the paths that differ from the agreed listing. The cache stays as it is, because `changes` needs its times."""

@@ -89,11 +89,23 @@ def _renamed(rows: Mapping[str, Row], found: Mapping[str, os.stat_result]) -> di
     for names, paths in ((before, rows), (now, found)):
         for above, name in map(os.path.split, paths):
             names[above].add(name)
+    files = defaultdict[str, list[str]](list)
+    for file in (path for path, row in rows.items() if tree.is_file(row.signature)):
+        for above in tree.lineage(file)[:-1]:
+            files[above].append(file)
+
+    def is_same(old: str, path: str) -> bool:
+        """A new folder may have got the inode of a removed one, and may hold the same names. A row's time is 0 if unknown."""
+        if not files[old]:
+            return bool(before[old] & now[path]) or before[old] == now[path]
+        pairs = ((rows[file], found.get(path + file.removeprefix(old))) for file in files[old])
+        return any(status and row.mtime_ns in (0, status.st_mtime_ns) for row, status in pairs)
+
     return {
         old: (path, sorted(now[old]))
         for old, row in rows.items()
         if row.signature == tree.FOLDER and (path := new.get(tree.inode_of(row.version))) and old not in tree.lineage(path)
-        if before[old] & now[path] or before[old] == now[path]  # a new folder may have got the inode of a removed one
+        if is_same(old, path)
     }
 
 

@@ -91,8 +91,8 @@ class Syncer:
             if not (exists := self._open(record)):
                 record.rows.clear()
                 record.note_fetched()
-            elif stored and not is_in_use and (record.sent_ns or record.killed or is_cold):
-                self._fetch(record, caller, is_last=True)
+            elif stored and (record.killed or (not is_in_use and (record.sent_ns or is_cold))):
+                self._fetch(record, caller, is_last=not is_in_use)
             record.choose(with_software=wanted.with_software, back=wanted.back if for_job else record.back)
             find_lost = self._ask_lost(record) if exists and not is_in_use else list[str]
             if for_job:
@@ -248,6 +248,16 @@ class Syncer:
             if answer.result().head.get("is_suspect"):
                 receiver.backdate(paths[rank], rank)
         record.note_marked()
+
+    def backdate_rest(self, key: str, since_at: float) -> list[str]:
+        """Mark the files that were written since a killed job's start and stay in the grid; return their paths."""
+        with self._records.locked(key):
+            if (record := self._records.load(key)) is None or not self._open(record):
+                return []
+            self._tell(record)
+            answer = self._request(record, "backdate_rest", rules=rules_of(record), since_at=since_at - CLOCK_SKEW_S)
+            said = answer.result().head.get("paths")
+            return list(map(str, said if isinstance(said, list) else ()))
 
     def _changes(self, record: Record, rules: tree.Rules) -> Iterator[Frame]:
         self._tell(record)

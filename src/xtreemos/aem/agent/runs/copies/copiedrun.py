@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
+from signal import SIGKILL
 from typing import Any, Final
 
 from xtreemos.aem.agent.ghost.ports import Ended, InputRefused, Line, Message, RawMode, Run, RunEvent
 from xtreemos.aem.agent.runs.foreground.remote import ENDING_SIGNALS
 from xtreemos.errors import XosError
 from xtreemos.transfer.farend import Say
+
+log = logging.getLogger(__name__)
 
 STAYS: Final = "xos: some results may still be in the grid; `xos copies --fetch` or the next run fetches them"
 
@@ -25,6 +29,7 @@ class CopiedRun:
         fetch: Callable[[Say, dict[str, Any]], Coroutine[Any, Any, None]],
         on_detach: Callable[[], None],
         on_attempt: Callable[[], Awaitable[None]],
+        on_kill: Callable[[], Awaitable[None]],
         program_words: int = 0,
     ) -> None:
         self.token, self.reads_input = run.token, run.reads_input
@@ -34,6 +39,7 @@ class CopiedRun:
         self._fetch = fetch
         self._on_detach = on_detach
         self._on_attempt = on_attempt
+        self._on_kill = on_kill
         self._fetching: asyncio.Task[None] | None = None
         self._lines = asyncio.Queue[str | None]()
         self._exit: dict[str, Any] = {}
@@ -55,11 +61,19 @@ class CopiedRun:
         if not isinstance(event, Ended):
             return [event]
         if event.is_given_up:
+            await self._note_kill()
             return [Message(STAYS), event]
         self._exit = event.exit
         self._fetching = asyncio.create_task(self._fetch(self._lines.put_nowait, event.exit), name=f"results of {self.token}")
         self._fetching.add_done_callback(lambda _task: self._lines.put_nowait(None))
         return [InputRefused(), RawMode(False)] if self._was_raw else []
+
+    async def _note_kill(self) -> None:
+        """The ghost may never see the job's end, so the next fetch must know that files may be unfinished."""
+        try:
+            await self._on_kill()
+        except XosError as error:
+            log.warning("the kill of job %s was not recorded with its copy: %s", self.token, error.line())
 
     async def _of_fetch(self, fetching: asyncio.Task[None]) -> list[RunEvent]:
         if (line := await self._lines.get()) is not None:
@@ -81,6 +95,8 @@ class CopiedRun:
     async def signal(self, number: int, *, group: bool = False) -> None:
         if self._fetching is None:
             await self._run.signal(number, group=group)
+            if number == SIGKILL:
+                await self._note_kill()
         elif number in ENDING_SIGNALS and self._fetching.cancel():
             self._exit = {"code": None, "signal": number, "core": False}
 

@@ -301,6 +301,10 @@ class Copier:
             except XosError as error:
                 log.warning("a retry is recorded only at the job's end: %s", error.line())
 
+        async def note_kill() -> None:
+            if jobs:
+                await _on_disk(lambda: self._records.note_killed(key, {jobs[0]: 0.0}, {}))
+
         async def fetch(say: Say, exit_record: ExitRecord) -> None:
             caller, back = _caller(say, bytes_max), plan.record.back if plan else None
 
@@ -310,17 +314,14 @@ class Copier:
                     self._records.note_job(array_of(jobs[0].split()[0]), None)
 
             if jobs:
-                if _was_killed(exit_record):
-                    await _on_disk(lambda: self._records.note_killed(key, {jobs[0]: 0.0}, {}))
-                else:
-                    await note_retry()
+                await (note_kill() if _was_killed(exit_record) else note_retry())
                 await self._keeper.do(key, step, say)
                 leave()
                 if key in self._holding:
                     self._beside.start(self._release(record), "free the replaced files of a copy")
 
         words = plan.program_words if plan and run.program_words else 0
-        return CopiedRun(run, fetch=fetch, on_attempt=note_attempt, on_detach=leave, program_words=words)
+        return CopiedRun(run, fetch=fetch, on_attempt=note_attempt, on_kill=note_kill, on_detach=leave, program_words=words)
 
     async def _is_idle(self, shared: Record) -> bool:
         """Tell whether it is certain that no job uses a shared copy: neither a run, nor its child, nor a run without a ghost."""
@@ -412,7 +413,28 @@ class Copier:
 
         await self._keeper.do(key, step, caller.say, idle_s=BRIEF_S)
 
-    async def repeat(self, specs: Sequence[JobSpec], warn: Warn) -> None:
+    async def _mark_unfinished(self, name: str, specs: Sequence[JobSpec], hello: Hello, warn: Warn) -> None:
+        """Mark the files of killed attempts before `specs` run again in a copy. Afterwards, no status shows how they ended."""
+        record = await _on_disk(lambda: self._records.named(name))
+        ids, is_submission = {spec.job for spec in specs}, bool(record and record.tasks)
+        jobs = [one for one in (await self._users.detached(0.0))[name] if is_submission or one.job in ids]
+        starts = _killed_attempts(jobs)
+        if record is None:
+            if starts:
+                raise UsageError(
+                    f"a killed or lost job may have left unfinished files in ~/{tree.TOP}/{name}, which is no copy of this machine",
+                    "use --again on the machine from which the job was submitted, or submit it anew",
+                )
+            return
+        await self._note_killed(record, jobs)
+        if (await _on_disk(lambda: self._records.load(record.key)) or record).killed:
+            await self._fetch(record, hello, warn, is_last=False)
+        if starts and is_submission:
+            step = functools.partial(Syncer.backdate_rest, key=record.key, since_at=min(starts.values()))
+            if paths := await self._keeper.do(record.key, step, log.info, idle_s=BRIEF_S):
+                await warn(model.suspect_text(paths))
+
+    async def repeat(self, specs: Sequence[JobSpec], hello: Hello, warn: Warn) -> None:
         """Expect new results of jobs that run again, and say if their copies lack the user's corrections."""
 
         def reopen(name: str) -> list[str]:
@@ -426,6 +448,7 @@ class Copier:
             return changed + new
 
         for name in sorted(set(map(self._users.copy_of, specs)) - {""}):
+            await self._mark_unfinished(name, specs, hello, warn)
             if paths := await _on_disk(functools.partial(reopen, name)):
                 lacking = model.names_text(paths)
                 await warn(f"--again runs in the earlier copy, without your changes of {lacking}; to send them, add --cwd copy")
@@ -439,7 +462,7 @@ class Copier:
             await _on_disk(functools.partial(_check_same_folder, record, hello))
             if name in await self._users.busy():
                 raise TryLater("a job that has not ended uses this copy, so its files cannot change", "`xos wait` for it first")
-            await self._note_killed(record, (await self._users.detached(record.inputs_ns / 1e9))[name])
+            await self._mark_unfinished(name, specs, hello, warn)
             await self._update(record, _limit(hello), warn)
             await warn("--again runs with the present files of your folder")
 
