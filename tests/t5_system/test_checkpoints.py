@@ -69,6 +69,22 @@ def test_a_checkpoint_is_restarted_as_often_as_wanted_with_the_files_of_then(gri
     assert said == "1\n" + "0 1 2 3 4 5 / 0 1 2 3 4 5 mine last.5\n" * 2 + "1\n[]\n"
 
 
+def test_a_parent_is_restarted_after_its_children_and_gets_their_exit_codes(grid):
+    said = run(
+        grid,
+        r"""
+        echo 'until [ -e go ]; do sleep 0.05; done' >hold
+        xos sub --node n2 -- sh -c 'child=$(xos sub -- sh hold); echo $child >child; echo $XOS_JOB >job; . ./hold; xos wait $child' >/dev/null
+        job=$(job_of); saved=$(xos checkpoint $job)
+        xos kill -KILL $job; xos wait $job || true
+        xos restart $saved 2>&1 | grep -c "xos wait $(cat child)"
+        touch go; xos wait $(cat child)
+        xos wait $(xos restart $saved)
+        """,
+    )
+    assert said == "1\n"
+
+
 def test_an_image_is_its_users_alone_and_encrypted_and_one_that_was_changed_is_refused(grid):
     saved = run(
         grid,

@@ -53,6 +53,7 @@ SMALL_BYTES = 256 << 20
 SOURCE_CHARS_MAX = 300
 PLACES_MAX = 16
 RETRY_MAX = 100
+PREDECESSORS_MAX = 100
 DISPLAY = "localhost:63.0"
 DISPLAY_PORT = 6063
 PARTS_MAX = 4094
@@ -309,6 +310,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Its file calls time out when a server is unreachable. On nodes of earlier releases they always do."""
     folders: Annotated[tuple[str, ...], msgspec.Meta(max_length=FOLDERS_MAX)] = ()
     """The owner's folders that it needs. `where` then asks for them: earlier releases ignore this field."""
+    predecessors: Annotated[tuple[str, ...], msgspec.Meta(max_length=PREDECESSORS_MAX)] = ()
+    """Its ids before `xos restart`. Its agent shows it their ended descendants; no server gives it a right for them."""
 
     def __post_init__(self) -> None:
         check_job(self.job)

@@ -117,12 +117,19 @@ class Kin:
         return spec
 
     def among(self, statuses: Iterable[JobStatus]) -> list[JobStatus]:
-        """Return the descendants among these jobs, and for an interactive session the detached jobs of other sessions."""
+        """Return the descendants among these jobs, and for an interactive session the detached jobs of other sessions.
+
+        Of the descendants from before an `xos restart`, only the ended ones count.
+        """
         own = set(self._own)
         marked = (one.having(ancestors=self.parent.line) if one.job in own or array_of(one.job) in own else one for one in statuses)
         is_session = interactive.is_session(self.parent.spec)
         return [
-            one for one in marked if one.descends_from([self.parent.spec.job]) or (is_session and interactive.NOTE in one.notes)
+            one
+            for one in marked
+            if one.descends_from([self.parent.spec.job])
+            or (one.has_ended and one.descends_from(self.parent.spec.predecessors))
+            or (is_session and interactive.NOTE in one.notes)
         ]
 
 

@@ -343,6 +343,25 @@ def test_a_task_whose_repetition_has_a_new_id_is_not_repeated_twice():
     assert Line(vo).plan(array) == again.Plan([], 2, 0)
 
 
+@pytest.mark.parametrize(("named", "code"), [(0, 0), (1, 0), (2, 0), (0, None), (0, 1)])
+def test_again_lets_skipped_jobs_follow_the_restarted_job(named, code):
+    vo = Sweeps()
+    [job] = vo.array()
+    [skipped] = vo.array(course=Course(after={job: "ok"}))
+    vo.array(course=Course(after={skipped: "ok"}))
+    vo.array(course=Course(after={job: "ok"}), ancestors=(Ancestor("jabcdefghijkl", 1),))  # another submitter's stays skipped
+    vo.end(job, 1)
+    [restarted] = vo.array(notes={again.REPEATS_NOTE: job})
+    if code is not None:
+        vo.end(restarted, code)
+    chain = [restarted] * (code is None) + Line(vo).again((job, skipped, restarted)[named])
+    assert len(chain) == (2 if code == 0 else 3)
+    for one in chain:
+        assert vo.placed() == [one]
+        vo.end(one)
+    assert Line(vo).again(job, skipped, restarted) == []
+
+
 def test_a_job_cannot_pass_its_child_off_as_a_repetition():
     vo = Sweeps()
     [job], [other] = vo.array(), vo.array()

@@ -28,7 +28,8 @@ def parser() -> options.Parser:
     made.add_argument(
         "--force",
         action="store_true",
-        help="restore even if the rollback undoes changes of other programs or is incomplete, or if an open input has changed; replaced files are kept",
+        help="restore even if the rollback undoes changes of other programs or is incomplete, if an open input has changed, "
+        "or if child jobs are unfinished; replaced files are kept",
     )
     return made
 

@@ -13,6 +13,7 @@ from typing import Any, NotRequired, TypedDict, TypeVar, cast
 import msgspec
 
 from xtreemos.aem.agent.ghost.ports import Hello, Run
+from xtreemos.aem.agent.runs.control import orphans
 from xtreemos.aem.agent.runs.control.finding import JobFinder
 from xtreemos.aem.agent.runs.control.locating import undisputed
 from xtreemos.aem.agent.runs.core import AgentCore
@@ -26,7 +27,7 @@ from xtreemos.aem.definition.compiler import recompiled
 from xtreemos.aem.definition.legacy import definition_of, is_driver
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.discovery.registry import within_standing
-from xtreemos.aem.jobspec import JobSpec, Winsize, from_wire
+from xtreemos.aem.jobspec import PREDECESSORS_MAX, JobSpec, Winsize, from_wire
 from xtreemos.aem.keep import GONE_MEANWHILE, READS_MAX
 from xtreemos.aem.manager.model import moved_to
 from xtreemos.aem.roster import roster_in
@@ -219,7 +220,9 @@ class Moving:
                 return await within_standing(self._core.registry, _restarted(part, checkpoint, None, hello, force=force))
 
             parts = await side_by_side(read_part, roster.living[1:], READS_MAX)
+            await self._check_children(checkpoint, [spec, *parts])
             return self._core.follow_parts(named([spec, *parts], spec.job), len(roster.nodes))
+        await self._check_children(checkpoint, [spec])
         if spec.detached:
             spec = msgspec.structs.replace(await self._in_flow(spec, saved), notes=notes_of_successor(saved))
             await self._detached.submit(spec)
@@ -233,6 +236,13 @@ class Moving:
         if not any((row.job, row.step) == (saved.job, step) and row.has_failed for row in rows):  # a node wrote `saved`
             return spec
         return msgspec.structs.replace(spec, job=task_id(spec.job, task_index(saved.job)), course=Course(step=step))
+
+    async def _check_children(self, checkpoint: str, restarted: list[JobSpec]) -> None:
+        parents = {job for spec in restarted if not spec.forced for job in spec.predecessors}
+        listed = await self._detached.statuses(ended_since=0.0) if parents else []
+        if any(one.descends_from(parents) for one in listed):
+            saved_at = next((row.get("made_at") for row in await self.checkpoints() if row["id"] == checkpoint), None)
+            orphans.check_finished(listed, parents, saved_at)
 
     async def _check_over(self, job: str, *, is_parallel: bool) -> None:
         parts: list[JobStatus] = []
@@ -254,6 +264,7 @@ def _restarted(saved: JobSpec, checkpoint: str, node: str | None, hello: Hello, 
         dataclasses.replace(definition_of(saved), resume=checkpoint, node=node, reservation="", at_once=0, begin_at=0.0),
         job=job_id(os.urandom(8)),
         forced=checkpoint if force else "",
+        predecessors=(*saved.predecessors, saved.job)[-PREDECESSORS_MAX:],
         course=None,  # it waits for nothing, and is no step
         seen=None if saved.detached else Seen(anew=True),
         tty=Winsize(hello.tty.rows, hello.tty.cols) if saved.tty and hello.tty else saved.tty,

@@ -5,7 +5,8 @@ array is completed in place. The checkpoint of a job with `--keep` is removed fi
 back the files that its user has just repaired.
 
 A job gets a new id if the manager is of an earlier release, or if it has `--keep` and another job asks, which may not remove checkpoints.
-Such a job names the old one in a note, and stands for it in the next `--again`.
+Such a job names the old one in a note, and stands for it in the next `--again`, as does a job of `xos restart`.
+A job that needs its success gets a new id too, because a job waits only for earlier ones.
 """
 
 from __future__ import annotations
@@ -108,10 +109,11 @@ async def plan(detached: Detached, chosen: JobDefinition, vo: str, parent: str |
     named = await resolve(chosen.argv, detached.tasks, vo)
     statuses = {status.job: status for status in await detached.statuses_of(ids_of(named))}
     jobs = ids_of(_without_added(one, statuses) for one in named)
-    listed = await detached.statuses(ended_since=0.0) if any(status.has_failed for status in statuses.values()) else []
-    successors = _successors([*listed, *statuses.values()])
+    had_failure = any(status.has_failed or REPEATS_NOTE in status.notes for status in statuses.values())
+    listed = await detached.statuses(ended_since=0.0) if had_failure else []
+    successors = successors_in([*listed, *statuses.values()])
     if any(job in successors for job in jobs):
-        jobs = list(dict.fromkeys(_latest(job, successors) for job in jobs))
+        jobs = list(dict.fromkeys(latest(job, successors) for job in jobs))
         statuses |= {status.job: status for status in await detached.statuses_of(jobs)}
     submissions, changing, specs = _Submissions(detached), _Changes(chosen, resolved), dict[str, JobSpec]()
     for job in jobs:
@@ -122,16 +124,23 @@ async def plan(detached: Detached, chosen: JobDefinition, vo: str, parent: str |
                 raise NotFound(f"what job {job} was is not known any more", "submit it anew: xos sub -- PROGRAM ARGUMENTS")
             specs[job] = await changing.applied(found, statuses[job].seq)
     failed, live = len(specs), sum(not statuses[job].has_ended for job in jobs)
-    in_place = bool(specs) and AGAIN_IN_PLACE in await detached.features()
+    continued = set(successors.values()).intersection(jobs)
+    in_place = bool(specs or continued) and AGAIN_IN_PLACE in await detached.features()
     for status in await _skipped(detached, [one for one in listed if one.job not in successors]) if in_place else ():
         found = None if status.job in specs else await submissions.of(status)
-        if found is not None and any(_follows(status, statuses[job]) for job in specs.keys() & _awaited(found)):
+        if found is None:
+            continue
+        moved = _replaced(found, successors).values()
+        causes = (specs.keys() & {*_awaited(found), *moved}) | continued.intersection(moved)
+        if any(_follows(status, statuses[job]) for job in causes):
             statuses[status.job], specs[status.job] = status, recompiled(found, replace(definition_of(found), reservation=""))
     arrays: dict[str, str] = {}
     anew: dict[str, JobSpec] = {}
-    for job in sorted(specs, key=lambda job: statuses[job].first_seq):  # a job comes after those that it waits for
+    redirected = {job: _redirected(spec, ids) for job, spec in specs.items() if (ids := _replaced(spec, successors))}
+    specs |= redirected
+    for job in _in_order(specs, statuses):
         spec, status = specs[job], statuses[job]
-        follows_new_id = any(one in anew and anew[one].job != one for one in _awaited(spec))
+        follows_new_id = job in redirected or any(one in anew and anew[one].job != one for one in _awaited(spec))
         keeps_id = in_place and (parent is None or (parent == status.started_by and not has_keep(spec))) and not follows_new_id
         anew[job] = _in_place(spec, status.seq) if keeps_id else _renamed(spec, arrays)
     stale = tuple(name for job, spec in anew.items() if spec.job == job and statuses[job].attempt for name in _checkpoints(spec))
@@ -164,7 +173,7 @@ def _line(status: JobStatus) -> list[str]:
     return [one.job for one in status.ancestors]
 
 
-def _successors(statuses: Sequence[JobStatus]) -> dict[str, str]:
+def successors_in(statuses: Sequence[JobStatus]) -> dict[str, str]:
     """Return, for each failed job that was repeated under a new id, that id. A note counts only from a submitter who may repeat the job."""
     by_id, found = {status.job: status for status in statuses}, {}
     for status in sorted(by_id.values(), key=lambda status: status.first_seq):
@@ -174,10 +183,29 @@ def _successors(statuses: Sequence[JobStatus]) -> dict[str, str]:
     return found
 
 
-def _latest(job: str, successors: Mapping[str, str]) -> str:
+def latest(job: str, successors: Mapping[str, str]) -> str:
+    """Return the job that stands for `job` now."""
     while job in successors:
         job = successors[job]
     return job
+
+
+def _replaced(spec: JobSpec, successors: Mapping[str, str]) -> dict[str, str]:
+    """Return the successors of the jobs whose success `spec` needs, by their old ids."""
+    return {job: latest(job, successors) for job, when in _awaited(spec).items() if when == "ok" and job in successors}
+
+
+def _in_order(specs: Mapping[str, JobSpec], statuses: Mapping[str, JobStatus]) -> list[str]:
+    """Return the jobs in the order of their submission, but each after those that it waits for: a successor may be younger."""
+    stack = sorted(specs, key=lambda job: statuses[job].first_seq)[::-1]
+    seen, ordered = set[str](), dict[str, None]()
+    while stack:
+        if (job := stack.pop()) in seen:
+            ordered[job] = None
+        else:
+            seen.add(job)
+            stack += [job, *(one for one in _awaited(specs[job]) if one in specs and one not in seen)]
+    return list(ordered)
 
 
 def _without_added(named: Named, statuses: Mapping[str, JobStatus]) -> Named:
@@ -224,10 +252,14 @@ def _renamed(spec: JobSpec, arrays: dict[str, str]) -> JobSpec:
 def _following(spec: JobSpec, anew: dict[str, JobSpec]) -> JobSpec:
     """Return a job that is ready to be submitted, and waits for the new ones of those that it waited for."""
     spec = msgspec.structs.replace(spec, submitted_at=time.time(), files=b"")
+    return _redirected(spec, {job: anew[job].job for job in _awaited(spec) if job in anew})
+
+
+def _redirected(spec: JobSpec, ids: Mapping[str, str]) -> JobSpec:
+    """Return a job that waits for the values of `ids` in place of the keys."""
     if spec.course is None:
         return spec
-    ids = {job: anew[job].job if job in anew else job for job in _awaited(spec)}
-    after = {ids[job]: when for job, when in _awaited(spec).items()}
+    after = {ids.get(job, job): when for job, when in _awaited(spec).items()}
     conditions = {ids.get(job, job): condition for job, condition in spec.course.conditions.items()}
     return msgspec.structs.replace(spec, course=msgspec.structs.replace(spec.course, after=after, conditions=conditions, paired=[]))
 
