@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -129,6 +130,7 @@ class Client:
         assert cwd
         self._count += 1
         spec = JobSpec(job=job_id(self._count.to_bytes(8, "little")), vo="demo", user="alice", argv=["true"], cwd=cwd, **fields)
+        spec = msgspec.structs.replace(spec, submitted_at=time.time())
         return Job(spec, self.home / cwd[cwd.index(tree.TOP) :])
 
     def _started(self, job: Job) -> Job:
@@ -164,7 +166,7 @@ class Client:
 
     async def restore(self, saved: Job) -> Job:
         """Continue a foreground job under a new id."""
-        job = self._started(self._job(saved.spec.cwd))
+        job = self._started(self._job(saved.spec.cwd, first_submitted_at=saved.spec.submitted_at))
         job.ghost = await self.copier.rejoined(cast("Run", _Run(job)), self.hello)
         return job
 

@@ -312,6 +312,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The owner's folders that it needs. `where` then asks for them: earlier releases ignore this field."""
     predecessors: Annotated[tuple[str, ...], msgspec.Meta(max_length=PREDECESSORS_MAX)] = ()
     """Its ids before `xos restart`. Its agent shows it their ended descendants; no server gives it a right for them."""
+    first_submitted_at: float = 0.0
+    """After `xos restart`: the `submitted_at` of the original job, which has read its inputs from then on."""
 
     def __post_init__(self) -> None:
         check_job(self.job)

@@ -152,6 +152,18 @@ async def test_late_jobs_in_the_shared_copy_keep_their_inputs_and_deliver_their_
 
 
 @with_client
+async def test_the_result_of_a_restored_job_is_older_than_an_edit_that_was_sent_before_the_restore(client):
+    sh(client.root, "echo 1 >in; echo 1 >same")
+    await client.end(saved := await client.run(), 1)
+    sh(client.root, "echo 2 >in")
+    await client.end(await client.run())
+    sh((restored := await client.restore(saved)).folder, "echo 1 >out")
+    await client.end(restored)
+    for folder in (client.root, (await client.run()).folder):
+        assert sh(folder, "ls -t in out same") == ["in", "out", "same"]
+
+
+@with_client
 async def test_the_result_of_the_later_submission_gets_the_name_in_either_order(client):
     for name, order in (("x", 1), ("y", -1)) * 2:  # the second time, the later job writes the content that its copy has
         jobs = [await client.submit(), await client.submit()]

@@ -230,6 +230,13 @@ class Records:
                 record.retried |= {attempt: retried[attempt] for attempt in new & retried.keys()}
                 self.save(record)
 
+    def note_restored(self, key: str, began_ns: int) -> None:
+        """A restored job may not have read the edits that were sent since it first began, so its results must be older than those."""
+        with self.locked(key):
+            if (record := self.load(key)) and any(row.mtime_ns > began_ns and not row.is_result for row in record.rows.values()):
+                record.sent_ns = min(record.sent_ns or began_ns, began_ns)
+                self.save(record)
+
     def origins(self, root: str) -> dict[str, Origin]:
         """Return the origins of a folder's results by path. Without an origin, a result counts as the user's own file."""
         try:

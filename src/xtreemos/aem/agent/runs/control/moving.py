@@ -265,6 +265,7 @@ def _restarted(saved: JobSpec, checkpoint: str, node: str | None, hello: Hello, 
         job=job_id(os.urandom(8)),
         forced=checkpoint if force else "",
         predecessors=(*saved.predecessors, saved.job)[-PREDECESSORS_MAX:],
+        first_submitted_at=saved.first_submitted_at or saved.submitted_at,
         course=None,  # it waits for nothing, and is no step
         seen=None if saved.detached else Seen(anew=True),
         tty=Winsize(hello.tty.rows, hello.tty.cols) if saved.tty and hello.tty else saved.tty,

@@ -278,6 +278,8 @@ class Copier:
             name = (await _on_disk(self._records.names_by_job)).get(array_of(spec.job), "")
         if not name or (record := await _on_disk(lambda: self._records.named(name))) is None:
             return run
+        if spec.first_submitted_at:
+            await _on_disk(lambda: self._records.note_restored(record.key, int(spec.first_submitted_at * 1e9)))
         mark = f"{spec.job} {id(run)}"  # the ghost that it replaces removes its own
         self._running[record.key].add(mark)
         return self._wrapped(run, record, [mark], _limit(hello), None)
