@@ -104,7 +104,7 @@ class KeptParallelRun:
         driver: Driver | None = None,
         own_node: str = "",
     ) -> None:
-        first = specs[0]
+        first = self.spec = specs[0]
         assert first.part is not None
         self.token = first.job
         self.wants_tty = first.tty is not None and not no_stdin
