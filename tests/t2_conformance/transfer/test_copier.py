@@ -15,7 +15,7 @@ import pytest
 from kits import sqlite
 from kits.copier import client_in
 from kits.versions import files_in
-from xtreemos.errors import Unreachable, UsageError
+from xtreemos.errors import TryLater, Unreachable, UsageError
 from xtreemos.names import array_of
 from xtreemos.transfer.errors import CopyFailed, ResultsStale
 
@@ -155,7 +155,7 @@ async def test_late_jobs_in_the_shared_copy_keep_their_inputs_and_deliver_their_
 async def test_the_result_of_a_restored_job_is_older_than_an_edit_that_was_sent_before_the_restore(client):
     sh(client.root, "echo 1 >in; echo 1 >same")
     await client.end(saved := await client.run(), 1)
-    sh(client.root, "echo 2 >in")
+    sh(client.root, "echo 2 >in; touch -d @$(date +%s.%N) in")  # the file system's own clock lags by up to a tick
     await client.end(await client.run())
     sh((restored := await client.restore(saved)).folder, "echo 1 >out")
     await client.end(restored)
@@ -250,6 +250,20 @@ async def test_again_before_wait_rebuilds_the_unfinished_files_even_if_they_stay
         assert sh(job.folder, "make -s out a.o mid; cat a.o mid") == ["whole"] * 2
         await client.wait(job)
         assert sh(client.root, "make -sq out; cat out; rm out*") == ["whole"]
+
+
+@with_client
+async def test_again_marks_no_file_that_a_restore_may_roll_back(client):
+    sh((job := await client.submit()).folder, "echo part >out")
+    written_ns = (job.folder / "out").stat().st_mtime_ns
+    kept = client.child_of(job)
+    kept.spec = msgspec.structs.replace(kept.spec, keep_s=10)
+    await client.end(job, 137)
+    with pytest.raises(TryLater, match="a job with --keep uses the copy"):
+        await client.copier.repeat([job.spec], client.hello, client.warn)
+    await client.end(kept)
+    await client.copier.repeat([msgspec.structs.replace(job.spec, resume=job.id)], client.hello, client.warn)
+    assert (job.folder / "out").stat().st_mtime_ns == written_ns
 
 
 @with_client

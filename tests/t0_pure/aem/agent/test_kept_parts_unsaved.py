@@ -29,6 +29,7 @@ def test_it_begins_anew_only_with_retry_or_if_nothing_has_run(lost, retry, has_r
     async def follow():
         pool, said = SimpleNamespace(call=AsyncMock(return_value=None)), ""
         run = KeptParallelRun([spec], pool=pool, start=start, no_stdin=True, driver=driver)
+        assert run.spec == spec, "the copier finds a restored job's folder by it"
         while not isinstance(event := await run.read(), Ended):
             said += event.text
         return event.exit["code"] != 0, "before its first checkpoint" in said

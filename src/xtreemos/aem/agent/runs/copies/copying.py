@@ -28,7 +28,7 @@ from xtreemos.aem.agent.runs.copies import copychains, localfolder, relocating
 from xtreemos.aem.agent.runs.copies.copiedrun import CopiedRun
 from xtreemos.aem.agent.runs.copies.copyusers import CopyUsers, Queries
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.submission import exposed
+from xtreemos.aem.agent.runs.submission import again, exposed
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import COPY_NOTE, JobSpec, is_everywhere
 from xtreemos.aem.status import ExitRecord, JobStatus, has_lost_data
@@ -278,7 +278,7 @@ class Copier:
             name = (await _on_disk(self._records.names_by_job)).get(array_of(spec.job), "")
         if not name or (record := await _on_disk(lambda: self._records.named(name))) is None:
             return run
-        if spec.first_submitted_at:
+        if 0 < spec.first_submitted_at <= time.time():  # a node wrote it
             await _on_disk(lambda: self._records.note_restored(record.key, int(spec.first_submitted_at * 1e9)))
         mark = f"{spec.job} {id(run)}"  # the ghost that it replaces removes its own
         self._running[record.key].add(mark)
@@ -416,10 +416,15 @@ class Copier:
         await self._keeper.do(key, step, caller.say, idle_s=BRIEF_S)
 
     async def _mark_unfinished(self, name: str, specs: Sequence[JobSpec], hello: Hello, warn: Warn) -> None:
-        """Mark the files of killed attempts before `specs` run again in a copy. Afterwards, no status shows how they ended."""
+        """Mark the files of killed attempts before `specs` run again in a copy. Afterwards, no status shows how they ended.
+
+        A rollback takes a mark for another program's change. So jobs that go on from a checkpoint must get none.
+        """
         record = await _on_disk(lambda: self._records.named(name))
         ids, is_submission = {spec.job for spec in specs}, bool(record and record.tasks)
-        jobs = [one for one in (await self._users.detached(0.0))[name] if is_submission or one.job in ids]
+        users = (await self._users.detached(0.0))[name]
+        restored = {*again.successors_in(users), *(spec.job for spec in specs if spec.resume)}
+        jobs = [one for one in users if (is_submission or one.job in ids) and one.job not in restored]
         starts = _killed_attempts(jobs)
         if record is None:
             if starts:
@@ -428,6 +433,11 @@ class Copier:
                     "use --again on the machine from which the job was submitted, or submit it anew",
                 )
             return
+        if starts and await self._users.kept_arrays([one for one in users if one.attempt and not one.has_ended]):
+            raise TryLater(
+                "a killed or lost job may have left unfinished files, which cannot be marked while a job with --keep uses the copy",
+                "`xos wait` for the other jobs first, or continue the killed job from its checkpoint with `xos restart`",
+            )
         await self._note_killed(record, jobs)
         if (await _on_disk(lambda: self._records.load(record.key)) or record).killed:
             await self._fetch(record, hello, warn, is_last=False)

@@ -128,10 +128,14 @@ class CopyUsers:
     async def retried(self, jobs: Sequence[JobStatus]) -> list[JobStatus]:
         """Return the detached jobs that were started again on the files of a lost attempt."""
         repeated = [one for one in jobs if one.losses or one.restarts]
-        ids = {array_of(one.job): one.job for one in repeated}
-        specs = await side_by_side(self._queries.submission, ids.values(), LOOKUPS_AT_ONCE)
-        rolled_back = {array for array, spec in zip(ids, specs, strict=True) if spec and has_keep(spec)}
+        rolled_back = await self.kept_arrays(repeated)
         return [one for one in repeated if array_of(one.job) not in rolled_back]
+
+    async def kept_arrays(self, jobs: Sequence[JobStatus]) -> set[str]:
+        """Return the arrays of those detached jobs that have `--keep`."""
+        ids = {array_of(one.job): one.job for one in jobs}
+        specs = await side_by_side(self._queries.submission, ids.values(), LOOKUPS_AT_ONCE)
+        return {array for array, spec in zip(ids, specs, strict=True) if spec and has_keep(spec)}
 
     async def busy(self) -> set[str]:
         """Return the copies in which a job runs or will run. A foreground job that starts during the call does not count."""
