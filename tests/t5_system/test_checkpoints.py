@@ -76,13 +76,13 @@ def test_a_parent_is_restarted_after_its_children_and_gets_their_exit_codes(grid
         echo 'until [ -e go ]; do sleep 0.05; done' >hold
         xos sub --node n2 -- sh -c 'child=$(xos sub -- sh hold); echo $child >child; echo $XOS_JOB >job; . ./hold; xos wait $child' >/dev/null
         job=$(job_of); saved=$(xos checkpoint $job)
-        xos kill -KILL $job; xos wait $job || true
+        xos kill -KILL $job; xos wait $job || echo $?
         xos restart $saved 2>&1 | grep -c "xos wait $(cat child)"
         touch go; xos wait $(cat child)
         xos wait $(xos restart $saved)
         """,
     )
-    assert said == "1\n"
+    assert said == "137\n1\n"
 
 
 def test_an_image_is_its_users_alone_and_encrypted_and_one_that_was_changed_is_refused(grid):
