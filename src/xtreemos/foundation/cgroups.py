@@ -114,7 +114,8 @@ def _read(path: Path) -> str:
 
 
 def _table(text: str) -> dict[str, int]:
-    return {key: int(value) for key, value in (line.split() for line in text.splitlines())}
+    words = text.split()
+    return dict(zip(words[::2], map(int, words[1::2]), strict=True))
 
 
 class Cgroups:

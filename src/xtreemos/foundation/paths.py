@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from pathlib import Path
 
 from xtreemos.foundation import platform
@@ -53,6 +53,12 @@ def standby_ports(place: int, vos: int) -> range:
     return range(first, first + 3) if first > max(vo_ports(vos - 1).sshd, SSHD_PORT + 5) else range(0)
 
 
+@lru_cache(maxsize=1024)
+def below(folder: Path, *names: str) -> Path:
+    """Join a path that every start of a job needs. pathlib would parse and format it each time."""
+    return folder.joinpath(*names)
+
+
 @dataclass(frozen=True)
 class NodePaths:
     """Paths of one node whose folder is `dir`."""
@@ -69,7 +75,7 @@ class NodePaths:
         """Keys and state, 0700."""
         return self.dir / "node"
 
-    @property
+    @cached_property
     def run(self) -> Path:
         """Sockets and process ids; gone after a reboot on the default folder."""
         return Path("/run/xtreemos") if self.dir == DEFAULT_DIR else self.dir / "run"
@@ -101,7 +107,7 @@ class NodePaths:
 
     def mount_socket(self, vo: str) -> Path:
         """Return the socket on which a VO's mount process serves root."""
-        return self.run / "fs" / vo / "mount.sock"
+        return below(self.run, "fs", vo, "mount.sock")
 
     @property
     def console_socket(self) -> Path:

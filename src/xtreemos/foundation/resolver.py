@@ -9,6 +9,7 @@ Source: systemd-resolved(8), "/etc/resolv.conf"; NetworkManager.conf(5), `rc-man
 
 from __future__ import annotations
 
+import functools
 import os
 from dataclasses import dataclass
 from ipaddress import IPv4Address, ip_address
@@ -31,6 +32,7 @@ def name_servers(text: str) -> tuple[str, ...]:
     return tuple(words[1] for words in lines if len(words) > 1 and words[0] == "nameserver")
 
 
+@functools.lru_cache(maxsize=64)
 def serves_jobs(server: str) -> bool:
     """Tell whether a job can reach a name server: not on loopback, and not by IPv6, which its network has not."""
     try:
@@ -43,8 +45,8 @@ def serves_jobs(server: str) -> bool:
 def read_resolver(path: str) -> str:
     """Return the text of a resolv.conf, "" if there is none."""
     try:
-        with open(path, encoding="utf-8", errors="replace") as file:
-            return file.read()
+        with open(path, "rb", buffering=0) as file:
+            return file.read().decode(errors="replace")
     except OSError:
         return ""
 
@@ -60,7 +62,8 @@ def find_resolver() -> ResolverFile | None:
 
     Looked up for each job: DHCP, a VPN or another network replace the file, or the link, at any time.
     """
-    source, place = os.path.realpath(choose_resolver()), os.path.realpath(MACHINES)
+    chosen, place = choose_resolver(), os.path.realpath(MACHINES)
+    source = place if chosen == MACHINES else os.path.realpath(chosen)
     in_etc = place.startswith("/etc/") and not os.path.ismount(place)  # a container engine mounts a file there: /etc without it has an empty one
     if not os.path.isfile(source) or (source == place and in_etc):
         return None

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from xtreemos.aem import redirect
 from xtreemos.aem.definition.model import JobDefinition
-from xtreemos.aem.definition.table import OPTIONS
+from xtreemos.aem.definition.table import options_set
 from xtreemos.aem.jobspec import RETRY_MAX
 from xtreemos.errors import UsageError
 
@@ -106,7 +106,7 @@ KEEP_AS_RETRY: Final = "a job with a GPU cannot be saved, so --keep acts as --re
 
 
 def _broken(job: JobDefinition, *, detached: bool, is_resolved: bool) -> Iterator[Conflict | Dependency]:
-    facts = {option.flag: option.is_set(job) for option in OPTIONS} | {
+    facts = {option.flag: True for option in options_set(job)} | {
         "--count": "count" in job.given,
         "--gpus": job.gpus or (job.keep_s is not None and job.gpu_count),
         FOREGROUND: not detached,

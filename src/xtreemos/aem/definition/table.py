@@ -5,6 +5,8 @@ The rows give the flags of `xos run` and `xos sub`, the keys of flows and of `Wa
 
 from __future__ import annotations
 
+import itertools
+import operator
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, Literal
@@ -532,6 +534,13 @@ BY_FLAG: Final = {option.flag: option for option in OPTIONS}
 CARRIED: Final = tuple(option for option in OPTIONS if option.spec)
 STEP_OPTIONS: Final = {option.key: option for option in OPTIONS if option.in_flows and option.only != "run"}
 _BY_FIELD: Final = {option.field: option for option in OPTIONS}
+_values_of: Final = operator.attrgetter(*(option.field for option in OPTIONS))
+_PLAIN_VALUES: Final = _values_of(PLAIN)
+
+
+def options_set(job: JobDefinition) -> Iterable[Option]:
+    """Return the options for which `Option.is_set` holds."""
+    return itertools.compress(OPTIONS, map(operator.ne, _values_of(job), _PLAIN_VALUES))
 
 
 def fields_of(found: Mapping[str, Any]) -> dict[str, Any]:

@@ -44,7 +44,7 @@ class SharedVolumes(JobHook):
 
     async def binds(self, vo: str) -> tuple[Bind, ...]:
         """Return what is shown to a job: its own VO's files, and volumes of others."""
-        found = [Bind(str(GRID_FILES / vo))]
+        found = [Bind(f"{GRID_FILES}/{vo}")]
         for owner, volume, share in self.agreed(vo):
             path = str(GRID_FILES / owner / volume)
             if await self._is_there(path):

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import errno
+import functools
 import math
 import os
 import stat
@@ -15,7 +16,7 @@ from pathlib import Path
 from xtreemos.aem import folders
 from xtreemos.aem.jobspec import JobSpec, carried_env, core_variables, is_everywhere
 from xtreemos.foundation import sandbox
-from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.paths import NodePaths, below
 from xtreemos.foundation.sandbox import Bind, SandboxSpec
 from xtreemos.foundation.tools import native
 from xtreemos.foundation.words import bytes_of, readable
@@ -35,7 +36,8 @@ INNER_INPUT = "/run/xos/input"
 JOB_PATH = f"/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:{INNER_FOLDER}/bin"
 
 
-def search_path(of_caller: str, user: str, vo: str, shown: Sequence[str] = ()) -> str:
+@functools.lru_cache(maxsize=16)
+def search_path(of_caller: str, user: str, vo: str, shown: tuple[str, ...] = ()) -> str:
     """Return PATH for a program: the caller's folders that are the same on every node or lie in `shown`, then the node's own."""
     return ":".join([*folders.kept_entries(of_caller, lambda one: is_everywhere(one, user, vo) or folders.is_in(one, shown)), JOB_PATH])
 
@@ -146,7 +148,7 @@ class Sandboxes:
             check=(spec.course.check, spec.course.check_s) if spec.course and spec.course.check else None,
             shown=tuple(number for number in (1, 2) if number in spec.shown),
             work=(*work, Bind(str(folder_of(self._paths, spec.vo)), INNER_FOLDER, writable=False)),
-            userdb_dir=str(self._paths.run / "userdb" / spec.vo),
+            userdb_dir=str(below(self._paths.run, "userdb", spec.vo)),
             hidden=(str(self._paths.dir),),
         )
 
@@ -186,7 +188,7 @@ class Sandboxes:
 
     def _root_of(self, uid: int) -> str:
         """Return the folder that is the root of a user's sandboxes, all read-only: made once, it spares each job twenty folders."""
-        root = self._paths.private / "roots" / str(uid)
+        root = below(self._paths.private, "roots", str(uid))
         if uid not in self._roots:
             root.parent.mkdir(exist_ok=True, mode=0o700)
             sandbox.make_root(root, self._system)

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final
 from xtreemos.errors import XosError
 from xtreemos.foundation import loopdisk
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
-from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.paths import NodePaths, below
 from xtreemos.foundation.sandbox import Bind
 from xtreemos.node.component import Component
 from xtreemos.node.config import usable_settings
@@ -109,7 +109,7 @@ class Scratch(JobHook, Component):
                 return ()
             self._ready.add(uid)
         self._used[uid] = time.monotonic()
-        return _binds_of(self._folder / str(uid))
+        return _binds_of(below(self._folder, str(uid)))
 
     async def _get(self, uid: int) -> bool:
         """Make a user's disk; False: the owner gives none. Two programs that start at once, or a caller that has gone: the second finds it there."""
@@ -235,7 +235,7 @@ def disk_of(paths: NodePaths, uid: int) -> Path:
 
 
 def _binds_of(top: Path) -> tuple[Bind, ...]:
-    return tuple(Bind(str(top / name), target) for name, target in PLACES)
+    return tuple(Bind(f"{top}/{name}", target) for name, target in PLACES)
 
 
 def remove_all(paths: NodePaths) -> None:

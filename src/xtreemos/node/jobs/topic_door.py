@@ -13,7 +13,7 @@ from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.link import Credentials
 from xtreemos.foundation import batchfiles
 from xtreemos.foundation.accounts import Accounts
-from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.paths import NodePaths, below
 from xtreemos.foundation.sandbox import Bind
 from xtreemos.foundation.tools import modules
 from xtreemos.infra.keeper import SOCKET, Keeper
@@ -52,7 +52,7 @@ CLIENT: Final = (
 
 def folder_of(paths: NodePaths, vo: str) -> Path:
     """Return the folder that jobs of a VO see."""
-    return paths.run / "app" / vo
+    return below(paths.run, "app", vo)
 
 
 def without_topics(job_folder: Path) -> Bind:

@@ -220,14 +220,22 @@ class Moments:
     def forget(self, group: str) -> None:
         """A job does not run here any more."""
         self._with_children.pop(group, None)
-        for control in (self._paths.run / "fs").glob("*/mount.sock"):
+        for folder in self._rolls():
             for suffix in (".followed", ".heir", GAP_SUFFIX):
-                (folder_beside(control) / f"{group}{suffix}").unlink(missing_ok=True)
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(f"{folder}/{group}{suffix}")
+
+    def _rolls(self) -> list[Path]:
+        """Return the folder of each mount's entries."""
+        try:
+            with os.scandir(f"{self._paths.run}/fs") as vos:
+                return [folder_beside(self._paths.mount_socket(vo.name)) for vo in vos if vo.is_dir()]
+        except FileNotFoundError:
+            return []
 
     def take_gaps(self) -> set[str]:
         """Return the groups whose changes the mounts have stopped noting since the last call, because a volume was full."""
-        controls = (self._paths.run / "fs").glob("*/mount.sock")
-        found = [path for control in controls for path in folder_beside(control).glob(f"[!.]*{GAP_SUFFIX}")]
+        found = [path for folder in self._rolls() for path in folder.glob(f"[!.]*{GAP_SUFFIX}")]
         for path in found:
             path.unlink(missing_ok=True)
         return {path.stem for path in found}

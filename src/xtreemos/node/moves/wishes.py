@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from xtreemos.errors import UsageError
 from xtreemos.foundation.facts import read_tags
 from xtreemos.foundation.files import write_atomically
-from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.paths import NodePaths, below
 from xtreemos.node.moves.policies import OWN, USUAL, Policy
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ PLUG_INS = "xtreemos.balance"
 
 def is_paused(paths: NodePaths) -> bool:
     """Tell whether the owner wants the machine back."""
-    return (paths.private / "paused").exists()
+    return below(paths.private, "paused").exists()
 
 
 def set_paused(paths: NodePaths, *, paused: bool) -> None:

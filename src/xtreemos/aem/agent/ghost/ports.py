@@ -6,6 +6,7 @@ or specs; the core must not know descriptors, terminals or ghosts. A program's b
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -62,12 +63,17 @@ class Hello:
     @property
     def environment(self) -> dict[str, str]:
         """The environment as a map of text; entries without `=` are left out, the first of a repeated name counts."""
-        found: dict[str, str] = {}
-        for entry in self.env:
-            name, equals, value = text_of(entry).partition("=")
-            if equals:
-                found.setdefault(name, value)
-        return found
+        return dict(_variables(self.env))
+
+
+@functools.lru_cache(maxsize=1)  # each start reads its environment many times
+def _variables(entries: tuple[bytes, ...]) -> dict[str, str]:
+    found: dict[str, str] = {}
+    for entry in entries:
+        name, equals, value = text_of(entry).partition("=")
+        if equals:
+            found.setdefault(name, value)
+    return found
 
 
 @dataclass(frozen=True, slots=True)

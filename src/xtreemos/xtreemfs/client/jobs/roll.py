@@ -5,6 +5,7 @@ Each entry is a file in a folder of root, so the next mount process goes on with
 
 from __future__ import annotations
 
+import functools
 import re
 from pathlib import Path
 from typing import Final, Generic, TypeVar
@@ -20,6 +21,7 @@ T = TypeVar("T")
 _JOB: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:+-]{0,127}")
 
 
+@functools.lru_cache(maxsize=64)
 def folder_beside(control: Path) -> Path:
     """Return where the entries are of the mount that has this control socket."""
     return control.with_suffix(".jobs")
