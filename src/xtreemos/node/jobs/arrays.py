@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import time
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -24,6 +25,9 @@ log = logging.getLogger(__name__)
 
 IDLE_S = 3.0
 """A sandbox without tasks is kept so long for the next ones."""
+IDLE_LOOKS = 3
+OPEN_S = 30.0
+"""A sandbox takes tasks only for so long, because it has the folders, groups and devices that its user had when it was made."""
 TRIES = 3
 TASKS_PER_CALL_MAX = 64
 
@@ -53,6 +57,10 @@ def _rights(job: JobSpec | Running, sid: str) -> tuple[object, ...]:
     return job.vo, job.user, sid, job.volumes, job.ancestors, job.within
 
 
+def _is_outdated(sandbox: Running) -> bool:
+    return sandbox.exit is None and abs(time.time() - sandbox.started_at) > OPEN_S
+
+
 class Arrays:
     """Launches tasks, and ends sandboxes that have no more of them (`tidy`)."""
 
@@ -63,7 +71,7 @@ class Arrays:
     def admits(self, spec: JobSpec, array: str, sid: str) -> bool:
         """Tell whether a task may use the sandbox of this name, or open it. Otherwise it needs a sandbox of its own."""
         held = self._jobs.live.get(f"{array}.{SANDBOX}")
-        return held is None or _rights(held, held.sid) == _rights(spec, sid)
+        return held is None or (_rights(held, held.sid) == _rights(spec, sid) and not _is_outdated(held))
 
     async def launch(self, spec: JobSpec, array: str, *, attempt: int, sid: str) -> Running:
         """Start a task; return when it runs.
@@ -163,10 +171,11 @@ class Arrays:
             await asyncio.sleep(IDLE_S / 2)
             sandboxes = [one for one in self._jobs.live.values() if one.attempt == SANDBOX and one.exit is None]
             busy = {one.array for one in self._jobs.live.values() if one.array} if sandboxes else set()
+            outdated = {one.job for one in sandboxes if _is_outdated(one)}
             for running in sandboxes:
                 shared = self._shared.setdefault(running.job, _Shared(running=running))
-                shared.idle_looks = 0 if running.job in busy else shared.idle_looks + 1
-                if shared.idle_looks > 2:
+                shared.idle_looks = 0 if running.job in busy else shared.idle_looks + (IDLE_LOOKS if running.job in outdated else 1)
+                if shared.idle_looks >= IDLE_LOOKS:
                     await self._end(shared, running)
             for array in [name for name, one in self._shared.items() if one.running and one.running.gone.is_set()]:
                 if not self._shared[array].lock.locked() and not self._shared[array].waiting:
@@ -174,7 +183,7 @@ class Arrays:
 
     async def _end(self, shared: _Shared, running: Running) -> None:
         async with shared.lock:
-            if shared.waiting or shared.idle_looks <= 2:
+            if shared.waiting or shared.idle_looks < IDLE_LOOKS:
                 return
             try:
                 await (await self._jobs.jobd()).call("close", {"job": running.key}, timeout_s=START_S)

@@ -1,6 +1,7 @@
 """Which tasks enter the sandbox that an array has on a node."""
 
 import asyncio
+import time
 from types import SimpleNamespace
 
 import msgspec
@@ -8,7 +9,7 @@ import pytest
 
 from xtreemos import names
 from xtreemos.aem.jobspec import Ancestor, JobSpec
-from xtreemos.node.jobs.arrays import Arrays, NoSandbox
+from xtreemos.node.jobs.arrays import OPEN_S, Arrays, NoSandbox
 from xtreemos.node.jobs.running import SANDBOX, running_of
 
 ARRAY = names.array_id(bytes(8))
@@ -20,7 +21,7 @@ def entered(spec, *, attempt, sid, array=""):
     return running_of({"job": f"{spec.job}.{attempt}", "meta": msgspec.to_builtins(meta)}, spec.job, attempt, lambda _key: None)
 
 
-def node_with_sandbox(folder, sent):
+def node_with_sandbox(folder, sent, age_s=0):
     """Return the arrays of a node on which Alice's array has its sandbox. `sent` collects the calls to jobd."""
 
     async def before_start(_running):
@@ -34,6 +35,7 @@ def node_with_sandbox(folder, sent):
         return SimpleNamespace(call=call)
 
     sandbox = entered(msgspec.structs.replace(TASK, job=ARRAY), attempt=SANDBOX, sid="s1")
+    sandbox.started_at = time.time() - age_s
     jobs = SimpleNamespace(
         live={sandbox.key: sandbox},
         paths=SimpleNamespace(jobs=folder),
@@ -65,3 +67,7 @@ def test_a_task_never_enters_the_sandbox_of_another_submitters_array(tmp_path, f
     assert (arrays.admits(foreign, ARRAY, sid), arrays.admits(TASK, ARRAY, "s1")) == (False, True)
     asyncio.run(arrays.launch(TASK, ARRAY, attempt=1, sid="s1"))
     assert sent == [f"{ARRAY}.{SANDBOX}"]
+
+
+def test_an_old_sandbox_takes_no_task_because_its_user_may_have_lost_rights(tmp_path):
+    assert not node_with_sandbox(tmp_path, [], age_s=OPEN_S + 1).admits(TASK, ARRAY, "s1")

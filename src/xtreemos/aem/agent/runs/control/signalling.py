@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -14,14 +15,15 @@ from xtreemos.aem.agent.runs.control.named import Named, ids_of
 from xtreemos.aem.agent.runs.foreground.remote import ENDING_SIGNALS
 from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.discovery.nodes import NodePool
-from xtreemos.aem.manager.model import NoManager
+from xtreemos.aem.manager.model import NoManager, NoProcess
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, TryLater, Unreachable, XosError
-from xtreemos.foundation.cancelling import cancel_all
+from xtreemos.foundation.cancelling import cancel_all, side_by_side
 
 ROUNDS: Final = 8
 """A tree is listed again at most this often, to catch jobs that were started while the others received their signal."""
 AT_ONCE: Final = 32
+ENDING_S: Final = 5.0
 GONE: Final = frozenset({"job-not-here", "no-such-job"})
 
 
@@ -84,18 +86,39 @@ class Signaller:
             if isinstance(targets[name], NotFound | JobUnconfirmed):
                 theirs = _to_signal(await self._finder.of_others(name))
                 targets[name] = theirs or await self._finder.why_not_signalled(name) or targets[name]
+        jobs = {name: found for name, found in targets.items() if not isinstance(found, XosError)}
+        results = await self._send_to_each(jobs, number, all_processes=all_processes)
         for name, found in targets.items():
-            reached, warnings = list[JobStatus](), list[str]()
-            error = found if isinstance(found, XosError) else None
-            try:
-                for status in () if isinstance(found, XosError) else found:
+            yield Signalled(name, error=found) if isinstance(found, XosError) else results[name]
+
+    async def _send_to_each(self, jobs: dict[str, list[JobStatus]], number: int, *, all_processes: bool) -> dict[str, Signalled]:
+        """Send a signal to the jobs of each name. Queued jobs come first, because they would take the place of ended ones."""
+        reached, warnings = defaultdict[str, list[JobStatus]](list), defaultdict[str, list[str]](list)
+        errors: dict[str, XosError] = {}
+        rows = sorted(((name, status) for name in jobs for status in jobs[name]), key=lambda row: bool(row[1].node))
+        left = iter(rows)
+
+        async def work(_worker: int) -> None:
+            for name, status in left:
+                if isinstance(errors.get(name), NoManager):  # each further task would wait for the same manager
+                    continue
+                try:
                     if warning := await self._send_named(name, status, number, all_processes=all_processes):
-                        warnings.append(warning)
+                        warnings[name].append(warning)
                     else:
-                        reached.append(status)
-            except XosError as failure:
-                error = failure
-            yield Signalled(name, tuple(reached), tuple(warnings), error)
+                        reached[name].append(status)
+                except XosError as error:
+                    if len(jobs[name]) == 1 or not await self._has_just_ended(status, error):
+                        errors[name] = error
+
+        await side_by_side(work, range(min(len(rows), AT_ONCE)))
+        return {name: Signalled(name, tuple(reached[name]), tuple(warnings[name]), errors.get(name)) for name in jobs}
+
+    async def _has_just_ended(self, status: JobStatus, error: XosError) -> bool:
+        """Tell whether a signal has failed only because its job is ending. A migrating job has no process either."""
+        if error.code != NoProcess.code:
+            return error.code in GONE
+        return not await self.survivors([Signalled(status.job, (status,))], ENDING_S)
 
     async def _targets(self, names: Sequence[str]) -> dict[str, list[JobStatus] | XosError]:
         """Return for each name its jobs (of an array, the tasks that have not ended), or the error that explains why it has none."""
@@ -165,7 +188,7 @@ class Signaller:
                     if warning := await self._send(status, number, all_processes=all_processes):
                         errors.append(TryLater(warning))
             except XosError as error:
-                if error.code not in GONE:
+                if not await self._has_just_ended(status, error):
                     errors.append(error)
 
         targets = on_each_claimant(statuses)
