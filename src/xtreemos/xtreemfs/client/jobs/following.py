@@ -354,4 +354,5 @@ async def _for_checkpoint(work: Awaitable[None], within: Within) -> None:
     try:
         await unless_stalled(work, within)
     except FuseError as error:
+        log.info("the files of uid %d cannot be saved", within.asker.uid, exc_info=True)
         raise FilesNotKept(f"the job's files cannot be saved: {os.strerror(error.errno)}") from error
