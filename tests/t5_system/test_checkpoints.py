@@ -333,3 +333,38 @@ def test_a_job_is_saved_beside_a_mounted_disk_and_goes_on_where_init_is_another_
     """
     with rebuilt(grid, "n1"):
         assert run(grid, script) == "lost+found\nn1\n" * 2
+
+
+KEPT_SERVER = """
+import http.server, os
+secret = os.urandom(8).hex()
+print(secret, file=open("starts", "a"), flush=True)
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        if self.path == "/exit":
+            os._exit(3)
+        self.send_response(200), self.end_headers(), self.wfile.write(secret.encode())
+    def log_message(self, *_): pass
+http.server.HTTPServer(("", 8000), Handler).serve_forever()
+"""
+
+
+@pytest.mark.integrity
+def test_a_kept_service_is_restored_after_a_loss_and_starts_anew_after_an_exit(grid):
+    def secret():
+        return until(lambda: grid.sh("xos run -n --node n1 curl -sf kept:8000").stdout.decode(), "the service answers", 60)
+
+    submit = "xos sub --name kept --port 8000 --standby --keep 2s --check true --node n2 python3 server.py"
+    job, folder = run(grid, f"cat >server.py; {submit}; pwd", stdin=KEPT_SERVER.encode()).split()
+    first = secret()
+    holder = 'import socket; c = socket.create_connection(("kept", 8000)); open("held", "w").close(); c.recv(1)'
+    grid.out(f"cd {folder}; xos sub --node n1 python3 -c '{holder}'; until [ -e held ]; do sleep 0.05; done")
+    since_at = time.time()  # the server is saved while it waits for a client that will be gone
+    until(lambda: any(row["made_at"] > since_at + 2 for row in json.loads(grid.out("xos checkpoint --json"))), "a checkpoint")
+    grid.out(f"kill -9 {grid.pid('n2', 'jobd')}", user=None, node="n2")
+    until(lambda: grid.row(job)["restarts"] == 1, "the loss is noticed")
+    assert secret() == first
+    grid.sh("xos run -n --node n1 curl -s kept:8000/exit")
+    until(lambda: grid.row(job)["restarts"] == 2, "the exit is noticed")
+    assert [first, secret()] == grid.out(f"cat {folder}/starts").split()
+    grid.out(f"xos kill {job}; xos wait {job}; xos services --remove kept")

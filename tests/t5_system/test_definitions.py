@@ -42,6 +42,12 @@ print(Jobs().look()[job].name)
     ]
 
 
+def test_a_foreground_job_spreads_with_its_input_and_exit_code(out):
+    script = "echo $XOS_JOB; xargs -n1 ./own; test -d $XOS_SPREAD_SHM && exit 3"
+    parent, child, code = out(f"cp /usr/bin/printenv own; echo XOS_JOB | xos run --spread sh -c '{script}'; echo $?").split()
+    assert (parent != child, code) == (True, "3")
+
+
 @pytest.mark.guard
 def test_a_job_cannot_have_its_agent_read_a_document_for_why(grid):
     assert grid.sh("xos run -- xos sub --why job.jsdl").returncode == 77

@@ -88,7 +88,7 @@ def test_a_job_waits_for_an_array_and_is_called_off_if_that_fails(grid, sh):
         ("--after jaaaaaaaaaaaa", "there is no detached job jaaaaaaaaaaaa of yours"),
         ("--after jaaaaaaaaaaaa:soon", "JOB:ok or JOB:any"),
         ("--check true", "add --always"),
-        ("--always --keep 1m", "choose one"),
+        ("--always --keep 1m --nodes 2", "choose one"),
         ("--notify file:///tmp/x", "http:// or https://"),
         ("--notify alice@example.invalid", "XOS_SMTP"),
     ],

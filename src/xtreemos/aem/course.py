@@ -80,6 +80,8 @@ class Course(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """It runs an ended job of the same id once more; this is the place of that job's submission in the VO's log (`Row.seq`)."""
     parts: Parts | None = None
     """It is the driver of a parallel job, see `manager.parallel`."""
+    run_from: int = 0
+    """With `always`: the checkpoints of attempts before this one are stale. The node copies it from the manager's `Start`."""
 
     def __post_init__(self) -> None:
         if len(self.paired) > PAIRED_MAX or (self.paired and len(self.after) > PAIRED_MAX):

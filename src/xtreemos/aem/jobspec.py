@@ -382,6 +382,11 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise BadSpec(f"--gpus: {error.message}") from error
 
     @property
+    def always(self) -> bool:
+        """Whether it starts again whenever it ends."""
+        return self.course is not None and self.course.always
+
+    @property
     def gpu_count(self) -> int:
         """How many cards it books. An agent of an earlier release says that in `where`, also for the driver of a parallel job."""
         if self.into:

@@ -8,7 +8,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from msgspec.structs import replace
+
+from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.status import is_success
+from xtreemos.errors import TryLater
 from xtreemos.names import checkpoint_id
 
 READS_MAX = 8
@@ -81,6 +85,19 @@ def checkpoints_of(*line: str) -> tuple[str, str]:
     """
     digest = hashlib.sha256(f"checkpoints of {' '.join(line)}".encode()).digest()
     return checkpoint_id(digest[:8]), checkpoint_id(digest[8:16])
+
+
+def in_run(spec: JobSpec, run_from: int) -> JobSpec:
+    """Return a job with its manager's `Start.run_from`. With `--always`, the checkpoint of `xos restart` serves only the first run.
+
+    Raises:
+        TryLater: the job needs that number, and the manager has sent none.
+    """
+    if spec.course is None or not spec.always:
+        return spec
+    if spec.keep_s is not None and not run_from:
+        raise TryLater("--always with --keep needs a newer job manager", "have the core nodes and heads upgraded")
+    return replace(spec, course=replace(spec.course, run_from=run_from), resume="" if run_from > 1 else spec.resume)
 
 
 def ended_well(record: Mapping[str, Any]) -> bool:

@@ -1,4 +1,4 @@
-"""`xos sub --spread`: what agents and nodes agree on about a job that runs in a grid shell. Pure."""
+"""`--spread`: what agents and nodes agree on about a job that runs in a grid shell. Pure."""
 
 from __future__ import annotations
 

@@ -51,6 +51,7 @@ class Feature(enum.Enum):
     WIDE_PARALLEL = Release(0, 3), "runs parallel jobs of more than 254 parts"
 
     EXACT_TMP = Release(0, 4), "restores a job with a private /tmp, exact times and extended attributes"
+    KEPT_SERVICES = Release(0, 4), "runs a job with both --always and --keep"
     PATIENT_PARTS = Release(0, 4), "keeps parts, children and jobs with retries while their agent is unreachable"
     PROVIDER_OPTIONS = Release(0, 4), "knows the options for identity providers that differ from the usual behaviour"
 
@@ -70,6 +71,11 @@ _MARKS: Final = (("file_scopes", Release(0, 3)), ("trees", Release(0, 2)), ("use
 def can(release: Release | None, feature: Feature) -> bool:
     """Tell whether a release has a feature. An unknown release has none."""
     return release is not None and release >= feature.since
+
+
+def query_for(feature: Feature) -> str:
+    """Return the query for the nodes that have a feature of release 0.4 or later. Earlier nodes report no number."""
+    return f"{FACT}>={feature.since}"
 
 
 def parse(text: object) -> Release | None:

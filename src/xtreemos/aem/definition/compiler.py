@@ -63,7 +63,7 @@ def _spec(job: JobDefinition, context: Mapping[str, Any], *, queues_parts: bool)
         "image": job.image_ref,
         "resume": job.resume,
         "volumes": None if job.files is None else filescope.parse(job.files, context["user"]),
-        "retry": job.retry or (RETRY_MAX if is_kept else int(job.always)),  # with retry, a node fences the job before it restarts
+        "retry": job.retry or (1 if job.always else RETRY_MAX * is_kept),  # with retry, a node fences the job before it restarts
     }
     if context["detached"]:
         fields["course"] = _course(job, context.get("course"), has_parts=is_driver and queues_parts)

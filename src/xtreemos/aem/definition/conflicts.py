@@ -48,10 +48,9 @@ CONFLICTS: Final = (
         ("--lose-part", "--drop-connections"),
         "a parallel job with --keep takes neither --lose-part nor --drop-connections",
     ),
-    Conflict(
-        ("--keep",), ("--always",), "--always starts a program anew and --keep goes on where it was", "choose one", unless="--gpus"
-    ),
+    Conflict(("--nodes", "--keep"), ("--always",), "a parallel job takes either --always or --keep", "choose one", unless="--gpus"),
     Conflict(("--spread",), ("--nodes",), "--spread starts programs on any node, and --nodes on a fixed set", "choose one"),
+    Conflict(("--spread",), ("--into",), "a job with --spread cannot run inside another job", "choose one"),
     Conflict(("--spread",), ("--keep",), "a job with --spread cannot be checkpointed", "use --retry in place of --keep"),
     Conflict(
         ("--spread",), ("--gpus",), "the programs of a job with --spread would not get its GPUs", "start them with `far --gpus N`"

@@ -9,7 +9,7 @@ from xtreemos.aem.definition.table import CHECKPOINTS, OPTIONS
 from xtreemos.aem.folders import IDS_FACT
 from xtreemos.aem.jobspec import parallel_fact
 from xtreemos.aem.scheduling import holds
-from xtreemos.foundation import gpus
+from xtreemos.foundation import gpus, releases
 
 _REQUIRING: Final = tuple(option for option in OPTIONS if option.requires)
 
@@ -30,6 +30,7 @@ def implied(job: JobDefinition, user: str, *, is_driver: bool = False) -> list[C
         "a folder that the job uses": " and ".join(f"{IDS_FACT}=='{one}'" for one in job.folder_ids),
         "--reservation": job.reservation and holds.query(user, job.reservation),
         "--image": job.image_ref and job.image_ref.query,
+        "--always with --keep": job.always and job.keep_s is not None and releases.query_for(releases.Feature.KEPT_SERVICES),
         "xos restart": job.resume and job.keep_s is None and CHECKPOINTS,
     }
     for option in _REQUIRING:

@@ -673,14 +673,14 @@ class Machine:
     def _lose(self, job: Job, reason: str) -> None:
         """An attempt's result will never be known: start it again if its user allowed that."""
         row = job.row
-        while job.cannot_restore:  # the attempt may have made a newer checkpoint
-            job.excluded.pop(job.cannot_restore.popitem()[0], None)
+        job.forget_checkpoint()  # the attempt may have made a newer one
         is_free = job.always or (row.state is State.PLACED and job.outlives_pilot(row.node) and self._is_over(row))
         decision = decide(row.retry, row.losses, is_cancelled=row.cancelled, is_free=is_free)
         if decision is Decision.CANCELLED:
             self._end(job, Outcome.KILLED, f"killed; {reason}")
         elif decision is Decision.RESTART and job.always:
-            self._requeue(job, restarts=row.restarts + 1, reason=reason, before=_with(row, reason))
+            run_from = job.run_from if job.is_kept else row.attempt + 1
+            self._requeue(job, restarts=row.restarts + 1, reason=reason, before=_with(row, reason), run_from=run_from)
         elif decision is Decision.RESTART:
             job.note_interrupted(0.0 if job.started_at is None else self._node(row.node).last_s - job.placed_s)
             self._requeue(job, restarts=row.restarts + 1, reason=reason, before=_with(row, "its pilot ended"))
@@ -697,7 +697,9 @@ class Machine:
         """A job that is kept alive has ended; the sooner it does so again and again, the longer it rests."""
         began, ended = record.get("started_at"), record.get("ended_at")
         lasted = isinstance(began, float) and isinstance(ended, float) and ended - began >= model.REST_S_MAX
-        self._requeue(job, restarts=job.row.restarts + 1, before=_with(job.row, verdict.judge(JobStatus(job=job.row.job, exit=record))[0]))
+        before = _with(job.row, verdict.judge(JobStatus(job=job.row.job, exit=record))[0])
+        job.forget_checkpoint()
+        self._requeue(job, restarts=job.row.restarts + 1, before=before, run_from=job.row.attempt + 1)
         self._rest(job, 0.0 if lasted else job.rest_s)
 
     def _rest(self, job: Job, rest_s: float) -> None:
@@ -888,7 +890,12 @@ class Machine:
             elif job.request.unable and job in self._queue and (why := why_not_executed(job, self._personal.beside(job, nodes), verdicts)):
                 self._sites.give_up(job, Outcome.EXITED, why, {"code": job.unable_code, "reason": why})
             elif job.row.state is State.QUEUED and job.has_refusals and (why := why_nowhere(job, self._personal.beside(job, nodes))):
-                self._sites.give_up(job, Outcome.REJECTED, why)
+                if job.always and job.row.restarts and job.cannot_restore:  # it starts anew, as after an exit
+                    refused = msgspec.structs.replace(job.row, node=min(job.cannot_restore))
+                    self._write(job, run_from=job.row.attempt + 1, before=_with(refused, why))
+                    job.forget_checkpoint()
+                else:
+                    self._sites.give_up(job, Outcome.REJECTED, why)
 
     def _lose_to_silence(self, job: Job, node: NodeView) -> None:
         away = f"has been away for {span(self._patience_s(job))}"
@@ -1015,7 +1022,7 @@ class Machine:
                 break
             job.sent_s, job.unsent, before = self._now_s, False, job.record
             restarts = job.row.restarts + job.row.losses if job.requeue_signal else 0
-            starts.append(Start(job.row.job, job.row.attempt, record, job.row.arrives, ends, restarts))
+            starts.append(Start(job.row.job, job.row.attempt, record, job.row.arrives, ends, restarts, job.run_from))
         kills = [Kill(job, attempt, signal) for (job, attempt), signal in node.kills.items()]
         node.asked = tuple(node.kills)
         node.kills.clear()

@@ -103,7 +103,8 @@ FLOW_ROWS_MAX = 500
 AGAIN_IN_PLACE = "--again in place"
 PARTS = "queued parallel jobs"
 OUTBOXES = "outboxes"
-FEATURES = ("--begin", "--after JOB:started|failed|each", "--at-once", "--label", AGAIN_IN_PLACE, PARTS, OUTBOXES)
+KEPT_SERVICES = "--always with --keep"
+FEATURES = ("--begin", "--after JOB:started|failed|each", "--at-once", "--label", AGAIN_IN_PLACE, PARTS, OUTBOXES, KEPT_SERVICES)
 """What this manager obeys and managers of earlier releases would ignore. Agents ask before they submit (`features_needed`)."""
 
 SYSTEM = "system"
@@ -308,6 +309,8 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     guest: Guest | None = None
     placed_at: float = 0.0
     left_on: str = ""
+    run_from: int = 0
+    """Read `Job.run_from`. Managers of earlier releases drop this field."""
 
     @property
     def rank(self) -> int:
@@ -321,6 +324,7 @@ def features_needed(spec: JobSpec) -> list[str]:
         "--at-once": spec.course and spec.course.at_once,
         "--label": spec.label,
         AGAIN_IN_PLACE: spec.course and spec.course.replaces,
+        KEPT_SERVICES: spec.always and spec.keep_s is not None,
     }
     if spec.course is not None:
         used |= {"--begin": spec.course.begin_at > 0, FEATURES[1]: bool(spec.course.conditions or spec.course.paired)}
@@ -569,6 +573,8 @@ class Start(msgspec.Struct, frozen=True, array_like=True):
     arrives: str = ""
     ends: str = ""
     restarts: int = 0
+    run_from: int = 0
+    """See `Job.run_from`; 0 from a manager of an earlier release."""
 
 
 class Kill(msgspec.Struct, frozen=True, array_like=True):

@@ -93,6 +93,8 @@ class Job:
     """See `legacy.loses_little`."""
     course: Course | None = None
     requeue_signal: int = 0
+    is_kept: bool = False
+    """Its node makes periodic checkpoints of it."""
     rest_s: float = 0.0
     """How long it waits after its next end, if it is kept alive."""
     sent_s: float = -math.inf
@@ -176,6 +178,14 @@ class Job:
         return self.course is not None and self.course.always
 
     @property
+    def run_from(self) -> int:
+        """With `always`: the first attempt since the program last started anew. The checkpoints of earlier attempts are stale.
+
+        If a manager of an earlier release has dropped the number, any restart may have followed an exit, so all are stale.
+        """
+        return self.row.run_from or (self.row.attempt + 1 if self.row.restarts else 1)
+
+    @property
     def may_repeat(self) -> bool:
         """Whether another attempt follows if the present one is lost."""
         return self.row.retry > (0 if self.always else self.row.losses)
@@ -185,6 +195,12 @@ class Job:
         self.request, self.record, self.lost_after_s, self.course = request, record, spec.lost_after_s, spec.course
         self.has_files, self.volumes, self.requeue_signal = bool(spec.files), spec.volumes, spec.requeue_signal
         self.is_task, self.loses_little = spec.count > 1, legacy.loses_little(spec)
+        self.is_kept = spec.keep_s is not None
+
+    def forget_checkpoint(self) -> None:
+        """Offer it again to the nodes that could not restore its checkpoint, which has been replaced or given up."""
+        while self.cannot_restore:
+            self.excluded.pop(self.cannot_restore.popitem()[0], None)
 
     def cannot_run(self, request: Request, exit_code: int) -> None:
         """Take the request that names one more node which cannot execute the program."""

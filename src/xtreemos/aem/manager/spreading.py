@@ -1,7 +1,8 @@
 """Spreads the copies of a service again after a drain or a failure has put several on one node. Pure.
 
 The manager ends one such copy with SIGTERM. Its restart policy queues it again, and the scheduler prefers the node with the fewest
-copies. A new manager knows none of the earlier looks, and begins to wait anew.
+copies. A new manager knows none of the earlier looks, and begins to wait anew. Copies with `--keep` stay, because they would lose
+their state.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Spreading:
         self._next_look_s = now_s + LOOK_S
         services: dict[Service, list[Job]] = {}
         for job in jobs:
-            if job.request.service and job.always and not job.row.cancelled and job.row.state is not State.HANDED:
+            if job.request.service and job.always and not (job.row.cancelled or job.is_kept) and job.row.state is not State.HANDED:
                 services.setdefault((job.row.user, job.request.service, job.row.seq), []).append(job)
         uneven = {key: copies for key, copies in services.items() if not _are_apart(copies)}
         self._waits = {key: self._waits.get(key) or _Wait(now_s) for key in uneven}

@@ -449,7 +449,7 @@ class LocalJobs:
         running = Running(
             spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), spec.retry > 0, spec.detached, spec.tty is not None, time.time(),
             state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,
-            has_display=spec.display, volumes=spec.volumes, part=spec.part, service=spec.service, gpus=spec.gpu_count,
+            has_display=spec.display, volumes=spec.volumes, part=spec.part, service=spec.service, always=spec.always, gpus=spec.gpu_count,
             ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives, into=spec.into, use=Use.of(spec, time.time()),
             expected=self.ledger.expected_of(spec), pipes=spec.pipes, cards=self.ledger.cards_for(spec, f"{spec.job}.{attempt}"),
             within=spec.within, away_s=0.0 if spec.detached else spec.away_s, anchor=spec.anchor, subleased=spec.subleased,

@@ -92,6 +92,7 @@ class Running:
     follower: ServerCall | None = None
     """The call of who has its streams."""
     keep_s: float | None = None
+    always: bool = False
     drop_connections: bool = False
     notes: list[str] = field(default_factory=list)
     """Lines for whoever follows it first."""
@@ -330,7 +331,7 @@ def meta_of(running: Running) -> dict[str, Any]:
     return {
         "user": running.user, "vo": running.vo, "sid": running.sid, "name": running.name, "leased": running.leased,
         "detached": running.detached, "tty": running.tty, "started_at": running.started_at, "netns": running.netns,
-        "array": running.array, "keep_s": running.keep_s, "drop_connections": running.drop_connections, "arrives": running.arrives,
+        "array": running.array, "keep_s": running.keep_s, "always": running.always, "drop_connections": running.drop_connections, "arrives": running.arrives,
         "service": running.service, "display": running.has_display, "part": msgspec.to_builtins(running.part),
         "ancestors": running.ancestors, "again": running.again, "into": running.into, "within": running.within, "spare": running.spare, "cpu_before_s": running.cpu_before_s,
         "use": msgspec.to_builtins(running.use), "volumes": running.volumes, "cores": running.cores, "gpus": running.gpus,
@@ -365,6 +366,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         service=str(meta.get("service", "")),
         volumes=meta.get("volumes"),
         keep_s=meta.get("keep_s"),
+        always=bool(meta.get("always")),
         drop_connections=bool(meta.get("drop_connections")),
         arrives=str(meta.get("arrives", "")) if row.get("state") == "held" else "",
         ancestors=ancestors_in(meta.get("ancestors")),

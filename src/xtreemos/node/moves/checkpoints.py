@@ -128,6 +128,8 @@ class Checkpoints:
     async def _find_own(self, whose: Whose, spec: JobSpec) -> tuple[Shelf, bytes] | None:
         """Find the checkpoint of a job with `--keep`. `--again` has removed that of the failed run, but a save may have been under way."""
         found = await self._find(whose, spec.job)
+        if found is not None and spec.course is not None and spec.always and _is_stale(found[1], spec.course.run_from):
+            return None
         if found is None or spec.course is None or not spec.course.replaces:
             return found
         saved = await _blocking(whose, found[0].describe, spec.job)
@@ -285,9 +287,8 @@ class Checkpoints:
         whose = self._saver.whose_job(spec)
         found, index = await self._locate(whose, running, spec), spec.part.index if spec.part else 0
         async with self._saver.turn(running):
-            if found is None:  # should its node die before it was saved, it starts anew with the files of now
-                began = await self._saver.moments.take(whose, running.container, None, name=spec.job)
-                await self.store(await self.shelf(whose), running, spec.job, replace(self._saver.describe(running, spec), moment=began))
+            if found is None:
+                await self._begin_anew(whose, running, spec)
                 self._begins(running, "")
                 yield None
                 return
@@ -313,6 +314,18 @@ class Checkpoints:
             async with self._saver.restoring(running, image) if image.members else contextlib.nullcontext() as restore:
                 self._begins(running, shelf.checkpoint_of(label.id) if image.members else "")
                 yield restore
+
+    async def _begin_anew(self, whose: Whose, running: Running, spec: JobSpec) -> None:
+        """Record the files of now, to which a job returns if it is lost before its first save. One with `--always` takes them as they are."""
+        if not spec.always:
+            began = await self._saver.moments.take(whose, running.container, None, name=spec.job)
+            await self.store(await self.shelf(whose), running, spec.job, replace(self._saver.describe(running, spec), moment=began))
+        elif running.attempt > 1:
+            running.notes.append("it has no checkpoint to go on from, and begins anew with the files as they are")
+            try:
+                await self.remove(whose, spec.job, up_to=running.attempt)
+            except XosError as error:
+                log.info("no stale checkpoint of %s is removed: %s", running.key, error)
 
     async def _roll_back(self, running: Running, spec: JobSpec, place: Shelf, label: Label, image: Image) -> list[str]:
         whose, moments, parts = self._saver.whose_job(spec), self._saver.moments, [image]
@@ -413,6 +426,13 @@ class Checkpoints:
             for one in names:
                 await _blocking(whose, place.remove, one)
             await self._saver.moments.drop(whose, label.moment)
+
+
+def _is_stale(record: bytes, run_from: int) -> bool:
+    try:
+        return shelf.label_of(record)[0].attempt < run_from
+    except BadImage:  # a damaged label would otherwise refuse every later start
+        return True
 
 
 def _goes_on(label: Label) -> str:

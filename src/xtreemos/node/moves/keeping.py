@@ -1,6 +1,7 @@
 """Jobs with `--keep`: each is saved again and again under its own name, and once more shortly before its time limit.
 
 That checkpoint is removed when the job has ended well. After any other end the user is told how to go on from it.
+With `--always`, only the manager knows whether an end is final, so the checkpoint stays until an attempt starts anew.
 No checkpoint waits for a capture of the node's software. When the capture is stored, the job is saved again at once.
 """
 
@@ -174,13 +175,13 @@ class Keeping(JobHook):
     async def ended(self, running: Running, cause: Cause) -> None:
         """Tell the user of a detached job that has failed how to go on. The agent of a foreground job does that itself."""
         is_over = running.keep_s is not None and running.is_attempt and cause is Cause.EXITED and not running.has_moved
-        has_failed = is_over and running.detached and not keep.ended_well(running.exit or {})
+        has_failed = is_over and running.detached and not running.always and not keep.ended_well(running.exit or {})
         if has_failed and (checkpoint := progress.read(self._folder(running), 0.0).checkpoint):
             self._jobs.say(running, keep.how_to_go_on(checkpoint), is_advice=True)
 
     def tidy(self, running: Running) -> None:
         """An attempt's end is in the store. If its job is over too, remove what nobody will go on from."""
-        if running.keep_s is None or running.has_moved or running.why == REASON_FENCED:
+        if running.keep_s is None or running.always or running.has_moved or running.why == REASON_FENCED:
             return
         rows = self._jobs.store.get(running.vo, running.job, running.user)
         if any((one.attempt, one.cause) == (running.attempt, Cause.EXITED) for one in rows):

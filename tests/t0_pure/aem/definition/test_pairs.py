@@ -15,6 +15,7 @@ from xtreemos.aem.agent.runs.control.moving import _restarted
 from xtreemos.aem.agent.runs.why.needs import needs_of
 from xtreemos.aem.definition import conflicts, legacy, table
 from xtreemos.aem.flow import script, wrapper
+from xtreemos.aem.manager.model import KEPT_SERVICES, features_needed
 from xtreemos.aem.scheduling import family
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
@@ -83,6 +84,10 @@ EXPLAINED = {
     "--image",
     "--files",
 }
+NEVER_REFUSED = {
+    "run": {"--node --spread", "--spread --local-shm", "--spread --retry", "--nodes --retry"},
+    "sub": {"--keep --always", "--keep --check", "--keep --copies", "--keep --standby", "--image --output"},
+}
 REASONS = {row.reason for row in conflicts.CONFLICTS}
 
 
@@ -121,12 +126,12 @@ def assert_kept(job, spec, rows, *, but=()):
 
 @pytest.mark.parametrize("command", ["run", "sub"])
 def test_each_pair_is_refused_or_keeps_its_meaning(command):
-    plain, accepted = spec_of(PROGRAM), 0
+    plain, accepted = spec_of(PROGRAM), set()
     for pair in itertools.combinations([row for row in table.OPTIONS if row.only in (None, command) and row.flag not in NO_JOB], 2):
         print(line := f"{line_of(*pair)} {PROGRAM}")
         if (spec := outcome(spec_of, line, command)) is None:
             continue
-        accepted += 1
+        accepted.add(" ".join(row.flag for row in pair))
         job = options.parse(command, shlex.split(line))
         of_parts = {"--nodes", "--each", "--lose-part"} if command == "run" else set()  # see `parallel.parts_of`
         rows = [row for row in pair if row.flag not in BY_AGENT | of_parts and row.only != "run"]
@@ -151,7 +156,17 @@ def test_each_pair_is_refused_or_keeps_its_meaning(command):
         for typed in (None, resolved(job)):
             shown = {f"{need.option}={need.value}" for need in needs_of(spec, typed, None, "")}
             assert shown >= set(table.words_of(job, [row for row in rows if row.flag in EXPLAINED]))
-    assert accepted > 400
+    assert len(accepted) > 400
+    assert accepted >= NEVER_REFUSED[command]
+
+
+@pytest.mark.parametrize("words", ["--always", f"--copies 2 {SERVICE}", f"--standby {SERVICE}"])
+def test_a_kept_service_needs_a_new_node_and_manager_and_has_no_parts(words):
+    spec = spec_of(f"{words} --keep {PROGRAM}")
+    facts = [{"checkpoints": True, "serves": True, **more} for more in ({}, {"release": "0.4"}, {"release": "0.10"})]
+    assert [query.parse(spec.where).matches(one) for one in facts] == [False, True, True]
+    assert KEPT_SERVICES in features_needed(spec)
+    assert outcome(spec_of, f"{words} --keep --nodes 2 {PROGRAM}") is None
 
 
 def test_an_option_of_again_acts_as_if_it_had_been_submitted():

@@ -7,14 +7,16 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from xtreemos import names
+from xtreemos.aem import keep
 from xtreemos.aem.course import AFTER_MAX, Course, FlowStep
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import model, signed
 from xtreemos.aem.manager.events import Answered, AnswerUser, Asked, Reported, SendOrders, Settle, Submitted
 from xtreemos.aem.manager.machine import Machine
 from xtreemos.aem.manager.model import Capacity, Cause, Ended, Live, OrdersReply, Outcome, Query, Report, Row, State
+from xtreemos.aem.manager.sites.wire import History
 from xtreemos.aem.status import JobStatus
-from xtreemos.errors import UsageError
+from xtreemos.errors import TryLater, UsageError
 
 
 class Vo:
@@ -60,7 +62,7 @@ class Vo:
         )
         self.on(Reported(report, None))
 
-    def submit(self, user="alice", cpus=None, **course):
+    def submit(self, user="alice", cpus=None, keep_s=None, **course):
         job = names.array_id((len(self.records) + 1).to_bytes(8, "little"))
         spec = JobSpec(
             job=job,
@@ -70,6 +72,7 @@ class Vo:
             detached=True,
             retry=1,
             cpus=cpus,
+            keep_s=keep_s,
             course=Course(**course) if course else None,
         )
         self.records[job] = spec, b"record"
@@ -179,6 +182,48 @@ def test_a_service_that_ends_at_once_rests_longer_each_time_and_not_after_a_long
     for _ in range(5):  # more often than its retry
         vo.end(job, cause=Cause.LOST)
     assert (vo.rows[job].state, vo.rows[job].restarts, len(vo.rows[job].before)) == (State.PLACED, 16, model.BEFORE_MAX)
+
+
+@pytest.mark.parametrize(("keep_s", "runs"), [(60.0, [1, 1, 3, 3, 3, 6]), (None, [1, 2, 3, 4, 5, 6])])
+def test_the_checkpoints_of_a_service_outlast_a_loss_but_not_an_exit(keep_s, runs):
+    vo = Vo()
+    job = vo.submit(always=True, keep_s=keep_s)
+    for cause in (Cause.LOST, Cause.EXITED, Cause.KILLED, Cause.LOST, Cause.EXITED):
+        vo.end(job, cause=cause, took_s=60.0)
+        vo.take_over()
+    assert [start.run_from for start in vo.starts] == runs
+
+
+def test_all_checkpoints_are_stale_after_a_restart_by_an_earlier_release():
+    vo = Vo()
+    job = vo.submit(always=True, keep_s=60.0)
+    vo.end(job, cause=Cause.LOST)
+    row = vo.rows[job]
+    assert History.of(row).over(msgspec.structs.replace(row, run_from=0, restarts=0))["run_from"] == 1
+    assert History().over(row)["run_from"] == 1
+    vo.rows[job] = msgspec.structs.replace(row, **History(attempt=3, restarts=2).over(row))
+    vo.take_over()
+    vo.end(job, cause=Cause.LOST)
+    assert vo.starts[-1].run_from == vo.starts[-1].attempt == 4
+    with pytest.raises(TryLater, match="newer job manager"):
+        keep.in_run(vo.records[job][0], 0)
+
+
+def test_the_checkpoint_of_xos_restart_serves_only_the_first_run_of_a_service():
+    vo = Vo()
+    spec = msgspec.structs.replace(vo.records[vo.submit(always=True)][0], resume="jbbbbbbbbbbbb")
+    assert [keep.in_run(spec, run_from).resume for run_from in (0, 1, 2)] == [spec.resume, spec.resume, ""]
+
+
+def test_a_service_whose_checkpoint_no_node_can_restore_starts_anew():
+    vo = Vo()
+    job = vo.submit(always=True, keep_s=60.0)
+    vo.end(job, cause=Cause.LOST)
+    vo.beat(ended=[Ended(job, 2, Cause.REFUSED, "db has changed", {"refused": model.NEVER_RESTORED})])
+    for _ in range(int(model.AWAY_S) + 2):
+        vo.beat(1)
+    assert vo.starts[-1].run_from == vo.starts[-1].attempt == 3
+    assert "db has changed" in vo.rows[job].before[-1][1]
 
 
 @pytest.mark.parametrize(("signal", "lives"), [(1, True), (10, True), (2, False), (9, False), (15, False)])

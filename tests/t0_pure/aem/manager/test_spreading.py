@@ -64,6 +64,10 @@ def test_no_copy_is_ended_that_would_not_start_on_the_other_node(fields, reporte
     assert (run(bench, 3 * PATIENCE_S, ["n1", "n2"], **reported), placed(bench)) == ([], ["n1", "n1"])
 
 
+def test_a_copy_with_checkpoints_is_not_ended():
+    assert run(crowded(2, keep_s=60.0), 3 * PATIENCE_S, ["n1", "n2"]) == []
+
+
 def test_a_copy_that_ignores_the_signal_gets_it_ever_more_rarely():
     assert len(run(crowded(2), 10 * PATIENCE_S, ["n1", "n2"], obeys=False)) == 3
 

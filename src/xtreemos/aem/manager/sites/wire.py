@@ -53,16 +53,20 @@ class History(msgspec.Struct, frozen=True, array_like=True):
     restarts: _Count = 0
     moves: _Count = 0
     before: Annotated[tuple[tuple[_Name, _Name], ...], msgspec.Meta(max_length=model.BEFORE_MAX)] = ()
+    run_from: _Count = 0
 
     @classmethod
     def of(cls, row: Row) -> History:
         """Return the history of a row, within the bounds of a message."""
         attempt, losses, restarts, moves = (min(one, COUNT_MAX) for one in (row.attempt, row.losses, row.restarts, row.moves))
-        return cls(attempt, losses, restarts, moves, tuple((node[:255], what) for node, what in row.before))
+        before = tuple((node[:255], what) for node, what in row.before)
+        return cls(attempt, losses, restarts, moves, before, min(row.run_from, COUNT_MAX))
 
     def over(self, row: Row) -> dict[str, Any]:
         """Return the fields that a row has with this history. No counter goes back."""
         counts = {name: max(getattr(self, name), getattr(row, name)) for name in ("attempt", "losses", "restarts", "moves")}
+        # A site of an earlier release restarts a job without this number, which is unknown from then on.
+        counts["run_from"] = max(self.run_from, row.run_from) if self.run_from or self.restarts <= row.restarts else 0
         return {**counts, "before": tuple((plain(node), plain(what)) for node, what in self.before)}
 
 

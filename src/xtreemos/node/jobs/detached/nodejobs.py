@@ -21,6 +21,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from xtreemos.aem import keep
 from xtreemos.aem.course import ENDS
 from xtreemos.aem.jobspec import RESTARTS_VARIABLE, Ancestor, BadSpec
 from xtreemos.aem.manager import model
@@ -271,7 +272,8 @@ class NodeJobs:
         """Take up what was accepted and never launched, unless its user may no longer."""
         try:
             submission = _told(_task_of(self._hooks.verify(attempt.record), attempt.job), "")
-            if submission.spec.requeue_signal and attempt.attempt > 1:
+            spec = submission.spec
+            if (spec.requeue_signal or (spec.always and (spec.resume or spec.keep_s is not None))) and attempt.attempt > 1:
                 raise TryLater("the node's daemon has started anew, and has to be told once more how often the job has run")
         except XosError as error:
             end = Ended(attempt.job, attempt.attempt, Cause.REFUSED, error.line()[:300])
@@ -429,7 +431,7 @@ class NodeJobs:
             spec = judged.submission.spec
             user, name, leased, ancestors = spec.user, short_name(spec.argv), spec.retry > 0, spec.ancestors
             task = _counted(_told(_task_of(judged.submission, start.job), start.ends), start.restarts)
-            submission = replace(task, arrives=start.arrives)
+            submission = replace(task, spec=keep.in_run(task.spec, start.run_from), arrives=start.arrives)
             is_new = (start.job, start.attempt) not in self._held
             if is_new and start.arrives:
                 self._check_arrived(start)
