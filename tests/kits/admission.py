@@ -25,7 +25,7 @@ def far_end(modules=("xtreemos.transfer.guard",)):
 
 
 class Admission(LocalJobs):
-    def __init__(self, folder, *, rules="", owners="", spent=False, closing=False, slots=16, core=False, site="campus"):
+    def __init__(self, folder, *, rules="", owners="", spent=False, closing=False, slots=16, core=False, site="campus", transfers=32):
         facts = {"node": "n1", "cpus": 16, "memory": 128 << 30, "site": site} | dict.fromkeys(ABILITIES, True)
         public = {"budget.bob": Budget(holder="bob", core_hours=1, level=100).to_bytes()} if spent else {}
         vo = SimpleNamespace(
@@ -38,8 +38,8 @@ class Admission(LocalJobs):
             (folder / FILE).write_text(owners)
         config = NodeConfig(name="n1", address="192.0.2.1", site=site, core=core)
         node = SimpleNamespace(vos={"demo": vo}, config=config, paths=NodePaths(folder))
-        self.node, self.live, self.facts = "n1", {}, lambda _vo: facts
-        self.ledger = Ledger("n1", slots, self.facts, self.live)
+        self.node, self.slots, self.live, self.facts = "n1", slots, {}, lambda _vo: facts
+        self.ledger = Ledger("n1", slots, self.facts, self.live, transfers_max=transfers)
         self.availability = Availability(node, None, None, SimpleNamespace(withheld=str))
         self.use_hooks([self.availability, NodePolicy(folder, lambda: config, self.facts, node.vos), Spending(node.vos, self)])
 

@@ -101,6 +101,16 @@ def test_files_are_fetched_with_a_spent_budget_and_from_a_closing_vo(lab, bobs_l
         lab.out("xos vo budget bob none; xos vo dissolve demo --undo")
 
 
+def test_files_are_fetched_from_a_node_that_another_member_has_reserved(lab):
+    cpus = lab.out("nproc", node="n2").strip()
+    reservation = lab.out(f"xos reserve --on node==n2 --cpus {cpus} --time 10m").split()[0]
+    try:
+        assert b"reserved" in lab.sh(f"ssh {SSH} n2 true", user="bob").stderr
+        assert_fetches(lab)
+    finally:
+        lab.out(f"xos reserve --end {reservation}")
+
+
 def test_a_child_cannot_take_booked_memory_and_files_are_fetched_from_the_full_node(lab):
     settings = f"""s/"slots": 0/"slots": 2/; s/"memory_bytes": 0/"memory_bytes": {600 << 20}/"""
     lab.out(f"sed -i '{settings}' /var/lib/xtreemos/node/node.json; xos up --restart", user=None, node="n2", timeout_s=200)

@@ -22,6 +22,7 @@ from xtreemos.vo.founding import has_issuing_keys
 from xtreemos.vo.grid import NoGrid
 from xtreemos.vo.model import AWAY_S_MAX
 
+TRANSFERS = 32
 OVERBOOK_MAX = 1000
 
 
@@ -67,6 +68,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     places: dict[str, int] = {}
     """The places by which VOs keep their ports after an earlier one has gone; see `vo_places`."""
     slots: int = 0
+    transfers: Annotated[int, msgspec.Meta(ge=0)] = TRANSFERS
+    """How many sealed file transfers run beside the job slots; 0: a transfer is an ordinary job."""
     overbook: Annotated[float, msgspec.Meta(ge=1, le=OVERBOOK_MAX)] = 1.0
     """How many times jobs may book each core."""
     memory_bytes: Annotated[int, msgspec.Meta(ge=0, lt=1 << 60)] = 0

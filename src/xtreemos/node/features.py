@@ -315,6 +315,7 @@ class Features:
             give_net=self.networks.give_back,
             adopt_net=self.networks.adopt,
             ranges=addresses.ranges,
+            transfers_max=0 if config.rootless else config.transfers,
             overbooking=lambda: node.config.overbook,
             away_bounds=lambda: AwayBounds(node.config.away_s, node.config.away_output_bytes),
             reserve_bytes=self.machine.reserve_bytes,

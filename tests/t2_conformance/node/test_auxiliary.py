@@ -17,6 +17,7 @@ from xtreemos.console.files import far as console
 from xtreemos.errors import PermissionRefused
 from xtreemos.names import job_id
 from xtreemos.node.jobs import auxiliary
+from xtreemos.node.jobs.running import meta_of, running_of
 from xtreemos.node.moves import volume
 from xtreemos.node.tree import spreading
 from xtreemos.remotefs.cp import driver
@@ -70,6 +71,35 @@ def test_a_full_node_runs_a_bounded_number_of_transfers_for_each_user(tmp_path):
         assert refusal is None
         node.enter(replace(spec, job=job_id(os.urandom(8))), attempt=1, sid="")
     assert not node.admits(far_end())
+    assert node.admits(replace(far_end(), user="eve"))
+
+
+def start_transfers(node, user):
+    """Start as many as the node admits."""
+    started = []
+    while node.admits(spec := replace(auxiliary.as_transfer(far_end()), user=user, job=job_id(os.urandom(8)))):
+        started.append(node.enter(spec, attempt=1, sid=""))
+    return started
+
+
+def test_sealed_transfers_hold_no_job_slot_even_after_a_restart(tmp_path):
+    node = Admission(tmp_path, slots=1, spent=True)
+    idle = node.ledger.capacity("demo")
+    for one in start_transfers(node, "bob"):
+        node.live[one.key] = running_of({"job": one.key, "meta": meta_of(one)}, one.job, 1, lambda _key: None)
+    assert (len(node.live), node.free, node.ledger.capacity("demo"), node.ledger.uses("demo")) == (8, 1, idle, ())
+    lookalike = replace(auxiliary.as_transfer(far_end()), user="eve", env={"PATH": "/home/eve.demo"})
+    assert node.admits(lookalike)
+    node.enter(lookalike, attempt=1, sid="")
+    assert node.free == 0
+
+
+def test_the_owner_bounds_sealed_transfers_and_no_member_takes_them_all(tmp_path):
+    node = Admission(tmp_path, transfers=4)
+    assert [len(start_transfers(node, user)) for user in ("bob", "eve", "dora", "emil")] == [2, 1, 1, 0]
+    node = Admission(tmp_path, transfers=0, spent=True)
+    assert not start_transfers(node, "bob")
+    assert "is spent" in str(node.judge(far_end())[1])
     assert node.admits(replace(far_end(), user="eve"))
 
 

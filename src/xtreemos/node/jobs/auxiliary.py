@@ -31,9 +31,8 @@ NOTIFICATION: Final = Bounds(0.5, wrappers.NOTIFICATION_BYTES)
 TRANSFER: Final = Bounds(1.0, 512 << 20)
 TRANSFERS_PER_USER: Final = 8
 """A node runs so many sealed transfers of one user, even when it is full."""
-TRANSFER_COMMANDS: Final = (" ".join(sealed.ARGV), f"{sealed.SFTP_SERVER} -f AUTH")
-"""As `Running.name` has them. The option states the default, and marks the sealed SFTP server."""
-_SFTP: Final = tuple(TRANSFER_COMMANDS[1].split())
+_SFTP: Final = (sealed.SFTP_SERVER, "-f", "AUTH")
+"""The option states the default, and marks the sealed SFTP server."""
 _TRANSFER_VARIABLES: Final = frozenset({sealed.VARIABLE, LINK_VARIABLE, "MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_"})
 _NOTIFICATION_VARIABLES: Final = frozenset({ENDS, *wrappers.NOTIFICATION_VARIABLES})
 
@@ -75,6 +74,18 @@ def as_transfer(spec: JobSpec) -> JobSpec | None:
     env = {name: value for name, value in spec.env.items() if name in _TRANSFER_VARIABLES}
     found = msgspec.structs.replace(spec, argv=list(_SFTP if is_sftp else sealed.ARGV), env=env, expected=None)
     return found if is_transfer(found) else None
+
+
+def why_no_transfer(own: int, total: int, total_max: int) -> str:
+    """Return why a node with these numbers of sealed transfers starts no further one for a user; "" if it does.
+
+    One copy opens several streams, so half of the owner's bound is kept for users who have none.
+    """
+    if total >= total_max:
+        return f"runs {total} file transfers, which is its owner's limit"
+    if own >= TRANSFERS_PER_USER or (own and 2 * total >= total_max):
+        return f"runs {total} file transfers, {own} of them yours"
+    return ""
 
 
 def size_of(spec: JobSpec) -> Size:

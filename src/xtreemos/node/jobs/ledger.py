@@ -33,10 +33,10 @@ _CLAIMED = Refusal(Obstacle.FULL, "keeps its free room for jobs that wait")
 
 
 def _total(attempts: Iterable[Running]) -> Resources:
-    """Add up what attempts have booked. A program beside a job takes a slot and nothing else."""
+    """Add up what attempts have booked. A program beside a job takes only a slot, and a sealed transfer nothing."""
     cpus, memory_bytes, slots, cards = 0.0, 0, 0, 0
     for one in attempts:
-        slots += 1
+        slots += not one.is_transfer
         if not one.into:
             cpus += one.use.cpus or one.expected.cpus
             memory_bytes += one.use.memory_bytes or one.expected.memory_bytes
@@ -55,7 +55,7 @@ def _limits(attempts: Sequence[Running]) -> Resources:
 
 def _is_charged(one: Running) -> bool:
     """Tell whether the node reports an attempt for its user's account. The manager itself charges detached jobs and their parts."""
-    return not one.detached and (one.part is None or not one.ancestors or one.part.is_charged)
+    return not (one.detached or one.is_transfer) and (one.part is None or not one.ancestors or one.part.is_charged)
 
 
 def _by_user(attempts: Iterable[Running]) -> dict[str, Resources]:
@@ -87,12 +87,15 @@ class Ledger:
         *,
         overbooking: Callable[[], float] = lambda: 1.0,
         reserve_bytes: int = 0,
+        transfers_max: int = 0,
         clock_s: Callable[[], float] = boot_clock_s,
     ) -> None:
         """`facts` returns the node's attributes for a VO. `live` is the node's table of attempts, which its owner keeps current.
 
         `overbooking` returns how many times jobs may book each core. `reserve_bytes` is the owner's memory, which jobs cannot book.
+        `transfers_max` bounds the sealed transfers, which run beside the slots.
         """
+        self.transfers_max = transfers_max
         self._overbooking = overbooking
         self._reserve_bytes = reserve_bytes
         self._clock_s = clock_s
@@ -158,6 +161,8 @@ class Ledger:
 
     def note_start(self, started: Running) -> None:
         """Let a VO that has just got room go last among those that are equally far, and note who gains by the rounding of shares."""
+        if started.is_transfer:
+            return
         vo = started.vo
         self._gathering.note_start(vo, _total([started]))
         self._served[vo] = self._served.pop(vo, None)
@@ -194,7 +199,7 @@ class Ledger:
         return tuple(
             msgspec.structs.replace(one.use, job=one.job if one.vo == vo else "-", ends_at=one.ends_at)
             for one in self.entries()
-            if not one.into
+            if not (one.into or one.is_transfer)
         )
 
     def expected_of(self, spec: JobSpec) -> Resources:
@@ -315,10 +320,9 @@ class Ledger:
 
     def _why_no_transfer(self, spec: JobSpec) -> Refusal | None:
         """Sealed transfers need no room, so that members can fetch their files from a full grid. Only their number is bounded."""
-        own = (one for one in self.entries() if (one.vo, one.user) == (spec.vo, spec.user))
-        if sum(one.name in auxiliary.TRANSFER_COMMANDS for one in own) < auxiliary.TRANSFERS_PER_USER:
-            return None
-        return Refusal(Obstacle.FULL, f"runs {auxiliary.TRANSFERS_PER_USER} file transfers of yours")
+        users = [(one.vo, one.user) for one in self.entries() if one.is_transfer]
+        why = auxiliary.why_no_transfer(users.count((spec.vo, spec.user)), len(users), self.transfers_max)
+        return Refusal(Obstacle.FULL, why) if why else None
 
     def _why_ancestors_block(self, spec: JobSpec) -> Refusal | None:
         """Refuse a foreground child for good if it needs cards of its own ancestors, which wait for it. A detached child can outlive them."""

@@ -91,6 +91,7 @@ class LocalJobs:
         ranges: Ranges = DEFAULTS,
         overbooking: Callable[[], float] = lambda: 1.0,
         reserve_bytes: int = 0,
+        transfers_max: int = 0,
         away_bounds: Callable[[], AwayBounds] = AwayBounds,
     ) -> None:
         self.paths = paths
@@ -109,7 +110,9 @@ class LocalJobs:
         self.away_bounds = away_bounds
         self._followers = Followers()
         self.live: dict[str, Running] = {}
-        self.ledger = Ledger(node, slots, facts, self.live, overbooking=overbooking, reserve_bytes=reserve_bytes)
+        self.ledger = Ledger(
+            node, slots, facts, self.live, overbooking=overbooking, reserve_bytes=reserve_bytes, transfers_max=transfers_max
+        )
         self.life = ""
         self.hooks = HookChain()
         self.jobd_saves = False
@@ -321,8 +324,8 @@ class LocalJobs:
 
     @property
     def running_count(self) -> int:
-        """How many attempts occupy this node."""
-        return len(self.ledger.entries())
+        """How many attempts hold a job slot."""
+        return sum(not one.is_transfer for one in self.ledger.entries())
 
     @property
     def free(self) -> int:
@@ -342,7 +345,7 @@ class LocalJobs:
     def judge(self, spec: JobSpec, order: Order = Order.OUTSIDE) -> tuple[JobSpec, XosError | None]:
         """Return a job in the form in which it would start, and its `refusal`. A refused file transfer is tried again, sealed."""
         refusal = self.refusal(spec, order=order)
-        if refusal is None or (sealed := auxiliary.as_transfer(spec)) is None or self.facts(spec.vo).get("rootless"):
+        if refusal is None or not self.ledger.transfers_max or (sealed := auxiliary.as_transfer(spec)) is None:
             return spec, refusal
         return sealed, self.refusal(sealed, order=order)
 
@@ -453,6 +456,7 @@ class LocalJobs:
             ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives, into=spec.into, use=Use.of(spec, time.time()),
             expected=self.ledger.expected_of(spec), pipes=spec.pipes, cards=self.ledger.cards_for(spec, f"{spec.job}.{attempt}"),
             within=spec.within, away_s=0.0 if spec.detached else spec.away_s, anchor=spec.anchor, subleased=spec.subleased,
+            is_transfer=auxiliary.is_transfer(spec),
         )  # fmt: skip
         self.live[running.key] = running
         self.ledger.note_start(running)

@@ -25,6 +25,7 @@ from xtreemos.foundation import formats
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.files import write_atomically
 from xtreemos.node.component import Component
+from xtreemos.node.jobs.auxiliary import is_transfer
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import NodeFull, NotMatching
@@ -150,12 +151,12 @@ class Reservations(JobHook, Component):
         return book is not None and isinstance(holds.grant(book, Use()), str)
 
     def limit(self, spec: JobSpec) -> JobSpec:
-        """Return a job with the limits that it gets now. A program beside a job is for looking into that, and always comes in.
+        """Return a job with the limits that it gets now. A program beside a job and a sealed transfer book nothing, and always come in.
 
         Raises:
             NodeFull: it has to wait. NotMatching: its reservation is not here, or too small. NotYourReservation.
         """
-        if spec.into or not (spec.reservation or self._all()):
+        if spec.into or not (spec.reservation or self._all()) or is_transfer(spec):
             return spec
         if spec.reservation:
             self._check_inside(spec)

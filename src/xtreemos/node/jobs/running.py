@@ -107,6 +107,8 @@ class Running:
     """An attempt before it may have run, and it starts from the beginning."""
     into: str = ""
     within: str = ""
+    is_transfer: bool = False
+    """It is a sealed file transfer, which takes no job slot."""
     spare: str = ""
     """The spare sandbox that it runs in, whose jobs before have used `cpu_before_s`."""
     cpu_before_s: float = 0.0
@@ -337,6 +339,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "use": msgspec.to_builtins(running.use), "volumes": running.volumes, "cores": running.cores, "gpus": running.gpus,
         "cards": running.cards, "expected": (running.expected.cpus, running.expected.memory_bytes), "pipes": msgspec.to_builtins(running.pipes),
         "away_s": running.away_s, "anchor": msgspec.to_builtins(running.anchor), "subleased": running.subleased,
+        "transfer": running.is_transfer,
     }  # fmt: skip
 
 
@@ -375,6 +378,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         again=bool(meta.get("again")),
         into=str(meta.get("into", "")),
         within=str(meta.get("within", "")),
+        is_transfer=bool(meta.get("transfer")),
         spare=str(meta.get("spare", "")),
         cpu_before_s=float(meta.get("cpu_before_s", 0)),
         away_s=float(meta.get("away_s", 0)),
