@@ -352,7 +352,7 @@ http.server.HTTPServer(("", 8000), Handler).serve_forever()
 @pytest.mark.integrity
 def test_a_kept_service_is_restored_after_a_loss_and_starts_anew_after_an_exit(grid):
     def secret():
-        return until(lambda: grid.sh("xos run -n --node n1 curl -sf kept:8000").stdout.decode(), "the service answers", 60)
+        return until(lambda: grid.sh("xos run -n --node n1 curl -sf kept:8000").stdout, "the service answers", 60).decode()
 
     submit = "xos sub --name kept --port 8000 --standby --keep 2s --check true --node n2 python3 server.py"
     job, folder = run(grid, f"cat >server.py; {submit}; pwd", stdin=KEPT_SERVER.encode()).split()

@@ -202,11 +202,21 @@ def test_a_changed_archive_is_imported_again_with_progress_and_can_be_removed(to
             assert f"version {version}" in said
     finally:
         shell.end()
-    assert "needs /bin/sh" in failure(tools, f"xos sub --image oci-archive:{PLACE}/image.tar -o out.txt cat /v")
     counts = tools.out(
         f"cd {PLACE}; ls {STORE}/packs | wc -l; xos image rm --now --force oci-archive:image.tar; ls {STORE}/packs | wc -l"
     ).split()
     assert int(counts[1]) == int(counts[0]) - 1
+
+
+def test_an_image_without_a_shell_has_output_files_and_health_checks(grid):
+    images.write_layout(grid.file("n1", PLACE) / "bare", "1", [layer(images.programs("printenv", "sleep", "touch"))])
+    script = f"""
+        set -e; xos image add oci:{PLACE}/bare:1 bare >&2; export XOS_IMAGE=bare
+        xos wait $(xos sub --count 2 -o bare/%a printenv XOS_INDEX) $(xos sub --nodes 2 --each -o bare/parts printenv XOS_PARTS) >&2
+        job=$(xos sub --always --check 'touch bare/well' --check-every 1s sleep 1000)
+        until [ -e bare/well ]; do sleep 0.1; done; xos kill $job; xos wait $job >&2 || cat bare/*"""
+    assert grid.out(script).split() == ["0", "1", "2", "2"]
+    assert "needs /bin/sh" in failure(grid, "xos sub --image bare --always --check 'a | b' sleep 1000")
 
 
 def test_the_image_of_a_running_job_is_not_deleted(tools):

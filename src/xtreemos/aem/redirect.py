@@ -1,7 +1,7 @@
 """`xos sub -o FILE`: the wrapper that sends a job's output to a file. Pure.
 
 As in a batch job, a shell opens the file inside the sandbox and then becomes the program. The file is thus written with the job's own
-rights while the job runs, on nodes of every release.
+rights while the job runs, on nodes of every release. In an image without a shell, the node has init do the same (`legacy.without_shell`).
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@
  * With --own-folder the program starts in a new folder below DIR, named by XOS_JOB; at the end it goes if nothing was left in it.
  *
  * With --check a second child, the doctor, runs COMMAND by sh every N ms. When it has failed or not ended in that time thrice in a row, the
- * doctor says "unwell" and ends the program: TERM, and KILL after a grace.
+ * doctor says "unwell" and ends the program: TERM, and KILL after a grace. Without sh, COMMAND is split at its spaces.
  * With --linger, for an ssh session, the job lives as with --outlive, also after a hang-up. "left" is sent as soon as no process has the
  * outputs open. Later sessions may be guests in the PID namespace, so init ends only its own descendants, and exits after the guests.
  * With --beside init is not PID 1 but a guest in another job's PID namespace: it keeps, and ends, only what is below itself.
@@ -52,9 +52,13 @@
  * N), then exec; with --program the file open as FD, where PROG is but its name. It runs before crun, where all of that costs microseconds.
  * --own-mounts, --gid and --console are for CRIU: see foundation/jobd/container.py.
  *
+ *   init --output|--append PATTERN PROG [ARG]...
+ *
+ * is run as a job's program: it does the work of the script of aem/redirect.py in an image that has no shell.
+ *
  *   init --scatter
  *
- * is another: crun's hook before a container's first process goes on. It lets process ids in the container go on from a random one. Else the first
+ * is an outer use, too: crun's hook before a container's first process goes on. It lets process ids in the container go on from a random one. Else the first
  * program of each had the same, and jobs of one user, who share /tmp, would write over each other's files: scripts name them by $$.
  */
 #define _GNU_SOURCE
@@ -106,6 +110,7 @@
 #define MAX_NAMES 100
 #define PARKED_ORDER_BYTES 131072 /* as foundation/jobd/model.py has it */
 #define PARKED_FDS 6
+#define TASK_CHARS 3 /* the end of a job's id, which numbers the tasks of an array */
 #define CHECKS_FAILED 3
 #define UNWELL_GRACE_MS 5000
 
@@ -667,6 +672,17 @@ static void wait_for_guests(const struct options *o)
 
 /* ---- the health check ---- */
 
+static void exec_check(const char *command)
+{
+    execl("/bin/sh", "sh", "-c", command, (char *)NULL);
+    if (errno != ENOENT) return;
+    char *text = strdup(command), **words = calloc(strlen(command) + 1, sizeof *words);
+    if (!text || !words || !(words[0] = strtok(text, " "))) return;
+    for (int i = 1; (words[i] = strtok(NULL, " "));) i++;
+    execvp(words[0], words);
+    say_noexec(words[0], errno);
+}
+
 /* Run the check once; 1 if it ended well by `end_ms`. Only the last try may write to the job's standard error: a server that just starts is no news. */
 static int is_well(const struct options *o, const sigset_t *child, int64_t end_ms, int last_try)
 {
@@ -679,7 +695,7 @@ static int is_well(const struct options *o, const sigset_t *child, int64_t end_m
         for (int fd = 0; fd < (last_try ? 2 : 3); fd++) dup2(null, fd);
         if (o->mask >= 0) umask((mode_t)o->mask);
         reset_signals(o);
-        if (!enter_folder(o)) execl("/bin/sh", "sh", "-c", o->check, (char *)NULL);
+        if (!enter_folder(o)) exec_check(o->check);
         _exit(126);
     }
     setpgid(check, check);
@@ -1095,6 +1111,62 @@ static void take_bytes(char **words)
     }
 }
 
+/* ---- output to a file ---- */
+
+static const char *variable(const char *name, const char *otherwise)
+{
+    const char *value = getenv(name);
+    return value && *value ? value : otherwise;
+}
+
+/* Return the absolute path for a pattern with the PLACEHOLDERS of aem/redirect.py. */
+static char *output_path(const char *pattern)
+{
+    const char *job = variable("XOS_JOB", "");
+    char *path;
+    size_t size;
+    FILE *text = open_memstream(&path, &size);
+    if (!text) die("memory");
+    if (*pattern != '/') fprintf(text, "%s/", variable("PWD", "."));
+    for (const char *at = pattern; *at; at++) {
+        switch (*at == '%' && at[1] ? *++at : 0) {
+        case 'j': fputs(job, text); break;
+        case 'A': fprintf(text, "%.*s", (int)strlen(job) - TASK_CHARS, job); break;
+        case 'a': fputs(variable("XOS_INDEX", "0"), text); break;
+        case 'N': fputs(variable("XOS_NODE", ""), text); break;
+        default: fputc(*at, text);
+        }
+    }
+    if (fclose(text)) die("memory");
+    return path;
+}
+
+/* Make the folders above a file. After a failure, the path ends with the folder that could not be made. */
+static int make_parents(char *path)
+{
+    for (char *slash = path; (slash = strchr(slash + 1, '/')); *slash = '/') {
+        *slash = 0;
+        if (access(path, F_OK) && mkdir(path, 0777) && errno != EEXIST) return -1;
+    }
+    return 0;
+}
+
+static int redirect(const char *pattern, int flag, char **argv)
+{
+    char *path = output_path(pattern);
+    int fd = make_parents(path) ? -1 : open(path, O_WRONLY | O_CREAT | O_CLOEXEC | flag, 0666);
+    if (fd < 0) {
+        dprintf(2, "xos: cannot create %s: %s\n", path, strerror(errno));
+        return 1;
+    }
+    dprintf(2, "xos: the output is in %s\n", path);
+    if (dup2(fd, 1) < 0 || dup2(fd, 2) < 0) die("dup2");
+    execvp(argv[0], argv);
+    int why = errno;
+    say_noexec(argv[0], why);
+    return why == ENOENT ? 127 : 126;
+}
+
 int main(int argc, char **argv)
 {
     struct options options;
@@ -1106,6 +1178,8 @@ int main(int argc, char **argv)
     }
     if (argc > 1 && !strcmp(argv[1], "--launch")) return launch(argc, argv);
     if (argc > 1 && !strcmp(argv[1], "--scatter")) return scatter();
+    if (argc > 3 && !strcmp(argv[1], "--output")) return redirect(argv[2], O_TRUNC, argv + 3);
+    if (argc > 3 && !strcmp(argv[1], "--append")) return redirect(argv[2], O_APPEND, argv + 3);
     if (argc == 4 && !strcmp(argv[1], "--park")) return park(argv[2], argv[3]);
     parse(&options, argc, argv);
     if (options.serve >= 0) return serve_tasks(&options);

@@ -1,5 +1,6 @@
-"""`xos sub -o FILE`: the wrapper, run by a real shell."""
+"""`xos sub -o FILE`: the wrapper, run by a real shell and by init."""
 
+import functools
 import os
 import subprocess
 
@@ -8,29 +9,37 @@ import pytest
 from kits.definitions import repeated
 from xtreemos.aem import redirect
 from xtreemos.aem.course import Course, Parts
-from xtreemos.aem.definition.legacy import is_driver
+from xtreemos.aem.definition.legacy import is_driver, without_shell
 from xtreemos.aem.definition.wrappers import DRIVER
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import short_name
 from xtreemos.aem.options import parse
 from xtreemos.errors import UsageError
+from xtreemos.foundation.tools import native
 
 JOB = "jabcdefghiaah"
 
 
-def run(folder, pattern, *argv, append=False):
+@pytest.fixture(params=["shell", "init"])
+def run(request):
+    return functools.partial(_run, has_shell=request.param == "shell")
+
+
+def _run(folder, pattern, *argv, append=False, has_shell):
     env = {
+        "PWD": str(folder),
         "PATH": os.environ["PATH"],
         "XOS_JOB": JOB,
         "XOS_INDEX": "7",
         "XOS_NODE": "n2",
         "BASH_FUNC_greet%%": "() { echo hello; }",
     }
-    wrapped = redirect.wrapped(argv, pattern, append=append)
+    wrapped = redirect.wrapped(argv, pattern, append=append, in_image=not has_shell)
+    wrapped = wrapped if has_shell else without_shell(wrapped, str(native("init")))
     return subprocess.run(wrapped, cwd=folder, env=env, input="input\n", capture_output=True, text=True, check=False)
 
 
-def test_both_outputs_go_to_the_file_and_the_program_keeps_its_input_functions_arguments_and_exit_code(tmp_path):
+def test_both_outputs_go_to_the_file_and_the_program_keeps_its_input_functions_arguments_and_exit_code(run, tmp_path):
     done = run(tmp_path, "new $(dir)/%A/%j-%a-%N-100%%'.out", "bash", "-c", 'cat; greet; echo "$0" >&2; exit 3', "a  b")
     file = tmp_path / "new $(dir)" / "jabcdefghi" / f"{JOB}-7-n2-100%'.out"
     assert (done.returncode, done.stdout, done.stderr) == (3, "", f"xos: the output is in {file}\n")
@@ -38,13 +47,13 @@ def test_both_outputs_go_to_the_file_and_the_program_keeps_its_input_functions_a
 
 
 @pytest.mark.parametrize(("append", "content"), [(False, "2\n"), (True, "1\n2\n")])
-def test_a_second_run_replaces_the_file_unless_it_appends(tmp_path, append, content):
+def test_a_second_run_replaces_the_file_unless_it_appends(run, tmp_path, append, content):
     for word in "12":
         run(tmp_path, "out", "echo", word, append=append)
     assert (tmp_path / "out").read_text() == content
 
 
-def test_a_program_whose_file_cannot_be_opened_does_not_run(tmp_path):
+def test_a_program_whose_file_cannot_be_opened_does_not_run(run, tmp_path):
     (tmp_path / "out").mkdir()
     done = run(tmp_path, "out", "touch", "ran")
     assert (done.returncode, "Is a directory" in done.stderr, (tmp_path / "ran").exists()) == (1, True, False)

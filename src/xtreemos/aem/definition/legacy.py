@@ -161,6 +161,12 @@ def executed(spec: JobSpec) -> Sequence[str]:
     return _without_output(spec.argv)[1]
 
 
+def without_shell(argv: Sequence[str], init: str) -> tuple[str, ...]:
+    """Return a command line in which the program `init` replaces the shell of `-o`; any other one stays as it is."""
+    pattern, program, append = _without_output(list(argv))
+    return tuple(argv) if pattern is None else (init, "--append" if append else "--output", pattern, *program)
+
+
 def handed_down(spec: JobSpec, required: str | None = None) -> str | None:
     """Return the query that a job's children inherit. They get none of its GPUs, so they need no node that has any.
 
@@ -172,7 +178,7 @@ def handed_down(spec: JobSpec, required: str | None = None) -> str | None:
 
 
 def _layers(argv: list[str], *, may_drive: bool = True) -> _Layers:
-    output, argv = _without_output(argv)
+    output, argv, _append = _without_output(argv)
     driver: list[str] = []
     if may_drive and argv[:2] == [wrappers.DRIVER, "run"] and "--" in argv[3:-1] and argv[2].startswith("--nodes="):
         end = argv.index("--")
@@ -184,20 +190,20 @@ def _layers(argv: list[str], *, may_drive: bool = True) -> _Layers:
     return _Layers(argv, output, driver, None)
 
 
-def _without_output(argv: list[str]) -> tuple[str | None, list[str]]:
+def _without_output(argv: list[str]) -> tuple[str | None, list[str], bool]:
     """Undo `redirect.wrapped`: guess its arguments, and believe them only if they give the same command line."""
     in_image = argv[0] == "sh"
     at = 2 if in_image else 3
     if len(argv) < at + 3 or argv[at + 1] != "xos":
-        return None, argv
+        return None, argv, False
     names = {text: name for name, text in redirect.PLACEHOLDERS.items()}
     piece = "|".join((*map(re.escape, names), _LITERAL))
     if found := re.match(f"(: driver; )?_f=((?:{piece})+)", argv[at]):
         pattern = "".join(names.get(one) or (one[1:-1] if len(one) > 1 else one) for one in re.findall(piece, found[2]))
         for append in (False, True):
             if argv == redirect.wrapped(argv[at + 2 :], pattern, append=append, is_driver=bool(found[1]), in_image=in_image):
-                return pattern, argv[at + 2 :]
-    return None, argv
+                return pattern, argv[at + 2 :], append
+    return None, argv, False
 
 
 def _in_script(argv: list[str], spec: JobSpec) -> list[str]:

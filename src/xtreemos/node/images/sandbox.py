@@ -10,6 +10,7 @@ import os
 from collections.abc import Collection
 from pathlib import Path
 
+from xtreemos.aem.definition import legacy
 from xtreemos.foundation import sandbox
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.resolver import choose_resolver
@@ -62,6 +63,8 @@ def in_image(
     etc = (Bind(os.path.realpath(path), f"/etc/{name}", writable=False) for name, path in ours.items() if os.path.isfile(path))
     env = environment(dict(plain.env), opened.config, fixed=fixed, xos_folder=XOS_FOLDER)
     argv = command(plain.argv, opened.config, fixed=fixed, xos_folder=XOS_FOLDER)
+    if not opened.config.has_sh:
+        argv = legacy.without_shell(argv, sandbox.INNER_INIT)
     # Of two binds with one target the later counts, so a hook's /etc/hosts stays.
     work = (*etc, *plain.work)
     hidden = plain.hidden if is_capture else ()  # with any other image, no directory of the node is left to hide

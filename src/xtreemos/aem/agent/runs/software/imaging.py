@@ -13,6 +13,7 @@ import functools
 import json
 import logging
 import os
+import shlex
 import sys
 import weakref
 from collections.abc import Callable, Iterator
@@ -30,7 +31,7 @@ from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.jobspec import JobSpec, both
 from xtreemos.errors import JSON_ERRORS, RemoteError, TryLater, Unreachable, UsageError
 from xtreemos.fabric.rpc import NoConnection, NoSuchMethod
-from xtreemos.foundation import filescope
+from xtreemos.foundation import filescope, releases
 from xtreemos.foundation.tools import ending_with_us, modules
 from xtreemos.foundation.words import bytes_of
 from xtreemos.images import sources
@@ -209,15 +210,24 @@ class Imaging:
         argv = chosen.argv or list(config.command if config else ())
         if not argv:
             raise UsageError(f"no program given, and image {image.name} has no command of its own")
-        needs_sh = {
-            wrapper: wrapper,
-            "-o": chosen.output is not None,
-            "--check": chosen.check,
-            "--nodes without --each": chosen.nodes and not chosen.each,
-        }
-        if config is not None and not config.has_sh and (option := next(filter(needs_sh.get, needs_sh), "")):
-            raise UsageError(f"{option} needs /bin/sh, which image {image.name} lacks")
+        if config is not None and not config.has_sh:
+            chosen = _without_shell(chosen, image, wrapper)
         return dataclasses.replace(chosen, argv=argv, image_ref=image)
+
+
+def _without_shell(chosen: JobDefinition, image: ImageRef, wrapper: str) -> JobDefinition:
+    """Return a job for an image that has no shell, or raise UsageError if it needs one."""
+    words = [word for word in chosen.check.split(" ") if word]
+    needs_sh = {
+        wrapper: wrapper,
+        "--check with shell syntax": words and ("=" in words[0] or any(shlex.quote(word) != word for word in words)),
+        "--nodes without --each": chosen.nodes and not chosen.each,
+    }
+    if option := next(filter(needs_sh.get, needs_sh), ""):
+        raise UsageError(f"{option} needs /bin/sh, which image {image.name} lacks")
+    if chosen.output is None and not chosen.check:
+        return chosen
+    return dataclasses.replace(chosen, needs=both(chosen.needs, releases.query_for(releases.Feature.SHELL_LESS_IMAGES)))
 
 
 @contextlib.contextmanager
