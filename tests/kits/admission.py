@@ -25,7 +25,9 @@ def far_end(modules=("xtreemos.transfer.guard",)):
 
 
 class Admission(LocalJobs):
-    def __init__(self, folder, *, rules="", owners="", spent=False, closing=False, slots=16, core=False, site="campus", transfers=32):
+    def __init__(
+        self, folder, *, rules="", owners="", spent=False, closing=False, slots=16, core=False, site="campus", transfers=32
+    ):
         facts = {"node": "n1", "cpus": 16, "memory": 128 << 30, "site": site} | dict.fromkeys(ABILITIES, True)
         public = {"budget.bob": Budget(holder="bob", core_hours=1, level=100).to_bytes()} if spent else {}
         vo = SimpleNamespace(

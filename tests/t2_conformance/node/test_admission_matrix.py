@@ -131,3 +131,17 @@ def test_a_spent_budget_and_a_closing_vo_stop_only_the_users_work(tmp_path, stat
 def test_a_child_inherits_its_parents_limit_rather_than_the_default():
     child = started("run", ["fit"], DEFAULTS, job(["make"], memory_bytes=8 << 30))
     assert (child.cpus, child.memory_bytes) == (1, 8 << 30)
+
+
+@pytest.mark.parametrize(
+    ("where", "cpus"),
+    [
+        *((text, None) for text in ("rootless", "rootless==plain and cpus>1", "node==laptop_bob or group==hpc_bob")),
+        *((text, 1) for text in ("not rootless", "rootless!=plain", "node!=laptop_bob", "node==laptop_bob or node==n1", " ")),
+    ],
+)
+def test_a_job_that_asks_only_for_personal_nodes_gets_no_defaults(where, cpus):
+    plain = options.parse("run", ["fit"])
+    assert with_defaults(dataclasses.replace(plain, where=where), DEFAULTS).cpus == cpus
+    assert with_defaults(plain, DEFAULTS, job(["make"], where=where)).cpus == cpus
+    assert with_defaults(plain, DEFAULTS, standing=where).cpus == cpus

@@ -6,6 +6,7 @@ from typing import Final
 
 from xtreemos.aem.scheduling.model import NodeState, Obstacle, Refusal, Request
 from xtreemos.foundation import query
+from xtreemos.names import member_of
 
 LEVEL: Final = "rootless"
 TAKES_LIMITS: Final = "takes_limits"
@@ -22,6 +23,17 @@ def _names_nodes(part: query.Query) -> bool:
     if isinstance(part, query.Test):
         return part.name in _CHOOSING and part.op != "!="
     return not isinstance(part, query.Not) and any(map(_names_nodes, part.parts))
+
+
+def is_only_personal(part: query.Query) -> bool:
+    """Tell whether a query demands the name of a personal node, or an attribute that only such nodes have."""
+    if isinstance(part, query.Group):
+        return (any if part.every else all)(map(is_only_personal, part.parts))
+    if isinstance(part, query.Not):
+        return False
+    if part.name in ("node", "group"):
+        return part.op in ("==", "=") and bool(member_of(part.value))
+    return part.name in (LEVEL, TAKES_LIMITS, GRID_HOME) and part.op != "!="
 
 
 def check_rootless(request: Request, node: NodeState) -> Refusal | None:

@@ -153,15 +153,23 @@ class AgentCore:
     # -- running ---------------------------------------------------------------------------------------------------------
 
     async def resolved(
-        self, chosen: JobDefinition, hello: Hello, *, wrapper: str = "", other_user: str = "", is_new: bool = True
+        self,
+        chosen: JobDefinition,
+        hello: Hello,
+        *,
+        wrapper: str = "",
+        other_user: str = "",
+        standing: str = "",
+        is_new: bool = True,
     ) -> JobDefinition:
         """Complete a definition with what the VO knows, before it is compiled. A second call changes nothing.
 
-        `wrapper` names a part of the job that needs a shell in its image. With `other_user`, the default limits are that user's.
-        Only a job that `is_new` gets default limits.
+        `wrapper` names a part of the job that needs a shell in its image. With `other_user`, the default limits are that user's,
+        and `standing` is that user's standing `--on`. Only a job that `is_new` gets default limits.
         """
-        if self.registry and is_new:
-            chosen = with_defaults(chosen, await self.registry.defaults(other_user), self.own_job)
+        if self.registry and is_new and (defaults := await self.registry.defaults(other_user)).stated():
+            standing = standing if other_user else await self.registry.standing_on()
+            chosen = with_defaults(chosen, defaults, self.own_job, standing=standing)
         if chosen.nodes and chosen.node and self.registry:
             await self.registry.standing_on()  # this also fetches the clusters
             if chosen.node in self.registry.clusters:

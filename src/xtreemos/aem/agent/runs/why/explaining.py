@@ -103,7 +103,7 @@ async def _job_of(core: AgentCore, options: JobDefinition, caller: Hello, would:
     if core.own_job is not None or core.registry is None:
         raise PermissionRefused("only an administrator may ask for another user", "ask where you are logged in")
     standing = await core.registry.standing_on_of(user)
-    spec = describe(await core.resolved(options, caller, other_user=user), caller, core.vo, user)
+    spec = describe(await core.resolved(options, caller, other_user=user, standing=standing), caller, core.vo, user)
     if spec.within:
         raise UsageError("--would does not go with a temporary VO", "its members can ask for themselves")
     if options.where:
