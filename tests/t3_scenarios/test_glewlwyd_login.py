@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import types
+from urllib.error import HTTPError
 from urllib.parse import urlsplit
 
 import pytest
@@ -16,6 +17,7 @@ from kits.vo import NOBODY, ROOT, World
 from xtreemos.cli import login_provider
 from xtreemos.node.vo import web
 from xtreemos.vo.errors import ProviderFailed, UrlRefused
+from xtreemos.vo.model import SESSION_S_MAX
 from xtreemos.vo.oidc.model import CHECK_S
 
 pytestmark = pytest.mark.skipif(not glewlwyd.IS_INSTALLED, reason="`make dev` has not unpacked Glewlwyd")
@@ -53,7 +55,6 @@ def log_in(vo, server, user):
 
 @pytest.mark.parametrize("user", ["deleted", "revoked", "moved"])
 def test_a_person_whom_glewlwyd_has_removed_loses_the_session(vo, server, user):
-    """Glewlwyd 2.7 goes on confirming a person who is only disabled, so no client can notice that."""
     session = log_in(vo, server, user)
     if user == "deleted":
         server.admin.send("DELETE", f"/user/{user}")
@@ -63,6 +64,22 @@ def test_a_person_whom_glewlwyd_has_removed_loses_the_session(vo, server, user):
         server.admin.send("PUT", f"/user/{user}", server.person(user) | {"name": "alumni"})
     vo.pass_time(CHECK_S)
     assert vo.alive(session) == (False, user != "moved")
+
+
+def test_a_disabled_person_is_confirmed_until_taken_out_of_the_group(vo, server):
+    """Glewlwyd 2.7 answers a refresh, userinfo and introspection as before, so no client can notice the change."""
+    session = log_in(vo, server, "frida")
+    server.admin.send("PUT", "/user/frida", server.person("frida") | {"enabled": False})
+    with pytest.raises(HTTPError, match="401") as refusal:
+        glewlwyd.Browser(server.api, server.ca, "frida")
+    refusal.value.close()
+    vo.pass_time(CHECK_S)
+    assert vo.call("check_identity", ROOT, user="frida")["outcome"] == "confirmed"
+    held = asyncio.run(vo.world.registry.sessions("frida").get(session.sid))
+    assert held.record.ends_at == session.issued_at + SESSION_S_MAX, "confirmations do not extend a session"
+    server.admin.send("PUT", "/user/frida", server.person("frida") | {"enabled": False, "name": "alumni"})
+    vo.pass_time(CHECK_S)
+    assert vo.alive(session) == (False, False)
 
 
 @pytest.mark.log_warnings("could not be checked")
