@@ -77,6 +77,19 @@ def test_work_starts_under_the_usual_rules_once_there_are_defaults(lab):
     until(lambda: lab.sh("xos run -- printenv XOS_CPUS", user="bob").returncode == 1, "rules and defaults are gone")
 
 
+def test_an_automatic_volume_gives_no_space_beyond_the_members_quota(lab):
+    write = "dd if=/dev/zero of=/xos/demo/checkpoints-bob/other bs=1M count=2 conv=fsync"
+    bob(lab, "xos run --keep -- true")
+    lab.out("xos vo quota bob --bytes 1M")
+    try:
+        until(lambda: int(bob(lab, "df -B1 --output=avail /xos/demo/checkpoints-bob | tail -1")) <= 1 << 20, "the quota")
+        assert b"Disk quota exceeded" in lab.sh(write, user="bob").stderr
+        assert_fetches(lab)
+    finally:
+        lab.out("xos vo quota bob --bytes default")
+    until(lambda: not lab.sh(write, user="bob").returncode, "the end of the quota")
+
+
 @pytest.fixture
 def bobs_laptop(lab):
     with added(lab) as laptop:
