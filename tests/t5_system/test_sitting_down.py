@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -107,6 +108,25 @@ def test_ssh_with_a_session_sits_down_too(node):
     assert said.startswith("job=\n/home/alice.demo\n/")
     assert node.sh("ssh -F ~/t5-sit.cfg n2 'exit 5'").returncode == 5
     assert node.out("ssh -F ~/t5-sit.cfg n2 cat /proc/self/oom_score_adj") == "300\n"  # the kernel kills a login before the daemons
+
+
+def test_background_processes_outlive_ssh_and_xosd_but_not_the_login(node):
+    ssh = "ssh -F ~/t5-sit.cfg"
+    server = "import socket; s = socket.create_server(('127.0.0.1', 8127))\nwhile 1: s.accept()[0].sendall(b'editor')"
+    script = f'tmux new -d -s work; nohup python3 -c "{server}" >/dev/null 2>&1 & echo $!,$(tmux display -p "#{{pid}}")'
+    tunnel = f"{ssh} -W localhost:8127 n2 </dev/null"
+    for user in ("alice", "bob"):
+        node.out("xos ssh-config > ~/t5-sit.cfg", user=user)
+    pids = node.out(f"{ssh} n2 {shlex.quote(script)}", user="bob").strip()
+    try:
+        until(lambda: node.sh(tunnel, user="bob").stdout == b"editor", "the server")
+        assert b"open failed" in node.sh(tunnel).stderr
+        node.out(f"kill -9 {node.pid('n2', 'xosd')}", user=None, node="n2")
+        until(lambda: node.sh(tunnel, user="bob").stdout == b"editor", "the server after the restart")
+        assert node.out(f"{ssh} n2 tmux ls", user="bob").startswith("work: 1 windows")
+    finally:
+        node.out("xos logout", user="bob")  # the next command logs in again
+    until(lambda: node.sh(f"ps -p {pids}", user=None, node="n2").returncode == 1, "the end of both processes")
 
 
 def test_who_has_no_session_there_gets_one_by_xos_login_which_stays(node):

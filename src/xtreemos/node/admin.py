@@ -418,7 +418,7 @@ class Admin(Component):
     def _forget(self, vo: str) -> None:
         """Serve a VO no more: started again by the supervisor, without it."""
         self.node.gate.remove(vo)
-        self._features.ssh.withdraw(vo)
+        self._features.ssh.leave(vo)
         if self.node.config.rootless is None:
             unbind_all(vo)
         self._features.scratch.forget(vo)

@@ -2,6 +2,8 @@
 
 Such a *lingering* session remains the foreground job that it was, with its limits and its connection's network. A new session
 joins its PID namespace, and gets its ports through `mirrors`. The job ends with its login, or when the agent stays away too long.
+
+An interactive login (`seats`) is no job. Its processes keep the connection's network, and have the same mirrors and the same end.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from typing import Any, Final
 
 from xtreemos.aem import cluster_login
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.errors import TryLater
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.clocks import boot_clock_s, span
 from xtreemos.node.component import Component
@@ -25,10 +28,11 @@ from xtreemos.node.jobs.refusals import NoSuchJob
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.people.mirrors import Mirrors, Network
-from xtreemos.node.people.sshd import Connection, SshDoors
+from xtreemos.node.people.sshd import LOOK_S, Connection, SshDoors
 from xtreemos.node.tree.beside import namespaces_of
 
-LOOK_S: Final = 1.0
+SEATS_EACH_MAX: Final = 32
+"""No job slots bound a user's lingering interactive logins, and each counts among the node's connections."""
 ONLY_GUESTS: Final = "later-sessions"
 """Init reports this name when the job has no process left, but other sessions still use its PID namespace."""
 
@@ -44,17 +48,44 @@ class Lingering(JobHook, Component):
         """By job: the namespaces that it joins."""
         self._heard_s: dict[str, float] = {}
         """By attempt: when its connection or its agent was last there."""
+        self._seats_heard_s: dict[int, float] = {}
+        """The same for interactive logins, by the inode of the network."""
         self._wanted = asyncio.Event()
 
     def methods(self) -> dict[str, Handler]:
         return {"ssh.sessions": guarded(frozenset({"user"}), after(self._jobs.wait_life, self._list))}
 
     async def _list(self, call: ServerCall) -> Any:
-        """`ssh.sessions {cluster}` of a user's log-in: `{jobs}`, its ssh sessions for that cluster, or for none. Keeps those without a connection alive."""
+        """`ssh.sessions {cluster}` of a user's log-in: `{jobs, seats}`, its ssh sessions for that cluster, or for none, and the number of its interactive logins. Keeps those without a connection alive."""
         wanted = call.caller.vo, call.caller.sid, call.params.get("cluster", "")
         own = [job for connection, job in self._sessions() if (job.vo, job.sid, connection.jobs[job.key]) == wanted]
         self._heard_s |= {job.key: boot_clock_s() for job in own}
-        return {"jobs": [job.job for job in own]}
+        seats = [one for one in self.doors.connections.values() if one.seat_uid and (one.vo, one.sid, "") == wanted]
+        self._seats_heard_s |= {one.space: boot_clock_s() for one in seats}
+        return {"jobs": [job.job for job in own], "seats": len(seats)}
+
+    def _lingering_seats(self) -> list[Connection]:
+        return [one for one in self.doors.connections.values() if one.seat_uid and one.is_closed]
+
+    def _connection_of(self, spec: JobSpec, space: int) -> Connection | None:
+        wanted = space, spec.vo, spec.user
+        found = (one for one in self.doors.connections.values() if (one.space, one.vo, one.user) == wanted)
+        return min(found, key=lambda one: one.is_closed, default=None)  # an inode may have been reused
+
+    def seat(self, spec: JobSpec, space: int, uid: int) -> None:
+        """Note that a session is an interactive login in the network with the inode `space`.
+
+        Raises:
+            TryLater: too many of the user's logins linger. A terminal is still admitted, to end them, and so is SFTP.
+        """
+        count = sum(one.seat_uid == uid for one in self._lingering_seats())
+        if count >= SEATS_EACH_MAX and spec.tty is None and as_transfer(spec) is None:
+            raise TryLater(
+                f"{count} of your ssh connections have left processes on node {self._jobs.node}",
+                "log in with a terminal and end some, or use `xos sub`",
+            )
+        if connection := self._connection_of(spec, space):
+            self.doors.set_seat(connection, uid)
 
     def _jobs_of(self, connection: Connection) -> list[Running]:
         found = filter(None, map(self._jobs.live.get, connection.jobs))
@@ -76,8 +107,7 @@ class Lingering(JobHook, Component):
     @contextlib.contextmanager
     def starting(self, spec: JobSpec, space: int) -> Iterator[None]:
         """Enclose the start of a session in the network with the inode `space`. A jobd of release 0.3 keeps no session."""
-        wanted, cluster = (space, spec.vo, spec.user), spec.env.get(cluster_login.CLUSTER, "")
-        connection = next((one for one in self.doors.connections.values() if (one.space, one.vo, one.user) == wanted), None)
+        connection, cluster = self._connection_of(spec, space), spec.env.get(cluster_login.CLUSTER, "")
         with contextlib.ExitStack() as stack:
             if connection is not None and self._jobs.jobd_lingers:
                 earlier = {job.key: connection.jobs[job.key] for job in self._jobs_of(connection)}
@@ -105,7 +135,8 @@ class Lingering(JobHook, Component):
             return Network(one.network, self._jobs.accounts.uid_for(one.user, one.vo))
 
         self._wanted.set()
-        sources = [network(one) for one, _job in self._lingering() if one.network]
+        lingering = [one for one, _job in self._lingering()] + self._lingering_seats()
+        sources = [network(one) for one in lingering if one.network]
         self._mirrors.update(
             sources, [network(one) for one in self.doors.connections.values() if sources and one.user and one.network]
         )
@@ -122,6 +153,11 @@ class Lingering(JobHook, Component):
 
     async def _end_abandoned(self) -> None:
         now_s, wait_s = boot_clock_s(), max(ORPHAN_S, self._jobs.away_bounds().wait_s)
+        seats = self._lingering_seats()
+        self._seats_heard_s = {one.space: self._seats_heard_s.get(one.space, now_s) for one in seats}
+        for one in seats:
+            if now_s - self._seats_heard_s[one.space] > wait_s and not one.is_dismissed:
+                self.doors.dismiss(one)
         alone = [job for connection, job in self._sessions() if connection.is_closed]
         self._heard_s = {job.key: self._heard_s.get(job.key, now_s) for job in alone}
         for job in alone:

@@ -241,6 +241,7 @@ class SshLogins:
             AuditRecord(at=int(time.time()), vo=account.vo, who=str(caller), what="ssh.open", allowed=True, detail=what)
         )
         if sits:
+            self._lingering.seat(spec, os.stat(network).st_ino, account.uid)
             await self._seats.make_ready(account)
             return {"sit": 1}
         fds = () if terminal else tuple(call.fds[:3])

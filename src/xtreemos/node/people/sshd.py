@@ -5,7 +5,7 @@ of the connection run in that same network. So `-L`, `-R` and `-X` of plain ssh 
 never the node's. Besides, two VOs on one node need two host certificates and two user CAs, so each VO has a port of its own:
 `vo_ports` says which.
 
-A connection outlives xosd: it is noted in RUN/ssh as long as it or one of its jobs lives, from which a new xosd goes on. Nothing here decides
+A connection outlives xosd: it is noted in RUN/ssh as long as it or one of its programs lives, from which a new xosd goes on. Nothing here decides
 who may log in: sshd asks `sshlogin` by our front program (native/sshfront.c), copied to DIR/bin because sshd wants a path that is
 root's alone.
 """
@@ -39,6 +39,8 @@ from xtreemos.foundation.paths import NodePaths, vo_ports
 from xtreemos.foundation.reaping import start_ticks
 from xtreemos.foundation.tools import ToolMissing, native, sshd_path
 from xtreemos.node.component import Component
+from xtreemos.node.people import leftovers
+from xtreemos.node.people.leftovers import HANG_UP_S, POLL_S, processes_in
 from xtreemos.node.people.scope import member_scope
 from xtreemos.transfer.sealed import SFTP_SERVER
 from xtreemos.vo.client import Issued
@@ -48,8 +50,7 @@ log = logging.getLogger(__name__)
 CONNECTIONS_MAX: Final = 512
 STRANGERS_MAX: Final = 32  # connections that have not logged in yet
 LOGIN_S: Final = 20
-HANG_UP_S: Final = 5.0
-_POLL_S: Final = 0.1
+LOOK_S: Final = 1.0
 SEPARATION_DIR: Final = Path("/run/sshd")  # compiled into sshd: where its unprivileged part is locked in
 SHELL_IN_SANDBOX: Final = "/bin/bash"
 NEW_NETWORK: Final = "new"
@@ -153,6 +154,19 @@ class Connection(msgspec.Struct, kw_only=True):
     sid: str = ""
     jobs: dict[str, str] = {}
     """The attempts of its sessions, each with the cluster that it is bound to, or "". They keep the network after sshd has exited."""
+    seat_uid: int = 0
+    """The account of its interactive login (`seats`), or 0. That account's processes keep the network as jobs do."""
+    is_dismissed: bool = False
+    """Those processes may not outlive sshd."""
+
+    @property
+    def may_linger(self) -> bool:
+        """Whether it can have programs after sshd has exited."""
+        return bool(self.jobs or self.seat_uid)
+
+    def seated(self) -> list[int]:
+        """Return the processes of its interactive login."""
+        return leftovers.of_login(self.space, self.seat_uid) if self.seat_uid else []
 
     @property
     def is_closed(self) -> bool:
@@ -161,7 +175,7 @@ class Connection(msgspec.Struct, kw_only=True):
 
 
 def noted(paths: NodePaths) -> list[Connection]:
-    """Return the connections that are alive or may still have jobs, and forget the others."""
+    """Return the connections that are alive or may still have programs, and forget the others."""
     found: list[Connection] = []
     for path in sorted((paths.run / "ssh").glob("[0-9]*")):
         with contextlib.suppress(FileNotFoundError):
@@ -170,7 +184,7 @@ def noted(paths: NodePaths) -> list[Connection]:
             except msgspec.DecodeError:
                 path.unlink()
                 continue
-            if one.jobs or not one.is_closed:
+            if one.may_linger or not one.is_closed:
                 found.append(one)
             else:
                 path.unlink()
@@ -188,17 +202,6 @@ def hang_up(connection: Connection) -> None:
             os.close(descriptor)
 
 
-def processes_in(space: int) -> list[int]:
-    """Return the processes whose network has the inode `space`."""
-    found = []
-    for name in os.listdir("/proc"):
-        if name.isdigit():
-            with contextlib.suppress(OSError):  # it ended while we looked
-                if os.stat(f"/proc/{name}/ns/net").st_ino == space:
-                    found.append(int(name))
-    return found
-
-
 def _processes_of(connection: Connection) -> list[int]:
     """Return the processes of a connection that was closed long ago. Only a network of the pool has surely kept its inode."""
     with contextlib.suppress(FileNotFoundError):
@@ -207,22 +210,14 @@ def _processes_of(connection: Connection) -> list[int]:
     return []
 
 
-def _kill(pid: int, space: int) -> None:
-    with contextlib.suppress(OSError):  # it is gone
-        descriptor = portable.pidfd_open(pid)
-        try:
-            if os.stat(f"/proc/{pid}/ns/net").st_ino == space:  # still the one we mean
-                portable.pidfd_send_signal(descriptor, signal.SIGKILL)
-        finally:
-            os.close(descriptor)
-
-
 def hang_up_all(paths: NodePaths) -> None:
     """End every connection: the node goes down."""
-    for connection in noted(paths):
+    connections = noted(paths)
+    leftovers.end(lambda: [(pid, one.space) for one in connections for pid in one.seated()])
+    for connection in connections:
         if connection.is_closed:
             for pid in _processes_of(connection):
-                _kill(pid, connection.space)
+                leftovers.send(pid, connection.space)
         hang_up(connection)
 
 
@@ -404,23 +399,41 @@ class SshDoors(Component):
         path.with_name(str(connection.pid)).unlink(missing_ok=True)  # its name until release 0.3
 
     async def _ended(self, connection: Connection) -> None:
-        """Forget a connection when its jobs have ended. Any other process is killed, because the network is taken away."""
+        """Forget a connection when its jobs and its interactive login have ended. Any other process is killed: the network is taken away."""
         if self.connections.get(connection.pid) is connection:
             del self.connections[connection.pid]
-        if connection.jobs:
+        if lingers := connection.may_linger:
             self.connections[-connection.space] = connection
             await self._wait_jobs(connection)
-            self.connections.pop(-connection.space, None)
+            await self._wait_seated(connection)
+            if self.connections.get(-connection.space) is connection:
+                del self.connections[-connection.space]
         self._changed()
         self._note_path(connection).unlink(missing_ok=True)
         end = time.monotonic() + HANG_UP_S
-        while connection.space and (left := _processes_of(connection) if connection.jobs else processes_in(connection.space)):
+        while connection.space and (left := _processes_of(connection) if lingers else processes_in(connection.space)):
             if time.monotonic() > end:
                 for pid in left:
-                    _kill(pid, connection.space)
-            await asyncio.sleep(_POLL_S)  # the end of others' children can only be looked at
+                    leftovers.send(pid, connection.space)
+            await asyncio.sleep(POLL_S)  # the end of others' children can only be looked at
         if connection.network:
             self._give_net(connection.network, connection.vo)
+
+    async def _wait_seated(self, connection: Connection) -> None:
+        """Wait for the end of an interactive login's processes, or end them once the connection is dismissed."""
+        number = signal.SIGHUP
+        while left := connection.seated():
+            if connection.is_dismissed:
+                for pid in left:
+                    leftovers.send(pid, connection.space, number)
+                number = signal.SIGKILL
+                await asyncio.sleep(HANG_UP_S)
+                continue
+            await asyncio.sleep(LOOK_S)
+            while (
+                connection.seat_uid and not connection.is_dismissed and any(leftovers.is_in(pid, connection.space) for pid in left)
+            ):
+                await asyncio.sleep(LOOK_S)
 
     def admitted(self, pid: int, user: str, sid: str) -> None:
         """Note whose certificate was admitted on a connection."""
@@ -428,6 +441,8 @@ class SshDoors(Component):
         if connection is not None and (connection.user, connection.sid) != (user, sid):
             connection.user, connection.sid = user, sid
             connection.space = os.stat(f"/proc/{pid}/ns/net").st_ino
+            if earlier := self.connections.get(-connection.space):  # its network has ended, and the kernel has reused the inode
+                self.set_seat(earlier, 0)
             self._note(connection)
             self._changed()
 
@@ -436,14 +451,32 @@ class SshDoors(Component):
         connection.jobs = jobs
         self._note(connection)
 
+    def set_seat(self, connection: Connection, uid: int) -> None:
+        """Record the account of a connection's interactive login."""
+        connection.seat_uid = uid
+        self._note(connection)
+
+    def dismiss(self, connection: Connection) -> None:
+        """End a connection, and the processes of its interactive login."""
+        hang_up(connection)
+        connection.is_dismissed = True
+        self._note(connection)
+
+    def leave(self, vo: str) -> None:
+        """Stop listening for a VO, and end its connections."""
+        self.withdraw(vo)
+        for connection in self.connections.values():
+            if connection.vo == vo:
+                self.dismiss(connection)
+
     async def end_all_of(self, account: Account) -> None:
         """End the connections of a member who has no job here, and wait until their processes have ended."""
         ending = [one for one in self.connections.values() if (one.user, one.vo) == (account.user, account.vo)]
-        left = {pid: start_ticks(pid) for one in ending if not one.is_closed for pid in processes_in(one.space)}
+        left = {pid: start_ticks(pid) for one in ending for pid in (one.seated() if one.is_closed else processes_in(one.space))}
         for one in ending:
-            hang_up(one)
+            self.dismiss(one)
         while any(ticks is not None and start_ticks(pid) == ticks for pid, ticks in left.items()):
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(POLL_S)
 
     def revoked(self, vo: str, kind: str, name: str, until: float = math.inf) -> None:
         """End the connections of a user (`kind` user) or a session (`sid`) of a VO that began until then (seconds since 1970)."""
@@ -453,4 +486,4 @@ class SshDoors(Component):
                 continue
             if connection.vo == vo and name and name == (connection.sid if kind == "sid" else connection.user):
                 log.info("revoked: ssh connection of %s.%s ends", connection.user, vo)
-                hang_up(connection)
+                self.dismiss(connection)

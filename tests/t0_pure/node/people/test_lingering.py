@@ -4,9 +4,16 @@ import asyncio
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock
 
+import pytest
+
+from kits.admission import job as spec_of
+from xtreemos.aem.jobspec import Winsize
+from xtreemos.errors import TryLater
 from xtreemos.node.jobs.running import AwayBounds, Running
 from xtreemos.node.people import lingering
 from xtreemos.node.people.mirrors import Mirror, Network, plan
+from xtreemos.node.people.sshd import Connection
+from xtreemos.transfer.sealed import SFTP_SERVER
 
 
 def test_only_a_users_own_listeners_are_mirrored_and_only_to_that_user():
@@ -20,9 +27,40 @@ def test_a_session_without_a_connection_ends_when_its_own_agent_stays_away(monke
     job = Running("j1", 1, "alice", "demo", "own", "bash", leased=False, detached=False, tty=False, started_at=0)
     jobs = MagicMock(live={job.key: job}, away_bounds=lambda: AwayBounds(100), end=AsyncMock())
     keeper = lingering.Lingering(jobs)
-    keeper.doors.connections[-1] = SimpleNamespace(vo="demo", user="alice", jobs={job.key: ""}, is_closed=True)
+    keeper.doors.connections[-1] = SimpleNamespace(vo="demo", user="alice", jobs={job.key: ""}, is_closed=True, seat_uid=0)
     for now_s, sid, listed, ends in ((0, "own", ["j1"], 0), (90, "own", ["j1"], 0), (180, "other", [], 0), (191, "other", [], 1)):
         monkeypatch.setattr(lingering, "boot_clock_s", lambda now_s=now_s: now_s)
         answer = asyncio.run(keeper._list(SimpleNamespace(caller=SimpleNamespace(vo="demo", sid=sid), params={})))
         asyncio.run(keeper._end_abandoned())
         assert (answer["jobs"], jobs.end.await_count) == (listed, ends)
+
+
+def with_closed_seats(count):
+    keeper = lingering.Lingering(MagicMock(away_bounds=lambda: AwayBounds(100)))
+    for space in range(1, count + 1):
+        closed = Connection(pid=1 << 30, ticks=1, vo="demo", address="", space=space, user="bob", sid="own", seat_uid=7)
+        keeper.doors.connections[-space] = closed
+    return keeper
+
+
+def test_an_interactive_login_without_a_connection_ends_when_its_own_agent_stays_away(monkeypatch):
+    keeper = with_closed_seats(1)
+    for now_s, sid, listed, ends in (
+        (0, "own", 1, False),
+        (90, "own", 1, False),
+        (180, "other", 0, False),
+        (191, "other", 0, True),
+    ):
+        monkeypatch.setattr(lingering, "boot_clock_s", lambda now_s=now_s: now_s)
+        answer = asyncio.run(keeper._list(SimpleNamespace(caller=SimpleNamespace(vo="demo", sid=sid), params={})))
+        asyncio.run(keeper._end_abandoned())
+        assert (answer["seats"], keeper.doors.connections[-1].is_dismissed) == (listed, ends)
+
+
+def test_a_user_with_many_lingering_logins_gets_only_terminals_and_sftp():
+    keeper = with_closed_seats(lingering.SEATS_EACH_MAX)
+    with pytest.raises(TryLater, match="have left processes"):
+        keeper.seat(spec_of(["make"]), 99, 7)
+    keeper.seat(spec_of(["make"], user="eve"), 99, 8)
+    keeper.seat(spec_of(["bash"], tty=Winsize(24, 80)), 99, 7)
+    keeper.seat(spec_of([SFTP_SERVER]), 99, 7)

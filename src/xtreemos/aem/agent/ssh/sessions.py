@@ -112,7 +112,7 @@ class SshSessions:
     async def _renew(self, host: Host) -> bool:
         """Tell whether the host still has sessions. If so, it gets the file ticket of a foreground job."""
         answer = await self._pool.call(host.node, "ssh.sessions", {"cluster": host.cluster})
-        if has_jobs := isinstance(answer, dict) and bool(answer.get("jobs")):
+        if has_jobs := isinstance(answer, dict) and bool(answer.get("jobs") or answer.get("seats")):
             await self._tickets.give(host.node, for_run=True)
         return has_jobs
 
