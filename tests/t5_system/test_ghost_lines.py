@@ -133,6 +133,15 @@ def test_an_attempt_from_a_checkpoint_reads_on_from_there_and_what_it_writes_aga
 
 
 @pytest.mark.integrity
+@pytest.mark.parametrize("offset", [2, 3 * WINDOW_BYTES])
+def test_a_new_ghost_skips_the_part_of_a_file_that_a_checkpoint_has_read(ghost, tmp_path, offset):
+    given = random.Random(0).randbytes(3 * WINDOW_BYTES + 17)
+    played = Played(ghost, tmp_path, given, WINDOW_BYTES)
+    played.new_line(How.ANEW | How.INPUT_GOES_BACK, offset)
+    assert (played.read_all(offset) == given[offset:], played.end()) == (True, (0, b""))
+
+
+@pytest.mark.integrity
 def test_a_job_that_is_joined_has_offsets_of_its_own(ghost, tmp_path):
     played = Played(ghost, tmp_path, b"input")
     played.new_line(How.ANEW | How.INPUT_BEGINS, 1 << 40)

@@ -195,6 +195,13 @@ class Streams:
             return True
         if how & How.INPUT_GOES_BACK:
             self._acked = offset
+            if offset > self._end:  # an earlier ghost has sent that much of the same file
+                try:
+                    os.lseek(0, offset - self._end, os.SEEK_CUR)
+                except OSError:
+                    return False
+                self._kept.clear()
+                self._end = self._needed = offset
         elif how & How.INPUT_BEGINS or offset > self._end:
             self._end += offset - self._sent
             self._acked = self._needed = offset

@@ -222,6 +222,8 @@ static int begin_line(int index, int how, uint64_t offset, int fd)
         return put_frame(&line->out, END, 0, 0, offset, NULL, 0), 1;
     if (how & INPUT_GOES_BACK) {
         input.base = offset - input.shift;
+        if ((int64_t)(input.base - input.end) > 0 && lseek(0, (off_t)(input.base - input.end), SEEK_CUR) >= 0)
+            input.end = needed = input.base; /* an earlier ghost has sent that much of the same file */
         if (input.base > input.end || input.end - input.base > input_ring.size)
             return 0;
     } else if (how & INPUT_BEGINS || (int64_t)(offset - input.shift - input.end) > 0) {

@@ -102,7 +102,7 @@ class How(IntFlag):
     INPUT_BEGINS = 2
     """What was sent is gone; the rest has the line's offset."""
     INPUT_GOES_BACK = 4
-    """It is read again from the line's offset."""
+    """It is read again from the line's offset. In a file, that offset may also lie ahead."""
     OUTPUT_ENDS = 8
     """No other attempt will write on: at the end of standard output its reader may see that."""
 
