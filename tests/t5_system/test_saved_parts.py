@@ -142,6 +142,23 @@ def test_a_kept_parallel_job_shows_its_users_command_and_its_notices_and_is_repe
     assert run(grid, script).splitlines() == ["command  simulate", "failed", "1", "same", "[]"]
 
 
+@pytest.mark.integrity
+def test_a_detached_parallel_job_is_restarted_detached_with_its_input_and_its_output_file(grid):
+    script = r"""
+        seq 1000000 >in; program='echo begins; head -c 5000000 >copy; echo $XOS_JOB >job
+            until [ -e go ]; do sleep 0.05; done; cat >>copy; cmp in copy && echo whole'
+        job=$(xos sub --keep 1s --nodes 2 -o out -- sh -c "$program" <in); part=$(job_of)
+        made() { xos checkpoint --json | grep -o '"made_at": *[0-9.]*' || true; }
+        until made >>seen; [ $(sort -u seen | wc -l) -gt 3 ]; do sleep 0.2; done
+        xos restart $job 2>&1 | grep -o 'still runs'
+        xos kill $job; xos wait $job 2>/dev/null || new=$(xos restart $job)
+        until xos stat $new | grep -q 'goes on as it was\|failed'; do sleep 0.2; done
+        xos restart $job 2>&1 | grep -o "$new still runs" | cut -d' ' -f2-
+        touch go; xos wait $new; grep -v ^xos: out
+    """
+    assert run(grid, script).splitlines() == ["still runs", "still runs", "begins", "whole"]
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("lost", ["its driver", "a part"])
 def test_a_detached_kept_parallel_job_goes_on_from_its_checkpoint(grid, lost):

@@ -252,7 +252,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     course: Course | None = None
     """Of a detached job that waits for others, is kept alive, or is a step of a flow."""
     resume: str = ""
-    """The checkpoint from which it goes on, in place of a start."""
+    """The checkpoint from which it goes on, in place of a start. A driver starts as usual, and restores its parts from it."""
     seen: Seen | None = None
     """Of a foreground job that goes on from a checkpoint."""
     ancestors: tuple[Ancestor, ...] = ()
@@ -410,6 +410,16 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     def stands_alone(self) -> bool:
         """Whether it is a foreground job that nobody would start a second time, and on which no other job depends."""
         return not (self.retry or self.detached or self.part or self.ancestors)
+
+    @property
+    def drives_parts(self) -> bool:
+        """Whether it is the driver of a detached parallel job, and the manager knows that."""
+        return self.course is not None and self.course.parts is not None
+
+    @property
+    def whole_job(self) -> str:
+        """The id that outlasts its attempts: for a part of a detached parallel job that of the driver, otherwise its own."""
+        return self.anchor.job if self.part and self.anchor and not self.part.is_charged else self.job
 
     @property
     def parent(self) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -100,14 +100,19 @@ def in_run(spec: JobSpec, run_from: int) -> JobSpec:
     return replace(spec, course=replace(spec.course, run_from=run_from), resume="" if run_from > 1 else spec.resume)
 
 
+def checkpoints_of_driver(job: str, ancestors: Sequence[str]) -> tuple[str, ...]:
+    """Return all names that a detached parallel job may have used. Its line begins anew at any job that a log-in has repeated."""
+    return tuple(name for at in range(len(ancestors) + 1) for name in checkpoints_of(*ancestors[at:], job))
+
+
 def ended_well(record: Mapping[str, Any]) -> bool:
     """Tell by its exit record whether a job has done its work. One that a limit has cut short has not, even with exit code 0."""
     return is_success(dict(record))
 
 
-def how_to_go_on(checkpoint: str) -> str:
+def how_to_go_on(checkpoint: str, *, detach: bool = False) -> str:
     """Return the message about the checkpoint of a job that has not ended well."""
-    return f"the job's last checkpoint is kept; go on from it with `xos restart {checkpoint}`"
+    return f"the job's last checkpoint is kept; go on from it with `xos restart {checkpoint}{' --detach' * detach}`"
 
 
 def not_saved(job: str, why: str) -> str:

@@ -257,7 +257,13 @@ class Jobs:
 
     def restart(self, checkpoint: str, *, force: bool = False) -> str:
         """Go on from the checkpoint of a job that was submitted; return the id of the new one. `force`: as `xos restart --force`."""
-        return self._run("restart", ["--force"] * force + [checkpoint]).strip()
+        words = ["--force"] * force + [checkpoint]
+        try:
+            return self._run("restart", ["--detach", *words]).strip()
+        except XosError as error:
+            if error.exit_code != EXIT_USAGE or "--detach" not in error.message:
+                raise
+        return self._run("restart", words).strip()  # the agent is of an earlier release, or the job can only run in the foreground
 
     def nodes(self) -> list[str]:
         """Return the names of the VO's nodes that answer."""

@@ -102,7 +102,7 @@ def _login_of(signer: Caller) -> str:
 def _limits(word: Word, now: int, paused_s: float) -> Limits:
     """Return the limits for a job's certificate. If another job has signed the word, they are within that job's."""
     above = bounds_of(word.signer)
-    own = word.limits or msgspec.structs.replace(above, started_at=now)
+    own = word.limits or msgspec.structs.replace(above, started_at=now, restores="")
     if option := above.exceeded_by(own):
         raise BadCredential(f"job {word.job} exceeds the {option} of job {word.signer.job}", hint="")
     if len(above.line) > DEPTH_MAX:

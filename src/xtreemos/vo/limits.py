@@ -37,6 +37,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     line: tuple[str, ...] = ()
     is_cut: bool = False
     within: str = ""
+    restores: str = ""
+    """The checkpoint from which this driver may restore its parts. Only a log-in grants that, and no child inherits it."""
 
     @property
     def ends_at(self) -> float | None:
@@ -55,6 +57,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             "--cpus": _is_within(child.cpus, self.cpus),
             "--memory": _is_within(child.memory_bytes, self.memory_bytes),
             "--time": _is_within(child.wall_s, self.wall_s),
+            "checkpoints": not (child.restores and self.line),
         }
         return next((option for option, holds in within.items() if not holds), "")
 

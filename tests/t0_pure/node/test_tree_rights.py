@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from xtreemos.aem import keep
+from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.jobspec import Ancestor, BadSpec, JobSpec, Part, to_wire
 from xtreemos.aem.manager.model import Cause, Ended
 from xtreemos.aem.manager.signed import Submission
@@ -133,3 +134,16 @@ def test_a_job_has_the_nodes_python_if_it_sees_all_of_it():
 
     assert "exec '/opt/x os/bin/python' " in script("/opt/x os/lib")
     assert "needs the Python" in script("/optional/src")
+
+
+def test_a_restarted_driver_only_reads_and_restores_the_checkpoint_that_a_login_has_named():
+    named, other = keep.checkpoints_of(C)
+    limits = Limits(line=(A,), restores=named)
+    driver = Caller("user", vo="demo", name="alice", roles=JOB.roles | {limits.as_role()})
+    assert [is_let_in(driver, "checkpoint.read", id=name) for name in (named, other)] == [True, False]
+    assert not any(is_let_in(driver, method, job=B, id=named) for method in ("part.save", "checkpoint.remove"))
+    part, drives = {"part": Part(B, 0, 2)}, {"detached": True, "course": Course(parts=Parts(2))}
+    children = [(named, part), (other, part), (named, {}), (named, drives), (named, part | drives)]
+    specs = [spec(ancestors=(Ancestor(A, 1),), resume=name, **fields) for name, fields in children]
+    assert [is_let_in(driver, "run.start", spec=to_wire(one)) for one in specs] == [True] + [False] * 4
+    assert [bool(signer.exceeded_by(Limits(restores=named))) for signer in (Limits(), limits)] == [False, True]

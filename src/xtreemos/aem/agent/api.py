@@ -501,9 +501,11 @@ class JobsApi:
         """Remove a checkpoint."""
         await self._moving.remove_checkpoint(checkpoint)
 
-    async def restore(self, checkpoint: str, caller: Hello, *, node: str | None = None, force: bool = False) -> Run | Submitted:
-        """Restore a checkpoint as a new job, which is detached if the original job was."""
-        restored = await self._moving.restore(checkpoint, node, caller, force=force)
+    async def restore(
+        self, checkpoint: str, caller: Hello, *, node: str | None = None, force: bool = False, detach: bool = False
+    ) -> Run | Submitted:
+        """Restore a checkpoint as a new job, which is detached if the original job was. For parallel jobs see `Moving.restore`."""
+        restored = await self._moving.restore(checkpoint, node, caller, force=force, detach=detach)
         if isinstance(restored, str):
             return Submitted([restored])
         return await self.copier.rejoined(restored, caller) if self.copier else restored

@@ -186,6 +186,22 @@ class _Core(AgentCore):
             wish = msgspec.structs.replace(wish, repeatable_children=self._kin.parent.spec.repeatable_children)
         return self._kin.child(charged(wish, of_driver=self.driver is not None), self._session.limits.where)
 
+    async def prepare(self, chosen: JobDefinition, hello: Hello) -> JobSpec:
+        """The parts of a driver that `xos restart` has submitted go on from its checkpoint."""
+        spec, own = await super().prepare(chosen, hello), self._kin.parent.spec
+        if self.driver is None or not own.resume:
+            return spec
+        if self._session.limits.restores != own.resume:
+            error = NotInJobs(
+                "a core node of release 0.3 or older cannot restart a parallel job detached",
+                f"upgrade the core nodes, or run `xos restart {own.resume}` in the foreground",
+            )
+            await self.driver.report(how="refused", reason=error.line())
+            raise error
+        return msgspec.structs.replace(
+            spec, resume=own.resume, forced=own.forced, generation=own.generation, first_submitted_at=own.first_submitted_at
+        )
+
     async def run(self, chosen: JobDefinition, hello: Hello, before: Before | None = None) -> Run:
         if chosen.display:  # this process would connect to whatever DISPLAY names
             raise NotInJobs("a job cannot give a display to another one")

@@ -87,7 +87,7 @@ def _argv(job: JobDefinition, *, is_driver: bool) -> list[str]:
         parts = replace(job, env=[row.partition("=")[0] for row in job.env], retry=job.retry if is_kept else 0)
         argv = [wrappers.DRIVER, "run", *table.words_of(parts, _TO_PARTS), "--", *argv]
     if job.output is not None:
-        append = job.always or (is_driver and is_kept)
+        append = job.always or (is_driver and (is_kept or bool(job.resume)))
         argv = redirect.wrapped(argv, job.output, append=append, is_driver=is_driver, in_image=job.image_ref is not None)
     return argv
 

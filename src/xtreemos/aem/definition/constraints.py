@@ -32,6 +32,7 @@ def implied(job: JobDefinition, user: str, *, is_driver: bool = False) -> list[C
         "--image": job.image_ref and job.image_ref.query,
         "--always with --keep": job.always and job.keep_s is not None and releases.query_for(releases.Feature.KEPT_SERVICES),
         "xos restart": job.resume and job.keep_s is None and CHECKPOINTS,
+        "xos restart --detach": job.resume and is_driver and releases.query_for(releases.Feature.JOBS_RESTORE_PARTS),
     }
     for option in _REQUIRING:
         if option.is_set(job) and not (is_driver and option.to_parts):

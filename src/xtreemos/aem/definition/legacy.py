@@ -71,7 +71,7 @@ def command_of(spec: JobSpec) -> Command:
     argv = _in_script(layers.argv, spec) or layers.argv
     if spec.image is not None and not layers.driver:
         return Command(argv)  # the image supplies `python3`
-    if spec.resume or spec.part or spec.spreads or spec.service or (spec.course and spec.course.check):
+    if (spec.resume and not spec.drives_parts) or spec.part or spec.spreads or spec.service or (spec.course and spec.course.check):
         return Command(argv)  # more than `argv` runs in its sandbox
     if layers.driver and spec.detached:
         return Command(argv, Role.DRIVER)

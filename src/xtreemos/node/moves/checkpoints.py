@@ -224,7 +224,7 @@ class Checkpoints:
 
     def origin_of(self, spec: JobSpec) -> Origin | None:
         """Tell where a job comes from that is to start here; None: it just starts."""
-        is_saved = spec.resume or spec.keep_s is not None
+        is_saved = (spec.resume and not spec.drives_parts) or spec.keep_s is not None
         return Origin(functools.partial(self._prepared, spec=spec)) if is_saved else None
 
     async def furnish(self, start: Start) -> None:
@@ -254,7 +254,7 @@ class Checkpoints:
         """Find the checkpoint from which an attempt goes on. Raises NoCheckpoint."""
         found = await self._find_own(whose, spec) if spec.keep_s is not None and running.attempt > 1 else None
         index = spec.part.index if spec.part else 0
-        return found or (await self._need(whose, shelf.part_name(spec.resume, index)) if spec.resume else None)
+        return found or (await self._need(whose, shelf.part_name(spec.resume, index)) if spec.resume and not spec.drives_parts else None)
 
     @contextlib.asynccontextmanager
     async def _prepared(self, running: Running, spec: JobSpec) -> AsyncIterator[Restore | None]:
@@ -336,7 +336,7 @@ class Checkpoints:
         is_task, repeatable = "XOS_INDEX" in image.spec.env, image.spec.repeatable_children
         terms = Terms(spec.forced == label.id, tuple(inputs), is_task=is_task, repeatable_children=repeatable)
         try:
-            await moments.claim(whose, image.moment, spec.job, spec.generation)
+            await moments.claim(whose, image.moment, spec.whole_job, spec.generation)
             return await moments.go_back(whose, image.moment, running.container, terms)
         except FilesCannotGoBack as error:
             if image.members or not error.is_lasting:

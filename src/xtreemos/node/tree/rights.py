@@ -35,7 +35,7 @@ OWN_TEMPORARY: Final = frozenset({"cda.create_temporary_vo", "cda.renew_temporar
 ABOUT_ONE: Final = frozenset({"run.void", "job.attach", "job.signal", "job.wait", "job.logs", "job.follow", "job.vouch", "job.stat", "part.join", "part.add", "part.moved", "part.drained", "part.waits", "part.save"})
 """Methods for jobs: those that anybody may use, and those about one job, which must be a descendant. Beside them there are `run.start` and `move.expect`, for children."""
 ABOUT_CHECKPOINT: Final = frozenset({"part.save", "checkpoint.read", "checkpoint.remove"})
-"""A job may use these only for the checkpoints of its own parts (`keep.checkpoints_of`)."""
+"""A job may use these only for the checkpoints of its own parts (`keep.checkpoints_of`). It may also read that of `Limits.restores`."""
 OF_SESSIONS: Final = frozenset({"cluster.processes", "cluster.signal"})
 """Their handlers admit no job but a session of `ssh CLUSTER`."""
 TRIES_EACH: Final = 4
@@ -168,7 +168,10 @@ class Rights:
         caller = call.caller
         if call.method in ("run.start", "move.expect"):
             return family.why_no_child(from_wire(call.params.get("spec")), caller)
-        own = bounds_of(caller).line  # the job's id alone proves nothing: a node names the foreground children that it vouches for
+        limits = bounds_of(caller)
+        if call.method == "checkpoint.read" and limits.restores and call.params.get("id") == limits.restores:
+            return ""
+        own = limits.line  # the job's id alone proves nothing: a node names the foreground children that it vouches for
         if call.method in ABOUT_CHECKPOINT and call.params.get("id") not in keep.checkpoints_of(*own):
             return f"job {caller.job} may use only the checkpoints of its own parts"
         if call.method in ABOUT_CHECKPOINT - ABOUT_ONE:

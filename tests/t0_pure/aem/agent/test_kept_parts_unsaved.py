@@ -10,6 +10,7 @@ from xtreemos.aem.agent.ghost.ports import Ended
 from xtreemos.aem.agent.runs.parts.keptparts import KeptParallelRun
 from xtreemos.aem.agent.runs.parts.parallel import Driver
 from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Part
+from xtreemos.node.moves.shelf import NoCheckpoint
 
 JOB = "jaaaaaaaaaaaa"
 
@@ -27,7 +28,7 @@ def test_it_begins_anew_only_with_retry_or_if_nothing_has_run(lost, retry, has_r
     spec = JobSpec(job=JOB, vo="demo", user="alice", argv=["true"], retry=retry, part=Part(JOB, 0, 1, keep_s=1))
 
     async def follow():
-        pool, said = SimpleNamespace(call=AsyncMock(return_value=None)), ""
+        pool, said = SimpleNamespace(call=AsyncMock(side_effect=NoCheckpoint("none"))), ""
         run = KeptParallelRun([spec], pool=pool, start=start, no_stdin=True, driver=driver)
         assert run.spec == spec, "the copier finds a restored job's folder by it"
         while not isinstance(event := await run.read(), Ended):

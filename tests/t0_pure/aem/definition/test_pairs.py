@@ -143,9 +143,11 @@ def test_each_pair_is_refused_or_keeps_its_meaning(command):
         if command == "sub":
             assert meaning(repeated(spec)) == meaning(spec_of(dataclasses.replace(job, reservation="")))
 
-        if not (job.nodes and command == "sub"):  # its parts are saved, not its driver
-            restored = _restarted(spec, "jcccccccccccc", job.node, CALLER)
-            assert_kept(job, restored, rows, but=("--reservation", "--count", "--at-once", "--begin"))
+        restored = _restarted(spec, "jcccccccccccc", job.node, CALLER)
+        assert_kept(job, restored, rows, but=("--reservation", "--count", "--at-once", "--begin"))
+        if spec.drives_parts:
+            assert conditions(restored.where) >= conditions(repeated(spec).where) | conditions("release")
+        else:
             assert conditions(restored.where) == conditions(repeated(spec).where) | conditions("checkpoints")
 
         assert_kept(job, family.inherit(spec, family.Parent(plain, 1, 0.0), 0.0), rows)

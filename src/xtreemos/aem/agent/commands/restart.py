@@ -20,10 +20,16 @@ def parser() -> options.Parser:
     made = options.command_parser(
         "restart",
         "Restore a checkpoint as a new job: in the foreground if `xos run` started the original job, otherwise detached. "
+        "The checkpoint of a parallel job runs in the foreground unless you give --detach or the job's id. "
         "Files that the job has changed since the checkpoint are rolled back.",
         json=False,
     )
-    made.add_argument("id", metavar="ID", help="a checkpoint, as `xos checkpoint` lists it")
+    made.add_argument("id", metavar="ID", help="a checkpoint, as `xos checkpoint` lists it, or a detached job with --keep")
+    made.add_argument(
+        "--detach",
+        action="store_true",
+        help="restore a detached parallel job as a detached job; the default if ID is the job's id, and for other detached jobs",
+    )
     made.add_argument("--node", metavar="NAME", help="restore the job on this node")
     made.add_argument(
         "--force",
@@ -41,5 +47,5 @@ def checkpoint_of(text: str) -> str:
 
 async def start(api: JobsApi, args: Namespace, hello: Hello) -> Run | Done:
     """Restore the job; print its id if it is detached."""
-    restored = await api.restore(checkpoint_of(args.id), hello, node=args.node, force=args.force)
+    restored = await api.restore(checkpoint_of(args.id), hello, node=args.node, force=args.force, detach=args.detach)
     return Done(0, f"{restored.jobs[0]}\n".encode()) if isinstance(restored, Submitted) else restored

@@ -263,7 +263,7 @@ class AgentCore:
             )
             return run
 
-        if specs[0].part is None or not specs[0].retry:
+        if specs[0].part is None or not (specs[0].retry or (self.driver and specs[0].resume)):
             return start(specs, self.driver)
         return KeptParallelRun(specs, pool=self.pool, start=start, no_stdin=no_stdin, driver=self.driver, own_node=own_node)
 

@@ -28,7 +28,7 @@ from xtreemos.aem.definition.legacy import definition_of, is_driver
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.discovery.registry import within_standing
 from xtreemos.aem.jobspec import PREDECESSORS_MAX, JobSpec, Winsize, from_wire
-from xtreemos.aem.keep import GONE_MEANWHILE, READS_MAX
+from xtreemos.aem.keep import GONE_MEANWHILE, NO_CHECKPOINT, READS_MAX, checkpoints_of_driver
 from xtreemos.aem.manager.model import moved_to
 from xtreemos.aem.roster import roster_in
 from xtreemos.aem.status import ExitRecord, JobStatus
@@ -38,7 +38,7 @@ from xtreemos.foundation.cancelling import side_by_side
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.jobd.model import Seen
-from xtreemos.names import check_checkpoint, check_job, check_node, checkpoint_id, job_id, task_id, task_index
+from xtreemos.names import check_checkpoint, check_job, check_node, checkpoint_id, is_job, job_id, task_id, task_index
 
 LOOK_S = 0.05
 SAY_AFTER_S = 3.0
@@ -201,13 +201,23 @@ class Moving:
             lambda error: error.fault != "caller" or error.code in ("EACCES", UsageError.code),  # the user has no files there
         )
 
-    async def restore(self, checkpoint: str, node: str | None, hello: Hello, *, force: bool = False) -> Run | str:
-        """Restore a checkpoint; return the run of a foreground job, or the id of a detached one."""
-        read = await self._ask("checkpoint.read", {"id": check_checkpoint(checkpoint)})
+    async def restore(
+        self, checkpoint: str, node: str | None, hello: Hello, *, force: bool = False, detach: bool = False
+    ) -> Run | str:
+        """Restore a checkpoint; return the run of a foreground job, or the id of a detached one.
+
+        Scripts rely on a parallel job's checkpoint running in the foreground, so only `detach` or the job's id submits a driver.
+        """
+        try:
+            read = await self._ask("checkpoint.read", {"id": check_checkpoint(checkpoint)})
+        except RemoteError as error:
+            if error.code != NO_CHECKPOINT or not (of_parts := await self._last_of_parts(checkpoint)):
+                raise
+            return await self.restore(of_parts, node, hello, force=force, detach=True)
         saved = from_wire(read)
         generation, restored = read.get("restored", (-1, ""))  # a node of an earlier release does not say
-        for job in {saved.job, restored or saved.job}:
-            await self._check_over(job, is_parallel=saved.part is not None)
+        for job in {saved.job, saved.whole_job, restored or saved.job}:
+            await self._check_over(job, is_parallel=saved.part is not None, may_drive=bool(saved.parent) and job != saved.job)
         spec = await within_standing(self._core.registry, _restarted(saved, checkpoint, node, hello, force=force))
         spec = msgspec.structs.replace(spec, generation=generation + 1)
         if saved.part is not None:
@@ -221,13 +231,42 @@ class Moving:
 
             parts = await side_by_side(read_part, roster.living[1:], READS_MAX)
             await self._check_children(checkpoint, [spec, *parts])
-            return self._core.follow_parts(named([spec, *parts], spec.job), len(roster.nodes))
-        await self._check_children(checkpoint, [spec])
+            if not detach:
+                return self._core.follow_parts(named([spec, *parts], spec.job), len(roster.nodes))
+        else:
+            await self._check_children(checkpoint, [spec])
+        if detach and not saved.detached:
+            saved = await self._driver_of(saved, checkpoint)
+            spec = msgspec.structs.replace(_restarted(saved, checkpoint, None, hello, force=force), generation=generation + 1)
         if spec.detached:
             spec = msgspec.structs.replace(await self._in_flow(spec, saved), notes=notes_of_successor(saved))
             await self._detached.submit(spec)
             return spec.job
         return self._core.follow(spec, None)
+
+    async def _last_of_parts(self, job: str) -> str:
+        """Return the checkpoint from which a detached parallel job goes on; "" if there is no such job or checkpoint."""
+        driver = await self._detached.submission(job) if is_job(job) else None
+        if driver is None or not driver.drives_parts:
+            return ""
+        names = checkpoints_of_driver(job, [one.job for one in driver.ancestors])
+        own = [row for row in await self.checkpoints() if row["id"] in names and not row.get("incomplete")]
+        return max(own, key=lambda row: row["made_at"])["id"] if own else ""
+
+    async def _driver_of(self, part: JobSpec, checkpoint: str) -> JobSpec:
+        """Return the detached job of a saved part, which has its options, its input and its file of `-o`. Raises UsageError."""
+        hint = f"restore it in the foreground: xos restart {checkpoint}"
+        if part.part is None or part.part.is_charged or not part.parent or (part.predecessors and part.anchor is None):
+            raise UsageError(f"--detach: checkpoint {checkpoint} is of a foreground job", hint)
+        await self._check_over(part.parent, is_parallel=True, may_drive=True)
+        if (driver := await self._detached.submission(part.parent)) is None or not driver.drives_parts:
+            raise UsageError(f"--detach: the job manager no longer knows the parallel job {part.parent}", hint)
+        # A node wrote `part`, and must not gain the volumes of another job by naming it.
+        if (driver.volumes, driver.within, definition_of(driver).nodes) != (part.volumes, part.within, part.part.count):
+            raise UsageError(f"--detach: job {part.parent} has other --files, --within or --nodes than its checkpoint", hint)
+        return msgspec.structs.replace(
+            driver.task(part.parent), cwd=part.cwd if driver.own_folder else driver.cwd, own_folder=False
+        )
 
     async def _in_flow(self, spec: JobSpec, saved: JobSpec) -> JobSpec:
         """Let a restarted job take the place of `saved` in its flow, if that job has failed and is still the latest of its task."""
@@ -235,7 +274,8 @@ class Moving:
         rows = await self._detached.flow(step.flow) if step else []
         if not any((row.job, row.step) == (saved.job, step) and row.has_failed for row in rows):  # a node wrote `saved`
             return spec
-        return msgspec.structs.replace(spec, job=task_id(spec.job, task_index(saved.job)), course=Course(step=step))
+        course = msgspec.structs.replace(spec.course or Course(), step=step)
+        return msgspec.structs.replace(spec, job=task_id(spec.job, task_index(saved.job)), course=course)
 
     async def _check_children(self, checkpoint: str, restarted: list[JobSpec]) -> None:
         parents = {job for spec in restarted if not spec.forced for job in spec.predecessors}
@@ -244,10 +284,11 @@ class Moving:
             saved_at = next((row.get("made_at") for row in await self.checkpoints() if row["id"] == checkpoint), None)
             orphans.check_finished(listed, parents, saved_at)
 
-    async def _check_over(self, job: str, *, is_parallel: bool) -> None:
+    async def _check_over(self, job: str, *, is_parallel: bool, may_drive: bool) -> None:
         parts: list[JobStatus] = []
         if is_parallel:
-            parts += (await self._parts(job)).values()
+            drivers = await self._detached.statuses_of([job]) if may_drive else []  # one may wait for nodes, without any part
+            parts += [one for one in drivers if not one.has_ended] or (await self._parts(job)).values()
         else:
             with contextlib.suppress(NotFound):
                 parts.append(await self._finder.find_one(job))

@@ -1,5 +1,6 @@
 """A parallel job with `--keep`: the agent saves all parts periodically, and restores them all when one is lost with its node.
 In the foreground, one with only `--retry` takes the same course without checkpoints.
+A driver that `xos restart` has submitted finds its checkpoint here too, with or without `--keep`.
 
 Each restore is a new `ParallelRun`; the ghost sees one run. The nodes know nothing of `--keep` here, since no part can be saved alone.
 The images of several parts cannot replace older ones atomically, so checkpoints alternate between two names (`keep.checkpoints_of`),
@@ -11,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import functools
 import logging
 import math
 import os
@@ -29,7 +29,7 @@ from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun, named
 from xtreemos.aem.agent.runs.parts.together import save_parts, settled
 from xtreemos.aem.definition.restart import decide
 from xtreemos.aem.discovery.nodes import NodePool
-from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Winsize
+from xtreemos.aem.jobspec import PREDECESSORS_MAX, RETRY_MAX, JobSpec, Winsize, from_wire
 from xtreemos.aem.manager.model import PartsEnd
 from xtreemos.aem.roster import roster_in
 from xtreemos.aem.status import JobStatus
@@ -80,12 +80,21 @@ def restored(specs: list[JobSpec], saved: Saved | None, job: str) -> list[JobSpe
             one,
             resume=saved.name if saved else one.resume,
             generation=0,
-            seen=Seen(anew=one.tty is not None),
+            seen=one.seen if one.resume and not saved else Seen(anew=one.tty is not None),  # the same offsets as before
             wall_s=max(1.0, one.wall_s - saved.ran_s) if one.wall_s and saved else one.wall_s,
         )
         for one in chosen
     ]
     return named(changed, job)
+
+
+def restarted(specs: list[JobSpec], earlier: Mapping[int, JobSpec]) -> list[JobSpec]:
+    """Return those of a new driver's parts that the checkpoint of `xos restart` has. `earlier`: its parts by their numbers. Pure."""
+    return [
+        msgspec.structs.replace(one, seen=Seen(anew=True), predecessors=(*old.predecessors, old.job)[-PREDECESSORS_MAX:])
+        for one in specs
+        if one.part is not None and (old := earlier.get(one.part.index)) is not None
+    ]
 
 
 class KeptParallelRun:
@@ -145,17 +154,12 @@ class KeptParallelRun:
             if self._every_s is not None:
                 await self._remove_all()
         elif checkpoint := self._saved.name if self._saved else self._specs[0].resume:
-            await self._warn(keep.how_to_go_on(checkpoint), is_advice=True)
+            await self._warn(keep.how_to_go_on(checkpoint, detach=self._driver is not None), is_advice=True)
         await self._events.put(Ended(record))
 
     async def _follow(self) -> dict[str, Any]:
         """Run the job until it has ended for good; return its exit record."""
-        specs = self._specs
-        if self._driver is not None and self._driver.attempt > 1:
-            self._saved = await self._find()
-            if self._lacks_checkpoint() and self._driver.was_lost is not None and await self._driver.was_lost():
-                raise LostUnsaved
-            specs = restored(specs, self._saved._replace(ran_s=0.0), specs[0].job) if self._saved else specs
+        specs = self._specs if self._driver is None else await self._first_parts(self._driver)
         while not self._is_told_to_end:
             driver = self._driver and dataclasses.replace(self._driver, send=self._report)
             run = self._run = self._start(specs, driver)
@@ -185,6 +189,20 @@ class KeptParallelRun:
             await self._warn(f"all parts {how}" + ("" if self._driver else f", as job {specs[0].job}"))
         return {"code": None, "signal": int(signal.SIGTERM), "core": False} if self._run is None else {"code": EXIT_TRY_LATER}
 
+    async def _first_parts(self, driver: Driver) -> list[JobSpec]:
+        """Return the parts with which an attempt of a driver begins. Its own checkpoint is newer than that of `xos restart`."""
+        first = self._specs[0]
+        for name in self._names if driver.attempt > 1 and self._every_s is not None else ():
+            if earlier := await _unless_missing(self._read(name)):
+                self._saved = Saved(name, tuple(earlier))
+                self._specs = restarted(self._specs, earlier) if first.resume else self._specs
+                return restored(self._specs, self._saved, first.job)
+        if first.resume:
+            self._specs = restarted(self._specs, await self._read(first.resume))
+        elif driver.attempt > 1 and self._lacks_checkpoint() and driver.was_lost is not None and await driver.was_lost():
+            raise LostUnsaved
+        return self._specs
+
     def _note_wait(self, wait: Wait | None) -> None:
         if self._driver is not None:
             self._driver.restore.note(wait, time.monotonic())
@@ -213,6 +231,8 @@ class KeptParallelRun:
         """Pass the events of one set of parts on. After a restore the ghost skips the output that it has, and sends the input again."""
         begun: set[int] = set()
         while not isinstance(event := await run.read(), Ended):
+            if isinstance(event, Line) and self._driver and not self._losses and event.how & How.INPUT_BEGINS:
+                event = dataclasses.replace(event, how=How.ANEW | How.INPUT_GOES_BACK)  # a new driver has the whole input again
             if isinstance(event, Line) and self._losses and event.part not in begun:
                 begun.add(event.part)
                 is_typed = not event.part and self._specs[0].tty is not None
@@ -301,20 +321,15 @@ class KeptParallelRun:
         except XosError as error:
             await self._say(f"the job's checkpoint is not removed: {error.line()}")
 
-    async def _find(self) -> Saved | None:
-        """Return a complete checkpoint that an earlier attempt of the driver has made."""
-        for name in self._names:
-            first = await _unless_missing(self._read(name, 0))
-            parts = tuple(roster_in(first["roster"]).living) if first else ()
-            if parts and all(await side_by_side(functools.partial(self._has, name), parts[1:], keep.READS_MAX)):
-                return Saved(name, parts)
-        return None
+    async def _read(self, name: str) -> dict[int, JobSpec]:
+        """Return the parts of a checkpoint by their numbers. Raises XosError, with `keep.NO_CHECKPOINT` if any is missing."""
 
-    async def _has(self, name: str, index: int) -> bool:
-        return bool(await _unless_missing(self._read(name, index)))
+        async def read(index: int) -> Any:
+            return await self._pool.call(self._own_node, "checkpoint.read", {"id": name, "part": index}, ASK_S)
 
-    async def _read(self, name: str, index: int) -> Any:
-        return await self._pool.call(self._own_node, "checkpoint.read", {"id": name, "part": index}, ASK_S)
+        first = await read(0)
+        parts = roster_in(first["roster"]).living
+        return dict(zip(parts, map(from_wire, [first, *await side_by_side(read, parts[1:], keep.READS_MAX)]), strict=True))
 
     # -- what the ghost side calls ---------------------------------------------------------------------------------------
 

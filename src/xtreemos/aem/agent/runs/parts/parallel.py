@@ -492,6 +492,8 @@ class ParallelRun:
             run.detach()
         self.token = job_id(os.urandom(8)) if runs else self.token  # a node takes a name once
         self._specs = named(self._specs, self.token)
+        if runs:  # part 0 has taken the generation of `xos restart` under its old id
+            self._specs[0] = msgspec.structs.replace(self._specs[0], generation=0)
 
     def say(self, text: str) -> None:
         """Tell the user something, unless too many events wait already."""

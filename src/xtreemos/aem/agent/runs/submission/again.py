@@ -158,7 +158,7 @@ def _checkpoints(spec: JobSpec) -> tuple[str, ...]:
     """Return the names under which `--keep` saves a job."""
     if spec.keep_s is not None:
         return (spec.job,)
-    return keep.checkpoints_of(*(one.job for one in spec.ancestors), spec.job) if has_keep(spec) else ()
+    return keep.checkpoints_of_driver(spec.job, [one.job for one in spec.ancestors]) if has_keep(spec) else ()
 
 
 async def remove_checkpoints(names: Sequence[str], remove: Callable[[str], Awaitable[None]]) -> None:
