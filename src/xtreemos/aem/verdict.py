@@ -24,6 +24,7 @@ _REASONS = {
     reasons.REASON_NO_INPUT: ("the file for its input was out of reach", "your path, or the grid's files"),
     reasons.REASON_UNWELL: ("its health check failed", _PROGRAM),
     reasons.REASON_JOBD: ("the node lost it", _NODE),
+    reasons.REASON_UNSAVED: (reasons.REASON_UNSAVED, _NODE),
     reasons.REASON_SITE: (reasons.REASON_SITE, _ASKED),
     reasons.REASON_FENCED: ("it was killed, as its agent was out of reach", "the network's fault"),
 }

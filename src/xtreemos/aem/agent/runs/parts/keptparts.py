@@ -32,11 +32,12 @@ from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.jobspec import PREDECESSORS_MAX, RETRY_MAX, JobSpec, Winsize, from_wire
 from xtreemos.aem.manager.model import PartsEnd
 from xtreemos.aem.roster import roster_in
-from xtreemos.aem.status import JobStatus
+from xtreemos.aem.status import NOT_RESTORED, JobStatus
 from xtreemos.aem.waits import Wait
 from xtreemos.errors import EXIT_TRY_LATER, InternalError, XosError
 from xtreemos.foundation.cancelling import Tasks, side_by_side
 from xtreemos.foundation.jobd.model import Seen
+from xtreemos.foundation.jobd.reasons import REASON_UNSAVED
 from xtreemos.names import job_id
 
 log = logging.getLogger(__name__)
@@ -145,6 +146,7 @@ class KeptParallelRun:
             record = await self._follow()
         except XosError as error:
             await self._say(error.line())
+            await self._report_failure(error)
             record = {"code": error.exit_code}
         except Exception as error:  # a bug must end the job, or its user would wait for ever
             log.exception("keeping %s has failed", self.token)
@@ -226,6 +228,13 @@ class KeptParallelRun:
         assert self._driver is not None
         if not self._goes_on():
             await self._driver.send(end)
+
+    async def _report_failure(self, error: XosError) -> None:
+        """Tell the manager that the driver's exit code is not the program's. After `lost` it would start another attempt."""
+        if self._driver is not None and isinstance(error, LostUnsaved):
+            await self._driver.report(how="ended", reason=REASON_UNSAVED, **(self._run.usage() if self._run else {}))
+        elif self._driver is not None:
+            await self._driver.report(how="refused", reason=f"{NOT_RESTORED}: {error.line()}")
 
     async def _pass_events(self, run: ParallelRun) -> dict[str, Any]:
         """Pass the events of one set of parts on. After a restore the ghost skips the output that it has, and sends the input again."""

@@ -36,7 +36,7 @@ from xtreemos.aem.manager.model import NoManager, PartsEnd
 from xtreemos.aem.roster import Move, Roster, roster_in
 from xtreemos.aem.scheduling.fit import explain, fits
 from xtreemos.aem.scheduling.model import NodeState, Request, Scorer
-from xtreemos.aem.status import JobStatus
+from xtreemos.aem.status import NOT_RESTORED, JobStatus
 from xtreemos.aem.waits import ReportedWait
 from xtreemos.errors import EXIT_TRY_LATER, InternalError, RemoteError, Unreachable, XosError
 from xtreemos.foundation.cancelling import Tasks, side_by_side
@@ -314,6 +314,16 @@ class ParallelRun:
         """Return the id and the node of each part that runs, by its number."""
         return {index: JobStatus(job=run.token, node=run.node) for index, run in self._runs.items() if index in self._living}
 
+    def usage(self) -> dict[str, Any]:
+        """Return the nodes and the usage of the parts, as fields of `PartsEnd`."""
+        records = self._records.values()
+        return {
+            "where": ", ".join(f"p{index} on {run.node}" for index, run in self._runs.items()),
+            "user_s": sum(float(one.get("user_s") or 0) for one in records),
+            "system_s": sum(float(one.get("system_s") or 0) for one in records),
+            "rss_bytes_max": sum(int(one.get("rss_bytes_max") or 0) for one in records),
+        }
+
     # -- its parts -------------------------------------------------------------------------------------------------------
 
     def _living_runs(self) -> list[RemoteRun]:
@@ -332,7 +342,9 @@ class ParallelRun:
             self.may_have_run = True
             await side_by_side(lambda index: self._join(index, roster), self._runs)
         except XosError as error:
-            self._how = self._how or {"how": "lost" if self._living and error.retry else "refused", "reason": error.message}
+            how = "lost" if self._living and error.retry else "refused"
+            reason = f"{NOT_RESTORED}: {error.message}" if how == "refused" and self.spec.resume else error.message
+            self._how = self._how or {"how": how, "reason": reason}
             await self._fail(error)
         except Exception as error:  # a bug must end the job, or its user would wait for ever
             log.exception("the start of %s has failed", self.token)
@@ -557,14 +569,7 @@ class ParallelRun:
     async def _report(self, outcome: dict[str, Any]) -> None:
         """Tell the manager of a detached job what the driver's exit code cannot."""
         if self._driver is not None:
-            records = self._records.values()
-            await self._driver.report(
-                **(self._how or {"how": "ended", "reason": str(outcome.get("reason") or "")}),
-                where=", ".join(f"p{index} on {run.node}" for index, run in self._runs.items()),
-                user_s=sum(float(one.get("user_s") or 0) for one in records),
-                system_s=sum(float(one.get("system_s") or 0) for one in records),
-                rss_bytes_max=sum(int(one.get("rss_bytes_max") or 0) for one in records),
-            )
+            await self._driver.report(**(self._how or {"how": "ended", "reason": str(outcome.get("reason") or "")}), **self.usage())
 
     async def _kill_late(self) -> None:
         await asyncio.sleep(LAST_S)
