@@ -109,8 +109,9 @@ def check_kept(grid, secrets):
 
 
 @pytest.mark.integrity
-def test_kept_parts_go_on_together_when_one_is_lost_and_no_output_is_lost_or_repeated(grid):
-    secrets = start_kept(grid, "xos run --keep 1s")
+@pytest.mark.parametrize("parent", ["", pytest.param("xos run --node n1 --", marks=pytest.mark.soak)], ids=["login", "job"])
+def test_kept_parts_go_on_together_when_one_is_lost_and_no_output_is_lost_or_repeated(grid, parent):
+    secrets = start_kept(grid, f"{parent} xos run --keep 1s")
     grid.out(f"kill -9 {grid.pid('n2', 'jobd')}", user=None, node="n2")
     script = "until grep -q 'goes on as it was' err || [ -s code ]; do sleep 0.05; done; touch ../kept.end"
     said = grid.out(f"cd moves/kept; {script}; until [ -s code ]; do sleep 0.05; done; cat err", timeout_s=100)
@@ -154,9 +155,9 @@ def test_a_detached_parallel_job_is_restarted_detached_with_its_input_and_its_ou
         xos kill $job; xos wait $job 2>/dev/null || new=$(xos restart $job)
         until xos stat $new | grep -q 'goes on as it was\|failed'; do sleep 0.2; done
         xos restart $job 2>&1 | grep -o "$new still runs" | cut -d' ' -f2-
-        touch go; xos wait $new; grep -v ^xos: out
+        touch go; xos wait $new; cat out; xos logs $new 2>&1 | grep -c 'goes on as it was'
     """
-    assert run(grid, script).splitlines() == ["still runs", "still runs", "begins", "whole"]
+    assert run(grid, script).splitlines() == ["still runs", "still runs", "begins", "whole", "1"]
 
 
 @pytest.mark.soak

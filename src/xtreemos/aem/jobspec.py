@@ -115,6 +115,8 @@ class Part(msgspec.Struct, frozen=True):
     lose_part: bool = False
     keep_s: float | None = None
     is_charged: bool = False
+    series: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    """Tells the checkpoints of this parallel job from those of its parent's other ones (`keep.checkpoints_of`)."""
 
     def __post_init__(self) -> None:
         check_job(self.of)

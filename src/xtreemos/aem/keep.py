@@ -19,10 +19,12 @@ READS_MAX = 8
 """One node is asked for so many parts of a checkpoint at a time."""
 NO_CHECKPOINT: Final = "no-checkpoint"
 """The code of a node's error about a checkpoint that does not exist."""
+CHECKPOINTS_AWAY: Final = "checkpoints-away"
+"""The code of a node's error about a checkpoint that cannot be read now."""
 GONE_MEANWHILE: Final = "has moved or ended meanwhile"
 """The end of a node's refusal to save or move a job. Agents know it by these words, because it has no code of its own."""
 AGAIN_S: Final = 10.0
-"""After a save has failed."""
+"""After a save has failed, or a checkpoint could not be read."""
 BACKOFF_S_MAX: Final = 3600.0
 DOUBLINGS_MAX: Final = 7
 SAY_AFTER: Final = 2
@@ -78,12 +80,13 @@ class Schedule:
         return self._failures >= SAY_AFTER
 
 
-def checkpoints_of(*line: str) -> tuple[str, str]:
+def checkpoints_of(*line: str, series: str = "") -> tuple[str, str]:
     """Return the two names that the checkpoints of a parallel job have in turn. They are the only ones that this job itself may use.
 
     `line` ends with the job, and has its ancestors as its certificate does (`Limits.line`): a node can give a child any job's id.
+    A job that is no driver may run many parallel jobs, and has two names for each `series`. These differ from the names of its children.
     """
-    digest = hashlib.sha256(f"checkpoints of {' '.join(line)}".encode()).digest()
+    digest = hashlib.sha256((f"checkpoints of {' '.join(line)}" + (series and f"/{series}")).encode()).digest()
     return checkpoint_id(digest[:8]), checkpoint_id(digest[8:16])
 
 
@@ -113,6 +116,11 @@ def ended_well(record: Mapping[str, Any]) -> bool:
 def how_to_go_on(checkpoint: str, *, detach: bool = False) -> str:
     """Return the message about the checkpoint of a job that has not ended well."""
     return f"the job's last checkpoint is kept; go on from it with `xos restart {checkpoint}{' --detach' * detach}`"
+
+
+def unreadable(why: str) -> str:
+    """Return the reason for which a restore waits."""
+    return f"the job waits until its checkpoint can be read: {why}"
 
 
 def not_saved(job: str, why: str) -> str:

@@ -24,6 +24,8 @@ TEXT_CHARS_MAX = 300
 EVENTS_SOCKET = "events.sock"
 NOTICE_FOR, ADVICE_FOR = "notice:", "advice:"
 """Before a job's id in a packet to that socket: the words are a `Notice`, and no event."""
+LOGGED = "logged:"
+"""Before either of those: the node also adds the notice to the log of a detached job."""
 _FIGURE = re.compile(r"([^\s=]{1,64})=([-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?)")
 
 

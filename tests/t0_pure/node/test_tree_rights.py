@@ -147,3 +147,12 @@ def test_a_restarted_driver_only_reads_and_restores_the_checkpoint_that_a_login_
     specs = [spec(ancestors=(Ancestor(A, 1),), resume=name, **fields) for name, fields in children]
     assert [is_let_in(driver, "run.start", spec=to_wire(one)) for one in specs] == [True] + [False] * 4
     assert [bool(signer.exceeded_by(Limits(restores=named))) for signer in (Limits(), limits)] == [False, True]
+
+
+def test_a_series_gives_a_job_no_checkpoint_of_another_job_or_of_a_child():
+    own = keep.checkpoints_of(A, series=B)
+    for names in (own, keep.checkpoints_of(C, series=B), keep.checkpoints_of(A, B), keep.checkpoints_of(B)):
+        for method in ("part.save", "checkpoint.read", "checkpoint.remove"):
+            assert is_let_in(JOB, method, job=B, id=names[0], series=B) == (names == own)
+        part = spec(ancestors=(Ancestor(A, 1),), resume=names[0], part=Part(B, 0, 2, series=B))
+        assert is_let_in(JOB, "run.start", spec=to_wire(part)) == (names == own)

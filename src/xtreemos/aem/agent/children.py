@@ -45,7 +45,7 @@ from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.discovery.sites import gather_across
-from xtreemos.aem.jobspec import Input, JobSpec
+from xtreemos.aem.jobspec import Input, JobSpec, both
 from xtreemos.aem.scheduling import family
 from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.scheduling.family import Parent
@@ -163,14 +163,14 @@ class _Core(AgentCore):
         self._kin = kin
         self._session = session
         self.own_job = spec
+        self.own_line = session.limits.line
         self._folders = ImpliedFolders(spec.vo, spec.user, pool, kin.parent.node, kin.parent)
         self.queueing.use(detached.turn)
         self._tickets = tickets
         if spec.course is not None and spec.course.parts is not None:
-            line = session.limits.line
             notice = functools.partial(noticing.record, grid, spec.vo, spec.job)
             was_lost = functools.partial(detached.was_lost, spec.job)
-            self.driver = Driver(spec.job, kin.parent.attempt, detached.report_parts, line[:-1], notice, was_lost=was_lost)
+            self.driver = Driver(spec.job, kin.parent.attempt, detached.report_parts, notice, was_lost=was_lost)
 
     async def with_files(self, spec: JobSpec, node: str) -> JobSpec:
         """An older node takes no ticket from a job. The child brings one for any node, which ends with the detached job above it, or with the log-in."""
@@ -187,8 +187,13 @@ class _Core(AgentCore):
         return self._kin.child(charged(wish, of_driver=self.driver is not None), self._session.limits.where)
 
     async def prepare(self, chosen: JobDefinition, hello: Hello) -> JobSpec:
-        """The parts of a driver that `xos restart` has submitted go on from its checkpoint."""
+        """The parts of a driver that `xos restart` has submitted go on from its checkpoint.
+
+        The kept parts of any other job need nodes that know `Part.series`.
+        """
         spec, own = await super().prepare(chosen, hello), self._kin.parent.spec
+        if self.driver is None and chosen.nodes and spec.keep_s is not None:
+            return msgspec.structs.replace(spec, where=both(spec.where, releases.query_for(releases.Feature.JOBS_RESTORE_PARTS)))
         if self.driver is None or not own.resume:
             return spec
         if self._session.limits.restores != own.resume:
@@ -205,8 +210,9 @@ class _Core(AgentCore):
     async def run(self, chosen: JobDefinition, hello: Hello, before: Before | None = None) -> Run:
         if chosen.display:  # this process would connect to whatever DISPLAY names
             raise NotInJobs("a job cannot give a display to another one")
-        if chosen.nodes and chosen.keep_s is not None and self.driver is None:  # a job has names for one series of checkpoints
-            raise NotInJobs("a job cannot run a parallel job with --keep", "submit it: xos sub --nodes N --keep")
+        if self.driver is not None and hello.merged:  # only `-o` gives a driver one file for both outputs
+            to_log = functools.partial(noticing.add_to_log, self.grid, self.vo, self.driver.job)
+            self.driver = dataclasses.replace(self.driver, to_log=to_log)
         await self._kin.announce()
         return await super().run(dataclasses.replace(chosen, display=False), hello, before)
 

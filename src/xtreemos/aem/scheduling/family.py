@@ -135,7 +135,10 @@ def why_no_child(spec: JobSpec, signer: Caller) -> str:
     limits, course = bounds_of(signer), spec.course
     if tuple(one.job for one in spec.ancestors[-len(limits.line) :]) != limits.line:
         return f"job {signer.job} signed a job that is not its child"
-    is_kept_part = spec.part is not None and spec.resume in (*keep.checkpoints_of(*limits.line), limits.restores)
+    is_kept_part = spec.part is not None and spec.resume in (
+        *keep.checkpoints_of(*limits.line, series=spec.part.series),
+        limits.restores,
+    )
     for_logins = {
         "--into": spec.into,
         "a checkpoint": spec.resume and not is_kept_part,

@@ -13,7 +13,7 @@ import time
 from collections import Counter
 from typing import Any
 
-from xtreemos.aem.trail import ADVICE_FOR, EVENTS_SOCKET, NOTICE_FOR
+from xtreemos.aem.trail import ADVICE_FOR, EVENTS_SOCKET, LOGGED, NOTICE_FOR
 from xtreemos.errors import PermissionRefused, UsageError, XosError
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.listener import accept_each
@@ -69,10 +69,13 @@ class _Door:
             account = self._jobs.accounts.by_uid(uid)
             if account is None or account.vo != self._vo:
                 raise PermissionRefused(f"user {uid} of this machine is no member of VO {self._vo}")
+            is_logged, job = job.startswith(LOGGED), job.removeprefix(LOGGED)
             running = self._jobs.find(job.removeprefix(NOTICE_FOR).removeprefix(ADVICE_FOR)[:20], self._vo, account.user)
-            if job.startswith((NOTICE_FOR, ADVICE_FOR)):  # the sender writes it to the job's standard error
+            if job.startswith((NOTICE_FOR, ADVICE_FOR)):
                 folder = self._jobs.paths.jobs / running.key
-                notices.add(folder, " ".join(words), is_detached=False, is_advice=job.startswith(ADVICE_FOR))
+                notices.add(
+                    folder, " ".join(words), is_detached=is_logged and running.detached, is_advice=job.startswith(ADVICE_FOR)
+                )
             else:
                 self._samples.to_change(running).hear(words, time.time())
         except XosError as error:

@@ -172,7 +172,7 @@ class Rights:
         if call.method == "checkpoint.read" and limits.restores and call.params.get("id") == limits.restores:
             return ""
         own = limits.line  # the job's id alone proves nothing: a node names the foreground children that it vouches for
-        if call.method in ABOUT_CHECKPOINT and call.params.get("id") not in keep.checkpoints_of(*own):
+        if call.method in ABOUT_CHECKPOINT and call.params.get("id") not in keep.checkpoints_of(*own, series=str(call.params.get("series", ""))):
             return f"job {caller.job} may use only the checkpoints of its own parts"
         if call.method in ABOUT_CHECKPOINT - ABOUT_ONE:
             return ""

@@ -105,6 +105,8 @@ class AgentCore:
     """Set in the agent of a job that holds a detached parallel job."""
     own_job: JobSpec | None = None
     """The job whose agent this is; None for a log-in."""
+    own_line: tuple[str, ...] = ()
+    """That job's ancestors and itself, as its certificate names them."""
 
     def __init__(
         self,
@@ -265,7 +267,9 @@ class AgentCore:
 
         if specs[0].part is None or not (specs[0].retry or (self.driver and specs[0].resume)):
             return start(specs, self.driver)
-        return KeptParallelRun(specs, pool=self.pool, start=start, no_stdin=no_stdin, driver=self.driver, own_node=own_node)
+        return KeptParallelRun(
+            specs, pool=self.pool, start=start, no_stdin=no_stdin, driver=self.driver, own_node=own_node, own_line=self.own_line
+        )
 
     def secrets_warning(self, spec: JobSpec, hello: Hello) -> str:
         """Return the line of `exposed.warning` for a log-in on a machine without a node; "" elsewhere."""

@@ -25,7 +25,7 @@ import msgspec
 from xtreemos.aem import keep
 from xtreemos.aem.agent.ghost.ports import Ended, Ending, How, InputRefused, InputSaved, Line, Message, RunEvent
 from xtreemos.aem.agent.runs.foreground.remote import ENDING_SIGNALS, EVENTS_MAX, KEPT_BYTES_MAX
-from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun, named
+from xtreemos.aem.agent.runs.parts.parallel import UNREADABLE, Driver, ParallelRun, named, next_event
 from xtreemos.aem.agent.runs.parts.together import save_parts, settled
 from xtreemos.aem.definition.restart import decide
 from xtreemos.aem.discovery.nodes import NodePool
@@ -48,6 +48,9 @@ USUAL_S: Final = 600.0
 """Without an interval from the user or from a node."""
 LOOK_S: Final = 0.5
 ASK_S: Final = 20.0
+READ_S: Final = 60.0
+"""Longer than a node's file calls wait for their servers, so that the node can say what is wrong."""
+RESTORE: Final = Wait("the restore of its parts")
 
 Start = Callable[[list[JobSpec], Driver | None], ParallelRun]
 
@@ -98,10 +101,15 @@ def restarted(specs: list[JobSpec], earlier: Mapping[int, JobSpec]) -> list[JobS
     ]
 
 
+def _in_series(spec: JobSpec, series: str) -> JobSpec:
+    return msgspec.structs.replace(spec, part=spec.part and msgspec.structs.replace(spec.part, series=series))
+
+
 class KeptParallelRun:
     """See aem/agent/ghost/ports.py, Run. `specs`: of the parts, with `retry`.
 
     `driver`, `own_node`: the detached job that holds this one, if there is one, and the node on which that runs.
+    `own_line`: see `AgentCore`.
     """
 
     def __init__(
@@ -113,6 +121,7 @@ class KeptParallelRun:
         no_stdin: bool,
         driver: Driver | None = None,
         own_node: str = "",
+        own_line: tuple[str, ...] = (),
     ) -> None:
         first = self.spec = specs[0]
         assert first.part is not None
@@ -123,12 +132,16 @@ class KeptParallelRun:
         """When the present save froze the parts."""
         self.reads_input = not no_stdin
         self.replay_bytes_max = KEPT_BYTES_MAX
-        self._specs, self._pool, self._start, self._own_node = specs, pool, start, own_node
+        self._pool, self._start, self._own_node = pool, start, own_node
         self._driver = driver
         self._every_s = first.part.keep_s
-        self._names = keep.checkpoints_of(*driver.above, driver.job) if driver else keep.checkpoints_of(first.job)
+        self._series = first.job if own_line and driver is None else ""
+        self._specs = [_in_series(one, self._series) for one in specs]
+        self._names = keep.checkpoints_of(*(own_line or [first.job]), series=self._series)
         self._saved: Saved | None = None
         self._run: ParallelRun | None = None
+        self._reading: asyncio.Timeout | None = None
+        """Set while a driver reads its checkpoint; a signal ends that wait."""
         self._losses = 0
         self.retried_at = 0.0
         """When the job last began anew on the files of a lost attempt."""
@@ -161,7 +174,7 @@ class KeptParallelRun:
 
     async def _follow(self) -> dict[str, Any]:
         """Run the job until it has ended for good; return its exit record."""
-        specs = self._specs if self._driver is None else await self._first_parts(self._driver)
+        specs = self._specs if self._driver is None else await self._wait_first_parts(self._driver)
         while not self._is_told_to_end:
             driver = self._driver and dataclasses.replace(self._driver, send=self._report)
             run = self._run = self._start(specs, driver)
@@ -169,7 +182,7 @@ class KeptParallelRun:
             saving = self._beside.start(self._save_periodically(run), f"save {run.token}")
             record = await self._pass_events(run)
             if self._goes_on():
-                self._note_wait(Wait("the restore of its parts"))
+                self._note_wait(RESTORE)
             await asyncio.wait([saving], timeout=ASK_S)  # a save that is under way may yet leave a checkpoint
             saving.cancel()
             if not self._goes_on():
@@ -190,6 +203,30 @@ class KeptParallelRun:
             )
             await self._warn(f"all parts {how}" + ("" if self._driver else f", as job {specs[0].job}"))
         return {"code": None, "signal": int(signal.SIGTERM), "core": False} if self._run is None else {"code": EXIT_TRY_LATER}
+
+    async def _wait_first_parts(self, driver: Driver) -> list[JobSpec]:
+        """Return `_first_parts`, however long an outage lasts; [] if the job is told to end meanwhile."""
+        said = ""
+        if driver.attempt > 1 or self._specs[0].resume:
+            self._note_wait(RESTORE)
+        try:
+            async with asyncio.timeout(None) as self._reading:
+                while not self._is_told_to_end:
+                    try:
+                        return await self._first_parts(driver)
+                    except XosError as error:
+                        if not error.retry:
+                            raise
+                        self._note_wait(UNREADABLE)
+                        if said != error.message:
+                            await self._warn(keep.unreadable(said := error.message))
+                    await asyncio.sleep(keep.AGAIN_S)
+        except TimeoutError:
+            if not self._is_told_to_end:
+                raise
+        finally:
+            self._reading = None
+        return []
 
     async def _first_parts(self, driver: Driver) -> list[JobSpec]:
         """Return the parts with which an attempt of a driver begins. Its own checkpoint is newer than that of `xos restart`."""
@@ -260,11 +297,13 @@ class KeptParallelRun:
         self._events.put_nowait(Message(text))
 
     async def _say(self, text: str) -> None:
-        await self._events.put(Message(f"xos: {text}"))
+        if self._driver is None or not await self._driver.diverts(Message(text)):
+            await self._events.put(Message(f"xos: {text}"))
 
     async def _warn(self, text: str, *, is_advice: bool = False) -> None:
-        await self._record(text, is_advice=is_advice)
-        await self._say(text)
+        if self._driver is None or not await self._driver.diverts(Message(text), is_advice=is_advice):
+            await self._record(text, is_advice=is_advice)
+            await self._say(text)
 
     async def _record(self, text: str, *, is_advice: bool = False) -> None:
         """Put a message into `xos stat` of a detached job. The cause of its end needs none: that is the end of its standard error."""
@@ -307,7 +346,9 @@ class KeptParallelRun:
         name = self._names[before is not None and before.name == self._names[0]]
         node = parts[min(parts)].node
         await self._remove(node, name)  # what an interrupted save has left
-        made = await settled(lambda: save_parts(self._pool, parts, name, lambda left: self._remove(node, left), self._freezing))
+        made = await settled(
+            lambda: save_parts(self._pool, parts, name, lambda left: self._remove(node, left), self._freezing, series=self._series)
+        )
         self._saved, self._is_told_to_end = Saved(name, tuple(sorted(parts)), ran_s), False
         await self._events.put(InputSaved(made.stdin))
         if before is not None:
@@ -320,7 +361,7 @@ class KeptParallelRun:
 
     async def _remove(self, node: str, name: str) -> None:
         """Remove a checkpoint if it exists, by a node that has the user's files."""
-        await _unless_missing(self._pool.call(node, "checkpoint.remove", {"id": name}, ASK_S))
+        await _unless_missing(self._pool.call(node, "checkpoint.remove", {"id": name, "series": self._series}, ASK_S))
 
     async def _remove_all(self) -> None:
         assert self._run is not None
@@ -334,7 +375,7 @@ class KeptParallelRun:
         """Return the parts of a checkpoint by their numbers. Raises XosError, with `keep.NO_CHECKPOINT` if any is missing."""
 
         async def read(index: int) -> Any:
-            return await self._pool.call(self._own_node, "checkpoint.read", {"id": name, "part": index}, ASK_S)
+            return await self._pool.call(self._own_node, "checkpoint.read", {"id": name, "part": index}, READ_S)
 
         first = await read(0)
         parts = roster_in(first["roster"]).living
@@ -343,7 +384,7 @@ class KeptParallelRun:
     # -- what the ghost side calls ---------------------------------------------------------------------------------------
 
     async def read(self) -> RunEvent:
-        return await self._events.get()
+        return await next_event(self._events, self._driver)
 
     def input_kept(self, is_kept: bool) -> None:
         self._can_replay = is_kept
@@ -351,6 +392,8 @@ class KeptParallelRun:
     async def signal(self, number: int, *, group: bool = False) -> None:
         """A job that was told to end is not restored, unless it has outlived the signal until its next checkpoint."""
         self._is_told_to_end = self._is_told_to_end or number in ENDING_SIGNALS
+        if self._is_told_to_end and self._reading is not None and not self._reading.expired():
+            self._reading.reschedule(0)
         if self._run is not None:
             await self._run.signal(number, group=group)
 

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from xtreemos.aem import keep
 from xtreemos.aem.agent.ghost.ports import Ended, Ending, How, Line, Message, RunEvent
 from xtreemos.aem.agent.runs.control.locating import Disputed, JobUnconfirmed, live_claims
 from xtreemos.aem.agent.runs.foreground import executing, queueing
@@ -37,7 +38,7 @@ from xtreemos.aem.roster import Move, Roster, roster_in
 from xtreemos.aem.scheduling.fit import explain, fits
 from xtreemos.aem.scheduling.model import NodeState, Request, Scorer
 from xtreemos.aem.status import NOT_RESTORED, JobStatus
-from xtreemos.aem.waits import ReportedWait
+from xtreemos.aem.waits import ReportedWait, Wait
 from xtreemos.errors import EXIT_TRY_LATER, InternalError, RemoteError, Unreachable, XosError
 from xtreemos.foundation.cancelling import Tasks, side_by_side
 from xtreemos.foundation.jobranges import DEFAULTS, PARTS_FACT
@@ -56,6 +57,7 @@ TELL_FOR_S = 120.0  # the parts are told again when a node returns after a longe
 PARTS_PER_SPARE = 16
 ANSWERS_PER_S = 500  # the search for the nodes of a wide job allows for so few
 NO_NODE_HELPS = frozenset({"no-checkpoint", "bad-image", "files-cannot-go-back"})
+UNREADABLE = Wait("its checkpoint, which cannot be read")
 Follow = Callable[[JobSpec, Placement], RemoteRun]
 PlacePart = Callable[[JobSpec, int, frozenset[str], Any, Candidate], Awaitable[Placement]]
 
@@ -188,14 +190,20 @@ class Driver:
     job: str
     attempt: int
     send: Callable[[PartsEnd], Awaitable[None]]
-    above: tuple[str, ...] = ()
-    """The job's ancestors as its certificate names them."""
     notice: Callable[[str, bool], Awaitable[None]] | None = None
     """Records a text for `xos stat`, and whether that is advice on how to go on."""
     restore: ReportedWait = dataclasses.field(default_factory=lambda: ReportedWait(math.inf))
     """The wait while lost parts are restored. It stops the driver's clock, from which the new parts get their time limit."""
     was_lost: Callable[[], Awaitable[bool]] | None = None
     """Asks the manager whether an earlier attempt was lost, and did not merely wait for nodes."""
+    to_log: Callable[[str, bool], Awaitable[bool]] | None = None
+    """As `notice`, and adds the text to the job's log. Set if the driver's standard error is the file of `-o`."""
+
+    async def diverts(self, event: RunEvent, *, is_advice: bool = False) -> bool:
+        """Keep a message of the grid out of the file of `-o`; tell whether the job's log has it now."""
+        if self.to_log is None or not isinstance(event, Message) or event.for_person:
+            return False
+        return await self.to_log(event.text.removeprefix("xos: "), is_advice)
 
     async def report(self, **fields: Any) -> bool:
         """Tell the manager that the parts started, or how they ended; return whether it has heard. A manager of an earlier release does not listen."""
@@ -210,6 +218,14 @@ class Driver:
                     return False
             else:
                 return True
+
+
+async def next_event(events: asyncio.Queue[RunEvent], driver: Driver | None) -> RunEvent:
+    """Return the next event that is for the ghost."""
+    while True:
+        event = await events.get()
+        if driver is None or not await driver.diverts(event):
+            return event
 
 
 def _ending(record: Mapping[str, Any]) -> str:
@@ -419,6 +435,11 @@ class ParallelRun:
                     why = choice.text
                 elif not (refusals := await self._start_parts(request, found, choice, refused)):
                     return True
+                elif await self._waits_for_checkpoint(refusals, turn):
+                    refused.clear()  # the outage may have caused other refusals too
+                    full = [node for node in full if node not in refusals] + list(refusals)  # other nodes may be able to read it
+                    bear_until_s = time.monotonic() + LOST_S
+                    continue
                 else:
                     lasting = {node: error for node, error in refusals.items() if error.code not in FULL}
                     errors |= lasting
@@ -437,6 +458,20 @@ class ParallelRun:
                 self.say(f"xos: {why}{turn.why}; waiting (Ctrl-C gives up)")
                 say_at_s = None
             await turn.wait_for_parts(refused, CHOOSE_AGAIN_S * random.uniform(0.5, 1.5), is_for_room=bool(why))  # jitter
+
+    async def _waits_for_checkpoint(self, refusals: Mapping[str, XosError], turn: queueing.Place) -> bool:
+        """Pause if a kept or detached job was refused because of an outage of its checkpoint's volume; tell whether it was."""
+        error = next((one for one in refusals.values() if one.code == keep.CHECKPOINTS_AWAY), None)
+        if error is None or (self._driver is None and _part(self.spec).keep_s is None):
+            return False
+        turn.leave()
+        if not self.placing.reason.endswith(error.message):
+            self.placing.note_wait(error.message)
+            self.say(f"xos: {keep.unreadable(error.message)}")
+        if self._driver is not None:
+            self._driver.restore.note(UNREADABLE, time.monotonic())
+        await asyncio.sleep(keep.AGAIN_S)
+        return True
 
     async def _find(self, request: Request, refused: Mapping[str, str], full_count: int) -> list[Candidate]:
         """Return enough nodes for the parts, and some to spare; all nodes if these differ in their addresses. Raises Unreachable."""
@@ -502,7 +537,8 @@ class ParallelRun:
         for run in runs.values():
             await run.signal(signal.SIGKILL)
             run.detach()
-        self.token = job_id(os.urandom(8)) if runs else self.token  # a node takes a name once
+        if runs or self.spec.resume:  # a node takes a name once, even if the restore then fails
+            self.token = job_id(os.urandom(8))
         self._specs = named(self._specs, self.token)
         if runs:  # part 0 has taken the generation of `xos restart` under its old id
             self._specs[0] = msgspec.structs.replace(self._specs[0], generation=0)
@@ -583,7 +619,7 @@ class ParallelRun:
     # -- what the ghost side calls ---------------------------------------------------------------------------------------
 
     async def read(self) -> RunEvent:
-        return await self._events.get()
+        return await next_event(self._events, self._driver)
 
     def input_kept(self, is_kept: bool) -> None:
         """It has one attempt."""

@@ -47,10 +47,12 @@ async def save_parts(
     name: str,
     remove: Callable[[str], Awaitable[Any]],
     freezing: Callable[[], None] = lambda: None,
+    *,
+    series: str = "",
 ) -> Made:
     """Save the parts that run, by their numbers, as the checkpoint `name`. `remove` takes away what a failure has left of it.
 
-    `freezing` is called before the parts are frozen.
+    `freezing` is called before the parts are frozen. `series`: see `keep.checkpoints_of`.
 
     Raises:
         XosError: there is no such checkpoint, and all parts go on. So they do if this is cancelled.
@@ -60,7 +62,8 @@ async def save_parts(
     with contextlib.ExitStack() as stack:
 
         async def begin(part: JobStatus) -> ClientCall:
-            return stack.enter_context(contextlib.closing(await pool.open(part.node, "part.save", {"job": part.job, "id": name})))
+            params = {"job": part.job, "id": name, "series": series}
+            return stack.enter_context(contextlib.closing(await pool.open(part.node, "part.save", params)))
 
         calls = dict(zip(parts, await side_by_side(begin, parts.values()), strict=True))
         await _step(calls, None)  # ready
