@@ -20,6 +20,7 @@ from xtreemos.aem.scheduling import family
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import query
+from xtreemos.foundation.releases import Feature, query_for
 
 PROGRAM = "-- python3 fit.py --keep"
 SERVICE = "--name wiki --port 80"
@@ -146,7 +147,9 @@ def test_each_pair_is_refused_or_keeps_its_meaning(command):
         restored = _restarted(spec, "jcccccccccccc", job.node, CALLER)
         assert_kept(job, restored, rows, but=("--reservation", "--count", "--at-once", "--begin"))
         if spec.drives_parts:
-            assert conditions(restored.where) >= conditions(repeated(spec).where) | conditions("release")
+            assert conditions(restored.where) >= conditions(repeated(spec).where) | conditions(
+                query_for(Feature.JOBS_RESTORE_PARTS)
+            )
         else:
             assert conditions(restored.where) == conditions(repeated(spec).where) | conditions("checkpoints")
 
