@@ -389,6 +389,13 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
         return self.course is not None and self.course.always
 
     @property
+    def may_share_sandbox(self) -> bool:
+        """Whether its options let a task of an array run in the array's sandbox."""
+        if self.gpu_count or self.spreads or self.service or (self.course and (self.course.parts or self.course.always)):
+            return False
+        return self.cpus is None and self.memory_bytes is None and self.keep_s is None
+
+    @property
     def gpu_count(self) -> int:
         """How many cards it books. An agent of an earlier release says that in `where`, also for the driver of a parallel job."""
         if self.into:

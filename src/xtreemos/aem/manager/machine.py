@@ -96,6 +96,7 @@ from xtreemos.aem.manager.steps import Steps
 from xtreemos.aem.manager.table import NodeTable
 from xtreemos.aem.manager.throttle import Throttle
 from xtreemos.aem.manager.turns import Turns
+from xtreemos.aem.scheduling import lookahead
 from xtreemos.aem.scheduling.fairshare import Accounts, Share
 from xtreemos.aem.scheduling.model import ANY_JOB, NOTHING, Request
 from xtreemos.aem.scheduling.queue import FairQueue, Waiting
@@ -846,7 +847,7 @@ class Machine:
         for name in self._personal.take_ended(self._is_removed):
             del self._nodes[name]
             self._due.pop(name, None)
-        self._personal.set_misfits_apart(self._queue)
+        self._set_misfits_apart()
         self._end_those_without_folder()
         self._sites.look_at_clock()
         for job in self._withdrawn():
@@ -857,6 +858,22 @@ class Machine:
         self._ahead.forget_old(self._now_s)
         self._patience.review(self._queue.lines(), self._nodes.values(), self._now_s)
         self._woken.extend(w for w in self._all_waiters if w.until_s <= self._now_s)
+
+    def _set_misfits_apart(self) -> None:
+        """Keep a job for which some node lacks the time or the privileges from blocking its line, in which only the first job is tried."""
+
+        @functools.cache
+        def offered_s() -> float:
+            return min((lookahead.offered_s(node.facts) for node in self._nodes.values() if self._is_live(node)), default=float("inf"))
+
+        def is_misfit(job: Job) -> bool:
+            return 0 < lookahead.needed_s(job.part) > offered_s() or self._personal.is_misfit(job)
+
+        for job in [job for line in self._queue.lines() if not line[0].is_apart and is_misfit(line[0]) for job in line]:
+            self._queue.remove(job)  # each in turn: that keeps their order, and removing the first is quick
+            if is_misfit(job):
+                job.set_apart()
+            self._queue.add(job)
 
     def _withdrawn(self) -> list[Job]:
         """Return the waiting jobs that were submitted before their user's rights were withdrawn."""

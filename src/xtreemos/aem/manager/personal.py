@@ -8,11 +8,6 @@ from typing import cast
 
 from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.scheduling import pilots
-from xtreemos.aem.scheduling.queue import FairQueue
-
-
-def _is_misfit(job: Job, node: NodeView) -> bool:
-    return bool(job.request.needs_root or pilots.check_time(job.request, node.state()))
 
 
 class PersonalNodes:
@@ -33,16 +28,10 @@ class PersonalNodes:
         own = {name: node for name, node in self._nodes[job.user].items() if self._is_live(node)}
         return ChainMap(own, cast("dict[str, NodeView]", shared))
 
-    def set_misfits_apart(self, queue: FairQueue[Job]) -> None:
-        """Keep a job that needs root, or more time than a pilot has, from blocking its line, in which only the first job is tried."""
-        for line in [line for line in queue.lines() if line[0].user in self._nodes] if self._nodes else ():
-            head, nodes = line[0], filter(self._is_live, self._nodes[line[0].user].values())
-            refusing = [] if head.is_apart else [node for node in nodes if _is_misfit(head, node)]
-            for job in list(line) if refusing else ():
-                queue.remove(job)  # each in turn: that keeps their order, and removing the first is quick
-                if any(_is_misfit(job, node) for node in refusing):
-                    job.set_apart()
-                queue.add(job)
+    def is_misfit(self, job: Job) -> bool:
+        """Tell whether a job needs root, or more time than one of its user's pilots has."""
+        nodes = filter(self._is_live, self._nodes.get(job.user, {}).values())
+        return any(job.request.needs_root or pilots.check_time(job.request, node.state()) for node in nodes)
 
     def job_count(self, user: str) -> int:
         """Return how many jobs are placed on a member's nodes. They are not in the member's account."""

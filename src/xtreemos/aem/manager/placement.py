@@ -136,7 +136,7 @@ class Job:
     is_foreground: bool = False
     """It only stands in the queue for a foreground job, and its row is never written (`turns.py`)."""
     is_apart: bool = False
-    """A personal node has lacked the time or the privileges for it, so it waits apart from the jobs that may run there."""
+    """A node has lacked the time or the privileges for it, so it waits apart from the jobs that may run there."""
 
     @property
     def user(self) -> str:
@@ -243,7 +243,7 @@ class Job:
         if self.is_apart:
             request = request._replace(wall_s=request.wall_s or math.inf, data=None)
         elif request.wall_s is not None or request.data is not None or request.needs_root:
-            request = request._replace(wall_s=None, data=None, needs_root="")
+            request = request._replace(wall_s=None, data=None, needs_root="", is_pinned=False)
         apart = self.row.job if self.excluded else "" if self.row.guest is None else self.row.guest.site
         return self.row.user, request, self.parts, apart, self.is_foreground
 

@@ -11,6 +11,7 @@ from xtreemos.aem.discovery.need import SOME
 from xtreemos.aem.manager.placement import Job, NodeView, with_holds
 from xtreemos.aem.manager.table import NodeTable
 from xtreemos.aem.scheduling.fit import NAMES_SHOWN
+from xtreemos.aem.scheduling.lookahead import check_hours
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.foundation import query
 
@@ -36,7 +37,8 @@ def shortlist(
         refusal = with_holds(request, [node.verdict(exact)], live, held)[0].refusal
         if refusal is None and not (node.name in job.excluded and job.excluded[node.name][0] > now_s):
             return True
-        if refusal is None or node.name in held or node.book is not None:
+        is_example = len(refusing) < NAMES_SHOWN and refusal == check_hours(request, node.state())  # a sieve ignores time limits
+        if refusal is None or node.name in held or node.book is not None or is_example:
             refusing.append(node.name)
         return False
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from xtreemos.aem.scheduling.attributes import ATTRIBUTES
 from xtreemos.aem.scheduling.cards import check_free_cards, check_has_cards
+from xtreemos.aem.scheduling.lookahead import check_hours
 from xtreemos.aem.scheduling.model import (
     NOTHING,
     Check,
@@ -153,6 +154,7 @@ CHECKS: Final[tuple[Check, ...]] = (
     check_rootless,
     *(attribute.check for attribute in ATTRIBUTES if attribute.check is not None),
     check_time,
+    check_hours,
     _check_open,
     check_login_node,
     check_free_cards,

@@ -91,6 +91,11 @@ def needs_root(spec: JobSpec) -> str:
     return next((name for name, is_wanted in wanted.items() if is_wanted), "")
 
 
+def _is_pinned(spec: JobSpec) -> bool:
+    """A foreground job with `node` does not count: logins and file transfers have it, too."""
+    return spec.display or (spec.detached and spec.node is not None) or (spec.count > 1 and spec.may_share_sandbox)
+
+
 class Request(NamedTuple):
     """The demands of one job on a node. A resource of which it asks for zero is not checked."""
 
@@ -125,6 +130,8 @@ class Request(NamedTuple):
     """The longest time that the job has run before a pilot ended under it (`pilots.py`)."""
     needs_root: str = ""
     """See `needs_root`."""
+    is_pinned: bool = False
+    """The job has a time limit, and its options keep it from migrating (`lookahead.py`)."""
 
     @classmethod
     def of(cls, spec: JobSpec) -> Request:
@@ -143,6 +150,7 @@ class Request(NamedTuple):
             data=spec.data,
             gpu_query=spec.gpu_query,
             needs_root=needs_root(spec),
+            is_pinned=spec.wall_s is not None and _is_pinned(spec),
         )
 
     def expected_on(self, cores: float, memory_bytes: int) -> Resources:

@@ -45,11 +45,7 @@ class _Shared:
 
 def may_share(spec: JobSpec) -> bool:
     """Tell whether a task of an array may run in the array's sandbox."""
-    if RESTARTS_VARIABLE in spec.env:  # the sandbox's variables are those of all its tasks
-        return False
-    if spec.gpu_count or spec.spreads or (spec.course and spec.course.parts):
-        return False
-    return spec.cpus is None and spec.memory_bytes is None and spec.keep_s is None and not spec.service and not (spec.course and spec.course.always)
+    return spec.may_share_sandbox and RESTARTS_VARIABLE not in spec.env  # the sandbox's variables are those of all its tasks
 
 
 def _rights(job: JobSpec | Running, sid: str) -> tuple[object, ...]:

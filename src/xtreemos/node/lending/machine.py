@@ -9,6 +9,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.scheduling import lookahead
 from xtreemos.foundation.clocks import span
 from xtreemos.node.lending.hours import Hours, LocalTime, day_name, parse
 
@@ -82,6 +83,9 @@ class LendingMachine:
         self.withheld = ""
         """Why the machine is not lent, and until when, as the words that follow the node's name; "" while it is lent."""
         self._hours: Hours | None = parse(terms.hours) if terms.hours else None
+        self._longest_s = self._hours.longest_s() if self._hours else 0
+        self.outlook: dict[str, int] = {}
+        """The facts of `scheduling.lookahead`."""
         self._local_time = local_time
         self._withheld_s = 0.0
         self._since_s = math.inf
@@ -92,6 +96,7 @@ class LendingMachine:
         """Take the time of day, a monotonic clock, and how long the owner has been idle."""
         if self._outside[0] != now_at // 60:
             self._outside = now_at // 60, self._judge_hours(now_at)
+            self.outlook = self._look_ahead(now_at)
         is_in_use = self.terms.when_idle and idle_s < self.terms.idle_s
         self.withheld = self._outside[1] or (f"is not lent until its owner has been idle for {span(self.terms.idle_s)}" * is_in_use)
         self._since_s = min(self._since_s, now_s) if self.withheld else math.inf
@@ -102,6 +107,12 @@ class LendingMachine:
             return ""
         local = self._local_time(self._hours.next_change(at, self._local_time) or at)
         return f"is outside its owner's hours until {day_name(local.tm_wday)} {local.tm_hour}:{local.tm_min:02d} {local.tm_zone}"
+
+    def _look_ahead(self, at: float) -> dict[str, int]:
+        if self._hours is None or (change_at := self._hours.next_change(at, self._local_time)) is None:
+            return {}
+        left = {} if self._outside[1] else {lookahead.LEFT: 60 * int(change_at // 60 - at // 60 - 1)}
+        return {lookahead.LONGEST: self._longest_s, **left}
 
     def lends_throughout(self, begins_at: float, ends_at: float) -> bool:
         """Tell whether the hours cover a whole period. Nobody knows in advance when the owner is idle."""

@@ -70,7 +70,7 @@ class Lending(Component):
         return self.current().withheld or (UNREADABLE if self._mistake else "")
 
     def facts(self, vo: str) -> dict[str, Any]:  # noqa: ARG002  # the interface
-        return {WITHHELD: self.withheld()}
+        return {WITHHELD: self.withheld(), **self._machine.outlook}
 
     def status(self) -> dict[str, str]:
         """Return the fields of `xos status`."""

@@ -1,0 +1,44 @@
+"""Keeps a job that cannot migrate from a node whose owner's hours end before its `--time`. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, Final
+
+from xtreemos.aem.scheduling.model import NodeState, Obstacle, Refusal, Request, time_text
+
+LEFT: Final = "lent_left"
+"""The fact with the seconds until the owner's hours end, in whole minutes. It is absent outside the hours."""
+LONGEST: Final = "lent_longest"
+"""The fact with the seconds of the longest period in the owner's hours. It is absent if the owner has set none."""
+START_S: Final = 300.0
+"""A period must be this much longer than a job, or the job would miss its beginning every time."""
+
+
+def _seconds(facts: Mapping[str, Any], name: str) -> float:
+    value = facts.get(name)
+    return value if isinstance(value, int | float) and value >= 0 else math.inf
+
+
+def needed_s(request: Request) -> float:
+    """Return for how long a job needs one and the same node; 0 if it can migrate, or has no time limit."""
+    is_bound = (request.is_pinned or request.resources.gpus) and not (request.reservation or request.is_beside)
+    return (request.wall_s or 0.0) if is_bound else 0.0
+
+
+def offered_s(facts: Mapping[str, Any]) -> float:
+    """Return a time up to which `check_hours` refuses no job now."""
+    return max(0.0, min(_seconds(facts, LEFT), _seconds(facts, LONGEST) - START_S)) if LONGEST in facts else math.inf
+
+
+def check_hours(request: Request, node: NodeState) -> Refusal | None:
+    """Refuse a job that would outlast the hours. One that names the node and fits into no period gains nothing by waiting."""
+    if LONGEST not in node.facts or (wall_s := needed_s(request)) <= offered_s(node.facts):
+        return None
+    why = f"too short for a job with --time {time_text(wall_s)} that cannot migrate"
+    if wall_s <= (longest_s := _seconds(node.facts, LONGEST)) - START_S:
+        return Refusal(Obstacle.CLOSED, f"is lent for only {time_text(_seconds(node.facts, LEFT))} more, {why}")
+    if request.node is not None:
+        return None
+    return Refusal(Obstacle.UNSUITABLE, f"is lent for at most {time_text(longest_s)} at a time, {why}; lower --time, or use --node")
