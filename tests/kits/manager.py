@@ -46,6 +46,7 @@ class Bench:
         """The times of the submissions whose signers are revoked."""
         self.lost_after_s = model.GONE_S
         self.shares = {}
+        self.preempt_s = None
         self.usage = None
         self.machine = self.make(1)
         self.clocks = {}
@@ -57,7 +58,7 @@ class Bench:
             now_s=self.now_s, now_at=lambda: self.now_at, is_removed=self.removed.__contains__, lost_after_s=lambda: self.lost_after_s,
             allows=lambda node, where: (node, where) not in self.excluded,
             share=lambda user: self.shares.get(user, Share(user)), usage=self.usage, is_member=lambda user: user not in self.removed,
-            erased=self.erased, peers=self.peers,
+            erased=self.erased, peers=self.peers, preempt_s=lambda: self.preempt_s,
             revocations=model.Revocations(self.revoked.__len__, lambda _record, at: at in self.revoked),
         )  # fmt: skip
 

@@ -190,7 +190,8 @@ class SimNode:
             signal=self._signal,
             fence=KillingFence(self._signal) if self.name in world.plan.without_freezer else SimFence(self),
             capacity=lambda: Capacity(self.slots, 8.0, 8 << 30),
-            facts=lambda: (self.boots, {"tag": self.name}),
+            facts=lambda: (self.boots, self._facts()),
+            save_s=self._save_s,
             draining=lambda: False,
             has_arrived=lambda _job, _attempt, _word: True,
             clock_s=world.now_s,
@@ -206,6 +207,12 @@ class SimNode:
             if process.exit is not None:
                 await self._tell(key)
         await self.jobs.run()
+
+    def _facts(self) -> dict[str, Any]:
+        return {"tag": self.name}
+
+    def _save_s(self, _job: str, _attempt: int) -> float | None:
+        return None
 
     def crash_daemon(self) -> None:
         """SIGKILL to xosd."""
@@ -313,6 +320,7 @@ class SimManager:
             login_roles=lambda _user, _role: frozenset(),
             is_removed=self.world.removed.__contains__,
             share=lambda user: self.world.shares.get(user, Share(user)),
+            preempt_s=lambda: self.world.preempt_s,
             peers=self.world.peers(port),
             clock_s=self.world.now_s,
             wall_at=self.world.now_s,
@@ -513,6 +521,7 @@ class World:
         self.removed: set[str] = set()
         """Nodes that were taken out of the VO."""
         self.shares: dict[str, Share] = {}
+        self.preempt_s: float | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self.failed: BaseException | None = None
         self.story: list[str] = []

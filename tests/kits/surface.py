@@ -102,6 +102,7 @@ xos why --json -- true
 xos vo catalogue --json
 xos vo image --json
 xos vo keep 7d --json
+xos vo preempt --json
 xos vo lost-after 10m --json
 xos vo share --json
 xos vo temporary --json

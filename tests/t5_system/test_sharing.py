@@ -166,3 +166,38 @@ def test_a_task_of_an_array_that_the_node_kills_for_memory_is_told_why_and_its_n
         assert both.sh(f"xos wait {array}").returncode
     ends = [row["exit"] for row in json.loads(both.out(f"xos ps --json {array}"))]
     assert {(end["code"], end.get("reason")) for end in ends} == {(0, None), (137, "node out of memory")}
+
+
+@pytest.mark.integrity
+@pytest.mark.timeout(300)
+def test_a_preempted_job_goes_on_without_a_repeated_line_and_one_with_a_lock_is_spared(both):
+    """Two of the jobs fit into the memory of n2. The one with the lock is the older one, so it is usually asked for first."""
+    size = json.loads(both.out("xos nodes --json --where node==n2"))[0]["ledger"]["capacity"]["memory_bytes"]
+    folder, sub = both.out("mktemp -dp $PWD").strip(), f"xos sub --on node==n2 --memory {size * 4 // 10 >> 20}M"
+    count = "exec 3>lines; i=0; until [ -e stop ]; do i=$((i+1)); t=$(date +%N); echo $i $t; echo $i $t >&3; sleep 0.2; done"
+    both.sh("xos run --node n2 -- find /tmp /var/tmp -type f -size +1M -delete")  # of earlier tests; they would exempt the job
+    assert both.out("xos vo preempt") == "no job is preempted\n"
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            both.out("xos vo share bob 10000 && xos vo preempt 1s")
+            locking = both.out(f"cd {folder}; {sub} --keep 1h -- flock lock sleep 600").strip()
+            victim = both.out(f"cd {folder}; {sub} --keep 1h -- sh -c '{count}'").strip()
+            followed = pool.submit(both.sh, f"xos logs -f --stdout {victim}", timeout_s=240)
+            until(lambda: both.row(victim)["state"] == "running", "the start of the victim")
+            newcomer = both.out(f"{sub} -- sleep 600", user="bob").strip()
+            until(lambda: "preempted on n2 for bob" in both.row(victim)["reason"], "the preemption", 150)
+            assert "will go on from its checkpoint" in both.out(f"xos why {victim}")
+            until(lambda: "jobs of alice, who was far above" in both.out(f"xos why {newcomer}", user="bob"), "bob's start")
+            so_far = both.out(f"xos logs --stdout {victim}")
+            both.out(f"xos kill {newcomer}", user="bob")
+            until(lambda: len(both.out(f"cat {folder}/lines")) > len(so_far) + 30, "the restore")
+            both.out(f"touch {folder}/stop; xos wait {victim}")
+        finally:
+            both.out("xos vo share bob default; xos vo preempt off")
+            both.kill_all()
+    lines = both.out(f"cat {folder}/lines")
+    assert followed.result().stdout.decode() == both.out(f"xos logs --stdout {victim}") == lines
+    assert so_far
+    assert lines.startswith(so_far)
+    assert [int(word) for word in lines.split()[::2]] == list(range(1, lines.count("\n") + 1))
+    assert both.row(locking)["attempt"] == 1

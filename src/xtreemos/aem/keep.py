@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import COPY_NOTE, JobSpec
 from xtreemos.aem.status import is_success
 from xtreemos.errors import TryLater
 from xtreemos.names import checkpoint_id
@@ -59,6 +59,10 @@ class Schedule:
         """The job's clock has stopped for a while, and its time limit is now reached at `limit_s`."""
         self.limit_s = limit_s
 
+    def expected_cost_s(self, memory_bytes: int) -> float:
+        """Return how long the next save will probably take."""
+        return 1.0 + memory_bytes / SAVED_BYTES_A_SECOND if self._cost_s is None else self._cost_s
+
     def is_last_due(self, now_s: float, memory_bytes: Callable[[], int]) -> bool:
         """Tell whether it is time for the save before the time limit. `memory_bytes` is called only near that limit."""
         if not self.limit_s - self.wall_s / 2 <= now_s < self.limit_s:
@@ -78,6 +82,16 @@ class Schedule:
         self._wasted += paused_s > 0
         self.due_s, self._failed_s = now_s + max(min(every_s or AGAIN_S, AGAIN_S), backoff_s(self._wasted, paused_s)), now_s
         return self._failures >= SAY_AFTER
+
+
+def is_preemptible(spec: JobSpec) -> bool:
+    """Tell whether a job's options let it wait in its checkpoint: nobody counts on its presence, and nothing else would be lost.
+
+    `--node` is how users keep jobs together that share /tmp. A later submission may replace the files of a copied folder.
+    """
+    is_needed = spec.service or spec.reservation or spec.ancestors or (spec.course and (spec.course.always or spec.course.parts))
+    is_tied = spec.node or spec.within or spec.drop_connections or COPY_NOTE in spec.notes
+    return spec.detached and spec.keep_s is not None and not (is_needed or is_tied)
 
 
 def checkpoints_of(*line: str, series: str = "") -> tuple[str, str]:

@@ -119,6 +119,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     """How many nodes fitted when the manager placed the job; 0 if the user named the node."""
     won_by: tuple[str, str] | None = None
     """The scorer that decided among them, "" for a tie, and the second node. Listings leave it out."""
+    preemption: str = ""
+    """For whom the job was last preempted, or whose jobs it has preempted, in words. Listings leave it out."""
     ancestors: tuple[Ancestor, ...] = ()
     """The eldest first. Nodes of the first release report none."""
     volumes: Scope | None = None
@@ -179,6 +181,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
             losses=view.get("losses", 0),
             before=tuple(EarlierAttempt(node, what) for node, what in view.get("before", ())),
             among=view.get("among"),
+            preemption=str(view.get("preemption", "")),
             won_by=msgspec.convert(view.get("won_by"), tuple[str, str] | None),
             ancestors=msgspec.convert(view.get("ancestors", ()), tuple[Ancestor, ...]),
             detached=True,
@@ -208,6 +211,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
         """Return a copy with all the fields that another report of the same job has."""
         fields = {name: getattr(other, name) for name in other.reported if name in _FIELDS}
         fields["won_by"] = other.won_by or self.won_by
+        fields["preemption"] = other.preemption or self.preemption
         if self.wrapper and not other.wrapper:  # a node knows only the wrapper
             fields.pop("command", None)
         reported = _union(self.reported, other.reported)

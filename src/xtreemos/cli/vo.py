@@ -402,6 +402,27 @@ def keep(
     context.guarded(work)
 
 
+@app.command()
+def preempt(
+    time: Annotated[str | None, typer.Argument(metavar="TIME", help="Such as 5m, or `off`. Administrators of the VO set it.")] = None,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Show or set after which wait a job may preempt `--keep` jobs of members who are far above their share. The default is `off`."""
+
+    def work() -> None:
+        settings = _cda("settings", {}, vo)
+        if time is not None:
+            if "preempt_s" not in settings:
+                raise UsageError("a core node of the VO is of an earlier release, which has no preemption", "upgrade all core nodes")
+            settings = _cda("set_settings", {"preempt_s": None if time == "off" else _duration_s(time)}, vo)
+        wait_s = settings.get("preempt_s")
+        text = f"a job that has waited for {span(wait_s)} may preempt jobs with --keep" if wait_s else "no job is preempted"
+        _print({"preempt_s": wait_s}, as_json, text)
+
+    context.guarded(work)
+
+
 @app.command("standing-on")
 def standing_on(
     where: Annotated[str | None, typer.Argument(metavar="[EXPR]", help="Such as 'site==s1 or label==audited'; without it the present one is shown.")] = None,

@@ -384,6 +384,7 @@ class Features:
             reservations=self.reservations,
             see_folder=self.files.see_folder,
             card=lambda vo: self.advertising.card(vo),  # noqa: PLW0108  # it is built next
+            save_s=lambda job, attempt: self.moves.preempting.save_s(job, attempt),  # noqa: PLW0108  # built later
         )
         self.reservations.announce_by(self.detached.announce)
         self.advertising: Advertising = Advertising(
@@ -401,6 +402,7 @@ class Features:
             jobs,
             node.vos,
             self.detached.may_move,
+            is_to_preempt=self.detached.is_to_preempt,
             cut_off=self.parts.cut_off,
             show=self.images.show,
             quiet=self.serving.quiet,

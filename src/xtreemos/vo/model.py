@@ -212,12 +212,14 @@ class JobSettings(Record, frozen=True, kw_only=True):
 
     `lost_after_s`: a detached job whose node is silent for so long ends as lost, unless its user said otherwise; None: as the software has it.
     `keep_s`: a job with `--keep` and no time is saved so often; None: its node chooses.
+    `preempt_s`: a job that has waited so long may preempt others; None: never. Earlier core nodes drop it, which is the safe value.
     `catalogue`: which programs of a grid shell go into the grid, see `aem.shell.catalogue`.
     """
 
     lost_after_s: float | None = None
     keep_s: float | None = None
     catalogue: str = ""
+    preempt_s: float | None = None
 
 
 class Shares(Record, frozen=True, kw_only=True):

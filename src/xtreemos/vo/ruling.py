@@ -34,6 +34,7 @@ class SettingsParams(msgspec.Struct, forbid_unknown_fields=True):
 
     lost_after_s: float | msgspec.UnsetType | None = msgspec.UNSET
     keep_s: float | msgspec.UnsetType | None = msgspec.UNSET
+    preempt_s: float | msgspec.UnsetType | None = msgspec.UNSET
     catalogue: Annotated[str, msgspec.Meta(max_length=64 * 1024)] | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -127,6 +128,8 @@ def table(desk: Desk) -> dict[str, Method]:
             raise NotAllowed("a job counts as lost after 30 seconds at least and 30 days at most")
         if wanted.keep_s is not None and not wanted.keep_s >= KEEP_S_MIN:
             raise NotAllowed("a job is saved once a second at most")
+        if wanted.preempt_s is not None and not 1 <= wanted.preempt_s <= LOST_AFTER_S[1]:
+            raise NotAllowed("the wait before a preemption is 1 second at least and 30 days at most")
         await desk.registry.settings.put("vo", wanted)
         return msgspec.structs.asdict(wanted)
 

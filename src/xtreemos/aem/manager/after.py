@@ -147,6 +147,10 @@ class Gates:
                     held, gate.held = gate.held, {}
                     yield from ((job, why_never) for job in held.values())
 
+    def has_companions(self, job: str) -> bool:
+        """Tell whether a job that lives was to start as soon as this one runs."""
+        return any(gate.conditions.get(job) == "started" for gate in self._awaiting.get(job, ()))
+
     def needs(self, job: str) -> bool:
         """Tell whether a job that lives has named this one."""
         return job in self._awaiting

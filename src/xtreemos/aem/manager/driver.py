@@ -154,6 +154,7 @@ class _Leader:
             now_s=self._owner.clock_s(),
             now_at=self._owner.wall_at,
             share=self._owner.share,
+            preempt_s=self._owner.preempt_s,
             is_member=self._owner.is_member,
             erased=self._owner.erased,
             members=self._owner.members,
@@ -541,6 +542,7 @@ class ManagerDriver:
         lost_after_s: Callable[[], float] = lambda: model.GONE_S,
         allows: Callable[[str, str], bool] = lambda _node, _where: True,
         share: Callable[[str], Share] = Share,
+        preempt_s: Callable[[], float | None] = lambda: None,
         is_member: Callable[[str], bool] = lambda _user: True,
         erased: Collection[str] = (),
         members: Callable[[], Collection[str]] = tuple,
@@ -565,6 +567,7 @@ class ManagerDriver:
             lost_after_s: how long a node may be silent before its jobs are lost, if their users do not say.
             allows: whether a node's name and attested values permit a query.
             share: the share under which a user is served.
+            preempt_s: after which wait a job may preempt others; None: never.
             is_member: whether the VO has a user of that name.
             erased: the users whose ended jobs are forgotten at once; it only grows.
             members: the nodes that the registry has for this fabric.
@@ -575,7 +578,6 @@ class ManagerDriver:
             clock_s: monotonic seconds, the same clock that the lease runs on; must go on while the machine sleeps.
             wall_at: seconds since 1970.
         """
-        self.has_personal = has_personal
         self.port = port
         self._make_lease = make_lease
         self.verify = verify
@@ -585,11 +587,11 @@ class ManagerDriver:
         self.revocations = revocations
         self.is_removed = is_removed
         self.allows = allows
-        self.share = share
+        self.share, self.preempt_s = share, preempt_s
         self.is_member = is_member
         self.erased = erased
         self.members = members
-        self.has_sites = has_sites
+        self.has_sites, self.has_personal = has_sites, has_personal
         self.audit = audit
         self.peers = peers
         self.lost_after_s = lost_after_s

@@ -189,6 +189,17 @@ class Holding:
                 wanted.update(self._denied[one].nodes)
         return len(self._holds) > count
 
+    def may_claim(self, job: Job, node: str) -> bool:
+        """Tell whether a node is held for no other job, unless that job's user comes later in the order."""
+        other = self.held_for(node)
+        return other is None or other is job or self._accounts.priority(job.user) < self._accounts.priority(other.user)
+
+    def claim(self, job: Job, node: str) -> None:
+        """Hold the node on which jobs are preempted for a job, until `started` is called."""
+        if (other := self.held_for(node)) is not None:
+            del self._holds[other]
+        self._holds[job] = _Claim({node: None}, math.inf)
+
     def _first_free(self, job: Job, names: Iterable[str]) -> list[str]:
         """Return as many of these nodes as a job needs, among those that no other job holds; [] if there are too few."""
         taken = {name for other, hold in self._holds.items() if other is not job for name in hold.nodes}

@@ -85,6 +85,7 @@ from xtreemos.aem.manager.outboxes import Outboxes
 from xtreemos.aem.manager.patience import Patience
 from xtreemos.aem.manager.personal import PersonalNodes
 from xtreemos.aem.manager.placement import Job, Matches, NodeView, choose, demand_on, why_not_executed, why_nowhere
+from xtreemos.aem.manager.preemption import Preemption
 from xtreemos.aem.manager.shortlist import Shortlist, shortlist
 from xtreemos.aem.manager.silence import SAFE_S, Silence
 from xtreemos.aem.manager.sites.desk import Desk, ticket_of
@@ -175,6 +176,7 @@ class Machine:
         revocations: model.Revocations = model.NO_REVOCATIONS,
         now_at: Callable[[], float] = float,
         share: Callable[[str], Share] = Share,
+        preempt_s: Callable[[], float | None] = lambda: None,
         usage: model.Usage | None = None,
         is_member: Callable[[str], bool] = lambda _user: True,
         erased: Collection[str] = (),
@@ -202,7 +204,7 @@ class Machine:
         self.directory = Directory(self.table, members, now_s)
         self._accounts = Accounts(now_s, share)
         self._usage_due_s: float | None = None  # None: no job has run since the usage was saved
-        self._queue = FairQueue[Job](self._accounts.priority)
+        self._queue = FairQueue[Job](self._accounts.priority, lambda job: job.request.is_preempted)
         self._is_pool_stale = True
         self._ahead, self._starting, self._silence = Ahead(), Starting(), Silence(lost_after_s, is_removed, now_at)
         self._holding, self._patience = Holding(self._accounts), Patience(self._accounts)
@@ -211,15 +213,14 @@ class Machine:
         self._ended_steps = History(model.KEEP_STEPS_MAX, model.KEEP_STEPS_S)
         self._spared: deque[Job] = deque()  # due to be forgotten, and named by a job that lives or the latest of an outbox
         self._gates = Gates(lambda name: job.row if (job := self._jobs.get(name)) else None, now_at)
-        self._steps, self._outboxes = Steps(), Outboxes()
-        self._throttle, self._spreading = Throttle(), Spreading(self._choose)
+        self._preemption = Preemption(self._accounts, self._queue, self._holding, self._gates, preempt_s)
+        self._steps, self._outboxes, self._throttle, self._spreading = Steps(), Outboxes(), Throttle(), Spreading(self._choose)
         self._access = FileAccess(now_s, lambda name: job.row if (job := self._jobs.get(name)) else None)
         self._resting: dict[str, float] = {}  # jobs that are kept alive or whose parts found no room, and when they start again
         self._booking_until_s = now_s  # see parallel.BOOKING_S
         self._held: list[tuple[float, Asked]] = []
         self._waiters: dict[str, list[_Waiter]] = {}
-        self._all_waiters: deque[_Waiter] = deque()
-        self._woken: list[_Waiter] = []
+        self._all_waiters, self._woken = deque[_Waiter](), list[_Waiter]()
         self._due: dict[str, None] = {}
         self._without_folder: dict[str, None] = {}  # jobs that some node had no folder for, perhaps some that run elsewhere by now
         self._gentle: dict[str, None] = {}  # jobs with `gentle`, perhaps some that have none any more
@@ -447,6 +448,8 @@ class Machine:
             changes["left_on"] = ""
         job.row = msgspec.structs.replace(job.row, **changes)
         self._rows.append(job.row)
+        if "preempted_on" in changes:
+            job.update_request()
 
     def _end(self, job: Job, outcome: Outcome, reason: str = "", exit_: dict[str, Any] | None = None, *, skipped: bool = False) -> None:
         self._leave_node(job)
@@ -518,7 +521,8 @@ class Machine:
         message = msgspec.structs.replace(message, is_large=self.directory.is_large(self._now_s), superseded=self._superseded(node, live))
         asked = report.anchors[: model.ANCHORS_MAX]
         anchors = [parallel.anchor_silence_s(self._jobs.get(job), attempt, self._nodes, self._now_s) for job, attempt in asked]
-        self._send.append(AnswerNode(reply, msgspec.structs.replace(message, anchors=anchors)))
+        preempt = self._preemption.reported(node, report.live)
+        self._send.append(AnswerNode(reply, msgspec.structs.replace(message, anchors=anchors, preempt=preempt)))
 
     def _pass_fence(self, node: NodeView, fence: int) -> None:
         """Take an epoch above a node's fence. If we are deposed, this turn's append fails. Otherwise the log was restored from a backup."""
@@ -598,11 +602,14 @@ class Machine:
         if job is None:
             return  # superseded or known already: acknowledged, so that the node forgets it
         end = msgspec.structs.replace(end, reason=end.reason[: model.REASON_CHARS_MAX], exit=model.checked_exit(end.exit))
-        if end.cause is Cause.EXITED:
+        if end.cause is Cause.EXITED and not model.is_preempted(end.exit):
             self._ahead.ended(job, end.exit or {}, self._now_s)
         is_requeued = job.requeue_signal > 0 and (end.exit or {}).get("signal") == job.requeue_signal
         if end.cause is Cause.EXITED and (to := model.moved_to(end.exit)) is not None:
-            self._follow(job, to)
+            if to.arrives == model.PREEMPTED:
+                self._on_preempted(job)
+            else:
+                self._follow(job, to)
         elif end.cause is Cause.EXITED and (job.always or is_requeued) and not job.row.cancelled:
             self._start_again(job, end.exit or {})
         elif end.cause is Cause.EXITED:
@@ -645,6 +652,19 @@ class Machine:
         if not job.is_task:
             return [job]
         return [one for one in self._jobs.values() if one.row.seq == job.row.seq and one.row.state is not State.ENDED]
+
+    def _on_preempted(self, job: Job) -> None:
+        """The attempt has ended in its checkpoint. That costs no retry, provided that the log has the request."""
+        row, (attempt, user) = job.row, job.row.yields_to
+        if attempt != row.attempt:
+            self._lose(job, f"node {row.node} has saved and ended it")
+            return
+        job.forget_checkpoint()
+        note = f"it was preempted on {row.node} for {user}, because {row.user} was far above their share"
+        before = _with(row, f"it was preempted for {user}")
+        self._requeue(job, restarts=row.restarts + 1, before=before, preempted_on=row.node, preemption=note)
+        if row.cancelled:
+            self._end(job, Outcome.KILLED, job.killed_early)
 
     def _follow(self, job: Job, to: model.MovedTo) -> None:
         """The job has left its node. If it was called off meanwhile it has not heard of that, and is killed where it arrives."""
@@ -739,6 +759,8 @@ class Machine:
                 if item.started_at is not None:
                     self._access.started(job, self._now_s, item.frozen_s)
                     self._gates.started(item.job)
+                    if job.row.preempted_on:
+                        self._write(job, preempted_on="")
                 continue
             known = self._jobs.get(item.job)
             if known is None or item.attempt <= known.row.attempt:
@@ -802,6 +824,9 @@ class Machine:
         if self._dirty and len(self._queue):
             self._place()
         self._dirty = False
+        for exchange in self._preemption.review(self._live_nodes, self._now_s):
+            for victim, attempt in exchange.victims.items():
+                self._write(victim, yields_to=(attempt, exchange.job.user))
         self._send += self._turns.answers(self._now_s)
         due, self._due = self._due, {}
         for name in due:
@@ -904,6 +929,8 @@ class Machine:
             job = self._jobs.get(name)
             if job is None or job.row.state is State.ENDED:
                 del self._without_folder[name]
+            elif self._awaits_its_node(job, nodes):
+                continue
             elif job.request.unable and job in self._queue and (why := why_not_executed(job, self._personal.beside(job, nodes), verdicts)):
                 self._sites.give_up(job, Outcome.EXITED, why, {"code": job.unable_code, "reason": why})
             elif job.row.state is State.QUEUED and job.has_refusals and (why := why_nowhere(job, self._personal.beside(job, nodes))):
@@ -913,6 +940,11 @@ class Machine:
                     job.forget_checkpoint()
                 else:
                     self._sites.give_up(job, Outcome.REJECTED, why)
+
+    def _awaits_its_node(self, job: Job, live: Collection[str]) -> bool:
+        """Tell whether the node that has preempted a job is away. It may be the only one that can restore the job."""
+        name = job.row.preempted_on
+        return bool(name) and name not in live and not self._is_removed(name) and not job.is_refused_for_good(name)
 
     def _lose_to_silence(self, job: Job, node: NodeView) -> None:
         away = f"has been away for {span(self._patience_s(job))}"
@@ -1014,7 +1046,9 @@ class Machine:
         if job.parts is not None and (job.parts.memory_bytes or job.parts.gpus):
             self._booking_until_s = self._now_s + parallel.BOOKING_S
         choice = 0 if job.request.node else among
-        how = {"among": choice, "won_by": job.won_by, "placed_at": self._now_at()}
+        how = {"among": choice, "won_by": job.won_by, "placed_at": self._now_at(), "preemption": self._preemption.note_for(job, node)}
+        if job.row.preempted_on:  # as after a move, its output continues: `xos logs -f` of every release repeats none
+            how["moves"] = job.row.moves + 1
         self._write(job, state=State.PLACED, node=node.name, store=node.store, attempt=job.row.attempt + 1, reason="", **how)
         job.unsent, job.placed_s, job.is_short = True, self._now_s, self._ahead.is_short(job)
         job.excluded = {name: item for name, item in job.excluded.items() if item[0] > self._now_s}
@@ -1039,7 +1073,8 @@ class Machine:
                 break
             job.sent_s, job.unsent, before = self._now_s, False, job.record
             restarts = job.row.restarts + job.row.losses if job.requeue_signal else 0
-            starts.append(Start(job.row.job, job.row.attempt, record, job.row.arrives, ends, restarts, job.run_from))
+            row = job.row
+            starts.append(Start(row.job, row.attempt, record, row.arrives, ends, restarts, job.run_from, bool(row.preempted_on)))
         kills = [Kill(job, attempt, signal) for (job, attempt), signal in node.kills.items()]
         node.asked = tuple(node.kills)
         node.kills.clear()
@@ -1324,7 +1359,7 @@ class Machine:
         elif ((not job.confirmed and not job.row.arrives) or self._is_away(job) or self._starting.is_starting(job)) and ends_it:
             self._cancel_gently(job, signal)
         elif job.row.state is State.QUEUED:
-            raise TryLater(f"job {job.row.job} did not start yet, so it cannot be signalled")
+            raise TryLater(f"job {job.row.job} {'is preempted' if job.row.preempted_on else 'did not start yet'}, so it cannot be signalled")
         elif job.row.arrives and not job.confirmed and not self._is_away(job):
             raise TryLater(f"job {job.row.job} is just moving to node {job.row.node}", "try again")
         elif self._is_away(job):
@@ -1386,7 +1421,7 @@ class Machine:
             "always": job.always, "restarts": row.restarts, "before": row.before, "among": row.among, "step": row.step,
             "ancestors": row.ancestors, "has_rights": self._access.lasts(job, self._now_s),
             "skipped": row.skipped, "awaits_turn": self._awaits_turn(job), "label": row.label, "command": row.command,
-            "notes": row.notes, "first_seq": row.rank, "parts": row.parts, "won_by": row.won_by,
+            "notes": row.notes, "first_seq": row.rank, "parts": row.parts, "won_by": row.won_by, "preemption": row.preemption,
         }  # fmt: skip
 
     def _awaits_turn(self, job: Job) -> bool:
@@ -1412,7 +1447,8 @@ class Machine:
             where, what = job.row.before[-1]
             return f"waiting: {what} on {where}; it starts again in {left}"
         if job.row.state is State.QUEUED:
-            return self._sites.origin.slices.why(job) or self._queue.why(job) + self._holding.why(job) or self._gates.why(job.row) or self._throttle.why(job.row)
+            in_queue = self._queue.why(job) + self._holding.why(job) + self._preemption.why(job) if job in self._queue else ""
+            return self._sites.origin.slices.why(job) or in_queue or self._gates.why(job.row) or self._throttle.why(job.row)
         if not self._is_away(job):
             return job.row.reason
         node = self._node(job.row.node)

@@ -60,6 +60,8 @@ NOT_EXECUTED = {"cannot-execute": 126, "program-missing": 127}
 IMAGE_UNUSABLE = ("image-unknown", "bad-image")
 NEVER_RESTORED = "never-restored"
 """The code of a node that will never restore a job's checkpoint."""
+PREEMPTED = "preempted"
+"""`MovedTo.arrives` of an attempt that has ended in its checkpoint. An earlier manager finds no such copy, and retries from that checkpoint."""
 FOLDER_MISSING = "folder-missing"
 """Code of a node's refusal: it does not have the job's working folder."""
 NODE_FULL = "node-full"
@@ -311,6 +313,12 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     left_on: str = ""
     run_from: int = 0
     """Read `Job.run_from`. Managers of earlier releases drop this field."""
+    yields_to: tuple[int, str] = (0, "")
+    """The latest attempt whose node was asked to preempt it, and for which user."""
+    preempted_on: str = ""
+    """The node that has saved a preempted job, until the job runs again."""
+    preemption: str = ""
+    """For `xos why`: the job's part in its latest preemption."""
 
     @property
     def rank(self) -> int:
@@ -433,6 +441,8 @@ class Live(msgspec.Struct, frozen=True, array_like=True):
     started_at: float | None = None
     frozen_s: float = 0.0
     """For how long the job has been frozen."""
+    save_s: _Seconds | None = None
+    """The node offers to preempt the job, and expects its checkpoint to take so long."""
 
 
 class Ended(msgspec.Struct, frozen=True, array_like=True):
@@ -550,6 +560,8 @@ class ReportReply(msgspec.Struct, frozen=True, array_like=True):
     """The attempts in `Report.live` that must not be thawed. None: a manager of an earlier release, which confirms no attempt."""
     anchors: list[float | None] = []
     """For each of `Report.anchors`, the seconds since its node's last report; None if that attempt is over."""
+    preempt: list[tuple[str, int]] = []
+    """The attempts that the node is to save and end. The request holds only as long as the replies repeat it."""
 
     def __post_init__(self) -> None:
         if not all(is_one_job(one.resources) and one.jobs > 0 for one in self.wanted):
@@ -575,6 +587,8 @@ class Start(msgspec.Struct, frozen=True, array_like=True):
     restarts: int = 0
     run_from: int = 0
     """See `Job.run_from`; 0 from a manager of an earlier release."""
+    resumes: bool = False
+    """The job was preempted, so a missing checkpoint is an error."""
 
 
 class Kill(msgspec.Struct, frozen=True, array_like=True):
@@ -667,6 +681,11 @@ def moved_to(record: dict[str, Any] | None) -> MovedTo | None:
         return msgspec.convert((record or {}).get("moved"), MovedTo)
     except msgspec.ValidationError:
         return None
+
+
+def is_preempted(record: dict[str, Any] | None) -> bool:
+    """Tell by its exit record whether an attempt was preempted."""
+    return (to := moved_to(record)) is not None and to.arrives == PREEMPTED
 
 
 def short_name(argv: Sequence[str]) -> str:

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
+from xtreemos.aem import keep
 from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.definition import legacy
 from xtreemos.aem.discovery.need import ANSWER, VISITS
@@ -135,6 +136,8 @@ class Job:
     """Of the latest result of `choose`: see `Row.won_by`."""
     is_foreground: bool = False
     """It only stands in the queue for a foreground job, and its row is never written (`turns.py`)."""
+    is_preemptible: bool = False
+    """See `keep.is_preemptible`."""
     is_apart: bool = False
     """A node has lacked the time or the privileges for it, so it waits apart from the jobs that may run there."""
 
@@ -195,7 +198,13 @@ class Job:
         self.request, self.record, self.lost_after_s, self.course = request, record, spec.lost_after_s, spec.course
         self.has_files, self.volumes, self.requeue_signal = bool(spec.files), spec.volumes, spec.requeue_signal
         self.is_task, self.loses_little = spec.count > 1, legacy.loses_little(spec)
-        self.is_kept = spec.keep_s is not None
+        self.is_kept, self.is_preemptible = spec.keep_s is not None, keep.is_preemptible(spec)
+        self.update_request()
+
+    def update_request(self) -> None:
+        """Let the request say whether the job is preempted, as the row does."""
+        if self.request.is_preempted != bool(self.row.preempted_on):
+            self.request = self.request._replace(is_preempted=bool(self.row.preempted_on))
 
     def forget_checkpoint(self) -> None:
         """Offer it again to the nodes that could not restore its checkpoint, which has been replaced or given up."""
@@ -205,6 +214,7 @@ class Job:
     def cannot_run(self, request: Request, exit_code: int) -> None:
         """Take the request that names one more node which cannot execute the program."""
         self.request, self.unable_code = request, exit_code
+        self.update_request()
 
     def set_apart(self) -> None:
         """Give it another `line`. It must be outside the queue."""
@@ -231,6 +241,8 @@ class Job:
     @property
     def killed_early(self) -> str:
         """The reason in its row if it is killed while it waits."""
+        if self.row.preempted_on:
+            return f"killed while it was preempted; {keep.how_to_go_on(self.row.job)}"
         return "killed before it started" + (" again" if self.row.restarts else "")
 
     def is_refused_for_good(self, node: str) -> bool:
@@ -537,7 +549,7 @@ def with_holds(request: Request, verdicts: list[Verdict], nodes: Mapping[str, No
         node = nodes[verdict.node]
         if verdict.refusal is not None or node.verdict(request, extra=node.booking(other.part)).refusal is None:
             return verdict
-        kind = "large" if other.parts is None else "parallel"
+        kind = "parallel" if other.parts is not None else "large" if other.is_large else "waiting"
         return Verdict(verdict.node, Refusal(Obstacle.FULL, f"is held for a {kind} job of {other.user}"), [Obstacle.FULL])
 
     return [beside(one, held[one.node]) if one.node in held else one for one in verdicts] if held else verdicts

@@ -21,6 +21,9 @@ FORGOTTEN_SLOTS: Final = 1e-6
 """An idle account is dropped when its decayed use is below this: one slot for about a tenth of a second."""
 SAVED_MAX: Final = 2000
 """A snapshot has the accounts of this many users, those with the most use. It must fit into one message."""
+FAR_ABOVE: Final = 2.0
+"""Only a user whose key is this many times that of a waiting user yields running jobs."""
+_ROUNDING: Final = 1e-9
 
 SavedUse = tuple[float, float, float]
 """`Use` without GPUs, as managers of all releases read it."""
@@ -111,6 +114,32 @@ class Accounts:
         """Return the user's key in the order of service, the least first: that of the share's holder, then that within a group."""
         account = self._account(user)
         return sum(map(self._load, self._members[account.share.holder])) / account.share.weight, self._load(account)
+
+    def may_yield(self, giver: str, given: Resources, taker: str, taken: Resources) -> bool:
+        """Tell whether a user is so far above their share that running jobs may make room for another user's job.
+
+        The giver must keep their share of what all hold, and no less than the taker gets. So no exchange calls for its reverse.
+        """
+        rich, poor = self._account(giver), self._account(taker)
+        parties = [(members, members[0].share.weight) for members in self._members.values()]
+        if rich.share.holder == poor.share.holder:
+            parties = [([one], 1.0) for one in self._members[rich.share.holder]]
+        after = {rich: rich.held - given, poor: poor.held + taken}
+
+        def held(members: list[_Account]) -> float:
+            return sum(self._fraction(_use(after.get(one, one.held))) for one in members)
+
+        def standing(account: _Account) -> tuple[float, float, float]:
+            members, weight = next(party for party in parties if account in party[0])
+            past = sum(self._fraction(one.past) for one in members)
+            return sum(map(self._load, members)) / weight, held(members) / weight, past / weight
+
+        (rich_key, rich_held, rich_past), (poor_key, poor_held, poor_past) = standing(rich), standing(poor)
+        if rich_key <= FAR_ABOVE * poor_key or rich_held + rich_past + _ROUNDING < poor_held + poor_past:
+            return False
+        active = [(part, weight) for members, weight in parties if (part := held(members)) or poor in members]
+        fair = sum(part for part, _weight in active) / sum(weight for _part, weight in active)
+        return rich_held + _ROUNDING >= max(poor_held, fair)
 
     def snapshot(self) -> dict[str, SavedUse]:
         """Return the decayed use by user, for `restore`."""

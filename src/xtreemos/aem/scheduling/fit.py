@@ -25,6 +25,7 @@ from xtreemos.aem.scheduling.model import (
 )
 from xtreemos.aem.scheduling.pilots import check_login_node, check_pilots_suit, check_time
 from xtreemos.aem.scheduling.rootless import check_rootless
+from xtreemos.foundation import releases
 from xtreemos.foundation.namelists import first_names
 from xtreemos.names import login_node_of
 
@@ -80,6 +81,12 @@ def _check_program(request: Request, node: NodeState) -> Refusal | None:
     if not request.unable:
         return None
     return next((Refusal(Obstacle.UNSUITABLE, reason) for name, reason in request.unable if name == node.name), None)
+
+
+def _check_preempted(request: Request, node: NodeState) -> Refusal | None:
+    if request.is_preempted and not releases.can(releases.of_node(node.facts), releases.Feature.PREEMPTION):
+        return Refusal(Obstacle.UNSUITABLE, "is of an earlier release, which takes no preempted jobs")
+    return None
 
 
 def _check_open(_request: Request, node: NodeState) -> Refusal | None:
@@ -151,6 +158,7 @@ CHECKS: Final[tuple[Check, ...]] = (
     _check_size,
     check_has_cards,
     _check_program,
+    _check_preempted,
     check_rootless,
     *(attribute.check for attribute in ATTRIBUTES if attribute.check is not None),
     check_time,

@@ -132,6 +132,7 @@ class Request(NamedTuple):
     """See `needs_root`."""
     is_pinned: bool = False
     """The job has a time limit, and its options keep it from migrating (`lookahead.py`)."""
+    is_preempted: bool = False
 
     @classmethod
     def of(cls, spec: JobSpec) -> Request:

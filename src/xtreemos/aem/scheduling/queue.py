@@ -56,8 +56,15 @@ Choice = TypeVar("Choice")
 class FairQueue(Generic[Job]):
     """The waiting jobs of one VO."""
 
-    def __init__(self, priority: Callable[[str], tuple[float, ...]] = lambda _user: ()) -> None:
-        """`priority` returns a user's key, which may only grow during a pass. Users with equal keys take turns."""
+    def __init__(
+        self, priority: Callable[[str], tuple[float, ...]] = lambda _user: (), is_urgent: Callable[[Job], bool] = lambda _job: False
+    ) -> None:
+        """`priority` returns a user's key, which may only grow during a pass. Users with equal keys take turns.
+
+        A line whose jobs are urgent goes before the other lines of its user.
+        """
+        self._is_urgent = is_urgent
+        self._urgent: set[Hashable] = set()
         self._priority = priority
         self._lines: dict[Hashable, deque[Job]] = {}
         self._users: dict[str, dict[Hashable, None]] = {}  # users and their lines, both with the last one served at the end
@@ -77,6 +84,8 @@ class FairQueue(Generic[Job]):
         line = self._lines.setdefault(key, deque())
         (line.appendleft if first else line.append)(job)
         self._line_of[job] = key
+        if self._is_urgent(job):
+            self._urgent.add(key)
         self._users.setdefault(job.user, {})[key] = None
 
     def remove(self, job: Job) -> None:
@@ -107,11 +116,15 @@ class FairQueue(Generic[Job]):
 
     def lines_for_room(self) -> Iterator[Sequence[Job]]:
         """Yield the lines that wait only until other jobs end, in the order of service."""
-        return (self._lines[key] for user in self._rivals() for key in self._users[user] if self._is_for_room(key))
+        return (self._lines[key] for user in self._rivals() for key in self._in_turn(user) if self._is_for_room(key))
 
     def waits_for_room(self, job: Job) -> bool:
         """Tell whether a job waits only until other jobs end, as of the last pass."""
         return self._is_for_room(self._line_of.get(job))
+
+    def awaited_nodes(self, job: Job) -> AbstractSet[str]:
+        """Return `Waiting.nodes` of a job that `waits_for_room`."""
+        return self._why[self._line_of[job]].nodes
 
     def whose_turn(self, job: Job) -> str:
         """Return what a waiting job's reason gains by the order of service; "" if nobody else waits for any of its nodes."""
@@ -136,7 +149,7 @@ class FairQueue(Generic[Job]):
         self._awaited = None
         priority = self._priority if len(self._users) > 1 else lambda _user: ()
         turns = itertools.count()
-        heap = [(priority(user), next(turns), user, deque(keys)) for user, keys in self._users.items()]
+        heap = [(priority(user), next(turns), user, self._in_turn(user)) for user in self._users]
         heapq.heapify(heap)
         while heap:
             known, turn, user, keys = heapq.heappop(heap)
@@ -152,9 +165,13 @@ class FairQueue(Generic[Job]):
                 self.serve(head)
                 yield head, found
                 if key in self._lines:
-                    keys.append(key)
+                    (keys.appendleft if key in self._urgent else keys.append)(key)
                 heapq.heappush(heap, (priority(user), next(turns), user, keys))
                 break
+
+    def _in_turn(self, user: str) -> deque[Hashable]:
+        keys = self._users[user]
+        return deque(sorted(keys, key=lambda key: key not in self._urgent) if self._urgent else keys)
 
     def serve(self, job: Job) -> None:
         """Take out a job that got a node. Its line and its user go to the end of their turns."""
@@ -166,6 +183,7 @@ class FairQueue(Generic[Job]):
         if not self._lines[key]:
             del self._lines[key], self._users[user][key]
             self._why.pop(key, None)
+            self._urgent.discard(key)
             self._awaited = None
             if not self._users[user]:
                 del self._users[user]

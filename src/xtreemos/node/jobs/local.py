@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 
 from xtreemos.aem.jobspec import COPY_NOTE, JobSpec
-from xtreemos.aem.manager.model import Cause, Ended, Said, short_name
+from xtreemos.aem.manager.model import Cause, Ended, Said, is_preempted, short_name
 from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.aem.scheduling.fit import memory_remark
 from xtreemos.aem.scheduling.foreground import Order
@@ -799,6 +799,8 @@ class LocalJobs:
             NoSuchJob: not known here, not the user's in this VO, or not detached; or its output was deleted.
         """
         attempts = [one for one in self.store.get(vo, job, user) if one.origin == "sub"]
+        ran = [one for one in attempts if one.state is not AttemptState.REFUSED and one.cause != Cause.REFUSED]
+        attempts = ran if ran and is_preempted(ran[-1].exit) else attempts  # a refused restore must not hide the output so far
         key = f"{job}.{attempts[-1].attempt}" if attempts else ""
         if not attempts:
             raise NoSuchJob(f"node {self.node} has no output of a job {job} of yours", "see `xos ps -a`")

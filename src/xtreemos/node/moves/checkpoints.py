@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import contextlib
 import functools
@@ -9,13 +10,13 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.manager.model import short_name
+from xtreemos.aem.manager.model import PREEMPTED, MovedTo, short_name
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation import filescope
 from xtreemos.foundation.cancelling import Tasks
@@ -27,12 +28,12 @@ from xtreemos.node.jobs.hooks import Start
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import CannotRestore, NeverRestored
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves import expiry, folderfiles, progress, shelf, software, threads, volume
+from xtreemos.node.moves import expiry, folderfiles, progress, shelf, software, space, threads, volume
 from xtreemos.node.moves.captures import AGAIN_S, NotCaptured, Tell
 from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import CannotMove, Image
 from xtreemos.node.moves.moments import line_of
-from xtreemos.node.moves.saving import Saver
+from xtreemos.node.moves.saving import Held, Saver
 from xtreemos.node.moves.shelf import Label, NoCheckpoint, Shelf
 from xtreemos.node.moves.trust import NotTrusted, Trust
 from xtreemos.node.moves.undoing import FilesCannotGoBack, Terms
@@ -56,6 +57,14 @@ class ShelfAway(TryLater):
     """The volume of the user's checkpoints cannot be read or written; the text has the file system's word. Jobs go on."""
 
     code = "checkpoints-away"
+
+
+class Stop(NamedTuple):
+    """The terms on which a job ends in its checkpoint. It stays frozen for at most `timeout_s` while that is stored."""
+
+    is_safe: Callable[[Image], Awaitable[bool]]
+    is_wanted: Callable[[], bool]
+    timeout_s: float
 
 
 def row_of(label: Label) -> dict[str, Any]:
@@ -177,8 +186,8 @@ class Checkpoints:
         await _blocking(whose, place.check_space, about.expected_bytes)
         return place, about
 
-    async def save(self, running: Running, name: str, *, drop: bool = False) -> tuple[Label, int]:
-        """Save a job under a name; it goes on. Returns the label, and how much of its standard input the checkpoint has. Raises XosError."""
+    async def save(self, running: Running, name: str, *, drop: bool = False, stop: Stop | None = None) -> tuple[Label, int]:
+        """Save a job under a name; it goes on, unless `stop` ends it. Returns the label, and how much of its standard input the checkpoint has. Raises XosError."""
         if running.part is not None:
             raise CannotMove("is part of a parallel job, and not saved alone")
         spec = self._jobs.spec_of(running)
@@ -190,7 +199,21 @@ class Checkpoints:
             async with self._saver.held(running, about) as held:
                 image = await self._saver.with_originals(held)
                 image = replace(image, moment=await self._saver.moments.take(whose, running.container, held.pids, name=name))
+                if stop is not None and await stop.is_safe(image):
+                    return await self._store_and_stop(place, held, image, stop), held.stdin
             return await self.store(place, running, name, image), held.stdin
+
+    async def _store_and_stop(self, place: Shelf, held: Held, image: Image, stop: Stop) -> Label:
+        """End a job once its checkpoint is on the disks. jobd refuses that if the job has run meanwhile, as it does after a signal."""
+        loop = asyncio.get_running_loop()
+        thawing = loop.call_later(stop.timeout_s, held.call.peer.close)
+        try:
+            label = await self.store(place, held.running, held.running.job, image)
+        finally:
+            thawing.cancel()
+        if loop.time() < thawing.when() and self._saver.stands_still(held.running) and stop.is_wanted():
+            await held.leave(MovedTo(self._jobs.node, self._jobs.store.store_id, PREEMPTED))
+        return label
 
     async def store(self, place: Shelf, running: Running, name: str, image: Image) -> Label:
         """Store an image, whose moment was just taken. Of it and the one that had this name only one is left."""
@@ -270,8 +293,9 @@ class Checkpoints:
             yield
         except (BadImage, NoCheckpoint, NotTrusted, CannotRestore, FilesCannotGoBack) as error:
             is_lasting = error.is_lasting if isinstance(error, CannotRestore | FilesCannotGoBack) else True
-            if spec.detached and (is_lasting or self._has_failed_often(spec.job)):
-                own = spec.keep_s is not None and not spec.resume and not isinstance(error, BadImage | NoCheckpoint)
+            awaits_space = spec.resume == spec.job and isinstance(error.__cause__, space.NoSpaceForJob)  # it was preempted for that
+            if spec.detached and not awaits_space and (is_lasting or self._has_failed_often(spec.job)):
+                own = spec.keep_s is not None and spec.resume in ("", spec.job) and not isinstance(error, BadImage | NoCheckpoint)
                 hint = "; ".join(filter(None, (error.hint, f"the checkpoint is kept for `xos restart {spec.job}`" * own)))
                 raise NeverRestored(error.message, hint) from error
             raise

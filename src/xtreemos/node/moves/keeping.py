@@ -23,7 +23,7 @@ from xtreemos.node.jobs.detached.nodestore import KEEP_ENDED_MAX, KEEP_ENDED_S, 
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import progress
-from xtreemos.node.moves.checkpoints import Checkpoints
+from xtreemos.node.moves.checkpoints import Checkpoints, Stop
 from xtreemos.node.moves.saving import Saver
 
 log = logging.getLogger(__name__)
@@ -80,6 +80,19 @@ class Keeping(JobHook):
         """Say why a job's last checkpoints have failed; "" if they have not."""
         return self._kept[running.key].trouble if running.key in self._kept else ""
 
+    def cost_s(self, running: Running) -> float | None:
+        """Return how long a job's next checkpoint will take; None if it has trouble, or will soon reach its time limit anyway."""
+        if (kept := self._kept.get(running.key)) is None or kept.trouble:
+            return None
+        cost_s = kept.schedule.expected_cost_s(self._jobs.usage(running).memory_bytes)
+        return cost_s if kept.schedule.limit_s - time.monotonic() > FIRST_S + keep.LEAD_COSTS * cost_s else None
+
+    async def save_now(self, running: Running, stop: Stop) -> None:
+        """Make a job's next checkpoint at once, or after the one that is under way."""
+        if (kept := self._kept.get(running.key)) is not None:
+            kept.is_saving = True
+            await self._save(running, kept, stop)
+
     def warn_of_child(self, running: Running) -> None:
         """At an attempt's first child, tell the user if children can prevent its restore."""
         if running.key in self._parents or running.exit is not None:
@@ -101,7 +114,7 @@ class Keeping(JobHook):
         for key, kept in sorted(self._kept.items(), key=lambda row: row[1].schedule.due_s):
             is_captured = kept.lacks_capture and bool(self._saver.captures.stored(wanted[key]).digest)
             is_due = (kept.schedule.due_s <= now_s or is_captured or kept.is_void) and len(self._saving) < AT_ONCE_MAX
-            if not kept.is_saving and (is_due or self._is_last_due(wanted[key], kept.schedule, now_s)):
+            if not (kept.is_saving or wanted[key].is_leaving) and (is_due or self._is_last_due(wanted[key], kept.schedule, now_s)):
                 kept.is_saving = True
                 self._saving.start(self._save(wanted[key], kept), f"save {key}")
 
@@ -134,19 +147,19 @@ class Keeping(JobHook):
     def _wanted_s(self, running: Running) -> float | None:
         return running.keep_s or self._usual_s(running.vo)
 
-    async def _save(self, running: Running, kept: _Kept) -> None:
+    async def _save(self, running: Running, kept: _Kept, stop: Stop | None = None) -> None:
         self._beside.start(self._checkpoints.begin_capture(running), f"capture for {running.key}")
         began_s, kept.lacks_capture, kept.is_void = time.monotonic(), False, False
         self._saver.take_pause_s(running)
         try:
-            label, stdin = await self._checkpoints.save(running, running.job)
+            label, stdin = await self._checkpoints.save(running, running.job, stop=stop)
             kept.lacks_capture = label.software is not None and not label.software.digest
             cost_s = time.monotonic() - began_s
             every_s = running.keep_s or await self.usual_s(running.vo, cost_s)
         except (XosError, OSError) as error:
             self._failed(running, kept, error.line() if isinstance(error, XosError) else str(error))
         else:
-            if kept.trouble:
+            if kept.trouble and not running.is_leaving:
                 self._jobs.say(running, keep.saved_again(running.job))
             kept.trouble = ""
             kept.schedule.saved(time.monotonic(), cost_s, every_s)

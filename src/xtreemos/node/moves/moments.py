@@ -139,6 +139,10 @@ class Moments:
             self._with_children[group] = followed, marking
         await asyncio.wait([self._with_children[group][1]])
 
+    async def has_had_children(self, whose: Whose, moment: bytes) -> bool:
+        """Tell whether any attempt of a moment's line has started a child job."""
+        return bool(await self._in_line(whose, moment, lambda line: childmarks.is_marked_since(line, 0)))
+
     async def _mark_child(self, whose: Whose, group: str, followed: Followed) -> None:
         moment = msgspec.msgpack.encode(Moment(followed.line, followed.number))
         while self._followed(whose, group) is not None:

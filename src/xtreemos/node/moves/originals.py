@@ -76,6 +76,13 @@ def add(folder: Path, whose: Whose, pids: Sequence[int]) -> set[str]:
     return copied
 
 
+def left_out(folder: Path, whose: Whose, pids: Sequence[int]) -> list[str]:
+    """Return the user's files that are too large for `add`, and could change. `folder` is on the disk of the image. Blocks."""
+    found = list(_candidates(whose, pids))
+    chosen = set(choose(found, space.free_on(folder, is_saving=True) // 2))
+    return [one.path for one in found if one not in chosen and not one.path.startswith(SYSTEM) and "/.snapshots/" not in one.path]
+
+
 def _copy(source: BinaryIO, copy: BinaryIO, left: int) -> None:
     """Copy a file of at most `left` bytes. Other programs of the user are not frozen, and could make it fill the node's disk."""
     while piece := source.read(originals.PIECE_BYTES):

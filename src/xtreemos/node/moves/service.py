@@ -28,6 +28,7 @@ from xtreemos.node.moves.consent import Consents
 from xtreemos.node.moves.handing import Handing, Stays
 from xtreemos.node.moves.keeping import Keeping
 from xtreemos.node.moves.leaving import Leaving, Quiet
+from xtreemos.node.moves.preempting import Preempting
 from xtreemos.node.moves.saving import CutOff, Saver
 from xtreemos.node.moves.shelf import part_name
 from xtreemos.node.moves.together import PartSaving
@@ -56,6 +57,7 @@ class MoveService(JobHook, Component):
         quiet: Quiet,
         show: software.Show,
         has_files: bool,
+        is_to_preempt: Callable[[Running], bool] = lambda _running: False,
         evicts: Callable[[], bool] = lambda: False,
         stays: Stays = lambda _running, _error: asyncio.sleep(0),
         service_at: Callable[[str, str], str] = lambda _vo, _address: "",
@@ -70,6 +72,9 @@ class MoveService(JobHook, Component):
         self._consents = Consents(vos)
         self._arriving = Arriving(self.saver, self.trust, self._consents, show)
         self.keeping = Keeping(self.saver, self.checkpoints, lambda vo: vos[vo].settings().keep_s if vo in vos else None)
+        self.preempting = Preempting(
+            self.saver, self.keeping, is_on=lambda vo: vo in vos and bool(vos[vo].settings().preempt_s), is_asked=is_to_preempt
+        )
 
     def facts(self, vo: str) -> dict[str, Any]:
         """Return what this node says of itself in a VO about moves."""
@@ -95,6 +100,7 @@ class MoveService(JobHook, Component):
         await self._jobs.wait_life()
         while True:
             self.trust.look()
+            self.preempting.look()
             self.keeping.look()
             await self._arriving.look()
             await asyncio.sleep(LOOK_S if self._jobs.live else IDLE_LOOK_S)

@@ -334,6 +334,7 @@ class VoRuntime:
             is_removed=self.is_removed,
             lost_after_s=self.lost_after_s,
             share=self.share,
+            preempt_s=lambda: self.settings().preempt_s,
             is_member=lambda user: user in self.users,
             erased=self.erased,
             members=lambda: self.site_nodes,

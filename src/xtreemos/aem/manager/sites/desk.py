@@ -117,7 +117,7 @@ class Desk:
         """No node of this site can ever run a waiting job. It ends, unless another site may run it."""
         if job.row.guest is not None:
             self.host.give_back(job, "unfit", outcome, reason, exit_)
-        elif not self.table.peers.has_others() or self.origin.slices.is_exhausted(job):
+        elif job.row.preempted_on or not self.table.peers.has_others() or self.origin.slices.is_exhausted(job):
             self.table.end(job, outcome, reason, exit_)
 
     def look_at_clock(self) -> None:

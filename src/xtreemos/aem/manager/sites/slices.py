@@ -109,7 +109,8 @@ class Slices:
         for line in self._lines.values():
             line.here = []
         for jobs in table.queue.lines():
-            if not jobs[0].is_foreground and jobs[0].row.guest is None and table.queue.is_blocked(jobs[0]):
+            stays = jobs[0].is_foreground or jobs[0].row.guest is not None or jobs[0].row.preempted_on
+            if not stays and table.queue.is_blocked(jobs[0]):
                 self._line(jobs[0]).here.append(jobs)
         recalled: list[Job] = []
         nodes = table.nodes() if self._lines else {}

@@ -63,8 +63,10 @@ class Launcher(JobHook, Component):
         reservations: Reservations,
         see_folder: Callable[[JobSpec], Awaitable[None]],
         card: Callable[[str], dict[str, Any]],
+        save_s: Callable[[str, int], float | None],
     ) -> None:
         self._card = card
+        self._save_s = save_s
         self._visits: dict[str, Visits] = {}
         self._node = node
         self._jobs = jobs
@@ -100,6 +102,7 @@ class Launcher(JobHook, Component):
             may_offer=self._may_offer,
             book=lambda: self._reservations.book(vo),
             frozen_s=self._frozen_s,
+            save_s=self._save_s,
             card=lambda: self._card(vo) | {VISITS: visits.told(time.time())},
         )
         own = runtime.entry.site.id if runtime.entry.site else ""
@@ -149,6 +152,10 @@ class Launcher(JobHook, Component):
     def may_move(self, running: Running) -> bool:
         """Tell whether a job's manager would follow it to another node. A former manager does not know this site's nodes."""
         return self.holder_of(running) is self.by_vo[running.vo] and self.by_vo[running.vo].may_move
+
+    def is_to_preempt(self, running: Running) -> bool:
+        """Tell whether the present manager of a job's VO wants it saved and ended."""
+        return running.vo in self.by_vo and self.by_vo[running.vo].is_to_preempt((running.job, running.attempt))
 
     async def wait_idle(self, vo: str) -> None:
         """Wait until the node holds no detached job of a VO, and the managers know how each has ended."""

@@ -127,6 +127,8 @@ class Hooks:
     may_offer: Callable[[], bool] = lambda: True
     frozen_s: Callable[[str, int], float] = lambda _job, _attempt: 0.0
     card: Callable[[], dict[str, Any]] = dict
+    save_s: Callable[[str, int], float | None] = lambda _job, _attempt: None
+    """See `Live.save_s`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -181,6 +183,11 @@ def _counted(submission: Submission, restarts: int) -> Submission:
     return replace(submission, spec=msgspec.structs.replace(spec, env={**spec.env, RESTARTS_VARIABLE: str(restarts)}))
 
 
+def _resuming(submission: Submission) -> Submission:
+    """Return a submission that starts from its own checkpoint, or not at all."""
+    return replace(submission, spec=msgspec.structs.replace(submission.spec, resume=submission.spec.job))
+
+
 class NodeJobs:
     """Detached jobs of one VO on one node. Make it, `await recover(...)`, then `run()` for as long as the daemon lives."""
 
@@ -224,6 +231,7 @@ class NodeJobs:
         self._teller = Teller()
         self._announcing: set[asyncio.Event] = set()
         self._manager_moves = False
+        self._preempt: Collection[Key] = ()
         self._wanted: tuple[Wanted, ...] = ()
         self._replied_s = -math.inf
         self._is_in_dialogue = False
@@ -273,7 +281,8 @@ class NodeJobs:
         try:
             submission = _told(_task_of(self._hooks.verify(attempt.record), attempt.job), "")
             spec = submission.spec
-            if (spec.requeue_signal or (spec.always and (spec.resume or spec.keep_s is not None))) and attempt.attempt > 1:
+            may_restore = keep.is_preemptible(spec) or (spec.always and (spec.resume or spec.keep_s is not None))
+            if (spec.requeue_signal or may_restore) and attempt.attempt > 1:
                 raise TryLater("the node's daemon has started anew, and has to be told once more how often the job has run")
         except XosError as error:
             end = Ended(attempt.job, attempt.attempt, Cause.REFUSED, error.line()[:300])
@@ -319,6 +328,10 @@ class NodeJobs:
     def may_move(self) -> bool:
         """Whether the manager is there, and would follow a job that moves."""
         return self._manager_moves and self._hooks.clock_s() - self._contact_s < model.AWAY_S
+
+    def is_to_preempt(self, key: Key) -> bool:
+        """Tell whether the manager is there, and still wants one of its attempts saved and ended."""
+        return key in self._preempt and key in self._held and self.may_move
 
     @property
     def has_line(self) -> bool:
@@ -431,6 +444,7 @@ class NodeJobs:
             spec = judged.submission.spec
             user, name, leased, ancestors = spec.user, short_name(spec.argv), spec.retry > 0, spec.ancestors
             task = _counted(_told(_task_of(judged.submission, start.job), start.ends), start.restarts)
+            task = _resuming(task) if start.resumes else task
             submission = replace(task, spec=keep.in_run(task.spec, start.run_from), arrives=start.arrives)
             is_new = (start.job, start.attempt) not in self._held
             if is_new and start.arrives:
@@ -635,7 +649,7 @@ class NodeJobs:
         self._hooks.told_anchors(report.clock_s, dict(zip(report.anchors, silences, strict=False)))
         await self._take_verdict(report, reply)
         self._compare_clocks(reply, now_s, now_at, now_s - report.clock_s)
-        self._manager_moves, self._wanted = reply.moves, reply.wanted
+        self._manager_moves, self._wanted, self._preempt = reply.moves, reply.wanted, reply.preempt
         self._teller.hear(reply)
         for waiting in () if reply.want_facts else announcing:
             waiting.set()
@@ -685,7 +699,8 @@ class NodeJobs:
             facts=told.facts,
             changes=told.changes,
             live=[
-                Live(job, number, held.started_at, self._hooks.frozen_s(job, number)) for (job, number), held in self._held.items()
+                Live(job, number, held.started_at, self._hooks.frozen_s(job, number), self._hooks.save_s(job, number))
+                for (job, number), held in self._held.items()
             ],
             ended=ended,
             ahead=self._ahead,

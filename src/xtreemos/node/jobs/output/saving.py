@@ -16,7 +16,7 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
 
-from xtreemos.aem.manager.model import Cause
+from xtreemos.aem.manager.model import Cause, is_preempted
 from xtreemos.aem.status import has_lost_data
 from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.fabric.rpc import Handler, ServerCall
@@ -133,7 +133,9 @@ class SavedOutput(JobHook, Component):
         """Begin to save the output of a detached job, unless it goes on elsewhere with its output."""
         if not (self._has_files and _is_saved(running)):
             return
-        if running.has_moved or not (cause is Cause.EXITED or has_lost_data(running.exit or {})):
+        if (running.has_moved and not is_preempted(running.exit)) or not (
+            cause is Cause.EXITED or has_lost_data(running.exit or {})
+        ):
             self._copier(running.user, running.vo).leave_interim(running.key)
             return
         attempt = self._jobs.paths.jobs / running.key

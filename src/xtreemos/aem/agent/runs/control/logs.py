@@ -169,7 +169,7 @@ async def follow_log(pool: NodePool, log: Log, streams: Sequence[int], *, status
             params = {"job": status.job, "follow": not over, "streams": list(streams)}
             moved = await _copy(await pool.open(status.node, "job.logs", params), windows, write)
             over = over or not (
-                broken or moved or status.always or status.parts
+                broken or moved or status.always or status.parts or status.preemption
             )  # else it may have died with its node, and starts elsewhere
         except RemoteError as refusal:
             if refusal.code != "job-not-here" or over or not status.moves:  # else it is just arriving

@@ -179,6 +179,7 @@ async def of_job(core: AgentCore, detached: Detached, status: JobStatus) -> Expl
     standing = await _own_standing(core) if spec else ""
     needs = _needs(core, spec, placing.options, standing) if spec else ()
     remark = status.reason or status.exit_reason if status.node and status.state != "queued" else ""
+    remark = "; ".join(filter(None, (remark, status.node and status.preemption)))
     known = Explanation(
         job=status.job, state=status.state, frozen=status.frozen and not status.has_ended, remark=remark, needs=needs
     )
