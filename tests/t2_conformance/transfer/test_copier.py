@@ -222,6 +222,16 @@ async def test_the_results_of_a_job_that_has_missed_awaited_ones_are_named_as_st
 
 
 @with_client
+async def test_a_file_that_an_earlier_far_end_has_taken_is_no_result(client):
+    for number in range(5):
+        job = await client.submit()
+        sh(job.folder, f"echo {number} >out")
+        await client.wait(job)
+        await client.copier.close()
+    assert sh(client.root, "ls; cat out") == ["out", "4"]
+
+
+@with_client
 async def test_the_files_of_a_killed_job_are_out_of_date_everywhere_until_they_are_made_again(client):
     sh(client.root, r"printf 'out done: in\n\tcp in $@\n' >Makefile; echo whole >in")
     for start in (client.submit, client.run):

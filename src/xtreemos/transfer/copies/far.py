@@ -43,7 +43,7 @@ class FarCopy:
         self._known: dict[str, str] = {}
         self._replaced = replaced.ReplacedFiles(self._root)
         self._began_ns = self._sent_ns = 0
-        self._is_new = False
+        self._is_new = self._is_cache_stale = False
         self._cleared: set[str] = set()
         try:
             self._hashes: dict[str, list[str]] = json.loads(self._cache.read_bytes())
@@ -256,6 +256,7 @@ class FarCopy:
                 status = os.lstat(name, dir_fd=fd)
         is_untouched = status.st_mtime_ns == mtime_ns  # a job may have written to the file already
         self._hashes[path] = [tree.version(status) if is_untouched else "", signature, str(mtime_ns)]
+        self._is_cache_stale |= not self._is_new
         return answer
 
     def _recover(self) -> None:
@@ -273,7 +274,10 @@ class FarCopy:
         self._replaced.release(idle_ns)
 
     def commit(self, _data: bytes) -> None:
-        """Make the directory entries durable."""
+        """Make the directory entries durable, and store the times of the sent files. The next far end would take those for results."""
+        if self._is_cache_stale:
+            self._cache.write_text(json.dumps(self._hashes))
+            self._is_cache_stale = False
         fd = os.open(self._root, os.O_RDONLY)
         try:
             os.fsync(fd)
