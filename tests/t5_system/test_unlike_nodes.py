@@ -121,3 +121,7 @@ def test_why_names_the_node_that_cannot_execute_the_program(do):
     told = json.loads(do("xos run --why --json --on node==n2 -- ./recipe"))
     assert told["nodes"] == []
     assert "it has no program /usr/bin/make, which ./recipe needs" in [group["reason"] for group in told["others"]]
+
+
+def test_slurms_commands_work_in_a_session_on_a_node_with_another_python(do):
+    assert do("xos ssh-config >ssh.conf; ssh -F ssh.conf n2 sinfo -h -N -o %N").split() == ["n1", "n2"]

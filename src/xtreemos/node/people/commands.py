@@ -38,7 +38,7 @@ class SessionCommands(JobHook):
 def _installation() -> list[Bind]:
     """Return the folders that `sbatch` needs and jobs do not see. An installation from a package has none."""
     covered = (*probe_system().folders, "/tmp", "/var/tmp")  # noqa: S108  # no mount points are made in a user's own folders
-    needed = sorted({Path(sys.prefix), Path(sys.base_prefix), modules()})
+    needed = sorted({Path(sys.prefix), Path(sys.executable).parent, Path(sys.base_prefix), modules()})  # a bind omits submounts
     return [Bind(str(path), writable=False) for path in needed if not any(map(path.is_relative_to, covered))]
 
 
