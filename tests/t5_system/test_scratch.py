@@ -10,12 +10,16 @@ from types import SimpleNamespace
 
 import pytest
 
+from kits.admission import job
 from kits.grid import until
+from xtreemos.aem.cluster_login import SEED
+from xtreemos.aem.interactive import VARIABLE
 from xtreemos.foundation import loopdisk
 from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.mountinfo import mount_list
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.config import NodeConfig, save_node
+from xtreemos.node.jobs.hooks import Start
 from xtreemos.node.jobs.scratch import KEEP_S, Scratch, folder_of, remove_all
 
 SIZE = 32 << 20
@@ -70,6 +74,25 @@ def fill(folder: str) -> int:
     done = subprocess.run(["cp", "/dev/zero", f"{folder}/full"], capture_output=True, text=True, check=False)
     assert "No space left on device" in done.stderr
     return os.stat(f"{folder}/full").st_size
+
+
+def test_without_a_disk_only_a_users_own_ssh_sessions_share_a_folder_for_tmux(paths):
+    def session(user):
+        node.run(user)
+        spec = job(["bash"], env={SEED: "1", VARIABLE: "1"}, env_named=[VARIABLE])
+        start = Start(spec, None, uid=node.accounts.uid_for(user, "demo"), folder=paths.dir)
+        asyncio.run(node.scratch.prepare(start))
+        return next(bind.source for bind in start.binds if bind.target == start.env["TMUX_TMPDIR"])
+
+    save_node(paths, NodeConfig(name="n1", address="192.0.2.1", tmp_bytes=0))
+    node = Node(paths)
+    assert fill(session("alice")) <= 64 << 10
+    node.start()
+    node.look(0)
+    assert (os.listdir(session("alice")), os.listdir(session("bob"))) == (["full"], [])
+    del node.live["alice"]
+    node.look(0)
+    assert os.listdir(session("alice")) == []
 
 
 def test_a_full_disk_is_full_for_its_user_alone_and_what_is_removed_is_free_below(paths):

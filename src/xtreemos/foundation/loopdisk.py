@@ -140,6 +140,12 @@ def _attach(image: Path) -> tuple[int, str]:
         os.close(control)
 
 
+def mount_memory(place: Path, options: str) -> None:
+    """Mount a tmpfs in place of a disk. Raises OSError."""
+    if _libc.mount(b"tmpfs", os.fsencode(place), b"tmpfs", _MS_NOSUID | _MS_NODEV, options.encode()):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(place))
+
+
 def unmount(place: Path) -> None:
     """Take a disk from its place, whoever looks at it. OSError: none is there."""
     if _libc.umount2(os.fsencode(place), _MNT_DETACH):

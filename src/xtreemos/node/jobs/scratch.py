@@ -23,6 +23,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from xtreemos.aem import cluster_login, interactive
 from xtreemos.errors import XosError
 from xtreemos.foundation import loopdisk
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
@@ -30,7 +31,7 @@ from xtreemos.foundation.paths import NodePaths, below
 from xtreemos.foundation.sandbox import Bind
 from xtreemos.node.component import Component
 from xtreemos.node.config import usable_settings
-from xtreemos.node.jobs import privatetmp
+from xtreemos.node.jobs import privatetmp, tmux
 from xtreemos.node.jobs.hooks import JobHook, Start
 
 if TYPE_CHECKING:
@@ -95,6 +96,11 @@ class Scratch(JobHook, Component):
                 privatetmp.top_of(disk_of(self._paths, start.uid), self._jobs.find(spec.into, spec.vo, spec.user).key)
             )
         start.mount(*binds)
+        if cluster_login.SEED in spec.env and interactive.is_session(spec):
+            try:
+                tmux.provide(self._folder, start, shares_tmp=bool(binds))
+            except OSError as error:  # a full disk must not prevent the login
+                log.warning("later ssh sessions will not reach the tmux of job %s: %s", spec.job, error)
 
     async def binds(self, uid: int) -> tuple[Bind, ...]:
         """Return what a program of this user is shown as /tmp and /var/tmp; nothing: it gets memory. The program counts as live already."""
@@ -187,6 +193,7 @@ class Scratch(JobHook, Component):
             await self.end(over)
         try:
             await self._delete_private()
+            tmux.remove(self._folder, except_uids=self._live())
         except OSError as error:
             log.warning("the /tmp of an ended job stays: %s", error)
 
@@ -241,6 +248,7 @@ def _binds_of(top: Path) -> tuple[Bind, ...]:
 def remove_all(paths: NodePaths) -> None:
     """Throw away every disk: the node is down."""
     folder = folder_of(paths)
+    tmux.remove(folder)
     for uid in _mounted(folder):
         _unmount(folder / str(uid))
     for image in folder.glob("*.img"):
