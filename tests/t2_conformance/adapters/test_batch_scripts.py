@@ -149,10 +149,18 @@ def test_srun_names_mpirun_for_an_mpi_program_and_runs_a_single_rank(run, tmp_pa
     )
     (tmp_path / "sim.py").write_text("from mpi4py import MPI\n")
     subprocess.run(["gcc", "-o", "sim", "sim.c", "-l:libmpi.so.40"], cwd=tmp_path, check=True)
-    text = "#!/bin/sh\nsrun ./sim; srun sim; srun python3 -u sim.py; srun printenv SLURM_LAUNCH_NODE_IPADDR; srun -n1 ./sim\n"
+    text = "#!/bin/sh\nsrun ./sim; srun env A=1 nice -n 5 stdbuf -oL sim; srun python3 -u sim.py; srun printenv SLURM_LAUNCH_NODE_IPADDR; srun -n1 ./sim\n"
     code, lines = run(text, "-n2")
     assert all("mpirun -n 2" in line for line in lines[:3])
     assert (code, lines[3:5]) == (7, ["127.0.0.1"] * 2), lines
+
+
+def test_srun_warns_if_a_library_can_initialize_mpi(run, tmp_path):
+    (tmp_path / "solver.c").write_text("int MPI_Init(void *, void *);\nint solve(void) { return MPI_Init(0, 0); }")
+    (tmp_path / "app.c").write_text("int solve(void);\nint main(int count, char **words) { return count > 1 && solve(); }")
+    build = 'gcc -shared -fPIC -o libsolver.so solver.c -l:libmpi.so.40; gcc -o app app.c -L. -lsolver -Wl,-rpath,"$PWD"'
+    code, lines = run(f"#!/bin/sh -e\n{build}\nsrun ./app; srun --mpi=none ./app; srun -n1 ./app\n", "-n2")
+    assert (code, ["mpirun -n 2" in line for line in lines]) == (0, [True])
 
 
 def test_the_account_commands_list_nothing_and_change_nothing(capsys):

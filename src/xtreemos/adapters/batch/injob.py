@@ -31,12 +31,7 @@ def srun(words: Sequence[str], env: Mapping[str, str]) -> int:
     commands = [chosen.words] * sum(step.counts)
     if chosen.has("--multi-prog"):
         commands = steps.programs(os.fsdecode(Path(chosen.words[0]).read_bytes()), chosen.words[1:], len(commands))
-    is_mpi = any(mpi.is_mpi_program(argv, cwd=step.cwd, path=env.get("PATH", "")) for argv in set(map(tuple, commands)))
-    if is_mpi and len(commands) > 1 and not chosen.has("--mpi"):
-        raise UsageError(
-            f"{commands[0][0]} is an MPI program, and srun cannot join its tasks",
-            f"use `mpirun -n {len(commands)}` in place of srun, in sbatch or salloc; --mpi=none starts independent copies",
-        )
+    is_mpi = _check_mpi(commands, cwd=step.cwd, path=env.get("PATH", ""), are_independent=chosen.has("--mpi"))
     for note in () if chosen.has("--quiet") else chosen.notes():
         print(f"srun: {note}", file=sys.stderr, flush=True)
     folder = Path(env.get("XOS_BATCH_DIR") or "/dev/shm/xos-batch")  # noqa: S108  # each job has its own
@@ -45,6 +40,22 @@ def srun(words: Sequence[str], env: Mapping[str, str]) -> int:
     for task in tasks if is_mpi else ():  # by this variable Open MPI would expect a PMI server
         task.env.pop("SLURM_NODELIST", None)
     return launcher.Launch(step, job, tasks, commands, env).run()
+
+
+def _check_mpi(commands: Sequence[Sequence[str]], *, cwd: str, path: str, are_independent: bool) -> bool:
+    """Tell whether each task is an MPI program of its own. If they would have to form one, raise UsageError, or warn in doubt."""
+    programs = [mpi.without_prefixes(argv, cwd=cwd, path=path) for argv in sorted(set(map(tuple, commands)))]
+    certain = [argv[0] for argv in programs if mpi.is_mpi_program(argv, cwd=cwd, path=path)]
+    likely = certain or [name for name in {argv[0] for argv in programs} if mpi.has_mpi_library(name, cwd=cwd, path=path)]
+    if not likely or are_independent or len(commands) == 1:
+        return bool(likely)
+    hint = f"use `mpirun -n {len(commands)}` in place of srun, in sbatch or salloc; --mpi=none starts independent copies"
+    if certain:
+        raise UsageError(f"{certain[0]} is an MPI program, and srun cannot join its tasks", hint)
+    print(
+        f"srun: warning: a library of {min(likely)} uses MPI, and srun cannot join its tasks; {hint}", file=sys.stderr, flush=True
+    )
+    return False
 
 
 def _own_address(job: steps.Allocation) -> str:
