@@ -50,7 +50,7 @@ SETTINGS = {
     "XOS_GATEWAY": "Set by a Slurm pilot for its daemons: the file that names the login node's gateway.",
     "XOS_GRID": "Folder of the grid that commands speak to, as `--grid` does.",
     "XOS_INDEX": "Set in a job: its place in its array, from 0.",
-    "XOS_SCRIPT": "Set for the shell that starts a job of `srun` or `salloc`: its script. The program does not see it.",
+    "XOS_SCRIPT": "Set for the shell that starts a job of `srun` or `salloc`, or a parallel batch job: its script. The program does not see it.",
     "XOS_BATCH_DIR": "Set in a batch job: its private folder, which has the script and the list of running steps.",
     "XOS_BATCH_PATH": "Set in a batch job: the directories with `srun` and `module`, which every bash keeps on its PATH.",
     "XOS_BATCH_BASH_ENV": "Set in a batch job: your own BASH_ENV, which is read after the one that defines `module`.",

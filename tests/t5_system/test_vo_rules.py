@@ -25,7 +25,8 @@ def test_what_the_rules_of_the_vo_forbid_is_refused_on_every_node_until_they_end
     try:
         for node in ("n1", "n2"):
             until(lambda node=node: "the VO refuses run" in said(f"xos run --node {node} -- sleep 0"), f"{node} knows the rules")
-        assert "naps: no sleeping" in said("xos run -- sleep 0")
+        for start in ("xos run --", "xos batch slurm srun -n2"):
+            assert "naps: no sleeping (program 'sleep')" in said(f"{start} sleep 0")
         assert grid.out("xos run --node n2 -- echo fine") == "fine\n"
         assert "the VO refuses mkvol on n1: volumes: ask for one" in said("xos fs mkvol t5-ruled")
     finally:

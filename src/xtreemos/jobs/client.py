@@ -162,7 +162,7 @@ class Jobs:
         }
         words = [*(text for name, value in options.items() if value for text in (name, value)), *_demands(wanted)]
         text, env, extras = _checked(script(wanted)), _environment(wanted), _extras(wanted)
-        if wanted.nodes > 1 and (wanted.options.get("each") or not (wanted.text or wanted.setup)):
+        if wanted.nodes > 1:
             # Only part 0 gets standard input. In a variable, every part has the script, and its node's rules see the program.
             words += ["--env", SCRIPT_VARIABLE, "--", "sh", "-c", EVALUATE, *wanted.label.words()[2:]]
             env[SCRIPT_VARIABLE], text = os.fsdecode(text), b""

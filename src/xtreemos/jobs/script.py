@@ -16,22 +16,13 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from xtreemos.aem.definition.wrappers import NUMBER, TASK
+from xtreemos.aem.definition.wrappers import FOLDER, NUMBER, TASK
 from xtreemos.errors import JSON_ERRORS, UsageError
 from xtreemos.foundation.demands import BadArgument, Demands, checked
 from xtreemos.jobs.model import SCRIPT_VARIABLE, Label, ranges
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _NO_OPTIONS = {"count": "use the argument tasks", "nodes": "use the argument nodes"} | dict.fromkeys(("again", "why", "help"), "it describes no job")
-
-_FOLDER = """\
-for _f in /dev/shm/xos-job.*; do
-  [ ! -e "$_f" ] || { [ "${_f##*.}" != $$ ] && [ -d "/proc/${_f##*.}" ]; } || rm -rf "$_f" 2>/dev/null
-done
-_dir=/dev/shm/xos-job.$$
-mkdir -m 700 "$_dir" || exit
-"""
-"""The job's /dev/shm goes with the job, also when it migrates. Tasks of an array may share one, so each removes what ended tasks have left."""
 
 
 class Word(str):
@@ -173,7 +164,7 @@ def script(wanted: Wanted, *, foreground: bool = False) -> str:
         lines.append(f"export {name}={word(value)}\n")
     program = " ".join(map(word, wanted.argv))
     if wanted.text is not None or wanted.setup:
-        lines.append(_FOLDER)
+        lines.append(FOLDER)
     if wanted.text is not None:
         file = f'"$_dir"/{word(f"{wanted.kind}_script")}'
         lines.append(f"cat >{file} {here_document(wanted.text)}[ $? = 0 ] || exit\n")

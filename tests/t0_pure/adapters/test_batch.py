@@ -20,7 +20,6 @@ from xtreemos.adapters.batch import (
     moments,
     pbs,
     pbs_looking,
-    prologue,
     scontrol,
     slurm,
     slurm_looking,
@@ -33,6 +32,7 @@ from xtreemos.adapters.batch.commands import ends_to_tell
 from xtreemos.adapters.batch.options import Answered
 from xtreemos.adapters.batch.slurm_options import SALLOC, SBATCH, SRUN
 from xtreemos.aem.agent.runs.control import finding
+from xtreemos.aem.definition import prologue
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import UsageError
 from xtreemos.jobs.model import Job, Label, State, job_of

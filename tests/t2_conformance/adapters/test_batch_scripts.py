@@ -7,8 +7,9 @@ import subprocess
 
 import pytest
 
-from xtreemos.adapters.batch import commands, folder, pbs, prologue, slurm, steps
+from xtreemos.adapters.batch import commands, folder, pbs, slurm, steps
 from xtreemos.adapters.batch.slurm_options import REQUEUE_SIGNAL
+from xtreemos.aem.definition import prologue
 from xtreemos.jobs.script import script
 from xtreemos.names import array_id, job_number, task_id
 

@@ -11,11 +11,12 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from xtreemos.adapters.batch import prologue, words
+from xtreemos.adapters.batch import words
 from xtreemos.adapters.batch.moments import posix_at
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, number, obeyed, refused
 from xtreemos.adapters.batch.slurm_looking import BATCH_KINDS, Cancellation, Listing, by_id, endable, is_user
 from xtreemos.adapters.batch.words import NO_GRID, PARTITION, Grid, Order, clock_s, size_bytes
+from xtreemos.aem.definition import prologue
 from xtreemos.errors import UsageError
 from xtreemos.jobs.model import Job, State, ranges
 from xtreemos.jobs.script import Wanted, Word, inside, word

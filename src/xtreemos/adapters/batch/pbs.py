@@ -11,11 +11,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from xtreemos.adapters.batch import prologue, words
+from xtreemos.adapters.batch import words
 from xtreemos.adapters.batch.moments import posix_at
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, number, obeyed, refused
 from xtreemos.adapters.batch.slurm_options import spread
 from xtreemos.adapters.batch.words import NO_GRID, PARTITION, Grid, Order, clock_s, size_bytes
+from xtreemos.aem.definition import prologue
 from xtreemos.aem.jobspec import CPUS_MAX, PARTS_MAX
 from xtreemos.errors import UsageError
 from xtreemos.jobs.script import Wanted, Word, inside, word

@@ -7,12 +7,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from xtreemos.adapters.batch import hostlists, prologue, slurm_options, words
+from xtreemos.adapters.batch import hostlists, slurm_options, words
 from xtreemos.adapters.batch.moments import slurm_at
 from xtreemos.adapters.batch.options import Chosen, number
 from xtreemos.adapters.batch.resources import Resources, resources_of
 from xtreemos.adapters.batch.slurm_options import SALLOC, SBATCH, SBATCH_VARIABLES, SRUN
 from xtreemos.adapters.batch.words import NO_GRID, PARTITION, Grid, Order
+from xtreemos.aem.definition import prologue
 from xtreemos.errors import UsageError
 from xtreemos.jobs.model import ranges
 from xtreemos.jobs.script import Wanted, Word, word
@@ -250,7 +251,7 @@ def salloc(arguments: Sequence[str], folder: str, caller: Mapping[str, str], gri
     chosen = SALLOC.parse(arguments)
     job = _foreground(chosen, "".join(chosen.words[:1]).rpartition("/")[2] or "interactive", folder, caller, grid)
     quiet = chosen.has("--quiet")
-    granted = "" if quiet else 'echo "salloc: Granted job allocation $SLURM_JOB_ID" >&2\n'
+    granted = "" if quiet else prologue.GRANTED
     return Order(replace(job, argv=chosen.words or ["bash"], setup=job.setup + granted), quiet=quiet, notes=chosen.notes())
 
 

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from xtreemos.aem import redirect
 from xtreemos.aem.course import Course
-from xtreemos.aem.definition import table, wrappers
+from xtreemos.aem.definition import prologue, table, wrappers
 from xtreemos.aem.definition.constraints import implied
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.flow.wrapper import Output, wrapped
@@ -34,6 +34,14 @@ _WORD: Final = f"(?:{_LITERAL})+"
 _WORDS: Final = f"{_WORD}(?: {_WORD})*"
 _FILE: Final = rf'(?:{_LITERAL}|"\$[A-Za-z_]+"|\$[A-Za-z_]++|[*?])+'
 """A word that may also have variables and wildcards, but runs no command."""
+_NUMBER: Final = r"(?:\$_[a-z]++|[0-9]++|\$\(\((?:\$_task|[0-9]++) % 10\)\))"
+_VALUE: Final = (
+    rf'(?:{_LITERAL}|"(?:\$[A-Za-z_]++|[a-z.\[\]])++"|\$[A-Za-z_]++|[*?]|\$\$|\$\(id -u\)|\$\(date \+%s\)'
+    rf'|\$\(\(SLURM_JOB_START_TIME \+ [0-9]++\)\)|"{_NUMBER}"|"\$\(printf %0[0-9]++d {_NUMBER}\)")++'
+)
+"""A word that may also have the fixed substitutions of the batch commands."""
+_STEP_OPTION: Final = r"--label|--kill-on-bad-exit|--(?:output|error|input|open-mode|kill-on-bad-exit|wait|mpi|distribution)=.+"
+"""Options of `srun` that leave its program the one that runs, unlike --multi-prog."""
 _EVALUATE: Final = ["sh", "-c", wrappers.EVALUATE]
 _DRIVER_OPTION: Final = re.compile(r"--[a-z-]+(?:=.*)?", re.DOTALL)
 
@@ -76,6 +84,24 @@ def command_of(spec: JobSpec) -> Command:
     if layers.driver and spec.detached:
         return Command(argv, Role.DRIVER)
     return Command(argv, {wrappers.NOTIFICATION: Role.NOTIFICATION, COPY_ARGV: Role.COPY}.get(tuple(spec.argv), Role.USER))
+
+
+def judged_program(spec: JobSpec) -> str:
+    """Return the program that rules and the audit see: also that of `srun` and `salloc`, and a batch script's interpreter.
+
+    `command_of` keeps the shell of those jobs, since their program alone would neither run the same nor have the same needs.
+    """
+    argv = _layers(spec.argv).argv
+    if argv[0] != "sh" or not (found := _match_script(argv, spec)):
+        return (_in_script(argv, spec) or argv)[0]
+    program, *words = shlex.split(found["argv"] or found["jsdl"])
+    if found["file"] and program == "/usr/bin/env" and len(words) == 1 and re.fullmatch(r"\w[\w.+-]*", words[0]):
+        return words[0]
+    if found["folder"] and program == "srun" and "--" in words[:-1]:
+        end = words.index("--")
+        if all(re.fullmatch(_STEP_OPTION, word) for word in words[:end]):
+            return words[end + 1]
+    return program
 
 
 def definition_of(spec: JobSpec) -> JobDefinition:
@@ -211,14 +237,18 @@ def _in_script(argv: list[str], spec: JobSpec) -> list[str]:
     at = 3 if argv[:3] == ["bash", "--norc", "-c"] else 2 if argv[:2] == ["sh", "-c"] else 0
     if at and argv[at + 2 :] and argv[at].startswith("_m="):
         return argv[at + 2 :] if _step_script().fullmatch(argv[at]) else []
+    found = _match_script(argv, spec) if argv[0] == "sh" else None
+    return shlex.split(found["argv"] or found["jsdl"]) if found and not found["folder"] else []
+
+
+def _match_script(argv: list[str], spec: JobSpec) -> re.Match[str] | None:
     if argv[:3] == _EVALUATE:
         text = spec.env.get(wrappers.SCRIPT_VARIABLE, "")
     elif argv[:2] == ["sh", "-s"] and argv[2:] and argv[2].isalnum() and spec.detached and spec.input and not spec.input.path:
         text = text_of(spec.input.data)
     else:
-        return []
-    found = _job_script().fullmatch(text) if len(text) <= ARGV_BYTES_MAX else None
-    return shlex.split(found[1] or found[2]) if found else []
+        return None
+    return _job_script().fullmatch(text) if len(text) <= ARGV_BYTES_MAX else None
 
 
 @functools.cache
@@ -239,11 +269,24 @@ def _step_script() -> re.Pattern[str]:
 
 @functools.cache
 def _job_script() -> re.Pattern[str]:
-    """Match those scripts of `jobs.script` and `jsdl.script` that only set variables, open files and become one program."""
+    """Match those scripts of `jobs.script` and `jsdl.script` that run only our own text, and then become one program."""
+    inside = rf'"\$\(\[ -d {_VALUE} \] && printf %s/%s {_VALUE} {_VALUE} \|\| printf %s(?:-%s {_VALUE})? {_VALUE}\)"'
+    plain = rf"export {_VALUE}\n|exec (?:<|2?>>?)(?:{_VALUE}|{inside}) \|\| exit\n|exec 2>&1\n"
+    text = rf"""cat >(?P<file>"\$_dir"/{_WORD}) <<'(?P<end>_END_*)'\n(?>(?:.*\n)*?(?P=end)\n)\[ \$\? = 0 \] \|\| exit\n"""
     return re.compile(
         r"\{\nunset [A-Z_ ]+\n(?:_driven= _s=\$XOS_JOB|_driven=\$XOS_DRIVER _s=\$\{XOS_DRIVER:-\$XOS_JOB\})\n"
         + re.escape(wrappers.NUMBER)
         + rf"(?:set -- [0-9 ]+\n_i=\$_index _count=[0-9]+\n{re.escape(wrappers.TASK)})?"
-        + rf"(?:export {_FILE}\n|exec (?:<|2?>>?){_FILE} \|\| exit\n|exec 2>&1\n)*\nexec ({_WORDS})\n\}}\n"
-        + rf"|\{{\nexec ({_WORDS}) <{_WORD}(?: 2?>{_WORD}| 2>&1)*\n\}}\n"
+        + rf"(?>{plain})*(?:(?P<folder>{re.escape(wrappers.FOLDER)})(?:{text})?(?>{plain}|{_prologues()})*)?"
+        + rf"\nexec (?P<argv>{_WORDS})(?(file) (?P=file)(?: {_WORDS})?)\n\}}\n"
+        + rf"|\{{\nexec (?P<jsdl>{_WORDS}) <{_WORD}(?: 2?>{_WORD}| 2>&1)*\n\}}\n"
     )
+
+
+def _prologues() -> str:
+    """Return a pattern for one piece of a batch command's `Wanted.setup`. Examples are the templates, with any numbers."""
+    examples = [prologue.commands("slurm"), prologue.commands("pbs"), prologue.RESTART_COUNT, prologue.GRANTED]
+    examples += [prologue.limit_lines(None), prologue.timer(1, 1, to_script=False), prologue.timer(1, 1, to_script=True)]
+    hosts = r'\{ (?:yes (?:p[0-9]+|"\$XOS_NODE") 2>/dev/null \| head -n [0-9]+; )+\} >"\$_dir/nodes"\n'
+    lines = [hosts, r'export \w+="\$_dir/nodes"\n', r"unset [\w ]+\n", r"umask [0-7]+\n"]
+    return "|".join([*(re.sub("[0-9]+", "[0-9]+", re.escape(one)) for one in examples), *lines])

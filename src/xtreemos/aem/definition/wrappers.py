@@ -32,3 +32,12 @@ TASK = """\
 while [ "$_i" -ge "$3" ]; do _i=$((_i - $3)); shift 3; done
 _task=$(($1 + _i * $2))
 """
+
+FOLDER = """\
+for _f in /dev/shm/xos-job.*; do
+  [ ! -e "$_f" ] || { [ "${_f##*.}" != $$ ] && [ -d "/proc/${_f##*.}" ]; } || rm -rf "$_f" 2>/dev/null
+done
+_dir=/dev/shm/xos-job.$$
+mkdir -m 700 "$_dir" || exit
+"""
+"""The job's /dev/shm goes with the job, also when it migrates. Tasks of an array may share one, so each removes what ended tasks have left."""

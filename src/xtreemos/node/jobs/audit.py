@@ -6,7 +6,7 @@ import functools
 import math
 from collections.abc import Mapping
 
-from xtreemos.aem.definition.legacy import command_of
+from xtreemos.aem.definition.legacy import judged_program
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import short_name
 from xtreemos.aem.manager.signed import Submission, peek_spec
@@ -29,7 +29,7 @@ class ProgramAudit(JobHook):
         array = submission is not None and submission.array
         kind: Kind = "array" if array else "sub" if spec.detached else "run"
         tasks = functools.partial(_count_tasks, submission.record) if submission is not None and array else None
-        program, image = short_name(command_of(spec).argv[:1]), digest_here(spec.image)
+        program, image = short_name([judged_program(spec)]), digest_here(spec.image)
         self._vos[spec.vo].programs.note(
             kind, spec.user, program, array or spec.job, refusal, tasks=tasks, image=image, limits=_limits(spec)
         )

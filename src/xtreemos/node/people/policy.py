@@ -15,7 +15,7 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 
-from xtreemos.aem.definition.legacy import command_of
+from xtreemos.aem.definition.legacy import judged_program
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.holds import Hold
 from xtreemos.fabric.caller import Caller
@@ -40,11 +40,17 @@ WEEK: tuple[When, ...] = tuple((day, hour) for day in range(1, 8) for hour in ra
 SMALL_JOBS = (Size(1, 64 << 20, 60), Size(0.1, 64 << 20, 60))
 """Both are tried, because `context.cpus` is 0 for a fraction of a core, as it is for no limit."""
 PROGRAMS_TRIED_MAX = 32
+PROGRAM_CHARS_MAX = 100
 
 
 def _wish(spec: JobSpec) -> dict[str, Any]:
     asked = {name: demands(spec.where, name) for name in ("containers", "rdma")}
-    return asked | {"action": "run", "program": readable(command_of(spec).argv[0]), "image": digest_here(spec.image)}
+    return asked | {"action": "run", "program": readable(judged_program(spec)), "image": digest_here(spec.image)}
+
+
+def _with_program(why: str, program: str, refusing: Any) -> str:
+    """Add the judged program to a refusal, if the refusing policies name any program."""
+    return f"{why} (program {program[:PROGRAM_CHARS_MAX]!r})" if program and refusing.programs else why
 
 
 def _now() -> When:
@@ -141,7 +147,8 @@ class NodePolicy(JobHook):
         request = self._request(policy, spec.user, spec.vo, _now(), wish)
         decision = policy.decide(request, policy.no_rules("user"), policy.load_vo(rules), policy.no_rules("site"))
         if not decision.allowed:
-            raise OwnerRefuses(f"within {name}, {decision.why}", "ask the owner of that temporary VO")
+            why = _with_program(decision.why, request.program, policy.load_vo(rules))
+            raise OwnerRefuses(f"within {name}, {why}", "ask the owner of that temporary VO")
 
     def allows_containers(self, spec: JobSpec, within: TemporaryVo | None) -> bool:
         """Tell whether all rules would admit a job if it demanded containers. The audit does not hear of it."""
@@ -266,7 +273,8 @@ class NodePolicy(JobHook):
                     str(Caller("user", vo=vo, name=user)), f"policy.{request.action}", decision.why, address, **program
                 )
             is_for_vo = decision.who_refused == "vo"
-            raise OwnerRefuses(decision.why, "`xos vo policy` shows its rules" if is_for_vo else "ask them, or use another node")
+            why = _with_program(decision.why, request.program, policy.load_vo(rules) if is_for_vo else site)
+            raise OwnerRefuses(why, "`xos vo policy` shows its rules" if is_for_vo else "ask them, or use another node")
 
     def _request(self, policy: Any, user: str, vo: str, when: When, wish: Mapping[str, Any]) -> Any:
         config = self._config()

@@ -2,10 +2,11 @@
 
 import pytest
 
+from xtreemos.adapters.batch import gridengine, pbs, slurm
 from xtreemos.aem import jsdl, redirect
 from xtreemos.aem.course import Course
 from xtreemos.aem.definition import wrappers
-from xtreemos.aem.definition.legacy import Role, command_of
+from xtreemos.aem.definition.legacy import Role, command_of, judged_program
 from xtreemos.aem.flow import wrapper
 from xtreemos.aem.jobspec import Input, JobSpec
 from xtreemos.jobs.model import EVALUATE, SCRIPT_VARIABLE
@@ -54,3 +55,35 @@ def test_a_role_needs_the_exact_command():
         assert command_of(job(argv)).role is role
         assert command_of(job([argv[0], "other", *argv[1:]])).role is Role.USER
         assert command_of(job(argv, retry=1, course=Course(always=True, check="other"))).role is Role.USER
+
+
+def judged(text):
+    in_variable = judged_program(job(["sh", "-c", EVALUATE], env={SCRIPT_VARIABLE: text}))
+    assert judged_program(job(["sh", "-s", "slurm"], input=Input(data=text.encode()))) == in_variable
+    return in_variable
+
+
+@pytest.mark.parametrize(
+    ("command", "words", "first_line", "program"),
+    [
+        (slurm.srun, "id -u", None, "id"),
+        (slurm.srun, "-N2 -n4 -l -K -W3 -m cyclic --mpi=none -o o%t -t5 --signal=USR1 id -- x", None, "id"),
+        (slurm.srun, "--multi-prog id", None, "srun"),
+        (slurm.salloc, "-N2 id", None, "id"),
+        (slurm.sbatch, "s it's", "#!/usr/bin/env python3", "python3"),
+        (slurm.sbatch, "-N2 -a1-3 -t5 --signal=B:USR1 -o %A%3a%b%2b%N%u%x -e é%j s", "#!/bin/bash -l", "/bin/bash"),
+        (slurm.sbatch, "--mem=1G -o %a%b s", "#!/bin/sh", "/bin/sh"),
+        (pbs.qsub, "-J 1-3 -o out -e $PBS_JOBID -W umask=22 s", "#!/bin/bash", "/bin/bash"),
+        (gridengine.qsub, "-t 1-3 -o $HOME/o s", "#!/bin/bash", "/bin/bash"),
+        (gridengine.qsub, "-b y id", "", "id"),
+    ],
+)
+def test_a_batch_command_is_judged_by_its_program_unless_our_text_was_changed(command, words, first_line, program):
+    given = [] if first_line is None else [f"{first_line}\nBODY\n"]
+    text = script(command(words.split(), *given, "/a b", {"SLURM_JOB_ID": "1", "SLURM_STEP_ID": "0"}).wanted)
+    assert judged(text) == program
+    lines = text.split("\n")
+    for at, line in enumerate(lines):
+        if line not in (first_line, "BODY"):
+            assert judged("\n".join([*lines[:at], f"{line}$(other)", *lines[at + 1 :]])) == "sh", line
+    assert "BODY" not in text or judged(text.replace("BODY", "_END\nother")) == "sh"

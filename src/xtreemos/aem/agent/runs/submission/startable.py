@@ -15,7 +15,7 @@ import msgspec
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.runs.foreground.remote import ANSWER_S
 from xtreemos.aem.agent.runs.why import objecting
-from xtreemos.aem.definition.legacy import command_of
+from xtreemos.aem.definition.legacy import judged_program
 from xtreemos.aem.discovery import groups
 from xtreemos.aem.discovery.need import LISTING, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
@@ -106,7 +106,7 @@ def with_limits_of_parts(spec: JobSpec) -> JobSpec:
 async def warnings(specs: Iterable[JobSpec], pool: NodePool, registry: RegistryView | None) -> list[str]:
     """Return a spent budget and the different results of `why_no_node`, `why_refused` and `shared_cards` for many jobs. Jobs with equal demands and programs are judged once."""
     kinds = {
-        (Request.of(spec)._replace(wall_s=None, data=None), spec.course and spec.course.parts, command_of(spec).argv[0]): spec
+        (Request.of(spec)._replace(wall_s=None, data=None), spec.course and spec.course.parts, judged_program(spec)): spec
         for spec in sorted(specs, key=lambda spec: spec.wall_s or 0.0)  # the longest stands for its kind
     }
     spent = await registry.spent_budget() if registry else ""

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from xtreemos.aem.definition.legacy import Role, command_of
+from xtreemos.aem.definition.legacy import Role, command_of, judged_program
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.explanation import Refused
@@ -31,12 +31,11 @@ class Answers(NamedTuple):
 
 async def ask_nodes(pool: NodePool, spec: JobSpec, nodes: Iterable[str]) -> Answers:
     """Ask these nodes about the VO's rules, their owners' rules and the user's budgets."""
-    command = command_of(spec)
-    if command.role is Role.NOTIFICATION:  # the answers would be about an ordinary job, which has no exemptions
+    if command_of(spec).role is Role.NOTIFICATION:  # the answers would be about an ordinary job, which has no exemptions
         return Answers({}, [])
     job = Job(
         user=spec.user,
-        program=readable(command.argv[0]),
+        program=readable(judged_program(spec)),
         cpus=spec.cpus,
         memory_bytes=spec.memory_bytes,
         wall_s=spec.wall_s,

@@ -1,15 +1,17 @@
-"""Shell text that runs before a batch script: it puts `srun`, `scontrol` and `module` on the PATH, and starts the watchers of --signal and of the limits. Pure."""
+"""Shell text that runs before a batch script: it puts `srun`, `scontrol` and `module` on the PATH, and starts the watchers of --signal and of the limits. Pure.
+
+`legacy` must recognise each text, or rules judge the job as `sh`.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Final
 
-from xtreemos.adapters.batch.steps import PAUSED_FOLDER
 from xtreemos.foundation.batchfiles import PLACES
 
 _HOST_FILES: Final = ("HYDRA_HOST_FILE", "OMPI_MCA_orte_default_hostfile", "PRTE_MCA_prte_default_hostfile")
-_PAUSED: Final = f'$(command -p cat "{PAUSED_FOLDER}/$XOS_JOB" || echo 0)'
+_PAUSED: Final = '$(command -p cat "/run/xos/app/paused/$XOS_JOB" || echo 0)'
 _NOW: Final = "$(command -p date +%s)"
 _TIMER: Final = """\
 ( (
@@ -48,6 +50,7 @@ _LIMITS: Final = """\
 LIMIT_SLACK_S: Final = 10
 """The node's clock for the time limit starts somewhat before the script's."""
 RESTART_COUNT: Final = '[ -z "$XOS_RESTARTS" ] || export SLURM_RESTART_COUNT="$XOS_RESTARTS"\nunset XOS_RESTARTS\n'
+GRANTED: Final = 'echo "salloc: Granted job allocation $SLURM_JOB_ID" >&2\n'
 _TO_STEPS: Final = 'for _f in "$_dir"/steps/*; do kill -{number} "${{_f##*/}}"; done'
 
 
