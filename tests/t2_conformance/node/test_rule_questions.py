@@ -56,6 +56,12 @@ def test_both_objections_are_named_with_a_remedy_that_satisfies_both():
     assert objections("context.millicpus > 8000", "context.millicpus > 2000", cpus=2) == []
 
 
+def test_an_objection_names_the_judged_program():
+    sets = (Policies(side, forbid('context.program != "fit"')) for side in ("vo", "site"))
+    found = rule_service.objections(Job(user="bob", program="x"), BASE, FACTS, *sets)
+    assert [one.why for one in found] == [f"{who} refuses: r (program 'x')" for who in ("the VO", "the node's owner")]
+
+
 def test_an_answer_has_nothing_of_the_owners_text():
     assert objections(owner='!(principal in Group::"friends")') == [("owner", "ask the owner, or use another node")]
     broken = Policies.broken("site", "line 1: unexpected token `mallory`")

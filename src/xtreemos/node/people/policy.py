@@ -48,7 +48,7 @@ def _wish(spec: JobSpec) -> dict[str, Any]:
     return asked | {"action": "run", "program": readable(judged_program(spec)), "image": digest_here(spec.image)}
 
 
-def _with_program(why: str, program: str, refusing: Any) -> str:
+def with_program(why: str, program: str, refusing: Any) -> str:
     """Add the judged program to a refusal, if the refusing policies name any program."""
     return f"{why} (program {program[:PROGRAM_CHARS_MAX]!r})" if program and refusing.programs else why
 
@@ -147,7 +147,7 @@ class NodePolicy(JobHook):
         request = self._request(policy, spec.user, spec.vo, _now(), wish)
         decision = policy.decide(request, policy.no_rules("user"), policy.load_vo(rules), policy.no_rules("site"))
         if not decision.allowed:
-            why = _with_program(decision.why, request.program, policy.load_vo(rules))
+            why = with_program(decision.why, request.program, policy.load_vo(rules))
             raise OwnerRefuses(f"within {name}, {why}", "ask the owner of that temporary VO")
 
     def allows_containers(self, spec: JobSpec, within: TemporaryVo | None) -> bool:
@@ -273,7 +273,7 @@ class NodePolicy(JobHook):
                     str(Caller("user", vo=vo, name=user)), f"policy.{request.action}", decision.why, address, **program
                 )
             is_for_vo = decision.who_refused == "vo"
-            why = _with_program(decision.why, request.program, policy.load_vo(rules) if is_for_vo else site)
+            why = with_program(decision.why, request.program, policy.load_vo(rules) if is_for_vo else site)
             raise OwnerRefuses(why, "`xos vo policy` shows its rules" if is_for_vo else "ask them, or use another node")
 
     def _request(self, policy: Any, user: str, vo: str, when: When, wish: Mapping[str, Any]) -> Any:

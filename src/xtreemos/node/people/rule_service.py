@@ -17,7 +17,7 @@ from xtreemos.fabric.caller import CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.service import guarded
-from xtreemos.node.people.policy import NodePolicy, When, when_at
+from xtreemos.node.people.policy import NodePolicy, When, when_at, with_program
 from xtreemos.node.people.remedies import Wish, remedies
 from xtreemos.node.usage.spending import REMEDY
 from xtreemos.node.vo.runtime import VoRuntime
@@ -162,10 +162,12 @@ def objections(job: Job, base: Request, facts: Mapping[str, Any], vo: Policies, 
     found = []
     if not (said := opinions(wish)["vo"]).allowed:
         way = remedy("vo", "site") or remedy("vo") or "ask an administrator; `xos vo policy` shows the rules"
-        found.append(Objection("vo", f"the VO refuses: {said.why}"[:TEXT_CHARS_MAX], way[:TEXT_CHARS_MAX]))
+        why = with_program(said.why, job.program, vo)
+        found.append(Objection("vo", f"the VO refuses: {why}"[:TEXT_CHARS_MAX], way[:TEXT_CHARS_MAX]))
     if not (said := opinions(wish)["site"]).allowed:
         way = remedy("vo", "site") or remedy("site") or "ask the owner, or use another node"
-        found.append(Objection("owner", f"the node's owner refuses: {said.why}"[:TEXT_CHARS_MAX], way[:TEXT_CHARS_MAX]))
+        why = with_program(said.why, job.program, site)
+        found.append(Objection("owner", f"the node's owner refuses: {why}"[:TEXT_CHARS_MAX], way[:TEXT_CHARS_MAX]))
     return found
 
 
