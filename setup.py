@@ -42,6 +42,13 @@ def compiles() -> bool:
     )
 
 
+def has_xxhash() -> bool:
+    """Tell whether the header of xxHash 0.8 or newer is installed. Without it there is no pager, and migration has no pre-copy."""
+    source = b"#include <xxhash.h>\nchar is_new[XXH_VERSION_NUMBER >= 800 ? 1 : -1];"
+    trial = [compiler(), "-fsyntax-only", "-x", "c", "-"]
+    return subprocess.run(trial, input=source, capture_output=True, check=False).returncode == 0
+
+
 def compiler() -> str:
     """Return the C compiler's name, there or not."""
     return "gcc" if shutil.which("gcc") else "cc"
@@ -67,7 +74,7 @@ def platform_of(native: Path) -> str:
 def build(name: str, target: Path, *kind: str) -> None:
     """Compile a program, or another kind, as tools/setup.sh does."""
     target.parent.mkdir(parents=True, exist_ok=True)
-    options = [*kind, *dynamic_options()] if kind else ["-static"]
+    options = [*kind, *dynamic_options()] if kind else ["-static", *(["-pthread"] if name == "pager" else [])]
     subprocess.run([compiler(), "-O2", "-s", "-Wall", str(SOURCES / f"{name}.c"), "-o", str(target), *options], check=True)
     target.chmod(0o755)
 
@@ -81,7 +88,7 @@ class Modules(build_py):
         super().run()
         if compiles() and not self.editable_mode:
             earlier = [f"earlier/{source.stem}" for source in SOURCES.glob("earlier/*.c")]
-            for name in ("init", "part", "sshfront", "tether", "xsave", *earlier):
+            for name in ("init", "part", "sshfront", "tether", "xsave", *earlier, *(["pager"] if has_xxhash() else [])):
                 build(name, Path(self.build_lib) / "xtreemos/native" / name)
             build("ghost", Path(self.build_lib) / "xtreemos/native/xos")  # for jobs, wherever the command is installed
             for name in ("node", "session"):

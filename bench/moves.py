@@ -22,10 +22,12 @@ from xtreemos.foundation import tools
 from xtreemos.foundation.jobd.container import PRELOAD
 from xtreemos.lab import lab
 
-SIZES_MB = (0, 100, 1000)
+ROWS = ((0, 0), (100, 0), (1000, 0), (1000, 2), (1000, 100))
+"""The program's megabytes, and the percentage of its pages that it keeps rewriting."""
 TICKER = """
-import os, signal, sys, time
-ballast = os.urandom(int(sys.argv[1]) * 10**6)
+import itertools, os, signal, sys, time
+ballast, percent = bytearray(os.urandom(int(sys.argv[1]) * 10**6)), int(sys.argv[2])
+pages = itertools.cycle(range(0, len(ballast), 4096 * 100 // percent) if percent else ())
 asked = []
 signal.signal(signal.SIGUSR1, lambda *_: asked.append(1))
 while True:
@@ -33,6 +35,8 @@ while True:
     print("ready", flush=True)
     while True:
         is_last = bool(asked) and asked.pop()
+        for at in itertools.islice(pages, min(500 * percent, 5000)):
+            ballast[at] = (ballast[at] + 1) % 256
         time.sleep(0.005)
         now = time.time()
         longest, last = max(longest, now - last), now
@@ -84,10 +88,10 @@ def mover(words: list[str], rounds: int) -> Iterator[Iterator[float]]:
         print(file=program.stdin, flush=True)
 
 
-def plain(box: Box, work: Path, size_mb: int, rounds: int) -> list[str]:
+def plain(box: Box, work: Path, size_mb: int, rounds: int, percent: int) -> list[str]:
     """Return the command that moves a ticker with crun alone."""
     config = json.loads((work / "plain/config.json").read_text())
-    config["process"]["args"] = ["/usr/bin/python3", "-c", TICKER, str(size_mb)]
+    config["process"]["args"] = ["/usr/bin/python3", "-c", TICKER, str(size_mb), str(percent)]
     config["linux"]["namespaces"] = [one for one in config["linux"]["namespaces"] if one["type"] not in ("network", "cgroup")]
     config["mounts"] = [one for one in config["mounts"] if one["type"] != "cgroup"]
     config["root"]["readonly"] = False  # CRIU makes a folder in it
@@ -97,10 +101,10 @@ def plain(box: Box, work: Path, size_mb: int, rounds: int) -> list[str]:
     return box.inside(["env", f"PATH={Path(tools.criu_path()).parent}:{os.environ['PATH']}", "bash", "-c", script])
 
 
-def ours(name: str, size_mb: int, rounds: int, python: str = sys.executable) -> list[str]:
+def ours(name: str, size_mb: int, rounds: int, python: str = sys.executable, percent: int = 0) -> list[str]:
     """Return the command that moves a ticker between the nodes of a lab."""
     script = f"""
-        xos run --node n2 -- python3 -c '{TICKER}' {size_mb} </dev/null & read go
+        xos run --node n2 -- python3 -c '{TICKER}' {size_mb} {percent} </dev/null & read go
         job=$(xos ps | awk 'NR==2 {{print $1}}')
         for n in $(seq {rounds}); do xos migrate $job >/dev/null; kill -USR1 $!; read go; done
         kill $!; wait"""
@@ -119,11 +123,12 @@ def main() -> None:
         assert peer.box
         stack.callback(lab.down, name)
         lab.up(name, nodes=2, sites=1, say=lambda _line: None)
-        print("| Memory | XtreemOS | crun, copy, crun | Ratio |\n|---|---|---|---|")
-        for size_mb in SIZES_MB:
-            with mover(ours(name, size_mb, rounds), rounds) as one, mover(plain(peer.box, work, size_mb, rounds), rounds) as other:
+        print("| Memory | Rewritten | XtreemOS | crun, copy, crun | Ratio |\n|---|---|---|---|---|")
+        for size_mb, percent in ROWS:
+            our_words, their_words = ours(name, size_mb, rounds, percent=percent), plain(peer.box, work, size_mb, rounds, percent)
+            with mover(our_words, rounds) as one, mover(their_words, rounds) as other:
                 our_s, their_s = map(statistics.median, zip(*zip(one, other, strict=True), strict=True))
-            print(f"| {size_mb} MB | {our_s:.2f} s | {their_s:.2f} s | {our_s / their_s:.1f} |", flush=True)
+            print(f"| {size_mb} MB | {percent} % | {our_s:.2f} s | {their_s:.2f} s | {our_s / their_s:.2f} |", flush=True)
 
 
 if __name__ == "__main__":

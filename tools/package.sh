@@ -52,6 +52,7 @@ add_modules() {
 	XOS_SYSROOT=$work/conda/$machine-conda-linux-gnu/sysroot _PYTHON_HOST_PLATFORM=linux-$machine \
 		logged .venv/bin/python -m pip wheel --no-deps --no-build-isolation -w "$work" "$work/sources"
 	pip install "${target[@]}" -c constraints.txt --no-compile --no-warn-conflicts --target "$home/lib/common" "$work"/xtreemos-*linux*.whl
+	[ -x "$home/lib/common/xtreemos/native/pager" ] || die "install libxxhash-dev first"
 	mv "$home"/lib/common/bin/{xos,nats-server} "$home/bin/"
 	rm -r "$home"/lib/common/{bin,xtreemos-*.dist-info/direct_url.json}
 	for name in xsub xps xkill xwait; do ln -s xos "$home/bin/$name"; done
@@ -80,6 +81,7 @@ add_byte_code() { # users cannot write it later
 add_system_files() {
 	cp README.md LICENSE "$home/"
 	cp packaging/licenses.txt "$home/licenses/README"
+	install -Dm 644 -t "$home/licenses/xxhash" /usr/share/doc/libxxhash-dev/copyright
 	cp -r /usr/share/common-licenses "$home/licenses/"
 	mkdir -p "$root/usr/bin"
 	ln -s /opt/xtreemos/bin/{xos,xsub,xps,xwait} "$root/usr/bin/" # for xkill see postinst

@@ -124,7 +124,7 @@ build_native() {
 		$source -o build/bin/libdrmaa.so || die "cannot compile $source"
 	for source in src/xtreemos/native/preload/*.c; do
 		name=build/bin/libxos$(basename "$source" .c).so
-		[ "$name" -nt "$source" ] && [ "$name" -nt "${source%/*}/shell.h" ] && continue
+		[ "$name" -nt "$source" ] && [ -z "$(find src/xtreemos/native -name '*.h' -newer "$name")" ] && continue
 		gcc -O2 -s -Wall -Wextra -Werror -shared -fPIC "$source" -o "$name.new" || die "cannot compile $source"
 		mv -f "$name.new" "$name"
 	done

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from pathlib import Path
 
-from kits.grid import Grid
+from kits.grid import Grid, until
 from xtreemos.foundation.jobd.launch import init_path
 
 PRELUDE = r"""
@@ -34,3 +35,20 @@ def rebuilt(grid: Grid, node: str) -> Iterator[None]:
         yield
     finally:
         grid.out(f"umount --lazy {init_path().parent}", user=None, node=node)
+
+
+def start_churn(grid: Grid, options: str) -> str:
+    """Submit `churn.c`, which checks its own memory, and return the job."""
+    source = Path(__file__).with_name("churn.c").read_bytes()
+    return run(grid, f"gcc -O2 -pthread -x c - -o churn; xos sub {options} -- ./churn 64 </dev/null", stdin=source).strip()
+
+
+def wait_checked(grid: Grid, job: str, node: str) -> None:
+    """Wait until that program has found all its memory intact on a node."""
+
+    def has_checked() -> bool:
+        said = grid.sh(f"xos logs {job}").stdout.decode()
+        assert "FAILED" not in said, said
+        return said.endswith(f"{node}\n")
+
+    until(has_checked, f"the check on {node}", 120)

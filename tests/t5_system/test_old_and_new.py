@@ -38,11 +38,11 @@ rm -f to from; echo $here >to
 """
 MOVE = """
 rm -f begun moved
-job=$(xos sub -n --node $1 -- sh -c 'hostname; touch begun; until [ -e moved ]; do sleep 0.1; done; hostname; find /sys/fs/cgroup -mindepth 1 -type d 2>&- || true')
+job=$(xos sub -n --node $1 -- sh -c 'hostname; big=$(printf %40000000s); touch begun; until [ -e moved ]; do sleep 0.1; done; [ ${#big} = 40000000 ] && hostname; find /sys/fs/cgroup -mindepth 1 -type d 2>&- || true')
 until [ -e begun ]; do sleep 0.1; done
 xos migrate $job $2 >&2 && touch moved && xos wait $job && xos logs -f $job
 """
-"""The job must see no other job's control group afterwards. A release's `wait` can return before its manager knows the end."""
+"""The job is large enough for pre-copy, and must see no other job's control group afterwards. A release's `wait` can return before its manager knows the end."""
 MOVE_TMP = """
 t=/tmp/moved; rm -f begun moved
 job=$(xos sub -n --node n3 -- sh -c "echo own >$t; touch -d @1.5 $t; touch begun; until [ -e moved ]; do sleep 0.1; done

@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 
 from xtreemos.foundation import sandbox, tools
-from xtreemos.foundation.criu import images, inside
+from xtreemos.foundation.criu import images, inside, waiting
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.jobd.model import (
     FDS_FROM,
@@ -79,6 +79,11 @@ def with_libraries(programs: Programs) -> Programs:
     return replace(programs, mounts={**programs.mounts, "lib": loader.parent}, loader=words)
 
 
+def _inherited(config: Mapping[str, Any], saved: Saved) -> list[str]:
+    fds = {STDERR: FDS_FROM if config["process"]["terminal"] else inside.STDERR_FD}
+    return [f"fd[{fds.get(stream, stream)}]:pipe:[{inode}]" for stream, inode in saved.pipes.items()]
+
+
 def restore_config(
     config: Mapping[str, Any],
     folder: Path,
@@ -91,10 +96,9 @@ def restore_config(
     """Return the configuration that restores the images in `folder` into the sandbox of `config`. Pure."""
     process, linux, here = config["process"], config["linux"], RESTORE_FOLDER
     work, events = f"{here}/work", sandbox.INNER_FIFO_DIR
-    fds = {STDERR: FDS_FROM if process["terminal"] else inside.STDERR_FD}
     criu = [] if "criu" in programs.mounts else list(programs.loader)  # a private prefix has its own
     criu += [f"{here}/criu/bin/criu", "restore", f"--images-dir={work}", "--no-default-config", *CRIU_OPTIONS]
-    criu += [f"--inherit-fd=fd[{fds.get(stream, stream)}]:pipe:[{inode}]" for stream, inode in saved.pipes.items()]
+    criu += [f"--inherit-fd={one}" for one in _inherited(config, saved)]
     criu += ["--tcp-close"] * drop_connections + ["--shell-job"] * process["terminal"]
     env = {
         "PATH": tools.SYSTEM_PATH,
@@ -134,12 +138,35 @@ def _offsets_ns(folder: Path) -> dict[str, int]:
     A time namespace gets its offsets before its first process, so these four numbers are all that root reads of CRIU's images.
     """
     path = next(folder.glob("timens-*.img"), None)
-    if path is None or not OWN_OFFSETS.exists():
+    if path is None:
         return {}
     with path.open("rb") as file:
-        saved = images.clocks_ns(file.read(SMALL_IMAGE_BYTES))
-    own = {name: int(s) * 10**9 + int(ns) for name, s, ns in map(str.split, OWN_OFFSETS.read_text().splitlines())}
-    return {name: saved[name] - time.clock_gettime_ns(clock) + own[name] for name, clock in CLOCKS.items()}
+        return offsets_for(images.clocks_ns(file.read(SMALL_IMAGE_BYTES)))
+
+
+def _read_offsets_ns(path: Path) -> dict[str, int]:
+    return {name: int(s) * 10**9 + int(ns) for name, s, ns in map(str.split, path.read_text().splitlines())}
+
+
+def _machine_clocks_ns() -> dict[str, int]:
+    """Return the clocks outside all time namespaces; none if the kernel has no such namespaces."""
+    own = _read_offsets_ns(OWN_OFFSETS) if OWN_OFFSETS.exists() else {}
+    return {name: time.clock_gettime_ns(clock) - own[name] for name, clock in CLOCKS.items() if own}
+
+
+def offsets_for(clocks_ns: Mapping[str, int]) -> dict[str, int]:
+    """Return the offsets of a time namespace whose clocks show these values now."""
+    return {name: clocks_ns[name] - now for name, now in _machine_clocks_ns().items() if name in clocks_ns}
+
+
+def clocks_of(pid: int) -> dict[str, int]:
+    """Return what the clocks of a process show, in nanoseconds. Raises OSError."""
+    return {name: now + _read_offsets_ns(Path(f"/proc/{pid}/timens_offsets"))[name] for name, now in _machine_clocks_ns().items()}
+
+
+def clock_lag_s(folder: Path, offsets_ns: Mapping[str, int]) -> float:
+    """Return how long clocks with these offsets need to reach those of the image in `folder`. Raises BadImage, OSError."""
+    return max([0, *(needed - offsets_ns.get(name, 0) for name, needed in _offsets_ns(folder).items())]) / 1e9
 
 
 def has_preload(bundle: Path) -> bool:
@@ -152,8 +179,8 @@ def has_preload(bundle: Path) -> bool:
     return False
 
 
-def write_restore_config(bundle: Path, folder: Path, *, drop_connections: bool, in_image: bool = False) -> None:
-    """Add the configuration for the images in `folder` to a job's bundle, and let the job's user read them. Raises BadImage, ToolMissing, OSError."""
+def _open_image(folder: Path) -> Saved:
+    """Let the job's user read the images in `folder`, and return jobd's part."""
     try:
         with (folder / SAVED_NAME).open("rb") as file:
             saved = msgspec.msgpack.decode(file.read(SAVED_BYTES_MAX), type=Saved)
@@ -163,12 +190,30 @@ def write_restore_config(bundle: Path, folder: Path, *, drop_connections: bool, 
         raise BadImage("the saved job's streams cannot be read") from error
     for path in folder.glob("*.img"):
         os.chmod(path, 0o444)  # the job's folder around them is closed to all but root
+    return saved
+
+
+def write_restore_config(
+    bundle: Path, folder: Path, *, drop_connections: bool, in_image: bool = False, early_offsets_ns: Mapping[str, int] | None = None
+) -> None:
+    """Add the configuration for the images in `folder` to a job's bundle, and let the job's user read them. Raises BadImage, ToolMissing, OSError.
+
+    With `early_offsets_ns` for its clocks, the sandbox starts before the images exist, and waits for `complete_early_restore`.
+    """
+    saved, offsets_ns = (_open_image(folder), _offsets_ns(folder)) if early_offsets_ns is None else (Saved(), early_offsets_ns)
     folder.chmod(0o755)
     config = json.loads((bundle / "config.json").read_bytes())
     if in_image and has_preload(bundle):
         raise BadImage(f"the job {PRELOADS}, and cannot be restored")
     programs = with_libraries(find_programs()) if in_image else find_programs()
-    config = restore_config(
-        config, folder, programs, saved=saved, offsets_ns=_offsets_ns(folder), drop_connections=drop_connections
-    )
+    config = restore_config(config, folder, programs, saved=saved, offsets_ns=offsets_ns, drop_connections=drop_connections)
     (bundle / RESTORE_CONFIG).write_bytes(msgspec.json.encode(config))
+
+
+def complete_early_restore(folder: Path, bundle: Path) -> None:
+    """Give a sandbox that has started early the settings that depend on the images. Raises BadImage, OSError."""
+    saved, config = _open_image(folder), json.loads((bundle / "config.json").read_bytes())
+    options = "".join(f"inherit-fd {one}\n" for one in _inherited(config, saved))
+    for name, text in (waiting.OPTIONS_NAME, options), (waiting.FOREGROUND_NAME, str(saved.foreground)):
+        (folder / name).write_text(text)
+        (folder / name).chmod(0o444)

@@ -2,6 +2,8 @@
 
 This process runs as the job's user. It writes the changed images into WORK, links the others there, unpacks the job's files in memory,
 and becomes CRIU. The job's standard error moves to descriptor 9, and errors go to the FIFO LOG in the format of CRIU's own.
+
+With pre-copy, it becomes CRIU first, whose preload receives the memory. A child does the other work when the image has arrived.
 """
 
 # pathlib and subprocess would double the start of this process.
@@ -14,7 +16,7 @@ import sys
 import zlib
 
 from xtreemos.errors import XosError
-from xtreemos.foundation.criu import images, originals
+from xtreemos.foundation.criu import images, originals, waiting
 from xtreemos.foundation.criu.wire import BadImage
 
 STDERR_FD = 9
@@ -118,13 +120,51 @@ def lay_out(folder: str, work: str) -> None:
                     unpack(f"{folder}/{archive}", place)
 
 
+def _lay_out_waiting(folder: str, work: str) -> bytes:
+    """As `lay_out`, for an image whose large areas wait in memory. Returns the plan for the preload."""
+    foreground = int(_read(folder, waiting.FOREGROUND_NAME))  # the node writes this file last
+    lay_out(folder, work)
+    areas = waiting.Areas(_read(folder, waiting.AREAS_NAME))
+    for pid in areas.pids:
+        os.unlink(f"{work}/mm-{pid}.img")
+        with open(f"{work}/mm-{pid}.img", "wb") as file:
+            file.write(areas.tag(pid, _read(folder, f"mm-{pid}.img")))
+    return areas.plan(_read(folder, "pstree.img"), foreground)
+
+
+def _begin_early(folder: str, work: str) -> None:
+    """Start the child, and pass two sockets on to `receive_memory` in the preload."""
+    import socket
+
+    ours, childs = socket.socketpair()
+    if not os.fork():
+        ours.close()
+        fd = childs.detach()  # it stays open until an error has been printed
+        os.read(fd, 1)
+        plan = _lay_out_waiting(folder, work)
+        with open(fd, "wb") as file:
+            file.write(plan)
+        os._exit(0)
+    childs.close()
+    records = socket.socket(socket.AF_UNIX)
+    records.connect(f"{folder}/{waiting.SOCKET_NAME}")
+    for one in records, ours:
+        one.set_inheritable(True)
+    os.environ.update(RESTORE_MEMORY=f"{records.detach()} {ours.detach()}", CRIU_CONFIG_FILE=f"{folder}/{waiting.OPTIONS_NAME}")
+
+
 def main() -> int:
     """Become CRIU, or return 1."""
     folder, work, log, *criu = sys.argv[1:]
     os.dup2(2, STDERR_FD)
     os.dup2(os.open(log, os.O_WRONLY), 2)
     try:
-        lay_out(folder, work)
+        if os.path.exists(f"{folder}/{waiting.SOCKET_NAME}"):
+            _begin_early(folder, work)
+        elif os.path.exists(f"{folder}/{waiting.AREAS_NAME}"):
+            raise BadImage("the job's memory is missing")
+        else:
+            lay_out(folder, work)
         os.execve(criu[0], criu, {**os.environ, "LD_PRELOAD": os.environ["RESTORE_PRELOAD"], "LD_LIBRARY_PATH": ""})  # noqa: S606
     except (XosError, OSError, ValueError, zlib.error) as error:
         print(f"Error (images): {error}", file=sys.stderr)

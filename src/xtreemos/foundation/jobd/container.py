@@ -163,10 +163,10 @@ def criu_complaint(log: Iterable[str]) -> str:
     return ""
 
 
-def listen_in(folder: Path, name: str, backlog: int) -> socket.socket:
-    """Return a new socket in a job's `fifo` folder, to which the job's processes can connect. Raises OSError."""
+def listen_in(folder: Path, name: str, backlog: int, kind: int = socket.SOCK_SEQPACKET) -> socket.socket:
+    """Return a new socket in a folder that a job's sandbox has mounted, to which the job's processes can connect. Raises OSError."""
     (folder / name).unlink(missing_ok=True)
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK) as listener:
+    with socket.socket(socket.AF_UNIX, kind | socket.SOCK_NONBLOCK) as listener:
         place = os.open(folder, os.O_PATH | os.O_CLOEXEC)
         try:
             listener.bind(f"/proc/self/fd/{place}/{name}")  # a socket's path is short

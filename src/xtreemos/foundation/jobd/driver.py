@@ -157,7 +157,7 @@ class Jobd:
 
     def _hello(self, connection: Connection, frame: Frame, _params: Any) -> None:
         answer = {"pid": os.getpid(), "version": __version__, "started_at": self._started_at, "saves": True, "restores": True, "spares": True, "carries": True, "nests": True, "suspends": True}
-        connection.send(Kind.RESULT, frame.channel, answer | {"fences": True, "lingers": True})
+        connection.send(Kind.RESULT, frame.channel, answer | {"fences": True, "lingers": True, "precopies": True})
 
     def _spare(self, connection: Connection, frame: Frame, params: Any) -> None:
         request = StartRequest.from_params(params)

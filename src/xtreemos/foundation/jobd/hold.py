@@ -3,6 +3,8 @@
     freeze --> streams are noted --> CRIU --> EVENT `saved` --+--> the call is closed: thaw
                                                               +--> EVENT `leave`: kill --> RESULT
 
+With `hides`, the EVENT `frozen` follows the freeze, and CRIU starts when the caller has answered with the EVENT `hide`.
+
 The processes stay as they are while they are saved, and until the caller has decided. So a move that fails anywhere, also by the caller's
 death, costs the job nothing but a pause.
 """
@@ -37,6 +39,14 @@ class Wanted(msgspec.Struct, frozen=True):
     uid: int
     reserve_bytes: int = 0
     """The space that must stay free on the disk of the images."""
+    hides: bool = False
+    """The caller carries some of the job's memory by itself."""
+
+
+class Hidden(msgspec.Struct, frozen=True, tag="hide"):
+    """The areas whose pages CRIU must leave out: rows of (pid, start, end)."""
+
+    areas: list[tuple[int, int, int]]
 
 
 class Hold:
@@ -51,6 +61,7 @@ class Hold:
         self._connection, self._channel = line
         self._until_s = time.monotonic() + STILL_S
         self._saving = False  # CRIU is at it, and must not be disturbed
+        self._awaits_areas = False
         self._saved = False
         self._over = False
 
@@ -78,10 +89,24 @@ class Hold:
         elif _is_in_vfork(group.v2):
             self._cgroups.thaw(group)
             self._loop.call_later(LOOK_S, self._freeze)
+        elif self._wanted.hides:
+            self._awaits_areas = True
+            self._connection.send(Kind.EVENT, self._channel, {"type": "frozen"})
         else:
-            self._save()
+            self._save([])
 
-    def _save(self) -> None:
+    def _on_areas(self, body: object) -> None:
+        self._awaits_areas = False
+        try:
+            hidden = msgspec.convert(body, Hidden)
+        except msgspec.ValidationError as error:
+            raise BadFrame("a frozen job is told which areas to hide") from error
+        if self._job.ended:
+            self._fail("it has ended")
+        elif not self._over:
+            self._save(hidden.areas)
+
+    def _save(self, hidden: list[tuple[int, int, int]]) -> None:
         request, images = self._job.request, self._wanted.images
         said, says = os.pipe2(os.O_CLOEXEC)
         try:
@@ -89,6 +114,10 @@ class Hold:
             Path(images, SAVED_NAME).write_bytes(msgspec.msgpack.encode(saved))
             argv = self._runtime.save_argv(request, images, self._wanted.uid, self._job.pid or 0)
             env = self._runtime.save_env(request, self._job.pid or 0, self._wanted.reserve_bytes)
+            if hidden:
+                listed = self._job.folder / "hidden"
+                listed.write_text("".join(f"{pid} {start} {end}\n" for pid, start, end in hidden))
+                env["CRIU_HIDDEN_AREAS"] = str(listed)
             child = self._runtime.spawn(argv, [said, says, says], env)
         except (OSError, XosError) as error:
             os.close(said)
@@ -119,6 +148,9 @@ class Hold:
     def on_frame(self, frame: Frame) -> None:
         """The caller's word: EVENT `{type: "leave", to}`. `to` goes into the exit record."""
         body = frame.body if frame.kind is Kind.EVENT and isinstance(frame.body, dict) else {}
+        if self._awaits_areas:
+            self._on_areas(body)
+            return
         if not self._saved or body.get("type") != "leave" or not isinstance(body.get("to"), dict) or not body["to"]:
             raise BadFrame("a hold is told to leave, and only when the job is saved")
         if self._job.ended:

@@ -64,6 +64,7 @@ from xtreemos.foundation.jobd.machine import (
 )
 from xtreemos.foundation.jobd.model import (
     FIFO_NAME,
+    SAVED_BYTES_MAX,
     SAVED_NAME,
     STDERR,
     STDIN,
@@ -188,7 +189,8 @@ class Job:
         finally:
             for fd in inner:
                 os.close(fd)
-        self._loop.call_later(RESTORE_TIMEOUT_S if self.request.restore else START_TIMEOUT_S, lambda: self._give_up_start(child))
+        timeout_s = RESTORE_TIMEOUT_S + (self.request.restore.precopy_s or 0) if self.request.restore else START_TIMEOUT_S
+        self._loop.call_later(timeout_s, lambda: self._give_up_start(child))
         self._loop.on_child(child, lambda status: self._on_runtime_ended(status, outer, console, done))
 
     def start_in(self, spare: Spare, given_fds: list[int], done: Callable[[XosError | None], None]) -> None:
@@ -218,12 +220,17 @@ class Job:
 
     def _prepare_restore(self, restore: Restore, inner: list[int], outer: list[int]) -> None:
         """Make the new pipes what the old ones were."""
-        self._saved = msgspec.msgpack.decode(Path(restore.images, SAVED_NAME).read_bytes(), type=Saved)
         for fd in inner:
             os.fchown(fd, restore.uid, restore.uid)  # as a start does: else /dev/stdout could not be opened
+        if restore.precopy_s is None:
+            self._load_saved(restore, outer)
+        self._restorer = Restorer(self._loop, self._cgroups, self.group, self.folder, restore.uid)
+
+    def _load_saved(self, restore: Restore, outer: list[int]) -> None:
+        with Path(restore.images, SAVED_NAME).open("rb") as file:
+            self._saved = msgspec.msgpack.decode(file.read(SAVED_BYTES_MAX), type=Saved)
         if self.request.stdio is Stdio.PIPES:
             unread.fill_pipe(outer[0], self._saved.unread)
-        self._restorer = Restorer(self._loop, self._cgroups, self.group, self.folder, restore.uid)
 
     @property
     def group(self) -> Group:
@@ -279,6 +286,11 @@ class Job:
 
     def _on_restored(self, why: str, outer: list[int], done: Callable[[XosError | None], None]) -> None:
         assert self.pid is not None
+        if not why and (restore := self.request.restore) and restore.precopy_s is not None:
+            try:
+                self._load_saved(restore, outer)
+            except (OSError, msgspec.MsgspecError) as error:
+                why = f"its streams cannot be restored: {error}"
         if why:
             self._abort(outer, None)
             done(StartFailed(why))

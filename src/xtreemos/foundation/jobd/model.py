@@ -152,6 +152,8 @@ class Restore(msgspec.Struct, frozen=True):
 
     images: str
     uid: int
+    precopy_s: float | None = None
+    """If set, `images` is filled only while the restore runs, which may take this much longer."""
 
 
 class Seen(msgspec.Struct, frozen=True):

@@ -32,7 +32,13 @@ def fill_pipe(write_end: int, data: bytes) -> None:
     """Put into a new pipe what was in another. OSError: it cannot be made so large."""
     if len(data) > fcntl.fcntl(write_end, fcntl.F_GETPIPE_SZ):
         fcntl.fcntl(write_end, fcntl.F_SETPIPE_SZ, len(data))
-    os.write(write_end, data)
+    both = os.open(
+        f"/proc/self/fd/{write_end}", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC
+    )  # a restored job may have closed or filled it
+    try:
+        os.write(both, data)
+    finally:
+        os.close(both)
 
 
 def peek_terminal(master: int) -> bytes:

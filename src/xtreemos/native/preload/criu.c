@@ -12,6 +12,8 @@
  * Disk space. With CRIU_DISK_RESERVE set to "DEVICE BYTES", a write fails with ENOSPC if it would leave less free on that device. CRIU then
  * releases the job in order, which it could not do if it were killed. The gzip that CRIU starts inherits this library.
  *
+ * Pre-copy. CRIU_HIDDEN_AREAS names a file with lines "PID START END". CRIU sees no pages in these areas.
+ *
  * Machines that withhold CAP_SYS_RESOURCE, even from root (some virtual machines and containers). There the kernel does not tell the limits of another
  * user's process by prlimit64; the same numbers stand in /proc/PID/limits. And CRIU cannot raise its own limit of open files to fs.nr_open, so it is told
  * that fs.nr_open is the limit which it has.
@@ -37,6 +39,8 @@
 #include <sys/syscall.h>
 #include <sys/sysmacros.h>
 #include <unistd.h>
+
+#include "../records.h"
 
 /* ---- limits ---- */
 
@@ -241,4 +245,57 @@ ssize_t readlinkat(int folder, const char *link, char *name, size_t room)
 ssize_t readlink(const char *link, char *name, size_t room)
 {
     return readlinkat(AT_FDCWD, link, name, room);
+}
+
+/* ---- memory that the pager carries ---- */
+
+/* The argument of PAGEMAP_SCAN, which headers before Linux 6.7 lack. */
+struct scan { uint64_t size, flags, start, end, walk_end, vec, vec_len, max_pages, inverted, all_of, any_of, returned; };
+#define SCAN_PAGEMAP _IOWR('f', 16, struct scan)
+
+static struct { int pid; uint64_t start, end; } hidden[AREAS_MAX];
+static unsigned hidden_count;
+
+__attribute__((constructor)) static void read_hidden_areas(void)
+{
+    const char *path = getenv("CRIU_HIDDEN_AREAS");
+    FILE *list = path ? fopen(path, "re") : NULL; /* tar inherits the setting, but does not see the file */
+    if (!list) return;
+    for (unsigned i = 0; i < AREAS_MAX && fscanf(list, "%d %lu %lu", &hidden[i].pid, &hidden[i].start, &hidden[i].end) == 3; i++) hidden_count++;
+    fclose(list);
+}
+
+/* If `fd` is the pagemap of a process that has a hidden area at `address`, return the end of that area, else 0. */
+static uint64_t hidden_until(int fd, uint64_t address)
+{
+    for (unsigned i = 0; i < hidden_count; i++) {
+        if (address < hidden[i].start || address >= hidden[i].end) continue;
+        char link[32], wanted[32], name[PATH_MAX] = "";
+        snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+        snprintf(wanted, sizeof wanted, "/%d/pagemap", hidden[i].pid);
+        if (syscall(SYS_readlinkat, AT_FDCWD, link, name, sizeof name - 1) > 0 && ends_in(name, wanted)) return hidden[i].end;
+    }
+    return 0;
+}
+
+int ioctl(int fd, unsigned long request, ...)
+{
+    va_list rest;
+    va_start(rest, request);
+    struct scan *scan = va_arg(rest, void *);
+    va_end(rest);
+    uint64_t end = request == SCAN_PAGEMAP && scan && scan->any_of ? hidden_until(fd, scan->start) : 0;
+    if (!end) return (int)syscall(SYS_ioctl, fd, request, scan);
+    scan->walk_end = end < scan->end ? end : scan->end;
+    return 0;
+}
+
+/* Before Linux 6.7, CRIU reads eight bytes for each page. */
+ssize_t pread64(int fd, void *into, size_t size, off64_t offset)
+{
+    uint64_t end = hidden_until(fd, (uint64_t)offset / 8 * PAGE_BYTES) / PAGE_BYTES * 8;
+    if (!end) return syscall(SYS_pread64, fd, into, size, offset);
+    if (size > end - offset) size = end - offset;
+    memset(into, 0, size);
+    return (ssize_t)size;
 }

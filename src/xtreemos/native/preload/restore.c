@@ -1,7 +1,7 @@
 /* Preloaded into the CRIU that restores a job as its user, as PID 1 of the job's own sandbox (see node/moves/README.md).
  *
  * Nothing here is a guard: an image that takes CRIU over can skip all of it. The guards are the sandbox and jobd's checks
- * (foundation/jobd/restorer.py). Nothing here prints, because CRIU's children use descriptor 2 for their own purposes.
+ * (foundation/jobd/restorer.py). Nothing here prints in CRIU's children, which use descriptor 2 for their own purposes.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -31,6 +31,8 @@
 
 #define NEXT(name) ({ static __typeof__(name) *next; if (!next) *(void **)&next = dlsym(RTLD_NEXT, #name); next; })
 #define CLEAN_UP_MS 2000
+
+#include "waiting.h"
 
 /* ---- requests to jobd; foundation/jobd/restorer.py has their meaning ---- */
 
@@ -85,6 +87,12 @@ static int start_traceable(void *given)
     return start.function(start.argument);
 }
 
+static int start_child(void *given)
+{
+    note_inheritance();
+    return start_traceable(given);
+}
+
 /* The end of PID 1 kills the restorer, which after a failure still has to remove the names that it gave to deleted files. jobd ends the wait. */
 static void wait_for_clean_up(void)
 {
@@ -95,6 +103,10 @@ int clone(int (*function)(void *), void *stack, int flags, void *argument, ...)
 {
     static struct start start;
     start = (struct start){function, argument};
+    if (restorer && !(flags & (CLONE_NEWPID | CLONE_VM))) {
+        choose_inheritance();
+        return NEXT(clone)(start_child, stack, flags, &start);
+    }
     if (!(flags & CLONE_NEWPID)) return NEXT(clone)(start_traceable, stack, flags, &start);
     restorer = fork();
     if (restorer < 0) return -1;
@@ -159,6 +171,7 @@ long ptrace(enum __ptrace_request request, ...)
     void *address = va_arg(list, void *), *data = va_arg(list, void *);
     va_end(list);
     if (request != PTRACE_DETACH || lifeline < 0) return NEXT(ptrace)(request, pid, address, data);
+    check_all_placed();
     const char *foreground = getenv("RESTORE_FOREGROUND");
     if (foreground) tcsetpgrp(0, atoi(foreground));
     send_request(lifeline, (uint32_t[5]){DONE}, -1);

@@ -109,6 +109,10 @@ async def files_at(runtime: VoRuntime, running: Running, target: str) -> AsyncIt
     except Exception:
         await _announce(runtime, running, "")
         raise
+    except asyncio.CancelledError:
+        if not running.is_leaving:
+            await _announce(runtime, running, "")
+        raise
 
 
 async def _announce(runtime: VoRuntime, running: Running, target: str) -> None:

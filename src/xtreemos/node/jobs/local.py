@@ -117,6 +117,7 @@ class LocalJobs:
         self.hooks = HookChain()
         self.jobd_saves = False
         """Whether the jobd that runs knows checkpoints: it outlives upgrades."""
+        self.jobd_precopies = False
         self.jobd_restores = False
         """Whether it restores them without root."""
         self.jobd_suspends = False
@@ -182,6 +183,7 @@ class LocalJobs:
         self.life, self.jobd_saves, self._jobd_has_spares = life, bool(hello.get("saves")), bool(hello.get("spares"))
         self.jobd_restores, self.jobd_suspends = bool(hello.get("restores")), bool(hello.get("suspends"))
         self.jobd_fences, self.jobd_lingers = bool(hello.get("fences")), bool(hello.get("lingers"))
+        self.jobd_precopies = bool(hello.get("precopies"))
         self.nests_groups = bool(hello.get("nests")) and self.paths.nested_groups.exists()
         for key, row in known.items():
             known_here = self.live.get(row["job"])

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +31,9 @@ from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import members, software, threads
 from xtreemos.node.moves.consent import Consent, Consents, NoConsent
-from xtreemos.node.moves.model import Image, OtherSoftware, Software, read_image
+from xtreemos.node.moves.model import FORMAT, PRECOPIED_FORMAT, Image, OtherSoftware, Software, read_image
+from xtreemos.node.moves.precopy import receiver
+from xtreemos.node.moves.precopy.model import Offer
 from xtreemos.node.moves.saving import Saver
 from xtreemos.node.moves.trust import Trust
 
@@ -64,10 +67,11 @@ class Arriving:
         self._beside = Tasks()
 
     async def take(self, call: ServerCall) -> Any:
-        """`move.take {attempt, arrives, image, submission?, captures?}` of a node that runs a job, if the owner accepts that node: makes a frozen copy of the job, and answers `{store}` when that is complete.
+        """`move.take {attempt, arrives, image, submission?, captures?, precopy?}` of a node that runs a job, if the owner accepts that node: makes a frozen copy of the job, and answers `{store}` when that is complete.
 
         `image` is without files. After the EVENT `{type: "ready", release}` the caller sends the whole one as an EVENT, and its files as DATA.
         With `captures` the caller offers to store its software, and OtherSoftware asks for that.
+        With `precopy` it offers to send memory before the image, and `precopy` in `ready` accepts that.
         """
         self._trust.check_sender(call.caller)
         about = read_image(bytes(call.params.get("image") or b""))
@@ -151,18 +155,29 @@ class Arriving:
         self._saver.check_fit(running, about)
         self._spec_path(running).write_bytes(msgspec.msgpack.encode(about.spec))
         async with self._saver.turn(running):
-            self._saver.book_restore(running, about.expected_bytes, about.memory_bytes)
-            call.send_event({"type": "ready", releases.FACT: str(releases.CURRENT)})
-            image = await self._receive(running, call)
-            restoring.set()
-            await self._saver.restore_tmp(running)
-            async with self._saver.restoring(running, image) as restore:
+            offer = receiver.accepted(call.params.get("precopy"), running) if self._jobs.jobd_precopies else None
+            self._saver.book_restore(running, max(0, about.expected_bytes - (offer.size_bytes if offer else 0)), about.memory_bytes)
+            accepted = {"precopy": {"huge_pages": receiver.has_huge_pages()}} if offer else {}
+            call.send_event({"type": "ready", releases.FACT: str(releases.CURRENT), **accepted})
+            next_frame, receive = partial(_next_frame, call, SAVING_S_MAX), partial(self._receive, running, call, offer)
+            if offer:
+                prepared = receiver.Receiver(self._saver, running, call, next_frame=next_frame, receive_image=receive).restoring(
+                    about
+                )
+            else:
+                prepared = self._saver.restoring(running, await receive(await next_frame()))
+                restoring.set()
+                await self._saver.restore_tmp(running)
+            async with prepared as restore:
+                restoring.set()
                 yield restore
 
-    async def _receive(self, running: Running, call: ServerCall) -> Image:
-        said = (await _next_frame(call, SAVING_S_MAX)).body
-        image = read_image(said if isinstance(said, bytes) else b"")
-        self._saver.book_restore(running, image.size_bytes, image.memory_bytes)  # the estimate may have been too low
+    async def _receive(self, running: Running, call: ServerCall, offer: Offer | None, first: Frame) -> Image:
+        image = read_image(first.body if isinstance(first.body, bytes) else b"", PRECOPIED_FORMAT if offer else FORMAT)
+        if offer and image.format != PRECOPIED_FORMAT:
+            raise BadImage("the saved job does not belong to the memory that came before it")
+        memory_bytes = min(image.memory_bytes, image.size_bytes) if offer else image.memory_bytes  # the rest is here already
+        self._saver.book_restore(running, image.size_bytes, memory_bytes)  # the estimate may have been too low
         unpacker = await threads.locally(members.Unpacker, self._saver.folder(running), image)
         left = image.size_bytes
         while left > 0:

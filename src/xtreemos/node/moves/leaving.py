@@ -8,6 +8,7 @@ import logging
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -34,6 +35,8 @@ from xtreemos.node.moves import downgrade, fingerprint, members, originals, thre
 from xtreemos.node.moves.arriving import WAITS_S
 from xtreemos.node.moves.captures import AGAIN_S, NotCaptured, Tell
 from xtreemos.node.moves.model import Image, NotMoved, OtherSoftware, Software
+from xtreemos.node.moves.precopy import pager, sender
+from xtreemos.node.moves.precopy.model import FORMAT, Offer, PrecopyFailed
 from xtreemos.node.moves.saving import Saver
 from xtreemos.node.rss.pools import gather_for
 from xtreemos.node.tree.rights import submission_of
@@ -51,6 +54,17 @@ class Quiet(Protocol):
     """Keeps connections away from a job while it migrates: see `Serving.quiet`."""
 
     def __call__(self, running: Running, *, drop: bool) -> contextlib.AbstractAsyncContextManager[None]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class _Move:
+    """The arguments of `Leaving._try`, which are the same for each node."""
+
+    running: Running
+    spec: JobSpec
+    software: Software | None
+    captures: bool
+    tell: Tell | None
 
 
 class Leaving:
@@ -101,9 +115,9 @@ class Leaving:
     async def move(
         self, running: Running, node: str | None = None, *, drop: bool = False, must: bool = True, tell: Tell | None = None
     ) -> dict[str, Any]:
-        """Move a job to `node`, or to the best that takes it. Returns `{node, pause_s, bytes}`.
+        """Move a job to `node`, or to the best that takes it. Returns `{node, pause_s, bytes, precopied_bytes}`.
 
-        If it `must` move, this node's software is captured for a node that has other software. `tell` hears how that gets on.
+        If it `must` move, this node's software is captured for a node that has other software. `tell` hears the progress.
 
         Raises:
             XosError: it runs on here.
@@ -111,10 +125,10 @@ class Leaving:
         spec = self._saver.jobs.spec_of(running)
         spec = replace(spec, node=None, seen=None, drop_connections=drop or spec.drop_connections)
         if not self._saver.is_plain(running, spec):
-            return await self._try(running, spec, node)
+            return await self._try(running, spec, node, tell=tell)
         own = Software(await self._saver.captures.refresh())  # without an earlier capture, which its user may have removed
         try:
-            return await self._try(running, spec, node, own, captures=must)
+            return await self._try(running, spec, node, own, captures=must, tell=tell)
         except NotMoved as refused:
             is_exact = not any(error.code == OtherSoftware.code for error in refused.refusals)  # the fingerprint has missed a file
             if not must or (is_exact and not originals.is_about_software(refused.message)):
@@ -123,10 +137,10 @@ class Leaving:
             captured = await self._captured(running, tell)
         except NotCaptured as error:
             try:
-                return await self._try(running, spec, node, own)  # the two may differ only in what the job does not use
+                return await self._try(running, spec, node, own, tell=tell)  # the two may differ only in what the job does not use
             except NotMoved as refused:
                 raise NotMoved(f"{refused.message}; {error.message}") from error
-        return await self._try(running, spec, node, replace(captured, fingerprint="") if is_exact else captured)
+        return await self._try(running, spec, node, replace(captured, fingerprint="") if is_exact else captured, tell=tell)
 
     async def _captured(self, running: Running, tell: Tell | None) -> Software:
         """Wait for a capture outside the job's turn, so that the job is saved and reached meanwhile."""
@@ -135,21 +149,25 @@ class Leaving:
         return await self._saver.captures.wait(running, AGAIN_S, tell or (lambda _text: None))
 
     async def _try(
-        self, running: Running, spec: JobSpec, node: str | None, software: Software | None = None, *, captures: bool = False
+        self,
+        running: Running,
+        spec: JobSpec,
+        node: str | None,
+        software: Software | None = None,
+        *,
+        captures: bool = False,
+        tell: Tell | None,
     ) -> dict[str, Any]:
         """`software`: what the nodes are told in place of what `describe` says. `captures`: see `Arriving.take`."""
         if running.exit is not None:
             raise NotMoved(f"job {running.job} {GONE_MEANWHILE}", "see `xos ps -a`")
-        quiet = self._quiet(running, drop=spec.drop_connections)
-        async with self._saver.saving_turn(running, drop=spec.drop_connections), quiet, self.pool(running.vo) as pool:
+        async with self._saver.saving_turn(running, drop=spec.drop_connections), self.pool(running.vo) as pool:
             refusals: list[tuple[str, XosError]] = []
             for one in [node] if node else await self._choose(pool, running, spec):
                 try:
                     await pool.verify(one, spec.where)
                     async with files_at(self._vos[running.vo], running, one):
-                        about = await self._saver.measured(running, spec, is_checkpoint=False)
-                        about = replace(about, software=software or about.software)
-                        return await self._move_to(pool, one, running, about, captures=captures)
+                        return await self._move_to(pool, one, _Move(running, spec, software, captures, tell))
                 except (RemoteError, Unreachable, NotAttested, downgrade.TargetTooOld) as error:
                     refusals.append((one, error))
             why = "; ".join(_naming(one, error) for one, error in refusals)
@@ -170,28 +188,66 @@ class Leaving:
             best.sort(key=lambda one: (one.node in taken, self._differs(one)))
         return [one.node for one in best][:TRIES_MAX]
 
-    async def _move_to(self, pool: NodePool, node: str, running: Running, about: Image, *, captures: bool) -> dict[str, Any]:
+    async def _move_to(self, pool: NodePool, node: str, move: _Move) -> dict[str, Any]:
+        running = move.running
+        if self._saver.jobs.jobd_precopies and (size := await threads.locally(pager.gain_bytes, self._saver.pids(running))):
+            try:
+                return await self._transfer(pool, node, move, Offer(FORMAT, size))
+            except PrecopyFailed as error:
+                if running.exit is not None:
+                    raise NotMoved(f"job {running.job} {GONE_MEANWHILE}", "see `xos ps -a`") from error
+                log.info("pre-copy of %s to node %s: %s", running.key, node, error)
+                if move.tell:
+                    move.tell(f"pre-copy has failed ({error.message}); trying again with the job paused")
+        async with self._quiet(running, drop=move.spec.drop_connections):
+            return await self._transfer(pool, node, move, None)
+
+    async def _transfer(self, pool: NodePool, node: str, move: _Move, offer: Offer | None) -> dict[str, Any]:
+        """Without an `offer` of pre-copy, the job is quiet already. With one, it serves connections until its pause."""
+        running, spec = move.running, move.spec
+        about = await self._saver.measured(running, spec, is_checkpoint=False, precopy_bytes=offer.size_bytes if offer else 0)
+        about = replace(about, software=move.software or about.software)
         await self._introduce(running, node)
         copy = {"job": running.job, "attempt": running.attempt + 1, "arrives": secrets.token_hex(16)}
         shown = {"submission": submission_of(self._saver.jobs, running)} if running.detached else {}
-        call = await pool.open(node, "move.take", {**copy, **shown, "captures": captures, "image": msgspec.msgpack.encode(about)})
+        offered = {"captures": move.captures, "precopy": offer, "image": msgspec.msgpack.encode(about)}
+        call = await pool.open(node, "move.take", {**copy, **shown, **offered})
         try:
             ready = (await call.receive()).body  # it would take it, and the sandbox is ready
             release = await _release_of(pool, node, ready)
-            began_s = time.monotonic()
-            async with self._saver.held(running, about, release) as held:
-                await _send(call, self._saver.folder(running), held.image)
-                to = MovedTo(node, str((await call.result())["store"]), str(copy["arrives"]))
-                self._check_followed(running)
-                self._check_same_parts(running, held.image)
-                await asyncio.shield(held.leave(to))
-        except XosError:
-            self._beside.start(self._drop(running.vo, node, copy), f"drop {running.key} at {node}")
+            async with self._ahead(move, call, ready) if offer else contextlib.nullcontext() as ahead:
+                began_s = time.monotonic()
+                async with self._saver.held(running, about, release, ahead.hide if ahead else None) as held:
+                    if ahead:
+                        await ahead.send_last()
+                    await _send(call, self._saver.folder(running), held.image)
+                    to = MovedTo(node, str((await call.result())["store"]), str(copy["arrives"]))
+                    self._check_followed(running)
+                    self._check_same_parts(running, held.image)
+                    await asyncio.shield(held.leave(to))
+                pause_s = time.monotonic() - began_s
+        except (XosError, asyncio.CancelledError) as error:
+            if isinstance(error, XosError) or not running.is_leaving:
+                self._beside.start(self._drop(running.vo, node, copy), f"drop {running.key} at {node}")
             raise
         finally:
             call.close()
         log.info("%s has moved to node %s", running.key, node)
-        return {"node": node, "pause_s": time.monotonic() - began_s, "bytes": held.image.size_bytes}
+        rounds = ahead.sent_bytes if ahead else []
+        return {"node": node, "pause_s": pause_s, "bytes": held.image.size_bytes + sum(rounds), "precopied_bytes": sum(rounds[:-1])}
+
+    @contextlib.asynccontextmanager
+    async def _ahead(self, move: _Move, call: ClientCall, ready: object) -> AsyncIterator[sender.Sender | None]:
+        """Copy memory ahead if the target's `ready` accepts that, and keep the job quiet from then on."""
+        running, quiet = move.running, self._quiet(move.running, drop=move.spec.drop_connections)
+        if isinstance(ready, dict) and isinstance(accepted := ready.get("precopy"), dict):
+            huge_pages = bool(accepted.get("huge_pages"))
+            async with sender.copied_ahead(self._saver, running, call, huge_pages=huge_pages, tell=move.tell) as ahead, quiet:
+                yield ahead
+        else:
+            await self._saver.measured(running, move.spec, is_checkpoint=False)  # all memory needs the disk
+            async with quiet:
+                yield None
 
     def _check_same_parts(self, running: Running, image: Image) -> None:
         """Who has come or gone since the image was made tells nobody a second time."""

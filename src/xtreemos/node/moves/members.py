@@ -9,7 +9,7 @@ from pathlib import Path
 
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.node.jobs.refusals import CannotRestore
-from xtreemos.node.moves.model import Image
+from xtreemos.node.moves.model import PRECOPIED_FORMAT, Image
 from xtreemos.xtreemfs.model import free_beside_servers
 
 PIECE_BYTES = 4 << 20
@@ -37,8 +37,9 @@ class Unpacker:
 
     def __init__(self, folder: Path, image: Image) -> None:
         """Raises CannotRestore if the disk has no room for it."""
-        shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(mode=0o700)
+        if image.format != PRECOPIED_FORMAT:  # else the sandbox has mounted the new folder already
+            shutil.rmtree(folder, ignore_errors=True)
+            folder.mkdir(mode=0o700)
         disk = shutil.disk_usage(folder)
         if image.size_bytes > free_beside_servers(disk.total, disk.free):
             raise CannotRestore(f"its disk has no room for {image.size_bytes >> 20} MiB")

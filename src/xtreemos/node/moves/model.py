@@ -19,6 +19,8 @@ from xtreemos.xtreemfs.notes import Input
 from xtreemos.xtreemfs.protocol import MarkedLocks
 
 FORMAT = 1
+PRECOPIED_FORMAT = 2
+"""Of an image that lacks the memory which the pager has carried."""
 MEMBER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 
 
@@ -120,13 +122,13 @@ class Image(msgspec.Struct, frozen=True, kw_only=True):
         return sum(size for _name, size in self.members)
 
 
-def read_image(data: bytes) -> Image:
+def read_image(data: bytes, known: int = FORMAT) -> Image:
     """Decode one. Raises BadImage, or BadSpec."""
     try:
         image = msgspec.msgpack.decode(data, type=Image)
     except (msgspec.MsgspecError, ValueError) as error:
         raise BadImage("the description of the saved job cannot be read") from error
-    if image.format > FORMAT:
+    if image.format > known:
         raise BadImage("the job was saved by a newer version of XtreemOS", "upgrade this node")
     if not all(MEMBER.fullmatch(name) and size >= 0 for name, size in image.members):
         raise BadImage("the saved job names a file that none has")

@@ -12,7 +12,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -39,7 +39,7 @@ from xtreemos.node.jobs.running import IMAGE_FILE, Running
 from xtreemos.node.moves import builds, downgrade, folderfiles, inputs, originals, progress, software, space, threads, tmpfiles
 from xtreemos.node.moves.captures import Captures
 from xtreemos.node.moves.locks import Locks
-from xtreemos.node.moves.model import CannotMove, Image
+from xtreemos.node.moves.model import PRECOPIED_FORMAT, CannotMove, Image
 from xtreemos.node.moves.moments import Moments
 from xtreemos.node.moves.volume import Whose, ask_mount
 from xtreemos.node.parts import layout, packets
@@ -55,6 +55,9 @@ WAITING_MAX = 2  # requests for one job: a periodic checkpoint, and one of its u
 DELIVERY_S = 15.0
 NO_SPACE = os.strerror(errno.ENOSPC)
 LOOKED_AT_MAX = 256  # jobs of one listing: each look takes about a millisecond
+
+Hide = Callable[[], Awaitable[Sequence[tuple[int, int, int]]]]
+"""Is called when the job is frozen, and returns the areas that CRIU must leave out: rows of (pid, start, end)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,7 +266,7 @@ class Saver:
             folders=noted_folders(self.jobs.paths.jobs / running.key),
         )  # fmt: skip
 
-    async def measured(self, running: Running, spec: JobSpec, *, is_checkpoint: bool) -> Image:
+    async def measured(self, running: Running, spec: JobSpec, *, is_checkpoint: bool, precopy_bytes: int = 0) -> Image:
         """Return `describe` with the job's sizes, and book the space to save it for the rest of its `turn`. Raises NoSpaceForJob, CannotMove."""
         await self.check_no_loss(running)
         about, folder = self.describe(running, spec), self.folder(running)
@@ -273,7 +276,7 @@ class Saver:
         tmp = await threads.for_user(about.uid, space.tmp_in_image, self._tmp_of(running, about.uid))
         if tmp > tmpfiles.BYTES_MAX:
             raise CannotMove(tmpfiles.TOO_LARGE)
-        self._book(running, dumped + tmp, space.DAEMONS_BYTES if is_checkpoint else 0, is_saving=True)
+        self._book(running, max(0, dumped - precopy_bytes) + tmp, space.DAEMONS_BYTES if is_checkpoint else 0, is_saving=True)
         output = space.bytes_in(folder.with_name("spool"))
         return replace(about, expected_bytes=dumped + tmp + output, memory_bytes=min(dumped, self.jobs.usage(running).memory_bytes))
 
@@ -310,6 +313,11 @@ class Saver:
         """Return how long a job has been frozen to be saved since the last call."""
         return self._paused_s.pop(running.key, 0.0)
 
+    def add_pause(self, running: Running, pause_s: float) -> None:
+        """Count time towards `take_pause_s`."""
+        self._paused_s = {key: paused_s for key, paused_s in self._paused_s.items() if key in self.jobs.live}
+        self._paused_s[running.key] = self.take_pause_s(running) + pause_s
+
     def _tmp_of(self, running: Running, uid: int) -> Path:
         return privatetmp.top_of(scratch.disk_of(self.jobs.paths, uid), running.key)
 
@@ -328,7 +336,9 @@ class Saver:
         return mounts if config["linux"]["readonlyPaths"] else mounts | {CONTAINERS}
 
     @contextlib.asynccontextmanager
-    async def held(self, running: Running, about: Image, target: releases.Release = releases.CURRENT) -> AsyncIterator[Held]:
+    async def held(
+        self, running: Running, about: Image, target: releases.Release = releases.CURRENT, hide: Hide | None = None
+    ) -> AsyncIterator[Held]:
         """Save a job, in its `turn`. It stands still until the block ends, and goes on then unless it has left.
 
         `target` is the release of the node that will restore the job.
@@ -339,17 +349,22 @@ class Saver:
         folder = self.folder(running)
         await threads.locally(shutil.rmtree, folder, ignore_errors=True)  # of a daemon that died
         folder.mkdir(mode=0o700)
-        async with self._cut_off(running), self._held(running, replace(about, roster=self.roster(running)), target) as held:
+        async with self._cut_off(running), self._held(running, replace(about, roster=self.roster(running)), target, hide) as held:
             yield held
 
     @contextlib.asynccontextmanager
-    async def _held(self, running: Running, about: Image, target: releases.Release) -> AsyncIterator[Held]:
+    async def _held(self, running: Running, about: Image, target: releases.Release, hide: Hide | None) -> AsyncIterator[Held]:
         folder = self.folder(running)
         reserve_bytes = space.reserve_on(folder)
         peer, began_s = await rpc.connect_unix(self.jobs.paths.jobd_socket), time.monotonic()
         try:
-            call = peer.open("hold", {"job": running.key, "images": str(folder), "uid": about.uid, "reserve_bytes": reserve_bytes})
+            wanted = {"job": running.key, "images": str(folder), "uid": about.uid, "reserve_bytes": reserve_bytes}
+            call = peer.open("hold", wanted | ({"hides": True} if hide else {}))
             try:
+                if hide:
+                    await call.receive()
+                    call.send_event({"type": "hide", "areas": await hide()})
+                    about = replace(about, format=PRECOPIED_FORMAT)
                 stdin = int((await call.receive()).body["stdin"])
             except RemoteError as error:
                 if error.code != NotSaved.code:
@@ -367,8 +382,7 @@ class Saver:
             yield Held(running, replace(about, members=members, locks=locks, moment=self.moment_of(running)), pids, stdin, call)
         finally:
             peer.close()
-            self._paused_s = {key: paused_s for key, paused_s in self._paused_s.items() if key in self.jobs.live}
-            self._paused_s[running.key] = self.take_pause_s(running) + time.monotonic() - began_s
+            self.add_pause(running, time.monotonic() - began_s)
 
     def _add_tmp(self, running: Running, about: Image, pids: Sequence[int], *, reserve_bytes: int, target: releases.Release) -> None:
         """Put the job's /tmp beside CRIU's images, unless it is empty or in memory."""
@@ -476,18 +490,27 @@ class Saver:
                 (folder / name).replace(folder.parent / name)
         if not image.init_protocol:
             builds.offer_earlier(folder, whose.uid)
-        drop = image.spec.drop_connections and running.part is None
-        in_image = self._is_in_image(running)
-        bundle.write_restore_config(self.jobs.bundle_of(running), folder, drop_connections=drop, in_image=in_image)
+        if image.format != PRECOPIED_FORMAT:  # else the sandbox runs already
+            self.configure_restore(running, image)
 
-    async def restore_tmp(self, running: Running) -> None:
+    def configure_restore(self, running: Running, image: Image, early_offsets_ns: Mapping[str, int] | None = None) -> None:
+        """See `bundle.write_restore_config`. Blocks."""
+        drop = image.spec.drop_connections and running.part is None
+        place, folder, in_image = self.jobs.bundle_of(running), self.folder(running), self._is_in_image(running)
+        bundle.write_restore_config(place, folder, drop_connections=drop, in_image=in_image, early_offsets_ns=early_offsets_ns)
+
+    def make_tmp(self, running: Running, uid: int) -> Path | None:
+        """Make the empty private /tmp of a sandbox that starts before `restore_tmp`. Blocks."""
+        return privatetmp.make(scratch.disk_of(self.jobs.paths, uid), running.key, self.jobs.bundle_of(running))
+
+    async def restore_tmp(self, running: Running, made: Path | None = None) -> None:
         """Give a job a private /tmp with the files that were saved with it, before `restoring`. Raises CannotRestore, OSError."""
         uid = self.whose_job(running).uid
         async with self._tmp_turns[uid]:  # each must see how much space the others have left
-            await threads.for_user(uid, self._unpack_tmp, running, uid)
+            await threads.for_user(uid, self._unpack_tmp, running, uid, made)
 
-    def _unpack_tmp(self, running: Running, uid: int) -> None:
-        top = privatetmp.make(scratch.disk_of(self.jobs.paths, uid), running.key, self.jobs.bundle_of(running))
+    def _unpack_tmp(self, running: Running, uid: int, made: Path | None) -> None:
+        top = made or self.make_tmp(running, uid)
         packed = self.folder(running) / TMP_NAME
         if top is None or not packed.exists():
             return

@@ -159,7 +159,7 @@ class MoveService(JobHook, Component):
         return self.saver.whose(call.caller.name, call.caller.vo)
 
     async def move(self, call: ServerCall) -> Any:
-        """`job.move {job, node?, drop_connections?}` of a user: moves a job of theirs, and answers `{node, pause_s, bytes}` when it has left. EVENTs `{note}` say what takes time."""
+        """`job.move {job, node?, drop_connections?}` of a user: moves a job of theirs, and answers `{node, pause_s, bytes, precopied_bytes}` when it has left. EVENTs `{note}` say what takes time."""
         node = check_node(str(call.params["node"])) if call.params.get("node") else None
         running = await self._own(call)
         if node == self._jobs.node:

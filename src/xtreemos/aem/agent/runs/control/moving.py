@@ -49,8 +49,8 @@ NOT_HERE = "job-not-here"
 T = TypeVar("T")
 
 Warn = Callable[[str], Awaitable[None]]
-Migration = TypedDict("Migration", {"job": str, "from": str, "node": str, "bytes": int, "pause_s": float})
-"""A finished migration: the job, its old and its new node, the bytes sent, and how long the job stood still."""
+Migration = TypedDict("Migration", {"job": str, "from": str, "node": str, "bytes": int, "precopied_bytes": int, "pause_s": float})
+"""A finished migration: the job, its old and its new node, the bytes sent in all and before the pause, and that pause."""
 
 
 class Checkpoint(TypedDict):
@@ -157,7 +157,7 @@ class Moving:
         called = name if part is None else f"{name} (p{part})"
         moved = await _with_job(called, lambda: self._call(status, "job.move", params, warn), "moved", warn)
         await _wait_there(self._core.pool, status.job, moved["node"])
-        return cast("Migration", {"job": status.job, "from": status.node, **moved})
+        return cast("Migration", {"job": status.job, "from": status.node, "precopied_bytes": 0, **moved})
 
     async def _check_exists(self, node: str) -> None:
         """Raise NotFound if the VO has no such node."""

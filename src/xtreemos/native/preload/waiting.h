@@ -1,0 +1,235 @@
+/* Part of restore.c: the memory that arrives before the image, and waits in PID 1.
+ *
+ * Before CRIU's main function, PID 1 applies records (../records.h) to its own anonymous memory. Each area then reaches its process by CRIU's
+ * forks, and its place by mremap, so nothing is copied. foundation/criu/waiting.py tags the areas in the image and writes the plan.
+ */
+#include <sys/mman.h>
+
+#include "../records.h"
+
+#define TAG_AREA (1ul << 60)
+#define TAG_PADDING (1ul << 61)
+enum { POPULATE_WRITE = 23, COLLAPSE = 25 }; /* advice that old kernels refuse, which only costs time */
+
+static struct { char *memory; uint64_t size; } windows[WINDOWS_MAX];
+static struct area {
+    struct record range;
+    char *memory; /* NULL if this process does not have it, or no longer */
+    uint64_t address;
+    int pid, is_inherited;
+} areas[AREAS_MAX];
+static struct route { int pid, owner; } *routes; /* `pid` must inherit the areas of `owner`. Each saved process has a row */
+static unsigned window_count, area_count, route_count;
+static uint64_t gap_start, gap_end;      /* addresses that no process of the job uses */
+static _Atomic unsigned *placed_count;   /* shared by all processes */
+
+static void refuse(const char *why)
+{
+    dprintf(2, "Error (memory): the job's memory %s\n", why);
+    _exit(1);
+}
+
+/* ---- receiving ---- */
+
+/* Returns 0 if the stream has ended before the first byte, and `may_end`. */
+static int receive(int fd, void *into, size_t size, int may_end)
+{
+    for (size_t done = 0; done < size;) {
+        ssize_t got = recv(fd, (char *)into + done, size - done, MSG_WAITALL);
+        if (got > 0) done += (size_t)got;
+        else if (!got && !done && may_end) return 0;
+        else if (!got || errno != EINTR) refuse("is cut off");
+    }
+    return 1;
+}
+
+static void add_window(const struct record *record)
+{
+    if (record->window != window_count || window_count == WINDOWS_MAX || record->size >= TAG_AREA) refuse("has a bad window");
+    size_t size = record->size + HUGE_BYTES;
+    char *memory = NEXT(mmap64)(NULL, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+    if (memory == MAP_FAILED || madvise(memory, size, MADV_DONTFORK)) refuse("does not fit into the address space");
+    windows[window_count].memory = memory + -(uintptr_t)memory % HUGE_BYTES;
+    windows[window_count++].size = record->size;
+}
+
+static char *memory_of(const struct record *record)
+{
+    uint64_t size = record->window < window_count ? windows[record->window].size : 0;
+    if (record->offset >= size || !record->size || record->size > size - record->offset || (record->offset | record->size) % PAGE_BYTES)
+        refuse("has a record outside its window");
+    return windows[record->window].memory + record->offset;
+}
+
+static void receive_pages(int fd, const struct record *record)
+{
+    char *memory = memory_of(record);
+    if (record->kind == HUGE_DATA) {
+        *memory = 1; /* the kernel collapses no empty range. Unlike MADV_HUGEPAGE, this leaves no flag on the mapping */
+        madvise(memory, record->size, COLLAPSE);
+    }
+    if (record->size > 8 * PAGE_BYTES) madvise(memory, record->size, POPULATE_WRITE);
+    receive(fd, memory, record->size, 0);
+}
+
+/* Apply all records, and acknowledge each round by a byte. Returns the number of rounds; `areas` are the whole ones of the last. */
+static uint64_t receive_rounds(int fd)
+{
+    uint64_t rounds = 0, bytes = 0;
+    struct record record;
+    for (int is_between = 1; receive(fd, &record, sizeof record, is_between); is_between = record.kind == ROUND, bytes += sizeof record) {
+        if (is_between) area_count = 0;
+        switch (record.kind) {
+        case WINDOW:
+            add_window(&record);
+            break;
+        case DATA:
+        case HUGE_DATA:
+            receive_pages(fd, &record);
+            bytes += record.size;
+            break;
+        case ZEROS:
+            if (madvise(memory_of(&record), record.size, MADV_DONTNEED)) refuse("cannot be cleared");
+            break;
+        case WHOLE:
+            if (area_count == AREAS_MAX) refuse("has too many areas");
+            areas[area_count++] = (struct area){.range = record, .memory = memory_of(&record)};
+            break;
+        case ROUND:
+            if (record.offset != rounds++ || record.size != bytes) refuse("lacks records");
+            if (send(fd, "", 1, MSG_NOSIGNAL) != 1) refuse("is cut off");
+            break;
+        default:
+            refuse("has an unknown record");
+        }
+    }
+    return rounds;
+}
+
+/* The plan must name exactly the rounds and areas that have arrived. */
+static void read_plan(FILE *plan, uint64_t rounds)
+{
+    char foreground[24];
+    uint64_t planned_rounds;
+    unsigned planned_areas;
+    if (!plan || fscanf(plan, "%23s %lu %lu %lu %u %u", foreground, &gap_start, &gap_end, &planned_rounds, &planned_areas, &route_count) != 6)
+        refuse("has no image");
+    if (planned_rounds != rounds || planned_areas != area_count) refuse("is incomplete");
+    for (struct area *area = areas; area < areas + area_count; area++) {
+        struct record range = {.kind = WHOLE};
+        if (fscanf(plan, "%d %lu %u %lu %lu", &area->pid, &area->address, &range.window, &range.offset, &range.size) != 5
+            || memcmp(&range, &area->range, sizeof range)) refuse("is incomplete");
+    }
+    routes = calloc(route_count, sizeof *routes);
+    for (unsigned i = 0; i < route_count; i++)
+        if (!routes || fscanf(plan, "%d %d", &routes[i].pid, &routes[i].owner) != 2) refuse("has no image");
+    if (getenv("RESTORE_FOREGROUND")) setenv("RESTORE_FOREGROUND", foreground, 1);
+    fclose(plan);
+}
+
+/* RESTORE_MEMORY names two sockets: that of the records, and one to the child that prepares the image when they have ended. */
+__attribute__((constructor)) static void receive_memory(void)
+{
+    const char *setting = getenv("RESTORE_MEMORY");
+    int records, child, status;
+    if (!setting || sscanf(setting, "%d %d", &records, &child) != 2) return;
+    unsetenv("RESTORE_MEMORY");
+    uint64_t rounds = receive_rounds(records);
+    close(records);
+    shutdown(child, SHUT_WR);
+    read_plan(fdopen(child, "r"), rounds);
+    if (wait(&status) < 0 || status) refuse("has no image");
+    placed_count = NEXT(mmap64)(NULL, PAGE_BYTES, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    if (placed_count == MAP_FAILED) refuse("does not fit into the address space");
+}
+
+/* ---- forks: each copies page tables, so a child gets only the areas that it or its descendants need ---- */
+
+/* CRIU has just chosen the number, and holds a lock. 0 if it is unknown. */
+static int next_pid(void)
+{
+    char text[16] = "";
+    int fd = open("/proc/sys/kernel/ns_last_pid", O_RDONLY | O_CLOEXEC);
+    ssize_t size = read(fd, text, sizeof text - 1);
+    close(fd);
+    return size > 0 ? atoi(text) + 1 : 0;
+}
+
+static int needs(int pid, int owner)
+{
+    int is_saved = 0; /* else it is a temporary process of CRIU, which may fork any other */
+    for (struct route *route = routes; route < routes + route_count; route++) {
+        if (route->pid == pid && route->owner == owner) return 1;
+        is_saved |= route->pid == pid;
+    }
+    return !is_saved;
+}
+
+static void choose_inheritance(void)
+{
+    int child = area_count ? next_pid() : 0;
+    for (struct area *area = areas; area < areas + area_count; area++) {
+        int is_needed = area->memory && needs(child, area->pid);
+        area->is_inherited = area->memory && !madvise(area->memory, area->range.size, is_needed ? MADV_DOFORK : MADV_DONTFORK) && is_needed;
+    }
+}
+
+static void note_inheritance(void)
+{
+    for (struct area *area = areas; area < areas + area_count; area++)
+        if (!area->is_inherited) area->memory = NULL;
+}
+
+/* ---- placing ----
+ *
+ * CRIU reserves one range in each process, maps areas there side by side, and later moves them to their addresses. Padding before each of our
+ * areas lets it keep its alignment, and thereby its huge pages. The order of CRIU's moves is safe with such padding only if the range overlaps
+ * none of the job's addresses, so the range is put into the gap.
+ */
+
+static int has_unplaced_area(void)
+{
+    int pid = getpid();
+    for (struct area *area = areas; area < areas + area_count; area++)
+        if (area->pid == pid && area->memory) return 1;
+    return 0;
+}
+
+static struct { char *start; size_t size; } reserved;
+
+static void *reserve_in_gap(size_t size, int flags)
+{
+    for (uint64_t at = (gap_start + gap_end) / 2 & -HUGE_BYTES; at + size <= gap_end; at += (size + (1ul << 30)) & -HUGE_BYTES) {
+        void *memory = NEXT(mmap64)((void *)at, size, PROT_NONE, flags, -1, 0);
+        if (memory == (void *)at) return reserved.size = size, reserved.start = memory;
+        if (memory == MAP_FAILED || munmap(memory, size)) break;
+    }
+    return errno = ENOMEM, MAP_FAILED;
+}
+
+static void *place(struct area *area, char *at, size_t size)
+{
+    int is_reserved = (uintptr_t)at >= (uintptr_t)reserved.start + HUGE_BYTES && (uintptr_t)at + size <= (uintptr_t)reserved.start + reserved.size;
+    if (!is_reserved || !area->memory || area->pid != getpid() || area->range.size != size) return errno = ENODATA, MAP_FAILED;
+    if (munmap(at - HUGE_BYTES, HUGE_BYTES + size)) return MAP_FAILED;
+    at = mremap(area->memory, size, size, MREMAP_MAYMOVE | MREMAP_FIXED, at - ((uintptr_t)at - area->address) % HUGE_BYTES);
+    if (at == MAP_FAILED || madvise(at, size, MADV_DOFORK)) return MAP_FAILED;
+    area->memory = NULL;
+    ++*placed_count;
+    return at;
+}
+
+void *mmap64(void *at, size_t size, int rights, int flags, int fd, off64_t offset)
+{
+    uint64_t index = offset & (TAG_AREA - 1), tag = flags & MAP_ANONYMOUS && index < area_count ? offset - index : 0;
+    if (tag == TAG_AREA) return place(&areas[index], at, size);
+    if (tag == TAG_PADDING) return (void *)areas[index].address; /* CRIU does not move what is at its address already */
+    if (!at && rights == PROT_NONE && flags == (MAP_PRIVATE | MAP_ANONYMOUS) && has_unplaced_area()) return reserve_in_gap(size, flags);
+    return NEXT(mmap64)(at, size, rights, flags, fd, offset);
+}
+
+/* A CRIU that maps memory in another way would leave zeros in the job. */
+static void check_all_placed(void)
+{
+    if (area_count && *placed_count != area_count) refuse("was not taken by this version of CRIU");
+}

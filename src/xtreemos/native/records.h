@@ -1,0 +1,22 @@
+/* The records in which a job's large memory travels beside CRIU's image. node/moves/README.md has the design.
+ *
+ * Records change *windows*: numbered ranges of memory that begin as zeros. They name no process and no address, and are in the byte order of the
+ * processor. A *round* is a sequence of records that ends with ROUND, and applies to the result of all earlier rounds.
+ * After a change, raise FORMAT in node/moves/precopy/model.py.
+ */
+#include <stdint.h>
+
+#define PAGE_BYTES 4096ul
+#define HUGE_BYTES (2ul << 20)
+enum { WINDOWS_MAX = 256, AREAS_MAX = 4096 }; /* as in node/moves/precopy/model.py */
+
+enum {
+    WINDOW = 1, /* creates the next window, of `size` bytes */
+    DATA,       /* `size` bytes follow */
+    HUGE_DATA,  /* the same, for bytes that may become one huge page */
+    ZEROS,
+    WHOLE,      /* after this round, the range equals an area of the frozen job */
+    ROUND,      /* `offset` counts the earlier rounds, and `size` all bytes before this record */
+};
+
+struct record { uint32_t kind, window; uint64_t offset, size; };

@@ -1,0 +1,94 @@
+"""Drives `native/pager.c`, which turns a job's memory into rounds of records. This module does not know where the records go."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import mmap
+import os
+import re
+import sys
+from asyncio.subprocess import PIPE, Process
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+
+from xtreemos.foundation import tools
+from xtreemos.foundation.frames import CHUNK_BYTES
+from xtreemos.node.moves import threads
+from xtreemos.node.moves.precopy import model
+from xtreemos.node.moves.precopy.model import Area, PrecopyFailed
+
+PROGRAM = "pager"
+_STATUS = re.compile(rb"^(NSpid|RssAnon|VmSwap|THP_enabled):.*?(\d+)(?: kB)?$", re.MULTILINE)
+
+
+def _areas_of(pids: Sequence[int], *, huge_pages: bool = False) -> list[Area]:
+    areas: list[Area] = []
+    for pid in pids:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the process has ended
+            status = {name: int(value) for name, value in _STATUS.findall(Path(f"/proc/{pid}/status").read_bytes())}
+            if (status.get(b"RssAnon", 0) + status.get(b"VmSwap", 0)) << 10 >= model.USED_BYTES_MIN:
+                smaps, is_allowed = Path(f"/proc/{pid}/smaps").read_bytes(), bool(status.get(b"THP_enabled"))
+                areas += model.areas_in(smaps, pid, status[b"NSpid"], may_be_huge=huge_pages and is_allowed)
+    return areas
+
+
+def gain_bytes(pids: Sequence[int]) -> int:
+    """Return how much of a job's memory the pager would carry; 0 if that is too little, or this node has no pager. Blocks."""
+    if tools.native(PROGRAM) is None or mmap.PAGESIZE != model.PAGE_BYTES:
+        return 0
+    size = sum(one.used_bytes for one in model.choose(_areas_of(pids)))
+    return size if size >= model.JOB_BYTES_MIN else 0
+
+
+class Pager:
+    """The pager of one job. Call `plan` before each `round`. After a round that was not read to its end, the pager is useless."""
+
+    def __init__(self, process: Process, cores: int, *, huge_pages: bool) -> None:
+        self._process = process
+        self._cores = cores
+        self._huge_pages = huge_pages
+        self._layout = model.Layout()
+        self._commands: list[str] = []
+        self._round_count = 0
+
+    async def plan(self, pids: Sequence[int], *, is_frozen: bool) -> list[Area]:
+        """Choose the areas of the next round. A frozen job must stay frozen until that round has ended, and lends it its cores."""
+        kept = set() if is_frozen else {(one.pid, one.start) for one in self._layout.placed}
+        areas = model.choose(await threads.locally(_areas_of, pids, huge_pages=self._huge_pages), kept)
+        self._commands = [*self._layout.plan(areas), f"round {self._cores if is_frozen else 1} {is_frozen:d}"]
+        self._round_count += 1
+        return list(self._layout.placed)
+
+    def listing(self) -> str:
+        """Return `waiting.AREAS_NAME` for an image that is made together with the planned round."""
+        rows = (f"{area.inner_pid} {area.start} {found}\n" for area, found in self._layout.placed.items())
+        return f"{self._round_count}\n{''.join(rows)}"
+
+    async def round(self) -> AsyncIterator[bytes]:
+        """Yield the records of the planned round, in pieces of at most CHUNK_BYTES. Raises PrecopyFailed."""
+        commands, output, errors = self._process.stdin, self._process.stdout, self._process.stderr
+        assert commands and output and errors  # noqa: PT018  # `started` has asked for all three
+        if not commands.is_closing():  # else it has died
+            commands.write("".join(f"{one}\n" for one in self._commands).encode())
+        try:
+            while size := int.from_bytes(await output.readexactly(4), sys.byteorder):
+                for at in range(0, size, CHUNK_BYTES):
+                    yield await output.readexactly(min(CHUNK_BYTES, size - at))
+        except asyncio.IncompleteReadError:
+            raise PrecopyFailed((await errors.read()).decode(errors="replace").strip() or "the pager was killed") from None
+
+
+@contextlib.asynccontextmanager
+async def started(init: int, *, huge_pages: bool) -> AsyncIterator[Pager]:
+    """Run a pager for the job whose first process is `init`. Raises OSError."""
+    namespace, cores = os.stat(f"/proc/{init}/ns/pid").st_ino, len(os.sched_getaffinity(init))
+    process = await asyncio.create_subprocess_exec(
+        str(tools.native(PROGRAM)), str(namespace), stdin=PIPE, stdout=PIPE, stderr=PIPE, env={}, limit=CHUNK_BYTES
+    )
+    try:
+        yield Pager(process, cores, huge_pages=huge_pages)
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.communicate()

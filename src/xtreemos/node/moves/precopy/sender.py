@@ -1,0 +1,110 @@
+"""The source's side of pre-copy: sends the pager's rounds on an open `move.take`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator
+
+from xtreemos.aem.keep import GONE_MEANWHILE
+from xtreemos.errors import RemoteError, XosError
+from xtreemos.fabric.rpc import ClientCall
+from xtreemos.foundation.criu import bundle, waiting
+from xtreemos.foundation.jobd.container import read_pid
+from xtreemos.node.jobs.refusals import CannotRestore
+from xtreemos.node.jobs.running import Running
+from xtreemos.node.moves import originals
+from xtreemos.node.moves.captures import Tell
+from xtreemos.node.moves.model import NotMoved
+from xtreemos.node.moves.precopy import model, pager
+from xtreemos.node.moves.precopy.model import PrecopyFailed
+from xtreemos.node.moves.saving import Saver
+
+PROGRESS_S = 3.0
+"""The time until the first report. Later ones come after a fifth of the time so far, if that is longer."""
+
+
+class Sender:
+    """Sends the large memory of one job to one node."""
+
+    def __init__(self, saver: Saver, running: Running, call: ClientCall, source: pager.Pager, tell: Tell | None) -> None:
+        self._saver = saver
+        self._running = running
+        self._call = call
+        self._pager = source
+        self._tell = tell
+        self._began_s = time.monotonic()
+        self._report_after_s = PROGRESS_S
+        self.sent_bytes: list[int] = []
+        """Of each round."""
+
+    async def send_ahead(self) -> None:
+        """Send rounds while the job runs. A suspended job gets one empty round, which waits for the target's sandbox."""
+        while model.needs_another_round(self.sent_bytes):
+            pids = [] if self._saver.stands_still(self._running) else self._saver.pids(self._running)
+            size = sum(one.used_bytes for one in await self._pager.plan(pids, is_frozen=False))
+            what = f"of changes in round {len(self.sent_bytes) + 1}" if self.sent_bytes else f"of {size >> 20} MiB"
+            await self._round(f"{what}; the job is not paused yet")
+
+    async def hide(self) -> list[tuple[int, int, int]]:
+        """Plan the round of the frozen job: see `Hide`."""
+        areas = await self._pager.plan(self._saver.pids(self._running), is_frozen=True)
+        (self._saver.folder(self._running) / waiting.AREAS_NAME).write_text(self._pager.listing())
+        return [(one.pid, one.start, one.end) for one in areas]
+
+    async def send_last(self) -> None:
+        """Send that round, after CRIU has saved the rest."""
+        await self._round("in the last round; the job is paused")
+
+    async def _round(self, what: str) -> None:
+        """Return when the target has applied the round. Its refusal ends the round at once."""
+        steps = [asyncio.ensure_future(self._stream(what)), asyncio.ensure_future(self._call.receive())]
+        try:
+            await asyncio.gather(*steps)
+        finally:
+            for step in steps:
+                step.cancel()
+            await asyncio.wait(steps)
+
+    async def _stream(self, what: str) -> None:
+        size = 0
+        async for piece in self._pager.round():
+            if self._running.exit is not None:
+                raise NotMoved(f"job {self._running.job} {GONE_MEANWHILE}", "see `xos ps -a`")
+            self._call.send_data(0, size, piece)
+            size += len(piece)
+            await self._call.peer.drain()
+            if self._tell and (elapsed_s := time.monotonic() - self._began_s) > self._report_after_s:
+                self._report_after_s = elapsed_s + max(PROGRESS_S, elapsed_s / 5)
+                self._tell(f"copied {size >> 20} MiB {what}")
+        self._call.send_event({"type": "round"})
+        self.sent_bytes.append(size)
+
+
+@contextlib.asynccontextmanager
+async def copied_ahead(
+    saver: Saver, running: Running, call: ClientCall, *, huge_pages: bool, tell: Tell | None
+) -> AsyncIterator[Sender]:
+    """Send the rounds of a running job. The block completes the move.
+
+    Raises:
+        PrecopyFailed: a move without pre-copy may succeed, also after a failure in the block. XosError: it would not.
+    """
+    began_s = time.monotonic()
+    try:
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                init = read_pid(saver.jobs.bundle_of(running).parent)
+                source = await stack.enter_async_context(pager.started(init, huge_pages=huge_pages))
+                call.send_event({"clocks_ns": bundle.clocks_of(init)})
+            except OSError as error:
+                raise PrecopyFailed(f"the pager cannot start: {error.strerror}") from error
+            sender = Sender(saver, running, call, source, tell)
+            await sender.send_ahead()
+            yield sender
+    except XosError as error:
+        saver.add_pause(running, time.monotonic() - began_s)  # automatic moves back off after wasted rounds, too
+        if isinstance(error, RemoteError) and error.code == CannotRestore.code and not originals.is_about_software(error.message):
+            raise PrecopyFailed(error.message) from error
+        raise

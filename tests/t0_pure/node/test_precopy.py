@@ -1,0 +1,77 @@
+"""The decisions of pre-copy."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from xtreemos.foundation.criu import waiting, wire
+from xtreemos.node.moves.precopy import model
+from xtreemos.node.moves.precopy.model import Area
+
+MIB = 1 << 20
+
+
+def smaps(head="rw-p 00000000 00:00 0 ", *, size=8 * MIB, used_kib=4096, flags="rd wr mr mw me ac") -> bytes:
+    counters = f"Rss: {used_kib} kB\nShared_Clean: 0 kB\nShared_Dirty: 0 kB\nSwap: 0 kB"
+    return f"{MIB:x}-{MIB + size:x} {head}\n{counters}\nVmFlags: {flags} \n".encode()
+
+
+def test_only_large_ordinary_anonymous_areas_count():
+    others = [
+        smaps("rw-s 00000000 00:01 7 /dev/zero (deleted)"),
+        smaps("rw-p 00000000 08:01 7 /lib/x"),
+        smaps("rw-p 00000000 00:00 0   [stack]"),
+        smaps(flags="rd wr lo"),
+        smaps(size=MIB),
+        smaps(used_kib=8),
+        smaps(size=1 << 40),
+    ]
+    text = b"".join([smaps(), smaps("rw-p 00000000 00:00 0   [heap]", flags="rd wr nh"), *others])
+    assert list(model.areas_in(text, 9, 2, may_be_huge=True)) == [
+        Area(9, 2, MIB, 9 * MIB, 4 * MIB, may_be_huge=huge) for huge in (True, False)
+    ]
+
+
+def test_an_area_that_forks_share_is_left_to_criu():
+    shared, own = ([Area(pid, pid, 0, MIB, MIB, is_shared) for pid in (1, 2)] for is_shared in (True, False))
+    assert (model.choose(shared), model.choose(own), model.choose(shared, {(1, 0)})) == ([], own, shared[:1])
+
+
+@pytest.mark.parametrize(
+    ("sizes", "goes_on"),
+    [([], True), ([0], False), ([900, 90], True), ([900, 800], False), ([900, 2], False), ([900, 400, 200, 99, 50, 20], False)],
+)
+def test_rounds_end_when_they_are_small_or_stop_shrinking(sizes, goes_on):
+    assert model.needs_another_round([size * MIB for size in sizes]) == goes_on
+
+
+@given(st.lists(st.lists(st.integers(0, 100), unique=True).map(sorted), max_size=5))
+def test_the_target_keeps_exactly_the_ranges_of_the_latest_areas(rounds):
+    layout, sizes, kept = model.Layout(), [], set()
+    for bounds in rounds:
+        areas = [Area(1, 1, start << 30, end << 30, MIB) for start, end in zip(bounds[::2], bounds[1::2], strict=False)]
+        touched = {"clear": set(), "area": set()}
+        for verb, *words in map(str.split, layout.plan(areas)):
+            if verb == "window":
+                sizes.append(int(words[0]))
+                continue
+            window, offset, size = map(int, words[:3])
+            assert offset + size <= sizes[window]
+            touched[verb] |= {(window, at) for at in range(offset, offset + size, 1 << 30)}
+        assert touched["clear"] == kept - touched["area"]
+        kept = touched["area"]
+        assert len(kept) << 30 == sum(one.end - one.start for one in areas)
+
+
+def test_a_restore_fails_if_criu_has_seen_an_area_with_other_bounds():
+    def plan(end: int) -> bytes:
+        message = wire.encode([(14, wire.SIZED, wire.encode([(1, 0, MIB), (2, 0, end), (7, 0, 0x201)]))])
+        areas = waiting.Areas(f"1\n5 {MIB} 0 0 {4 * MIB}\n".encode())
+        areas.tag(5, bytes(4) + len(message).to_bytes(4, "little") + message)
+        return areas.plan(b"", 0)
+
+    assert plan(5 * MIB)
+    with pytest.raises(wire.BadImage, match="has not seen"):
+        plan(6 * MIB)

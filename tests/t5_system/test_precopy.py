@@ -1,0 +1,120 @@
+"""The large memory of a job travels while the job runs, and arrives exactly."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+
+import pytest
+
+from kits.grid import until
+from kits.moves import run, start_churn, wait_checked
+
+KEEPER = r"""
+import fcntl, hashlib, os, socket, sys, time
+
+def state():
+    rows = [line.split() for line in open("/proc/self/maps")]
+    reserved = sum(int(row[0].split("-")[1], 16) - int(row[0].split("-")[0], 16) for row in rows if row[1] == "---p")
+    return hashlib.sha256(ballast).digest(), reserved, os.listdir("/proc/self/fd"), open(f"/tmp/{os.environ['XOS_JOB']}").read()
+
+ballast = os.urandom(1 << 20) * 64
+open(f"/tmp/{os.environ['XOS_JOB']}", "w").write("kept")
+fcntl.flock(lock := open("lock", "w"), fcntl.LOCK_EX)
+before = state()
+open("job", "w").write(os.environ["XOS_JOB"])
+while not os.path.exists("go"):
+    time.sleep(0.05)
+assert state() == before, (state(), before)
+print(sys.stdin.read(), end="")
+print(socket.gethostname(), *(line.split()[1] for line in open("/proc/self/status") if line.startswith("CapPrm")), file=sys.stderr)
+"""
+
+
+@pytest.fixture(autouse=True)
+def _nothing_left(grid):
+    yield
+    grid.kill_all()
+
+
+def migrate(grid, job: str, node: str) -> int:
+    """Move a job with pre-copy, and return the bytes that were sent during its pause."""
+    done = grid.sh(f"xos migrate --json {job} {node}")
+    assert done.returncode == 0, done
+    moved = json.loads(done.stdout)
+    assert moved["precopied_bytes"] > 60 << 20, done
+    return moved["bytes"] - moved["precopied_bytes"]
+
+
+@pytest.mark.story
+@pytest.mark.integrity
+def test_no_word_is_wrong_after_threads_have_remapped_discarded_forked_and_read_directly_during_moves(grid):
+    job = start_churn(grid, "--node n2")
+    wait_checked(grid, job, "n2")
+    for node in ("n1", "n2"):
+        migrate(grid, job, node)
+        wait_checked(grid, job, node)
+
+
+@pytest.mark.integrity
+def test_a_job_near_its_memory_limit_keeps_its_unread_input_its_lock_and_its_tmp(grid):
+    script = r"""
+        cat >program.py; seq 100000 | xos run --node n2 --memory 100M -- python3 program.py >out 2>err &
+        xos migrate --json $(job_of) | grep -Eq '"precopied_bytes": ?[1-9]'
+        flock -n lock echo unlocked || true
+        touch go; wait $! || true; tail -n 1 err; seq 100000 | cmp - out
+    """
+    assert run(grid, script, stdin=KEEPER.encode()) == "n1 0000000000000000\n"
+
+
+def test_a_large_program_stays_in_the_foreground_of_its_terminal(grid, own_shell):
+    shell = own_shell
+    shell.sendline("xos run --node n2 -- env PS1='far''> ' bash --norc --noediting -i")
+    shell.expect_exact("far> ")
+    shell.sendline("""python3 -c "b = b'x' * (64 << 20); print('JOB=$XOS_JOB'); print(input().upper(), b.count(b'x'))" """)
+    shell.expect(r"JOB=(j\w{12})\s")
+    job = shell.match[1]
+    shell.send("half a")
+    shell.expect_exact("half a")
+    assert migrate(grid, job, "n1") < 32 << 20
+    shell.sendline(" line")
+    shell.expect_exact(f"HALF A LINE {64 << 20}")
+    shell.sendline("exit")
+    shell.expect_exact("xos-t5> ")
+
+
+def has_pager(grid) -> bool:
+    return not grid.sh("pgrep -x pager", user=None, node="n2").returncode
+
+
+@contextlib.contextmanager
+def stalled_move(grid, job: str):
+    """Yield the result file of a move from n2, which stays in its first round during the block because n1 starts no sandbox."""
+    jobd, name = grid.pid("n1", "jobd"), f"/tmp/{job}.move"
+    grid.out(f"kill -STOP {jobd}", user=None)
+    try:
+        grid.out(f"xos migrate --json {job} n1 >{name} 2>&1 </dev/null & echo $! >{name}.pid")
+        until(lambda: has_pager(grid), "the pager")
+        yield name
+    finally:
+        grid.out(f"kill -CONT {jobd}", user=None)
+
+
+def test_a_cancelled_move_leaves_the_job_and_a_move_whose_pager_dies_is_repeated_without_it(grid):
+    job = start_churn(grid, "--node n2")
+    wait_checked(grid, job, "n2")
+    with stalled_move(grid, job) as name:
+        grid.out(f"kill $(cat {name}.pid)")
+        until(lambda: not has_pager(grid), "the end of the pager")
+    assert grid.row(job)["node"] == "n2"
+    for node in ("n1", "n2"):
+        migrate(grid, job, node)
+        wait_checked(grid, job, node)
+    with stalled_move(grid, job) as name:
+        grid.out(f"kill -9 $(pgrep -x -P {grid.pid('n2', 'xosd')} pager)", user=None, node="n2")
+    until(lambda: grid.sh(f"kill -0 $(cat {name}.pid)").returncode, "the end of the move", 60)
+    notes, brace, result = grid.out(f"cat {name}").partition("{")
+    assert "pre-copy has failed (the pager was killed)" in notes
+    assert brace, notes
+    assert json.loads(brace + result)["precopied_bytes"] == 0
+    wait_checked(grid, job, "n1")
