@@ -284,7 +284,7 @@ class Checkpoints:
         with self._giving_up(spec):
             async with self._laid_out(running, spec) as restore:
                 yield restore
-        self._failures.pop(spec.job, None)
+        self._failures.pop(_run_of(spec), None)
 
     @contextlib.contextmanager
     def _giving_up(self, spec: JobSpec) -> Iterator[None]:
@@ -294,17 +294,18 @@ class Checkpoints:
         except (BadImage, NoCheckpoint, NotTrusted, CannotRestore, FilesCannotGoBack) as error:
             is_lasting = error.is_lasting if isinstance(error, CannotRestore | FilesCannotGoBack) else True
             awaits_space = spec.resume == spec.job and isinstance(error.__cause__, space.NoSpaceForJob)  # it was preempted for that
-            if spec.detached and not awaits_space and (is_lasting or self._has_failed_often(spec.job)):
-                own = spec.keep_s is not None and spec.resume in ("", spec.job) and not isinstance(error, BadImage | NoCheckpoint)
+            awaits_files = spec.always and isinstance(error, FilesCannotGoBack) and error.is_outage  # it would lose its checkpoint
+            if spec.detached and not (awaits_space or awaits_files) and (is_lasting or self._has_failed_often(_run_of(spec))):
+                own = spec.keep_s is not None and not spec.always and spec.resume in ("", spec.job) and not isinstance(error, BadImage | NoCheckpoint)
                 hint = "; ".join(filter(None, (error.hint, f"the checkpoint is kept for `xos restart {spec.job}`" * own)))
                 raise NeverRestored(error.message, hint) from error
             raise
 
-    def _has_failed_often(self, job: str) -> bool:
-        self._failures[job] = self._failures.pop(job, 0) + 1
+    def _has_failed_often(self, run: str) -> bool:
+        self._failures[run] = self._failures.pop(run, 0) + 1
         if len(self._failures) > FAILING_MAX:
             self._failures.popitem(last=False)
-        return self._failures[job] >= TRIES_MAX
+        return self._failures[run] >= TRIES_MAX
 
     @contextlib.asynccontextmanager
     async def _laid_out(self, running: Running, spec: JobSpec) -> AsyncIterator[Restore | None]:
@@ -450,6 +451,11 @@ class Checkpoints:
             for one in names:
                 await _blocking(whose, place.remove, one)
             await self._saver.moments.drop(whose, label.moment)
+
+
+def _run_of(spec: JobSpec) -> str:
+    """Return a key that changes when a job with `--always` starts anew."""
+    return f"{spec.job}.{spec.course.run_from if spec.course else 0}"
 
 
 def _is_stale(record: bytes, run_from: int) -> bool:

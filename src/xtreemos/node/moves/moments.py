@@ -30,7 +30,7 @@ from xtreemos.node.moves import childmarks, segments, succession, threads
 from xtreemos.node.moves.expiry import REPLACED
 from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
 from xtreemos.node.moves.segments import Done, Task, numbers
-from xtreemos.node.moves.undoing import FilesCannotGoBack, Terms
+from xtreemos.node.moves.undoing import OUTAGE_ERRNOS, FilesCannotGoBack, Terms
 from xtreemos.node.moves.volume import Whose, acting_as, ask, ask_mount, folder_of
 from xtreemos.xtreemfs.client.jobs.following import GAP_SUFFIX, FilesNotKept
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
@@ -166,7 +166,8 @@ class Moments:
         except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
             return None
         except OSError as error:
-            raise FilesCannotGoBack(f"{folder}/{LINES} cannot be used: {error.strerror}", "try again", is_lasting=False) from error
+            why = f"{folder}/{LINES} cannot be used: {error.strerror}"
+            raise FilesCannotGoBack(why, "try again", is_lasting=False, is_outage=error.errno in OUTAGE_ERRNOS) from error
 
     async def go_back(self, whose: Whose, moment: bytes, group: str, terms: Terms) -> list[str]:
         """Undo what a job has changed since a moment, and `follow` it. Return lines for the user. It may be cut off, and done again.
@@ -187,7 +188,7 @@ class Moments:
         async with _program() as program, self._as_job(whose, group, program.pid, whole=moments[-1] > at.number):
             done = await _do(program, task, lambda inos: self._find_uses(whose, at.line, inos))
         if done.refusal is not None:
-            raise FilesCannotGoBack(*done.refusal, is_lasting=done.is_lasting)
+            raise FilesCannotGoBack(*done.refusal, is_lasting=done.is_lasting, is_outage=done.is_outage)
         return done.lines
 
     async def _find_uses(self, whose: Whose, line: str, inos: list[int]) -> object:
@@ -195,7 +196,7 @@ class Moments:
             return await ask_mount(self._paths, whose.vo, "fs.uses", timeout_s=None, uid=whose.uid, inos=inos, line=line)
         except RemoteError as error:
             if error.code != rpc.NoSuchMethod.code:  # the mount process may still be of an earlier release
-                raise FilesCannotGoBack(error.message, "try again later", is_lasting=False) from error
+                raise FilesCannotGoBack(error.message, "try again later", is_lasting=False, is_outage=True) from error
             return []
 
     async def drop(self, whose: Whose, moment: bytes) -> None:

@@ -23,7 +23,7 @@ import msgspec
 
 from xtreemos.names import own_gid
 from xtreemos.node.moves.aside import Aside
-from xtreemos.node.moves.undoing import FilesCannotGoBack, Terms, Undoing
+from xtreemos.node.moves.undoing import OUTAGE_ERRNOS, FilesCannotGoBack, Terms, Undoing
 from xtreemos.xtreemfs import sealing
 from xtreemos.xtreemfs.authorship import CLAIM_NS, Authorship
 from xtreemos.xtreemfs.model import Use
@@ -56,6 +56,7 @@ class Done(msgspec.Struct, frozen=True):
     refusal: tuple[str, str] | None = None
     """Why it was not done, and what to do."""
     is_lasting: bool = True
+    is_outage: bool = False
     lines: list[str] = []
     volumes: set[str] = set()
     """After a drop: those that may have snapshots for this line."""
@@ -195,7 +196,8 @@ def main() -> None:
         done = Done((error.message, error.hint), is_lasting=error.is_lasting)
     except OSError as error:
         name = f"{task.top}/{os.fsdecode(error.filename)}" if isinstance(error.filename, str | bytes) else "a file"
-        done = Done((f"{name!a}: {error.strerror}", "mend that and try again"), is_lasting=isinstance(error, PermissionError))
+        refusal = f"{name!a}: {error.strerror}", "mend that and try again"
+        done = Done(refusal, is_lasting=isinstance(error, PermissionError), is_outage=error.errno in OUTAGE_ERRNOS)
     sys.stdout.buffer.write(b"\n" + msgspec.json.encode(done))
 
 

@@ -41,6 +41,7 @@ CHILDREN: Final = "the job has started child jobs since the checkpoint, whose ch
 
 FindUses = Callable[[list[int]], dict[int, Use]]
 """Tells which of these inodes other programs have open, or as their working directory."""
+OUTAGE_ERRNOS: Final = frozenset({errno.EIO, errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.EAGAIN, errno.ENOTCONN, errno.ECONNABORTED})
 
 
 class FilesCannotGoBack(XosError):
@@ -49,10 +50,11 @@ class FilesCannotGoBack(XosError):
     fault = "environment"
     code = "files-cannot-go-back"
 
-    def __init__(self, message: str, hint: str = "", *, is_lasting: bool = True) -> None:
-        """`is_lasting`: trying again later will not help."""
+    def __init__(self, message: str, hint: str = "", *, is_lasting: bool = True, is_outage: bool = False) -> None:
+        """`is_lasting`: trying again later will not help. `is_outage`: the file servers or the mount have failed."""
         super().__init__(message, hint)
         self.is_lasting = is_lasting
+        self.is_outage = is_outage
 
 
 class Terms(msgspec.Struct, frozen=True):

@@ -1,0 +1,45 @@
+"""When a node gives up a restore. A job with `--always` then loses its checkpoint."""
+
+import errno
+
+import pytest
+
+from kits.manager import job_name
+from xtreemos.aem.course import Course
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.errors import XosError
+from xtreemos.node.jobs.refusals import CannotRestore, NeverRestored
+from xtreemos.node.moves.checkpoints import TRIES_MAX, Checkpoints
+from xtreemos.node.moves.undoing import OUTAGE_ERRNOS, FilesCannotGoBack
+
+
+class IdleSaver:
+    jobs = None
+
+
+@pytest.fixture
+def gives_up():
+    checkpoints = Checkpoints(IdleSaver(), {}, None, show=None, others_differ=None)
+
+    def fail(error, **course):
+        spec = JobSpec(
+            job=job_name(1), vo="demo", user="alice", argv=["db"], detached=True, retry=1, keep_s=60.0, course=Course(**course)
+        )
+        with pytest.raises(XosError) as raised, checkpoints._giving_up(spec):
+            raise error
+        return isinstance(raised.value, NeverRestored)
+
+    return fail
+
+
+@pytest.mark.parametrize(
+    ("always", "number", "is_given_up"), [(True, errno.EIO, False), (True, errno.ENOTDIR, True), (False, errno.EIO, True)]
+)
+def test_an_outage_of_its_files_does_not_cost_a_server_its_checkpoint(gives_up, always, number, is_given_up):
+    error = FilesCannotGoBack("a file", is_lasting=False, is_outage=number in OUTAGE_ERRNOS)
+    assert any(gives_up(error, always=always) for _ in range(TRIES_MAX)) == is_given_up
+
+
+def test_the_failures_of_an_earlier_run_do_not_count(gives_up):
+    assert any(gives_up(CannotRestore("no room"), always=True, run_from=1) for _ in range(TRIES_MAX))
+    assert not gives_up(CannotRestore("no room"), always=True, run_from=12)
