@@ -163,7 +163,7 @@ class _Core(AgentCore):
         self._kin = kin
         self._session = session
         self.own_job = spec
-        self.own_line = session.limits.line
+        self.own_line = session.limits.line or (spec.job,)  # as `bounds_of`: a core node of release 0.2 certifies no line
         self._folders = ImpliedFolders(spec.vo, spec.user, pool, kin.parent.node, kin.parent)
         self.queueing.use(detached.turn)
         self._tickets = tickets
