@@ -98,8 +98,9 @@ def play(story, seed=1):
     simjobs.simulate(simjobs.Plan(seed, nodes=0, lost=0, doubled=0, late=0, refusal=0), Played)
 
 
-@pytest.mark.parametrize("watched_s", [900, pytest.param(1.1 * DAY_S, marks=[pytest.mark.soak, pytest.mark.timeout(3600)])])
-def test_newcomers_start_within_minutes_and_get_their_shares_with_little_saving(watched_s):
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+def test_newcomers_start_within_minutes_and_get_their_shares_with_little_saving():
     async def story(grid):
         for user in ("bob", "carol"):
             submitted_s = await grid.sub(user, 12)
@@ -107,7 +108,7 @@ def test_newcomers_start_within_minutes_and_get_their_shares_with_little_saving(
             assert WAIT_S < grid.first_s[user] - submitted_s < WAIT_S + 1.5 * SAVE_S
         await asyncio.sleep(900)
         assert grid.running() == {"alice": 2, "bob": 2, "carol": 2}
-        await asyncio.sleep(watched_s - 900)
+        await asyncio.sleep(1.1 * DAY_S - 900)
         print(f"{grid.total('restarts')} preemptions, {grid.saving_part():.2%} of the time")
         assert grid.total("restarts") <= 8
         assert grid.total("losses") == 0
@@ -116,6 +117,7 @@ def test_newcomers_start_within_minutes_and_get_their_shares_with_little_saving(
     play(story)
 
 
+@pytest.mark.soak
 def test_without_the_setting_a_newcomer_waits():
     async def story(grid):
         grid.preempt_s = None
@@ -143,7 +145,7 @@ def test_a_stream_of_short_jobs_wastes_less_than_a_tenth():
 @pytest.mark.parametrize(
     "after_s", [SAVE_S + 0.001, *(pytest.param(SAVE_S + 0.004 * step, marks=pytest.mark.soak) for step in (-250, *range(8)))]
 )
-@pytest.mark.parametrize("fault", ["manager", "daemon", "power"])
+@pytest.mark.parametrize("fault", ["manager", *(pytest.param(one, marks=pytest.mark.soak) for one in ("daemon", "power"))])
 def test_a_death_around_the_victims_end_loses_no_job(fault, after_s):
     async def story(grid):
         def on_save(node):
