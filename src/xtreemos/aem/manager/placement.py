@@ -416,11 +416,11 @@ class NodeView:
         if self.accounts is None or not (held or self._foreground):
             return
         for user, amount in self._foreground.items():
-            self.accounts.give_back(user, amount)
+            self.accounts.give_back(user, amount, is_reported=True)
         left, charged = self.size(), {}
         for user, amount in held.items():
             if is_bounded(amount) and (amount := clipped(amount, left)).slots:
-                self.accounts.take(user, amount)
+                self.accounts.take(user, amount, is_reported=True)
                 left, charged[user] = left - amount, amount
         self._foreground = charged
 

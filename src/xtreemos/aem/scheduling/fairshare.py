@@ -48,11 +48,17 @@ def share_of(user: str, groups: Iterable[str], shares: Mapping[str, float]) -> S
 class _Account:
     share: Share
     held: Resources = NOTHING
+    reported: Resources = NOTHING
+    """The part of `held` that is known only from the word of nodes."""
     past: Use = (0.0, 0.0, 0.0, 0.0)
 
 
 def _use(amount: Resources) -> Use:
     return amount.cpus, amount.memory_bytes, amount.slots, amount.gpus
+
+
+def _less(whole: Resources, part: Resources) -> Resources:
+    return whole - part if whole.slots > part.slots else NOTHING  # leaves no rounding error behind
 
 
 class Accounts:
@@ -75,14 +81,19 @@ class Accounts:
         """Take the sum of what the VO's nodes offer."""
         self._pool = _use(pool)
 
-    def take(self, user: str, amount: Resources) -> None:
-        """Count a job that got a node."""
-        self._account(user).held += amount
+    def take(self, user: str, amount: Resources, *, is_reported: bool = False) -> None:
+        """Count a job that got a node, or jobs that a node has reported."""
+        account = self._account(user)
+        account.held += amount
+        if is_reported:
+            account.reported += amount
 
-    def give_back(self, user: str, amount: Resources) -> None:
+    def give_back(self, user: str, amount: Resources, *, is_reported: bool = False) -> None:
         """Stop counting a job that `take` has counted."""
         account = self._account(user)
-        account.held = account.held - amount if account.held.slots > amount.slots else NOTHING  # leaves no rounding error behind
+        account.held = _less(account.held, amount)
+        if is_reported:
+            account.reported = _less(account.reported, amount)
 
     def held(self, user: str) -> Resources:
         """Return what the user's jobs have booked now."""
@@ -119,6 +130,7 @@ class Accounts:
         """Tell whether a user is so far above their share that running jobs may make room for another user's job.
 
         The giver must keep their share of what all hold, and no less than the taker gets. So no exchange calls for its reverse.
+        That must also hold without the foreground jobs, which a node could invent.
         """
         rich, poor = self._account(giver), self._account(taker)
         parties = [(members, members[0].share.weight) for members in self._members.values()]
@@ -129,17 +141,26 @@ class Accounts:
         def held(members: list[_Account]) -> float:
             return sum(self._fraction(_use(after.get(one, one.held))) for one in members)
 
-        def standing(account: _Account) -> tuple[float, float, float]:
-            members, weight = next(party for party in parties if account in party[0])
-            past = sum(self._fraction(one.past) for one in members)
-            return sum(map(self._load, members)) / weight, held(members) / weight, past / weight
+        def placed(members: list[_Account]) -> float:
+            return sum(self._fraction(_use(_less(after.get(one, one.held), one.reported))) for one in members)
 
-        (rich_key, rich_held, rich_past), (poor_key, poor_held, poor_past) = standing(rich), standing(poor)
-        if rich_key <= FAR_ABOVE * poor_key or rich_held + rich_past + _ROUNDING < poor_held + poor_past:
-            return False
-        active = [(part, weight) for members, weight in parties if (part := held(members)) or poor in members]
-        fair = sum(part for part, _weight in active) / sum(weight for _part, weight in active)
-        return rich_held + _ROUNDING >= max(poor_held, fair)
+        def standing(account: _Account, measure: Callable[[list[_Account]], float]) -> float:
+            return next(measure(members) / weight for members, weight in parties if account in members)
+
+        def keeps_share(measure: Callable[[list[_Account]], float]) -> bool:
+            active = [(part, weight) for members, weight in parties if (part := measure(members)) or poor in members]
+            fair = sum(part for part, _weight in active) / sum(weight for _part, weight in active)
+            return standing(rich, measure) + _ROUNDING >= max(standing(poor, measure), fair)
+
+        def key(members: list[_Account]) -> float:
+            return sum(map(self._load, members))
+
+        def key_after(members: list[_Account]) -> float:
+            return held(members) + sum(self._fraction(one.past) for one in members)
+
+        is_far_above = standing(rich, key) > FAR_ABOVE * standing(poor, key)
+        stays_above = standing(rich, key_after) + _ROUNDING >= standing(poor, key_after)
+        return is_far_above and stays_above and keeps_share(held) and keeps_share(placed)
 
     def snapshot(self) -> dict[str, SavedUse]:
         """Return the decayed use by user, for `restore`."""

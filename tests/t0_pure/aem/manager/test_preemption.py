@@ -6,9 +6,10 @@ import pytest
 from kits.manager import Bench, accept, answer_of, job_name, orders_of
 from xtreemos.aem.course import Course
 from xtreemos.aem.manager import model
-from xtreemos.aem.manager.events import Answered, AnswerNode
+from xtreemos.aem.manager.events import Answered, AnswerNode, Reported
 from xtreemos.aem.manager.model import Cause, Ended, Outcome, Said, State
 from xtreemos.aem.scheduling.fairshare import Share
+from xtreemos.aem.scheduling.model import Resources
 
 GIB = 1 << 30
 FACTS = {"release": "0.4"}
@@ -107,6 +108,17 @@ def test_nobody_is_pushed_below_their_share(users, shares, victims):
     bench.shares = shares
     bench.submit(5, user="bob")
     assert bench.run(400) == victims
+
+
+@pytest.mark.parametrize("invented", [{"alice": 100}, {"dave": 1, "erin": 1, "alice": 1}])
+def test_invented_foreground_jobs_push_nobody_below_their_share(invented):
+    bench = Full(["alice", "alice", "carol", "carol"])
+    bench.submit(5, user="bob", node="n1")
+    capacity = model.Capacity(100, 8, 8 * GIB, foreground={user: Resources(slots=slots) for user, slots in invented.items()})
+    for _ in range(170):
+        report = model.Report(node="n2", store="s2", clock_id="boot", clock_s=bench.now_s, capacity=capacity, facts=FACTS)
+        bench.on(Reported(report, "reply"))
+        assert bench.run(2) == []
 
 
 def test_a_job_runs_ten_times_as_long_as_its_save_and_restore_take():
