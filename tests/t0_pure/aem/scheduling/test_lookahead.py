@@ -22,9 +22,9 @@ def outlook(hour, hours="18-8"):
     return machine.outlook
 
 
-def test_a_node_reports_the_rest_of_its_hours_and_their_longest_period():
-    assert outlook(6, "Mon-Fri 18-8, Sat-Sun") == {"lent_left": 119 * 60, "lent_longest": 62 * HOUR}
-    assert outlook(12) == {"lent_longest": 14 * HOUR}
+def test_a_node_reports_the_rest_of_its_hours_and_their_next_period():
+    assert outlook(6, "Mon-Fri 18-8, Sat-Sun") == {"lent_left": 119 * 60, "lent_next": 14 * HOUR}
+    assert outlook(12) == {}
     assert outlook(6, "") == outlook(6, "always") == {}
 
 
@@ -39,8 +39,9 @@ def test_a_node_reports_the_rest_of_its_hours_and_their_longest_period():
         (4, {"node": "n1", "detached": False}, None),
         (4, {"count": 2}, Obstacle.CLOSED),
         (4, {"count": 2, "cpus": 1}, None),
-        (14, {"gpus": 1}, Obstacle.UNSUITABLE),
-        (14, {"gpus": 1, "node": "n1"}, None),
+        (4, {"gpus": 1, "detached": False}, None),
+        (4, {"gpus": 1, "service": "web"}, None),
+        (15, {"gpus": 1}, None),
     ],
 )
 def test_which_jobs_start_two_hours_before_the_end(hours, fields, obstacle):
@@ -48,6 +49,14 @@ def test_which_jobs_start_two_hours_before_the_end(hours, fields, obstacle):
     spec = JobSpec(job=names.array_id(bytes(8)), vo="demo", user="alice", argv=["true"], **fields)
     refusal = check_hours(Request.of(spec), NodeState("n1", 1, NOTHING, facts=outlook(6)))
     assert (refusal and refusal.obstacle) == obstacle
+
+
+@pytest.mark.parametrize("hours", [1, 13.9, 14, 24, 200])
+def test_a_job_of_any_length_starts_on_a_machine_that_is_switched_on_late(hours):
+    bench = Bench()
+    bench.beat(facts=outlook(23, "Mon-Fri 18-8, Sat-Sun"))
+    bench.submit(1, count=2, wall_s=hours * HOUR)
+    assert {row.node for row in bench.rows.values()} == {"n1"}
 
 
 def test_a_long_job_says_why_it_waits_lets_a_short_one_pass_and_starts_in_the_evening():
@@ -67,6 +76,6 @@ def test_a_large_fabric_names_the_hours_as_the_reason():
     bench = Bench()
     for number in range(30):
         bench.beat(f"n{number}", facts=outlook(6) if number > 20 else None, draining=number <= 20)
-    bench.submit(1, count=2, wall_s=20 * HOUR)
+    bench.submit(1, count=2, wall_s=4 * HOUR)
     (view,) = answer_of(bench.ask("status", jobs=[job_name(1)])).result["jobs"]
-    assert "is lent for at most 14h at a time" in view["reason"]
+    assert "is lent for only 119m more" in view["reason"]
