@@ -146,6 +146,7 @@ def test_a_member_runs_as_a_local_account_only_while_both_agree(lab):
 
     assert lab.out(f"xos account accept anna n2 >&2; {who}", user="bob") == "anna\n"
     assert owner(lab, as_anna) == "word\n"
+    assert lab.out("xos run --node n2 getent passwd 5001 anna", user="bob").count(":/home/bob.demo:") == 2
     script = "id -G; test $(stat -c %g mine) != 5001 && cp -p mine copy && xos run --node n1 cat copy"
     assert lab.out(f"xos run --node n2 sh -c '{script}'; xos ssh-config >config; ssh -F config n2 id -un", user="bob").split() == [
         "6001",

@@ -42,7 +42,8 @@ def in_image(
     plain: SandboxSpec, places: Places, opened: Opened, *, accounts: dict[str, str], fixed: Collection[str]
 ) -> SandboxSpec:
     """Return the sandbox with the image, and make its root directory. `fixed`: see `environment`."""
-    layout = opened.layout.clear_of([plain.home, *(one.target or one.source for one in plain.work)])
+    binds = [one for one in plain.work if one.target != "/etc/passwd"]  # an image does not show the node's accounts
+    layout = opened.layout.clear_of([plain.home, *(one.target or one.source for one in binds)])
     is_capture = opened.config.is_capture
     taken = {*SOFTWARE, *layout.folders, *layout.files, *dict(layout.links)}
     system = SystemTree(
@@ -66,7 +67,7 @@ def in_image(
     if not opened.config.has_sh:
         argv = legacy.without_shell(argv, sandbox.INNER_INIT)
     # Of two binds with one target the later counts, so a hook's /etc/hosts stays.
-    work = (*etc, *plain.work)
+    work = (*etc, *binds)
     hidden = plain.hidden if is_capture else ()  # with any other image, no directory of the node is left to hide
     return dataclasses.replace(
         plain, argv=argv, system=system, root=str(folder / "root"), work=work, env=tuple(env.items()), hidden=hidden

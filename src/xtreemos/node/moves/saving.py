@@ -51,6 +51,7 @@ COMPANIONS = (notices.FILE, progress.FILE)
 """Files of an attempt's folder that go with the job."""
 CONTAINERS = "proc setting for containers"
 """Among the `places` of a job that may run containers, so that nodes of earlier releases refuse the job, too."""
+OWN_ACCOUNTS = "bind /etc/passwd"  # of a mapped account; every sandbox has some file there
 WAITING_MAX = 2  # requests for one job: a periodic checkpoint, and one of its user
 DELIVERY_S = 15.0
 NO_SPACE = os.strerror(errno.ENOSPC)
@@ -439,7 +440,7 @@ class Saver:
         """Raise CannotRestore if this machine, or the sandbox that the job has here, is not like the one that it was saved in."""
         here = self.describe(running, image.spec)
         machine, places = software.as_seen(image, here)
-        lacking = [place.partition(" ")[2] for place in sorted(places - here.places - {CONTAINERS})]
+        lacking = [place.partition(" ")[2] for place in sorted(places - here.places - {CONTAINERS, OWN_ACCOUNTS})]
         if self.restore_trouble:
             raise CannotRestore(self.restore_trouble)
         if image.init_protocol > builds.PROTOCOL:

@@ -9,17 +9,20 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import functools
+import hashlib
 import os
 import pwd
 import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.fabric.rpc import Handler, ServerCall
-from xtreemos.foundation.accounts import Account, AccountMapping
-from xtreemos.foundation.sandbox import SandboxSpec
+from xtreemos.foundation.accounts import PASSWD, Account, AccountMapping
+from xtreemos.foundation.files import write_atomically
+from xtreemos.foundation.sandbox import Bind, SandboxSpec
 from xtreemos.names import is_local_person
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
@@ -209,6 +212,21 @@ class MappedAccounts(Component, JobHook):
         if local.uid != mapping.uid:
             raise gone
         start.adapt(functools.partial(_as_local, local, {"USER", "LOGNAME"} - set(start.spec.env_named)))
+        start.adapt(functools.partial(_with_grid_home, local, self._node.paths.run / "passwd"))
+
+
+def _with_grid_home(local: LocalAccount, copies: Path, sandbox: SandboxSpec) -> SandboxSpec:
+    """Name the grid home in the job's /etc/passwd, because Apptainer, Java and ssh ignore HOME.
+
+    Jobs share a copy, so that they can use spare sandboxes. Replacing the machine's file unmounts the copy, so its time is in the name.
+    """
+    own = os.fsencode(f"{local.name}:x:{local.uid}:{local.gid}::{sandbox.home}:/bin/bash\n")
+    copy = copies / f"{hashlib.sha256(own).hexdigest()[:16]}-{PASSWD.stat().st_ctime_ns}"
+    if not copy.exists():
+        others = [row for row in PASSWD.read_bytes().splitlines(keepends=True) if not row.startswith(os.fsencode(f"{local.name}:"))]
+        copies.mkdir(mode=0o700, exist_ok=True)
+        write_atomically(copy, b"".join([own, *others]), 0o644)
+    return dataclasses.replace(sandbox, work=(Bind(str(copy), str(PASSWD), writable=False), *sandbox.work))
 
 
 def _as_local(local: LocalAccount, variables: set[str], sandbox: SandboxSpec) -> SandboxSpec:
