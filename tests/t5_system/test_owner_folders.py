@@ -101,6 +101,15 @@ def test_later_mounts_reach_only_a_folder_with_automount(lab):
     assert lab.out(f"xos wait {job}; xos logs {job}") == "ready\n"
 
 
+def test_adding_a_folder_again_keeps_the_check_of_its_mounts(lab):
+    add = "xos folder add /srv/nas --to demo"
+    owner(lab, f"for at in /srv/nas /srv/nas/sub; do mount --mkdir -t tmpfs nas $at; done; {add}")
+    for place in ("/srv/nas/sub", "/srv/nas"):
+        assert owner(lab, f"exec 2>&1; umount {place}; {add}; xos folder list").count(f"{place} is not mounted") == 2
+        assert lab.out("PATH=$PATH:/srv/nas xos run --node n2 sh -c 'test -e /srv/nas || echo hidden'") == "hidden\n"
+    assert "not mounted" not in owner(lab, f"xos folder remove /srv/nas; {add} 2>&1")
+
+
 def test_a_job_migrates_only_to_the_same_data_and_is_not_restored_over_its_later_appends(lab):
     add = "xos folder add /srv/work --to demo --write --shared"
     for node in ("n1", "n2"):

@@ -19,7 +19,7 @@ from xtreemos.errors import EXIT_FAILURE, UsageError, XosError
 from xtreemos.foundation.checks import Check
 from xtreemos.foundation.doctor_probe import examine, probe_job_rules, probe_vxlan
 from xtreemos.foundation.formats import NewerFormat
-from xtreemos.foundation.paths import has_node
+from xtreemos.foundation.paths import NodePaths, has_node
 from xtreemos.foundation.platform import can_run_node
 from xtreemos.foundation.tools import need_node
 from xtreemos.node import ownerfiles
@@ -28,7 +28,7 @@ from xtreemos.node.gpus import doctor as gpu_doctor
 from xtreemos.node.gpus.lending import AUTO, NONE
 from xtreemos.node.jobs import addressing
 from xtreemos.node.rdma import devices as rdma
-from xtreemos.node.rootless.settings import has_own_node
+from xtreemos.node.rootless.settings import has_own_node, own_paths
 from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.trial import run_trial_job, try_containers
 
@@ -107,16 +107,26 @@ def _of_devices(config: NodeConfig | None) -> list[Check]:
     return [*rows, *try_containers()] if config and config.containers else rows
 
 
+def _of_folders(paths: NodePaths) -> list[Check]:
+    from xtreemos.node.folders import probes, store
+
+    try:
+        found = probes.troubles(store.read(paths)) if os.access(paths.private / store.FILE, os.R_OK) else {}
+    except XosError as error:
+        return [Check("folders", "warn", error.message, "no folder is shown to jobs", error.hint)]
+    return [Check("folders", "warn", trouble, f"jobs cannot use {path}", probes.ADVICE) for path, trouble in found.items()]
+
+
 def _as_node() -> list[Check]:
     config, mistakes = _settings()
     of_node = [row for row in _of_node() if not any(row.detail.startswith(one.detail) for one in mistakes)]
-    return [*of_node, *mistakes, *_of_machine(config), *_of_devices(config), run_trial_job()]
+    return [*of_node, *mistakes, *_of_machine(config), *_of_devices(config), *_of_folders(node_paths()), run_trial_job()]
 
 
 def _without_root() -> list[Check]:
     from xtreemos.cli import rootless  # a client lacks its modules
 
-    return rootless.examine()
+    return rootless.examine() + _of_folders(own_paths())
 
 
 def doctor(json: bool = False, *, as_node: bool = False, user: bool = False) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from typing import Annotated
 
 import typer
@@ -31,6 +32,13 @@ def _paths(*, own: bool) -> NodePaths:
     return paths
 
 
+def _warn(troubles: dict[str, str]) -> None:
+    from xtreemos.node.folders.probes import ADVICE
+
+    for path, trouble in troubles.items():
+        print(f"xos: jobs cannot use {path} now: {trouble}; {ADVICE}", file=sys.stderr)
+
+
 @app.command()
 def add(
     path: Place,
@@ -53,7 +61,7 @@ def add(
 
     from xtreemos.aem.folders import check_path
     from xtreemos.node.config import load_node
-    from xtreemos.node.folders import model, store
+    from xtreemos.node.folders import model, probes, store
 
     paths = _paths(own=own)
     path, config = check_path(os.path.abspath(path)), load_node(paths)
@@ -71,6 +79,8 @@ def add(
             raise UsageError(f"{path} now leads to {found.source}, not to {old.source}", "remove the folder, then add it again")
         folders[path] = new = replace(
             found,
+            mount=max(old.mount, found.mount, key=len),
+            submounts=tuple(sorted({*old.submounts, *found.submounts})),
             grants=old.grants | grants,
             shared=shared or old.shared,
             always=always or old.always,
@@ -86,6 +96,11 @@ def add(
         print(f"{path} leads to {new.source}")
     if not new.shared and not own:
         print(f"jobs that see {path} cannot migrate; if other nodes have the same data, add --shared NAME on each")
+    if mounts := [one for one in (new.mount, *new.submounts) if one != "/"]:
+        print(f"it is shown only while these are mounted: {', '.join(mounts)}")
+    if new.mount != new.source:
+        print(f"{path} is no mount point; if you mount a file system there, repeat this command")
+    _warn(probes.troubles([new]))
 
 
 @app.command()
@@ -110,16 +125,19 @@ def remove(path: Place, to: Annotated[list[str] | None, _TO] = None, own: Own = 
 @app.command("list")
 def list_folders(as_json: Json = False, own: Own = False) -> None:
     """List the folders, and who sees them."""
-    from xtreemos.node.folders import store
+    from xtreemos.node.folders import probes, store
 
+    folders = store.read(_paths(own=own))
+    troubles = probes.troubles(folders)
     rows = [
         {"path": one.path, "to": to, "write": write, "shared": one.shared, "always": one.always, "automount": one.automount}
-        for one in store.read(_paths(own=own))
+        for one in folders
         for to, write in one.grants.items()
     ]
     if as_json:
-        print(json.dumps(rows))
+        print(json.dumps([row | {"trouble": troubles.get(str(row["path"]), "")} for row in rows]))
         return
     for row in rows:
         switches = "".join(f" --{name}" for name in ("write", "always", "automount") if row[name])
         print(f"{row['path']} --to {row['to']}{switches}" + (f" --shared {row['shared']}" if row["shared"] else ""))
+    _warn(troubles)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from xtreemos.aem.jobspec import BadSpec, JobSpec
 from xtreemos.errors import UsageError
 from xtreemos.foundation.accounts import AccountMapping, Accounts, write_snapshot
+from xtreemos.foundation.mountinfo import MountRow
 from xtreemos.foundation.useranswers import Directory
 from xtreemos.foundation.userdb import load_snapshot
 from xtreemos.node.folders import probes, store
@@ -106,6 +107,11 @@ def test_a_dead_server_holds_one_thread():
 
 def test_an_empty_mount_point_is_not_taken_for_the_data(tmp_path):
     assert "is not mounted" in probes.trouble_of(replace(DATA, source=str(tmp_path), mount=str(tmp_path)), "")
+
+
+def test_mounts_that_come_and_go_are_not_required():
+    mounts = ["/d nfs rw", "/d/a autofs rw", "/d/a/b nfs rw", "/d/own fuse user_id=1000", "/d/s fuse user_id=0", "/dd nfs rw"]
+    assert store.lasting_submounts("/d", [MountRow("", "", (0, 0), "/", *one.split()) for one in mounts]) == ("/d/a", "/d/s")
 
 
 def test_a_local_uid_is_never_among_those_that_the_node_kills_or_names(tmp_path):

@@ -19,6 +19,8 @@ class Folder(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     source: str
     mount: str = "/"
+    submounts: tuple[str, ...] = ()
+    """The mount points below `source` when it was added."""
     grants: dict[str, bool] = {}
     """Whether each audience may write. An audience is `VO`, `group:GROUP@VO` or `USER@VO`."""
     shared: str = ""

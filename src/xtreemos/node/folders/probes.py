@@ -7,17 +7,19 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Final
 
 from xtreemos.aem.folders import is_in
+from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.node.folders.model import Folder
 from xtreemos.node.folders.store import mount_of
 
 ANSWER_S: Final = 5.0
 WAITING_MAX: Final = 64  # threads for one folder
 SILENT: Final = "its file server does not answer"
+ADVICE: Final = "mount it; if its mounts have changed for good, remove the folder and add it again"
 
 
 def trouble_of(folder: Folder, cwd: str) -> str:
@@ -29,9 +31,32 @@ def trouble_of(folder: Folder, cwd: str) -> str:
         return str(error.strerror)
     if len(mount_of(folder.source)) < len(folder.mount):
         return f"{folder.mount} is not mounted"
+    mounted = {row.place for row in mount_rows(mount_list())} if folder.submounts else set()
+    if bare := next((one for one in folder.submounts if one not in mounted and _stays_bare(one)), ""):
+        return f"{bare} is not mounted"
     with contextlib.suppress(OSError, ValueError):  # any answer will do: `Sandboxes.check_folder` judges the directory
         os.statvfs(cwd)  # it may lie on another server
     return ""
+
+
+def _stays_bare(place: str) -> bool:
+    """Tell whether a job would find a bare mount point. NFS and ZFS drop idle submounts, and mount them again at an access."""
+    try:
+        os.statvfs(place)
+    except (FileNotFoundError, PermissionError):  # it is gone, or only its users can trigger the mount
+        return False
+    except OSError:
+        return True
+    return mount_of(place) != place
+
+
+def troubles(folders: Sequence[Folder]) -> dict[str, str]:
+    """Return why folders cannot be used, by path. For commands: blocks for at most ANSWER_S."""
+
+    async def ask() -> list[str]:
+        return await asyncio.gather(*(Probes().trouble(one, "") for one in folders))
+
+    return {one.path: trouble for one, trouble in zip(folders, asyncio.run(ask()), strict=True) if trouble}
 
 
 class Probes:

@@ -5,17 +5,18 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-from collections.abc import Iterable, Iterator
+import re
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from xtreemos.aem.folders import is_in
+from xtreemos.aem.folders import is_in, is_plain
 from xtreemos.errors import UsageError
 from xtreemos.foundation import formats
 from xtreemos.foundation.files import write_atomically
-from xtreemos.foundation.mountinfo import mount_list, mount_rows
+from xtreemos.foundation.mountinfo import MountRow, mount_list, mount_rows
 from xtreemos.foundation.paths import GRID_FILES, NodePaths
 from xtreemos.foundation.sandbox import SYSTEM
 from xtreemos.node.folders.model import Folder, Shown, vo_of
@@ -58,6 +59,15 @@ def mount_of(source: str) -> str:
     return max((row.place for row in mount_rows(mount_list()) if is_in(source, [row.place])), key=len, default="/")
 
 
+def lasting_submounts(source: str, rows: Sequence[MountRow]) -> tuple[str, ...]:
+    """Return the mount points below a path, except those that come and go: an automounter's, and users' FUSE mounts. Pure."""
+    automatic = [row.place for row in rows if row.kind == "autofs"]
+    of_root = {row.place for row in rows if not re.search(r"\buser_id=[1-9]", row.options)} - {source}
+    return tuple(
+        sorted(one for one in of_root if is_plain(one) and is_in(one, [source]) and not is_in(os.path.dirname(one), automatic))
+    )
+
+
 def directories_passed(path: Path) -> Iterator[Path]:
     """Yield every directory in which a name is looked up to resolve an existing absolute path, also through links."""
     for step in (*reversed(path.parents), path)[1:]:
@@ -85,7 +95,7 @@ def examine(path: str, taken: Iterable[str], vos: Iterable[str]) -> Folder:
                 f"others than root can change {parent}, and so replace {path} by a link",
                 "add the directory above it, or bind-mount it below /srv",
             )
-    return Folder(path=path, source=source, mount=mount_of(source))
+    return Folder(path=path, source=source, mount=mount_of(source), submounts=lasting_submounts(source, mount_rows(mount_list())))
 
 
 def note(attempt: Path, shown: Iterable[Shown]) -> None:
