@@ -75,6 +75,12 @@ def test_only_a_file_that_the_job_overwrites_may_have_grown():
         assert [is_usable(saved, *now) for now in ((10, 5), (20, 6), (9, 6))] == [True, is_overwritten, False]
 
 
+def test_inode_numbers_count_only_if_both_mounts_have_lasting_ones():
+    for old, expected in ((b"3 sum", [True, False, True, False]), (b"0 sum", [True, True, True, False])):
+        saved = FolderFile(b"/data/f", 10, 5, True, identity=old)
+        assert [is_usable(saved, 20, 6, now) for now in (b"3 sum", b"28 sum", b"0 sum", b"0 other")] == expected
+
+
 @pytest.mark.parametrize(("top", "shown", "is_kept"), [("/opt", [], True), ("/apps", ["/apps"], True), ("/apps", [], False)])
 def test_a_module_comes_with_its_search_paths_or_not_at_all(top, shown, is_kept):
     env = {"LOADEDMODULES": "m", "_LMFILES_": f"{top}/m", "_ModuleTable001_": "x", "LD_LIBRARY_PATH": f"{top}/lib"}

@@ -33,12 +33,14 @@ SAMPLE_BYTES: Final = 1 << 16
 """The checksum covers so many bytes at the start of a file, and as many before the saved offset."""
 _EXAMINE: Final = r"""
 while [ $# -gt 0 ]; do
-    if [ -f "$1" ] && stat --cached=never --printf='%s %.9Y %i ' -- "$1" && [ "$3" -gt 0 ]; then
+    case $(stat -f -c %T -- "$1") in fuse* | cifs | smb* | v9fs) inode=0 ;; *) inode=%i ;; esac
+    if [ -f "$1" ] && stat --cached=never --printf="%s %.9Y $inode " -- "$1" && [ "$3" -gt 0 ]; then
         for at in 0 "$2"; do dd if="$1" bs=64K iflag=skip_bytes,count_bytes,nonblock skip="$at" count="$3"; done | cksum
     fi
     printf '\0'; shift 3
 done
 """
+"""The inode number is 0 on file systems whose clients may invent the numbers for each mount."""
 
 
 class _Open(NamedTuple):
@@ -104,7 +106,9 @@ async def identified(files: Sequence[FolderFile], bundle: Path) -> tuple[FolderF
 def is_usable(saved: FolderFile, size_bytes: int, mtime_ns: int, identity: bytes = b"") -> bool:
     """Tell whether a job may go on with a file as it is now. Pure."""
     if saved.may_grow:
-        return size_bytes >= saved.size_bytes and saved.identity in (b"", identity)
+        (old_inode, _, old_sum), (inode, _, checksum) = saved.identity.partition(b" "), identity.partition(b" ")
+        is_same = old_sum == checksum and (old_inode == inode or b"0" in (old_inode, inode))
+        return size_bytes >= saved.size_bytes and (is_same or not saved.identity)
     return (size_bytes, mtime_ns) == (saved.size_bytes, saved.mtime_ns)
 
 
