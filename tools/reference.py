@@ -51,6 +51,7 @@ SETTINGS = {
     "XOS_GRID": "Folder of the grid that commands speak to, as `--grid` does.",
     "XOS_INDEX": "Set in a job: its place in its array, from 0.",
     "XOS_SCRIPT": "Set for the shell that starts a job of `srun` or `salloc`, or a parallel batch job: its script. The program does not see it.",
+    "XOS_STREAM_FILES": "Set by batch commands for the agent: the files of a job's input and output. The program does not see it.",
     "XOS_BATCH_DIR": "Set in a batch job: its private folder, which has the script and the list of running steps.",
     "XOS_BATCH_PATH": "Set in a batch job: the directories with `srun` and `module`, which every bash keeps on its PATH.",
     "XOS_BATCH_BASH_ENV": "Set in a batch job: your own BASH_ENV, which is read after the one that defines `module`.",

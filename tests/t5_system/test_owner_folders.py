@@ -93,6 +93,13 @@ def test_an_implied_folder_has_the_data_of_the_submitting_node_or_the_parent(lab
     assert {"n1", "n2"} & set(lab.out(parts).split())
 
 
+def test_a_job_goes_to_the_folder_of_its_output_file(lab):
+    owner(lab, "mkdir -m 777 /srv/logs; xos folder add /srv/logs --to demo --write")
+    assert "stays on" not in lab.out("exec 2>&1; xos wait $(xos sub -o /srv/logs/%j hostname)")
+    lab.out("xos batch sbatch --wait -o /srv/logs/%j --wrap 'echo $(hostname) $XOS_STREAM_FILES'")
+    assert owner(lab, "cat /srv/logs/*") == "n2\nn2\n"
+
+
 def test_later_mounts_reach_only_a_folder_with_automount(lab):
     owner(lab, "mkdir -p /srv/auto/late /srv/data/late; xos folder add /srv/auto --to demo --write --automount")
     script = "echo ready; until test -e late/here; do sleep 0.1; done; ls /srv/data/late; ! grep /scratch/ /proc/mounts"

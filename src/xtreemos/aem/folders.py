@@ -97,10 +97,10 @@ def module_paths(env: Mapping[str, str]) -> list[str]:
     )
 
 
-def paths_used(cwd: str | None, argv: Sequence[str], env: Mapping[str, str]) -> list[str]:
-    """Return the paths by which a job names a folder without `--folder`: its directory, its program and its modules."""
-    programs = [posixpath.join(cwd or "", program) for program in argv[:1] if "/" in program]
-    return [posixpath.normpath(path) for path in (cwd or "", *programs, *module_paths(env)) if path.startswith("/")]
+def paths_used(cwd: str | None, argv: Sequence[str], env: Mapping[str, str], files: Sequence[str] = ()) -> list[str]:
+    """Return the paths by which a job names a folder without `--folder`: its directory, its program, its modules and `files`."""
+    named = [posixpath.join(cwd or "", path) for path in (*argv[:1], *files) if "/" in path]
+    return [posixpath.normpath(path) for path in (cwd or "", *named, *module_paths(env)) if path.startswith("/")]
 
 
 def without_modules(env: Mapping[str, str]) -> dict[str, str]:

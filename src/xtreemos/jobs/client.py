@@ -17,13 +17,14 @@ from datetime import UTC, datetime
 from typing import Any, NoReturn
 
 from xtreemos.aem.definition.keys import words_for
+from xtreemos.aem.definition.wrappers import STREAMS_VARIABLE
 from xtreemos.errors import EXIT_USAGE, JSON_ERRORS, UsageError, XosError
 from xtreemos.foundation import gpus
 from xtreemos.foundation.demands import BadArgument
 from xtreemos.foundation.tools import ToolMissing, xos_path
 from xtreemos.jobs import reports
 from xtreemos.jobs.model import EVALUATE, LABEL_NOTE, SCRIPT_VARIABLE, Job, State, job_of, ranges
-from xtreemos.jobs.script import Wanted, script
+from xtreemos.jobs.script import Wanted, script, stream_files
 from xtreemos.names import ENV_EXCLUDE, array_of, split_name
 
 GRACE_S = 5.0
@@ -114,7 +115,10 @@ def _checked(text: str) -> bytes:
 
 
 def _environment(wanted: Wanted) -> dict[str, str]:
-    return {name: value for name, value in os.environ.items() if wanted.inherit or name in _SESSION}
+    env = {name: value for name, value in os.environ.items() if wanted.inherit or name in _SESSION}
+    if files := stream_files(wanted):
+        env[STREAMS_VARIABLE] = "\n".join(files)
+    return env
 
 
 def _by_id(listing: str | bytes) -> dict[str, Job]:

@@ -16,12 +16,14 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from xtreemos.aem.definition.wrappers import FOLDER, NUMBER, TASK
+from xtreemos.aem.definition.wrappers import FOLDER, NUMBER, STREAMS_VARIABLE, TASK
 from xtreemos.errors import JSON_ERRORS, UsageError
 from xtreemos.foundation.demands import BadArgument, Demands, checked
 from xtreemos.jobs.model import SCRIPT_VARIABLE, Label, ranges
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_LITERAL = re.compile(r"""(?:"\$\(\[ -d )?((?:'[^']*'|"[^"$`\\]*"|[\w@%+=:,./-])*)(\S?)""")
+"""The literal beginning of a word, also of a result of `inside`, and the word's next character."""
 _NO_OPTIONS = {"count": "use the argument tasks", "nodes": "use the argument nodes"} | dict.fromkeys(("again", "why", "help"), "it describes no job")
 
 
@@ -152,7 +154,7 @@ def script(wanted: Wanted, *, foreground: bool = False) -> str:
     Raises:
         UsageError: a variable has a name that no shell takes, or a text has a NUL byte.
     """
-    lines = [f"unset {JSON_ERRORS} {SCRIPT_VARIABLE}\n"]  # an agent of an earlier release passes the first on to the job
+    lines = [f"unset {JSON_ERRORS} {SCRIPT_VARIABLE} {STREAMS_VARIABLE}\n"]  # an agent of an earlier release passes the first on to the job
     is_driven = wanted.nodes > 1 and not foreground
     lines += ["_driven=$XOS_DRIVER _s=${XOS_DRIVER:-$XOS_JOB}\n" if is_driven else "_driven= _s=$XOS_JOB\n", NUMBER]
     if wanted.tasks:
@@ -175,6 +177,12 @@ def script(wanted: Wanted, *, foreground: bool = False) -> str:
     if "\0" in text:
         raise UsageError("the job's script, arguments or variables contain a NUL byte", "submit a text file")
     return text
+
+
+def stream_files(wanted: Wanted) -> list[str]:
+    """Return the paths of a job's input and outputs. `%` replaces the rest of a path that only the node can complete."""
+    found = (_LITERAL.match(word(one)) for one in (wanted.stdin, wanted.stdout, wanted.stderr) if one)
+    return ["".join(shlex.split(one[1])) + "%" * len(one[2]) for one in found if one]
 
 
 def _outputs(wanted: Wanted) -> str:

@@ -14,6 +14,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.family import Parent
 from xtreemos.errors import UsageError
 from xtreemos.foundation.query import parse
+from xtreemos.jobs.script import Wanted, Word, inside, stream_files
 
 WHO = {"job": "jaaaaaaaaaaaa", "vo": "demo", "user": "alice", "detached": True}
 SHARING = {"n1": ("", ""), "n2": ("nas", "inst"), "n3": ("nas", "inst"), "n4": ("nas", "stranger")}
@@ -39,6 +40,13 @@ def placed(here, parent=None, nodes=SHARING, **options):
 def test_every_attempt_has_the_data_of_the_submitting_node():
     assert [placed(here, retry=3) for here in ("n1", "n2", "n4")] == [["n1"], ["n2", "n3"], ["n4"]]
     assert placed("n1", folders=("/data",)) == list(SHARING)
+
+
+def test_an_output_file_implies_its_folder():
+    assert placed("n1", cwd="home", output="/data/%j.out") == placed("n1", cwd="/usr", output="../data/out") == ["n1"]
+    assert placed("n1", cwd="home", output="data/out") == list(SHARING)
+    wanted = Wanted([], stdin="/data/it's $in", stdout=Word('/data/"$_job".out'), stderr=inside("/my data", "err"))
+    assert stream_files(wanted) == ["/data/it's $in", "/data/%", "/my data"]
 
 
 def test_without_a_submitting_node_the_data_must_be_unambiguous():

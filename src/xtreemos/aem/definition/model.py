@@ -55,6 +55,8 @@ class JobDefinition:
     """A query beside `where` that no user has typed."""
     folder_ids: tuple[str, ...] = ()
     """The identities of the owner's folders that it uses without `--folder`."""
+    stream_files: tuple[str, ...] = field(default=(), kw_only=True)
+    """The files that the script of a JSDL document opens as standard streams."""
     catalogue: str = ""
     """The catalogue of the grid shell that has supplied these options, as users call it."""
     why: bool = False

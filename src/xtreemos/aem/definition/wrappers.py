@@ -16,6 +16,8 @@ LINK: Final = ("/bin/sh", "-c", '/bin/mkdir -p "${1%/*}" && /bin/ln -sfT "$2" "$
 
 # Pieces of the script of `xtreemos.jobs`.
 SCRIPT_VARIABLE = "XOS_SCRIPT"
+STREAMS_VARIABLE = "XOS_STREAM_FILES"
+"""Tells the agent which files the script opens, one on each line. An agent of an earlier release would refuse an option."""
 EVALUATE = f'eval "${SCRIPT_VARIABLE}"'
 NUMBER = """\
 _a=abcdefghijklmnopqrstuvwxyz234567 _s=${_s#j} _raw=0 _index=${XOS_INDEX:-0}

@@ -1,4 +1,4 @@
-"""Adds `--folder` for the owner's folders that hold a job's working directory, program or modules, and requires the same data there."""
+"""Adds `--folder` for the owner's folders that hold a job's working directory, program, modules or streams, and requires the same data."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from xtreemos.aem import folders
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.submission.description import working_folder
 from xtreemos.aem.definition.model import JobDefinition
+from xtreemos.aem.definition.wrappers import STREAMS_VARIABLE
 from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import GATHER_S, NodePool
 from xtreemos.aem.jobspec import both, is_everywhere
@@ -19,7 +20,7 @@ from xtreemos.foundation.words import text_of
 
 REMEMBER_S: Final = 30.0
 ASKED_MAX: Final = 16  # paths in one query
-_NO_FOLDERS: Final = ("/usr", "/bin", "/sbin", "/etc", "/opt", "/nix", "/gnu", "/run", "/tmp", "/var/tmp", "/xos")  # noqa: S108
+_NO_FOLDERS: Final = ("/usr", "/bin", "/sbin", "/etc", "/opt", "/nix", "/gnu", "/run", "/tmp", "/var/tmp", "/xos", "/dev", "/proc")  # noqa: S108
 
 
 class ImpliedFolders:
@@ -47,7 +48,8 @@ class ImpliedFolders:
 
     def _paths(self, chosen: JobDefinition, hello: Hello) -> list[str]:
         cwd = working_folder(chosen.cwd or hello.environment.get("XOS_CWD", ""), text_of(hello.cwd))
-        paths = folders.paths_used(cwd, chosen.argv, {} if chosen.image_ref else hello.environment)
+        files = [chosen.output or "", *chosen.stream_files, *hello.environment.get(STREAMS_VARIABLE, "").split("\n")]
+        paths = folders.paths_used(cwd, chosen.argv, {} if chosen.image_ref else hello.environment, files)
         settled = [*_NO_FOLDERS, *chosen.folders]
         if self._parent is not None:
             above = self._parent.spec

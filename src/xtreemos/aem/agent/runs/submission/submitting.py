@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from xtreemos.aem import jsdl
+from xtreemos.aem import folders, jsdl
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.control.named import resolve
 from xtreemos.aem.agent.runs.core import AgentCore
@@ -103,7 +103,7 @@ def output_warning(chosen: JobDefinition, spec: JobSpec) -> str:
     path = os.path.normpath(os.path.join(spec.cwd or "/", chosen.output))
     return (
         ""
-        if is_everywhere(path, spec.user, spec.vo)
+        if is_everywhere(path, spec.user, spec.vo) or folders.is_in(path, spec.folders)
         else f"-o: {path} is not in your home or a volume, so it stays on the job's node"
     )
 
@@ -125,6 +125,7 @@ def _with_document(chosen: JobDefinition, job: jsdl.Described) -> tuple[JobDefin
         command=chosen.command or ("" if script is None else " ".join(job.argv)),
         env=[*(f"{name}={value}" for name, value in job.env.items()), *chosen.env],
         cwd=chosen.cwd or job.cwd,
+        stream_files=tuple(filter(None, (job.stdin, job.stdout, job.stderr))),
         cpus=chosen.cpus or job.cpus,
         memory_bytes=chosen.memory_bytes or job.memory_bytes,
         wall_s=chosen.wall_s or job.wall_s,
