@@ -10,9 +10,10 @@ from xtreemos.aem.agent.runs.submission.folders import ImpliedFolders
 from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.definition.compiler import compiled
 from xtreemos.aem.definition.model import JobDefinition
+from xtreemos.aem.discovery.attendance import Absent
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.family import Parent
-from xtreemos.errors import UsageError
+from xtreemos.errors import TryLater, Unreachable, UsageError
 from xtreemos.foundation.query import parse
 from xtreemos.jobs.script import Wanted, Word, inside, stream_files
 
@@ -20,21 +21,41 @@ WHO = {"job": "jaaaaaaaaaaaa", "vo": "demo", "user": "alice", "detached": True}
 SHARING = {"n1": ("", ""), "n2": ("nas", "inst"), "n3": ("nas", "inst"), "n4": ("nas", "stranger")}
 
 
-def placed(here, parent=None, nodes=SHARING, **options):
+def facts(node):
+    ids = [folders.identity("/data", node, *SHARING[node]), folders.identity("/data", node)]
+    return {"node": node, "folders": ["/data"], "folder_ids": ids}
+
+
+class Pool:
+    """`up` has the facts of the nodes that answer, and `known` names the nodes that have answered before."""
+
+    def __init__(self, up, known=(), late=()):
+        self._up, self._known, self._late = up, {node: facts(node) for node in known}, Absent(late)
+
+    async def ask(self, where, *_bounds):
+        if not self._up:
+            raise Unreachable("no node answers")
+        found = {one["node"]: one for one in self._up if parse(where).matches(one)}
+        self._known |= found
+        return self.last_answers(found)
+
+    def known_nodes(self):
+        return list(self._known)
+
+    def last_answers(self, nodes):
+        return [SimpleNamespace(node=node, facts=self._known[node]) for node in nodes]
+
+    def late(self, _where):
+        return self._late
+
+
+def placed(here, parent=None, nodes=SHARING, pool=None, **options):
     """Return the nodes for a job in /data/lab."""
-
-    def matching(where):
-        ids = {node: [folders.identity("/data", node, *SHARING[node]), folders.identity("/data", node)] for node in nodes}
-        return list(filter(parse(where).matches, ({"node": node, "folders": ["/data"], "folder_ids": ids[node]} for node in nodes)))
-
-    async def ask(where, *_bounds):
-        return [SimpleNamespace(facts=one) for one in matching(where)]
-
-    implied = ImpliedFolders("demo", "alice", SimpleNamespace(ask=ask), here, parent)
+    implied = ImpliedFolders("demo", "alice", pool or Pool(list(map(facts, nodes))), here, parent)
     hello = SimpleNamespace(environment={}, cwd=b"/data/lab")
     job = asyncio.run(implied.resolved(JobDefinition(["true"], **options), hello))
     assert asyncio.run(implied.resolved(job, hello)) == job
-    return [one["node"] for one in matching(compiled(job, WHO).where)]
+    return [node for node in nodes if parse(compiled(job, WHO).where).matches(facts(node))]
 
 
 def test_every_attempt_has_the_data_of_the_submitting_node():
@@ -47,6 +68,18 @@ def test_an_output_file_implies_its_folder():
     assert placed("n1", cwd="home", output="data/out") == list(SHARING)
     wanted = Wanted([], stdin="/data/it's $in", stdout=Word('/data/"$_job".out'), stderr=inside("/my data", "err"))
     assert stream_files(wanted) == ["/data/it's $in", "/data/%", "/my data"]
+
+
+@pytest.mark.parametrize("up", [[], [{"node": "n2"}]])
+def test_no_answer_does_not_mean_no_folder(up):
+    assert placed("", pool=Pool(up, known=["n1"])) == ["n1"]
+    with pytest.raises(TryLater, match="no answer"):
+        placed("", pool=Pool(up, late=("n1",)))
+
+
+def test_a_fresh_answer_outweighs_a_remembered_one():
+    assert placed("", pool=Pool([{"node": "n1"}], known=["n1"])) == list(SHARING)
+    assert placed("", pool=Pool([facts("n4")], known=["n1"])) == ["n4"]
 
 
 def test_without_a_submitting_node_the_data_must_be_unambiguous():

@@ -4,23 +4,32 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from typing import Final
+from typing import Final, NamedTuple
 
 from xtreemos.aem import folders
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.submission.description import working_folder
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.definition.wrappers import STREAMS_VARIABLE
+from xtreemos.aem.discovery.attendance import Absent
 from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import GATHER_S, NodePool
 from xtreemos.aem.jobspec import both, is_everywhere
 from xtreemos.aem.scheduling.family import Parent
 from xtreemos.errors import TryLater, Unreachable, UsageError
-from xtreemos.foundation.words import text_of
+from xtreemos.foundation.query import parse
+from xtreemos.foundation.words import readable, text_of
 
 REMEMBER_S: Final = 30.0
 ASKED_MAX: Final = 16  # paths in one query
-_NO_FOLDERS: Final = ("/usr", "/bin", "/sbin", "/etc", "/opt", "/nix", "/gnu", "/run", "/tmp", "/var/tmp", "/xos", "/dev", "/proc")  # noqa: S108
+_SOFTWARE: Final = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc", "/opt", "/nix", "/gnu")
+_NO_FOLDERS: Final = (*_SOFTWARE, "/dev", "/proc", "/sys", "/run", "/tmp", "/var/tmp", "/xos")  # noqa: S108
+
+
+class _Answer(NamedTuple):
+    nodes: list[dict[str, str]]
+    """The identities on each matching node."""
+    absent: Absent
 
 
 class ImpliedFolders:
@@ -32,18 +41,25 @@ class ImpliedFolders:
         self._pool = pool
         self._here = here
         self._parent = parent
-        self._answers: dict[tuple[str, str], tuple[float, list[dict[str, str]]]] = {}
+        self._answers: dict[tuple[str, str], tuple[float, _Answer]] = {}
 
     async def resolved(self, chosen: JobDefinition, hello: Hello) -> JobDefinition:
         """Return the definition with its implied folders. A job in the grid's files, with the node's software, causes no query.
 
         Raises UsageError if it is unclear which data the job means, or if its `--node` has other data.
+        Raises TryLater if a path may be in a folder of a node that is up and has not answered.
         """
         if chosen.again or chosen.resume or chosen.into or not (paths := self._paths(chosen, hello)):
             return chosen
         asked = sorted({one for path in paths for one in folders.holders_of(path)}, key=lambda one: (one.count("/"), one))
-        nodes = await self._ask(both(chosen.node and f"node=={chosen.node}", folders.any_of(asked[:ASKED_MAX])))
+        nodes, absent = await self._ask(both(chosen.node and f"node=={chosen.node}", folders.any_of(asked[:ASKED_MAX])))
         implied = dict([found for path in paths if (found := await self._meant(path, nodes, chosen))])
+        has_other_paths = chosen.image_ref or chosen.within or self._parent
+        if absent and not has_other_paths and (unknown := [path for path in paths if not folders.is_in(path, implied)]):
+            self._answers.clear()
+            raise TryLater(
+                absent.line(f"no other node shows {readable(unknown[0])}"), "try again, or name its folder with --folder"
+            )
         return dataclasses.replace(chosen, folders=(*chosen.folders, *implied), folder_ids=(*chosen.folder_ids, *implied.values()))
 
     def _paths(self, chosen: JobDefinition, hello: Hello) -> list[str]:
@@ -68,7 +84,7 @@ class ImpliedFolders:
         offered, own = _holding(path, nodes), _holding(path, [self._parent.folder_ids] if self._parent else [])
         target, is_silent = chosen.node, False
         if offered and not own and self._here:
-            answers = await self._ask(f"node=={self._here}", about=min(offered)[0])
+            answers, _absent = await self._ask(f"node=={self._here}", about=min(offered)[0])
             own, is_silent = _holding(path, answers), not answers
         if not (own or offered):
             return None
@@ -84,17 +100,30 @@ class ImpliedFolders:
             raise UsageError(f"the job wants {chosen.nodes} nodes, but {folder} is not shared between nodes", hint)
         return meant
 
-    async def _ask(self, query: str, about: str = "") -> list[dict[str, str]]:
+    async def _ask(self, query: str, about: str = "") -> _Answer:
         """Return the identities on each matching node. An answer `about` one folder is not reused for another, which may be new."""
         now_s, key = time.monotonic(), (query, about)
         self._answers = {one: row for one, row in self._answers.items() if now_s - row[0] < REMEMBER_S}
         if key not in self._answers:
             try:
-                nodes = await self._pool.ask(query, SOME, GATHER_S, Need(limit=SOME, enough=SOME))
-            except (TryLater, Unreachable):  # the search for a node reports the outage
-                return []
-            self._answers[key] = now_s, [folders.ids_in(one.facts) for one in nodes]
+                fresh = await self._pool.ask(query, SOME, GATHER_S, Need(limit=SOME, enough=SOME))
+                absent, offered = self._pool.late(query), {path for one in fresh for path in folders.ids_in(one.facts)}
+                # A node that no longer matches leaves its last answer unchanged, just as a node that is down.
+                if doubted := [node for node, ids in self._remembered(query).items() if ids.keys() - offered][:ASKED_MAX]:
+                    await self._pool.ask(" or ".join(f"node=={node}" for node in doubted), len(doubted), GATHER_S)
+            except (TryLater, Unreachable):
+                return _Answer(list(self._remembered(query).values()), Absent(has_unnamed=True))
+            silent = [ids for node, ids in self._remembered(query).items() if node in doubted]
+            nodes = [folders.ids_in(one.facts) for one in fresh] + [
+                {path: ids[path] for path in ids.keys() - offered} for ids in silent
+            ]
+            self._answers[key] = now_s, _Answer(nodes, absent)
         return self._answers[key][1]
+
+    def _remembered(self, query: str) -> dict[str, dict[str, str]]:
+        """Return the identities on each node whose last answer matches."""
+        asked, known = parse(query), self._pool.last_answers(self._pool.known_nodes())
+        return {one.node: folders.ids_in(one.facts) for one in known if asked.matches({**one.facts, "node": one.node})}
 
 
 def _holding(path: str, nodes: list[dict[str, str]]) -> set[tuple[str, str]]:
