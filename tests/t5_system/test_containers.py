@@ -71,6 +71,7 @@ def test_apptainer_runs_where_the_owner_allows_it_and_also_after_a_migration(sit
     for script in (
         f"r {IN_JOB} -- apptainer exec /opt/tool.sif cat /release",
         f"job=$(xos sub {IN_JOB} -- sh steps.sh); xos wait $job; xos logs $job",
+        "cd; xos batch sbatch -W -o /dev/null --wrap 'echo $XOS_JOB >batch-id; apptainer run /opt/tool.sif'; xos logs $(cat batch-id)",
     ):
         said = site.sh(f"exec 2>&1; {script}").stdout.decode()
         assert "`xos up --containers`" in said

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from xtreemos.aem.definition.wrappers import SCRIPT_VARIABLE
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.status import ExitRecord
 from xtreemos.foundation.attributes import demands
@@ -52,6 +53,12 @@ def with_containers(sandbox: SandboxSpec) -> SandboxSpec:
     return dataclasses.replace(with_devices(sandbox, (FUSE,)), containers=True, env=tuple(env.items()))
 
 
+def _names_apptainer(spec: JobSpec) -> bool:
+    """A batch job has its script in its standard input or in a variable."""
+    given = spec.input.data.decode(errors="replace") if spec.input and spec.argv[:2] == ["sh", "-s"] else ""
+    return any(map(_IN_COMMAND.search, (*spec.argv, given, spec.env.get(SCRIPT_VARIABLE, ""))))
+
+
 def _shows_refusal(errors: Path) -> bool:
     with contextlib.suppress(OSError), errors.open("rb") as file:  # the advice is not worth failing the job's end
         file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
@@ -82,7 +89,7 @@ class Containers(Component, JobHook):
             start.adapt(with_containers)
         elif demands(start.spec.where, FACT):
             raise NotMatching(f"node {self._jobs.node} does not allow this job containers any more", "use another node")
-        elif any(map(_IN_COMMAND.search, start.spec.argv)):
+        elif _names_apptainer(start.spec):
             self._bound_to_fail.add(start.running.key)
 
     def _rules_allow(self, spec: JobSpec) -> bool:
