@@ -71,6 +71,8 @@ def test_a_module_that_was_loaded_before_leads_the_job_to_its_folder(lab):
     loaded = "LOADEDMODULES=show _LMFILES_=/srv/data/module PATH=/srv/data:$PATH LD_LIBRARY_PATH=/srv/data:/absent"
     said = lab.out(f"{loaded} xos run sh -c 'echo $LOADEDMODULES $LD_LIBRARY_PATH | show'")
     assert said == "show /srv/data\n"
+    clean = "xos batch sbatch --wait -w n2 --export=NONE --wrap '! command -v show'"
+    lab.out(f"LOADEDMODULES=data _LMFILES_=/srv/data/module PATH=/srv/data:$PATH {clean}")
 
 
 def test_a_module_in_etc_needs_the_folder_of_its_software(lab):

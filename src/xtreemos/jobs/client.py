@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Any, NoReturn
 
+from xtreemos.aem import folders
 from xtreemos.aem.definition.keys import words_for
 from xtreemos.aem.definition.wrappers import STREAMS_VARIABLE
 from xtreemos.errors import EXIT_USAGE, JSON_ERRORS, UsageError, XosError
@@ -116,6 +117,9 @@ def _checked(text: str) -> bytes:
 
 def _environment(wanted: Wanted) -> dict[str, str]:
     env = {name: value for name, value in os.environ.items() if wanted.inherit or name in _SESSION}
+    if not wanted.inherit and "PATH" in env:  # the job does not know of the modules, so it could not unload them
+        of_modules = set(folders.module_paths(os.environ)) - set(os.defpath.split(":"))
+        env["PATH"] = ":".join(entry for entry in env["PATH"].split(":") if entry not in of_modules)
     if files := stream_files(wanted):
         env[STREAMS_VARIABLE] = "\n".join(files)
     return env
