@@ -193,6 +193,7 @@ def test_the_owner_ends_a_mapping_with_all_processes_of_the_member(lab):
     assert "--force" in refusal(lab, "xos account unmap alice@demo", user=None, node="n2")
     assert owner(lab, f"xos account unmap --force alice@demo >&2; {processes}") == ""
     assert "ends your use of berta" in lab.out(f"xos logs {job} 2>&1")
+    assert "owner ended your use" in lab.out(f"xos wait {job}; xos stat {job}")
     assert lab.out("xos run --node n2 id -un") == "alice\n"
 
 

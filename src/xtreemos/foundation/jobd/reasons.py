@@ -9,6 +9,7 @@ REASON_ORPHANED = "killed, as the job that started it has ended or is repeated"
 HUNG_UP = "hung up: its node waits only"  # followed by the time
 REASON_SITE = "its site was removed, or that site's only head was replaced"
 REASON_UNSAVED = "a node was lost before the first checkpoint"  # of a parallel job
+REASON_UNMAPPED = "the node's owner ended your use of a local account"
 REASON_MOVED = "moved"  # no end of the job: it goes on where the record's `moved` says
 REASON_OUTPUT = "output was lost"  # followed by the error of the node's disk
 REASON_UNWELL = "health check failed"

@@ -22,6 +22,7 @@ from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.accounts import PASSWD, Account, AccountMapping
 from xtreemos.foundation.files import write_atomically
+from xtreemos.foundation.jobd.reasons import REASON_UNMAPPED
 from xtreemos.foundation.sandbox import Bind, SandboxSpec
 from xtreemos.names import is_local_person
 from xtreemos.node.component import Component
@@ -163,6 +164,7 @@ class MappedAccounts(Component, JobHook):
 
         async def kill(running: Running) -> None:
             self._jobs.say(running, f"the owner of node {self._jobs.node} ends your use of {mapping.account}, and with it this job")
+            running.must_end(REASON_UNMAPPED)
             await self._jobs.end(running)
             while running.exit is None and self._jobs.live.get(running.key) is running:
                 await asyncio.sleep(POLL_S)
