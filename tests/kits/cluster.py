@@ -27,6 +27,7 @@ class Cluster(Bench):
         self.drivers = {}
         """By node, see `Capacity.drivers`."""
         self._lasts = {}
+        self._refused = set()
         self._report()
 
     def sub(self, user, lasts_s, count=1, **fields):
@@ -45,6 +46,13 @@ class Cluster(Bench):
         if how == "no-room":
             del self.running[row.node][job, row.attempt]
         self._obey(self.ask("parts", user=row.user, job=job, attempt=row.attempt, how=how, reason=reason))
+
+    def refuse(self, job):
+        """Report that a rule on a job's node has refused it."""
+        row = self.rows[job]
+        self._refused.add((job, row.attempt))
+        self.running[row.node][job, row.attempt] = self.now_s
+        self._report()
 
     def reason(self, job):
         return answer_of(self.ask("status", admin=True, jobs=[job])).result["jobs"][0]["reason"]
@@ -65,12 +73,15 @@ class Cluster(Bench):
         self.machine = self.make(self.machine.epoch + 1, self.machine.seq)
         self._report()
 
+    def _end_of(self, key):
+        return Ended(*key, Cause.REFUSED) if key in self._refused else Ended(*key, Cause.EXITED, exit={"code": 0})
+
     def _report(self):
         size, reports = self.size, []
         ledger = ReportedLedger(size.cpus, size)
         for node, jobs in self.running.items():
             capacity = Capacity(2 * size.slots, size.cpus, size.memory_bytes, self.drivers.get(node, ()), ledger, ahead=size.slots)
-            ended = [Ended(*key, Cause.EXITED, exit={"code": 0}) for key, end_s in jobs.items() if end_s <= self.now_s]
+            ended = [self._end_of(key) for key, end_s in jobs.items() if end_s <= self.now_s]
             for end in ended:
                 del jobs[end.job, end.attempt]
             live = [Live(job, attempt, self.started[job][0]) for job, attempt in jobs]

@@ -217,7 +217,6 @@ class Machine:
         self._steps, self._outboxes, self._throttle, self._spreading = Steps(), Outboxes(), Throttle(), Spreading(self._choose)
         self._access = FileAccess(now_s, lambda name: job.row if (job := self._jobs.get(name)) else None)
         self._resting: dict[str, float] = {}  # jobs that are kept alive or whose parts found no room, and when they start again
-        self._booking_until_s = now_s  # see parallel.BOOKING_S
         self._held: list[tuple[float, Asked]] = []
         self._waiters: dict[str, list[_Waiter]] = {}
         self._all_waiters, self._woken = deque[_Waiter](), list[_Waiter]()
@@ -1001,8 +1000,6 @@ class Machine:
         held = self._holding.against(job, nodes)
         if job.parts is not None and (waiting := parallel.too_few(job, job.parts, self._shortlist(job, job.part, nodes, held).nodes, held)) is not None:
             return waiting
-        if job.parts is not None and (job.parts.memory_bytes or job.parts.gpus) and self._now_s < self._booking_until_s:
-            return parallel.BOOKING
         few = self._shortlist(job, job.request, nodes, held)
         found = choose(job, self._personal.beside(job, few.nodes), self._now_s, ahead=self._ahead.slots, held=held, full=few.full)
         if isinstance(found, Waiting) and self._patience.is_overdue(job):
@@ -1043,8 +1040,6 @@ class Machine:
             self._turns.grant(job, node)
             self._holding.granted(job, node)
             return
-        if job.parts is not None and (job.parts.memory_bytes or job.parts.gpus):
-            self._booking_until_s = self._now_s + parallel.BOOKING_S
         choice = 0 if job.request.node else among
         how = {"among": choice, "won_by": job.won_by, "placed_at": self._now_at(), "preemption": self._preemption.note_for(job, node)}
         if job.row.preempted_on:  # as after a move, its output continues: `xos logs -f` of every release repeats none
@@ -1176,6 +1171,7 @@ class Machine:
         row, reason = job.row, verdict.plain(end.reason[:300])
         if job.parts is None or row.state is not State.PLACED or row.attempt != end.attempt or row.user != event.user:
             return {}  # it was reported twice, or the attempt was lost meanwhile
+        job.forget_refusals()
         if end.how == "started":
             self._holding.started(job)
             self._starting.started(job, self._now_s)

@@ -21,8 +21,7 @@ from xtreemos.aem.scheduling.rank import Verdict
 from xtreemos.aem.status import usage_of
 
 BOOKING_S: Final = 3.0
-"""The memory that a job's parts book shows in the reports of their nodes about so long after its driver was placed."""
-BOOKING: Final = Waiting(lambda: "waiting: another parallel job is taking its nodes")
+"""The memory that a job's parts book shows in the reports of their nodes about so long after they have started."""
 
 
 def part_verdicts(job: Job, nodes: Mapping[str, NodeView], held: Mapping[str, Job]) -> list[Verdict]:

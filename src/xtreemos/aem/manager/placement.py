@@ -216,6 +216,10 @@ class Job:
         self.request, self.unable_code = request, exit_code
         self.update_request()
 
+    def forget_refusals(self) -> None:
+        """Note that a node has accepted the driver, so the rule or budget behind `refused_by` may have changed."""
+        self.refused_by = frozenset()
+
     def set_apart(self) -> None:
         """Give it another `line`. It must be outside the queue."""
         self.is_apart = True

@@ -39,7 +39,8 @@ class Starting:
             return
         fitting = [nodes[one.node] for one in part_verdicts(job, nodes, held) if one.refusal is None]
         fitting.sort(key=lambda node: (node is not first, node.state().used.slots - node.state().capacity.slots))
-        room = self._rooms[job] = _Room(fitting[: job.parts.count], now_s + PARTS_START_S)
+        count = 0 if first.name in job.refused_by else job.parts.count  # a refused job tries again without end
+        room = self._rooms[job] = _Room(fitting[:count], now_s + PARTS_START_S)
         each = job.part.resources
         for node in room.nodes:
             node.book_part(job, each - (clipped(job.request.resources, each) if node is first else NOTHING))

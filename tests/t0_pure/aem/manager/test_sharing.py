@@ -326,6 +326,37 @@ def test_the_slot_that_gave_a_parallel_job_its_turn_stays_free_until_its_parts_h
     assert len(vo.running["n2"]) == 8
 
 
+def test_parallel_jobs_start_together_as_far_as_their_parts_have_room():
+    vo = Cluster(nodes=2)
+    jobs = [vo.sub(user, HOUR, course=Course(parts=Parts(2, memory_bytes=7 * G)))[0] for user in ("bob", "alice", "carol")]
+    assert list(vo.started) == jobs[:2]
+
+
+def retried_after_refusals():
+    """Return a grid and a parallel job that needs all of it. Each node has refused its driver, which one is being offered again."""
+    vo = Cluster(nodes=2)
+    (job,) = vo.sub("bob", HOUR, course=Course(parts=Parts(2, memory_bytes=10 * G)))
+    vo.refuse(job)
+    vo.refuse(job)
+    vo.run(model.REFUSED_BACKOFF_S + 1)
+    assert (vo.rows[job].state, vo.rows[job].attempt) == (model.State.PLACED, 3)
+    return vo, job
+
+
+def test_the_further_tries_of_a_refused_parallel_job_keep_no_room_from_others():
+    vo, _refused = retried_after_refusals()
+    (job,) = vo.sub("alice", HOUR, course=Course(parts=Parts(2, memory_bytes=10 * G)))
+    assert job in vo.started
+
+
+def test_a_parallel_job_gets_room_for_its_parts_again_once_its_driver_is_accepted():
+    vo, job = retried_after_refusals()
+    vo.report_parts(job, "no-room", "n2 is full")
+    vo.run(2)
+    (other,) = vo.sub("alice", HOUR, memory_bytes=10 * G)
+    assert (vo.rows[job].attempt, other in vo.started) == (4, False)
+
+
 def test_no_short_task_is_sent_ahead_into_the_room_of_a_part():
     vo = Cluster(nodes=2)
     vo.sub("bob", HOUR, course=Course(parts=Parts(2)))
