@@ -1182,7 +1182,7 @@ class Machine:
         elif row.cancelled:
             self._end(job, Outcome.KILLED, "killed before it started")
         elif end.how == "refused":
-            self._end(job, Outcome.REJECTED, reason)
+            self._end(job, Outcome.REJECTED, reason, {"code": end.code, "signal": None, "reason": reason} if end.code else None)
         else:
             self._requeue(job, reason=reason)
             self._holding.parts_found_no_room(job, self._now_s)

@@ -385,7 +385,7 @@ class PartsEnd(msgspec.Struct, frozen=True, kw_only=True):
     """What the agent of a parallel job's driver reports when all parts have started, and when no part is left.
 
     `how`: the parts have `started` or `ended`; they found `no-room` or were `refused`, and none ran; or a part was `lost` with its node.
-    `where` lists the parts' nodes, and the usage is that of all parts.
+    `where` lists the parts' nodes, and the usage is that of all parts. `code`: the exit code of a lasting refusal, else 0.
     """
 
     job: str
@@ -396,6 +396,7 @@ class PartsEnd(msgspec.Struct, frozen=True, kw_only=True):
     user_s: _Seconds = 0.0
     system_s: _Seconds = 0.0
     rss_bytes_max: _Size = 0
+    code: Annotated[int, msgspec.Meta(ge=0, le=255)] = 0
 
 
 class MovedTo(msgspec.Struct, frozen=True):

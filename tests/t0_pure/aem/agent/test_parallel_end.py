@@ -15,7 +15,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling import family
 from xtreemos.aem.scheduling.model import Resources
 from xtreemos.aem.scheduling.wire import ReportedLedger
-from xtreemos.node.jobs.refusals import NodeFull, OwnerRefuses
+from xtreemos.node.jobs.refusals import FolderMissing, NodeFull, OwnerRefuses, ProgramMissing
 
 
 def test_a_part_that_fails_fails_the_job_although_the_last_one_ends_well_while_it_is_told():
@@ -53,13 +53,16 @@ def test_a_part_that_fails_fails_the_job_although_the_last_one_ends_well_while_i
     [
         (["n1"], None, {}, ("no-room", "the job wants 2 nodes, and 1 can take it", 0.0)),
         (["n1", "n2"], NodeFull("node n1 is full"), {}, ("no-room", "the job wants 2 nodes at once, and node n1 is full", 0.0)),
-        (["n1", "n2"], OwnerRefuses("no"), {}, ("refused", "the job wants 2 nodes, and 1 can take it; n1: no", 0.0)),
+        *(
+            (["n1", "n2", "n3"], kind("no"), {}, ("refused", "the job wants 2 nodes, and 2 of 3 cannot take it; n1, n2: no", 0.0))
+            for kind in (OwnerRefuses, ProgramMissing, FolderMissing)
+        ),
         (["n1", "n2"], None, {"code": 75, "lost": True}, ("lost", "node n1 died or was cut off while it ran part p0", 0.0)),
         (["n1", "n2"], None, {"code": 75, "user_s": 2.0}, ("ended", "", 4.0)),
     ],
 )
 def test_the_manager_hears_once_whether_the_parts_found_no_room_were_refused_were_lost_or_ended(nodes, refusal, end, report):
-    heard = []
+    heard, code = [], {OwnerRefuses: 77, ProgramMissing: 127}.get(type(refusal), 0)
 
     async def ask(*_words):
         return [Candidate(node, "192.0.2.1", 0, free=1) for node in nodes]
@@ -75,6 +78,7 @@ def test_the_manager_hears_once_whether_the_parts_found_no_room_were_refused_wer
         return Ended(end)
 
     async def send(said):
+        assert said.code == code
         heard.append((said.how, said.reason, said.user_s))
 
     def follow(spec, _placement):
@@ -90,7 +94,7 @@ def test_the_manager_hears_once_whether_the_parts_found_no_room_were_refused_wer
             pass
         return event.exit["code"]
 
-    assert asyncio.run(asyncio.wait_for(main(), 30)) == 75
+    assert asyncio.run(asyncio.wait_for(main(), 30)) == (code or 75)
     assert sorted(heard) == [report, *([("started", "", 0.0)] if end else [])]
 
 

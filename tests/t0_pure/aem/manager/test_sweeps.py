@@ -506,6 +506,14 @@ def test_parts_that_find_no_room_put_their_job_back_into_the_queue_without_using
     assert (vo.placed(), vo.rows[job].attempt, vo.rows[job].losses) == ([job], 2, 0)
 
 
+@pytest.mark.parametrize(("said", "code"), [({}, 75), ({"code": 77}, 77), ({"code": 127}, 127)])
+def test_a_job_whose_parts_are_refused_has_the_exit_code_of_the_refusal(said, code):
+    vo = Sweeps()
+    job = parallel(vo)
+    vo.ask("parts", job=job, attempt=1, how="refused", reason="no", **said)
+    assert (vo.status(job).shell_code, verdict.line(vo.status(job), "it")) == (code, "it failed: no (it never started)")
+
+
 def test_a_lost_part_is_retried_and_is_the_fault_of_its_node():
     vo = Sweeps()
     job = parallel(vo, retry=1)

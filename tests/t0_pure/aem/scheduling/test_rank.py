@@ -54,7 +54,7 @@ def test_a_parallel_job_waits_for_a_busy_node_and_is_told_why_each_other_node_is
     with pytest.raises(NoNode) as refused:
         choose(pool, request, nodes, 3, {"c": "no guests"})
     assert refused.value.message == (
-        "the job wants 3 nodes, and 2 can take it; c: no guests; b: it has 1 cores, 2 are wanted; paused: it takes no new jobs now"
+        "the job wants 3 nodes, and 3 of 5 cannot take it; c: no guests; b: it has 1 cores, 2 are wanted; paused: it takes no new jobs now"
     )
 
 

@@ -10,10 +10,12 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import NOT_EXECUTED
 from xtreemos.aem.scheduling.fit import explain
 from xtreemos.aem.scheduling.model import Request
-from xtreemos.errors import RemoteError, XosError
+from xtreemos.errors import EXIT_PERMISSION, RemoteError, XosError
 
 KNOWN_S: Final = 60.0
 PROGRAMS_MAX: Final = 256
+LASTING_CODES: Final = frozenset({EXIT_PERMISSION, *NOT_EXECUTED.values()})
+"""The exit codes of refusals that another try would meet again."""
 
 
 def _key(spec: JobSpec) -> tuple[str | None, ...]:
@@ -56,10 +58,10 @@ def nowhere(refusals: list[tuple[str, XosError]]) -> XosError | None:
 
 
 def of_parts(refusals: dict[str, XosError], too_few: XosError) -> XosError:
-    """Return the error of a parallel job that finds too few nodes. If its program is the only reason, it has the program's exit code."""
-    if not refusals or any(error.code not in NOT_EXECUTED for error in refusals.values()):
+    """Return the error of a parallel job that finds too few nodes. If all refusals last, it has the exit code of a job on one node."""
+    if not refusals or any(error.exit_code not in LASTING_CODES for error in refusals.values()):
         return too_few
-    return _reworded(next(iter(refusals.values())), too_few.message)
+    return _reworded(min(refusals.values(), key=lambda error: error.code in NOT_EXECUTED), too_few.message)
 
 
 def _reworded(error: XosError, message: str) -> XosError:

@@ -22,7 +22,7 @@ from xtreemos.aem.agent.ghost.ports import Ended, Ending, How, Line, Message, Ru
 from xtreemos.aem.agent.runs.control.locating import Disputed, JobUnconfirmed, live_claims
 from xtreemos.aem.agent.runs.foreground import executing, queueing
 from xtreemos.aem.agent.runs.foreground.outage import LOST_S
-from xtreemos.aem.agent.runs.foreground.patience import AWAY, FULL, SAY_AFTER_S
+from xtreemos.aem.agent.runs.foreground.patience import AWAY, FULL, SAY_AFTER_S, about
 from xtreemos.aem.agent.runs.foreground.placing import Placing
 from xtreemos.aem.agent.runs.foreground.remote import ENDING_SIGNALS, EVENTS_MAX, Place, Placement, RemoteRun
 from xtreemos.aem.agent.runs.parts.partwaits import relay_waits
@@ -129,7 +129,9 @@ def choose(
     if len(found := of_one_range(usable)) < count:
         why = f"; {explain(reasons.items())}" if reasons else ""
         why += f'; {len(usable) - len(found)} more have other "{PARTS_FACT}"' if len(found) < len(usable) else ""
-        raise NoNode(f"the job wants {count} nodes, and {len(found)} can take it{why}", "see `xos nodes`")
+        total = len(usable) + len(reasons)
+        able = f"{total - len(found)} of {total} cannot" if refused else f"{len(found)} can"  # untried nodes may refuse, too
+        raise NoNode(f"the job wants {count} nodes, and {able} take it{why}", "see `xos nodes`")
     must_ask = request.depth and request.resources.gpus  # only a node knows whether the job's own ancestors hold its cards
     busy = {
         one.node: f"it {misfits[one.node].reason}"
@@ -259,8 +261,8 @@ class ParallelRun:
         self._driver = driver
         self._line = line or queueing.Queueing()
         self._records: dict[int, dict[str, Any]] = {}
-        self._how: dict[str, str] = {}
-        """The fields `how` and `reason` of the driver's report, if the parts have not simply ended."""
+        self._how: dict[str, Any] = {}
+        """The fields `how`, `reason` and `code` of the driver's report, if the parts have not simply ended."""
         spec = self.spec = specs[0]
         self.placing = Placing()
         self._own = own
@@ -360,7 +362,8 @@ class ParallelRun:
         except XosError as error:
             how = "lost" if self._living and error.retry else "refused"
             reason = f"{NOT_RESTORED}: {error.message}" if how == "refused" and self.spec.resume else error.message
-            self._how = self._how or {"how": how, "reason": reason}
+            code = error.exit_code if error.exit_code in executing.LASTING_CODES and not self.spec.resume else 0
+            self._how = self._how or {"how": how, "reason": reason, "code": code}
             await self._fail(error)
         except Exception as error:  # a bug must end the job, or its user would wait for ever
             log.exception("the start of %s has failed", self.token)
@@ -443,7 +446,7 @@ class ParallelRun:
                 else:
                     lasting = {node: error for node, error in refusals.items() if error.code not in FULL}
                     errors |= lasting
-                    refused |= {node: error.message for node, error in lasting.items()}
+                    refused |= {node: about(node, error) for node, error in lasting.items()}
                     is_refused |= any(error.code not in (*AWAY, "node-leaves", "not-matching") for error in lasting.values())
                     full = [node for node in full if node not in refusals] + [node for node in refusals if node not in lasting]
                     if lasting:
