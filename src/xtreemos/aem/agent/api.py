@@ -378,17 +378,12 @@ class JobsApi:
         ]
         if earlier:
             return await logs.copy_earlier_logs(sources, wanted, streams, write=write, say=warn)
-        wanted = [dataclasses.replace(one, is_continued=await self._is_continued(one.status)) for one in wanted]
+        repeated = {one.status.seq: one.status.job for one in wanted if logs.has_earlier(one.status)}
+        kept = {seq for seq, job in repeated.items() if (spec := await self._detached.submission(job)) and has_keep(spec)}
+        wanted = [logs.with_earlier(one, is_kept=one.status.seq in kept) for one in wanted]
         if follow:
             return await logs.follow_logs(sources, wanted, streams, status_of=self.get_detached, write=write, say=warn)
         return await logs.copy_logs(sources, wanted, streams, write=write, say=warn)
-
-    async def _is_continued(self, status: JobStatus) -> bool:
-        """Tell whether a parallel job with `--keep` has had several drivers. The attempts before an `--again` do not belong to it."""
-        if not (status.parts and (status.losses or status.before)) or status.seq != status.first_seq:
-            return False
-        spec = await self._detached.submission(status.job)
-        return spec is not None and has_keep(spec)
 
     # -- waiting ---------------------------------------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from xtreemos.aem.agent.runs.control.saved import SavedCopies, written_streams
 from xtreemos.aem.agent.runs.foreground.outage import LOST_S
@@ -53,7 +53,23 @@ class Log:
     name: str
     prefix: bytes = b""
     is_continued: bool = False
-    """The job goes on from a checkpoint under a new driver, so its output begins with that of the earlier drivers."""
+    """The job has a new driver, so its output begins with that of the earlier drivers."""
+    omits_lost: bool = False
+    """The output of lost attempts is not shown."""
+
+
+def has_earlier(status: JobStatus) -> bool:
+    """Tell whether a job has lost an attempt, or has had several drivers."""
+    return bool(status.losses or (status.parts and status.before))
+
+
+def with_earlier(log: Log, *, is_kept: bool) -> Log:
+    """Decide whether a log includes its job's earlier attempts. Those before an `--again` do not belong to it. Pure."""
+    status = log.status
+    if status.parts and status.seq == status.first_seq and (status.losses or (is_kept and status.before)):
+        return replace(log, is_continued=True)
+    is_in_checkpoint = is_kept and not status.parts
+    return replace(log, omits_lost=bool(status.losses and status.node) and not is_in_checkpoint)
 
 
 class Lines:
@@ -257,27 +273,31 @@ class Sources:
             raise NotFound(f"there is no saved output of an earlier attempt of job {log.name}", f"see `xos stat {log.name}`")
 
     async def copy_beginning(self, log: Log, streams: Sequence[int], *, write: Write, say: Say) -> None:
-        """Write the saved output that comes before the present attempt of a log that `is_continued`."""
+        """Write the saved output that comes before the present attempt of a log that `is_continued`, and say what is missing."""
+        if log.omits_lost or (log.is_continued and self._saved is None):
+            await say(f"job {log.name} was retried; `xos logs --earlier {log.name}` prints the earlier output that was saved")
+            return
         if not log.is_continued:
             return
         last = log.status.attempt - bool(log.status.node)
         try:
-            await self._copy_attempts(Log(log.status, log.name), last, streams, write=write, say=say)
+            if await self._copy_attempts(Log(log.status, log.name), last, streams, write=write, say=say) < log.status.losses:
+                await say(f"job {log.name} has lost an attempt of which no output was saved")
         except XosError as error:
             await say(f"the output of the earlier attempts of job {log.name} cannot be read: {error.message}")
 
     async def copy_forgotten(self, job: str, streams: Sequence[int], *, write: Write, say: Say) -> bool:
         """Write the saved output of a job that no manager knows, as after the removal of its site; tell whether there is any."""
-        return await self._copy_attempts(Log(JobStatus(job=job), job), EARLIER_MAX, streams, write=write, say=say)
+        return await self._copy_attempts(Log(JobStatus(job=job), job), EARLIER_MAX, streams, write=write, say=say) > 0
 
-    async def _copy_attempts(self, log: Log, last: int, streams: Sequence[int], *, write: Write, say: Say) -> bool:
-        found = False
+    async def _copy_attempts(self, log: Log, last: int, streams: Sequence[int], *, write: Write, say: Say) -> int:
+        found = 0
         for attempt in range(max(1, last + 1 - EARLIER_MAX), last + 1):
             lines = Lines(log.prefix, write)
             if self._saved is not None and await self._saved.copy_any(log.status.job, attempt, streams, lines.write):
-                found = True
+                found += 1
                 await lines.end()
-                await say(f"that was attempt {attempt} of job {log.name}; if its node has failed, the end may be missing")
+                await say(f"that was attempt {attempt} of job {log.name}; if it was lost, the end may be missing")
         return found
 
     async def is_lost_with_node(self, status: JobStatus) -> bool:
