@@ -239,3 +239,11 @@ def test_a_job_gets_nothing_of_the_machine_by_its_agent(grid, words):
     done = grid.sh(f"r -- xos {words} </dev/null")
     assert done.returncode in (2, 77)
     assert b"a job cannot" in done.stderr or b"not offered here" in done.stderr
+
+
+def test_each_driver_of_a_kept_job_appends_to_the_same_file_in_its_new_folder(grid):
+    script = """
+        job=$(xos sub --nodes 2 --keep --cwd new -o out -- sh -c 'echo ran; exit 3'); xos wait $job
+        xos sub --again $job >&2; xos wait $job; grep -c '^ran$' ~/xos-jobs/$job*/out; rm -r ~/xos-jobs/$job*
+    """
+    assert grid.out(script) == "2\n"

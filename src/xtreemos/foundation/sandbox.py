@@ -137,6 +137,8 @@ class SandboxSpec:
     terminal: tuple[int, int] | None = None
     stderr_apart: bool = False
     own_folder: bool = False
+    same_folder: bool = False
+    """With `own_folder`: the folder of an earlier attempt is used again."""
     stdio_fds: bool = False
     input: tuple[str, int] | None = None
     serves_tasks: bool = False
@@ -262,6 +264,7 @@ def _init_argv(spec: SandboxSpec) -> list[str]:
         return [INNER_INIT, "--park", f"{INNER_FIFO_DIR}/{PARK_NAME}", f"{INNER_FIFO_DIR}/{FIFO_NAME}"]
     argv = [INNER_INIT, "--fifo", f"{INNER_FIFO_DIR}/{FIFO_NAME}", "--umask", f"{spec.umask & 0o777:o}"]
     argv += ["--own-folder"] if spec.own_folder else []
+    argv += ["--same-folder"] if spec.same_folder else []
     argv += ["--cwd", spec.cwd]
     if spec.input:
         argv += ["--input", spec.input[0], "--input-at", str(spec.input[1])]

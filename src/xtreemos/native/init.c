@@ -1,7 +1,7 @@
 /* PID 1 of a job's container: the parent that a shell would be to a local program.
  *
  *   init [--tty] [--umask OCTAL] [--nice N] [--rlimit RESOURCE=SOFT:HARD]... [--ignore SIG]... [--fifo PATH]
- *        [--own-folder] [--cwd DIR] [--input FILE [--input-at OFFSET]] [--stdio-from FD | --stderr-from FD] [--winsize ROWSxCOLS]
+ *        [--own-folder [--same-folder]] [--cwd DIR] [--input FILE [--input-at OFFSET]] [--stdio-from FD | --stderr-from FD] [--winsize ROWSxCOLS]
  *        [--shown FD]... [--outlive | --linger] [--beside] [--check COMMAND --check-ms N] -- PROG [ARG]...
  *
  * The job must not be PID 1 itself (the kernel drops default-action signals there) and must not be in an orphaned process
@@ -16,6 +16,7 @@
  * The end of the program is told before it is reaped: until jobd has read that, the first child of init is the program.
  *
  * With --own-folder the program starts in a new folder below DIR, named by XOS_JOB; at the end it goes if nothing was left in it.
+ * With --same-folder it takes the folder that an earlier attempt has left.
  *
  * With --check a second child, the doctor, runs COMMAND by sh every N ms. When it has failed or not ended in that time thrice in a row, the
  * doctor says "unwell" and ends the program: TERM, and KILL after a grace. Without sh, COMMAND is split at its spaces.
@@ -122,7 +123,7 @@ struct limit { int resource; rlim_t soft, hard; };
 struct file { uint32_t major, minor; uint64_t inode; };
 
 struct options {
-    int tty, nice, mask, own_folder, no_folder, stdio_from, stderr_from, serve, outlive, linger, shown, beside;
+    int tty, nice, mask, own_folder, same_folder, no_folder, stdio_from, stderr_from, serve, outlive, linger, shown, beside;
     long task, check_ms;
     const char *fifo, *cwd, *input, *check;
     off_t input_at;
@@ -194,6 +195,7 @@ static void parse(struct options *o, int argc, char **argv)
         const char *name = argv[i];
         if (!strcmp(name, "--tty")) { o->tty = 1; continue; }
         if (!strcmp(name, "--own-folder")) { o->own_folder = 1; continue; }
+        if (!strcmp(name, "--same-folder")) { o->same_folder = 1; continue; }
         if (!strcmp(name, "--outlive")) { o->outlive = 1; continue; }
         if (!strcmp(name, "--linger")) { o->linger = 1; continue; }
         if (!strcmp(name, "--beside")) { o->beside = 1; continue; }
@@ -272,6 +274,7 @@ static void make_own_folder(struct options *o, char *made)
     mkdir(o->cwd, 0777); /* it may be there */
     int head = snprintf(path, sizeof path - 16, "%s/%s", o->cwd, job ? job : "job");
     for (int again = 2; mkdir(path, 0777); again++) {
+        if (errno == EEXIST && o->same_folder) break;
         if (errno != EEXIST || head >= (int)sizeof path - 16) { o->no_folder = errno; return; }
         sprintf(path + head, ".%d", again);
     }

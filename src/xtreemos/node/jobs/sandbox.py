@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from xtreemos.aem import folders
+from xtreemos.aem.definition import legacy
 from xtreemos.aem.jobspec import JobSpec, carried_env, core_variables, is_everywhere
 from xtreemos.foundation import sandbox
 from xtreemos.foundation.paths import NodePaths, below
@@ -90,6 +91,17 @@ def lacks(folder: str, shown: Mapping[str, str], links: Iterable[str]) -> bool:
     return False
 
 
+def continues_folder(spec: JobSpec) -> bool:
+    """Tell whether a job drives parts with `--keep`, and appends their output to a file in its folder of `--cwd new`.
+
+    Without that file the folder may be empty, and the end of a superseded attempt would remove it.
+    """
+    if not (spec.own_folder and spec.drives_parts and legacy.has_keep(spec)):
+        return False
+    output = legacy.definition_of(spec).output
+    return output is not None and not os.path.normpath(output).startswith(("/", "../"))
+
+
 def keep_input(folder: Path, data: bytes, uid: int) -> Bind:
     """Write what a job shall read into its folder on this node; return how the job sees it."""
     path = folder / "input"
@@ -130,6 +142,7 @@ class Sandboxes:
             home=home,
             cwd=f"{home}/{OWN_FOLDERS}" if spec.own_folder else spec.cwd or home,
             own_folder=spec.own_folder,
+            same_folder=start.running.attempt > 1 and continues_folder(spec),
             fifo_dir=f"{folder}/fifo",
             init_path=self._init,
             root=self._root_of(uid),
