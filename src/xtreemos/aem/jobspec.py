@@ -284,6 +284,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Only ranks the nodes that fit. Managers of earlier releases ignore it."""
     stated_in: Source | None = None
     """Where the limits and the query of a detached job come from, for `xos ps --why`."""
+    defaulted: tuple[str, ...] = ()
+    """The limits that come from the defaults of the VO or a group instead."""
     pipes: Pipes | None = None
     """Nodes of earlier releases ignore it."""
     image: ImageRef | None = None

@@ -32,4 +32,5 @@ def changed(earlier: JobDefinition, asked: JobDefinition, *, is_step: bool = Fal
         fields |= {"gpus": asked.gpu_count, "gpu_query": asked.gpu_query}
     if "image" in fields:
         fields |= {"image_ref": None, "link": earlier.link if asked.image == MINE else None}
+    fields["defaulted"] = tuple(name for name in earlier.defaulted if name not in fields)
     return replace(earlier, **{"reservation": "", **fields})

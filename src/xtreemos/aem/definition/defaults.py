@@ -24,7 +24,9 @@ def with_defaults(
     unset: dict[str, Any] = {
         name: value for name, value in defaults.stated().items() if getattr(job, name) is None and not getattr(parent, name, None)
     }
-    return dataclasses.replace(job, **unset) if unset and _takes_defaults(job, parent, standing) else job
+    if not unset or not _takes_defaults(job, parent, standing):
+        return job
+    return dataclasses.replace(job, defaulted=(*job.defaulted, *unset), **unset)
 
 
 def _takes_defaults(job: JobDefinition, parent: JobSpec | None, standing: str) -> bool:

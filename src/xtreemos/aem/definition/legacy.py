@@ -129,6 +129,7 @@ def definition_of(spec: JobSpec) -> JobDefinition:
         image_ref=spec.image,
         files=None if spec.volumes is None else filescope.text_of(spec.volumes),
         resume=spec.resume,
+        defaulted=spec.defaulted,
         at_once=course.at_once,
         begin_at=course.begin_at,
         always=course.always,

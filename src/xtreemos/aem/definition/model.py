@@ -108,6 +108,8 @@ class JobDefinition:
     """A symbolic link that the job makes first, and its target: the original path of a copied folder leads to the copy."""
     resume: str = ""
     """The checkpoint that is restored in place of a start."""
+    defaulted: tuple[str, ...] = field(default=(), compare=False)
+    """The fields whose values are defaults of the VO or a group."""
     given: tuple[str, ...] = field(default=(), compare=False)
     """The `Option.field` of each option on the command line, even if its value is the default."""
 

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from kits.definitions import repeated, spec_of
 from xtreemos.aem import options
 from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.commands import listings
@@ -22,6 +23,7 @@ from xtreemos.aem.agent.runs.foreground.remote import Placement
 from xtreemos.aem.agent.runs.parts import parallel
 from xtreemos.aem.agent.runs.submission import startable, submitting
 from xtreemos.aem.agent.runs.why.needs import needs_of
+from xtreemos.aem.definition.defaults import with_defaults
 from xtreemos.aem.discovery.nodes import SCORERS, NodePool
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import FEATURES
@@ -223,6 +225,15 @@ def test_the_query_of_a_detached_job_is_shown_as_its_user_typed_it(words, on, st
     needs = needs_of(msgspec.structs.replace(spec, where=query.narrowed(spec.where, standing)), None, None, standing)
     shown = [need.value for need in needs if need.option == "--on" and need.value != "checkpoints"]
     assert shown == list(filter(None, (on.removeprefix("--on "), standing)))
+
+
+@pytest.mark.parametrize("words", ["", "--nodes 2"])
+def test_a_detached_job_knows_which_of_its_limits_are_defaults(words):
+    def defaults(spec):
+        return [need.option for need in needs_of(spec, None, None, "") if need.source == "default"]
+
+    spec = spec_of(with_defaults(options.parse("sub", f"{words} --cpus 2 -- true".split()), DefaultLimits(2, G, 60)))
+    assert (defaults(spec), defaults(repeated(spec, "--time 2h"))) == (["--memory", "--time"], ["--memory"])
 
 
 def test_each_need_names_who_said_so():

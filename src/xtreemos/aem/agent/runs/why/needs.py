@@ -44,7 +44,8 @@ def needs_of(spec: JobSpec, options: JobDefinition | None, parent: JobSpec | Non
     given = _stated_by(spec, options, inherited[1])
 
     def source(name: str) -> tuple[str, str]:
-        if options is not None and getattr(options, name) is None and getattr(parent, name, None) is None:
+        is_unstated = options is not None and getattr(options, name) is None and getattr(parent, name, None) is None
+        if is_unstated or name in (options or job).defaulted:
             return "default", "the default of your VO or group"
         return inherited if options is not None and parent is not None and getattr(options, name) != getattr(spec, name) else given
 
