@@ -52,6 +52,8 @@ def judge(job: JobStatus) -> tuple[str, str]:
         return (f"killed by {name}{more}", "somebody sent that") if number in SENT else (f"it died of {name}{more}", _PROGRAM)
     if job.was_not_restored:
         return reason, "it was not restored"
+    if job.outcome == "rejected" and job.before:
+        return reason, "it could not start again"
     return reason or "nobody saw its end", _OUTCOMES.get(str(job.outcome), _NODE)
 
 

@@ -20,7 +20,7 @@ from xtreemos.aem.manager.client import JobsClient, OldManager
 from xtreemos.aem.manager.events import AnswerUser, Submitted
 from xtreemos.aem.manager.model import Cause, Ended, Outcome, QueryReply, State
 from xtreemos.aem.options import parse
-from xtreemos.aem.status import JobStatus
+from xtreemos.aem.status import EarlierAttempt, JobStatus
 from xtreemos.errors import RemoteError, UsageError
 
 
@@ -512,6 +512,8 @@ def test_a_job_whose_parts_are_refused_has_the_exit_code_of_the_refusal(said, co
     job = parallel(vo)
     vo.ask("parts", job=job, attempt=1, how="refused", reason="no", **said)
     assert (vo.status(job).shell_code, verdict.line(vo.status(job), "it")) == (code, "it failed: no (it never started)")
+    retried = msgspec.structs.replace(vo.status(job), before=(EarlierAttempt("n1", "it was lost"),))
+    assert verdict.judge(retried) == ("no", "it could not start again")
 
 
 def test_a_lost_part_is_retried_and_is_the_fault_of_its_node():

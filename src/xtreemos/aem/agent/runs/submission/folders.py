@@ -22,7 +22,7 @@ from xtreemos.foundation.words import readable, text_of
 
 REMEMBER_S: Final = 30.0
 ASKED_MAX: Final = 16  # paths in one query
-_SOFTWARE: Final = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc", "/opt", "/nix", "/gnu")
+_SOFTWARE: Final = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc", "/opt", "/nix", "/gnu", "/snap", "/var/lib", "/var/cache")
 _NO_FOLDERS: Final = (*_SOFTWARE, "/dev", "/proc", "/sys", "/run", "/tmp", "/var/tmp", "/xos")  # noqa: S108
 
 
