@@ -31,7 +31,7 @@ from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.images import model as images
 from xtreemos.node.files.placed import files_at
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves import downgrade, fingerprint, members, originals, threads, trust
+from xtreemos.node.moves import downgrade, fingerprint, folderfiles, members, originals, threads, trust
 from xtreemos.node.moves.arriving import WAITS_S
 from xtreemos.node.moves.captures import AGAIN_S, NotCaptured, Tell
 from xtreemos.node.moves.model import Image, NotMoved, OtherSoftware, Software
@@ -218,6 +218,8 @@ class Leaving:
             async with self._ahead(move, call, ready) if offer else contextlib.nullcontext() as ahead:
                 began_s = time.monotonic()
                 async with self._saver.held(running, about, release, ahead.hide if ahead else None) as held:
+                    if about.folders:  # the job has run since `measured`
+                        await threads.locally(folderfiles.check_no_lock, held.pids, about.folders)
                     if ahead:
                         await ahead.send_last()
                     await _send(call, self._saver.folder(running), held.image)
