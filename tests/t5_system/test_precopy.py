@@ -11,13 +11,17 @@ from kits.grid import until
 from kits.moves import run, start_churn, wait_checked
 
 KEEPER = r"""
-import fcntl, hashlib, os, socket, sys, time
+import ctypes, fcntl, hashlib, os, socket, sys, time
 
 def state():
     rows = [line.split() for line in open("/proc/self/maps")]
     reserved = sum(int(row[0].split("-")[1], 16) - int(row[0].split("-")[0], 16) for row in rows if row[1] == "---p")
     return hashlib.sha256(ballast).digest(), reserved, os.listdir("/proc/self/fd"), open(f"/tmp/{os.environ['XOS_JOB']}").read()
 
+libc, at, half = ctypes.CDLL(None), ctypes.c_void_p(1 << 36), 2 << 20
+libc.mmap(at, 2 * half, 0, 0x22, -1, None)  # reserve a range, and use half of it
+assert not libc.mprotect(at, half, 3)
+ctypes.memset(at, 1, half)
 ballast = os.urandom(1 << 20) * 64
 open(f"/tmp/{os.environ['XOS_JOB']}", "w").write("kept")
 fcntl.flock(lock := open("lock", "w"), fcntl.LOCK_EX)
@@ -26,6 +30,7 @@ open("job", "w").write(os.environ["XOS_JOB"])
 while not os.path.exists("go"):
     time.sleep(0.05)
 assert state() == before, (state(), before)
+assert not libc.mprotect(at, 2 * half, 3) and libc.mremap(at, 2 * half, 4 * half, 1) != -1
 print(sys.stdin.read(), end="")
 print(socket.gethostname(), *(line.split()[1] for line in open("/proc/self/status") if line.startswith("CapPrm")), file=sys.stderr)
 """

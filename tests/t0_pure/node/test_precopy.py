@@ -13,9 +13,9 @@ from xtreemos.node.moves.precopy.model import Area
 MIB = 1 << 20
 
 
-def smaps(head="rw-p 00000000 00:00 0 ", *, size=8 * MIB, used_kib=4096, flags="rd wr mr mw me ac") -> bytes:
+def smaps(head="rw-p 00000000 00:00 0 ", *, at=MIB, size=8 * MIB, used_kib=4096, flags="rd wr mr mw me ac") -> bytes:
     counters = f"Rss: {used_kib} kB\nShared_Clean: 0 kB\nShared_Dirty: 0 kB\nSwap: 0 kB"
-    return f"{MIB:x}-{MIB + size:x} {head}\n{counters}\nVmFlags: {flags} \n".encode()
+    return f"{at:x}-{at + size:x} {head}\n{counters}\nVmFlags: {flags} \n".encode()
 
 
 def test_only_large_ordinary_anonymous_areas_count():
@@ -32,6 +32,21 @@ def test_only_large_ordinary_anonymous_areas_count():
     assert list(model.areas_in(text, 9, 2, may_be_huge=True)) == [
         Area(9, 2, MIB, 9 * MIB, 4 * MIB, may_be_huge=huge) for huge in (True, False)
     ]
+
+
+@pytest.mark.parametrize(
+    ("head", "at", "flags", "count"),
+    [
+        ("---p 00000000 00:00 0 ", 9 * MIB, "mr", 0),
+        ("r--p 00000000 00:00 0 ", 0, "rd", 0),
+        ("---p 00000000 00:00 0 ", 10 * MIB, "mr", 1),
+        ("---p 00000000 00:00 0 ", 9 * MIB, "mr nh", 1),
+        ("r--p 00000000 08:01 7 /lib/x", 9 * MIB, "rd", 1),
+    ],
+)
+def test_the_open_part_of_a_reserved_range_is_left_to_criu(head, at, flags, count):
+    text = smaps() + smaps(head, at=at, size=MIB, flags=flags)
+    assert len(list(model.areas_in(text, 9, 2, may_be_huge=True))) == count
 
 
 def test_an_area_that_forks_share_is_left_to_criu():

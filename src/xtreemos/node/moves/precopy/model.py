@@ -26,7 +26,7 @@ SHRINKING: Final = 0.7
 PLAIN_FLAGS: Final = frozenset(b"rd wr mr mw me ac nr sd hg nh dd dc mg".split())
 """The `VmFlags` of ordinary memory, and those that CRIU restores by `madvise`. Stacks and locked areas have others."""
 
-_ANONYMOUS: Final = re.compile(rb"\n([0-9a-f]+)-([0-9a-f]+) rw-p \w+ 00:00 0 +(?:\[heap\]|\[anon:.*)?\n((?:.*\n)*?)VmFlags:(.*)")
+_ANONYMOUS: Final = re.compile(rb"\n([0-9a-f]+)-([0-9a-f]+) (...)p \w+ 00:00 0 +(?:\[heap\]|\[anon:.*)?\n((?:.*\n)*?)VmFlags:(.*)")
 _SIZES: Final = re.compile(rb"^(Rss|Swap|Shared_Clean|Shared_Dirty): *(\d+) kB", re.MULTILINE)
 
 
@@ -63,10 +63,18 @@ class Area:
 
 
 def areas_in(smaps: bytes, pid: int, inner_pid: int, *, may_be_huge: bool) -> Iterator[Area]:
-    """Yield the large, ordinary areas in a process's /proc/PID/smaps."""
-    for low, high, counters, words in _ANONYMOUS.findall(b"\n" + smaps):
+    """Yield the large, ordinary areas in a process's /proc/PID/smaps.
+
+    A pre-copied area never merges with a neighbour, and `mremap` across two mappings fails. So an area that touches anonymous memory
+    with other rights is left out: it may be the open part of a reserved range. The guard page of a thread's stack does not count,
+    since its flag `nh` (Linux 6.7) keeps it apart anyway.
+    """
+    rows = _ANONYMOUS.findall(b"\n" + smaps)
+    edges = {(at, b"nh" in words) for low, high, rights, _counters, words in rows if rights != b"rw-" for at in (low, high)}
+    for low, high, rights, counters, words in rows:
         start, end, flags = int(low, 16), int(high, 16), set(words.split())
-        if end - start < HUGE_BYTES or not flags <= PLAIN_FLAGS:
+        may_merge = any((at, False) in edges or (at, b"nh" in flags) in edges for at in (low, high))
+        if rights != b"rw-" or may_merge or end - start < HUGE_BYTES or not flags <= PLAIN_FLAGS:
             continue
         sizes = {name: int(kib) << 10 for name, kib in _SIZES.findall(counters)}
         used = sizes.pop(b"Rss") + sizes[b"Swap"]
