@@ -114,7 +114,11 @@ class Keeping(JobHook):
         for key, kept in sorted(self._kept.items(), key=lambda row: row[1].schedule.due_s):
             is_captured = kept.lacks_capture and bool(self._saver.captures.stored(wanted[key]).digest)
             is_due = (kept.schedule.due_s <= now_s or is_captured or kept.is_void) and len(self._saving) < AT_ONCE_MAX
-            if not (kept.is_saving or wanted[key].is_leaving) and (is_due or self._is_last_due(wanted[key], kept.schedule, now_s)):
+            if wanted[key].is_leaving:
+                continue
+            if is_last_due := self._is_last_due(wanted[key], kept.schedule, now_s):
+                self._saver.cancel_rounds(wanted[key])  # also for a save that waits already
+            if not kept.is_saving and (is_due or is_last_due):
                 kept.is_saving = True
                 self._saving.start(self._save(wanted[key], kept), f"save {key}")
 

@@ -39,7 +39,7 @@ from xtreemos.node.jobs.running import IMAGE_FILE, Running
 from xtreemos.node.moves import builds, downgrade, folderfiles, inputs, originals, progress, software, space, threads, tmpfiles
 from xtreemos.node.moves.captures import Captures
 from xtreemos.node.moves.locks import Locks
-from xtreemos.node.moves.model import PRECOPIED_FORMAT, CannotMove, Image
+from xtreemos.node.moves.model import PRECOPIED_FORMAT, CannotMove, Image, NotMoved
 from xtreemos.node.moves.moments import Moments
 from xtreemos.node.moves.volume import Whose, ask_mount
 from xtreemos.node.parts import layout, packets
@@ -107,6 +107,8 @@ class Saver:
         """Attempt -> set when the save, move or restore that is under way has ended."""
         self._waiting: list[str] = []
         """The attempt of each request that waits for its turn."""
+        self._in_rounds: dict[str, asyncio.Event] = {}
+        """Attempt -> set when its move must give up its turn."""
 
     async def look_at_tools(self, *, has_files: bool) -> None:
         """Find out whether this machine can save jobs."""
@@ -255,6 +257,20 @@ class Saver:
             await self.check(running, drop=drop)
             await self.captures.refresh()
             yield
+
+    async def wait_rounds_cancelled(self, running: Running) -> None:
+        """Run beside the rounds of a pre-copy, and raise NotMoved at `cancel_rounds`."""
+        cancelled = self._in_rounds[running.key] = asyncio.Event()
+        try:
+            await cancelled.wait()
+        finally:
+            del self._in_rounds[running.key]
+        raise NotMoved(f"job {running.job} is close to its time limit, and must be saved now")
+
+    def cancel_rounds(self, running: Running) -> None:
+        """Cancel a job's move if it is still copying ahead: it has the job's turn while the job's time runs out."""
+        if running.key in self._in_rounds:
+            self._in_rounds[running.key].set()
 
     def describe(self, running: Running, spec: JobSpec) -> Image:
         """Return the image of a job without its files."""

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from xtreemos.aem.keep import GONE_MEANWHILE
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.fabric.rpc import ClientCall
+from xtreemos.foundation.cancelling import until_one_ends
 from xtreemos.foundation.criu import bundle, waiting
 from xtreemos.foundation.jobd.container import read_pid
 from xtreemos.node.jobs.refusals import CannotRestore
@@ -101,7 +102,7 @@ async def copied_ahead(
             except OSError as error:
                 raise PrecopyFailed(f"the pager cannot start: {error.strerror}") from error
             sender = Sender(saver, running, call, source, tell)
-            await sender.send_ahead()
+            await until_one_ends(sender.send_ahead(), saver.wait_rounds_cancelled(running))
             yield sender
     except XosError as error:
         saver.add_pause(running, time.monotonic() - began_s)  # automatic moves back off after wasted rounds, too
