@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from xtreemos.errors import Unreachable
 from xtreemos.foundation.criu import waiting, wire
-from xtreemos.node.moves.precopy import model
+from xtreemos.node.moves.precopy import model, sender
 from xtreemos.node.moves.precopy.model import Area
 
 MIB = 1 << 20
@@ -90,3 +95,16 @@ def test_a_restore_fails_if_criu_has_seen_an_area_with_other_bounds():
     assert plan(5 * MIB)
     with pytest.raises(wire.BadImage, match="has not seen"):
         plan(6 * MIB)
+
+
+@pytest.mark.parametrize("reads", [False, True])
+def test_a_round_ends_when_the_target_is_silent(monkeypatch, reads):
+    async def pieces():
+        yield b"records"
+
+    monkeypatch.setattr(sender, "SILENT_S_MAX", 0.01)
+    never = asyncio.Event().wait
+    call = Mock(receive=never, peer=Mock(drain=AsyncMock() if reads else never))
+    source = SimpleNamespace(round=pieces, planned_bytes=MIB)
+    with pytest.raises(Unreachable, match="no progress"):
+        asyncio.run(sender.Sender(None, SimpleNamespace(exit=None), call, source, None).send_last())

@@ -103,19 +103,20 @@ async def ask_manager(runtime: VoRuntime, question: Question, late: Late | None 
 @contextlib.asynccontextmanager
 async def files_at(runtime: VoRuntime, running: Running, target: str) -> AsyncIterator[None]:
     """Let the target of a detached job's move use the job's files. It loses them again if the move fails."""
-    await _announce(runtime, running, target)
+    await announce_move(runtime, running, target)
     try:
         yield
     except Exception:
-        await _announce(runtime, running, "")
+        await announce_move(runtime, running, "")
         raise
     except asyncio.CancelledError:
         if not running.is_leaving:
-            await _announce(runtime, running, "")
+            await announce_move(runtime, running, "")
         raise
 
 
-async def _announce(runtime: VoRuntime, running: Running, target: str) -> None:
+async def announce_move(runtime: VoRuntime, running: Running, target: str) -> None:
+    """Give `target` the files of a detached job for `access.MOVE_S_MAX` from now; "" withdraws that."""
     if not running.detached:
         return
     try:

@@ -29,7 +29,7 @@ from xtreemos.foundation import releases
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.images import model as images
-from xtreemos.node.files.placed import files_at
+from xtreemos.node.files.placed import announce_move, files_at
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import downgrade, fingerprint, folderfiles, members, originals, threads, trust
 from xtreemos.node.moves.arriving import WAITS_S
@@ -215,7 +215,7 @@ class Leaving:
         try:
             ready = (await call.receive()).body  # it would take it, and the sandbox is ready
             release = await _release_of(pool, node, ready)
-            async with self._ahead(move, call, ready) if offer else contextlib.nullcontext() as ahead:
+            async with self._ahead(move, node, call, ready) if offer else contextlib.nullcontext() as ahead:
                 began_s = time.monotonic()
                 async with self._saver.held(running, about, release, ahead.hide if ahead else None) as held:
                     if about.folders:  # the job has run since `measured`
@@ -239,13 +239,15 @@ class Leaving:
         return {"node": node, "pause_s": pause_s, "bytes": held.image.size_bytes + sum(rounds), "precopied_bytes": sum(rounds[:-1])}
 
     @contextlib.asynccontextmanager
-    async def _ahead(self, move: _Move, call: ClientCall, ready: object) -> AsyncIterator[sender.Sender | None]:
+    async def _ahead(self, move: _Move, node: str, call: ClientCall, ready: object) -> AsyncIterator[sender.Sender | None]:
         """Copy memory ahead if the target's `ready` accepts that, and keep the job quiet from then on."""
         running, quiet = move.running, self._quiet(move.running, drop=move.spec.drop_connections)
         if isinstance(ready, dict) and isinstance(accepted := ready.get("precopy"), dict):
             huge_pages = bool(accepted.get("huge_pages"))
-            async with sender.copied_ahead(self._saver, running, call, huge_pages=huge_pages, tell=move.tell) as ahead, quiet:
-                yield ahead
+            async with sender.copied_ahead(self._saver, running, call, huge_pages=huge_pages, tell=move.tell) as ahead:
+                await announce_move(self._vos[running.vo], running, node)  # the rounds may have outlasted the first announcement
+                async with quiet:
+                    yield ahead
         else:
             await self._saver.measured(running, move.spec, is_checkpoint=False)  # all memory needs the disk
             async with quiet:

@@ -60,6 +60,11 @@ class Pager:
         self._round_count += 1
         return list(self._layout.placed)
 
+    @property
+    def planned_bytes(self) -> int:
+        """How much memory the planned round reads."""
+        return sum(one.used_bytes for one in self._layout.placed)
+
     def listing(self) -> str:
         """Return `waiting.AREAS_NAME` for an image that is made together with the planned round."""
         rows = (f"{area.inner_pid} {area.start} {found}\n" for area, found in self._layout.placed.items())

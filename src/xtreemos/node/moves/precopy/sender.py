@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncIterator
 
 from xtreemos.aem.keep import GONE_MEANWHILE
-from xtreemos.errors import RemoteError, XosError
+from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation.cancelling import until_one_ends
 from xtreemos.foundation.criu import bundle, waiting
@@ -24,6 +24,8 @@ from xtreemos.node.moves.saving import Saver
 
 PROGRESS_S = 3.0
 """The time until the first report. Later ones come after a fifth of the time so far, if that is longer."""
+SILENT_S_MAX, SILENT_S_PER_GIB = 120.0, 2.0
+"""How long a round may make no progress. The pager sends nothing while it reads unchanged memory."""
 
 
 class Sender:
@@ -37,6 +39,7 @@ class Sender:
         self._tell = tell
         self._began_s = time.monotonic()
         self._report_after_s = PROGRESS_S
+        self._progress_s = self._began_s
         self.sent_bytes: list[int] = []
         """Of each round."""
 
@@ -44,7 +47,8 @@ class Sender:
         """Send rounds while the job runs. A suspended job gets one empty round, which waits for the target's sandbox."""
         while model.needs_another_round(self.sent_bytes):
             pids = [] if self._saver.stands_still(self._running) else self._saver.pids(self._running)
-            size = sum(one.used_bytes for one in await self._pager.plan(pids, is_frozen=False))
+            await self._pager.plan(pids, is_frozen=False)
+            size = self._pager.planned_bytes
             what = f"of changes in round {len(self.sent_bytes) + 1}" if self.sent_bytes else f"of {size >> 20} MiB"
             await self._round(f"{what}; the job is not paused yet")
 
@@ -59,7 +63,19 @@ class Sender:
         await self._round("in the last round; the job is paused")
 
     async def _round(self, what: str) -> None:
-        """Return when the target has applied the round. Its refusal ends the round at once."""
+        """Return when the target has applied the round. Its refusal ends the round at once. Raises Unreachable after silence."""
+        self._progress_s = time.monotonic()
+        await until_one_ends(self._exchange(what), self._watch_silence())
+
+    async def _watch_silence(self) -> None:
+        """The error is no PrecopyFailed, because a plain move would freeze the job for the same silent target."""
+        limit_s = SILENT_S_MAX + SILENT_S_PER_GIB * (self._pager.planned_bytes >> 30)
+        while True:
+            if (left_s := self._progress_s + limit_s - time.monotonic()) <= 0:
+                raise Unreachable(f"the transfer of the job's memory has made no progress for {limit_s:.0f} s")
+            await asyncio.sleep(left_s)
+
+    async def _exchange(self, what: str) -> None:
         steps = [asyncio.ensure_future(self._stream(what)), asyncio.ensure_future(self._call.receive())]
         try:
             await asyncio.gather(*steps)
@@ -76,6 +92,7 @@ class Sender:
             self._call.send_data(0, size, piece)
             size += len(piece)
             await self._call.peer.drain()
+            self._progress_s = time.monotonic()
             if self._tell and (elapsed_s := time.monotonic() - self._began_s) > self._report_after_s:
                 self._report_after_s = elapsed_s + max(PROGRESS_S, elapsed_s / 5)
                 self._tell(f"copied {size >> 20} MiB {what}")
