@@ -29,12 +29,14 @@
 #include "records.h"
 
 enum { PAGES = HUGE_BYTES / PAGE_BYTES, READ_PAGES = 32 /* they stay in the cache until they are hashed */, THREADS_MAX = 16 };
+/* The hashes count against no job's limit. They need 0.4 % of dense memory, but up to twice the size of scattered pages. */
+enum { HASH_BYTES_BASE = 64 << 20, HASH_BYTES_PER_PAGE = PAGE_BYTES / 100 };
 /* Bits of /proc/PID/pagemap. */
 #define IN_USE (3ull << 62) /* present or swapped */
 #define EXCLUSIVE (1ull << 56)
 
 /* The unit of work: one aligned range of HUGE_BYTES. */
-struct block { XXH128_hash_t hashes[PAGES]; char has_data[PAGES]; };
+struct block { XXH128_hash_t hashes[PAGES]; char has_data[PAGES]; unsigned data_count; };
 struct area { unsigned window; uint64_t offset, size, address; int pid, is_huge; };
 struct worker { pthread_t thread; char pages[HUGE_BYTES]; };
 
@@ -42,6 +44,7 @@ static struct { uint64_t size; struct block **blocks; } windows[WINDOWS_MAX];
 static struct area areas[AREAS_MAX];
 static unsigned window_count, area_count;
 static uint64_t job_namespace, round_count, sent_bytes;
+static _Atomic uint64_t block_count, data_page_count;
 static int is_frozen;
 static unsigned char secret[XXH3_SECRET_DEFAULT_SIZE]; /* random, so that no input of a job can be prepared to collide */
 static const char zeros[PAGE_BYTES];
@@ -60,6 +63,13 @@ static void *allocate(size_t count, size_t size)
     void *memory = calloc(count, size);
     if (!memory) fail("cannot store the hashes");
     return memory;
+}
+
+static struct block *new_block(void)
+{
+    if (++block_count * sizeof(struct block) > HASH_BYTES_BASE + data_page_count * HASH_BYTES_PER_PAGE)
+        errno = ENOMEM, fail("the job's pages are too scattered");
+    return allocate(1, sizeof(struct block));
 }
 
 /* ---- output ---- */
@@ -113,12 +123,16 @@ static uint32_t update(struct block **block, unsigned index, const char *page)
 {
     int had_data = *block && (*block)->has_data[index];
     if (!page || !memcmp(page, zeros, PAGE_BYTES)) {
-        if (had_data) (*block)->has_data[index] = 0;
-        return had_data ? ZEROS : 0;
+        if (!had_data) return 0;
+        (*block)->has_data[index] = 0;
+        data_page_count--;
+        if (!--(*block)->data_count) free(*block), *block = NULL, block_count--;
+        return ZEROS;
     }
     XXH128_hash_t hash = XXH3_128bits_withSecret(page, PAGE_BYTES, secret, sizeof secret);
     if (had_data && XXH128_isEqual(hash, (*block)->hashes[index])) return 0;
-    if (!*block) *block = allocate(1, sizeof **block);
+    if (!*block) *block = new_block();
+    if (!had_data) (*block)->data_count++, data_page_count++;
     (*block)->hashes[index] = hash;
     (*block)->has_data[index] = 1;
     return DATA;

@@ -15,8 +15,10 @@ import pytest
 
 from xtreemos.foundation import tools
 from xtreemos.foundation.criu.bundle import PRELOAD
+from xtreemos.node.moves.precopy import pager as driver
 
 PAGE, SIZE = 4096, 6 << 20
+MAP_NORESERVE = 0x4000
 RECORD = struct.Struct("=IIQQ")
 WINDOW, DATA, HUGE_DATA, ZEROS, WHOLE, ROUND = range(1, 7)
 
@@ -37,11 +39,11 @@ def pager(memory: mmap.mmap, namespace: int = 0):
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
 
         def next_round(before: str = "", *, is_frozen: bool = False) -> bytes:
-            process.stdin.write(f"{before}area 0 {PAGE} {SIZE} {os.getpid()} {address} 1\nround 3 {is_frozen:d}\n".encode())
+            process.stdin.write(f"{before}area 0 {PAGE} {len(memory)} {os.getpid()} {address} 1\nround 3 {is_frozen:d}\n".encode())
             process.stdin.flush()
             return b"".join(iter(lambda: process.stdout.read(int.from_bytes(process.stdout.read(4), "little")), b""))
 
-        process.stdin.write(f"window {PAGE + SIZE}\n".encode())
+        process.stdin.write(f"window {PAGE + len(memory)}\n".encode())
         yield next_round
 
 
@@ -77,6 +79,29 @@ def test_the_pager_reads_no_process_outside_the_job(memory):
         assert b"secret" in own()
         assert b"secret" not in foreign()
         assert foreign(is_frozen=True) == b""
+
+
+def test_the_hashes_of_scattered_pages_are_bounded(capfd):
+    with mmap.mmap(-1, 16 << 30, flags=mmap.MAP_PRIVATE | MAP_NORESERVE) as wide, pager(wide) as next_round:
+        wide.madvise(mmap.MADV_NOHUGEPAGE)
+        wide[: 8 << 30 : 2 << 20] = b"x" * 4096
+        next_round()
+        wide.madvise(mmap.MADV_DONTNEED)
+        wide[8 << 30 :: 2 << 20] = b"x" * 4096
+        next_round()
+        assert not capfd.readouterr().err
+        wide[: 8 << 30 : 2 << 20] = b"x" * 4096
+        next_round()
+    assert "too scattered" in capfd.readouterr().err
+
+
+def test_a_process_with_very_many_mappings_is_left_to_criu():
+    program = "import mmap; b = b'x' * (40 << 20); input('.'); m = [mmap.mmap(-1, 1) for _ in range(9000)]; input('.')"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+        for gains in (True, False):
+            process.stdout.read(1)
+            assert bool(driver.gain_bytes([process.pid])) == gains
+            process.stdin.write(b"\n")
 
 
 def complaint(records: bytes, rounds: int, size: int = SIZE) -> str:

@@ -19,6 +19,8 @@ from xtreemos.node.moves.precopy import model
 from xtreemos.node.moves.precopy.model import Area, PrecopyFailed
 
 PROGRAM = "pager"
+SMAPS_BYTES_MAX = 4 << 20
+"""About 5,000 mappings. A process with more is left to CRIU."""
 _STATUS = re.compile(rb"^(NSpid|RssAnon|VmSwap|THP_enabled):.*?(\d+)(?: kB)?$", re.MULTILINE)
 
 
@@ -28,8 +30,10 @@ def _areas_of(pids: Sequence[int], *, huge_pages: bool = False) -> list[Area]:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the process has ended
             status = {name: int(value) for name, value in _STATUS.findall(Path(f"/proc/{pid}/status").read_bytes())}
             if (status.get(b"RssAnon", 0) + status.get(b"VmSwap", 0)) << 10 >= model.USED_BYTES_MIN:
-                smaps, is_allowed = Path(f"/proc/{pid}/smaps").read_bytes(), bool(status.get(b"THP_enabled"))
-                areas += model.areas_in(smaps, pid, status[b"NSpid"], may_be_huge=huge_pages and is_allowed)
+                with open(f"/proc/{pid}/smaps", "rb") as file:
+                    smaps, is_allowed = file.read(SMAPS_BYTES_MAX + 1), bool(status.get(b"THP_enabled"))
+                if len(smaps) <= SMAPS_BYTES_MAX:
+                    areas += model.areas_in(smaps, pid, status[b"NSpid"], may_be_huge=huge_pages and is_allowed)
     return areas
 
 
