@@ -29,14 +29,15 @@ def peek_pipe(end: int) -> bytes:
 
 
 def fill_pipe(write_end: int, data: bytes) -> None:
-    """Put into a new pipe what was in another. OSError: it cannot be made so large."""
+    """Put into a new pipe what was in another. OSError: not all of it fits."""
     if len(data) > fcntl.fcntl(write_end, fcntl.F_GETPIPE_SZ):
         fcntl.fcntl(write_end, fcntl.F_SETPIPE_SZ, len(data))
     both = os.open(
         f"/proc/self/fd/{write_end}", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC
     )  # a restored job may have closed or filled it
     try:
-        os.write(both, data)
+        while data:  # after a short write, the next one raises
+            data = data[os.write(both, data) :]
     finally:
         os.close(both)
 

@@ -1,0 +1,16 @@
+"""A restored job gets all of its unread input, or the restore fails."""
+
+import fcntl
+import os
+
+import pytest
+
+from xtreemos.foundation.jobd import unread
+
+
+def test_input_that_fits_only_in_part_is_an_error():
+    read_end, write_end = os.pipe()
+    with open(read_end, "rb"), open(write_end, "wb"):
+        unread.fill_pipe(write_end, b"x")
+        with pytest.raises(BlockingIOError):
+            unread.fill_pipe(write_end, bytes(fcntl.fcntl(write_end, fcntl.F_GETPIPE_SZ)))
