@@ -1,4 +1,4 @@
-"""When a node gives up a restore. A job with `--always` then loses its checkpoint."""
+"""When a node gives up a restore. The job ends when all nodes have."""
 
 import errno
 
@@ -10,6 +10,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import XosError
 from xtreemos.node.jobs.refusals import CannotRestore, NeverRestored
 from xtreemos.node.moves.checkpoints import TRIES_MAX, Checkpoints
+from xtreemos.node.moves.space import NoSpaceForJob
 from xtreemos.node.moves.undoing import OUTAGE_ERRNOS, FilesCannotGoBack
 
 
@@ -35,7 +36,7 @@ def gives_up():
 @pytest.mark.parametrize(
     ("always", "number", "is_given_up"), [(True, errno.EIO, False), (True, errno.ENOTDIR, True), (False, errno.EIO, True)]
 )
-def test_an_outage_of_its_files_does_not_cost_a_server_its_checkpoint(gives_up, always, number, is_given_up):
+def test_an_outage_of_its_files_does_not_end_a_server(gives_up, always, number, is_given_up):
     error = FilesCannotGoBack("a file", is_lasting=False, is_outage=number in OUTAGE_ERRNOS)
     assert any(gives_up(error, always=always) for _ in range(TRIES_MAX)) == is_given_up
 
@@ -43,3 +44,9 @@ def test_an_outage_of_its_files_does_not_cost_a_server_its_checkpoint(gives_up, 
 def test_the_failures_of_an_earlier_run_do_not_count(gives_up):
     assert any(gives_up(CannotRestore("no room"), always=True, run_from=1) for _ in range(TRIES_MAX))
     assert not gives_up(CannotRestore("no room"), always=True, run_from=12)
+
+
+def test_a_server_waits_for_space(gives_up):
+    error = CannotRestore("no room")
+    error.__cause__ = NoSpaceForJob("no room")
+    assert not any(gives_up(error, always=True) for _ in range(TRIES_MAX))

@@ -933,12 +933,7 @@ class Machine:
             elif job.request.unable and job in self._queue and (why := why_not_executed(job, self._personal.beside(job, nodes), verdicts)):
                 self._sites.give_up(job, Outcome.EXITED, why, {"code": job.unable_code, "reason": why})
             elif job.row.state is State.QUEUED and job.has_refusals and (why := why_nowhere(job, self._personal.beside(job, nodes))):
-                if job.always and job.row.restarts and job.cannot_restore:  # it starts anew, as after an exit
-                    refused = msgspec.structs.replace(job.row, node=min(job.cannot_restore))
-                    self._write(job, run_from=job.row.attempt + 1, before=_with(refused, why))
-                    job.forget_checkpoint()
-                else:
-                    self._sites.give_up(job, Outcome.REJECTED, why)
+                self._sites.give_up(job, Outcome.REJECTED, why)
 
     def _awaits_its_node(self, job: Job, live: Collection[str]) -> bool:
         """Tell whether the node that has preempted a job is away. It may be the only one that can restore the job."""

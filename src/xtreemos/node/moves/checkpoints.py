@@ -293,10 +293,11 @@ class Checkpoints:
             yield
         except (BadImage, NoCheckpoint, NotTrusted, CannotRestore, FilesCannotGoBack) as error:
             is_lasting = error.is_lasting if isinstance(error, CannotRestore | FilesCannotGoBack) else True
-            awaits_space = spec.resume == spec.job and isinstance(error.__cause__, space.NoSpaceForJob)  # it was preempted for that
-            awaits_files = spec.always and isinstance(error, FilesCannotGoBack) and error.is_outage  # it would lose its checkpoint
+            is_preempted = spec.resume == spec.job
+            awaits_space = (is_preempted or spec.always) and isinstance(error.__cause__, space.NoSpaceForJob)
+            awaits_files = spec.always and isinstance(error, FilesCannotGoBack) and error.is_outage
             if spec.detached and not (awaits_space or awaits_files) and (is_lasting or self._has_failed_often(_run_of(spec))):
-                own = spec.keep_s is not None and not spec.always and spec.resume in ("", spec.job) and not isinstance(error, BadImage | NoCheckpoint)
+                own = spec.keep_s is not None and spec.resume in ("", spec.job) and not isinstance(error, BadImage | NoCheckpoint)
                 hint = "; ".join(filter(None, (error.hint, f"the checkpoint is kept for `xos restart {spec.job}`" * own)))
                 raise NeverRestored(error.message, hint) from error
             raise

@@ -215,15 +215,16 @@ def test_the_checkpoint_of_xos_restart_serves_only_the_first_run_of_a_service():
     assert [keep.in_run(spec, run_from).resume for run_from in (0, 1, 2)] == [spec.resume, spec.resume, ""]
 
 
-def test_a_service_whose_checkpoint_no_node_can_restore_starts_anew():
+def test_a_service_whose_checkpoint_no_node_can_restore_ends_and_keeps_it():
     vo = Vo()
     job = vo.submit(always=True, keep_s=60.0)
     vo.end(job, cause=Cause.LOST)
     vo.beat(ended=[Ended(job, 2, Cause.REFUSED, "db has changed", {"refused": model.NEVER_RESTORED})])
     for _ in range(int(model.AWAY_S) + 2):
         vo.beat(1)
-    assert vo.starts[-1].run_from == vo.starts[-1].attempt == 3
-    assert "db has changed" in vo.rows[job].before[-1][1]
+    assert {start.run_from for start in vo.starts} == {1}
+    assert vo.rows[job].outcome is Outcome.REJECTED
+    assert "db has changed" in vo.rows[job].reason
 
 
 @pytest.mark.parametrize(("signal", "lives"), [(1, True), (10, True), (2, False), (9, False), (15, False)])
