@@ -52,3 +52,21 @@ def wait_checked(grid: Grid, job: str, node: str) -> None:
         return said.endswith(f"{node}\n")
 
     until(has_checked, f"the check on {node}", 120)
+
+
+def has_pager(grid: Grid) -> bool:
+    """Tell whether n2 is copying memory ahead."""
+    return not grid.sh("pgrep -x pager", user=None, node="n2").returncode
+
+
+@contextlib.contextmanager
+def stalled_move(grid: Grid, job: str) -> Iterator[str]:
+    """Yield the result file of a move from n2, which stays in its first round during the block because n1 starts no sandbox."""
+    jobd, name = grid.pid("n1", "jobd"), f"/tmp/{job}.move"
+    grid.out(f"kill -STOP {jobd}", user=None)
+    try:
+        grid.out(f"xos migrate --json {job} n1 >{name} 2>&1 </dev/null & echo $! >{name}.pid")
+        until(lambda: has_pager(grid), "the pager")
+        yield name
+    finally:
+        grid.out(f"kill -CONT {jobd}", user=None)

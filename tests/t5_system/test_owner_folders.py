@@ -6,6 +6,7 @@ import pytest
 
 from kits import images, shared_console
 from kits.grid import own_lab, until
+from kits.moves import stalled_move
 from kits.rootless import Lender
 
 pytestmark = [pytest.mark.root, pytest.mark.guard]
@@ -117,6 +118,19 @@ def test_adding_a_folder_again_keeps_the_check_of_its_mounts(lab):
         assert owner(lab, f"exec 2>&1; umount {place}; {add}; xos folder list").count(f"{place} is not mounted") == 2
         assert lab.out("PATH=$PATH:/srv/nas xos run --node n2 sh -c 'test -e /srv/nas || echo hidden'") == "hidden\n"
     assert "not mounted" not in owner(lab, f"xos folder remove /srv/nas; {add} 2>&1")
+
+
+def test_a_lock_that_is_taken_during_precopy_refuses_the_move(lab):
+    """Pages of zeros are not sent, so the stalled connection still carries pings."""
+    for node in ("n1", "n2"):
+        owner(lab, "mkdir /srv/locks; touch /srv/locks/lock; xos folder add /srv/locks --to demo --shared locks", node)
+    large = 'python3 -uc "import signal; b = bytes(1) * (40 << 20); print(dict(ready=1)); signal.pause()"'
+    script = f"{large} & until test -e go; do sleep 0.1; done; exec 3<lock; flock 3; wait"
+    job = begin(lab, "--node n2 --folder /srv/locks --cwd /srv/locks", script)
+    with stalled_move(lab, job) as name:
+        owner(lab, "cd /srv/locks; touch go; while flock -n lock true; do sleep 0.05; done")
+    until(lambda: lab.sh(f"kill -0 $(cat {name}.pid)").returncode, "the end of the move", 60)
+    assert "holds a lock on '/srv/locks/lock'" in lab.out(f"xos kill -9 {job}; xos wait {job}; cat {name}")
 
 
 def test_a_job_migrates_only_to_the_same_data_and_is_not_restored_over_its_later_appends(lab):

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 
 import pytest
 
 from kits.grid import until
-from kits.moves import run, start_churn, wait_checked
+from kits.moves import has_pager, run, stalled_move, start_churn, wait_checked
 
 KEEPER = r"""
 import ctypes, fcntl, hashlib, os, socket, sys, time
@@ -86,23 +85,6 @@ def test_a_large_program_stays_in_the_foreground_of_its_terminal(grid, own_shell
     shell.expect_exact(f"HALF A LINE {64 << 20}")
     shell.sendline("exit")
     shell.expect_exact("xos-t5> ")
-
-
-def has_pager(grid) -> bool:
-    return not grid.sh("pgrep -x pager", user=None, node="n2").returncode
-
-
-@contextlib.contextmanager
-def stalled_move(grid, job: str):
-    """Yield the result file of a move from n2, which stays in its first round during the block because n1 starts no sandbox."""
-    jobd, name = grid.pid("n1", "jobd"), f"/tmp/{job}.move"
-    grid.out(f"kill -STOP {jobd}", user=None)
-    try:
-        grid.out(f"xos migrate --json {job} n1 >{name} 2>&1 </dev/null & echo $! >{name}.pid")
-        until(lambda: has_pager(grid), "the pager")
-        yield name
-    finally:
-        grid.out(f"kill -CONT {jobd}", user=None)
 
 
 def test_a_cancelled_move_leaves_the_job_and_a_move_whose_pager_dies_is_repeated_without_it(grid):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -10,8 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from xtreemos.aem.keep import Schedule
 from xtreemos.errors import Unreachable
 from xtreemos.foundation.criu import waiting, wire
+from xtreemos.node.moves.keeping import Keeping, _Kept
 from xtreemos.node.moves.precopy import model, sender
 from xtreemos.node.moves.precopy.model import Area
 
@@ -108,3 +111,13 @@ def test_a_round_ends_when_the_target_is_silent(monkeypatch, reads):
     source = SimpleNamespace(round=pieces, planned_bytes=MIB)
     with pytest.raises(Unreachable, match="no progress"):
         asyncio.run(sender.Sender(None, SimpleNamespace(exit=None), call, source, None).send_last())
+
+
+@pytest.mark.parametrize(("left_s", "cancels"), [(3000, False), (100, True)])
+def test_only_the_last_checkpoint_cancels_the_rounds_even_if_a_save_waits_already(left_s, cancels):
+    running = Mock(state="running", is_frozen=False, waits_for=None, exit=None, is_leaving=False)
+    saver = Mock(jobs=Mock(live={"j.1": running}, usage=lambda _running: Mock(memory_bytes=1 << 30)), moments=Mock(take_gaps=list))
+    keeping = Keeping(saver, None, None)
+    keeping._kept["j.1"] = _Kept(Schedule(0, time.monotonic() + left_s, 3600), is_saving=True)
+    keeping.look()
+    assert saver.cancel_rounds.called == cancels
