@@ -44,12 +44,16 @@ class Sender:
         """Of each round."""
 
     async def send_ahead(self) -> None:
-        """Send rounds while the job runs. A suspended job gets one empty round, which waits for the target's sandbox."""
-        while model.needs_another_round(self.sent_bytes):
-            pids = [] if self._saver.stands_still(self._running) else self._saver.pids(self._running)
-            await self._pager.plan(pids, is_frozen=False)
+        """Send rounds while the job runs.
+
+        An empty round first waits for the target's sandbox. Unread pages would hold up the pings that keep the connection open.
+        """
+        await self._pager.plan([], is_frozen=False)
+        await self._round("so far; the target is preparing the restore")
+        while model.needs_another_round(self.sent_bytes[1:]) and not self._saver.stands_still(self._running):
+            await self._pager.plan(self._saver.pids(self._running), is_frozen=False)
             size = self._pager.planned_bytes
-            what = f"of changes in round {len(self.sent_bytes) + 1}" if self.sent_bytes else f"of {size >> 20} MiB"
+            what = f"of changes in round {len(self.sent_bytes)}" if self.sent_bytes[1:] else f"of {size >> 20} MiB"
             await self._round(f"{what}; the job is not paused yet")
 
     async def hide(self) -> list[tuple[int, int, int]]:
