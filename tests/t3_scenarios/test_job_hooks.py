@@ -114,7 +114,7 @@ def test_a_refusal_ends_the_admission_and_is_reported_to_all_hooks(kit):
 
 def test_a_detached_job_that_the_ledger_refuses_at_its_start_is_reported_to_all_hooks(kit):
     kit.add_hooks(hook := Recorder())
-    unused = dict.fromkeys(("machine", "availability", "reservations", "see_folder", "fencing", "foreground"))
+    unused = dict.fromkeys(("machine", "availability", "reservations", "see_folder", "fencing", "foreground", "save_s"))
     launcher = Launcher(None, jobs=kit.jobs, card=None, **unused)
     large = msgspec.structs.replace(SPEC, memory_bytes=int(kit.jobs.facts(VO)["memory"]))
     late = MagicMock(spec=["spec", "caller", "arrives", "array"], arrives="", array="")

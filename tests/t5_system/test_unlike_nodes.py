@@ -62,7 +62,7 @@ def test_a_program_that_no_node_has_ends_with_127_and_names_the_nodes(do):
     said = do("xos wait $(xos sub -o out -- nosuch); echo $?")
     assert (why in said, said.split()[-1]) == (True, "127"), said
     said = do("xos run --nodes 2 --each -- make --version; echo $?")
-    assert ("node n2 has no program make" in said, said.split()[-1]) == (True, "127"), said
+    assert ("n2: it has no program make" in said, said.split()[-1]) == (True, "127"), said
 
 
 def test_programs_is_an_attribute_for_foreground_and_detached_jobs(do):
