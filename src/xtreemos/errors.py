@@ -26,7 +26,7 @@ class XosError(Exception):
 
     fault: ClassVar[Fault] = "ours"
     definite: ClassVar[bool] = True
-    retry: ClassVar[bool] = False
+    retry: bool = False
     code: ClassVar[str] = "failed"
     exit_code: ClassVar[int] = EXIT_FAILURE
 
@@ -61,7 +61,7 @@ class RemoteError(XosError):
         self.code = str(wire.get("code", "failed"))  # type: ignore[misc]  # per instance: it is the peer's word
         self.fault = wire.get("fault", "peer")  # type: ignore[misc]
         self.definite = bool(wire.get("definite", False))  # type: ignore[misc]
-        self.retry = bool(wire.get("retry", False))  # type: ignore[misc]
+        self.retry = bool(wire.get("retry", False))
         self.exit_code = int(wire.get("exit_code", EXIT_FAILURE))  # type: ignore[misc]
 
 

@@ -31,7 +31,7 @@ class FsError(XosError):
 
     def __init__(self, number: int, message: str = "", hint: str = "", *, retry: bool = False) -> None:
         super().__init__(message or WORDS.get(number, errno.errorcode[number]), hint)
-        self.retry = retry or self.retry  # type: ignore[misc]  # per instance
+        self.retry = retry or self.retry
         self.errno = number
         self.code = errno.errorcode[number]  # type: ignore[misc]  # per instance: the errno's name
         if number in (errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.ETIMEDOUT):

@@ -84,7 +84,7 @@ class HomeMissing(TryLater):
 
     def __init__(self, message: str, hint: str = "", *, is_lost: bool = False) -> None:
         super().__init__(message, hint)
-        self.retry = not is_lost  # type: ignore[misc]  # per instance
+        self.retry = not is_lost
 
 
 def services(paths: NodePaths, config: NodeConfig, env: dict[str, str]) -> list[dict[str, Any]]:

@@ -46,7 +46,7 @@ class LocksStay(XosError):
 
     def __init__(self, message: str, hint: str = "", *, retry: bool = False) -> None:
         super().__init__(message, hint)
-        self.retry = retry  # type: ignore[misc]  # per instance
+        self.retry = retry
 
 
 class Heirs:
