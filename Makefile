@@ -51,7 +51,8 @@ ifneq ($(and $(filter vm vm-shell,$(MAKECMDGOALS)),$(filter-out bookworm trixie,
 $(error SUITE must be bookworm or trixie, not '$(SUITE)')
 endif
 vm: deb  ## the package on a stock kernel with systemd, in qemu: SUITE=trixie or bookworm
-	@XOS_SUITE=$(SUITE) $(PYTHON) -m pytest -v -p no:cacheprovider --repeat-failed tests/t6_vm/test_package_files.py tests/t6_vm/test_package.py </dev/null
+	@XOS_SUITE=$(SUITE) $(PYTHON) -m pytest -v -p no:cacheprovider --repeat-failed -n $${WORKERS:-2} --dist loadgroup --no-loadscope-reorder \
+		tests/t6_vm/test_package_files.py tests/t6_vm/test_package.py </dev/null
 
 KIND ?= package
 vm-shell: deb  ## a root shell in that virtual machine: KIND=package or checkout

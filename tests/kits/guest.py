@@ -9,6 +9,7 @@ instructions, so a busy host causes no timeout in there. The disk is never chang
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import shlex
 import subprocess
@@ -79,13 +80,27 @@ class Guest:
         self.wait(f"{xosd} | grep -qvx {pid} && xos status")
 
 
-def _qemu(folder: Path, memory_mib: int) -> list[str]:
+def _built(suite: str, kind: str) -> Path:
+    """Build a guest's disk and return its folder. The workers of one pytest run build it once, and each boots its own guest from it."""
+    folder = ROOT / "build/vm" / suite / kind
+    folder.mkdir(parents=True, exist_ok=True)
+    run, record = os.environ.get("PYTEST_XDIST_TESTRUNUID", ""), folder / "built-by"
+    with record.open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not run or record.read_text() != run:
+            install_packages("vm")
+            subprocess.run([ROOT / "tools/guest.sh", suite, kind], stdout=subprocess.DEVNULL, check=True)
+            record.write_text(run)
+    return folder
+
+
+def _qemu(folder: Path, console: Path, memory_mib: int) -> list[str]:
     return [
         *("qemu-system-x86_64", "-nodefaults", "-display", "none", "-nic", "none", "-no-reboot", "-snapshot"),
         *("-accel", "tcg,tb-size=1024", "-icount", "shift=0,sleep=on", "-cpu", "Westmere", "-smp", "1", "-m", str(memory_mib)),
         *("-kernel", str(folder / "vmlinuz"), "-initrd", str(folder / "initrd.img"), "-append", KERNEL_OPTIONS),
         *("-drive", f"file={folder}/disk.raw,format=raw,if=virtio,cache=unsafe", "-device", "virtio-rng-pci"),
-        *("-serial", f"file:{folder}/console.log", "-device", "virtio-serial-pci"),
+        *("-serial", f"file:{console}", "-device", "virtio-serial-pci"),
         *("-chardev", "stdio,id=control,signal=off", "-device", "virtserialport,chardev=control,name=control"),
     ]
 
@@ -96,10 +111,9 @@ def booted(suite: str, kind: str) -> Iterator[Guest]:
     if kept := os.environ.get("XOS_GUEST"):
         yield Guest(Path(kept))
         return
-    install_packages("vm")
-    built = subprocess.run([ROOT / "tools/guest.sh", suite, kind], stdout=subprocess.PIPE, text=True, check=True)
-    folder = Path(built.stdout.strip())
-    qemu = [*DIES_WITH_PARENT, *_qemu(folder, 2048 if kind == "package" else 6144)]
+    folder = _built(suite, kind)
+    console = folder / f"console-{os.environ.get('PYTEST_XDIST_WORKER', 'main')}.log"
+    qemu = [*DIES_WITH_PARENT, *_qemu(folder, console, 2048 if kind == "package" else 6144)]
     options = (f"ProxyCommand={shlex.join(qemu)}", "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "LogLevel=ERROR")
     with tempfile.TemporaryDirectory(prefix="xos-guest-") as sockets:
         guest = Guest(Path(sockets, "ssh"))
@@ -107,8 +121,8 @@ def booted(suite: str, kind: str) -> Iterator[Guest]:
         master += [word for option in (*options, *KEEPALIVE, "BatchMode=yes") for word in ("-o", option)]
         with subprocess.Popen([*DIES_WITH_PARENT, *master, "root@guest"], stdin=subprocess.DEVNULL, start_new_session=True) as ssh:
             try:
-                until(lambda: guest.control.exists() or ssh.poll() is not None, f"the boot; see {folder}/console.log", BOOT_S)
-                assert ssh.poll() is None, f"the guest did not boot; see {folder}/console.log"
+                until(lambda: guest.control.exists() or ssh.poll() is not None, f"the boot; see {console}", BOOT_S)
+                assert ssh.poll() is None, f"the guest did not boot; see {console}"
                 guest.out("systemctl is-system-running --wait || { systemctl --failed; false; }")
                 yield guest
             finally:

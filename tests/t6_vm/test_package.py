@@ -11,6 +11,8 @@ from kits import institute, protection
 from kits.guest import booted
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
+second_guest = pytest.mark.xdist_group("second")
+"""A guest uses one core, so `make vm` boots two. The tests with this mark take about half of the time."""
 
 PASSWORD = "a-long-password-1"
 LOG_IN = f"""
@@ -212,6 +214,7 @@ def test_jobs_cannot_take_the_nodes_memory_and_the_victim_is_told_why(node):
 
 
 @pytest.mark.integrity
+@second_guest
 def test_a_checkpoint_restarts_with_its_memory_and_open_limits(node):
     node.out("echo 1 >/proc/sys/kernel/yama/ptrace_scope")  # as Ubuntu has it
     script = "exec 3</sys/fs/cgroup/pids.max; ipcmk -M 9 >/dev/null; echo ready; word=$RANDOM$RANDOM; echo $word; until test -e on; do sleep 1; done; echo $word; cat <&3; ipcs -m | grep -c ^0x; ls -d /sys/fs/cgroup/*/ 2>&- || true"
@@ -226,6 +229,7 @@ def test_a_checkpoint_restarts_with_its_memory_and_open_limits(node):
 
 
 @pytest.mark.integrity
+@second_guest
 def test_no_word_is_wrong_after_the_restore_of_a_program_that_remaps_discards_and_forks(node, tmp_path):
     source = Path(protection.__file__).with_name("churn.c")
     subprocess.run(["gcc", "-O2", "-s", "-static", "-pthread", "-DPAGES_MAX=700", source, "-o", tmp_path / "churn"], check=True)
@@ -244,6 +248,7 @@ def test_no_word_is_wrong_after_the_restore_of_a_program_that_remaps_discards_an
 
 
 @pytest.mark.integrity
+@second_guest
 def test_the_pager_misses_no_kind_of_change_on_this_kernel(guest):
     """One node cannot migrate a job. Debian 13 has write protection, and Debian 12 only hashes."""
     guest.install(Path(protection.__file__), "/root/protection.py")
@@ -357,6 +362,7 @@ def nfs(node, dave):
 
 
 @pytest.mark.guard
+@second_guest
 def test_a_batch_script_uses_a_module_and_a_groups_nfs_folder_that_others_cannot_see(node, nfs):
     anna = f"export {nfs}; . /etc/profile.d/modules.sh; module use /apps/modules; cd /data;"
     assert "Permission denied" in node.sh("ls /data/lab").stdout, "root is squashed"
