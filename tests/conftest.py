@@ -99,6 +99,8 @@ def pytest_collection_modifyitems(config, items):
             longest[item.path] = max(longest[item.path], bound.args[0])
     # The files that share a lab form one group, so that the lab starts once and each test finds the same history in every run.
     sharing = dict.fromkeys(_files_with(items, "unlike"), "unlike") | dict.fromkeys(_files_with(items, "grid"), "shared")
+    if level == "extended":  # one group would take longer than all other files together take on the other workers
+        sharing |= {path: "shared-fs" for path in _files_with(items, "grid") if path.name.startswith("test_fs_")}
     # Within a tier the order is pytest's; of the last one the long groups come first, or the end would be one worker's alone.
     items.sort(key=lambda item: (levels.tier(item), item.path not in sharing, -longest[item.path]))
     for item in items:  # the tests of a file share fixtures: one after the other, in their order
