@@ -233,6 +233,12 @@ class Cgroups:
         limit = _read(file).strip() if file is not None and file.exists() else ""
         return int(limit) if limit.isdigit() else None
 
+    def shared_bytes(self, group: Group) -> int:
+        """Return a group's shared memory and files in memory; 0 without a memory controller."""
+        memory = group.folder("memory")
+        stat = _table(_read(memory / "memory.stat")) if memory else {}
+        return stat.get("total_shmem", stat.get("shmem", 0))
+
     def _memory_limit_file(self, group: Group) -> Path | None:
         folder = group.folder("memory")
         return folder and folder / ("memory.max" if folder == group.v2 else "memory.limit_in_bytes")
@@ -330,14 +336,14 @@ class Cgroups:
                     for group, _children, _files in os.walk(folder, topdown=False):
                         os.rmdir(group)
 
-    def stats(self, group: Group, *, with_mapped_files: bool = True) -> Stats:
+    def stats(self, group: Group) -> Stats:
         """Read what the job uses; a job that is gone uses nothing more (zeros)."""
         try:
             cpu = _table(_read(group.v2 / "cpu.stat"))
             pids = len(self.pids(group))
             memory = group.folder("memory")
             stat = _table(_read(memory / "memory.stat")) if memory else {}
-            memory_bytes = _held_bytes(stat, with_mapped_files=with_mapped_files) if memory else _resident_bytes(self.pids(group))
+            memory_bytes = _held_bytes(stat) if memory else _resident_bytes(self.pids(group))
         except OSError as error:
             if error.errno in (errno.ENOENT, errno.ENODEV):
                 return Stats(0.0, 0.0, 0.0, 0, 0)
@@ -420,7 +426,7 @@ class Cgroups:
         return done
 
 
-def _held_bytes(stat: dict[str, int], *, with_mapped_files: bool = True) -> int:
+def _held_bytes(stat: dict[str, int]) -> int:
     """Return a group's memory without the page cache, from `memory.stat` of v2 or v1: anonymous, shared and mapped pages, as in a resident set.
 
     The kernel counts mapped shared memory as shared and as mapped, and does not say how much that is; so the larger figure stands for both.
@@ -428,7 +434,7 @@ def _held_bytes(stat: dict[str, int], *, with_mapped_files: bool = True) -> int:
     anonymous, shared, mapped = (
         ("anon", "shmem", "file_mapped") if "anon" in stat else ("total_rss", "total_shmem", "total_mapped_file")
     )
-    return stat[anonymous] + max(stat[shared], stat[mapped] if with_mapped_files else 0)
+    return stat[anonymous] + max(stat[shared], stat[mapped])
 
 
 def _resident_bytes(pids: list[int]) -> int:

@@ -154,10 +154,3 @@ def test_memory_that_forks_share_counts_once_against_the_limit_and_the_quota(mon
     asyncio.run(Checkpoints._prepare(Mock(_saver=saver), place, None, None, draft))
     place.check_space.assert_called_once_with(510 * MIB)
     assert saver.measured.call_args.kwargs["precopy_bytes"] == 2000 * MIB
-
-
-def test_lost_sharing_must_fit_beside_the_memory_outside_the_pager():
-    saver, chain, areas = Mock(), Mock(layers=(), pager=AsyncMock()), forks(600 * MIB)
-    saver.jobs.cgroups.stats = lambda _group, with_mapped_files=True: Mock(memory_bytes=(975 if with_mapped_files else 970) * MIB)
-    asyncio.run(Draft(saver, None, None, chain, Sizes(600 * MIB, 600 * MIB, 1000 * MIB), name="j")._plan(is_frozen=True))
-    assert allowed_bytes(areas, areas, chain.pager.plan.call_args.kwargs["spare_bytes"]) == (1000 - 370) * MIB - RESTORER_BYTES

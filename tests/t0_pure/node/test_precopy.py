@@ -102,12 +102,6 @@ def test_a_fork_that_is_left_to_criu_counts_as_lost_sharing():
     assert (model.allowed_bytes(areas, areas), model.allowed_bytes(areas, areas[:1])) == (118 * MIB, 18 * MIB)
 
 
-def test_a_job_is_not_saved_if_criu_could_not_restore_it_within_its_limit():
-    space.check_limit(model.least_bytes_after_criu([forked(1), forked(2)]), 150 * MIB)
-    with pytest.raises(space.NoSpaceForJob, match="need 200 MiB after a restore, and its limit is 150 MiB"):
-        space.check_limit(model.least_bytes_after_criu([forked(1), replace(forked(2), end=101 * MIB)]), 150 * MIB)
-
-
 @pytest.mark.parametrize(
     ("sizes", "goes_on"),
     [([], True), ([0], False), ([900, 90], True), ([900, 800], False), ([900, 2], False), ([900, 400, 200, 99, 50, 20], False)],

@@ -186,16 +186,17 @@ def test_a_round_is_refused_if_lost_sharing_exceeds_the_spare_memory():
         "os.write(1, b'%d\\n' % os.getpid()); os.read(0, 1)"
     )
 
-    async def read_round(pids, spare_bytes):
+    async def read_round(pids, room_bytes):
         async with driver.started(pids[0], huge_pages=False) as started:
-            await started.plan(pids, is_frozen=True, spare_bytes=spare_bytes)
+            await started.plan(pids, is_frozen=True)
+            started.confine(room_bytes)
             return sum([len(piece) async for piece in started.round()])
 
     with subprocess.Popen([sys.executable, "-Sc", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         pids = [int(process.stdout.readline()) for _ in range(4)]
-        assert asyncio.run(read_round(pids, 32 << 20)) > 64 << 20
-        with pytest.raises(NoSpaceForJob, match="exceed its limit"):
-            asyncio.run(read_round(pids, 1 << 20))
+        assert asyncio.run(read_round(pids, 96 << 20)) > 64 << 20
+        with pytest.raises(driver.PrecopyFailed, match="share too little"):
+            asyncio.run(read_round(pids, 69 << 20))
 
 
 def complaint(records: bytes, rounds: int, size: int = SIZE) -> str:

@@ -61,7 +61,7 @@ class ProcessTrees(Cgroups):
     def pids(self, group: Group) -> list[int]:
         return [init, *pids_below(init)] if (init := self._init(group)) else []
 
-    def stats(self, group: Group, *, with_mapped_files: bool = True) -> Stats:  # noqa: ARG002  # the interface
+    def stats(self, group: Group) -> Stats:
         if (init := self._init(group)) is None:
             return Stats(0.0, 0.0, 0.0, 0, 0)
         used = usage_below(init)

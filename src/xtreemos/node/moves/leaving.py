@@ -228,7 +228,7 @@ class Leaving:
                     if about.folders:  # the job has run since `measured`
                         await threads.locally(folderfiles.check_no_lock, held.pids, about.folders)
                     if ahead:
-                        await ahead.send_last()
+                        await ahead.send_last(held.room_bytes)
                     await _send(call, self._saver.folder(running), held.image)
                     is_early = ahead is not None and await _may_end_early(held)
                     to = MovedTo(node, str((await call.result())["store"]), str(copy["arrives"]))

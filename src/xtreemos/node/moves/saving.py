@@ -7,6 +7,7 @@ import collections
 import contextlib
 import errno
 import json
+import math
 import os
 import shutil
 import subprocess
@@ -36,12 +37,11 @@ from xtreemos.node.jobs import notices, privatetmp, scratch
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.jobs.running import IMAGE_FILE, Running
-from xtreemos.node.moves import builds, downgrade, folderfiles, inputs, originals, progress, software, space, threads, tmpfiles
+from xtreemos.node.moves import builds, downgrade, folderfiles, footprint, inputs, originals, progress, software, space, threads, tmpfiles
 from xtreemos.node.moves.captures import Captures
 from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import PRECOPIED_FORMAT, CannotMove, Image, NotMoved
 from xtreemos.node.moves.moments import Moments
-from xtreemos.node.moves.precopy import pager
 from xtreemos.node.moves.volume import Whose, ask_mount
 from xtreemos.node.parts import layout, packets
 from xtreemos.node.tree.shells import shell_of
@@ -71,6 +71,8 @@ class Held:
     pids: Sequence[int]
     stdin: int
     call: rpc.ClientCall
+    room_bytes: float = math.inf
+    """How much data the hidden areas may have, if the job is to be restored within its memory limit."""
 
     async def leave(self, to: msgspec.Struct, *, is_early: bool = False) -> None:
         """End it here. RemoteError: it goes on here. Unreachable: jobd has died, and the job with it."""
@@ -385,10 +387,8 @@ class Saver:
         `target` is the release of the node that will restore the job.
 
         Raises:
-            CannotMove, or what jobd and the grid's files say: it goes on.
+            CannotMove, NoSpaceForJob, or what jobd and the grid's files say: it goes on.
         """
-        if hide is None and (limit := about.spec.memory_bytes) and about.expected_bytes > limit:
-            space.check_limit(await threads.locally(pager.least_bytes_after_criu, self.pids(running)), limit)
         folder = self.folder(running)
         await threads.locally(shutil.rmtree, folder, ignore_errors=True)  # of a daemon that died
         folder.mkdir(mode=0o700)
@@ -403,10 +403,12 @@ class Saver:
         try:
             wanted = {"job": running.key, "images": str(folder), "uid": about.uid, "reserve_bytes": reserve_bytes}
             call = peer.open("hold", wanted | ({"hides": True} if hide else {}))
+            hidden: Sequence[tuple[int, int, int]] = ()
             try:
                 if hide:
                     await call.receive()
-                    call.send_event({"type": "hide", "areas": await hide()})
+                    hidden = await hide()
+                    call.send_event({"type": "hide", "areas": hidden})
                     about = replace(about, format=PRECOPIED_FORMAT)
                 stdin = int((await call.receive()).body["stdin"])
             except RemoteError as error:
@@ -419,13 +421,25 @@ class Saver:
             await self.check(running, drop=about.spec.drop_connections)
             await self.check_no_loss(running, wait_s=DELIVERY_S)
             pids = self.pids(running)
+            room = await threads.for_user(about.uid, self._check_limit, running, about.spec, pids, sum(end - start for _pid, start, end in hidden))
             locks = await self._locks.lend(self.whose_job(running), pids, folder)
             await threads.for_user(about.uid, self._add_tmp, running, about, pids, reserve_bytes=reserve_bytes, target=target)
             members = await threads.for_user(about.uid, self._add_files, running, about.uid, pids, target)
-            yield Held(running, replace(about, members=members, locks=locks, moment=self.moment_of(running)), pids, stdin, call)
+            yield Held(running, replace(about, members=members, locks=locks, moment=self.moment_of(running)), pids, stdin, call, room)
         finally:
             peer.close()
             self.add_pause(running, time.monotonic() - began_s)
+
+    def _check_limit(self, running: Running, spec: JobSpec, pids: Sequence[int], hidden_bytes: int) -> float:
+        """See `footprint.check_limit`."""
+        cgroups, group = self.jobs.cgroups, self.jobs.group_of(running)
+        try:
+            if not (limit_bytes := cgroups.memory_limit(group) or spec.memory_bytes):
+                return math.inf
+            other_bytes = cgroups.shared_bytes(group) + footprint.overhead_bytes(pids)
+            return footprint.check_limit(self.folder(running), limit_bytes, other_bytes=other_bytes, hidden_bytes=hidden_bytes)
+        except OSError as error:  # as after a kill
+            raise NotSaved(f"its memory cannot be measured: {error.strerror}") from error
 
     def _add_tmp(self, running: Running, about: Image, pids: Sequence[int], *, reserve_bytes: int, target: releases.Release) -> None:
         """Put the job's /tmp beside CRIU's images, unless it is empty or in memory."""

@@ -46,15 +46,6 @@ def check(size_bytes: int, free_bytes: int, place: str, hint: str = "") -> None:
         raise NoSpaceForJob(f"it needs {-(-size_bytes >> 20)} MiB, and {place} can spare only {usable >> 20} MiB", hint)
 
 
-def check_limit(restored_bytes: int, limit_bytes: int) -> None:
-    """Raise NoSpaceForJob if a job would exceed its own memory limit when it is restored. Pure."""
-    if restored_bytes > limit_bytes:
-        raise NoSpaceForJob(
-            f"its forked processes would need {restored_bytes >> 20} MiB after a restore, and its limit is {limit_bytes >> 20} MiB",
-            "start it with a larger --memory",
-        )
-
-
 def overrun(expected_bytes: int, node: str) -> NoSpaceForJob:
     """Return the error of a save that was stopped at `reserve_on`."""
     return NoSpaceForJob(

@@ -14,7 +14,7 @@ from xtreemos.foundation.criu import waiting
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import space, threads
-from xtreemos.node.moves.layers.model import RESTORER_BYTES, Sizes, Tally
+from xtreemos.node.moves.layers.model import Sizes, Tally
 from xtreemos.node.moves.layers.writer import Writer
 from xtreemos.node.moves.model import Layer, Layers
 from xtreemos.node.moves.precopy.model import FORMAT, PrecopyFailed
@@ -95,6 +95,7 @@ class Draft:
 
     async def read_frozen(self, held: Held) -> None:
         """Take that round. Raises PrecopyFailed if a restore could not replay the chain."""
+        self._pager.confine(held.room_bytes)
         spool = self._spool = self._stack.enter_context(tempfile.TemporaryFile(dir=self._folder))  # noqa: SIM115  # until `close`
         async for piece in self._round(is_frozen=True):
             if self._overflow is None and self._fits(spool.tell() + len(piece)):
@@ -135,10 +136,7 @@ class Draft:
 
     async def _plan(self, *, is_frozen: bool) -> list[tuple[int, int, int]]:
         self.has_begun = True
-        jobs = self._saver.jobs
-        needed = jobs.cgroups.stats(jobs.group_of(self._running), with_mapped_files=False)  # the kernel can reclaim those
-        spare_bytes = self._sizes.limit_bytes - RESTORER_BYTES - needed.memory_bytes
-        areas = await self._pager.plan(self._saver.pids(self._running), is_frozen=is_frozen, spare_bytes=spare_bytes)
+        areas = await self._pager.plan(self._saver.pids(self._running), is_frozen=is_frozen)
         self._mapped_bytes = sum(one.end - one.start for one in areas)
         return [(one.pid, one.start, one.end) for one in areas]
 

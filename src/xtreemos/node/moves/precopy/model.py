@@ -5,7 +5,6 @@ from __future__ import annotations
 import collections
 import hashlib
 import itertools
-import math
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -173,20 +172,12 @@ def choose(areas: Sequence[Area]) -> list[Area]:
     return chosen
 
 
-def allowed_bytes(areas: Collection[Area], placed: Collection[Area], spare_bytes: float = math.inf) -> int:
-    """Return how much data the `placed` ones among a job's areas may have on the target. The others cannot share pages with them.
-
-    `spare_bytes`: how much the job may grow within its memory limit.
-    """
+def allowed_bytes(areas: Collection[Area], placed: Collection[Area]) -> int:
+    """Return how much data the `placed` ones among a job's areas may have on the target. The others cannot share pages with them."""
     samples = {sample for one in placed for sample in one.samples}
     cut_off = [one for one in areas if one not in placed and not samples.isdisjoint(one.samples)]
     size = sum(one.proportional_bytes for one in (*placed, *cut_off))
-    return max(0, size + int(min(size // GROWTH_PART + GROWTH_BYTES, spare_bytes)) - _used_bytes(cut_off))
-
-
-def least_bytes_after_criu(areas: Sequence[Area]) -> int:
-    """Return the least memory that these areas need if CRIU restores them. It shares pages only between areas with equal bounds."""
-    return sum({(one.start, one.end): one.used_bytes for one in sorted(areas, key=lambda one: one.used_bytes)}.values())
+    return max(0, size + size // GROWTH_PART + GROWTH_BYTES - _used_bytes(cut_off))
 
 
 def needs_another_round(sent_bytes: Sequence[int]) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import math
 import mmap
 import os
 import re
@@ -19,7 +18,7 @@ from pathlib import Path
 from xtreemos.fabric.rpcsockets import SOCKET_BYTES
 from xtreemos.foundation import tools
 from xtreemos.foundation.frames import CHUNK_BYTES
-from xtreemos.node.moves import space, threads
+from xtreemos.node.moves import threads
 from xtreemos.node.moves.precopy import model
 from xtreemos.node.moves.precopy.model import Area, PrecopyFailed
 from xtreemos.node.moves.precopy.protection import Protection
@@ -30,7 +29,6 @@ PROGRAM = "pager"
 SMAPS_BYTES_MAX = 4 << 20
 """About 5,000 mappings. A process with more is left to CRIU."""
 _REPORT = re.compile(rb"write protection covers \d+ pages")
-_OVER_ALLOWED = "would share too little memory"  # as in native/pager_forks.h
 _IN_USE, _EXCLUSIVE, _FRAME = 3 << 62, 1 << 56, (1 << 55) - 1  # bits of /proc/PID/pagemap
 _STATUS = re.compile(rb"^(NSpid|RssAnon|VmSwap|THP_enabled):.*?(\d+)(?: kB)?$", re.MULTILINE)
 
@@ -74,11 +72,6 @@ def gain_bytes(pids: Sequence[int]) -> int:
     return sum(one.used_bytes for one in carried(pids))
 
 
-def least_bytes_after_criu(pids: Sequence[int]) -> int:
-    """Return the least memory that a job needs after a restore without the pager. Blocks."""
-    return model.least_bytes_after_criu(_areas_of(pids))
-
-
 class Pager:
     """The pager of one job. Call `plan` before each `round`. After a round that was not read to its end, the pager is useless."""
 
@@ -91,24 +84,22 @@ class Pager:
         self._commands: list[str] = []
         self._round_count = 0
         self._allowed_bytes = 0
-        self._is_at_limit = False
 
     async def plan(
-        self, pids: Sequence[int], *, is_frozen: bool, protection: Protection | None = None, spare_bytes: float = math.inf
+        self, pids: Sequence[int], *, is_frozen: bool, protection: Protection | None = None
     ) -> list[Area]:
-        """Choose the areas of the next round. A frozen job must stay frozen until that round has ended, and lends it its cores.
-
-        That round raises NoSpaceForJob if lost sharing adds more than `spare_bytes`: CRIU would probably lose it, too.
-        """
+        """Choose the areas of the next round. A frozen job must stay frozen until that round has ended, and lends it its cores."""
         areas = await threads.locally(lambda: [*map(_sampled, _areas_of(pids, huge_pages=self._huge_pages))])
         self._commands = [*self._layout.plan(model.choose(areas)), f"round {self._cores if is_frozen else 1} {is_frozen:d}"]
-        self._allowed_bytes = model.allowed_bytes(areas, self._layout.placed, spare_bytes)
-        self._is_at_limit = spare_bytes > 0 and self._allowed_bytes < model.allowed_bytes(areas, self._layout.placed)
-        self._commands.insert(0, f"allow {self._allowed_bytes}")
+        self._allowed_bytes = model.allowed_bytes(areas, self._layout.placed)
         if protection and not is_frozen:
             self._commands[-1:-1] = protection.commands(self.planned_bytes)
         self._round_count += 1
         return list(self._layout.placed)
+
+    def confine(self, room_bytes: float) -> None:
+        """Let the planned round of a frozen job fail if the receiver would hold more than `Held.room_bytes`."""
+        self._allowed_bytes = int(min(self._allowed_bytes, room_bytes))
 
     @property
     def planned_bytes(self) -> int:
@@ -146,14 +137,11 @@ class Pager:
         commands, errors = self._process.stdin, self._process.stderr
         assert commands and errors  # noqa: PT018  # `started` has asked for both
         if not commands.is_closing():  # else it has died
-            commands.write("".join(f"{one}\n" for one in self._commands).encode())
+            commands.write("".join(f"{one}\n" for one in (f"allow {self._allowed_bytes}", *self._commands)).encode())
         try:
             yield
         except EOFError:
             why = _REPORT.sub(b"", await errors.read()).decode(errors="replace").strip()
-            if self._is_at_limit and _OVER_ALLOWED in why:
-                text = "its forked processes would share less memory after a restore, and exceed its limit"
-                raise space.NoSpaceForJob(text, "start it with a larger --memory") from None
             raise PrecopyFailed(why or "the pager was killed") from None
 
 

@@ -71,8 +71,9 @@ class Sender:
         (self._saver.folder(self._running) / waiting.AREAS_NAME).write_text(self._pager.listing())
         return [(one.pid, one.start, one.end) for one in areas]
 
-    async def send_last(self) -> None:
+    async def send_last(self, room_bytes: float) -> None:
         """Send that round, after CRIU has saved the rest."""
+        self._pager.confine(room_bytes)
         await self._round("in the last round; the job is paused")
 
     async def _round(self, what: str) -> None:
