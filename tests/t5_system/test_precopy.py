@@ -133,6 +133,21 @@ def test_memory_that_workers_share_is_stored_once_and_restored_within_the_limit(
     assert 160 <= sizes[job] < 400  # its chain may have begun while the workers started
 
 
+@pytest.mark.integrity
+def test_each_part_of_a_parallel_job_stores_the_memory_of_its_workers_once(grid):
+    script = r"""
+        sed 's/open("job"/open(os.uname().nodename/' >program.py
+        xos run -n --nodes 2 --each --memory 250M -- python3 program.py &
+        until [ -s n1 ] && [ -s n2 ]; do sleep 0.1; done
+        xos checkpoint --json $(sort n1 n2 | head -n 1) | tee saved
+        exec >&2; touch go; wait $!
+        saved=$(python3 -c 'import json; print(json.load(open("saved"))["id"])')
+        xos restart $saved </dev/null; xos checkpoint --remove $saved
+        ! ls /xos/demo/checkpoints-alice | grep $saved
+    """
+    assert 2 * 160 <= json.loads(run(grid, script, stdin=WORKERS.encode()))["bytes"] >> 20 < 2 * 240
+
+
 @pytest.mark.story
 @pytest.mark.integrity
 def test_a_kept_job_stores_its_changes_as_layers_and_is_restored_only_from_all_of_them(grid):

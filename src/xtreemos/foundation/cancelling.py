@@ -8,6 +8,8 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, TypeVar
 
+from xtreemos.errors import XosError
+
 log = logging.getLogger(__name__)
 
 AGAIN_S = 2.0  # a task that has not ended by then may not have heard
@@ -56,6 +58,25 @@ async def until_one_ends(*works: Awaitable[Any]) -> None:
             task.result()
     finally:
         await cancel_all(tasks)
+
+
+async def run_to_end(work: Coroutine[Any, Any, T], name: str) -> T:
+    """Return the result of `work`. If the caller is cancelled, the work continues, and its failure is logged."""
+    task = asyncio.create_task(work, name=name)
+    try:
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        task.add_done_callback(_log_abandoned)
+        raise
+    return task.result()
+
+
+def _log_abandoned(task: asyncio.Task[Any]) -> None:
+    error = None if task.cancelled() else task.exception()
+    if isinstance(error, XosError):
+        log.info("%s has ended after its caller: %s", task.get_name(), error)
+    elif error is not None:
+        _log_failure(task)
 
 
 async def wait_and_clear(event: asyncio.Event, timeout_s: float | None) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from xtreemos.errors import TryLater
 from xtreemos.foundation import cancelling
 
 
@@ -56,3 +57,19 @@ def test_one_task_that_fails_is_told_at_once_and_the_others_go_on_until_their_ow
 
     assert asyncio.run(asyncio.wait_for(work(), 10)) == 0
     assert told == [("short", "bug")]
+
+
+def test_work_outlasts_its_cancelled_caller_and_its_refusal_is_no_warning(caplog):
+    async def main():
+        async def work():
+            caller.cancel()
+            await asyncio.wait([caller])
+            raise TryLater("no room")
+
+        caller = asyncio.ensure_future(cancelling.run_to_end(work(), "the save"))
+        while others := asyncio.all_tasks() - {asyncio.current_task()}:
+            await asyncio.wait(others)
+
+    caplog.set_level("INFO")
+    asyncio.run(main())
+    assert caplog.messages == ["the save has ended after its caller: no room"]

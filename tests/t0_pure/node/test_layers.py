@@ -18,9 +18,9 @@ from xtreemos.node.moves.checkpoints import Checkpoints
 from xtreemos.node.moves.layers import support, wire
 from xtreemos.node.moves.layers.chains import Chains
 from xtreemos.node.moves.layers.draft import Draft
-from xtreemos.node.moves.layers.model import RESTORER_BYTES, ROUNDS_MAX, Course, Sizes, Tally, Way
+from xtreemos.node.moves.layers.model import ROUNDS_MAX, Course, Sizes, Tally, Way
 from xtreemos.node.moves.precopy import pager
-from xtreemos.node.moves.precopy.model import FORMAT, Area, allowed_bytes
+from xtreemos.node.moves.precopy.model import FORMAT, Area
 from xtreemos.node.moves.saving import Saver
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -151,6 +151,6 @@ def test_memory_that_forks_share_counts_once_against_the_limit_and_the_quota(mon
     sizes = asyncio.run(Chains(saver, AsyncMock())._sizes(Mock(), place))
     assert Course().choose(sizes, None, is_urgent=False) is Way.WHOLE
     draft = Draft(saver, None, place, Mock(layers=()), sizes, name="j")
-    asyncio.run(Checkpoints._prepare(Mock(_saver=saver), place, None, None, draft))
+    asyncio.run(Checkpoints.prepare(Mock(_saver=saver), place, None, None, draft))
     place.check_space.assert_called_once_with(510 * MIB)
     assert saver.measured.call_args.kwargs["precopy_bytes"] == 2000 * MIB

@@ -10,7 +10,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -50,6 +50,8 @@ from xtreemos.vo.statement import check_signature, sign_statement
 from xtreemos.vo.x509 import verify_node_x509
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 TRIES_MAX = 10
 """A restore that has failed so often on one node, for reasons that might pass, is given up there."""
@@ -189,12 +191,8 @@ class Checkpoints:
             except NotCaptured as error:
                 tell(f"{error.message}; the checkpoint needs a node of the same distribution")
 
-    async def prepare(self, running: Running, spec: JobSpec) -> tuple[Shelf, Image]:
-        """Do all that needs no freeze, in the job's turn. Return where its checkpoint will be, and its description. Raises XosError."""
-        place = await self.shelf(self._saver.whose_job(running))
-        return place, await self._prepare(place, running, spec)
-
-    async def _prepare(self, place: Shelf, running: Running, spec: JobSpec, draft: Draft | None = None) -> Image:
+    async def prepare(self, place: Shelf, running: Running, spec: JobSpec, draft: Draft | None) -> Image:
+        """Do all that needs no freeze, in the job's turn. Return its description. Raises XosError."""
         self._sweep_daily(running, place.whose, place)
         await self._saver.moments.presync(place.whose)
         about = await self._saver.measured(running, spec, is_checkpoint=True, precopy_bytes=draft.plan_spool() if draft else 0)
@@ -216,27 +214,31 @@ class Checkpoints:
             place = await self.shelf(self._saver.whose_job(running))
             save = functools.partial(self._save, place, running, spec, name=name, stop=stop)
             if name != running.job:
-                try:
-                    async with self._chains.drafting_once(running, place, name) as draft:
-                        return await save(draft=draft)
-                except PrecopyFailed as error:
-                    log.info("%s is saved without layers: %s", running.key, error)
-                return await save(draft=None)
+                return await self.save_once(place, running, name, lambda draft: save(draft=draft))
             while running.exit is None:
                 try:
                     async with self._chains.drafting(running, place, is_urgent=is_urgent) as (way, draft):
                         if draft and way is Way.AHEAD:
-                            await self._prepare(place, running, spec, draft)  # refuse the job before the long round
+                            await self.prepare(place, running, spec, draft)  # refuse the job before the long round
                             await draft.store_ahead()
                         return await save(draft=draft)
                 except PrecopyFailed as error:
                     log.info("%s is saved in another way: %s", running.key, error)
             raise TryLater(f"job {running.job} {GONE_MEANWHILE}", "see `xos ps -a`")
 
+    async def save_once(self, place: Shelf, running: Running, name: str, save: Callable[[Draft | None], Awaitable[T]]) -> T:
+        """Call `save` for a checkpoint that is not incremental: with layers if forks share much memory, and again without if they fail."""
+        try:
+            async with self._chains.drafting_once(running, place, name) as draft:
+                return await save(draft)
+        except PrecopyFailed as error:
+            log.info("%s is saved without layers: %s", running.key, error)
+        return await save(None)
+
     async def _save(
         self, place: Shelf, running: Running, spec: JobSpec, *, name: str, stop: Stop | None, draft: Draft | None
     ) -> tuple[Label, int]:
-        about = await self._prepare(place, running, spec, draft)
+        about = await self.prepare(place, running, spec, draft)
         self._jobs.spares.discard(lambda spare: spare.name == running.spare)  # the changes of a next job in it would be noted as this one's
         async with self._saver.held(running, about, hide=draft.hide if draft else None) as held:
             if draft:

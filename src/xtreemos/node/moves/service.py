@@ -14,6 +14,7 @@ from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.accounts import Account
+from xtreemos.foundation.cancelling import run_to_end
 from xtreemos.names import check_checkpoint, check_node, checkpoint_id
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook, Start
@@ -188,7 +189,7 @@ class MoveService(JobHook, Component):
         running = await self._own(call)
         await self.checkpoints.wait_captured(running, _telling(call), drop=bool(call.params.get("drop_connections")))
         saving = self.checkpoints.save(running, checkpoint_id(os.urandom(8)), drop=bool(call.params.get("drop_connections")))
-        return checkpoints.row_of((await asyncio.shield(saving))[0])
+        return checkpoints.row_of((await run_to_end(saving, f"the save of {running.key}"))[0])
 
     async def save_part(self, call: ServerCall) -> Any:
         """`part.save {job, id}` of a user: saves a part of a parallel job of theirs. It waits for an EVENT after each of its own: `ready {can_lead}`, `held {parts, stdin}`, `noted {moment}`; answers as `job.save`, and with `usual_s`, the interval that this node would choose for `--keep`.

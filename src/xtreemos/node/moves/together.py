@@ -13,16 +13,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from xtreemos.aem.roster import Roster
+from xtreemos.aem.roster import Roster, Unsettled
 from xtreemos.errors import TryLater, XosError
 from xtreemos.fabric.rpc import ServerCall
+from xtreemos.foundation.cancelling import run_to_end
 from xtreemos.foundation.frames import Frame
 from xtreemos.foundation.jobd.model import NotSaved
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves.checkpoints import Checkpoints
+from xtreemos.node.moves.layers.draft import Draft
 from xtreemos.node.moves.model import CannotMove, Image
+from xtreemos.node.moves.precopy.model import PrecopyFailed
 from xtreemos.node.moves.saving import Held, Saver
-from xtreemos.node.moves.shelf import Label, part_name
+from xtreemos.node.moves.shelf import Label, Shelf, part_name
 
 STEP_S = 1800.0  # so long a part waits for the others: one of them may be large
 
@@ -39,13 +42,13 @@ class PartSaving:
         self._call = call
         self._name = name
         self._whose = saver.whose_job(running)
+        self._is_ready = False
         self._given_up: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     async def run(self) -> Label:
         """Take all steps. Raises XosError. If this is cancelled, the step under way is finished, and no other begins."""
-        saving = asyncio.ensure_future(self._save())
         try:
-            return await asyncio.shield(saving)
+            return await run_to_end(self._save(), f"the save of {self._running.key}")
         finally:
             self._given_up.set_result(None)
 
@@ -64,12 +67,31 @@ class PartSaving:
         if self._part.is_late:
             raise CannotMove("was added to the job", "end it first")
         async with saver.saving_turn(running, drop=False):
-            place, about = await self._checkpoints.prepare(running, saver.jobs.spec_of(running))
+            place, name = await self._checkpoints.shelf(self._whose), self._name_in(saver.roster(running))
+            return await self._checkpoints.save_once(place, running, name, lambda draft: self._save_as(place, name, draft))
+
+    def _name_in(self, roster: Roster | None) -> str:
+        return part_name(self._name, self._part.index, (roster or Roster()).leader)
+
+    async def _save_as(self, place: Shelf, name: str, draft: Draft | None) -> Label:
+        """Raises PrecopyFailed only before the step `held`. Until then, a part that begins again is merely late to the others."""
+        saver, running = self._saver, self._running
+        about = await self._checkpoints.prepare(place, running, saver.jobs.spec_of(running), draft)
+        if not self._is_ready:
             await self._step(type="ready", can_lead=self._part.each)
-            async with saver.held(running, about) as held:
-                image = await self._with_moment(held)
-            name = part_name(self._name, self._part.index, (image.roster or Roster()).leader)
-            return await self._checkpoints.store(place, running, name, image)
+            self._is_ready = True
+        if self._given_up.done():
+            raise TryLater("the other parts were not saved", "try again")
+        async with saver.held(running, about, hide=draft.hide if draft else None) as held:
+            if self._name_in(held.image.roster) != name:
+                raise Unsettled("one of the other parts has just ended", "try again")
+            if draft:
+                await draft.read_frozen(held)
+            image = await self._with_moment(held)
+        try:
+            return await self._checkpoints.store(place, running, name, image, draft)
+        except PrecopyFailed as error:
+            raise TryLater("its checkpoint was removed meanwhile", "try again") from error
 
     async def _with_moment(self, held: Held) -> Image:
         """The leader begins the moment, and the others join it."""
