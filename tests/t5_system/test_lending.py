@@ -84,3 +84,19 @@ def test_guests_that_have_to_leave_migrate_or_restart_or_stay_frozen(grid, owner
     until(lambda: {free, retried} <= {row["job"] for row in grid.ps() if (row["node"], row["state"]) == ("n1", "running")})
     assert _is_frozen(grid, bound)
     assert _is_frozen(grid, unique)
+
+
+def test_a_foreground_job_that_cannot_migrate_is_refused_only_for_a_time_that_its_user_has_stated(grid, owner):
+    owner('xos up --hours "$(date -d "-5 hours" +%-H)-$(date -d "+2 hours" +%-H)"')
+    until(lambda: "lent_left" in grid.out("xos nodes --json"), "the hours")
+    refused = grid.sh("xos run -n --node n2 --time 4h true")
+    assert refused.returncode
+    assert b"too short for a job with --time 4h that cannot migrate" in refused.stderr, refused
+    print(refused)
+    grid.out("xos run -n --node n2 --time 10m true && xos wait $(xos sub --nodes 2 --time 4h true)")
+    grid.out("xos vo defaults --time 4h")
+    try:
+        until(lambda: "14400s" in grid.out("xos run --why --node n2 true 2>&1"), "the default")
+        grid.out("xos run -n --node n2 true")
+    finally:
+        grid.out("xos vo defaults --time none")

@@ -62,11 +62,11 @@ def _spec(job: JobDefinition, context: Mapping[str, Any], *, queues_parts: bool)
         "gpu_query": job.gpu_query,
         "image": job.image_ref,
         "resume": job.resume,
+        "defaulted": job.defaulted,
         "volumes": None if job.files is None else filescope.parse(job.files, context["user"]),
         "retry": job.retry or (1 if job.always else RETRY_MAX * is_kept),  # with retry, a node fences the job before it restarts
     }
     if context["detached"]:
-        fields["defaulted"] = job.defaulted
         fields["course"] = _course(job, context.get("course"), has_parts=is_driver and queues_parts)
     if job.always:
         fields["shown"] = (1, 2)  # no process that the program leaves behind keeps the attempt alive

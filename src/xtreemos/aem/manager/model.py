@@ -474,6 +474,8 @@ class TurnWish(msgspec.Struct, frozen=True, kw_only=True):
     gpu_query: Annotated[str, msgspec.Meta(max_length=gpus.QUERY_CHARS_MAX)] = ""
     parts: Count = 0
     """A parallel job wants `resources` on this many nodes at once. A manager of an earlier release keeps room on one."""
+    is_pinned: bool = False
+    """As in `Request`."""
 
 
 class Turn(msgspec.Struct, frozen=True, kw_only=True):

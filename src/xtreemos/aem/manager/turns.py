@@ -109,6 +109,7 @@ class Turns:
 
 def _job_of(user: str, wish: TurnWish) -> Job:
     request = Request(wish.resources, wish.where, wish.node, wish.depth, wall_s=wish.wall_s, user=user, gpu_query=wish.gpu_query)
+    request = request._replace(is_pinned=wish.is_pinned)
     each = wish.resources
     parts = Parts(wish.parts, each.cpus or None, each.memory_bytes or None, each.gpus, wish.gpu_query) if wish.parts else None
     return Job(

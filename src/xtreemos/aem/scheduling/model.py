@@ -20,6 +20,7 @@ UNKNOWN_BYTES: Final = 1 << 62
 WITHHELD: Final = "withheld"
 """The fact in which a node says why its owner does not lend it now, and until when. It is empty while the node is lent."""
 WITHHELD_CHARS_MAX: Final = 100
+TRANSFER_VARIABLE: Final = "XOS_FAR_END"  # as in transfer/sealed.py
 PARALLEL_JOBS: Final = "parallel jobs"
 
 
@@ -92,14 +93,16 @@ def needs_root(spec: JobSpec) -> str:
 
 
 def _is_pinned(spec: JobSpec) -> bool:
-    """Only a job that can wait for hours counts. The hours of a parallel job's nodes may never be long enough together.
+    """Only a time that the user has stated counts: a default or inherited limit, or a transfer's, says nothing about the job's length.
 
-    The VO's default time limit says nothing about how long a job runs.
+    The driver of a detached parallel job cannot migrate. Parts can, unless they have GPUs.
     """
-    is_needed = spec.service or spec.always or spec.ancestors or spec.reservation or spec.into
-    if not spec.detached or is_needed or "wall_s" in spec.defaulted or (spec.course and spec.course.parts):
+    if spec.service or spec.always or spec.reservation or spec.into or "wall_s" in spec.defaulted or TRANSFER_VARIABLE in spec.env:
         return False
-    return spec.gpu_count > 0 or spec.node is not None or (spec.count > 1 and spec.may_share_sandbox)
+    if spec.ancestors and not (spec.part and spec.part.has_pinned_driver):
+        return False
+    shares_sandbox = spec.count > 1 and spec.may_share_sandbox
+    return spec.gpu_count > 0 or spec.named_node is not None or spec.display or spec.drives_parts or shares_sandbox
 
 
 class Request(NamedTuple):
@@ -137,7 +140,7 @@ class Request(NamedTuple):
     needs_root: str = ""
     """See `needs_root`."""
     is_pinned: bool = False
-    """The job has `--time` and can wait, and its options keep it from migrating (`lookahead.py`)."""
+    """The job states a `--time`, and its options keep it from migrating (`lookahead.py`)."""
     is_preempted: bool = False
 
     @classmethod
@@ -159,6 +162,10 @@ class Request(NamedTuple):
             needs_root=needs_root(spec),
             is_pinned=spec.wall_s is not None and _is_pinned(spec),
         )
+
+    def of_part(self) -> Request:
+        """Return the request of a part, given that of its parallel job with the resources of one part."""
+        return self._replace(is_pinned=False) if self.is_pinned and not self.resources.gpus else self
 
     def expected_on(self, cores: float, memory_bytes: int) -> Resources:
         """Return what the job books beyond `resources` on a node of this size, which is never too small for it."""

@@ -21,4 +21,5 @@ def with_defaults(spec: JobSpec, defaults: DefaultLimits, facts: Mapping[str, An
         cpus=spec.cpus or (defaults.cpus and min(defaults.cpus, facts["cpus"])),
         memory_bytes=spec.memory_bytes or (defaults.memory_bytes and min(defaults.memory_bytes, facts["memory"])),
         wall_s=spec.wall_s or defaults.wall_s,
+        defaulted=("wall_s",) if defaults.wall_s and not spec.wall_s else spec.defaulted,
     )

@@ -7,12 +7,16 @@ import pytest
 
 from kits.manager import Bench, answer_of, job_name
 from xtreemos import names
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.course import Course, Parts
+from xtreemos.aem.jobspec import JobSpec, Part
+from xtreemos.aem.scheduling import family
 from xtreemos.aem.scheduling.lookahead import check_hours
 from xtreemos.aem.scheduling.model import NOTHING, NodeState, Obstacle, Request
 from xtreemos.node.lending.machine import LendingMachine, Terms
+from xtreemos.transfer import sealed
 
 HOUR = 3600
+PART = Part(names.array_id(bytes(8)), 0, 2)
 
 
 def outlook(hour, hours="18-8", guests="freeze"):
@@ -36,10 +40,14 @@ def test_a_node_reports_the_rest_of_its_hours_and_their_longest_period():
         (None, {"gpus": 1}, None),
         (4, {"gpus": 1}, Obstacle.CLOSED),
         (4, {"node": "n1"}, Obstacle.CLOSED),
-        (4, {"node": "n1", "detached": False}, None),
+        (4, {"node": "n1", "detached": False}, Obstacle.CLOSED),
         (4, {"count": 2}, Obstacle.CLOSED),
         (4, {"count": 2, "cpus": 1}, None),
-        (4, {"gpus": 1, "detached": False}, None),
+        (4, {"gpus": 1, "detached": False}, Obstacle.CLOSED),
+        (4, {"display": True, "detached": False}, Obstacle.CLOSED),
+        (4, {"node": "n1", "detached": False, "env": {sealed.VARIABLE: "1"}}, None),
+        (4, {"node": "n1", "detached": False, "part": PART}, None),
+        (4, {"gpus": 1, "detached": False, "part": PART}, Obstacle.CLOSED),
         (4, {"gpus": 1, "service": "web"}, None),
         (14, {"gpus": 1}, Obstacle.UNSUITABLE),
         (15, {"node": "n1"}, Obstacle.UNSUITABLE),
@@ -94,3 +102,22 @@ def test_a_job_that_fits_no_period_starts_where_it_may_run_on(guests, hours, nod
     bench.beat(facts=outlook(6, guests=guests))
     bench.submit(1, node="n1", wall_s=hours * HOUR)
     assert bench.row(1).node == node
+
+
+def test_the_driver_of_a_parallel_job_needs_one_node_with_enough_time():
+    bench = Bench()
+    for node in ("n1", "n2"):
+        bench.beat(node, facts=outlook(6))
+    bench.submit(1, wall_s=4 * HOUR, course=Course(parts=Parts(2)))
+    assert "is lent for only 119m more" in answer_of(bench.ask("status", jobs=[job_name(1)])).result["jobs"][0]["reason"]
+    bench.beat("n2", facts=outlook(18))
+    bench.wait(1)
+    assert bench.row(1).node == "n2"
+
+
+@pytest.mark.parametrize(("fields", "is_pinned"), [({}, True), ({"defaulted": ("wall_s",)}, False), ({"course": None}, False)])
+def test_parts_with_gpus_look_ahead_if_their_driver_does(fields, is_pinned):
+    common = {"vo": "demo", "user": "alice", "argv": ["true"]}
+    driver = JobSpec(job=job_name(1), detached=True, wall_s=HOUR, **common, **{"course": Course(parts=Parts(2, gpus=1)), **fields})
+    part = family.inherit(JobSpec(job=PART.of, gpus=1, part=PART, **common), family.Parent(driver, 1, 0.0), 1.0)
+    assert Request.of(part).is_pinned == is_pinned

@@ -136,6 +136,7 @@ class Place:
             gpu_query=request.gpu_query,
             refused_by=tuple(sorted(self._refused_by)[:TURN_REFUSALS_MAX]),
             parts=self._parts,
+            is_pinned=request.is_pinned,
         )
 
     def leave(self) -> None:
