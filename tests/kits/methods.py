@@ -234,6 +234,7 @@ XOSD = (
     Row("job.vouch",            "F H + H F H F F F", _job),
     Row("job.display",          "F H + H F H F F F", _job, then="job-not-here: has no display"),
     Row("job.follow",           "F H + H F H F F F", lambda s: {"job": s.job, "node": "n2"}),
+    Row("job.stays",            "F H + H F H F F F", lambda s: {"job": s.job}),
     Row("job.move",             "F H + H F H F F F", lambda s: {"job": s.job, "node": "n1"}, then="usage: already"),
     Row("job.save",             "F H + H F H F F F", _job),
     Row("job.credentials",      "F F F F F F F + L", lambda s: s.asked_for_job),

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.guard
 JOB = "jaaaaaaaaaaaa"
 SPEC = JobSpec(job=JOB, vo=VO, user=USER, argv=["true"])
 IMAGE = Image(spec=SPEC, sid="s", uid=5000, machine=this_machine(), places=frozenset())
-OF_USERS = ("job.move", "job.follow", "job.save", "checkpoint.list", "checkpoint.read", "checkpoint.remove")
+OF_USERS = ("job.move", "job.stays", "job.follow", "job.save", "checkpoint.list", "checkpoint.read", "checkpoint.remove")
 NO_CONSENT = "move-without-consent"
 N2 = Caller("node", vo=VO, name="n2")
 

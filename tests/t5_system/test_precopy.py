@@ -203,6 +203,7 @@ def test_a_cancelled_move_leaves_the_job_and_a_move_whose_pager_dies_is_repeated
     with stalled_move(grid, job) as name:
         grid.out(f"kill $(cat {name}.pid)")
         until(lambda: not has_pager(grid), "the end of the pager")
+    until(lambda: f"cancelled; job {job} continues on node n2" in grid.out(f"cat {name}"), "the outcome")
     assert grid.row(job)["node"] == "n2"
     for node in ("n1", "n2"):
         migrate(grid, job, node)

@@ -37,7 +37,19 @@ from xtreemos.node.jobs import notices, privatetmp, scratch
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.jobs.running import IMAGE_FILE, Running
-from xtreemos.node.moves import builds, downgrade, folderfiles, footprint, inputs, originals, progress, software, space, threads, tmpfiles
+from xtreemos.node.moves import (
+    builds,
+    downgrade,
+    folderfiles,
+    footprint,
+    inputs,
+    originals,
+    progress,
+    software,
+    space,
+    threads,
+    tmpfiles,
+)
 from xtreemos.node.moves.captures import Captures
 from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import PRECOPIED_FORMAT, CannotMove, Image, NotMoved
@@ -278,6 +290,11 @@ class Saver:
             await self.check(running, drop=drop)
             await self.captures.refresh()
             yield
+
+    async def wait_turn_over(self, running: Running) -> None:
+        """Wait for the end of the save, move or restore that is under way, if any."""
+        if running.key in self._busy:
+            await self._busy[running.key].wait()
 
     async def wait_rounds_cancelled(self, running: Running) -> None:
         """Run beside the rounds of a pre-copy, and raise NotMoved at `cancel_rounds`."""

@@ -147,6 +147,7 @@ class MoveService(JobHook, Component):
         node: frozenset[CallerKind] = frozenset({"node"})
         table: dict[str, tuple[frozenset[CallerKind], Handler]] = {
             "job.move": (user, self.move),
+            "job.stays": (user, self.stays),
             "job.follow": (user, self.follow),
             "job.save": (user, self.save),
             "part.save": (user, self.save_part),
@@ -178,6 +179,12 @@ class MoveService(JobHook, Component):
         if node == self._jobs.node:
             raise UsageError(f"it is on node {node} already")
         return await self.leaving.move(running, node, drop=bool(call.params.get("drop_connections")), tell=_telling(call))
+
+    async def stays(self, call: ServerCall) -> Any:
+        """`job.stays {job}` of a user: waits until a cancelled `job.move` is over, and answers `{stays}`: whether the job still runs here."""
+        running = await self._own(call)
+        await self.saver.wait_turn_over(running)
+        return {"stays": running.exit is None and not running.is_leaving}
 
     async def follow(self, call: ServerCall) -> Any:
         """`job.follow {job, node}` of a user: the answer to the EVENT `moving` on a job's line: its agent is connected to that node."""

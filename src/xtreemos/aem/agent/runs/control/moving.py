@@ -33,8 +33,8 @@ from xtreemos.aem.manager.model import moved_to
 from xtreemos.aem.roster import roster_in
 from xtreemos.aem.status import ExitRecord, JobStatus
 from xtreemos.aem.verdict import plain
-from xtreemos.errors import ConnectionLost, NotFound, RemoteError, TryLater, Unreachable, UsageError
-from xtreemos.foundation.cancelling import side_by_side
+from xtreemos.errors import ConnectionLost, NotFound, RemoteError, TryLater, Unreachable, UsageError, XosError
+from xtreemos.foundation.cancelling import cancel_all, side_by_side
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.jobd.model import Seen
@@ -43,6 +43,7 @@ from xtreemos.names import check_checkpoint, check_job, check_node, checkpoint_i
 LOOK_S = 0.05
 SAY_AFTER_S = 3.0
 ASK_S = 60.0  # the volume's server may be changing its node
+OUTCOME_S = 5.0  # a cancelled migration waits so long to learn where its job is
 NOTE_CHARS_MAX = 1000
 NOT_HERE = "job-not-here"
 
@@ -111,7 +112,7 @@ async def _with_job(word: str, work: Callable[[], Awaitable[T]], doing: str, say
     except ConnectionLost as error:
         raise ConnectionLost(f"{error.message}, so job {word} may still be {doing}", "check that before you try again") from error
     finally:
-        answer.cancel()
+        await cancel_all([answer])
 
 
 class Moving:
@@ -155,9 +156,30 @@ class Moving:
             await self._check_exists(node)
         status = await (self._running(name) if part is None else self._part(name, part))
         called = name if part is None else f"{name} (p{part})"
-        moved = await _with_job(called, lambda: self._call(status, "job.move", params, warn), "moved", warn)
-        await _wait_there(self._core.pool, status.job, moved["node"])
+        moved = None
+        try:
+            moved = await _with_job(called, lambda: self._call(status, "job.move", params, warn), "moved", warn)
+            await _wait_there(self._core.pool, status.job, moved["node"])
+        except asyncio.CancelledError:
+            text = f"too late to cancel: job {called} has left for node {moved['node']}" if moved else await self._outcome(status, called)
+            with contextlib.suppress(TimeoutError):  # the caller reads no more
+                await asyncio.wait_for(warn(text), OUTCOME_S)
+            raise
         return cast("Migration", {"job": status.job, "from": status.node, "precopied_bytes": 0, **moved})
+
+    async def _outcome(self, status: JobStatus, called: str) -> str:
+        """Say what has become of a job whose `job.move` was closed. Nodes before release 0.4 cannot tell."""
+        unknown = f"node {status.node} has not confirmed the cancellation, so job {called} may still move; see `xos ps`"
+        try:
+            async with asyncio.timeout(OUTCOME_S):
+                if (await self._core.pool.call(status.node, "job.stays", {"job": status.job}))["stays"]:
+                    return f"the migration is cancelled; job {called} continues on node {status.node}"
+        except TimeoutError:
+            return unknown
+        except XosError as error:
+            if error.code != NOT_HERE:
+                return unknown
+        return f"too late to cancel: job {called} has left node {status.node} or has ended; see `xos ps -a`"
 
     async def _check_exists(self, node: str) -> None:
         """Raise NotFound if the VO has no such node."""
