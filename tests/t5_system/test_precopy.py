@@ -67,6 +67,22 @@ assert worker or not any(os.wait()[1] for _ in range(4))
 """
 """Has 160 MiB of data: 100 that five processes share by fork, 10 of each worker's own, and 20 of shared memory."""
 
+WITH_ORPHAN = r"""
+import os, signal, time
+
+name = "orphan"
+signal.signal(signal.SIGUSR1, lambda *_: open("got", "w").write(name))
+if os.fork():
+    name = "program"
+    os.wait()
+    os.setpgid(0, 1)
+    open("job", "w").write(os.environ["XOS_JOB"])
+elif orphan := os.fork():
+    os.setpgid(orphan, orphan)
+    os._exit(0)
+time.sleep(999)
+"""
+
 
 @pytest.fixture(autouse=True)
 def _nothing_left(grid):
@@ -185,6 +201,15 @@ def test_a_large_program_stays_in_the_foreground_of_its_terminal(grid, own_shell
     shell.expect_exact(f"HALF A LINE {64 << 20}")
     shell.sendline("exit")
     shell.expect_exact("xos-t5> ")
+
+
+def test_a_signal_reaches_a_moved_program_although_an_orphan_looks_more_like_it(grid):
+    script = r"""
+        cat >program.py; xos run -n --node n2 -- python3 program.py &
+        xos migrate $(job_of) >&2; xos migrate $(job_of) >&2; xos kill -USR1 $(job_of)
+        until [ -s got ]; do sleep 0.1; done; cat got; xos kill -9 $(job_of); ! wait $!
+    """
+    assert run(grid, script, stdin=WITH_ORPHAN.encode()) == "program"
 
 
 def test_a_move_outlasts_a_stall_of_the_target(grid):

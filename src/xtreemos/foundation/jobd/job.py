@@ -83,11 +83,12 @@ from xtreemos.foundation.jobd.model import (
     parse_init_line,
     window_size,
 )
-from xtreemos.foundation.jobd.reach import Reach, each, signal_program
+from xtreemos.foundation.jobd.reach import Reach, each, find_program, signal_program
 from xtreemos.foundation.jobd.restorer import Restorer
 from xtreemos.foundation.jobd.spare import Spare
 from xtreemos.foundation.jobd.spool import SPOOL_NAMES, Reader, SpoolStream, send_spooled
 from xtreemos.foundation.jobd.task import Tasks
+from xtreemos.foundation.proctree import pid_inside
 
 START_TIMEOUT_S = 30.0
 RESTORE_TIMEOUT_S = 1800.0  # a terabyte from a fast disk
@@ -346,6 +347,7 @@ class Job:
             past=self.machine.past(time.time(), used.user_s - self._used_before_s[0], used.system_s - self._used_before_s[1]),
             pipes=self._pipes,
             signals=self._signals,
+            program=pid_inside(self._program()),
             foreground=int(Path(f"/proc/{self.pid}/root/proc/1/stat").read_bytes().rpartition(b")")[2].split()[5]),
         )
 
@@ -489,6 +491,10 @@ class Job:
         self.notice_signal(number)
         self._apply(Ordered(number, reach))
 
+    def _program(self) -> int:
+        assert self.pid is not None
+        return find_program(self.pid, restorer=self._restorer.pid if self._restorer else 0, saved=self._saved.program)
+
     def _signal_program(self, number: int, *, group: bool, else_tree: bool = True) -> None:
         assert self.pid is not None
 
@@ -496,8 +502,7 @@ class Job:
             self._on_fifo(READ)
             return self.machine.program_is_over
 
-        restorer = self._restorer.pid if self._restorer else 0
-        if not signal_program(self.pid, number, self._pids if group else None, is_over=is_over, restorer=restorer) and else_tree:
+        if not signal_program(self.pid, self._program(), number, self._pids if group else None, is_over=is_over) and else_tree:
             self._apply(Ordered(number, Reach.TREE))
 
     def _signal_tree(self, number: int) -> None:

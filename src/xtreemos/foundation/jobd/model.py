@@ -475,6 +475,8 @@ class Saved(msgspec.Struct, frozen=True):
     outputs: dict[int, tuple[_Count, _Buffered]] = {}
     signals: _Count = 0
     foreground: int = 0
+    program: int = 0
+    """Its main process, by its number in the job; 0 before release 0.4."""
 
 
 def _parse_left(word: str, rest: list[str]) -> SaidLeft | None:

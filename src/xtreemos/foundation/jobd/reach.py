@@ -5,7 +5,8 @@ process group. What ends or holds up a whole job is for its tree.
 
 The program is the first child of its keeper: the container's init, or for a task of an array the process that init forked for it.
 Orphans of the job become later children of the same keeper. It tells of the program's end before it reaps it, so whoever has read
-all that it said, and not that, knows that the first child which he saw was the program.
+all that it said, and not that, knows that the first child which he saw was the program. A restore reorders the children, so a
+saved job records its program's number.
 """
 
 from __future__ import annotations
@@ -42,32 +43,41 @@ class Reach(StrEnum):
 
 
 def _rank(pid: int, keeper: int) -> tuple[int, ...]:
-    """A restore reorders the keeper's children. The program leads a group in the keeper's session, and was numbered first."""
+    """For images of releases 0.2 and 0.3: the program usually leads a group in the keeper's session, and has the lowest number."""
     try:
         return os.getpgid(pid) != pid, os.getsid(pid) != os.getsid(keeper), pid_inside(pid)
     except (FileNotFoundError, ProcessLookupError):
         return (2,)  # it has ended, and comes last
 
 
-def signal_program(
-    keeper: int, number: int, pids: Callable[[], Iterable[int]] | None, *, is_over: Callable[[], bool], restorer: int = 0
-) -> bool:
-    """Send a signal to the program of `keeper`, or to those of `pids` that are in its process group.
+def find_program(keeper: int, *, restorer: int = 0, saved: int = 0) -> int:
+    """Return the program among the children of `keeper`, or 0. The answer holds only if the program has not ended.
 
-    `is_over` reads all that the keeper said, and tells whether the program has ended. Returns False if so: nothing was sent then.
-    `restorer`: a dead child that a restored keeper may not have reaped yet.
+    `restorer`: a dead child that a restored keeper may not have reaped yet. `saved`: see `Saved.program`.
     """
     try:
         with open(f"/proc/{keeper}/task/{keeper}/children", encoding="ascii") as children:
             found = [pid for pid in map(int, children.read().split()) if pid != restorer]
-        first = min(found, key=lambda pid: _rank(pid, keeper), default=0) if restorer else next(iter(found), 0)
-        held = portable.pidfd_open(first) if first else -1
+    except (FileNotFoundError, ProcessLookupError):
+        return 0
+    if saved:
+        return next((pid for pid in found if pid_inside(pid) == saved), 0)
+    return min(found, key=lambda pid: _rank(pid, keeper), default=0) if restorer else next(iter(found), 0)
+
+
+def signal_program(keeper: int, program: int, number: int, pids: Callable[[], Iterable[int]] | None, *, is_over: Callable[[], bool]) -> bool:
+    """Send a signal to the result of `find_program`, or to those of `pids` that are in its process group.
+
+    `is_over` reads all that the keeper said, and tells whether the program has ended. Returns False if so: nothing was sent then.
+    """
+    try:
+        held = portable.pidfd_open(program) if program else -1
     except (FileNotFoundError, ProcessLookupError):
         held = -1
     if held < 0:
         return False
     try:
-        group = os.getpgid(first)
+        group = os.getpgid(program)
         if is_over():
             return False
         if pids is None:

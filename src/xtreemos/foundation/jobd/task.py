@@ -49,7 +49,7 @@ from xtreemos.foundation.jobd.model import (
     TaskRequest,
     parse_init_line,
 )
-from xtreemos.foundation.jobd.reach import Reach, each, signal_program
+from xtreemos.foundation.jobd.reach import Reach, each, find_program, signal_program
 from xtreemos.foundation.jobd.spool import Reader, SpoolStream
 from xtreemos.foundation.proctree import pids_below
 
@@ -364,7 +364,7 @@ class Task:
             self._tasks.hear()
             return self.machine.program_is_over
 
-        if not signal_program(self.keeper, number, self._tasks.pids if group else None, is_over=is_over):
+        if not signal_program(self.keeper, find_program(self.keeper), number, self._tasks.pids if group else None, is_over=is_over):
             self._apply(Ordered(number, Reach.TREE))
 
     def _signal_tree(self, number: int) -> None:
