@@ -67,6 +67,24 @@ assert worker or not any(os.wait()[1] for _ in range(4))
 """
 """Has 160 MiB of data: 100 that five processes share by fork, 10 of each worker's own, and 20 of shared memory."""
 
+REWRITER = r"""
+import mmap, os, signal, time
+
+def fill(byte):
+    memory[::4096] = byte * (len(memory) // 4096)
+    open("job", "w").write(os.environ["XOS_JOB"])
+
+memory = mmap.mmap(os.open("data", os.O_RDONLY), 0, mmap.MAP_PRIVATE)
+memory[::4096] = b"a" * (len(memory) // 4096)
+if is_parent := all(os.fork() for _ in range(4)):
+    signal.signal(signal.SIGUSR1, lambda *_: fill(b"b"))
+    fill(b"a")
+while not os.path.exists("go"):
+    time.sleep(0.1)
+assert not is_parent or not any(os.wait()[1] for _ in range(4))
+"""
+"""Four workers share memory that the pager leaves to CRIU. Their parent has its own copy, which is equal until SIGUSR1."""
+
 WITH_ORPHAN = r"""
 import os, signal, time
 
@@ -147,6 +165,18 @@ def test_memory_that_workers_share_is_stored_once_and_restored_within_the_limit(
     sizes = {row["id"]: row["bytes"] >> 20 for row in rows}
     assert 160 <= sizes[named] < 240
     assert 160 <= sizes[job] < 400  # its chain may have begun while the workers started
+
+
+@pytest.mark.integrity
+def test_a_plain_save_is_refused_only_if_lost_sharing_would_exceed_the_limit(grid):
+    script = r"""
+        cat >program.py; truncate -s 20M data; xos run -n --node n2 --memory 90M -- python3 program.py &
+        job=$(job_of); saved=$(xos checkpoint $job); rm job; xos kill -USR1 $job
+        for command in checkpoint migrate; do xos $command $(job_of) 2>&1 | grep 'runs on'; done
+        exec >&2; touch go; wait $!; xos restart --force $saved </dev/null; xos checkpoint --remove $saved
+    """
+    said = run(grid, script, stdin=REWRITER.encode())
+    assert len(re.findall(r"its restore would need 1\d\d MiB of memory, and its limit is 90 MiB", said)) == 2, said
 
 
 @pytest.mark.integrity

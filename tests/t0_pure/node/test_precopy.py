@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 from xtreemos.aem.keep import Schedule
 from xtreemos.errors import Unreachable
 from xtreemos.foundation.criu import waiting, wire
-from xtreemos.node.moves import space
 from xtreemos.node.moves.keeping import Keeping, _Kept
 from xtreemos.node.moves.precopy import model, sender
 from xtreemos.node.moves.precopy.model import Area

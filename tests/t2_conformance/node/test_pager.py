@@ -19,7 +19,6 @@ import pytest
 from xtreemos.foundation import tools
 from xtreemos.foundation.criu.bundle import PRELOAD
 from xtreemos.node.moves.precopy import pager as driver
-from xtreemos.node.moves.space import NoSpaceForJob
 
 PAGE, SIZE = 4096, 6 << 20
 MAP_NORESERVE = 0x4000
@@ -196,7 +195,7 @@ def test_a_round_is_refused_if_lost_sharing_exceeds_the_spare_memory():
         pids = [int(process.stdout.readline()) for _ in range(4)]
         assert asyncio.run(read_round(pids, 96 << 20)) > 64 << 20
         with pytest.raises(driver.PrecopyFailed, match="share too little"):
-            asyncio.run(read_round(pids, 69 << 20))
+            asyncio.run(read_round(pids, 74 << 20))
 
 
 def complaint(records: bytes, rounds: int, size: int = SIZE) -> str:

@@ -82,7 +82,11 @@ def _inherited(child: _Process, parent: _Process) -> Iterator[int]:
                 size = min(PIECE_BYTES, end - address)
                 one = os.pread(childs.fileno(), size, address + shift)
                 other = os.pread(parents.fileno(), size, address + parent_shift)
-                yield size if one == other else page * sum(one[at : at + page] == other[at : at + page] for at in range(0, size, page))
+                yield (
+                    size
+                    if one == other
+                    else page * sum(one[at : at + page] == other[at : at + page] for at in range(0, size, page))
+                )
 
 
 def private_bytes(folder: Path, *, enough_bytes: int = 0) -> int:

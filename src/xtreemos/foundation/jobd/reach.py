@@ -65,7 +65,9 @@ def find_program(keeper: int, *, restorer: int = 0, saved: int = 0) -> int:
     return min(found, key=lambda pid: _rank(pid, keeper), default=0) if restorer else next(iter(found), 0)
 
 
-def signal_program(keeper: int, program: int, number: int, pids: Callable[[], Iterable[int]] | None, *, is_over: Callable[[], bool]) -> bool:
+def signal_program(
+    keeper: int, program: int, number: int, pids: Callable[[], Iterable[int]] | None, *, is_over: Callable[[], bool]
+) -> bool:
     """Send a signal to the result of `find_program`, or to those of `pids` that are in its process group.
 
     `is_over` reads all that the keeper said, and tells whether the program has ended. Returns False if so: nothing was sent then.

@@ -282,6 +282,18 @@ static void *assign_slot(struct area *area, char *at, size_t size, int rights)
     return area->slot = at - shift;
 }
 
+/* All forks do this at once, and each has one piece twice within the job's memory limit. */
+static int move_own(char *to, char *from, size_t size)
+{
+    const size_t piece_max = 256 << 10; /* FORK_BYTES in node/moves/precopy/model.py */
+    for (size_t at = 0; at < size; at += piece_max) {
+        size_t piece = size - at < piece_max ? size - at : piece_max;
+        memcpy(to + at, from + at, piece);
+        if (madvise(from + at, piece, MADV_REMOVE)) return -1;
+    }
+    return 0;
+}
+
 /* Change this process's copy of the base. The other pages stay shared. */
 static int apply_differences(const struct area *area)
 {
@@ -290,8 +302,7 @@ static int apply_differences(const struct area *area)
     for (size_t i = first_difference(area); i < area->differences_end; i++) {
         char *from = window->memory + differences[i].offset, *to = window->base->memory + differences[i].offset;
         size_t size = differences[i].size;
-        if (differences[i].kind == OWN) memcpy(to, from, size);
-        if (differences[i].kind == OWN ? madvise(from, size, MADV_REMOVE) : madvise(to, size, MADV_DONTNEED)) return -1;
+        if (differences[i].kind == OWN ? move_own(to, from, size) : madvise(to, size, MADV_DONTNEED)) return -1;
     }
     return 0;
 }

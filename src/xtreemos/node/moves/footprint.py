@@ -12,7 +12,7 @@ from xtreemos.foundation.criu import sharing
 from xtreemos.node.moves.space import NoSpaceForJob
 
 BASE_BYTES, PROCESS_BYTES, THREAD_BYTES = 3 << 20, 512 << 10, 64 << 10
-"""What CRIU and the kernel charge to a job during its restore, beside its pages and page tables."""
+"""What CRIU and the kernel charge to a job during its restore, beside its pages and page tables. Rounded up by 2 to 3 MiB in all."""
 _STATUS: Final = re.compile(rb"^(VmPTE|Threads):\s*(\d+)", re.MULTILINE)
 
 
@@ -26,15 +26,15 @@ def overhead_bytes(pids: Sequence[int]) -> int:
     return size
 
 
-def check_limit(folder: Path, limit_bytes: int, *, other_bytes: int, hidden_bytes: int) -> int:
-    """Return how much memory the image in `folder` leaves for the pager's areas, up to their size `hidden_bytes`. Blocks.
+def check_limit(folder: Path, limit_bytes: int, *, other_bytes: int, wanted_bytes: int) -> int:
+    """Return how much memory the image in `folder` leaves for the pager's areas; exactly, if that is less than `wanted_bytes`. Blocks.
 
     `other_bytes`: the job's shared memory and `overhead_bytes`. Raises NoSpaceForJob if the limit is too low even without those areas.
     """
-    needed = other_bytes + sharing.private_bytes(folder, enough_bytes=limit_bytes - other_bytes - hidden_bytes)
+    needed = other_bytes + sharing.private_bytes(folder, enough_bytes=limit_bytes - other_bytes - wanted_bytes)
     if needed > limit_bytes:
         raise NoSpaceForJob(
-            f"its restore would need {'over ' * bool(hidden_bytes)}{-(-needed >> 20)} MiB of memory, and its limit is {limit_bytes >> 20} MiB",
+            f"its restore would need {'over ' * bool(wanted_bytes)}{-(-needed >> 20)} MiB of memory, and its limit is {limit_bytes >> 20} MiB",
             "start it with a larger --memory; forked processes may share less after a restore",
         )
-    return min(hidden_bytes, limit_bytes - needed)
+    return limit_bytes - needed

@@ -54,6 +54,7 @@ from xtreemos.node.moves.captures import Captures
 from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import PRECOPIED_FORMAT, CannotMove, Image, NotMoved
 from xtreemos.node.moves.moments import Moments
+from xtreemos.node.moves.precopy.model import FORK_BYTES, RECEIVER_BYTES
 from xtreemos.node.moves.volume import Whose, ask_mount
 from xtreemos.node.parts import layout, packets
 from xtreemos.node.tree.shells import shell_of
@@ -438,7 +439,8 @@ class Saver:
             await self.check(running, drop=about.spec.drop_connections)
             await self.check_no_loss(running, wait_s=DELIVERY_S)
             pids = self.pids(running)
-            room = await threads.for_user(about.uid, self._check_limit, running, about.spec, pids, sum(end - start for _pid, start, end in hidden))
+            hidden_bytes = sum(end - start for _pid, start, end in hidden)
+            room = await threads.for_user(about.uid, self._check_limit, running, about.spec, pids, hidden_bytes)
             locks = await self._locks.lend(self.whose_job(running), pids, folder)
             await threads.for_user(about.uid, self._add_tmp, running, about, pids, reserve_bytes=reserve_bytes, target=target)
             members = await threads.for_user(about.uid, self._add_files, running, about.uid, pids, target)
@@ -454,7 +456,8 @@ class Saver:
             if not (limit_bytes := cgroups.memory_limit(group) or spec.memory_bytes):
                 return math.inf
             other_bytes = cgroups.shared_bytes(group) + footprint.overhead_bytes(pids)
-            return footprint.check_limit(self.folder(running), limit_bytes, other_bytes=other_bytes, hidden_bytes=hidden_bytes)
+            wanted_bytes = hidden_bytes and hidden_bytes + RECEIVER_BYTES + FORK_BYTES * len(pids)
+            return footprint.check_limit(self.folder(running), limit_bytes, other_bytes=other_bytes, wanted_bytes=wanted_bytes)
         except OSError as error:  # as after a kill
             raise NotSaved(f"its memory cannot be measured: {error.strerror}") from error
 

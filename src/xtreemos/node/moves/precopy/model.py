@@ -25,6 +25,8 @@ SHARED_PART_MIN: Final = 64  # a region that shares less than this part gets no 
 SAMPLES_MIN, SAMPLES_MAX = 32, 1024
 GROWTH_PART, GROWTH_BYTES = 10, 8 << 20
 """Lost sharing may add this part and these bytes to the job's memory."""
+RECEIVER_BYTES, FORK_BYTES = 4 << 20, 256 << 10
+"""What a restore needs beside the data of the windows: once, and for each process with an area."""
 MARGIN_BYTES: Final = 16 << 30
 ROUNDS_MAX: Final = 6
 SMALL_ROUND_BYTES: Final = 4 << 20

@@ -85,9 +85,7 @@ class Pager:
         self._round_count = 0
         self._allowed_bytes = 0
 
-    async def plan(
-        self, pids: Sequence[int], *, is_frozen: bool, protection: Protection | None = None
-    ) -> list[Area]:
+    async def plan(self, pids: Sequence[int], *, is_frozen: bool, protection: Protection | None = None) -> list[Area]:
         """Choose the areas of the next round. A frozen job must stay frozen until that round has ended, and lends it its cores."""
         areas = await threads.locally(lambda: [*map(_sampled, _areas_of(pids, huge_pages=self._huge_pages))])
         self._commands = [*self._layout.plan(model.choose(areas)), f"round {self._cores if is_frozen else 1} {is_frozen:d}"]
@@ -98,8 +96,9 @@ class Pager:
         return list(self._layout.placed)
 
     def confine(self, room_bytes: float) -> None:
-        """Let the planned round of a frozen job fail if the receiver would hold more than `Held.room_bytes`."""
-        self._allowed_bytes = int(min(self._allowed_bytes, room_bytes))
+        """Let the planned round of a frozen job fail if the receiver would need more than `Held.room_bytes`."""
+        room_bytes -= model.RECEIVER_BYTES + model.FORK_BYTES * len({one.pid for one in self._layout.placed})
+        self._allowed_bytes = int(max(0, min(self._allowed_bytes, room_bytes)))
 
     @property
     def planned_bytes(self) -> int:

@@ -161,7 +161,11 @@ class Moving:
             moved = await _with_job(called, lambda: self._call(status, "job.move", params, warn), "moved", warn)
             await _wait_there(self._core.pool, status.job, moved["node"])
         except asyncio.CancelledError:
-            text = f"too late to cancel: job {called} has left for node {moved['node']}" if moved else await self._outcome(status, called)
+            text = (
+                f"too late to cancel: job {called} has left for node {moved['node']}"
+                if moved
+                else await self._outcome(status, called)
+            )
             with contextlib.suppress(TimeoutError):  # the caller reads no more
                 await asyncio.wait_for(warn(text), OUTCOME_S)
             raise

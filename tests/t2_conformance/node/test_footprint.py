@@ -1,0 +1,50 @@
+"""The memory that an image needs after its restore."""
+
+from mmap import PAGESIZE
+
+import pytest
+
+from xtreemos.foundation.criu import sharing, wire
+from xtreemos.node.moves import footprint
+from xtreemos.node.moves.space import NoSpaceForJob
+
+
+def message(fields):
+    return wire.encode([(number, wire.VARINT if isinstance(value, int) else wire.SIZED, value) for number, value in fields.items()])
+
+
+def write(path, *rows):
+    path.write_bytes(wire.COMMON_MAGIC * 2 + b"".join(len(one).to_bytes(4, "little") + one for one in map(message, rows)))
+
+
+def save(folder, *processes):
+    """Write rows of (parent, one letter for each page of a mapping), and a zombie. A dot is an unused page."""
+    write(folder / "pstree.img", *({1: pid, 2: row[0]} for pid, row in enumerate(processes, 1)), {1: 99, 2: 1})
+    for pid, (_parent, pages) in enumerate(processes, 1):
+        write(folder / f"mm-{pid}.img", {12: 1, 14: message({1: 0, 2: len(pages) * PAGESIZE, 6: 0x22})})
+        write(
+            folder / f"pagemap-{pid}.img", {1: pid + 7}, *({1: at * PAGESIZE, 2: 1} for at, one in enumerate(pages) if one != ".")
+        )
+        (folder / f"pages-{pid + 7}.img").write_text("".join(one * PAGESIZE for one in pages if one != "."))
+
+
+@pytest.mark.parametrize(
+    ("processes", "page_count"),
+    [
+        ([(0, "abc"), (1, "abc"), (2, "abc")], 3),
+        ([(0, "abc"), (1, "axx"), (1, "axx")], 7),
+        ([(0, "abc"), (1, "axx"), (2, "axx")], 5),
+        ([(0, "abc"), (1, "abc.")], 6),
+        ([(0, "ab.d"), (1, ".bcd")], 4),
+    ],
+)
+def test_only_equal_pages_in_equal_mappings_of_parent_and_child_are_shared(tmp_path, processes, page_count):
+    save(tmp_path, *processes)
+    assert sharing.private_bytes(tmp_path) == page_count * PAGESIZE
+
+
+def test_the_pager_gets_what_the_image_leaves_of_the_limit(tmp_path):
+    save(tmp_path, (0, "abc"), (1, "abx"))
+    assert footprint.check_limit(tmp_path, 9 * PAGESIZE, other_bytes=2 * PAGESIZE, wanted_bytes=5 * PAGESIZE) == 3 * PAGESIZE
+    with pytest.raises(NoSpaceForJob, match="its restore would need"):
+        footprint.check_limit(tmp_path, 5 * PAGESIZE, other_bytes=2 * PAGESIZE, wanted_bytes=0)
