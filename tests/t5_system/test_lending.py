@@ -92,7 +92,6 @@ def test_a_foreground_job_that_cannot_migrate_is_refused_only_for_a_time_that_it
     refused = grid.sh("xos run -n --node n2 --time 4h true")
     assert refused.returncode
     assert b"too short for a job with --time 4h that cannot migrate" in refused.stderr, refused
-    print(refused)
     grid.out("xos run -n --node n2 --time 10m true && xos wait $(xos sub --nodes 2 --time 4h true)")
     grid.out("xos vo defaults --time 4h")
     try:
