@@ -70,20 +70,21 @@ assert worker or not any(os.wait()[1] for _ in range(4))
 REWRITER = r"""
 import mmap, os, signal, time
 
-def fill(byte):
-    memory[::4096] = byte * (len(memory) // 4096)
-    open("job", "w").write(os.environ["XOS_JOB"])
+def fill(byte, file):
+    for area in areas[::2]:
+        area[::4096] = byte * 256
+    open(file, "w").write(os.environ["XOS_JOB"])
 
-memory = mmap.mmap(os.open("data", os.O_RDONLY), 0, mmap.MAP_PRIVATE)
-memory[::4096] = b"a" * (len(memory) // 4096)
+areas = [mmap.mmap(-1, 1 << 20, kind) for kind in (mmap.MAP_PRIVATE, mmap.MAP_SHARED) * 20]
+fill(b"a", os.devnull)
 if is_parent := all(os.fork() for _ in range(4)):
-    signal.signal(signal.SIGUSR1, lambda *_: fill(b"b"))
-    fill(b"a")
+    signal.signal(signal.SIGUSR1, lambda *_: fill(b"b", "job"))
+    fill(b"a", "job")
 while not os.path.exists("go"):
     time.sleep(0.1)
 assert not is_parent or not any(os.wait()[1] for _ in range(4))
 """
-"""Four workers share memory that the pager leaves to CRIU. Their parent has its own copy, which is equal until SIGUSR1."""
+"""Four workers share areas that are too small for the pager. Their parent has its own copy, which is equal until SIGUSR1."""
 
 WITH_ORPHAN = r"""
 import os, signal, time
@@ -170,7 +171,7 @@ def test_memory_that_workers_share_is_stored_once_and_restored_within_the_limit(
 @pytest.mark.integrity
 def test_a_plain_save_is_refused_only_if_lost_sharing_would_exceed_the_limit(grid):
     script = r"""
-        cat >program.py; truncate -s 20M data; xos run -n --node n2 --memory 90M -- python3 program.py &
+        cat >program.py; xos run -n --node n2 --memory 90M -- python3 program.py &
         job=$(job_of); saved=$(xos checkpoint $job); rm job; xos kill -USR1 $job
         for command in checkpoint migrate; do xos $command $(job_of) 2>&1 | grep 'runs on'; done
         exec >&2; touch go; wait $!; xos restart --force $saved </dev/null; xos checkpoint --remove $saved
@@ -184,8 +185,8 @@ def test_each_part_of_a_parallel_job_stores_the_memory_of_its_workers_once(grid)
     script = r"""
         sed 's/open("job"/open(os.uname().nodename/' >program.py
         xos run -n --nodes 2 --each --memory 250M -- python3 program.py &
-        until [ -s n1 ] && [ -s n2 ]; do sleep 0.1; done
-        xos checkpoint --json $(sort n1 n2 | head -n 1) | tee saved
+        until [ -s p0 ] && [ -s p1 ]; do sleep 0.1; done
+        xos checkpoint --json $(cat p0) | tee saved
         exec >&2; touch go; wait $!
         saved=$(python3 -c 'import json; print(json.load(open("saved"))["id"])')
         xos restart $saved </dev/null; xos checkpoint --remove $saved

@@ -144,7 +144,9 @@ def test_a_round_ends_when_the_target_is_silent(monkeypatch, reads):
     monkeypatch.setattr(sender, "SILENT_S_MAX", 0.01)
     never = asyncio.Event().wait
     call, outlet = Mock(receive=never), Mock(sent_bytes=0)
-    source = SimpleNamespace(round_to=AsyncMock() if reads else lambda _copy: never(), confine=lambda _room: None, planned_bytes=MIB)
+    source = SimpleNamespace(
+        round_to=AsyncMock() if reads else lambda _copy: never(), confine=lambda _room: None, planned_bytes=MIB
+    )
     with pytest.raises(Unreachable, match="no progress"):
         asyncio.run(sender.Sender(None, SimpleNamespace(exit=None), call, source, outlet=outlet, tell=None).send_last(0))
 
