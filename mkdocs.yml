@@ -63,6 +63,8 @@ nav:
       - Owners of machines: run/owners.md
       - Existing data and accounts: run/folders.md
       - Administrators of a VO: run/vo.md
+      - Run a class: run/class.md
+      - Mail and webhook: run/mail.md
       - Rules and budgets: run/rules.md
       - Ways of logging in: run/login.md
       - The shared console: run/console.md

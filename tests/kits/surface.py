@@ -91,6 +91,8 @@ xos vo form add --json
 xos vo form list --json
 xos vo applications --json
 xos vo invite carol --json
+xos vo person carol --json
+xos vo mail --json
 xos vo policy --json
 xos vo policy history --json
 xos vo policy test --json

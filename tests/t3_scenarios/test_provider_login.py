@@ -103,7 +103,7 @@ def test_people_are_known_by_issuer_and_subject_and_never_by_their_name(uni):
     uni.has(s1={"preferred_username": "alice", "groups": ["physics"]})
     assert uni.log_in().name == "alice2"
     uni.has(s1={"preferred_username": "married", "groups": ["physics"]}, s2={"preferred_username": "alice2", "groups": ["physics"]})
-    assert (uni.log_in().name, uni.log_in("s2").name) == ("alice2", "alice22")
+    assert (uni.log_in().name, uni.log_in("s2").name) == ("alice2", "alice2-2")
 
 
 def test_only_admitted_people_log_in_and_a_suspended_or_removed_member_does_not_come_back(uni):

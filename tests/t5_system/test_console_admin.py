@@ -110,7 +110,7 @@ def test_a_person_is_invited_changed_suspended_and_removed(grid, console, page):
     inspect(page, "invitation")
     grid.out(f"echo a-long-new-password | xos vo accept --password-stdin {token}", user=None)
     follow(page, "Done")
-    expect(page.locator(".facts")).to_contain_text(re.compile(r"active.*webml, webstaff.*2090-01-01 00:00 UTC", re.DOTALL))
+    expect(page.locator(".facts").first).to_contain_text(re.compile(r"active.*webml, webstaff.*2090-01-01 00:00 UTC", re.DOTALL))
     inspect(page, "person")
     path = "/people/webdave"
     assert "webml" not in change(console, f"{path}/groups", groups="webstaff")
@@ -328,3 +328,19 @@ def test_axe_finds_nothing_on_the_rarer_pages_and_a_silent_machine_comes_first(g
         grid.lab("heal", "n2")
         change(console, "/machines/n2/set", site="s1", owner="org1")
     expect(page.locator("#machine-n2 progress")).to_have_count(2)
+
+
+def test_a_group_gets_an_end_date_and_is_suspended(console):
+    assert console.post("/people/-/invite", user="webida", name=MARKUP, groups="webclass").status == 200
+    assert "End date 2090-01-01: webida." in change(console, "/people/-/groups/webclass/until", until="2090-01-01")
+    assert "Suspended: webida." in (shown := change(console, "/people/-/groups/webclass/suspend"))
+    assert ("thesis" in shown, MARKUP in shown) == (True, False)
+    change(console, "/people/webida/remove")
+
+
+@pytest.mark.guard
+def test_a_member_reaches_no_roster_mail_setting_or_group_change(member):
+    assert {member.get(f"/people/-/{path}").status for path in ("roster", "mail")} == {403}
+    mail = (f"-/mail/{step}" for step in ("server", "webhook", "test", "retry"))
+    for path in ("-/roster", "-/roster/import", "-/groups/any/suspend", "-/requests/approve", "bob/details", *mail):
+        assert member.post(f"/people/{path}", data="YUBleGFtcGxlLm9yZw==").status == 403, path

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import email.policy
 import http.client
 import json
 import os
@@ -17,7 +18,7 @@ import msgspec
 import pytest
 from playwright.sync_api import expect
 
-from kits import provider
+from kits import mailbox, provider
 from kits.console import WEBSOCKET, chromium, inspect, new_page, press, running
 from kits.grid import ROOT, WAIT_S, own_lab, until
 from kits.shared_console import (
@@ -369,3 +370,75 @@ def test_the_end_of_a_vo_on_the_node_ends_its_sign_ins(how):
         wait_nothing_left(grid)
         alice.wait_served()
         assert alice.get("/").status == 401
+
+
+MAIL_PASSWORD = "secret-of-the-mail-server"
+
+
+@pytest.fixture
+def mail_server(shared):
+    """A mail server on the core node's loopback: (its URL, a function that waits for the mail with a text in its subject)."""
+    settings, files = shared.file("n1", "/var/lib/xtreemos/node/node.json"), ("/run/mail.pem", "/run/mail.key")
+    shared.out(mailbox.certificate_command(*files), user=None)
+    words = shared.inside("n1", "python3", "-c", (ROOT / "tests/kits/mailbox.py").read_text(), *files, MAIL_PASSWORD, user=None)
+    with subprocess.Popen(words, env=shared.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        url, before = f"smtp://127.0.0.1:{json.loads(process.stdout.readline())[1]}", settings.read_text()
+        settings.write_text(json.dumps(json.loads(before) | {"private_providers": [url], "provider_ca": files[0]}))
+        mails = (email.message_from_string(json.loads(line)["body"], policy=email.policy.default) for line in process.stdout)
+        yield url, lambda subject: next(one for one in mails if subject in one["Subject"])
+        shared.out("xos vo mail off")
+        settings.write_text(before)
+
+
+def import_roster(page, content, group):
+    page.goto("/people")
+    press(page, "Import a roster", "link")
+    page.get_by_label("CSV file").set_input_files({"name": "class.csv", "mimeType": "text/csv", "buffer": content})
+    page.get_by_label("Group").fill(group)
+    inspect(page, "roster")
+    press(page, "Preview")
+    expect(page.locator("main")).to_contain_text("Jörg <b>Weiß")
+    inspect(page, "roster-preview")
+    press(page, "Import")
+    expect(page.locator("main")).to_contain_text("1 invited, 1 of them by mail")
+    inspect(page, "roster-result")
+
+
+def test_a_teacher_imports_a_roster_and_a_student_follows_the_mailed_link(shared, page, mail_server):
+    url, mail_about = mail_server
+    shared.out(f"xos vo mail set {url} --from grid@example.org --login grid --console {ORIGIN}", stdin=b"wrong\n")
+    with member(shared, "u2023") as name:
+        roster = f"Physik I\r\n\r\nName;Matrikelnr.;E-Mail\r\nJörg <b>Weiß;{name[1:]};{name}@example.org\r\n".encode("cp1252")
+        page.goto("/")
+        with page.expect_navigation():
+            sign_in(page, "alice", password_of(shared, "alice"))
+        import_roster(page, roster, "physik")
+        press(page, "See undelivered mail", "link")
+        expect(page.locator("#outbox")).to_contain_text("refuses the log-in")
+        inspect(page, "mail")
+        press(page, "Set the server")
+        page.locator("[name=password]").fill(MAIL_PASSWORD)
+        with page.expect_navigation():
+            press(page, "Save the server")
+        link = re.search(r"https://\S+", mail_about("invitation").get_content())[0]
+        page.goto("/people?group=physik&q=jörg")
+        expect(page.locator("tbody")).to_contain_text(f"{name}@example.org")
+        inspect(page, "group")
+        page.context.clear_cookies()
+        page.goto(link)
+        for label in ("New password", "Repeat it"):
+            page.get_by_label(label).fill(PASSWORD)
+        press(page, "Set the password")
+        expect(page.get_by_label("User name")).to_have_value(name)
+        assert "already a member" in shared.out("xos vo invite --from - --group physik", stdin=roster)
+
+        script = f"export XOS_AGENT_DIR=/tmp/{name}; echo {PASSWORD} | xos login {name}@demo --password-stdin >&2"
+        job = shared.out(f"{script}; xos sub --notify me -- false && xos logout >&2").split()[0]
+        assert mail_about(f"Job {job} failed")["To"] == f"{name}@example.org"
+        assert b"xos vo person alice" in shared.sh("xos sub --notify me -- true").stderr
+
+        search = "grep -rlsaF -D skip {} /var/lib/xtreemos/node/fabric /var/log/xtreemos; true"
+        assert shared.out(search.format(f"{name}@example.org"), user=None)
+        assert not shared.out(search.format(f"{name}@example.org"), user=None, node=NODE)
+        assert not shared.out(search.format(MAIL_PASSWORD), user=None)
+        assert f"{name} is suspended" in shared.out("xos vo suspend physik")

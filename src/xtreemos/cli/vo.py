@@ -19,7 +19,9 @@ from xtreemos.cli import (
     vo_end_dates,
     vo_ending,
     vo_image,
+    vo_invite,
     vo_login,
+    vo_mail,
     vo_members,
     vo_personal,
     vo_policy,
@@ -36,7 +38,9 @@ app = typer.Typer(help="Found a VO, invite its people and machines, look after i
 resource = typer.Typer(help="Machines of a VO.", no_args_is_help=True)
 app.add_typer(resource, name="resource")
 app.add_typer(vo_personal.app, name="personal")
+app.add_typer(vo_invite.app)
 app.add_typer(vo_members.app)
+app.add_typer(vo_mail.app, name="mail")
 app.add_typer(vo_end_dates.app)
 app.add_typer(vo_ending.app)
 app.add_typer(vo_applications.app)
@@ -192,30 +196,6 @@ def _cda(method: str, params: dict[str, Any], vo: str | None) -> Any:
 
 
 @app.command()
-def invite(
-    who: Annotated[str, typer.Argument(metavar="USER[@VO]", help="The new member's user name, and the VO if you are logged in to several.")],
-    role: Annotated[list[str] | None, typer.Option(metavar="ROLE", help="member (default), admin; may be repeated.")] = None,
-    again: Annotated[
-        bool, typer.Option("--again", help="A new token for somebody invited already, or who forgot the password.")
-    ] = False,
-    as_json: Json = False,
-    until: Annotated[str | None, typer.Option(metavar="WHEN", help="When the membership ends: YYYY-MM-DD, or 180d from now.")] = None,
-) -> None:
-    """Invite a person (administrators); prints a one-time token to hand over."""
-    user, _at, vo = who.partition("@")
-    if until is not None:
-        context.guarded(lambda: vo_end_dates.parse_end(until))
-    made = _cda("invite", {"user": user, "roles": sorted({"member", *(role or [])}), "again": again}, vo or None)
-    if until is not None:  # the token is shown only if this succeeds
-        _cda("set_end_date", {"user": user, "until": vo_end_dates.parse_end(until)}, vo or None)
-    answer = {"invite": made["token"], "user": made["user"], "expires_at": made["expires_at"]}
-    head = f"{user} joins by:"
-    if made.get("active"):  # a core node of an earlier version does not tell
-        head = f"{user} works on with the old password until this sets a new one (a stolen account: xos vo suspend {user}):"
-    _print(answer, as_json, f"{head}\n  xos vo accept {answer['invite']}")
-
-
-@app.command()
 def accept(
     token: Annotated[str, typer.Argument(metavar="TOKEN", help="- reads it from standard input, before the password.")],
     password_stdin: Annotated[
@@ -255,19 +235,18 @@ def password(
 
 
 @app.command()
-def suspend(user: Annotated[str, typer.Argument(metavar="USER", help="The member to suspend.")], vo: Vo = None) -> None:
+def suspend(user: Annotated[str, typer.Argument(metavar="USER|GROUP", help="The member to suspend, or a group except for its administrators.")], vo: Vo = None) -> None:
     """Stop a member at once: sessions end, running programs too (administrators)."""
     user, vo = vo_members.member_of(user, vo)
-    _cda("suspend", {"user": user}, vo)
-    print(f"{user} is suspended; back again: xos vo restore {user}")
+    outcome = context.run(vo_members.change("suspend", user, vo))
+    vo_members.report(outcome, lambda one: f"{one['user']} is suspended; back again: xos vo restore {one['user']}")
 
 
 @app.command()
-def restore(user: Annotated[str, typer.Argument(metavar="USER", help="The suspended member.")], vo: Vo = None) -> None:
+def restore(user: Annotated[str, typer.Argument(metavar="USER|GROUP", help="The suspended member, or a group.")], vo: Vo = None) -> None:
     """Let a suspended member log in again (administrators)."""
     user, vo = vo_members.member_of(user, vo)
-    _cda("restore", {"user": user}, vo)
-    print(f"{user} may log in again")
+    vo_members.report(context.run(vo_members.change("restore", user, vo)), lambda one: f"{one['user']} may log in again")
 
 
 @app.command()

@@ -11,9 +11,10 @@ import typer
 from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json
-from xtreemos.cli.vo_members import Vo, ask, member_of
+from xtreemos.cli.vo_members import Vo, Yes, ask, asker, confirm, member_of, report
 from xtreemos.errors import UsageError
 from xtreemos.foundation.clocks import moment, span
+from xtreemos.vo.member_calls import call_each
 
 app = typer.Typer()
 form = typer.Typer(help="Public links by which people apply for membership (administrators).", no_args_is_help=True)
@@ -132,15 +133,29 @@ def applications(as_json: Json = False, vo: Vo = None) -> None:
 
 @app.command()
 def approve(
-    application: Id,
+    application: Annotated[str, typer.Argument(metavar="[ID]", help="From `xos vo applications`.")] = "",
     user: Annotated[str, typer.Option("--as", metavar="NAME", help="Another user name than the applicant asked for.")] = "",
     vo: Vo = None,
+    group: Annotated[str, typer.Option("--group", metavar="GROUP", help="All applications for this group, after a preview.")] = "",
+    yes: Yes = False,
 ) -> None:
     """Approve an application: the applicant's token becomes an invitation."""
-    made = context.run(ask("approve", {"id": application, "user": user}, vo))
-    print(
-        f"{made['user']} is approved{' until ' + moment(made['until']) if made['until'] else ''}; tell the applicant to use the token now"
-    )
+    if bool(application) == bool(group) or (group and user):
+        context.fail(UsageError("give either an application's ID or --group", "--as goes with one application"))
+    if application:
+        print(_approved(context.run(ask("approve", {"id": application, "user": user}, vo))))
+        return
+    rows = [row for row in context.run(ask("applications", {}, vo))["applications"] if row["group"] == group]
+    if not rows:
+        context.fail(UsageError(f"no application for the group {group[:64]} waits for you", "see `xos vo applications`"))
+    print(text.table(("id", "user", "contact"), [(row["id"], row["user"], row["contact"]) for row in rows]))
+    confirm("Approve all of these?", yes=yes)
+    report(context.run(call_each(asker(vo), "approve", {row["id"]: {"id": row["id"]} for row in rows})), _approved)
+
+
+def _approved(made: dict[str, Any]) -> str:
+    then = "the applicant gets a mail" if made.get("mailed") else "tell the applicant to use the token now"
+    return f"{made['user']} is approved{' until ' + moment(made['until']) if made['until'] else ''}; {then}"
 
 
 @app.command()

@@ -12,9 +12,10 @@ import typer
 from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json
-from xtreemos.cli.vo_members import Vo, ask, member_of
+from xtreemos.cli.vo_members import Vo, ask, asker, group_named, member_of, report
 from xtreemos.errors import UsageError, XosError
 from xtreemos.foundation.clocks import moment
+from xtreemos.vo.member_calls import change_each
 
 app = typer.Typer()
 
@@ -31,7 +32,7 @@ def parse_end(when: str) -> int | None:
 @app.command()
 def until(
     user: Annotated[
-        str | None, typer.Argument(metavar="[USER]", help="Without it: your own dates, or everybody's for an administrator.")
+        str | None, typer.Argument(metavar="[USER|GROUP]", help="Without it: your own dates, or everybody's for an administrator.")
     ] = None,
     when: Annotated[str | None, typer.Argument(metavar="[WHEN]", help="YYYY-MM-DD, 180d from now, or never.")] = None,
     role: Annotated[
@@ -54,6 +55,9 @@ def until(
             raise UsageError(
                 f"say when it ends for {user[:64]}", "for example 2027-10-01, 180d or never; `xos vo until` lists the dates"
             )
+        if role == "member" and (group := await group_named(user, vo)):
+            report(await change_each(asker(vo), group, "set_end_date", until=parse_end(when)), _line, as_json=as_json)
+            return
         answer = await ask("set_end_date", {"user": user, "role": role, "until": parse_end(when)}, vo)
         text.show(answer, as_json, _line(answer))
         if answer["state"] == "suspended":

@@ -1,8 +1,9 @@
-"""`xos vo members` and `sessions`: the members of a VO, fetched page by page, and their log-ins."""
+"""`xos vo members`, `person` and `sessions`: the members of a VO, fetched page by page, and their log-ins."""
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from typing import Annotated, Any
 
 import typer
@@ -11,14 +12,17 @@ from xtreemos.aem.agent.login.default import logged_in
 from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json
-from xtreemos.errors import NotLoggedIn, UsageError
+from xtreemos.errors import NotLoggedIn, UsageError, XosError
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.paths import agent_dir
-from xtreemos.vo import member_pages
+from xtreemos.vo import member_calls, member_pages
 
 app = typer.Typer()
 
 Vo = Annotated[str | None, typer.Option("--vo", metavar="VO", help="The VO, if you are logged in to several.")]
+Name = Annotated[str | None, typer.Option("--name", metavar="TEXT", help="The person's real name.")]
+Mail = Annotated[str | None, typer.Option("--mail", metavar="ADDRESS", help="The person's mail address.")]
+Yes = Annotated[bool, typer.Option("--yes", help="Do not ask after the preview.")]
 
 
 def need_log_in(vo: str) -> None:
@@ -52,22 +56,88 @@ async def ask(method: str, params: dict[str, Any], vo: str | None) -> Any:
     return answer
 
 
-async def fetch(vo: str | None, *, match: str = "", after: str = "", limit: int = sys.maxsize) -> list[dict[str, Any]]:
-    """Return the rows of the first `limit` members whose names sort behind `after` and contain `match`."""
-    return await member_pages.fetch(lambda params: ask("members", params, vo), match=match, after=after, limit=limit)
+def asker(vo: str | None) -> member_calls.Ask:
+    """Return `ask` for one VO."""
+    return lambda method, params: ask(method, params, vo)
+
+
+def confirm(question: str, *, yes: bool) -> None:
+    """End the command unless the user agrees to what it has printed."""
+    if not (yes or (sys.stdin.isatty() and typer.confirm(question, err=True))):
+        context.fail(UsageError("nothing was changed", "add --yes to make these changes"))
+
+
+async def group_named(name: str, vo: str | None) -> list[dict[str, Any]]:
+    """Return the members of the group `name`; none if it names a user, or nothing."""
+    is_user = any(row["user"] == name for row in await fetch(vo, match=name, after=name[:-1]))
+    return [] if is_user else await member_calls.in_group(asker(vo), name)
+
+
+async def change(method: str, name: str, vo: str | None) -> member_calls.Outcome:
+    """Call a method for a member, or for each member of a group."""
+    if group := await group_named(name, vo):
+        return await member_calls.change_each(asker(vo), group, method)
+    return member_calls.Outcome([await ask(method, {"user": name}, vo)], [], [])
+
+
+def report(outcome: member_calls.Outcome, line: Callable[[Any], str], *, as_json: bool = False) -> None:
+    """Print a line for each answer. Raises XosError if a call has failed."""
+    text.show(outcome.answers, as_json, "\n".join(map(line, outcome.answers)) or "nobody was changed")
+    for note in (*outcome.notes, *outcome.failures):
+        text.note(note)
+    if outcome.failures:
+        raise XosError("not all changes were made")
+
+
+async def fetch(
+    vo: str | None, *, match: str = "", after: str = "", group: str = "", limit: int = sys.maxsize
+) -> list[dict[str, Any]]:
+    """Return the rows of the first `limit` members whose names sort behind `after`, that fit `match` and are in `group`."""
+    return await member_pages.fetch(lambda params: ask("members", params, vo), match=match, after=after, group=group, limit=limit)
 
 
 @app.command()
 def members(
     as_json: Json = False,
     vo: Vo = None,
-    match: Annotated[str, typer.Option(metavar="TEXT", help="Only members whose names contain this.")] = "",
+    match: Annotated[
+        str,
+        typer.Option(
+            metavar="TEXT",
+            help="Only members whose names contain this; administrators also search real names, addresses, numbers and origins.",
+        ),
+    ] = "",
     after: Annotated[str, typer.Option(metavar="USER", help="Begin behind this name, for the next page.")] = "",
     limit: Annotated[int | None, typer.Option(min=1, metavar="N", help="At most so many.")] = None,
+    group: Annotated[str, typer.Option("--group", metavar="GROUP", help="Only the members of this group.")] = "",
 ) -> None:
     """List the members of your VO."""
-    rows = context.run(fetch(vo, match=match, after=after, limit=limit or sys.maxsize))
-    text.show(rows, as_json, "\n".join(f"{row['user']:<20} {row['state']:<10} {','.join(row['roles'])}" for row in rows))
+    rows = context.run(fetch(vo, match=match, after=after, group=group, limit=limit or sys.maxsize))
+    text.show(rows, as_json, "\n".join(map(_member_line, rows)))
+
+
+def _member_line(row: dict[str, Any]) -> str:
+    more = (row.get("name"), row.get("mail") and f"<{row['mail']}>", row.get("groups") and f"in {','.join(row['groups'])}")
+    return f"{row['user']:<20} {row['state']:<10} {','.join(row['roles']):<13} {' '.join(filter(None, more))}".rstrip()
+
+
+@app.command()
+def person(
+    user: Annotated[str, typer.Argument(metavar="USER", help="You, or for an administrator any member.")],
+    name: Name = None,
+    mail: Mail = None,
+    number: Annotated[str | None, typer.Option(metavar="TEXT", help="The student or staff number.")] = None,
+    origin: Annotated[str | None, typer.Option(metavar="TEXT", help="Where the person comes from.")] = None,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Show or set (administrators) a member's real name, mail address, number and origin. An empty value removes one."""
+    user, vo = member_of(user, vo)
+    details = {"name": name, "mail": mail, "number": number, "origin": origin}
+    method, more = ("member", {}) if set(details.values()) == {None} else ("set_person", {"person": details})
+    answer = context.run(member_calls.ask_new(asker(vo), method, {"user": user, **more}))
+    row = {field: answer.get(field, "") for field in ("user", *details)}
+    text.show(row, as_json, "\n".join(f"{field:<7} {value or '-'}" for field, value in row.items()))
 
 
 @app.command()

@@ -10,7 +10,7 @@ import typer
 from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo
-from xtreemos.cli.vo_members import member_of
+from xtreemos.cli.vo_members import fetch, member_of
 from xtreemos.errors import NotFound, UsageError
 from xtreemos.names import SHARES
 
@@ -34,7 +34,7 @@ def share(
 
     async def work() -> None:
         answer = await (ask("shares", {}) if number is None else ask("set_share", {"holder": who, "share": _parse(number)}))
-        rows = rows_of(answer["shares"], (await ask("members", {}))["members"])
+        rows = rows_of(answer["shares"], await fetch(vo))
         if who and number is None and not (rows := [row for row in rows if who == row["holder"] or who in row["members"]]):
             raise NotFound(f"{who[:64]} is no member, and no group with a share", "`xos vo share` lists all shares")
         lines = [(row["holder"], f"{row['share']:g}", " ".join(row["members"]) or "-") for row in rows]

@@ -25,7 +25,9 @@ from xtreemos.console.pages import (
     job,
     jobs,
     machines,
+    mail,
     people,
+    roster,
     rules,
     run,
     terminal,
@@ -36,7 +38,7 @@ from xtreemos.console.session import SESSION, Session
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.foundation.tools import as_client_only
 
-PAGES: Final = (home, jobs, job, flow, run, terminal, files, apps, machines, people, invitations, rules, usage, audit)
+PAGES: Final = (home, jobs, job, flow, run, terminal, files, apps, machines, people, invitations, roster, mail, rules, usage, audit)
 """A module may also define `lifetime`, a cleanup context of aiohttp, for state of its own."""
 FORM_BYTES_MAX: Final = 4 << 20
 STOP_S: Final = 1.0

@@ -7,11 +7,21 @@ from typing import Any
 
 from xtreemos.console.session import Session
 from xtreemos.vo import member_pages
+from xtreemos.vo.member_calls import Ask
 
 
-async def members_of(session: Session, *, match: str = "", after: str = "", limit: int = sys.maxsize) -> list[dict[str, Any]]:
+def asker(session: Session) -> Ask:
+    """Return the function by which shared code calls the CDA as the session's user."""
+    return lambda method, params: session.agent.cda(method, **params)
+
+
+async def members_of(
+    session: Session, *, match: str = "", after: str = "", group: str = "", limit: int = sys.maxsize
+) -> list[dict[str, Any]]:
     """Return members sorted by name. The CDA searches."""
-    return await member_pages.fetch(lambda params: session.agent.cda("members", **params), match=match, after=after, limit=limit)
+    return await member_pages.fetch(
+        lambda params: session.agent.cda("members", **params), match=match, after=after, group=group, limit=limit
+    )
 
 
 async def registered_nodes(session: Session) -> list[dict[str, Any]]:

@@ -55,6 +55,7 @@ class Feature(enum.Enum):
     JOBS_RESTORE_PARTS = Release(0, 4), "lets a job restore parts from checkpoints other than those of a driver's --keep"
     LAYERS = Release(0, 4), "reads incremental checkpoints"
     LEADING_PARTS = Release(0, 4), "saves and restores a parallel job whose part 0 has finished"
+    MAIL = Release(0, 4), "hands the mail of --notify me to a core node"
     PATIENT_PARTS = Release(0, 4), "keeps parts, children and jobs with retries while their agent is unreachable"
     PREEMPTION = Release(0, 4), "restores a preempted job, and never starts it anew"
     PROVIDER_OPTIONS = Release(0, 4), "knows the options for identity providers that differ from the usual behaviour"

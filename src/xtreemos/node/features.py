@@ -79,6 +79,7 @@ from xtreemos.node.jobs.spares import SpareExpiry
 from xtreemos.node.jobs.topic_door import keeper_for
 from xtreemos.node.lending.restarting import Restarting
 from xtreemos.node.lending.service import Lending
+from xtreemos.node.mail.service import Mailer
 from xtreemos.node.moves import wishes
 from xtreemos.node.moves.precopy import channel
 from xtreemos.node.moves.service import MoveService
@@ -243,6 +244,7 @@ class Features:
             self.quorum,
             self.sites,
             self.health,
+            Mailer(node, self.health),
             Background("files in /etc", lambda: keep_mounted(jobs)),
             Background("metrics", lambda: metrics.serve(node, jobs, self.samples, self.health)),
             PerVo(node.spawn, "topics", lambda runtime: keeper_for(node.paths, runtime, jobs.accounts).run()),

@@ -23,9 +23,12 @@ from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.vo.audit_search import printable
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import AlreadyThere, BadToken, NoSuchMember, NotAllowed, TooManyAttempts
+from xtreemos.vo.mail import texts
+from xtreemos.vo.mail.outbox import Outbox
 from xtreemos.vo.members import PAGE_MAX, Members, check_groups, check_token_id
 from xtreemos.vo.model import Application, EndDates, Form, Manager, TokenRecord
 from xtreemos.vo.passwords import Attempts
+from xtreemos.vo.person_text import split_contact
 from xtreemos.vo.registry import Held
 from xtreemos.vo.sessions import NoParams
 from xtreemos.vo.tokens import Token, make_token, secret_hash
@@ -240,7 +243,7 @@ class Decisions:
         return held
 
     async def approve(self, caller: Caller, params: ApproveParams) -> dict[str, Any]:
-        """Turn an applicant's token into an invitation as a plain member, with the form's group and end date. Answers `{id, user, group, until}`."""
+        """Turn an applicant's token into an invitation as a plain member, with the form's group and end date. Answers `{id, user, group, until, mailed}`."""
         registry, now = self.desk.registry, self.desk.now()
         held = await self._held(caller, params.id)
         name = names.check_user(params.user or held.record.approved_as or held.record.user)
@@ -264,8 +267,9 @@ class Decisions:
         )
         with contextlib.suppress(KeyExists):  # an earlier approval was cut short behind this step
             await registry.tokens.create(params.id, token, ttl_s=APPLICATION_S)
+        mailed = await Outbox(self.desk).add(name, texts.approval(self.desk.vo, name), key=params.id)
         await registry.applications.delete(params.id)
-        return {"id": params.id, "user": name, "group": claimed.group, "until": until}
+        return {"id": params.id, "user": name, "group": claimed.group, "until": until, "mailed": mailed}
 
     async def reject(self, caller: Caller, params: RejectParams) -> dict[str, Any]:
         """Refuse an application. The applicant reads the reason on trying the token. Answers `{id, user}`."""
@@ -281,6 +285,8 @@ class Decisions:
             raise TryLater("somebody else is deciding this application", "see `xos vo applications`") from error
         answered = replace(held.record, answer=printable(params.reason), contact="", reason="", address="")
         await registry.rejected.create(params.id, answered, ttl_s=APPLICATION_S)
+        if address := split_contact(held.record.contact)[1]:
+            await Outbox(self.desk).add(held.record.user, texts.rejection(self.desk.vo, address))
         return {"id": params.id, "user": held.record.user}
 
 

@@ -52,7 +52,12 @@ async def low_of(desk: Desk, user: str) -> list[Budget]:
     if not desk.budgets.records:
         return []
     member = await desk.registry.users.get(user)
-    holders = (user, *(member.record.groups if member else ()))
+    return low_among_known(desk, user, member.record.groups if member else ())
+
+
+def low_among_known(desk: Desk, user: str, groups: tuple[str, ...]) -> list[Budget]:
+    """Return what `low_of` does, without reading the registry."""
+    holders = (user, *groups)
     return [one for one in map(desk.budgets.records.get, holders) if one is not None and level_of(one, desk.now())]
 
 

@@ -31,6 +31,7 @@ from xtreemos.vo import (
     isolation,
     machines,
     members,
+    people,
     personal,
     reminders,
     robots,
@@ -50,9 +51,11 @@ from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.desk import Account, Desk, Method
 from xtreemos.vo.errors import NotAllowed, Revoked
 from xtreemos.vo.founding import IssuingKeys, VoSecrets
+from xtreemos.vo.mail import methods as mail
 from xtreemos.vo.oidc import providers, vouchers
 from xtreemos.vo.passwords import Passwords
 from xtreemos.vo.registry import Registry
+from xtreemos.vo.rosters import methods as rosters
 
 Handler = Callable[[Caller, Any], Awaitable[Any]]
 REFUSALS_PER_S_MAX: Final = 50
@@ -127,6 +130,9 @@ class Cda:
             **vouchers.table(self.desk),
             **robots.table(self.desk),
             **members.table(self.desk),
+            **people.table(self.desk),
+            **rosters.table(self.desk),
+            **mail.table(self.desk),
             **end_dates.table(self.desk),
             **applying.table(self.desk),
             **closing.table(self.desk),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
@@ -118,6 +119,8 @@ class Desk:
         self.issuer = Issuer(self.keys)
         self.roster = Mirror(self.registry.users, self.clock, lambda user: user.groups if user.state != "removed" else ())
         """All users, tagged with their groups."""
+        self.people = Mirror(self.registry.people, self.clock)
+        self.mail_queued = asyncio.Event()
         self.end_dates = Mirror(self.registry.end_dates, self.clock)
         self.budgets = Mirror(self.registry.budgets, self.clock)
         self._guard_shown: bool | None = None

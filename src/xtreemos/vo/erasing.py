@@ -16,6 +16,8 @@ from xtreemos.foundation.filescope import HOME_PREFIX, is_checkpoints_of
 from xtreemos.vo import proving
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NoSuchMember
+from xtreemos.vo.mail.job_ends import notified
+from xtreemos.vo.mail.outbox import Outbox
 from xtreemos.vo.members import Members, UserParams
 from xtreemos.vo.model import Erased, Shares, StorageSettings, User
 from xtreemos.vo.oidc import accounts
@@ -57,13 +59,18 @@ def _is_removed(user: User | None) -> TypeGuard[User]:
 
 async def _records(desk: Desk, name: str) -> list[tuple[Shelf[Any], str]]:
     """Return (shelf, key) of every record about a person."""
-    registry = desk.registry
+    registry, outbox = desk.registry, Outbox(desk)
     by_name: tuple[Shelf[Any], ...] = (
         proving.factors(desk), accounts.grants(desk), registry.standing_on, registry.end_dates, registry.managers,
-        registry.public_standing_on, registry.home_sites,
+        registry.public_standing_on, registry.home_sites, registry.people, outbox.reported,
     )  # fmt: skip
-    own: tuple[Shelf[Any], ...] = (proving.robot_tokens(desk, name), registry.sessions(name), registry.job_issues(name))
-    by_field: tuple[Shelf[Any], ...] = (accounts.identities(desk), registry.tokens, registry.services)
+    own: tuple[Shelf[Any], ...] = (
+        proving.robot_tokens(desk, name),
+        registry.sessions(name),
+        registry.job_issues(name),
+        notified(desk, name),
+    )
+    by_field: tuple[Shelf[Any], ...] = (accounts.identities(desk), registry.tokens, registry.services, outbox.queued)
     found = [(shelf, name) for shelf in by_name if await shelf.get(name) is not None]
     for shelf in own:
         found += [(shelf, key) for key in await shelf.names()]

@@ -154,9 +154,27 @@ class ProviderFailed(TryLater):
 
 
 class UrlRefused(PermissionRefused):
-    """A core node contacts an identity provider only by HTTPS at a public address, unless the node's owner has allowed more."""
+    """A core node contacts an identity provider, mail server or webhook only with TLS at a public address, unless the node's owner has allowed more."""
 
     code = "url-refused"
+
+
+class DeliveryFailed(TryLater):
+    """The VO's mail server or webhook takes no messages. They stay in the outbox, which `xos vo mail` shows, and are retried."""
+
+    code = "delivery-failed"
+
+
+class MessageDeferred(TryLater):
+    """The VO's mail server does not take one message now, for example for a full mailbox. It is retried."""
+
+    code = "message-deferred"
+
+
+class MessageRefused(PermissionRefused):
+    """One message of the VO cannot be delivered, for example to a wrong address. Remove the cause, then run `xos vo mail retry`."""
+
+    code = "message-refused"
 
 
 class VoClosing(PermissionRefused):

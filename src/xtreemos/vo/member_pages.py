@@ -12,18 +12,19 @@ PAGE: Final = 1000
 
 
 async def fetch(
-    ask: Callable[[dict[str, Any]], Awaitable[Any]], *, match: str = "", after: str = "", limit: int = sys.maxsize
+    ask: Callable[[dict[str, Any]], Awaitable[Any]], *, match: str = "", after: str = "", group: str = "", limit: int = sys.maxsize
 ) -> list[dict[str, Any]]:
-    """Return the first `limit` members whose names sort behind `after` and contain `match`. `ask` calls the CDA's `members`."""
+    """Return the first `limit` members whose names sort behind `after`, that fit `match` and are in `group`. `ask` calls the CDA's `members`."""
     rows: list[dict[str, Any]] = []
     while len(rows) < limit:
         params = {"match": match, "after": rows[-1]["user"] if rows else after, "limit": min(PAGE, limit - len(rows))}
         try:
-            page = (await ask(params))["members"]
+            page = (await ask(params | ({"group": group} if group else {})))["members"]
         except RemoteError as error:
             if error.code != "bad-params":
                 raise
-            everybody = (await ask({}))["members"]  # a core node of an earlier version has no pages
+            everybody = (await ask({}))["members"]  # a core node of an earlier version has no pages or groups
+            everybody = [row for row in everybody if not group or group in row.get("groups", ())]
             return [row for row in everybody if row["user"] > after and match in row["user"]][:limit]
         rows += page
         if len(page) < PAGE:

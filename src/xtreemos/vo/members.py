@@ -14,9 +14,10 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from xtreemos import names
+from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import RevisionMismatch
-from xtreemos.vo import personal_grants
+from xtreemos.vo import people, personal_grants
 from xtreemos.vo.closing import check_open
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import (
@@ -28,23 +29,28 @@ from xtreemos.vo.errors import (
     NoSuchMember,
     NotAllowed,
 )
+from xtreemos.vo.mail import texts
+from xtreemos.vo.mail.model import WEBHOOK
+from xtreemos.vo.mail.outbox import Outbox
 from xtreemos.vo.model import GROUPS_MAX, INVITE_S, USER_ROLES, Application, EndDates, PublicUser, TokenRecord, User
 from xtreemos.vo.overdue import check_renewed
 from xtreemos.vo.passwords import check_new
+from xtreemos.vo.person_text import split_contact
 from xtreemos.vo.proving import ROBOT
 from xtreemos.vo.sessions import NoParams, Sessions
-from xtreemos.vo.tokens import holds, make_token, secret_hash
+from xtreemos.vo.tokens import Token, holds, make_token, secret_hash
 
 _BAD_TOKEN = "this token is not valid (any more)"  # noqa: S105  # a message, not a secret
 PAGE_MAX: Final = 1000
 
 
 class MembersParams(msgspec.Struct, forbid_unknown_fields=True):
-    """At most `limit` members (nil: all) whose names sort behind `after` and contain `match`."""
+    """At most `limit` members (nil: all) whose names sort behind `after`, that fit `match` and are in `group`."""
 
     after: str = ""
     limit: Annotated[int, msgspec.Meta(ge=1, le=PAGE_MAX)] | None = None
     match: str = ""
+    group: str = ""
 
 
 class InviteParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -53,6 +59,10 @@ class InviteParams(msgspec.Struct, forbid_unknown_fields=True):
     user: str
     roles: list[str] = msgspec.field(default_factory=lambda: ["member"])
     again: bool = False
+    person: people.Details | None = None
+    groups: list[str] = []
+    until: Annotated[int, msgspec.Meta(le=1 << 37)] | None = None
+    """`groups` and `until` are for a new member. They are in place before the token exists."""
 
 
 class AcceptParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -98,15 +108,17 @@ class Members:
         self.sessions = Sessions(desk)
 
     async def invite(self, caller: Caller, params: InviteParams) -> dict[str, Any]:
-        """Enter a user and make the one-time token for it; answers `{user, token, expires_at, active}`.
+        """Enter a user and make the one-time token for it; answers `{user, token, expires_at, active, mailed}`.
 
         An active member (`active`) works on, with the old password, until the new token is used: a user who only lost a token must not lose programs.
         Somebody else in the account is what `suspend` is for.
         """
         desk, now = self.desk, self.desk.now()
         user, roles = names.check_user(params.user), check_roles(params.roles)
+        _check_extras(params, now)
+        groups = await self.usable_groups(params.groups)
         await desk.roster.refresh()
-        if desk.roster.has_tag(user):
+        if desk.roster.has_tag(user) or user in groups:
             raise AlreadyThere(f"VO {desk.vo} has a group {user}", "choose another name: a user has a group of that name, too")
         if (known := desk.roster.records.get(user)) is None or known.state == "removed":
             await check_open(desk)
@@ -119,7 +131,14 @@ class Members:
             before[:] = [old]
             if old is None or (old.state == "removed" and old.is_unused):
                 return User(
-                    name=user, state="invited", roles=roles, created_at=now, invited_by=str(caller), token=token.id, is_unused=True
+                    name=user,
+                    state="invited",
+                    roles=roles,
+                    groups=groups,
+                    created_at=now,
+                    invited_by=str(caller),
+                    token=token.id,
+                    is_unused=True,
                 )
             if old.state == "removed":
                 raise AlreadyThere(f"the name {user} belonged to somebody else", "choose another one")
@@ -129,7 +148,11 @@ class Members:
                 return msgspec.structs.replace(old, token=token.id)
             return msgspec.structs.replace(old, state="invited", password="", token=token.id)
 
-        await desk.registry.users.change(user, enter)
+        entered = await desk.registry.users.change(user, enter)
+        if params.until:
+            await desk.registry.end_dates.put(user, EndDates(user=user, member_until=params.until))
+        if params.person:
+            await people.write(desk, entered, params.person)
         was = before[0]
         if was is not None and was.state in ("suspended", "removed"):  # what was issued before stays void, what comes now is not
             await self._tell(user)
@@ -144,7 +167,17 @@ class Members:
         )
         await desk.registry.tokens.create(token.id, record, ttl_s=INVITE_S)
         is_active = was is not None and was.state == "active"
-        return {"user": user, "token": token.text(), "expires_at": record.expires_at, "active": is_active}
+        mailed = caller.kind == "user" and await self._send(token, record)  # root's rescue must not reach a stolen mailbox
+        return {"user": user, "token": token.text(), "expires_at": record.expires_at, "active": is_active, "mailed": mailed}
+
+    async def _send(self, token: Token, record: TokenRecord) -> bool:
+        """Queue an invitation; return whether it goes out by mail."""
+        outbox = Outbox(self.desk)
+        if not (settings := await outbox.settings()).is_on:
+            return False
+        mail = texts.invitation(token.vo, record.user, token=token.text(), expires_at=record.expires_at, console=settings.console)
+        await outbox.add(WEBHOOK, texts.invited(record.user))
+        return await outbox.add(record.user, mail, token=token.id)
 
     async def enter_applicant(self, caller: Caller, application: Application) -> None:
         """Enter an invited user for an application that is being approved. It can be repeated. Raises AlreadyThere."""
@@ -172,7 +205,10 @@ class Members:
                 raise AlreadyThere(f"the name {name} is taken in VO {desk.vo}", hint)
             return old
 
-        await desk.registry.users.change(name, enter)
+        entered, (real_name, mail) = await desk.registry.users.change(name, enter), split_contact(application.contact)
+        await people.write(
+            desk, entered, people.Details(name=real_name, mail=mail, origin=f"application by form {application.form}")
+        )
         if await desk.registry.is_barred(name):  # a removed invitation had the name
             await self._end_all(name, str(caller))
 
@@ -248,19 +284,25 @@ class Members:
             await self.desk.publish_account()
         return {"ended": len(others), **await personal_grants.end_of_other_logins(self.desk, name, who, own)}
 
-    async def members(self, _caller: Caller, params: MembersParams) -> dict[str, Any]:
-        """Answer `{members: [{user, state, roles, groups}]}`, sorted by name; removed ones are left out. A full page may have a next one."""
-        await self.desk.roster.refresh()
-        matching = (user for user in self.desk.roster.after(params.after) if user.state != "removed" and params.match in user.name)
-        found = itertools.islice(matching, params.limit)
-        return {
-            "members": [
-                {"user": user.name, "state": user.state, "roles": list(user.roles), "groups": list(user.groups)} for user in found
-            ]
-        }
+    async def members(self, caller: Caller, params: MembersParams) -> dict[str, Any]:
+        """Answer `{members: [{user, state, roles, groups}]}`, sorted by name; removed ones are left out. A full page may have a next one. Administrators also get and search `name, mail, number, origin`."""
+        desk, match = self.desk, params.match.casefold()
+        await desk.roster.refresh()
+        if is_admin := caller.kind != "node" and await desk.administers(caller):
+            await desk.people.refresh()
+
+        def row_of(user: User) -> dict[str, Any] | None:
+            if user.state == "removed" or (params.group and params.group not in user.groups):
+                return None
+            details = people.row_of(people.person_of(user, desk.people.records.get(user.name))) if is_admin else {}
+            if not any(match in text.casefold() for text in (user.name, *details.values())):
+                return None
+            return {"user": user.name, "state": user.state, "roles": list(user.roles), "groups": list(user.groups), **details}
+
+        return {"members": list(itertools.islice(filter(None, map(row_of, desk.roster.after(params.after))), params.limit))}
 
     async def member(self, caller: Caller, params: UserParams) -> dict[str, Any]:
-        """Answer `{user, state, roles, groups, is_robot, manages, member_until, admin_until, ended_at}` of the caller, or for an administrator of any member."""
+        """Answer `{user, state, roles, groups, is_robot, manages, member_until, admin_until, ended_at, name, mail, number, origin, gets_mail}` of the caller, or for an administrator of any member."""
         registry, name = self.desk.registry, names.check_user(params.user)
         if name != caller.name and not await self.desk.administers(caller):
             raise NotAllowed(f"{caller} is not an administrator of VO {self.desk.vo}")
@@ -271,6 +313,8 @@ class Members:
             "groups": list(user.groups),
             "is_robot": user.password == ROBOT,
             "manages": list(manager.record.groups) if manager else [],
+            **people.row_of(await people.read(self.desk, name)),
+            "gets_mail": await Outbox(self.desk).reaches(name),
         }
 
     async def member_sessions(self, _caller: Caller, params: UserParams) -> dict[str, Any]:
@@ -295,6 +339,8 @@ class Members:
             raise NotAllowed("you cannot remove yourself", "another administrator can")
         answer = await self._set_state(caller, params.user, "removed", revoke=True)
         await self.desk.registry.end_dates.delete(params.user)
+        if (held := await self.desk.registry.users.get(params.user)) and held.record.state == "removed" and held.record.is_unused:
+            await self.desk.registry.people.delete(params.user)
         return answer
 
     async def set_roles(self, caller: Caller, params: RolesParams) -> dict[str, Any]:
@@ -319,13 +365,8 @@ class Members:
 
     async def set_groups(self, _caller: Caller, params: GroupsParams) -> dict[str, Any]:
         """Put a user into these groups and no others: what they may do there is said by policies. Answers `{user, groups}`."""
-        name, groups = names.check_user(params.user), check_groups(params.groups)
-        held = await self._held(name)
-        for group in groups:
-            if await self.desk.registry.users.get(group) is not None:
-                raise AlreadyThere(
-                    f"VO {self.desk.vo} has, or had, a user {group}", "choose another name: a user has a group of that name, too"
-                )
+        held = await self._held(name := names.check_user(params.user))
+        groups = await self.usable_groups(params.groups)
 
         def decide(user: User | None) -> User:
             return msgspec.structs.replace(user or held, groups=groups)
@@ -334,6 +375,15 @@ class Members:
         await self._tell(name)
         await self._ask_rules_again()
         return {"user": name, "groups": list(groups)}
+
+    async def usable_groups(self, wanted: list[str]) -> tuple[str, ...]:
+        """Return `check_groups` of these. Raises AlreadyThere if one is named like a user."""
+        for group in (groups := check_groups(wanted)):
+            if await self.desk.registry.users.get(group) is not None:
+                raise AlreadyThere(
+                    f"VO {self.desk.vo} has, or had, a user {group}", "choose another name: a user has a group of that name, too"
+                )
+        return groups
 
     async def _ask_rules_again(self) -> None:
         """A user's roles or groups are others: if the VO has rules, they may say something else of its topics."""
@@ -387,6 +437,20 @@ class Members:
                 return
 
 
+def _check_extras(params: InviteParams, now: int) -> None:
+    if params.person:
+        params.person.checked()
+    if params.again and (params.groups or params.until):
+        raise UsageError("a new token does not change groups or end dates", "use `xos vo group` and `xos vo until`")
+    if params.until is not None and params.until <= now:
+        raise UsageError("that end date is in the past")
+
+
+def _invited(params: InviteParams, _answer: Any) -> dict[str, str]:
+    given = {"groups": ",".join(params.groups), "until": texts.utc(params.until) if params.until else ""}
+    return {name: value for name, value in given.items() if value}
+
+
 def _is_awaited(user: User, token: str) -> bool:
     """Tell whether an invitation is the last one that was made for a user, and not used yet. A suspended one has none: it may be in wrong hands."""
     return (user.state == "invited" and user.token in ("", token)) or (user.state == "active" and user.token == token)
@@ -419,7 +483,7 @@ def table(desk: Desk) -> dict[str, Method]:
     admin, user = kinds("user", "local"), kinds("user")
     reader = kinds("user", "node", "local")
     return {
-        "invite": Method(admin, InviteParams, members.invite, admin=True),
+        "invite": Method(admin, InviteParams, members.invite, admin=True, detail=_invited),
         "accept": Method(
             kinds("anonymous"), AcceptParams, members.accept, detail=lambda _params, answer: {"subject": answer["user"]}
         ),

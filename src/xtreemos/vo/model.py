@@ -97,6 +97,17 @@ class User(Record, frozen=True, kw_only=True):
     """Nobody has been a member under this name, so its removal frees it. It does not count while the state is `active`."""
 
 
+class Person(Record, frozen=True, kw_only=True):
+    """Who a user is, key `person.USER` in bucket `vo`. These are no fields of `User`, which earlier core nodes would drop."""
+
+    since: int = 0
+    """`User.created_at`, because the name of an unused invitation can pass to another person."""
+    name: str = ""
+    mail: str = ""
+    number: str = ""
+    origin: str = ""
+
+
 class PublicUser(Record, frozen=True, kw_only=True):
     """What everybody in the VO may know of a user, key `user.NAME` in bucket `pub`."""
 

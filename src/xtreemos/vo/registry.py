@@ -35,6 +35,7 @@ from xtreemos.vo.model import (
     JobSettings,
     Manager,
     Node,
+    Person,
     PublicNode,
     PublicUser,
     Record,
@@ -220,6 +221,7 @@ class Registry:
 
     def __init__(self, vo: Bucket, pub: Bucket) -> None:
         self.users = Shelf(vo, "user", User)
+        self.people = Shelf(vo, "person", Person)
         self.nodes = Shelf(vo, "node", Node)
         self.tokens = Shelf(vo, "token", TokenRecord)
         self.standing_on = Shelf(vo, "standing", StandingOn)

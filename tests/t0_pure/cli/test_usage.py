@@ -25,7 +25,7 @@ def type_words(monkeypatch, words: str) -> int:
     [
         ("bogus", "xos: no such command 'bogus'. Did you mean 'logs'?; see `xos --help`"),
         ("vo bogus", "xos: no such command 'bogus'; see `xos vo --help`"),
-        ("vo invite", "xos: missing argument 'USER[@VO]'; see `xos vo invite --help`"),
+        ("vo remove", "xos: missing argument 'USER'; see `xos vo remove --help`"),
         ("fs stat --bogus", "xos: no such option: --bogus; see `xos fs stat --help`"),
         ("fs ahead v", "xos: missing argument 'on|off'. Choose from: on, off; see `xos fs ahead --help`"),
         ("fs ahead v x", "xos: invalid value for 'on|off': 'x' is not one of 'on', 'off'; see `xos fs ahead --help`"),

@@ -148,7 +148,8 @@ def test_an_applicant_becomes_a_member_only_by_an_approval(world):
     with pytest.raises(BadToken):
         call(world, "accept", NOBODY, id=other.id, secret=token.secret, password="correct horse")
     accept(world, token)
-    assert call(world, "members")["members"] == [{"user": "dave", "state": "active", "roles": ["member"], "groups": ["students"]}]
+    (row,) = call(world, "members")["members"]
+    assert (row["user"], row["state"], row["roles"], row["groups"]) == ("dave", "active", ["member"], ["students"])
     assert call(world, "applications")["applications"] == []
     assert {line["detail"].get("terms_sha256") for line in world.audited() if line["what"] == "cda.apply"} == {
         applying.digest_of("be kind")

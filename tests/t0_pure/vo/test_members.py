@@ -102,7 +102,8 @@ def test_a_removed_invitation_frees_its_name_and_passes_nothing_on(world):
     asyncio.run(world.member("dave"))
     with pytest.raises(BadToken):
         asyncio.run(world.cda.call("accept", NOBODY, {"id": old.id, "secret": old.secret, "password": "another horse"}))
-    assert call(world, "members")["members"] == [{"user": "dave", "state": "active", "roles": ["member"], "groups": []}]
+    unknown = dict.fromkeys(("name", "mail", "number", "origin"), "")
+    assert call(world, "members")["members"] == [{"user": "dave", "state": "active", "roles": ["member"], "groups": [], **unknown}]
     got = asyncio.run(world.login("dave"))
     assert not asyncio.run(world.registry.is_revoked(got.sid, "dave", got.issued_at))
 

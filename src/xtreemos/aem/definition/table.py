@@ -416,8 +416,8 @@ OPTIONS: Final = (
     Option(
         "--notify",
         "notify",
-        "when the job ends, post to this URL or send mail to this address through XOS_SMTP; may be repeated",
-        "URL|ADDRESS",
+        "when the job ends, mail you through the VO, post to this URL, or send mail to this address through XOS_SMTP; may be repeated",
+        "me|URL|ADDRESS",
         only="sub",
         join=list,
         in_flows=False,

@@ -7,6 +7,8 @@ from typing import Final
 DRIVER: Final = "/run/xos/app/bin/xos"
 """The driver of a detached parallel job runs `xos run --nodes`, so the parts are its children."""
 NOTIFICATION: Final = ("python3", "-I", "/run/xos/app/xtreemos/aem/flow/notice.py")
+NOTIFICATION_BY_VO: Final = b'{"by_vo": true}'
+"""The standard input of the job for `--notify me`."""
 NOTIFICATION_S: Final = 300.0
 NOTIFICATION_BYTES: Final = 128 << 20
 NOTIFICATION_VARIABLES: Final = ("http_proxy", "https_proxy", "no_proxy", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE")

@@ -300,6 +300,10 @@ class RegistryView:
         """Raise OldCoreNode if a core node that answers knows no default for the disks of homes: its metadata server would ignore it."""
         await self.check_cores_know("cda.storage", "store homes on any disk")
 
+    async def gets_mail(self, user: str) -> bool:
+        """Tell whether the VO has a mail server and the address of the session's user."""
+        return bool((await self._cda.call("member", {"user": user})).get("gets_mail"))
+
     async def check_cores_know(self, method: str, harm: str) -> None:
         """Raise OldCoreNode if a core node that answers lacks a method. `harm` completes "they would"."""
 

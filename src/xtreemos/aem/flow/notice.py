@@ -80,6 +80,9 @@ def _send(told: dict[str, Any], to: str, server: str) -> None:
 def main() -> int:
     """Send the notice; a server that is away is tried again for some minutes."""
     target = json.load(sys.stdin)
+    if target.get("by_vo"):  # the node has admitted this job only after a core node took the mail
+        print("the mail is in the outbox of the VO")
+        return 0
     told = notice(json.loads(os.environ["XOS_ENDED"]), target["flow"], os.environ["XOS_VO"])
     for pause_s in PAUSES_S:
         threading.Event().wait(pause_s)

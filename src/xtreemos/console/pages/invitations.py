@@ -6,18 +6,19 @@ A token is in the fragment of its link, which browsers do not send. An invitatio
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from aiohttp import web
 
-from xtreemos.console.organisation import name_of, words_in
+from xtreemos.console.organisation import asker, name_of, words_in
 from xtreemos.console.pages.people import end_of
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import View, done, form_of, page
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.names import check_group
 from xtreemos.vo.errors import AlreadyThere
+from xtreemos.vo.member_calls import ask_new
 
 routes = web.RouteTableDef()
 LINKS: Final = "/people/-/links"
@@ -58,16 +59,23 @@ async def _invite(request: web.Request, session: Session) -> View:
     user, until = name_of(session, form["user"]), end_of(form["until"])
     groups = [check_group(group) for group in words_in(form["groups"])]
     origin = await origin_of(session)
+    params: dict[str, Any] = {
+        "user": user,
+        "roles": ["member", "admin"] if form["admin"] else ["member"],
+        "again": bool(form["again"]),
+    }
+    if form["name"] or form["mail"]:  # earlier core nodes know none of these
+        params |= {"person": {"name": form["name"], "mail": form["mail"]}, "groups": groups, "until": until}
     try:
-        made = await cda("invite", user=user, roles=["member", "admin"] if form["admin"] else ["member"], again=bool(form["again"]))
+        made = await ask_new(asker(session), "invite", params)
     except XosError as error:
         if error.code != AlreadyThere.code:
             raise
         raise AlreadyThere(error.message, "choose another name; a member's own page makes a new invitation") from error
     try:  # the token is shown only if its restrictions are in place
-        if until:
+        if until and "until" not in params:
             await cda("set_end_date", user=user, until=until)
-        if groups:
+        if groups and "groups" not in params:
             await cda("set_groups", user=user, groups=groups)
     except XosError as error:
         raise UsageError(

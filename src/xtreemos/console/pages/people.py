@@ -9,10 +9,12 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from xtreemos.console.organisation import members_of, name_of, words_in
+from xtreemos.console.organisation import asker, members_of, name_of, words_in
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import PAGE_ROWS, View, done, form_of, page, paged
-from xtreemos.errors import UsageError, XosError
+from xtreemos.errors import PermissionRefused, UsageError, XosError
+from xtreemos.names import check_group
+from xtreemos.vo import member_calls
 from xtreemos.vo.errors import AlreadyThere
 
 routes = web.RouteTableDef()
@@ -44,14 +46,16 @@ async def _requests(session: Session) -> Any:
 @page
 async def _people(request: web.Request, session: Session) -> View:
     match = name_of(session, request.query.get("q", "").lower())
+    group = check_group(request.query["group"]) if request.query.get("group") else ""
     members, waiting = await asyncio.gather(
-        members_of(session, match=match, after=request.query.get("after", ""), limit=PAGE_ROWS + 1), _requests(session)
+        members_of(session, match=match, after=request.query.get("after", ""), group=group, limit=PAGE_ROWS + 1), _requests(session)
     )
     return View(
         "people.html",
         members=members[:PAGE_ROWS],
+        group=group,
         has_next=len(members) > PAGE_ROWS,
-        requests=paged(request, [one for one in waiting["applications"] if match in one["user"]]),
+        requests=paged(request, [one for one in waiting["applications"] if match in one["user"] and group in ("", one["group"])]),
         more=waiting["more"],
     )
 
@@ -74,7 +78,38 @@ async def _approve(request: web.Request) -> web.Response:
         if error.code != AlreadyThere.code:
             raise
         raise AlreadyThere(error.message, "use Rename to approve it under another name, or reject it") from error
-    return done(request, "/people", f"{made['user']} is approved. No mail is sent: tell the applicant to set a password now.")
+    then = "The applicant gets a mail." if made.get("mailed") else "No mail is sent: tell the applicant to set a password now."
+    return done(request, "/people", f"{made['user']} is approved. {then}")
+
+
+def _reported(request: web.Request, location: str, what: str, outcome: member_calls.Outcome) -> web.Response:
+    users = ", ".join(one["user"] for one in outcome.answers)
+    warnings = [f"not changed: {'; '.join(lines)}" for lines in (outcome.notes, outcome.failures) if lines]
+    return done(request, location, f"{what}: {users or 'nobody'}.", warnings)
+
+
+@routes.post("/people/-/requests/approve")
+async def _approve_shown(request: web.Request) -> web.Response:
+    """The form lists the requests that its page showed, so none that came later is approved unseen."""
+    session, shown = request.app[SESSION], words_in((await form_of(request))["ids"])
+    waiting = (await session.agent.cda("applications"))["applications"]
+    calls = {f"{one['user']} ({one['id']})": {"id": one["id"]} for one in waiting if one["id"] in shown}
+    return _reported(request, "/people", "Approved", await member_calls.call_each(asker(session), "approve", calls))
+
+
+@routes.post("/people/-/groups/{group:[a-z0-9_-]+}/{step:suspend|restore|until}")
+async def _change_group(request: web.Request) -> web.Response:
+    session, group, date = request.app[SESSION], request.match_info["group"], (await form_of(request))["until"]
+    if not session.who.is_admin:
+        raise PermissionRefused("only administrators change a group")
+    steps: dict[str, tuple[str, str, dict[str, object]]] = {
+        "suspend": ("suspend", "Suspended", {}),
+        "restore": ("restore", "Restored", {}),
+        "until": ("set_end_date", f"End date {date or 'removed'}", {"until": end_of(date)}),
+    }
+    method, what, params = steps[request.match_info["step"]]
+    outcome = await member_calls.change_each(asker(session), await members_of(session, group=group), method, **params)
+    return _reported(request, f"/people?group={group}", what, outcome)
 
 
 @routes.post("/people/-/requests/{id}/reject")
@@ -115,6 +150,14 @@ async def _set_groups(request: web.Request) -> web.Response:
     groups = words_in((await form_of(request))["groups"])
     method, verb = ("set_groups", "is in") if request.match_info["which"] == "groups" else ("set_manager", "manages")
     return await _change(request, method, f"{verb} {', '.join(groups) or 'no group'}", groups=groups)
+
+
+@routes.post(f"{_PERSON}/details")
+async def _set_details(request: web.Request) -> web.Response:
+    form = await form_of(request)
+    return await _change(
+        request, "set_person", "is updated", person={one: form[one] for one in ("name", "mail", "number", "origin")}
+    )
 
 
 @routes.post(f"{_PERSON}/role/{{role:member|admin}}")

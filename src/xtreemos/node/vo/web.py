@@ -1,4 +1,4 @@
-"""HTTP requests of a core node to the identity providers of its VOs.
+"""HTTP requests of a core node to the identity providers and webhooks of its VOs, and its connections to their mail servers.
 
 A VO's administrator chooses the URLs, and the machine's owner may not know that administrator. A request therefore goes only over
 HTTPS to a public address, unless the owner has listed its origin in the setting `private_providers`. The host name is resolved once,
@@ -72,9 +72,11 @@ def is_public(text: str) -> bool:
 
 def check_target(origin: Origin, addresses: Iterable[str], listed: Iterable[str]) -> None:
     """Raise UrlRefused unless a request may go to `origin` at these addresses. `listed` is the owner's setting. Pure."""
-    if origin not in map(origin_of, listed) and (origin.scheme != "https" or not all(map(is_public, addresses))):
+    is_listed = any(origin == origin_of(one) or str(origin) == one for one in listed)
+    protocol = "SMTP with TLS" if origin.scheme.startswith("smtp") else "HTTPS"
+    if not is_listed and (origin.scheme not in ("https", "smtp", "smtps") or not all(map(is_public, addresses))):
         raise UrlRefused(
-            f"this core node does not contact {origin}: only HTTPS to public addresses is allowed",
+            f"this core node does not contact {origin}: only {protocol} to public addresses is allowed",
             f'the owner of each core node can add "{origin}" to "private_providers" in node.json',
         )
 
@@ -87,8 +89,8 @@ class Web:
         self._pending = 0
         self._threads = ThreadPoolExecutor(2, thread_name_prefix="provider")  # a slow name server must not occupy xosd's threads
 
-    async def fetch(self, url: str, headers: Mapping[str, str], form: Mapping[str, str] | None) -> tuple[int, bytes]:
-        """GET a URL, or POST a form to it; return the status and the body. Raises UrlRefused, ProviderFailed, Busy."""
+    async def fetch(self, url: str, headers: Mapping[str, str], form: Mapping[str, str] | str | None) -> tuple[int, bytes]:
+        """GET a URL, or POST a form or a JSON text to it; return the status and the body. Raises UrlRefused, ProviderFailed, Busy."""
         origin = origin_of(url)
         if origin is None:
             raise UrlRefused("the provider's address is no usable URL", "")
@@ -116,7 +118,7 @@ class Web:
             self._pending -= 1
 
     async def _exchange(self, origin: Origin, request: bytes) -> bytes:
-        reader, writer = await self._connect(origin)
+        reader, writer = await self.connect(origin)
         try:
             writer.write(request)
             answer = bytearray()
@@ -151,9 +153,14 @@ class Web:
             return "", addresses
         return proxy, [origin.host] if is_listed else addresses
 
-    async def _connect(self, origin: Origin) -> Streams:
-        loop, (proxy, hosts) = asyncio.get_running_loop(), await self._route(origin)
-        tls = await loop.run_in_executor(self._threads, _tls_context, self._ca()) if origin.scheme == "https" else None
+    async def tls(self) -> ssl.SSLContext:
+        """Return a context that trusts the system's authorities and the owner's."""
+        return await asyncio.get_running_loop().run_in_executor(self._threads, _tls_context, self._ca())
+
+    async def connect(self, origin: Origin) -> Streams:
+        """Connect to an origin; for `smtp` the caller must start TLS. Raises UrlRefused, ProviderFailed, OSError."""
+        proxy, hosts = await self._route(origin)
+        tls = await self.tls() if origin.scheme in ("https", "smtps") else None
 
         async def connect(host: str) -> Streams:
             if proxy and tls:
@@ -206,11 +213,12 @@ def _trusting(ca: str, _changed_ns: int) -> ssl.SSLContext:
     return context
 
 
-def _request(url: str, headers: Mapping[str, str], form: Mapping[str, str] | None) -> bytes:
-    parts, body = urlsplit(url), urlencode(form or {})
+def _request(url: str, headers: Mapping[str, str], form: Mapping[str, str] | str | None) -> bytes:
+    parts, body = urlsplit(url), form if isinstance(form, str) else urlencode(form or {})
     fields = {"Host": parts.netloc, "Accept": "application/json", "User-Agent": "xtreemos", "Connection": "close", **headers}
     if form is not None:
-        fields |= {"Content-Type": "application/x-www-form-urlencoded", "Content-Length": str(len(body))}
+        kind = "json" if isinstance(form, str) else "x-www-form-urlencoded"
+        fields |= {"Content-Type": f"application/{kind}", "Content-Length": str(len(body))}
     target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
     lines = [f"{'GET' if form is None else 'POST'} {target} HTTP/1.1", *(f"{name}: {value}" for name, value in fields.items())]
     return "\r\n".join([*lines, "", body]).encode("ascii")

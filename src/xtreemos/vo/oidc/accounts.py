@@ -10,13 +10,23 @@ from msgspec.structs import replace
 
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists
-from xtreemos.vo import proving
+from xtreemos.vo import people, proving
 from xtreemos.vo.desk import Desk
 from xtreemos.vo.enrolling import enrol
 from xtreemos.vo.errors import AlreadyThere, LoginRefused, NotAllowed
 from xtreemos.vo.members import GroupsParams, Members, UserParams
 from xtreemos.vo.model import User
-from xtreemos.vo.oidc.model import MARKER, Flow, Grant, Identity, Provider, group_values, identity_key, proposed_names
+from xtreemos.vo.oidc.model import (
+    MARKER,
+    Flow,
+    Grant,
+    Identity,
+    Provider,
+    group_values,
+    identity_key,
+    personal_details,
+    proposed_names,
+)
 from xtreemos.vo.registry import Shelf
 
 log = logging.getLogger(__name__)
@@ -59,6 +69,9 @@ async def member_of(desk: Desk, provider: Provider, flow: Flow, claims: Mapping[
     elif user.password != MARKER + key:
         raise LoginRefused(f"{user.name} no longer logs in with this account", f"link it: xos login {user.name}@{desk.vo} --link")
     await apply_groups(desk, user, key, provider.mapped(values))
+    known = people.row_of(await people.read(desk, user.name))
+    if missing := {field: value for field, value in personal_details(claims, provider).items() if value and not known[field]}:
+        await people.write(desk, user, people.Details(**missing))
     return user
 
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import re
-import unicodedata
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
@@ -12,6 +10,7 @@ import msgspec
 
 from xtreemos.names import RESERVED_USERS
 from xtreemos.vo.model import JOB_S_MAX, SESSION_S_MAX, Record
+from xtreemos.vo.person_text import is_address, user_stem
 
 CHECK_S: Final = 1800
 GRACE_S: Final = 86400
@@ -161,12 +160,25 @@ def group_values(claims: Mapping[str, Any], only: str = "") -> frozenset[str]:
     return frozenset(plain_value(value) for value in values if isinstance(value, str))
 
 
+def _first_text(claims: Mapping[str, Any], *names: str) -> str:
+    return next((claims[name] for name in names if isinstance(claims.get(name), str)), "")
+
+
+def personal_details(claims: Mapping[str, Any], provider: Provider) -> dict[str, str]:
+    """Return the fields of `Person` that claims give. An unverified address is left out, since a roster finds members by theirs."""
+    account, mail = _first_text(claims, provider.name_claim, "preferred_username", "email", "sub"), _first_text(claims, "email")
+    return {
+        "name": _first_text(claims, "name") or f"{_first_text(claims, 'given_name')} {_first_text(claims, 'family_name')}".strip(),
+        "mail": mail if claims.get("email_verified") is True and is_address(mail) else "",
+        "origin": f"{provider.name}: {account}",
+    }
+
+
 def proposed_names(claims: Mapping[str, Any], key: str, name_claim: str = "") -> Iterator[str]:
     """Yield valid user names for a new member, the best first. The last one is derived from the identity's `key`."""
-    wish = next((claims[name] for name in (name_claim, "preferred_username", "email") if isinstance(claims.get(name), str)), "")
-    letters = unicodedata.normalize("NFKD", wish[:256].partition("@")[0]).encode("ascii", "ignore").decode().lower()
-    stem = re.sub(r"^[^a-z]+", "", re.sub(r"[^a-z0-9_-]+", "-", letters))[:22].rstrip("-") or "user"
+    stem = user_stem(_first_text(claims, name_claim, "preferred_username", "email")) or "user"
+    dash = "-" if stem[-1].isdigit() else ""  # or the result would be another person's number
     if stem not in RESERVED_USERS:
         yield stem
-    yield from (f"{stem}{number}" for number in range(2, NAMES_TRIED))
+    yield from (f"{stem}{dash}{number}" for number in range(2, NAMES_TRIED))
     yield f"{stem}-{key[:8]}"

@@ -41,6 +41,7 @@ from xtreemos.node.jobs.refusals import NodeFull, NotMatching
 from xtreemos.node.jobs.reservations import Reservations
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.visits import Visits
+from xtreemos.node.mail import notifying
 from xtreemos.node.vo.runtime import VoRuntime
 
 RECONNECT_S = 10.0  # a fabric restarts in this time, as it does after its disk was full
@@ -76,6 +77,7 @@ class Launcher(JobHook, Component):
         self._availability = availability
         self._reservations = reservations
         self._see_folder = see_folder
+        self._handover = notifying.Handover()
         self._arrays = Arrays(jobs)
         self._absence = Absence(AWAY_S)
         self.by_vo: dict[str, NodeJobs] = {}
@@ -256,6 +258,8 @@ class Launcher(JobHook, Component):
         if error is not None:
             raise error
         await self._see_folder(submission.spec)  # else it would end at once
+        if notifying.awaited_by(submission.spec):
+            await self._handover.admit(self._node.vos[submission.spec.vo].core(), submission)
 
     async def _launch(self, runtime: VoRuntime, submission: Submission, attempt: int) -> float:
         # Nothing may wait between this check and the job's entry among the live ones, which `Revocations` ends.

@@ -25,16 +25,18 @@ from xtreemos.aem.definition import legacy, wrappers
 from xtreemos.aem.definition.compiler import within_volumes
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.nodes import NodePool, NoNode
+from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.jobspec import DRIVER_VARIABLE, Input, JobSpec, both, is_everywhere
 from xtreemos.aem.manager.client import SUBMIT_S_MAX
 from xtreemos.aem.manager.model import PARTS, NoManager
 from xtreemos.errors import NotFound, Unreachable, UsageError
-from xtreemos.foundation import documents, filescope
+from xtreemos.foundation import documents, filescope, releases
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.foundation.words import bytes_of
 from xtreemos.names import job_id, task_index
 
 WARN_AFTER_S = SUBMIT_S_MAX + 7  # by then, a submission that was never sent has failed
+ME = "me"
 NOTICES_MAX = 8
 _ADDRESS = re.compile(r"[\w.+'=-]{1,64}@[A-Za-z0-9][A-Za-z0-9.-]{0,254}", re.ASCII)
 _SERVER = re.compile(r"[A-Za-z0-9.-]{1,255}(:[0-9]{1,5})?")
@@ -170,12 +172,15 @@ async def notices(pool: NodePool, targets: Sequence[str], like: JobSpec, jobs: I
         UsageError: a target is no URL and no address, or there is no mail server.
     """
     check_targets(targets, like)
+    where = legacy.definition_of(like).where if targets else None
+    if ME in targets:
+        where = both(where, releases.query_for(releases.Feature.MAIL))
     specs = [
         JobSpec(
-            job=job_id(os.urandom(8)), vo=like.vo, user=like.user, argv=list(wrappers.NOTIFICATION), command="notification of --notify", detached=True, retry=3, where=legacy.definition_of(like).where, submitted_at=time.time(),
+            job=job_id(os.urandom(8)), vo=like.vo, user=like.user, argv=list(wrappers.NOTIFICATION), command="notification of --notify", detached=True, retry=3, where=where, submitted_at=time.time(),
             env={name: like.env[name] for name in wrappers.NOTIFICATION_VARIABLES if name in like.env},
             wall_s=wrappers.NOTIFICATION_S, memory_bytes=wrappers.NOTIFICATION_BYTES, gpus=0,
-            input=Input(data=json.dumps({**_target(target, like.env.get("XOS_SMTP", "")), "flow": flow}).encode()),
+            input=Input(data=wrappers.NOTIFICATION_BY_VO if target == ME else json.dumps({**_target(target, like.env.get("XOS_SMTP", "")), "flow": flow}).encode()),
             course=Course(after=dict.fromkeys(jobs, "any"), told=True),
         )
         for target in targets
@@ -190,7 +195,17 @@ def check_targets(targets: Sequence[str], like: JobSpec) -> None:
     if len(targets) > NOTICES_MAX:
         raise UsageError(f"--notify may be given {NOTICES_MAX} times")
     for target in targets:
-        _target(target, like.env.get("XOS_SMTP", ""))
+        if target != ME:
+            _target(target, like.env.get("XOS_SMTP", ""))
+
+
+async def check_mailable(registry: RegistryView | None, user: str) -> None:
+    """Raise UsageError unless the VO can send the mail of `--notify me`. A job passes no `registry`."""
+    if registry is None:
+        raise UsageError("a job cannot use --notify me", "give the option to that job itself")
+    if not await registry.gets_mail(user):
+        hint = f"an administrator sets them: xos vo mail set, and xos vo person {user} --mail ADDRESS"
+        raise UsageError("--notify me needs a mail server of the VO, and your address", hint)
 
 
 async def _all_need_a_home(pool: NodePool, where: str | None) -> bool:
@@ -208,7 +223,9 @@ async def _all_need_a_home(pool: NodePool, where: str | None) -> bool:
 def _target(target: str, server: str) -> dict[str, str]:
     if _ADDRESS.fullmatch(address := target.removeprefix("mailto:")):
         if not _SERVER.fullmatch(server):
-            raise UsageError("--notify needs a mail server that jobs reach", "export XOS_SMTP=HOST, or HOST:PORT")
+            raise UsageError(
+                "--notify needs a mail server that jobs reach", "export XOS_SMTP=HOST[:PORT], or use the VO's with --notify me"
+            )
         return {"to": address, "server": server}
     try:
         url = urlsplit(target)
@@ -216,4 +233,4 @@ def _target(target: str, server: str) -> dict[str, str]:
             return {"url": target}
     except ValueError as error:
         raise UsageError(f"--notify: the URL is not valid: {error}") from error
-    raise UsageError("--notify takes a URL that begins with http:// or https://, or a mail address")
+    raise UsageError("--notify takes a URL that begins with http:// or https://, a mail address, or `me`")

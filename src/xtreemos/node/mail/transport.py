@@ -1,0 +1,67 @@
+"""Sends a VO's messages by SMTP and HTTP. `Web` decides which servers this node may contact."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import ssl
+from email.message import EmailMessage
+from email.policy import SMTP
+from email.utils import formatdate
+from typing import Final
+
+from xtreemos.node.mail.smtp import Smtp
+from xtreemos.node.vo.web import Origin, Web
+from xtreemos.vo.errors import DeliveryFailed, MessageRefused
+from xtreemos.vo.mail.model import Message, Secret, Settings, parse_server
+
+MAIL_S: Final = 60.0
+_ABOUT_MESSAGE: Final = (400, 413, 422)
+
+
+def mail_text(vo: str, sender: str, key: str, message: Message) -> str:
+    """Return a mail in ASCII, as plain text."""
+    mail = EmailMessage(SMTP)
+    mail["From"], mail["To"], mail["Subject"] = sender, message.to, f"[{vo}] {message.subject}"
+    mail["Date"], mail["Message-ID"] = formatdate(usegmt=True), f"<{key}@{sender.partition('@')[2]}>"
+    mail["Auto-Submitted"] = "auto-generated"
+    mail.set_content(message.text + "\n", cte="quoted-printable")
+    return mail.as_string()
+
+
+class Network:
+    """The `Transport` of one VO."""
+
+    def __init__(self, vo: str, web: Web) -> None:
+        self._vo = vo
+        self._web = web
+
+    async def mail(self, settings: Settings, password: Secret, key: str, message: Message) -> None:
+        server = parse_server(settings.server)
+        origin = Origin(server.scheme, server.host.strip("[]"), server.port)
+        try:
+            async with asyncio.timeout(MAIL_S):
+                reader, writer = await self._web.connect(origin)
+                try:
+                    smtp, tls = Smtp(reader, writer), await self._web.tls() if server.scheme == "smtp" else None
+                    await smtp.greet(settings.sender.partition("@")[2], origin.host, tls)
+                    if settings.login:
+                        await smtp.log_in(settings.login, password.text)
+                    await smtp.send(settings.sender, message.to, mail_text(self._vo, settings.sender, key, message))
+                finally:
+                    writer.transport.abort()
+        except TimeoutError as error:
+            raise DeliveryFailed(f"{origin} did not answer in time") from error
+        except ssl.SSLCertVerificationError as error:
+            hint = 'for a private authority, the owner of each core node sets "provider_ca" in node.json'
+            raise DeliveryFailed(f"the certificate of {origin} is not trusted: {error.verify_message}", hint) from error
+        except ssl.SSLError as error:
+            raise DeliveryFailed(f"TLS with {origin} failed", "port 587 usually needs smtp://, and port 465 smtps://") from error
+        except (OSError, UnicodeError) as error:
+            raise DeliveryFailed(f"{origin} cannot be reached") from error
+
+    async def post(self, url: Secret, key: str, message: Message) -> None:
+        body = {"id": key, "vo": self._vo, "kind": message.kind, "text": f"[{self._vo}] {message.text}"}
+        status, _ = await self._web.fetch(url.text, {}, json.dumps(body))
+        if status // 100 != 2:
+            raise (MessageRefused if status in _ABOUT_MESSAGE else DeliveryFailed)(f"the webhook answers with HTTP status {status}")

@@ -1,0 +1,49 @@
+"""The mail of `--notify me`. It goes only to the submitter's own address and has none of the submitter's text, so it is no relay."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from xtreemos.vo.desk import Desk
+from xtreemos.vo.errors import NotAllowed
+from xtreemos.vo.mail.model import Message
+from xtreemos.vo.mail.outbox import Outbox
+from xtreemos.vo.model import CREDENTIAL_S_MAX, JOB_S_MAX, Record
+from xtreemos.vo.registry import Shelf
+
+DAILY_MAX: Final = 100
+"""Mails of one member in 24 hours. A flood would make the mail server block the whole VO."""
+
+
+class Notified(Record, frozen=True, kw_only=True):
+    """A notification job that has had its mail, key `notified.USER.JOB`. It is kept as long as the job's signature is valid."""
+
+    at: int
+
+
+def notified(desk: Desk, user: str) -> Shelf[Notified]:
+    """Return a member's records by job."""
+    return desk.registry.private(f"notified.{user}", Notified)
+
+
+def message_of(job: str, *, count: int, failed: int, console: str) -> Message:
+    """Return the mail about `count` jobs. `job` is one of them: a failed one, if there is any. Pure."""
+    if count == 1:
+        subject = f"Job {job} {'failed' if failed else 'succeeded'}"
+    else:
+        subject = f"{failed} of {count} jobs failed" if failed else f"All {count} jobs succeeded"
+    link = f" or {console}/jobs/{job}" if console else ""
+    return Message(kind="job", subject=subject, text=f"{subject}.\n\nSee `xos stat {job}`{link}")
+
+
+async def queue(desk: Desk, user: str, notification: str, *, job: str, count: int, failed: int) -> None:
+    """Queue the mail of a notification job, once. Raises NotAllowed."""
+    outbox, earlier = Outbox(desk), await notified(desk, user).all_held()
+    if notification in earlier:
+        return
+    if sum(held.record.at > desk.now() - 86400 for held in earlier.values()) >= DAILY_MAX:
+        raise NotAllowed(f"a member gets at most {DAILY_MAX} mails about jobs in 24 hours", "an array or a flow needs only one")
+    message = message_of(job, count=count, failed=failed, console=(await outbox.settings()).console)
+    if not await outbox.add(user, message, key=f"{user}-{notification}"):
+        raise NotAllowed(f"the VO has no mail server, or no address of {user}")
+    await notified(desk, user).change(notification, lambda old: old or Notified(at=desk.now()), JOB_S_MAX + CREDENTIAL_S_MAX)

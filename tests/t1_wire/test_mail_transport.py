@@ -1,0 +1,91 @@
+"""A core node's mail and webhook posts, against servers on loopback."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import email.policy
+import json
+import subprocess
+import threading
+
+import pytest
+
+from kits import mailbox
+from xtreemos.node.mail.transport import Network
+from xtreemos.node.vo.web import Web
+from xtreemos.vo.errors import DeliveryFailed, MessageDeferred, MessageRefused, UrlRefused
+from xtreemos.vo.mail.model import Message, Secret, Settings
+
+TEXT = "Jörg\n.\nRCPT TO:<x@example.org>\n" + "long" * 400
+PASSWORD = "pässword"
+
+
+@contextlib.contextmanager
+def serving(server):
+    server.got = []
+    server.tell = server.got.append
+    with server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+
+
+@pytest.fixture
+def server(tmp_path):
+    files = tmp_path / "mail.pem", tmp_path / "mail.key"
+    subprocess.run(mailbox.certificate_command(*files).split(), check=True, capture_output=True)
+    with serving(mailbox.MailServer("127.0.0.1", *files, PASSWORD)) as one:
+        one.ca = str(files[0])
+        yield one
+
+
+def send(server, scheme="smtp", *, to="dave", password=PASSWORD, listed=True, trusted=True):
+    url = f"{scheme}://127.0.0.1:{server.server_address[1]}"
+    network = Network("demo", Web(lambda: [url] * listed, ca=lambda: server.ca * trusted))
+    message = Message(kind="test", subject="Test", text=TEXT, to=f"{to}@example.org")
+    asyncio.run(network.mail(Settings(server=url, sender="vo@example.org", login="vo"), Secret(text=password), "1", message))
+
+
+@pytest.mark.parametrize(("scheme", "mechanism"), [("smtp", "PLAIN"), ("smtps", "LOGIN")])
+def test_mail_arrives_unchanged_with_tls_and_a_log_in(server, scheme, mechanism):
+    server.mechanism, server.begins_with_tls = mechanism, scheme == "smtps"
+    send(server, scheme)
+    (got,) = server.got
+    mail = email.message_from_string(got["body"], policy=email.policy.default)
+    assert (got["to"], mail["Subject"], mail.get_content().splitlines()) == (
+        ["<dave@example.org>"],
+        "[demo] Test",
+        TEXT.splitlines(),
+    )
+
+
+def test_nothing_is_sent_to_a_server_that_is_not_allowed_or_not_proven(server):
+    with pytest.raises(UrlRefused):
+        send(server, listed=False)
+    with pytest.raises(DeliveryFailed, match="not trusted"):
+        send(server, trusted=False)
+    server.tls, server.password = None, ""
+    with pytest.raises(DeliveryFailed, match="STARTTLS"):
+        send(server)
+    assert not server.got
+
+
+def test_refusals_are_told_apart_and_do_not_repeat_the_password(server):
+    for how, error in (
+        ({"to": "unknown"}, MessageRefused),
+        ({"to": "full"}, MessageDeferred),
+        ({"password": "hunter2"}, DeliveryFailed),
+    ):
+        with pytest.raises(error) as refused:
+            send(server, **how)
+        assert "hunter2" not in refused.value.line()
+
+
+def test_the_webhook_gets_json():
+    with serving(mailbox.WebServer(("127.0.0.1", 0), mailbox.Web)) as web:
+        url = f"http://127.0.0.1:{web.server_address[1]}"
+        asyncio.run(Network("demo", Web(lambda: [url])).post(Secret(text=url), "1", Message(kind="test", subject="", text=TEXT)))
+    assert json.loads(web.got[0]["body"]) == {"id": "1", "vo": "demo", "kind": "test", "text": f"[demo] {TEXT}"}
