@@ -9,6 +9,7 @@ import json
 import os
 import re
 import time
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlencode
 
@@ -140,6 +141,48 @@ def test_an_upload_resumes_in_another_console_and_asks_before_it_replaces(grid, 
     assert sh(console, "ls -A up; cat up/data.bin") == "data.bin\nnew"
 
 
+def test_a_folder_is_uploaded_sorted_copied_moved_and_downloaded(console, browser, tmp_path):
+    (tmp_path / "course/data").mkdir(parents=True)
+    for name, text in {"a.txt": "a", "run.sh": "echo ran", "data/ä": "deep"}.items():
+        (tmp_path / "course" / name).write_text(text)
+    with console.opened(browser, at("")) as page:
+        page.locator("#chosen-folder").set_input_files(tmp_path / "course")
+        expect(page.locator("#uploaded")).to_have_text("3 of 3 uploaded")
+        (tmp_path / "course/empty").mkdir()
+        dragged, mouse = {"items": [], "files": [f"{tmp_path}/course"], "dragOperationsMask": 1}, page.context.new_cdp_session(page)
+        for step in ("dragEnter", "dragOver", "drop"):
+            mouse.send("Input.dispatchDragEvent", {"type": step, "x": 600, "y": 40, "data": dragged})
+        expect(page.locator("#uploaded")).to_have_text("1 of 4 uploaded, 3 not replaced")
+        press(page, "Replace all")
+        expect(page.locator("#uploaded")).to_have_text("4 of 4 uploaded")
+        page.goto(at("course/run.sh"))
+        press(page, "Make executable")
+        expect(page.get_by_text("is now executable")).to_be_visible()
+        press(page, "course", "link")
+        press(page, "Size", "link")
+        expect(page.locator("#listing a.row")).to_have_text(["run.sh", "a.txt", "empty", "data"])
+        for name in ("run.sh", "data"):
+            press(page, f"Select {name}", "checkbox")
+        inspect(page, "selection")
+        press(page, "Copy")
+        press(page, "Copy them")
+        expect(page.get_by_text("Copied 2 items")).to_be_visible()
+        press(page, "Select run-copy.sh", "checkbox")
+        press(page, "Move")
+        page.get_by_label("Move to").fill("data-copy")
+        press(page, "Move them")
+        expect(page.get_by_text("Moved 1 item")).to_be_visible()
+        assert sh(console, "course/data-copy/run-copy.sh") == "ran\n"
+        press(page, "Select all on this page", "checkbox")
+        with page.expect_download() as download:
+            press(page, "Download")
+        with zipfile.ZipFile(download.value.path()) as archive:
+            assert (len(archive.namelist()), archive.read("data-copy/ä")) == (8, b"deep")
+        press(page, "Delete the selected entries")
+        press(page, "Delete them")
+        expect(page.get_by_text("This folder is empty")).to_be_visible()
+
+
 def test_the_console_opens_nothing_outside_a_volume(console):
     outside = sh(
         console, "d=$(mktemp -d); echo secret >$d/f; mkdir in; ln -s $d in/out; ln -s $d/f in/link; mkfifo in/fifo; echo $d"
@@ -158,6 +201,12 @@ def test_the_console_opens_nothing_outside_a_volume(console):
         console.post(at("in", "new-folder"), name="out/g"),
         console.post(at("in/out/f", "delete")),
         console.post(at("", "delete")),
+        console.post(at("", "selected/delete"), selected=VOLUME),
+        console.get(at("in/out/f", "zip")),
+        console.post(at("in/link", "executable"), on="1"),
+        console.post(at("in/out", "selected/copy"), selected=f"{VOLUME}/in/out/f", to=TOP),
+        *(console.post(at("in", "selected/copy"), selected=f"{VOLUME}/in/link", to=to) for to in ("out", outside)),
+        console.post(at("in", "upload/folder", name="../g")),
         console.post(at("in/fifo", "rename"), name="out/g"),
         console.post(at("in/fifo", "rename"), name=f"{outside}/g"),
         console.post(at("in/out", "upload/begin", name="g", size=0)),
@@ -215,6 +264,9 @@ def test_another_member_gets_only_what_the_console_has_shared(grid, console):
             bob.get(at("")),
             bob.post("/files/share?path=home-bob", name="alice", level="read"),
             bob.get(at("private", "download")),
+            bob.get(at("private", "zip")),
+            bob.post(at("team/plan", "executable"), on="1"),
+            bob.post(at("team", "selected/delete"), selected=f"{VOLUME}/team/plan"),
             bob.post(at("team/plan", "edit"), **change),
             bob.post(at("team/plan", "delete")),
             bob.post(at("team", "share"), name="bob", level="write"),
@@ -239,6 +291,9 @@ def test_an_account_without_the_mount_works_on_files_through_a_job(grid):
         assert "from-afar" in laptop.get("/files?q=afar").text
         assert laptop.post(f"/files/edit{path}", text="second", digest=digest(b"first\n")).status == 303
         assert laptop.get(f"/files/download{path}").text == grid.out("cat ~/from-afar") == "second"
+        assert laptop.post("/files/selected/copy", selected="home-alice/from-afar").status == 303
+        assert grid.out("cat ~/from-afar-copy; rm ~/from-afar-copy") == "second"
+        assert laptop.get(f"/files/zip{path}").body.startswith(b"PK")
         assert laptop.post(f"/files/delete{path}").status == 303
         assert laptop.get(f"/files{path}").status == 404
 

@@ -31,7 +31,7 @@ MODULES: Final = frozenset(
         "transfer.": "backups databases errors guard serving wire",
         "transfer.copies.": "far looking replaced tree",
         "remotefs.cp.": "model reading within writing",
-        "console.files.": "calls changing places reading sharing uploads",
+        "console.files.": "calls changing places reading sharing trees uploads",
         "xtreemfs.copying.": "attributes copier entry part tally",
         "xtreemfs.fuse.": "acl",
     }.items()

@@ -9,14 +9,14 @@ import shutil
 import stat
 from typing import Final
 
-from xtreemos.console.files.places import Place, locked, shown, version_of
+from xtreemos.console.files.places import Place, locked, regular, shown, version_of
 from xtreemos.console.files.reading import TEXT_BYTES_MAX, Head
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.xtreemfs.copying import attributes
 from xtreemos.xtreemfs.copying.copier import Copier, CopyIncomplete
 from xtreemos.xtreemfs.copying.entry import Entry, closing
 
-RESTORE_THREADS: Final = 4
+COPY_THREADS: Final = 4
 _NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL
 _CHANGED: Final = "the file has changed since you opened it, and was not overwritten; save your text under another name"
 
@@ -40,6 +40,21 @@ def make_folder(place: Place) -> None:
     entry = place.entry()
     os.mkdir(entry.name, dir_fd=entry.folder.fd)
     sync_folder(entry)
+
+
+def make_folders(place: Place) -> None:
+    """Create a folder and those above it in its volume, unless they exist."""
+    for one in [*place.above, place][1:]:
+        if (entry := one.entry()).make_folder(0o777):
+            sync_folder(entry)
+
+
+def set_executable(place: Place, *, is_executable: bool) -> None:
+    """Let those who may read a file execute it, or nobody."""
+    with regular(place.entry()) as descriptor:
+        mode = stat.S_IMODE(os.fstat(descriptor).st_mode)
+        os.fchmod(descriptor, mode | (mode & 0o444) >> 2 if is_executable else mode & ~0o111)
+        os.fsync(descriptor)
 
 
 def make_file(place: Place, data: bytes = b"", mode: int = 0o666) -> None:
@@ -153,7 +168,7 @@ def restore(place: Place) -> str:
     except FileNotFoundError:
         raise NotFound("its folder no longer exists", "restore that folder") from None
     copy = target.beside(b".restoring-" + hashlib.sha256(place.path).hexdigest()[:16].encode())
-    copier = Copier(os.fsdecode(place.path), os.fsdecode(copy.path), threads=RESTORE_THREADS, verify=False, owners=False)
+    copier = Copier(os.fsdecode(place.path), os.fsdecode(copy.path), threads=COPY_THREADS, verify=False, owners=False)
     copier.run()
     if copier.fatal or copier.tally.problems:
         hint = f"restore again to resume, or delete the unfinished copy {shown(copy.name)}"

@@ -20,7 +20,7 @@ from xtreemos.transfer.farend import FarEnd
 from xtreemos.transfer.wire import Frame
 
 MODULES: Final = (
-    *(f"xtreemos.console.files.{name}" for name in ("calls", "changing", "places", "reading", "sharing", "uploads")),
+    *(f"xtreemos.console.files.{name}" for name in ("calls", "changing", "places", "reading", "sharing", "trees", "uploads")),
     *(f"xtreemos.xtreemfs.copying.{name}" for name in ("attributes", "copier", "entry", "part", "tally")),
     "xtreemos.xtreemfs.fuse.acl",
     "xtreemos.foundation.platform",

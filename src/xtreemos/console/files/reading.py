@@ -14,10 +14,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from xtreemos.console.files.places import Place, Status, regular, version_of
-from xtreemos.errors import XosError
+from xtreemos.errors import UsageError, XosError
 from xtreemos.xtreemfs.copying.entry import Entry, Folder
 
 NAMES_MAX: Final = 100_000
+SORTED_MAX: Final = 10_000
+"""Sorting by size or time looks at every file."""
 TEXT_BYTES_MAX: Final = 512 << 10
 """A form can take six bytes for each byte of text."""
 _NUMBER: Final = re.compile("[0-9]+")
@@ -91,6 +93,20 @@ def names_in(place: Place, containing: str) -> list[bytes]:
             if wanted in (folded := one.name.decode(errors="replace").casefold())
         )
         return [key[-1] for key in sorted(itertools.islice(keys, NAMES_MAX))]
+
+
+def sorted_names(place: Place, containing: str, order: str) -> list[bytes]:
+    """Return `names_in` by `name`, `size` or `changed`. A minus sign before the order reverses it."""
+    names, column = names_in(place, containing), order.removeprefix("-")
+    if column in ("size", "changed"):
+        if len(names) > SORTED_MAX:
+            raise UsageError(f"at most {SORTED_MAX:,} entries can be sorted by size or time", "filter them first")
+        rows = rows_of(place, names)
+        rows.sort(
+            key=lambda row: row.status.st_mtime_ns if column == "changed" else row.status.st_size if row.kind == "file" else -1
+        )
+        names = [row.place.names[-1] for row in rows]
+    return names if column == order else names[::-1]
 
 
 def rows_of(place: Place, names: Iterable[bytes]) -> list[Row]:

@@ -21,7 +21,7 @@ from xtreemos.console.files.far import FarMount
 from xtreemos.console.files.mount import TREE_S, Mount
 from xtreemos.console.files.places import Place, shown, version_of
 from xtreemos.console.rendering import plural
-from xtreemos.console.session import SESSION, Session
+from xtreemos.console.session import SESSION, Session, Who
 from xtreemos.console.views import View, done, form_of, page, paged
 from xtreemos.errors import UsageError
 from xtreemos.foundation.ownaccount import own_name
@@ -52,9 +52,18 @@ async def lifetime(app: web.Application) -> AsyncIterator[None]:
     await far.close()
 
 
-def _place(request: web.Request) -> Place:
+def place_of(request: web.Request) -> Place:
+    """Return the place that a request is about; without `?path=`, the home."""
     who = request.app[SESSION].who
     return Place.parse(bytes(GRID_FILES / who.vo), request.query.get("path", f"home-{who.user}"))
+
+
+def place_named(who: Who, path: bytes, folder: Place) -> Place | None:
+    """Return the place that a path means to a shell in `folder`; None if that is in no volume."""
+    for home in (_bytes(who.home), b"~"):
+        if (path + b"/").startswith(home + b"/"):
+            path = folder.root + _bytes(f"/home-{who.user}") + path.removeprefix(home)
+    return (folder / b"any").resolve(path)
 
 
 def _bytes(text: str) -> bytes:
@@ -120,7 +129,7 @@ async def _make_volume(request: web.Request) -> web.Response:
 
 
 async def _snapshots(request: web.Request, session: Session) -> View:
-    place = _place(request).current
+    place = place_of(request).current
     found = await _ask(session, "snapshots", {"name": place.volume})
     is_own = any(row["name"] == place.volume and row["owner"] == session.who.user for row in await _all_volumes(session))
     return View("snapshots.html", place=place, may_manage=is_own or session.who.is_admin, **found)
@@ -131,7 +140,7 @@ routes.get("/files/snapshots")(page(_snapshots))
 
 @routes.post("/files/snapshots")
 async def _take_snapshot(request: web.Request) -> web.Response:
-    place = _place(request)
+    place = place_of(request)
     made = await _ask(request.app[SESSION], "snapshot", {"name": place.volume, "snapshot": (await form_of(request))["name"]})
     warning = f"it may lack the last writes to {plural(made['unheard'], 'file')}, from machines that do not answer"
     return done(request, place.url("snapshots"), f"Took the snapshot {made['name']}.", [warning] if made["unheard"] else [])
@@ -139,7 +148,7 @@ async def _take_snapshot(request: web.Request) -> web.Response:
 
 @routes.post("/files/remove-snapshot")
 async def _remove_snapshot(request: web.Request) -> web.Response:
-    place, name = _place(request), (await form_of(request))["name"]
+    place, name = place_of(request), (await form_of(request))["name"]
     await _ask(request.app[SESSION], "rmsnapshot", {"name": place.volume, "snapshot": name})
     return done(request, place.url("snapshots"), f"Removed the snapshot {name}.")
 
@@ -150,7 +159,7 @@ async def _remove_snapshot(request: web.Request) -> web.Response:
 @routes.get("/files")
 @page
 async def _browse(request: web.Request, session: Session) -> View:
-    place, mount = _place(request), request.app[MOUNT]
+    place, mount = place_of(request), request.app[MOUNT]
     if place != place.current and not place.snapshot:
         return await _snapshots(request, session)
     item = await mount.run(partial(reading.details_of, place))
@@ -160,20 +169,19 @@ async def _browse(request: web.Request, session: Session) -> View:
         return View("folder.html", **common, **await _contents(request, item))
     is_image = item.may_read and bool(_image_type(place)) and item.status.st_size <= IMAGE_BYTES_MAX
     head = await mount.run(partial(reading.head_of, place)) if item.may_read and not is_image else None
-    link, home = item.link + b"/", _bytes(session.who.home + "/")
-    if link.startswith(home):
-        link = place.root + _bytes(f"/home-{session.who.user}/") + link.removeprefix(home)
-    return View("file.html", **common, is_image=is_image, head=head, link_text=shown(item.link), target=place.resolve(link))
+    target = place_named(session.who, os.path.join(b".", item.link), place.parent)
+    return View("file.html", **common, is_image=is_image, head=head, link_text=shown(item.link), target=target)
 
 
 async def _contents(request: web.Request, item: reading.Details) -> dict[str, object]:
     session, mount, place, wanted = request.app[SESSION], request.app[MOUNT], item.place, request.query.get("q", "")
+    order = request.query.get("sort", "name")
 
     async def scan() -> tuple[list[bytes], list[bytes]]:
-        names = await mount.run(partial(reading.names_in, place, wanted))
+        names = await mount.run(partial(reading.sorted_names, place, wanted, order))
         return names, [name for name in names if item.may_write and name.startswith(uploads.PART_START)][:UNFINISHED_SHOWN]
 
-    key = ("files.names", place, wanted, version_of(item.status), item.status.st_ctime_ns)
+    key = ("files.names", place, wanted, order, version_of(item.status), item.status.st_ctime_ns)
     names, parts = await session.snapshots.get(key, scan)
     found = paged(request, names)
     unfinished = {name: upload for name in parts if (upload := await mount.run(partial(uploads.unfinished, place / name)))}
@@ -200,7 +208,7 @@ def _range_of(request: web.Request, size: int, tag: str) -> range | None:
 
 @routes.get("/files/download")
 async def _download(request: web.Request) -> web.StreamResponse:
-    place, mount = _place(request), request.app[MOUNT]
+    place, mount = place_of(request), request.app[MOUNT]
     status = await mount.run(partial(reading.status_of, place))
     size, tag, image = status.st_size, f'"{version_of(status)}"', _image_type(place)
     headers = {
@@ -232,7 +240,7 @@ async def _download(request: web.Request) -> web.StreamResponse:
 @routes.get("/files/edit")
 @page
 async def _editor(request: web.Request, _session: Session) -> View:
-    place = _place(request)
+    place = place_of(request)
     head = await request.app[MOUNT].run(partial(reading.head_of, place))
     if head.obstacle:
         raise UsageError(head.obstacle)
@@ -241,7 +249,7 @@ async def _editor(request: web.Request, _session: Session) -> View:
 
 @routes.post("/files/edit")
 async def _save(request: web.Request) -> web.Response:
-    place, form = _place(request), await form_of(request)
+    place, form = place_of(request), await form_of(request)
     if "text" not in form:
         raise UsageError("the form has no text")
     if form["copy"]:
@@ -255,14 +263,14 @@ async def _save(request: web.Request) -> web.Response:
 
 @routes.post("/files/new-{kind:file|folder}")
 async def _create(request: web.Request) -> web.Response:
-    place, is_file = _place(request) / _bytes((await form_of(request))["name"]), request.match_info["kind"] == "file"
+    place, is_file = place_of(request) / _bytes((await form_of(request))["name"]), request.match_info["kind"] == "file"
     await request.app[MOUNT].run(partial(changing.make_file, place) if is_file else partial(changing.make_folder, place))
     return done(request, place.url("edit" if is_file else ""), f"Created {place.title}.")
 
 
 @routes.post("/files/rename")
 async def _rename(request: web.Request) -> web.Response:
-    place, name = _place(request), _bytes((await form_of(request))["name"])
+    place, name = place_of(request), _bytes((await form_of(request))["name"])
     target = place.resolve(name + place.names[-1] if name.endswith(b"/") else name)
     if target is None or target.volume != place.volume:
         raise UsageError("the new name must be in the same volume")
@@ -270,9 +278,16 @@ async def _rename(request: web.Request) -> web.Response:
     return done(request, target.url(), f"Renamed {place.title}.")
 
 
+@routes.post("/files/executable")
+async def _set_executable(request: web.Request) -> web.Response:
+    place, is_on = place_of(request), bool((await form_of(request))["on"])
+    await request.app[MOUNT].run(partial(changing.set_executable, place, is_executable=is_on))
+    return done(request, place.url(), f"{place.title} is {'now' if is_on else 'no longer'} executable.")
+
+
 @routes.post("/files/delete")
 async def _delete(request: web.Request) -> web.Response:
-    place = _place(request)
+    place = place_of(request)
     back = place.parent.url()  # refuses a whole volume
     await request.app[MOUNT].run(partial(changing.delete, place), TREE_S)
     return done(
@@ -282,7 +297,7 @@ async def _delete(request: web.Request) -> web.Response:
 
 @routes.post("/files/restore")
 async def _restore(request: web.Request) -> web.Response:
-    place = _place(request)
+    place = place_of(request)
     kept = await request.app[MOUNT].run(partial(changing.restore, place), TREE_S)
     message = f"Restored from {place.snapshot}, with the permissions and shares of that time."
     return done(request, place.current.url(), message + (kept and f" The later version is kept as {kept}."))
@@ -290,7 +305,7 @@ async def _restore(request: web.Request) -> web.Response:
 
 @routes.post("/files/share")
 async def _share(request: web.Request) -> web.Response:
-    place, form, mount = _place(request), await form_of(request), request.app[MOUNT]
+    place, form, mount = place_of(request), await form_of(request), request.app[MOUNT]
     if (bits := sharing.LEVELS.get(form["level"])) is None:
         raise UsageError("the access is read, write or none")
     party = await mount.run(partial(sharing.party_of, form["name"].strip(), request.app[SESSION].who.vo))
@@ -298,20 +313,20 @@ async def _share(request: web.Request) -> web.Response:
     return done(request, place.url(), f"Shared. They find it at {shown(place.path)}." if bits else "Removed the share.", warnings)
 
 
-@routes.post("/files/upload/{step:begin|piece|finish}")
+@routes.post("/files/upload/{step:folder|begin|piece|finish}")
 async def _upload(request: web.Request) -> web.Response:
     def given(name: str) -> str:
         return request.query.get(name, "")
 
-    place, token, mount, finished = (
-        _place(request) / _bytes(given("name")),
-        given("token"),
-        request.app[MOUNT],
-        request.app[FINISHED],
-    )
+    top, token, mount, finished = place_of(request), given("token"), request.app[MOUNT], request.app[FINISHED]
+    place = Place(top.root, (*top.names, *_bytes(given("name")).split(b"/")))
 
     answer: object = {}
-    if request.match_info["step"] == "begin":
+    if request.match_info["step"] == "folder":
+        await mount.run(partial(changing.make_folders, place))
+    elif request.match_info["step"] == "begin":
+        if place.parent != top:
+            await mount.run(partial(changing.make_folders, place.parent))
         answer = await mount.run(partial(uploads.begin, place, _count(given("size"), "the size"), given("replaces")))
     elif request.match_info["step"] == "piece":
         try:
