@@ -125,6 +125,13 @@ def test_home_shows_a_failure_and_the_job_runs_again(grid, page):
     expect(page.locator(".output")).to_contain_text("repaired")
 
 
+def test_a_failed_job_shows_the_file_of_its_output(grid, page):
+    open_job(page, grid.out("cd; xos sub -o console-logs/%j.out -- cat no-such-input").strip())
+    expect(page.locator("#summary")).to_contain_text("No such file")
+    expect(page.locator(".output")).to_contain_text("no-such-input")
+    grid.out("rm -r ~/console-logs")
+
+
 def test_a_waiting_job_says_why_and_a_parent_lists_its_children(grid, page):
     parent = grid.out("xos sub --cwd home -- xos run -- sleep 600").strip()
     open_job(page, parent)

@@ -138,6 +138,33 @@ def test_a_member_signs_in_uses_a_terminal_and_an_app_and_signs_out(shared, page
     assert sid not in shared.out("xos vo sessions --json")
 
 
+@pytest.fixture
+def student(shared, page):
+    """Yield the name of a new member, who is signed in on `page`."""
+    with member(shared, "sam") as name:
+        token = json.loads(shared.out(f"xos vo invite {name} --json"))["invite"]
+        assert Visitor(shared).post("/accept", token=token, password=PASSWORD, again=PASSWORD).status == 303
+        page.goto("/sign-in")
+        sign_in(page, name, PASSWORD)
+        expect(page.locator(".who")).to_contain_text(name)
+        yield name
+    wait_nothing_left(shared)
+
+
+@pytest.mark.usefixtures("student")
+def test_a_batch_script_is_made_from_a_template_and_its_output_is_shown(page):
+    press(page, "Run", "link")
+    press(page, "New batch script", "link")
+    page.wait_for_url("**/new-script")
+    inspect(page, "templates")
+    press(page.get_by_role("region", name="Several machines"), "Use this template")
+    for button in ("Create", "Save", "Submit", "Submit it"):
+        press(page, button)
+    for host in ("p0", "p1"):
+        expect(page.locator("#output-file-1 .output")).to_contain_text(host)
+    inspect(page, "job-batch")
+
+
 def test_a_sign_in_is_confined_to_its_member_and_ends_when_it_is_revoked(shared, echo):
     bob = Visitor(shared).sign_in("bob")
     assert ORIGIN in shared.out("xos nodes --json")

@@ -14,6 +14,7 @@ from typing import Final
 from xtreemos.errors import UsageError
 
 PLACEHOLDERS: Final = {"%j": '"$XOS_JOB"', "%A": '"${XOS_JOB%???}"', "%a": '"${XOS_INDEX:-0}"', "%N": '"$XOS_NODE"', "%%": "%"}
+NOTE: Final = "xos: the output is in "
 _PIECE: Final = re.compile(r"%.?|[^%]+", re.DOTALL)
 _SHELL: Final = ("bash", "-p", "-c")
 """Unlike dash, bash passes exported functions on. With -p it runs neither them nor BASH_ENV."""
@@ -36,14 +37,19 @@ def check(pattern: str, *, is_array: bool) -> str:
     return pattern
 
 
+def word_of(pattern: str) -> str:
+    """Return a file name as a word of the job's shell."""
+    return "".join(PLACEHOLDERS.get(piece) or shlex.quote(piece) for piece in _PIECE.findall(pattern))
+
+
 def wrapped(argv: Sequence[str], pattern: str, *, append: bool, is_driver: bool = False, in_image: bool = False) -> list[str]:
     """Return the command line that runs `argv` with both outputs in the file `pattern`, whose folder it makes if necessary.
 
     It uses bash, which passes exported functions on; `in_image` it uses sh, since many images have no bash.
     """
-    word = "".join(PLACEHOLDERS.get(piece) or shlex.quote(piece) for piece in _PIECE.findall(pattern))
+    word = word_of(pattern)
     script = _DRIVER * is_driver + (
         f'_f={word}; case $_f in /*) ;; *) _f=$PWD/$_f;; esac; [ -d "${{_f%/*}}/" ] || command -p mkdir -p "${{_f%/*}}" || exit; '
-        f'exec {">>" if append else ">"}"$_f" || exit; echo "xos: the output is in $_f" >&2; exec {"" if in_image else "-- "}"$@" 2>&1'
+        f'exec {">>" if append else ">"}"$_f" || exit; echo "{NOTE}$_f" >&2; exec {"" if in_image else "-- "}"$@" 2>&1'
     )
     return [*(_IMAGE_SHELL if in_image else _SHELL), script, "xos", *argv]

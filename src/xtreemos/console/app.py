@@ -30,6 +30,7 @@ from xtreemos.console.pages import (
     roster,
     rules,
     run,
+    scripts,
     selection,
     terminal,
     usage,

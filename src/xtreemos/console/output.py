@@ -10,6 +10,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Final
 
+from xtreemos.aem import redirect
 from xtreemos.console.agent import Agent
 from xtreemos.console.snapshots import STALE_S
 from xtreemos.console.views import SOCKETS_MAX
@@ -43,6 +44,11 @@ class Tail:
     def text(self) -> str:
         """The output for a page."""
         return as_text(self.data)
+
+    @property
+    def names_only_a_file(self) -> bool:
+        """Whether it has nothing but the note of `-o`, if that."""
+        return all(line.startswith(redirect.NOTE) for line in self.text.splitlines())
 
 
 class Outputs:

@@ -41,20 +41,30 @@ class Snapshots:
         self._answers: dict[Hashable, _Answer] = {}
         self._fetching: dict[Hashable, asyncio.Task[Any]] = {}
 
-    async def get(self, key: Hashable, fetch: Callable[[], Awaitable[T]], is_large: Callable[[T], bool] = lambda _: False) -> T:
+    async def get(
+        self,
+        key: Hashable,
+        fetch: Callable[[], Awaitable[T]],
+        is_large: Callable[[T], bool] = lambda _: False,
+        *,
+        fresh_s: float = 0.0,
+    ) -> T:
         """Return a recent answer. A failed fetch drops the old answer, so the next caller gets the error.
 
         A large answer is returned even after `forget`, until the next one is there. Only live pages can afford that.
+        No new answer is fetched for at least `fresh_s`.
         """
         now_s = self._clock_s()
         self._answers = {one: held for one, held in self._answers.items() if now_s < held.fresh_until_s + STALE_S}
         known = self._answers.get(key)
         if (known is None or now_s >= known.fresh_until_s) and key not in self._fetching:
             self._fetching[key] = asyncio.ensure_future(fetch())
-            self._fetching[key].add_done_callback(lambda task: self._fetched(key, task, now_s, is_large))
+            self._fetching[key].add_done_callback(lambda task: self._fetched(key, task, now_s, is_large, fresh_s=fresh_s))
         return cast("T", known.value if known else await asyncio.shield(self._fetching[key]))
 
-    def _fetched(self, key: Hashable, task: asyncio.Task[Any], began_s: float, is_large: Callable[[Any], bool]) -> None:
+    def _fetched(
+        self, key: Hashable, task: asyncio.Task[Any], began_s: float, is_large: Callable[[Any], bool], *, fresh_s: float
+    ) -> None:
         failure = "cancelled" if task.cancelled() else task.exception()
         if self._fetching.get(key) is not task:
             return
@@ -64,7 +74,7 @@ class Snapshots:
             self._answers.pop(key, None)
         else:
             self._answers[key] = _Answer(
-                task.result(), self._clock_s() + rest_s(self._clock_s() - began_s), is_large(task.result())
+                task.result(), self._clock_s() + max(fresh_s, rest_s(self._clock_s() - began_s)), is_large(task.result())
             )
 
     def forget(self) -> None:

@@ -12,7 +12,7 @@ import math
 import os
 import signal
 import subprocess
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, NoReturn
 
@@ -115,14 +115,36 @@ def _checked(text: str) -> bytes:
     return data
 
 
-def _environment(wanted: Wanted) -> dict[str, str]:
-    env = {name: value for name, value in os.environ.items() if wanted.inherit or name in _SESSION}
+def _environment(wanted: Wanted, caller: Mapping[str, str]) -> dict[str, str]:
+    env = {name: value for name, value in caller.items() if wanted.inherit or name in _SESSION}
     if not wanted.inherit and "PATH" in env:  # the job does not know of the modules, so it could not unload them
-        of_modules = set(folders.module_paths(os.environ)) - set(os.defpath.split(":"))
+        of_modules = set(folders.module_paths(caller)) - set(os.defpath.split(":"))
         env["PATH"] = ":".join(entry for entry in env["PATH"].split(":") if entry not in of_modules)
     if files := stream_files(wanted):
         env[STREAMS_VARIABLE] = "\n".join(files)
     return env
+
+
+def submission_of(wanted: Wanted, caller: Mapping[str, str]) -> tuple[list[str], list[str], bytes, dict[str, str]]:
+    """Return the call of `xos sub` for a job: dispensable options, other arguments, standard input and variables."""
+    count = sum(map(len, ranges(wanted.tasks))) if wanted.tasks else 1
+    options = {
+        "--count": (wanted.tasks or not wanted.options.get("name")) and str(count),  # a service is no array
+        "--after": ",".join(wanted.after),
+        "--retry": wanted.retry and str(wanted.retry),
+        "--lost-after": wanted.lost_after_s and f"{wanted.lost_after_s:.0f}s",
+        "--at-once": 0 < wanted.at_once < count and str(wanted.at_once),
+        "--begin": wanted.begin_at and datetime.fromtimestamp(wanted.begin_at, UTC).isoformat(),
+    }
+    words = [*(text for name, value in options.items() if value for text in (name, value)), *_demands(wanted)]
+    text, env, extras = _checked(script(wanted)), _environment(wanted, caller), _extras(wanted)
+    if wanted.nodes > 1:
+        # Only part 0 gets standard input. In a variable, every part has the script, and its node's rules see the program.
+        words += ["--env", SCRIPT_VARIABLE, "--", "sh", "-c", EVALUATE, *wanted.label.words()[2:]]
+        env[SCRIPT_VARIABLE], text = os.fsdecode(text), b""
+    else:
+        words += ["--", *wanted.label.words()]
+    return extras, words, text, env
 
 
 def _by_id(listing: str | bytes) -> dict[str, Job]:
@@ -159,23 +181,7 @@ class Jobs:
         """
         if not isinstance(wanted, Wanted):
             raise BadArgument(f"submit takes a Wanted, not {wanted!r:.60}", 'write Wanted(["program", "argument"])')
-        count = sum(map(len, ranges(wanted.tasks))) if wanted.tasks else 1
-        options = {
-            "--count": (wanted.tasks or not wanted.options.get("name")) and str(count),  # a service is no array
-            "--after": ",".join(wanted.after),
-            "--retry": wanted.retry and str(wanted.retry),
-            "--lost-after": wanted.lost_after_s and f"{wanted.lost_after_s:.0f}s",
-            "--at-once": 0 < wanted.at_once < count and str(wanted.at_once),
-            "--begin": wanted.begin_at and datetime.fromtimestamp(wanted.begin_at, UTC).isoformat(),
-        }
-        words = [*(text for name, value in options.items() if value for text in (name, value)), *_demands(wanted)]
-        text, env, extras = _checked(script(wanted)), _environment(wanted), _extras(wanted)
-        if wanted.nodes > 1:
-            # Only part 0 gets standard input. In a variable, every part has the script, and its node's rules see the program.
-            words += ["--env", SCRIPT_VARIABLE, "--", "sh", "-c", EVALUATE, *wanted.label.words()[2:]]
-            env[SCRIPT_VARIABLE], text = os.fsdecode(text), b""
-        else:
-            words += ["--", *wanted.label.words()]
+        extras, words, text, env = submission_of(wanted, os.environ)
         done = self._call("sub", [*extras, *words], given=text, env=env)
         if done.returncode and extras and _is_unknown_option(reports.last_error(done.returncode, done.stderr), extras):
             done = self._call("sub", words, given=text, env=env)
@@ -192,7 +198,7 @@ class Jobs:
         """Go on as a foreground job with our streams. `terminal`: the job gets one even if we have none. Raises UsageError."""
         if wanted.tasks or wanted.after or wanted.begin_at:
             raise UsageError("a foreground job is no array, and waits neither for other jobs nor for a time")
-        env = {**_environment(wanted), SCRIPT_VARIABLE: os.fsdecode(_checked(script(wanted, foreground=True)))}
+        env = {**_environment(wanted, os.environ), SCRIPT_VARIABLE: os.fsdecode(_checked(script(wanted, foreground=True)))}
         env |= {name: os.environ[name] for name in ("TERM",) if name in os.environ}
         words = [*_demands(wanted), *(["-t"] if terminal else []), "--", "sh", "-c", EVALUATE, *wanted.label.words()[2:]]
         os.execve(self._command[0], [*self._command, "run", *words], env)  # noqa: S606  # no shell on purpose

@@ -19,8 +19,9 @@ from xtreemos.aem.agent.api import JobsApi, Submitted, Warn
 from xtreemos.aem.agent.commands import notebook, stat, sub
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.control.named import mark_arrays
-from xtreemos.aem.definition import legacy
+from xtreemos.aem.definition import legacy, outputs
 from xtreemos.aem.discovery.attendance import Attendance
+from xtreemos.aem.jobspec import Input
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound
 from xtreemos.fabric.rpc import Handler, ServerCall, params_as
@@ -43,6 +44,7 @@ class Params(msgspec.Struct, forbid_unknown_fields=True):
     all_users: bool = False
     follow: bool = False
     words: list[str] = []
+    stdin: bytes = b""
     caller: Hello = Hello(argv=())
 
 
@@ -56,7 +58,7 @@ def handlers(api: JobsApi) -> dict[str, Handler]:
 
         return serve
 
-    looking = (_list, _get, _stat, _flow, _logs, _nodes, _would, _preview, _definition)
+    looking = (_list, _get, _stat, _flow, _logs, _nodes, _would, _preview, _definition, _outputs)
     acting = (_submit, _stop, _migrate, _checkpoint)
     apps = (_services, _forward, _notebook)
     return {f"jobs.{method.__name__.lstrip('_')}": served(method) for method in (*looking, *acting, *apps)}
@@ -153,10 +155,17 @@ async def _definition(api: JobsApi, params: Params, _call: ServerCall) -> Any:
     return legacy.as_typed(spec)
 
 
+async def _outputs(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """The paths of the files to which a detached job of the user on `node` writes its output."""
+    spec = await api.submission(params.name)
+    return [path for path in outputs.files_of(spec, params.name, params.node or "") if path.isprintable()] if spec else []
+
+
 async def _submit(api: JobsApi, params: Params, _call: ServerCall) -> Any:
     """`{jobs, warnings}`."""
     warnings: list[str] = []
-    done: Submitted = await api.submit(options.parse("sub", params.words), params.caller, warn=_collecting(warnings))
+    stdin = Input(data=params.stdin) if params.stdin else None
+    done: Submitted = await api.submit(options.parse("sub", params.words), params.caller, stdin=stdin, warn=_collecting(warnings))
     if done.errors and not done.jobs:
         raise done.errors[0]
     return {"jobs": done.jobs, "warnings": warnings + [error.line() for error in done.errors[:1]]}

@@ -167,6 +167,18 @@ def _of_parts(words: Sequence[str]) -> dict[str, Any]:
     return {"gpus": gpus.count_in(fields.pop("where", None))} | fields
 
 
+def outputs_of(spec: JobSpec) -> tuple[str | None, list[str], list[range]]:
+    """Return the file of `-o`, and of a script of `xtreemos.jobs` the shell words of its output files and its tasks' numbers."""
+    layers = _layers(spec.argv)
+    if not (found := _match_script(layers.argv, spec)):
+        return layers.output, [], []
+    ours = found[0].partition(f"\n{found['end']}\n")[2] if found["file"] else found[0]
+    listed = re.search(r"\nset -- ([0-9 ]+)\n_i=\$_index ", found[0])
+    triples = [map(int, one) for one in re.findall("([0-9]{1,18}) ([1-9][0-9]{0,17}) ([0-9]{1,18})", listed[1] if listed else "")]
+    tasks = [range(first, first + step * count, step) for first, step, count in triples]
+    return layers.output, re.findall(rf"^exec 2?>>?({_VALUE}) \|\| exit$", ours, re.MULTILINE)[:2], tasks
+
+
 def has_keep(spec: JobSpec) -> bool:
     """Tell whether a job, or the parallel job that it drives, has `--keep`."""
     return spec.keep_s is not None or any(word.partition("=")[0] == "--keep" for word in _layers(spec.argv).driver)

@@ -159,6 +159,12 @@ def head_of(place: Place) -> Head:
         return Head.read(descriptor)
 
 
+def tail_of(place: Place, count: int) -> bytes:
+    """Read the last `count` bytes of a file."""
+    with regular(place.entry()) as descriptor:
+        return os.pread(descriptor, count, max(0, os.fstat(descriptor).st_size - count))
+
+
 def status_of(place: Place) -> Status:
     """Return the status of a file that the user can read."""
     with regular(place.entry()) as descriptor:

@@ -52,17 +52,22 @@ async def lifetime(app: web.Application) -> AsyncIterator[None]:
     await far.close()
 
 
+def home_of(who: Who) -> Place:
+    """Return the root of a member's home."""
+    return Place.parse(bytes(GRID_FILES / who.vo), f"home-{who.user}")
+
+
 def place_of(request: web.Request) -> Place:
     """Return the place that a request is about; without `?path=`, the home."""
-    who = request.app[SESSION].who
-    return Place.parse(bytes(GRID_FILES / who.vo), request.query.get("path", f"home-{who.user}"))
+    home = home_of(request.app[SESSION].who)
+    return Place.parse(home.root, request.query.get("path", home.key))
 
 
 def place_named(who: Who, path: bytes, folder: Place) -> Place | None:
     """Return the place that a path means to a shell in `folder`; None if that is in no volume."""
     for home in (_bytes(who.home), b"~"):
         if (path + b"/").startswith(home + b"/"):
-            path = folder.root + _bytes(f"/home-{who.user}") + path.removeprefix(home)
+            path = home_of(who).path + path.removeprefix(home)
     return (folder / b"any").resolve(path)
 
 

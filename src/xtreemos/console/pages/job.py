@@ -11,12 +11,13 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from xtreemos.aem import verdict
+from xtreemos.aem import redirect, verdict
 from xtreemos.aem.agent.runs.control.details import JobDetails, why_there
 from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.status import JobStatus
-from xtreemos.console import drawing, guards, jobrows, listings
+from xtreemos.console import drawing, guards, jobrows, listings, outputfiles
 from xtreemos.console.output import Outputs
+from xtreemos.console.pages.files import MOUNT
 from xtreemos.console.rendering import plural
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import View, done, form_of, page, paged
@@ -47,17 +48,21 @@ async def _job(request: web.Request, session: Session) -> View:
     has_output = is_own and status.detached and bool(status.node or status.before)
     may_move = is_own and status.state == "running" and status.movable is not False
     children = paged(request, jobrows.descendants(status.job, jobs.statuses))
+    files = await outputfiles.of_job(session, request.app[MOUNT], status) if has_output else []
+    logged = details.stderr.rstrip().rpartition("\n")[2]  # has the cause if the job could not open its file
+    stderr = files[-1].text if files and files[-1].place and (not logged or logged.startswith(redirect.NOTE)) else details.stderr
     return View(
         "job.html",
         status=status,
         row=jobrows.row_of([status]),
-        summary=verdict.line(status, "the job", details.stderr) if status.has_ended else status.reason,
+        summary=verdict.line(status, "the job", stderr) if status.has_ended else status.reason,
         details=details,
         why=why,
         why_there=why_there(status, details),
         elapsed_s=status.elapsed_s(time.time()),
         plots=[] if status.parts else drawing.plots_of(details.trail),
         output=await request.app[OUTPUTS].tail(status.job, status.seq) if has_output else None,
+        files=files,
         is_own=is_own,
         save=request.app[SAVES].get(status.job),
         may_move=may_move,

@@ -48,7 +48,7 @@ def argv_of(command: str) -> list[str]:
     if not command:
         raise UsageError("enter a command")
     if directive := DIRECTIVE.search(command.encode()):
-        raise UsageError(f"this form does not obey #{directive[1].decode()} lines", "use the fields below instead, or `xos batch`")
+        raise UsageError(f"this form does not obey #{directive[1].decode()} lines", "use the fields below, or New batch script")
     try:
         return ["bash", "-c", command] if _NEEDS_SHELL.search(_QUOTED.sub(r"'\1'", command)) else shlex.split(command)
     except ValueError as error:
@@ -75,15 +75,25 @@ def _other_options(text: str) -> list[str]:
     return words
 
 
+def check_image(image: str) -> None:
+    """Refuse an image that the agent would have to import from a file or an address."""
+    if image and source_of(image, "/") is not None:
+        raise UsageError("the console uses only images that are stored under a name", "first: xos image add REF NAME")
+
+
+def page_of(jobs: list[str]) -> str:
+    """Return the address of a job or array that has just been submitted."""
+    return f"/arrays/{array_of(jobs[0])}" if jobs[1:] else f"/jobs/{jobs[0]}"
+
+
 def words_of(form: Form, fields: tuple[str, ...] = tuple(FIELDS)) -> list[str]:
     """Return the arguments of `xos sub`. They make the agent, which runs outside the sandbox, open no file and no address."""
     if form["recovery"] not in RECOVERY:
         raise UsageError("the form has a value that the console does not offer")
-    if form["image"].strip() and source_of(form["image"].strip(), "/") is not None:
-        raise UsageError("the console uses only images that are stored under a name", "first: xos image add REF NAME")
+    check_image(form["image"].strip())
     folder = re.sub(r"^~(/+|$)", "", form["cwd"].strip())
     given = [*options_of(form, fields), *_other_options(form["more"])]
-    cwd = "home" if not folder else f"./{folder}" if folder in ("home", "new") else folder
+    cwd = "home" if not folder else f"./{folder}" if folder in ("home", "new", "copy") else folder
     words = [*RECOVERY[form["recovery"]], *given, f"--cwd={cwd}", "--", *argv_of(form["command"])]
     chosen = options.parse("sub", words)
     if chosen.cwd != cwd:  # a word of the other options was taken for the program
@@ -135,5 +145,4 @@ async def _submit(request: web.Request) -> web.Response:
     shown = "; ".join(filter(None, map(str.strip, form["command"].splitlines())))[:SHOWN_CHARS_MAX]
     asked = {"words": [f"--show-as={shown}", *words_of(form)], "caller": session.caller()}
     answer = await session.agent.call("jobs.submit", asked, timeout_s=None)  # a first capture takes minutes
-    first, *more = answer["jobs"]
-    return done(request, f"/arrays/{array_of(first)}" if more else f"/jobs/{first}", warnings=answer["warnings"])
+    return done(request, page_of(answer["jobs"]), warnings=answer["warnings"])

@@ -1,0 +1,55 @@
+"""Batch scripts: a new file from a template, and the submission of a file."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from functools import partial
+
+from aiohttp import web
+
+from xtreemos.adapters.batch.commands import Call
+from xtreemos.console import batch
+from xtreemos.console.files import changing, reading
+from xtreemos.console.pages.files import MOUNT, place_named, place_of
+from xtreemos.console.pages.run import page_of
+from xtreemos.console.session import SESSION, Session
+from xtreemos.console.views import View, done, form_of, page
+from xtreemos.errors import NotFound, UsageError, XosError
+
+routes = web.RouteTableDef()
+
+
+@routes.get("/files/new-script")
+@page
+async def _templates(request: web.Request, _session: Session) -> View:
+    return View("scripts.html", place=place_of(request), templates=batch.TEMPLATES)
+
+
+@routes.post("/files/new-script")
+async def _create(request: web.Request) -> web.Response:
+    form = await form_of(request)
+    place = place_of(request) / form["name"].encode(errors="replace")
+    await request.app[MOUNT].run(partial(changing.make_file, place, changing.encoded(form["text"], b"\n"), 0o777))
+    return done(request, place.url("edit"), f"Created {place.title}. Save it, then choose Submit.")
+
+
+@routes.post("/files/submit")
+async def _submit(request: web.Request) -> web.Response:
+    session, place, mount, form = request.app[SESSION], place_of(request), request.app[MOUNT], await form_of(request)
+    head, caller = await mount.run(partial(reading.head_of, place)), session.caller()
+    if len(head.data) > reading.TEXT_BYTES_MAX:
+        raise UsageError("the script is too long", "submit a short one that runs it")
+    grid = Call("sbatch", (), session.who.vo).grid
+    order = await asyncio.to_thread(batch.order_of, os.fsdecode(place.path), head.data, form["arguments"], caller=caller, grid=grid)
+    warnings = list(order.notes)
+    for path in order.folders:
+        try:
+            if folder := place_named(session.who, os.fsencode(path), place.parent):
+                await mount.run(partial(reading.details_of, folder))
+        except XosError as error:
+            if error.code != NotFound.code:
+                raise
+            warnings.append(f"there is no folder {path}; the job fails unless the folder exists when it starts")
+    answer = await session.agent.call("jobs.submit", batch.params_of(order, caller), timeout_s=None)
+    return done(request, page_of(answer["jobs"]), warnings=[*warnings, *answer["warnings"]])
