@@ -132,6 +132,13 @@ def test_a_failed_job_shows_the_file_of_its_output(grid, page):
     grid.out("rm -r ~/console-logs")
 
 
+def test_home_lists_a_job_that_all_nodes_refuse(grid, page):
+    job = grid.out("xos sub --cwd home --cpus 900 -- true").strip()
+    expect(entry := page.locator(f"#attention a[href$={job}]")).to_contain_text("No machine takes it")
+    grid.out(f"xos kill {job}")
+    expect(entry).to_have_count(0)
+
+
 def test_a_waiting_job_says_why_and_a_parent_lists_its_children(grid, page):
     parent = grid.out("xos sub --cwd home -- xos run -- sleep 600").strip()
     open_job(page, parent)

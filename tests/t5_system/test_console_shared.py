@@ -165,6 +165,30 @@ def test_a_batch_script_is_made_from_a_template_and_its_output_is_shown(page):
     inspect(page, "job-batch")
 
 
+def test_a_member_changes_password_and_second_factor_only_with_the_present_password(shared, page, student):
+    def send(button, fields, answer):
+        for label, text in fields.items():
+            page.get_by_label(label, exact=True).fill(text)
+        press(page, button)
+        expect(page.get_by_text(answer)).to_be_visible()
+
+    new = "another password"
+    press(page, "Account", "link")
+    send("Change the password", {"Present password": new, "New password": new, "Repeat it": new}, "password is wrong")
+    inspect(page, "account")
+    send("Change the password", {"Present password": PASSWORD}, "is changed")
+    press(page, "Set up", "link")
+    codes = totp.generator(base64.b32decode(page.locator("#key").inner_text()))
+    inspect(page, "second-factor")
+    send("Switch it on", {"Code of the new key": codes.generate(time.time()).decode(), "Your password": PASSWORD}, "is wrong")
+    send("Switch it on", {"Your password": new}, "your password and a code")
+    assert "one-time code" in Visitor(shared).post("/sign-in", vo="demo", user=student, password=new).text
+    press(page, "Remove")
+    code = codes.generate(time.time() + totp.STEP_S).decode()
+    send("Remove it", {"Your password": new, "Code of your present key": code}, "without a code")
+    until(lambda: "institute" not in Visitor(shared).get("/sign-in").text, "a VO without a provider offers none")
+
+
 def test_a_sign_in_is_confined_to_its_member_and_ends_when_it_is_revoked(shared, echo):
     bob = Visitor(shared).sign_in("bob")
     assert ORIGIN in shared.out("xos nodes --json")
@@ -326,8 +350,10 @@ def test_a_newcomer_signs_in_with_the_institutes_account(shared, page):
             stdin=f"{provider.SECRET}\r\n".encode(),
         )
         held.callback(shared.out, "xos vo provider rm uni")
+        until(lambda: "Sign in with uni" in Visitor(shared).get("/sign-in").text, "the front knows the provider")
         page.goto("/sign-in?vo=demo")
-        press(page, "Use your institute's account")
+        inspect(page, "sign-in-buttons")
+        press(page, "Sign in with uni")
         code, url = page.locator("#user-code").inner_text(), page.get_by_role("link", name="Open your").get_attribute("href")
         inspect(page, "sign-in-provider")
         shared.out(f"{sys.executable} -", user=None, stdin=f"from kits.provider import confirm; confirm{url, name, code}".encode())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import io
 import secrets
 import sys
 from argparse import ArgumentTypeError
@@ -52,6 +53,14 @@ def _read_code(prompt: str, *, stdin: bool) -> str:
     if not stdin:
         print(f"{prompt}: ", end="", file=sys.stderr, flush=True)
     return "".join(sys.stdin.readline().split())  # apps show the digits in two groups
+
+
+def qr_text(content: str) -> str:
+    """Return a QR code for a terminal. It sets both colours, since some scanners read only dark on light."""
+    import segno
+
+    segno.make_qr(content).terminal(drawn := io.StringIO(), compact=True)
+    return "\n".join(f"\x1b[97;40m{line}\x1b[0m" for line in drawn.getvalue().splitlines())
 
 
 def _cda(vo: str | None, method: str, **params: Any) -> Any:
@@ -215,7 +224,7 @@ def totp(
     def work() -> None:
         import asyncio
 
-        from xtreemos.vo.totp import SECRET_BYTES, generator
+        from xtreemos.vo.totp import SECRET_BYTES, uri_of
 
         me = context.run(context.agent_call("whoami", vo=vo))
         password = context.read_password(password_stdin, f"Password of {me['user']}@{me['vo']}")
@@ -223,7 +232,9 @@ def totp(
         if not off:
             secret = secrets.token_bytes(SECRET_BYTES)
             print(f"Enter this key into your authenticator app: {base64.b32encode(secret).decode()}")
-            print(generator(secret).get_provisioning_uri(f"{me['user']}@{me['vo']}", "XtreemOS"), flush=True)
+            print(uri := uri_of(secret, me["user"], me["vo"]), flush=True)
+            if sys.stdout.isatty() and sys.stdout.encoding.lower() == "utf-8":
+                print(f"Or scan this:\n{qr_text(uri)}", flush=True)
             new = {"secret": secret, "code": _read_code("Code for the new key", stdin=password_stdin)}
 
         def attempt(given: str) -> Any:

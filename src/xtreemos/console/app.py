@@ -16,6 +16,7 @@ from aiohttp.typedefs import Handler, Middleware
 from xtreemos.console import assets, guards, views
 from xtreemos.console.apps import APPS, Apps
 from xtreemos.console.pages import (
+    account,
     apps,
     audit,
     files,

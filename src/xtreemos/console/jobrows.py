@@ -9,6 +9,7 @@ from typing import Final
 from urllib.parse import quote
 
 from xtreemos.aem import verdict
+from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.status import JobStatus
 
 KINDS: Final = ("running", "waiting", "done", "failed")
@@ -59,6 +60,14 @@ def word_of(status: JobStatus) -> str:
 
 def _hit_limit(status: JobStatus) -> bool:
     return bool(status.exit_reason) and not status.was_killed
+
+
+def refusal_of(why: Explanation) -> str:
+    """Return the commonest reason if every node refuses a queued job; "" if some node is only busy, closed or silent."""
+    if not why.others or any(group.kind not in ("refused", "unsuitable", "not_matching") for group in why.others):
+        return ""
+    group = max(why.others, key=lambda one: (one.kind != "not_matching", len(one.nodes)))
+    return f"No machine takes it. {group.nodes[0]}: {group.reason}"
 
 
 def name_of(status: JobStatus) -> str:

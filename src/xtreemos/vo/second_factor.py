@@ -13,7 +13,7 @@ from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import LoginRefused
 from xtreemos.vo.model import User
 from xtreemos.vo.passwords import WITH_CODE
-from xtreemos.vo.sessions import Sessions
+from xtreemos.vo.sessions import NoParams, Sessions
 
 
 class TotpParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -47,7 +47,17 @@ def table(desk: Desk) -> dict[str, Method]:
         ended = await Sessions(desk).end_all(caller.name, str(caller), but=caller.sid)
         return {"ended": ended, **await personal_grants.end_of_other_logins(desk, caller.name, str(caller), caller.sid)}
 
-    return {"set_totp": Method(kinds("user"), TotpParams, set_totp)}
+    async def login_way(caller: Caller, _params: NoParams) -> dict[str, Any]:
+        """Answer `{way}`: how the caller logs in. It is `password`, `code` for a password with a second factor, or `other`."""
+        held = await desk.registry.users.get(caller.name)
+        if held is None or held.record.password.startswith("!"):
+            return {"way": "other"}
+        return {"way": "code" if held.record.password.startswith(WITH_CODE) else "password"}
+
+    return {
+        "set_totp": Method(kinds("user"), TotpParams, set_totp),
+        "login_way": Method(kinds("user"), NoParams, login_way, audited=False),
+    }
 
 
 def _confirmed(params: TotpParams, now: int) -> totp.Factor:

@@ -39,6 +39,11 @@ def generator(secret: bytes) -> TOTP:
     return TOTP(secret, 6, SHA1(), STEP_S)  # noqa: S303  # HMAC-SHA-1 does not rely on collision resistance
 
 
+def uri_of(secret: bytes, user: str, vo: str) -> str:
+    """Return the text of the QR code that gives a key to an authenticator app."""
+    return generator(secret).get_provisioning_uri(f"{user}@{vo}", "XtreemOS")
+
+
 def split(text: str) -> tuple[str, str]:
     """Split `PASSWORD CODE` into its parts; the code is empty if the text does not end in one."""
     found = _WITH_CODE.fullmatch(text)

@@ -13,6 +13,7 @@ from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.course import FlowStep
 from xtreemos.aem.definition.legacy import as_typed
+from xtreemos.aem.scheduling.explanation import Explanation, Group
 from xtreemos.aem.status import JobStatus
 from xtreemos.console import drawing, jobrows
 from xtreemos.console.output import as_text
@@ -160,3 +161,9 @@ def test_a_snapshot_hides_neither_a_change_of_the_user_nor_a_failure():
             await asyncio.sleep(0)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("kind", ["not_matching", "full", "reserved", "closed", "silent", "fits"])
+def test_a_job_counts_as_refused_only_if_no_node_may_take_it_later(kind):
+    why = Explanation(others=[Group(kind, "other", ("n1", "n2")), Group("refused", "give --memory", ("n3",))])
+    assert jobrows.refusal_of(why) == ("No machine takes it. n3: give --memory" if kind == "not_matching" else "")

@@ -4,20 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
+import msgspec
 from aiohttp import web
 
-from xtreemos.console import listings
+from xtreemos.aem.scheduling.explanation import Explanation
+from xtreemos.aem.status import JobStatus
+from xtreemos.console import jobrows, listings
 from xtreemos.console.rendering import plural, sentence, utc
 from xtreemos.console.session import Session
 from xtreemos.console.views import View, page
 from xtreemos.errors import XosError
 
+log = logging.getLogger(__name__)
+
 routes = web.RouteTableDef()
 RECENT_ROWS: Final = 8
 FAILURES_SHOWN: Final = 3
+EXPLAINED_MAX: Final = 8
+EXPLAINED_FRESH_S: Final = 30.0
+"""An explanation asks the nodes."""
+EXPLAIN_WAIT_S: Final = 0.05
 
 
 @routes.get("/")
@@ -25,7 +37,37 @@ FAILURES_SHOWN: Final = 3
 async def _home(_request: web.Request, session: Session) -> View:
     jobs, reminders = await asyncio.gather(listings.jobs_of(session), _reminders(session))
     failed = list(itertools.islice((row for row in jobs.rows if row.word in ("failed", "unreachable")), FAILURES_SHOWN))
-    return View("home.html", jobs=jobs, recent=jobs.rows[:RECENT_ROWS], failed=failed, reminders=reminders)
+    return View(
+        "home.html",
+        jobs=jobs,
+        recent=jobs.rows[:RECENT_ROWS],
+        failed=[*await _refused(session, jobs), *failed],
+        reminders=reminders,
+    )
+
+
+async def _refused(session: Session, jobs: listings.JobList) -> list[jobrows.Row]:
+    """Return queued jobs that all nodes refuse. Of jobs that wait for the same reason, only the latest is examined."""
+
+    async def explain(job: str) -> str:
+        try:
+            why = (await session.agent.call("jobs.stat", {"name": job}))[-1]
+        except XosError as error:
+            log.info("job %s is not explained: %s", job, error.line())
+            return ""
+        return jobrows.refusal_of(msgspec.convert(why, Explanation)) if why else ""
+
+    async def refusal(one: JobStatus) -> str:
+        asked = session.snapshots.get(("refusal", one.job, one.reason), partial(explain, one.job), fresh_s=EXPLAINED_FRESH_S)
+        try:
+            return await asyncio.wait_for(asked, EXPLAIN_WAIT_S)
+        except TimeoutError:  # the page's next update has the answer
+            return ""
+
+    queued = sorted((one for one in jobs.statuses if one.state == "queued" and one.reason), key=lambda one: (one.seq, one.job))
+    examined = list({one.reason: one for one in queued}.values())[:EXPLAINED_MAX]
+    found = zip(examined, await asyncio.gather(*map(refusal, examined)), strict=True)
+    return [replace(jobrows.row_of([one]), word="refused", remark=why) for one, why in found if why]
 
 
 async def _reminders(session: Session) -> list[tuple[str, str]]:

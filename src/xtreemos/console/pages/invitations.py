@@ -37,14 +37,19 @@ class Handout(NamedTuple):
 
 def handout_of(origin: str, verb: str, token: str) -> Handout:
     """Return the ways to use a token. `verb` is `accept` or `apply`."""
-    import segno  # few sessions need it
-
     link, command = f"{origin}/{verb}#{quote(token, safe='')}" if origin else "", f"xos vo {verb} {token}"
     if len(link or command) > QR_BYTES_MAX:
         return Handout(link, command)
-    rows = segno.make_qr(link or command).matrix
+    return Handout(link, command, *qr_of(link or command))
+
+
+def qr_of(text: str) -> tuple[int, str]:
+    """Return the width of a QR code in modules, and the code as the path of an SVG."""
+    import segno  # few sessions need it
+
+    rows = segno.make_qr(text).matrix
     runs = (f"M{run.start()} {y}.5h{len(run[0])}" for y, row in enumerate(rows) for run in re.finditer(b"\x01+", row))
-    return Handout(link, command, len(rows), "".join(runs))
+    return len(rows), "".join(runs)
 
 
 async def origin_of(session: Session) -> str:

@@ -50,7 +50,9 @@ async def _enter(request: web.Request, form: views.Form, user: str, password: st
 
 @routes.get("/sign-in")
 async def _sign_in_page(request: web.Request) -> web.Response:
-    return _page("sign_in.html", vos=await request.app[SIGN_INS].vos(), query=request.query)
+    vos = await request.app[SIGN_INS].vos()
+    names = await asyncio.gather(*(request.app[SIGN_INS].providers(request, vo) for vo in vos))
+    return _page("sign_in.html", vos=vos, providers=dict(zip(vos, names, strict=True)), query=request.query)
 
 
 @routes.post("/sign-in")
@@ -74,7 +76,7 @@ async def _begin(request: web.Request) -> web.Response:
         begun = await request.app[SIGN_INS].ask(request, form["vo"], "begin_login", {"provider": form["provider"].strip()})
     except XosError as error:
         if error.code in (UsageError.code, NotFound.code):
-            raise UsageError(error.message, "name a provider under More options, or use your password") from error
+            raise UsageError(error.message, "choose another provider, or use your password") from error
         raise
     return _page("sign_in_provider.html", begun=begun, form=form)
 

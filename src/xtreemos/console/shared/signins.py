@@ -12,12 +12,14 @@ from aiohttp import web
 
 from xtreemos.console import guards
 from xtreemos.console.proxy import Proxy
+from xtreemos.console.snapshots import Snapshots
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.cancelling import Tasks, until_one_ends
 from xtreemos.foundation.clocks import boot_clock_s
 
 IDLE_S: Final = 30 * 60.0
+PROVIDERS_S: Final = 2.0
 LOOK_S: Final = 10.0
 CALL_S: Final = 60.0
 COOKIE: Final = "xos-console"
@@ -58,6 +60,7 @@ class SignIns:
         self.by_tag: dict[str, SignIn] = {}
         self._xosd = xosd
         self._tasks = Tasks()
+        self._providers = Snapshots()
 
     def of(self, request: web.Request) -> SignIn | None:
         """Return the sign-in whose cookie a request has."""
@@ -68,6 +71,20 @@ class SignIns:
     async def vos(self) -> list[str]:
         """Return the VOs of this node."""
         return list((await self._xosd.call("console.status", {}, timeout_s=CALL_S))["vos"])
+
+    async def providers(self, request: web.Request, vo: str) -> list[str] | None:
+        """Return a VO's identity providers; None if its core nodes are slow, down or too old. Browsers share the answer."""
+
+        async def fetch() -> list[str] | None:
+            try:
+                return list((await self.ask(request, vo, "provider_names", {}))["names"])
+            except XosError:  # the page then has a field for the name, and an attempt shows the error
+                return None
+
+        try:
+            return await asyncio.wait_for(self._providers.get(vo, fetch), PROVIDERS_S)
+        except TimeoutError:
+            return None
 
     async def ask(self, request: web.Request, vo: str, method: str, params: dict[str, Any], *, root: bytes | None = None) -> Any:
         """Make a call that the CDA of one of this node's VOs offers to anybody."""
@@ -89,6 +106,7 @@ class SignIns:
 
     async def close(self) -> None:
         """End all sign-ins."""
+        await self._providers.close()
         await self._tasks.close()
 
     async def _keep(self, sign_in: SignIn, call: rpc.ClientCall) -> None:

@@ -47,7 +47,7 @@ REQUESTS_MAX: Final = 32
 FREE_GUESSES: Final = 20
 LIFE_S: Final = 12 * 3600.0
 LOOK_S: Final = 0.5
-PUBLIC: Final = frozenset({"begin_login", "finish_login", "accept", "read_form", "apply"})
+PUBLIC: Final = frozenset({"provider_names", "begin_login", "finish_login", "accept", "read_form", "apply"})
 
 
 class Request(msgspec.Struct, forbid_unknown_fields=True):
@@ -202,7 +202,7 @@ class Consoles(Component):
         if request.method not in PUBLIC:
             raise PermissionRefused("the console does not pass this request on")
         is_poll, stays = request.method == "finish_login", request.method in ("begin_login", "apply")
-        with self._guesses.counted(request.address, is_free=is_poll, stays=stays):
+        with self._guesses.counted(request.address, is_free=is_poll or request.method == "provider_names", stays=stays):
             answer = await _cda(runtime).call(request.method, request.params)
         if is_poll and "ticket" in answer:
             self._guesses.forgive(request.address)

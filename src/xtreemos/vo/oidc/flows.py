@@ -18,6 +18,7 @@ from xtreemos.vo.oidc.client import Client, Tokens, client_refused
 from xtreemos.vo.oidc.model import CHECK_S, MARKER, WATCHED_S, Flow, Grant, Provider, Refresh, group_values, redirect_uri, vo_issuer
 from xtreemos.vo.passwords import Attempts
 from xtreemos.vo.sealing import seal, unseal
+from xtreemos.vo.sessions import NoParams
 
 FLOW_S: Final = 600
 POLL_S_MIN: Final = 1.0
@@ -62,6 +63,10 @@ class Flows:
         self.audit = audit
         self._unfinished = Attempts(free=ADDRESS_FREE_ATTEMPTS)
         self._polls = Attempts(free=1, wait_s_max=POLL_S_MIN)
+
+    async def provider_names(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
+        """Answer `{names}`: the providers that `begin_login` accepts."""
+        return {"names": sorted(one.name for one in await accounts.providers(self.desk).all() if not one.link)}
 
     async def begin_login(self, caller: Caller, params: BeginParams) -> dict[str, Any]:
         """Answer `{flow, provider, url, expires_at}`, with `{user_code, interval_s}` for a device flow and `{state, port}` for a code flow."""

@@ -189,6 +189,7 @@ def table(providers: Providers) -> dict[str, Method]:
     """Rows of the CDA's table."""
     admin, anybody = kinds("user", "local"), kinds("anonymous")
     return {
+        "provider_names": Method(anybody, NoParams, providers.flows.provider_names, audited=False),
         "begin_login": Method(anybody, BeginParams, providers.flows.begin_login, audited=False),
         "finish_login": Method(anybody, FinishParams, providers.flows.finish_login, audited=False),
         "login_by_vo": Method(anybody, ByVoParams, providers.flows.login_by_vo, audited=False),
