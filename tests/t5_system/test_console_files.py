@@ -63,6 +63,12 @@ def sh(console, script, **how):
     return console.grid.out(f"set -e; cd {TOP}; {script}", **how)
 
 
+def retype(page, text):
+    page.locator(".CodeMirror").click()
+    page.keyboard.press("Control+a")
+    page.keyboard.type(text)
+
+
 def digest(data):
     return hashlib.sha256(data).hexdigest()
 
@@ -82,12 +88,13 @@ def test_a_file_is_edited_restored_renamed_and_deleted(console, browser):
         inspect(page, "file")
         press(page, "Edit", "link")
         page.wait_for_url(re.compile("/edit"))
-        expect(page.get_by_label("Text")).to_have_value("\n</textarea>\n")
-        page.get_by_label("Text").fill("\nä\nb")
+        expect(page.locator("[name=text]")).to_have_value("\n</textarea>\n")
+        retype(page, "\nä\nb")
         page.keyboard.press("Control+s")
         press(page, "Edit", "link")
         page.wait_for_url(re.compile("/edit"))
-        page.get_by_label("Text").fill("mine\n")
+        retype(page, "echo mine\n")
+        expect(page.locator(".cm-builtin")).to_have_text("echo")
         assert sh(console, "stat -c %a work/run.sh; cat work/run.sh; echo theirs >work/run.sh") == "750\n\r\nä\r\nb"
         press(page, "Save")
         expect(page.locator("#editor [role=alert]")).to_contain_text("was not overwritten")
@@ -103,7 +110,7 @@ def test_a_file_is_edited_restored_renamed_and_deleted(console, browser):
         page.get_by_label("New name").fill("data/")
         press(page, "Rename it")
         expect(page.get_by_text("Renamed")).to_be_visible()
-        assert sh(console, "cd work; cat data/run.sh run.sh.* mine.sh") == "\r\n</textarea>\r\ntheirs\nmine\r\n"
+        assert sh(console, "cd work; cat data/run.sh run.sh.* mine.sh") == "\r\n</textarea>\r\ntheirs\necho mine\r\n"
         page.goto(at("work/data"))
         press(page, "Delete")
         press(page, "Delete it")

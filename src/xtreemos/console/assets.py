@@ -14,9 +14,20 @@ from pathlib import Path
 from typing import Final
 
 FOLDER: Final = Path(__file__).parent / "static/vendor"
+_MODES: Final = ("clike", "fortran", "javascript", "julia", "octave", "python", "r", "shell", "toml", "yaml")
 PACKAGES: Final = {
     "@xterm/xterm@6.0.0": ("908e66e04af6c8dc6b00dd3b54de088e2e81e5ed866284fd6c2fb3c2d1c7a3f6", "lib/xterm.mjs", "css/xterm.css"),
     "@xterm/addon-fit@0.11.0": ("26003b4517a132b64e4ff228fd88a5fda3fff5e606c76093f6dcff772e9ecec0", "lib/addon-fit.mjs"),
+    "codemirror@5.65.21": (  # version 6 needs a bundler and inline styles
+        "b26d9d7ae0f42e34b44a8f7667d29a3ab0d3df88d0e79c0dad39dc03ba43f6dc",
+        "lib/codemirror.js",
+        "lib/codemirror.css",
+        "addon/dialog/dialog.js",
+        "addon/dialog/dialog.css",
+        "addon/search/searchcursor.js",
+        "addon/search/search.js",
+        *(f"mode/{name}/{name}.js" for name in _MODES),
+    ),
     "idiomorph@0.8.0": ("c2b48584153f0167b5c98cb815576338ccd82a97378e53fbf29d139dfd67207e", "dist/idiomorph.esm.js"),
     "@fontsource-variable/inter@5.3.2": (
         "3f4591ec7f7cf1763ce7afb6dc8c4c351ae7c942f18ec344491acb231b27a409",

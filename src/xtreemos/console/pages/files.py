@@ -20,6 +20,7 @@ from xtreemos.console.files import changing, reading, sharing, uploads
 from xtreemos.console.files.far import FarMount
 from xtreemos.console.files.mount import TREE_S, Mount
 from xtreemos.console.files.places import Place, shown, version_of
+from xtreemos.console.languages import language_of
 from xtreemos.console.rendering import plural
 from xtreemos.console.session import SESSION, Session, Who
 from xtreemos.console.views import View, done, form_of, page, paged
@@ -249,7 +250,7 @@ async def _editor(request: web.Request, _session: Session) -> View:
     head = await request.app[MOUNT].run(partial(reading.head_of, place))
     if head.obstacle:
         raise UsageError(head.obstacle)
-    return View("editor.html", place=place, head=head, word=_word(place))
+    return View("editor.html", place=place, head=head, word=_word(place), language=language_of(place.title, head.text or ""))
 
 
 @routes.post("/files/edit")
