@@ -170,6 +170,7 @@ def test_a_folder_is_uploaded_sorted_copied_moved_and_downloaded(console, browse
         expect(page.locator("#listing a.row")).to_have_text(["run.sh", "a.txt", "empty", "data"])
         for name in ("run.sh", "data"):
             press(page, f"Select {name}", "checkbox")
+        expect(page.locator("[data-opens=delete]")).to_be_disabled()
         inspect(page, "selection")
         press(page, "Copy")
         press(page, "Copy them")

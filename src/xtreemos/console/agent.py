@@ -15,6 +15,8 @@ from xtreemos.fabric import rpc
 from xtreemos.foundation.frames import Kind
 
 CALL_S: Final = 60.0
+NOT_OFFERED: Final = ("no-such-method", "not-for-you")
+"""The codes with which an agent or a core node of an earlier release refuses a new method."""
 T = TypeVar("T")
 
 

@@ -8,12 +8,12 @@ from typing import Any
 
 from aiohttp import web
 
+from xtreemos.console.agent import NOT_OFFERED
 from xtreemos.console.pages.invitations import qr_of
 from xtreemos.console.rendering import plural
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import Form, View, done, form_of, page
 from xtreemos.errors import PermissionRefused, UsageError, XosError
-from xtreemos.fabric.rpc import NoSuchMethod
 from xtreemos.vo import totp
 from xtreemos.vo.errors import CodeNeeded
 from xtreemos.vo.proving import WRONG
@@ -25,7 +25,7 @@ async def _way(session: Session) -> str:
     try:
         return str((await session.agent.cda("login_way"))["way"])
     except XosError as error:
-        if error.code != NoSuchMethod.code:
+        if error.code not in NOT_OFFERED:
             raise
         return "unknown"
 

@@ -12,6 +12,8 @@ function show() {
   bar.disabled = !names.length;
   bar.querySelector("[role=status]").textContent = `${names.length} selected`;
   for (const place of bar.querySelectorAll("[data-names]")) place.textContent = names.join(", ");
+  // These act on the whole folder, and could be mistaken for actions on the selection.
+  for (const action of ["share", "rename", "delete"]) document.querySelector(`[data-opens=${action}]`)?.toggleAttribute("disabled", names.length > 0);
   if (!all) return;
   all.checked = names.length === boxes().length;
   all.indeterminate = names.length > 0 && !all.checked;
