@@ -387,6 +387,8 @@ CDA = (
     Row("cda.set_settings",     "A X A A F + F A A"),
     Row("cda.rule_versions",    "A X A A F + F A A"),
     Row("cda.rule_version",     "A X A A F + F A A", then=BAD),
+    Row("cda.portal",           "A X + + F + F A A"),
+    Row("cda.set_portal",       "A X A A F + F A A", then=BAD),
     Row("cda.defaults",         "A X + + F + F A A"),
     Row("cda.set_defaults",     "A X A A F + F A A", then=BAD),
     Row("cda.set_budget",       "A X A A F + F A A", then=BAD),

@@ -10,6 +10,7 @@ from playwright.sync_api import expect
 
 from kits.console import chromium, inspect, install_obstacles, press, running
 from kits.grid import until
+from xtreemos.console.pages.portal import EXAMPLE
 
 pytestmark = pytest.mark.root
 
@@ -137,6 +138,33 @@ def test_home_lists_a_job_that_all_nodes_refuse(grid, page):
     expect(entry := page.locator(f"#attention a[href$={job}]")).to_contain_text("No machine takes it")
     grid.out(f"xos kill {job}")
     expect(entry).to_have_count(0)
+
+
+def test_an_administrator_publishes_an_announcement_an_app_and_a_template(grid, console, page):
+    text = EXAMPLE.replace("2030", "2999").replace("GPU", "<b>GPU</b>")
+    try:
+        press(page, "Portal", "link")
+        page.get_by_label("Announcements").fill(text)
+        press(page, "Publish")
+        expect(page.get_by_text("Published")).to_be_visible()
+        inspect(page, "portal")
+        assert "meanwhile" in console.post("/portal", text="", edition="0").text
+        assert grid.out("xos vo portal - </dev/null; echo $?; xos vo portal", user="bob") == f"77\n{text}"
+        assert "Exercise 1" in console.get("/files/new-script").text
+        press(page, "Home", "link")
+        expect(page.locator(".announcement")).to_contain_text("<b>GPU</b>")
+        inspect(page, "announcement")
+        press(page, "Apps", "link")
+        press(card := page.locator("#offer-pages"), "Start")
+        inspect(page, "offered-app")
+        press(card, "Start it")
+        expect(card.get_by_role("button", name="Open")).to_be_visible()
+        until(lambda: console.post("/apps/pages-alice/open").status == 303, "the app listens")
+        press(card, "Open")
+        expect(page.get_by_role("heading", name="Directory listing")).to_be_visible()
+    finally:
+        grid.kill_all()
+        grid.out("xos services --remove pages-alice; xos vo portal - </dev/null")
 
 
 def test_a_waiting_job_says_why_and_a_parent_lists_its_children(grid, page):

@@ -62,6 +62,11 @@ def test_the_console_neither_shows_nor_changes_the_job_of_another_member(grid, c
         grid.out(f"xos kill {job}")
 
 
+def test_a_member_neither_edits_the_portal_nor_submits_a_script_of_another(console):
+    assert console.get("/portal").status == console.post("/portal", text="", edition="0").status == 403
+    assert console.post("/files/submit?path=home-alice/job.sh").status == 403
+
+
 def test_commands_and_output_stay_text_in_the_console(console):
     path = console.post("/run", command="echo '<img src=x>'").headers["Location"]
     until(lambda: "<pre>&lt;img src=x&gt;" in console.get(path).text, "the output is shown")

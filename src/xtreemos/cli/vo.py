@@ -16,6 +16,7 @@ from xtreemos.cli import (
     vo_audit,
     vo_budget,
     vo_defaults,
+    vo_portal,
     vo_end_dates,
     vo_ending,
     vo_image,
@@ -50,6 +51,7 @@ app.add_typer(vo_login.app)
 app.add_typer(vo_policy.app, name="policy")
 app.add_typer(vo_budget.app)
 app.add_typer(vo_defaults.app)
+app.add_typer(vo_portal.app)
 app.add_typer(vo_quota.app)
 app.add_typer(vo_share.app)
 app.add_typer(vo_temporary.app)

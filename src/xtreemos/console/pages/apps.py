@@ -1,4 +1,4 @@
-"""Apps: the user's JupyterLab, and the services that the user may reach."""
+"""Apps: the user's JupyterLab, the apps of the VO's portal, and the services that the user may reach."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from aiohttp import web
 
 from xtreemos.aem.agent.commands import notebook
 from xtreemos.console.apps import APPS
+from xtreemos.console.pages.portal import published
 from xtreemos.console.pages.run import SIZES, options_of, words_of
+from xtreemos.console.portalfile import SERVICE_FIELDS, form_for
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import View, done, form_of, page, paged
 from xtreemos.errors import NotFound
@@ -27,15 +29,25 @@ async def _services(session: Session) -> list[dict[str, Any]]:
 async def _list(request: web.Request, session: Session) -> View:
     user, found = session.who.user, await session.snapshots.get("services", lambda: _services(session))
     own = next((one for one in found if (one["name"], one["user"]) == (notebook.name_of(user), user)), None)
-    others = sorted((one for one in found if one is not own), key=lambda one: (one["user"] != user, one["name"]))
-    return View("apps.html", notebook=own, shown=paged(request, others), can_open=bool(request.app[APPS].origins))
+    portal, mine = await published(session), {one["name"]: one for one in found if one["user"] == user}
+    offered = [(app, form := form_for(app, user), mine.get(form["name"])) for app in portal.contents.app]
+    with_card = [own, *(service for _app, _form, service in offered)]
+    others = sorted((one for one in found if one not in with_card), key=lambda one: (one["user"] != user, one["name"]))
+    return View(
+        "apps.html",
+        notebook=own,
+        portal=portal,
+        offered=offered,
+        shown=paged(request, others),
+        can_open=bool(request.app[APPS].origins),
+    )
 
 
 @routes.post("/apps")
 async def _submit(request: web.Request) -> web.Response:
     session, form = request.app[SESSION], await form_of(request)
     name = check_service(form["name"].strip())
-    asked = {"words": words_of(form, ("name", "port", *SIZES)), "caller": session.caller()}
+    asked = {"words": words_of(form, SERVICE_FIELDS), "caller": session.caller()}
     answer = await session.agent.call("jobs.submit", asked, timeout_s=None)
     return done(request, "/apps", f"Service {name} is submitted.", answer["warnings"])
 

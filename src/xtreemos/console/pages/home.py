@@ -16,6 +16,7 @@ from aiohttp import web
 from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.status import JobStatus
 from xtreemos.console import jobrows, listings
+from xtreemos.console.pages.portal import published
 from xtreemos.console.rendering import plural, sentence, utc
 from xtreemos.console.session import Session
 from xtreemos.console.views import View, page
@@ -35,7 +36,7 @@ EXPLAIN_WAIT_S: Final = 0.05
 @routes.get("/")
 @page
 async def _home(_request: web.Request, session: Session) -> View:
-    jobs, reminders = await asyncio.gather(listings.jobs_of(session), _reminders(session))
+    jobs, reminders, portal = await asyncio.gather(listings.jobs_of(session), _reminders(session), published(session))
     failed = list(itertools.islice((row for row in jobs.rows if row.word in ("failed", "unreachable")), FAILURES_SHOWN))
     return View(
         "home.html",
@@ -43,6 +44,7 @@ async def _home(_request: web.Request, session: Session) -> View:
         recent=jobs.rows[:RECENT_ROWS],
         failed=[*await _refused(session, jobs), *failed],
         reminders=reminders,
+        portal=portal,
     )
 
 

@@ -12,6 +12,7 @@ from xtreemos.adapters.batch.commands import Call
 from xtreemos.console import batch
 from xtreemos.console.files import changing, reading
 from xtreemos.console.pages.files import MOUNT, place_named, place_of
+from xtreemos.console.pages.portal import published
 from xtreemos.console.pages.run import page_of
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import View, done, form_of, page
@@ -22,8 +23,11 @@ routes = web.RouteTableDef()
 
 @routes.get("/files/new-script")
 @page
-async def _templates(request: web.Request, _session: Session) -> View:
-    return View("scripts.html", place=place_of(request), templates=batch.TEMPLATES)
+async def _templates(request: web.Request, session: Session) -> View:
+    portal = await published(session)
+    own = {one.title: one.script for one in portal.contents.template}
+    templates = own | {title: text for title, text in batch.TEMPLATES.items() if title not in own}
+    return View("scripts.html", place=place_of(request), templates=templates, portal=portal)
 
 
 @routes.post("/files/new-script")

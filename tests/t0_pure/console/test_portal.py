@@ -1,0 +1,43 @@
+"""The file of a VO's portal."""
+
+from __future__ import annotations
+
+import pytest
+
+from xtreemos.console import portalfile
+from xtreemos.console.pages.portal import EXAMPLE, Published
+from xtreemos.foundation.documents import BadDocument
+from xtreemos.vo.portal import Announcement, Contents
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_file_from_windows_reads_the_same(encoding):
+    assert portalfile.read(EXAMPLE.replace("\n", "\r\n").encode(encoding), "f") == portalfile.read(EXAMPLE.encode(), "f")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("[[app]]", "[app]", "begin each entry"),
+        ("memory", "ram", "app 1: the key 'ram'"),
+        ('"2h"', '"2"', "needs a unit"),
+        ('time = "2h"', 'image = "./a.sif"', "stored under a name"),
+        ('"pages"', '"notebook"', "JupyterLab"),
+        ("mailto:", "javascript:", "link 1"),
+        ("2030-03-15", '"2030-15-03"', "announcement 1"),
+        ("2030-03-15", "2030", "until"),
+        ("--time=", "--tiem=", "template 1"),
+        ('"Help desk"', "“Help desk”", "line 6"),
+        ("[[app]]", '[[link]]\ntitle = "Help desk"\n[[app]]', "same title"),
+        pytest.param("port =", "a." * 5000 + "a =", "dots", id="long key"),
+    ],
+)
+def test_a_mistake_is_named(old, new, message):
+    with pytest.raises(BadDocument) as raised:
+        portalfile.read(EXAMPLE.replace(old, new).encode(), "f")
+    assert message in raised.value.line()
+
+
+def test_an_announcement_ends_after_its_last_day():
+    rows = Announcement("past", "2020-01-01"), Announcement("due", "2999-01-01"), Announcement("lasting")
+    assert Published(Contents(announcement=rows)).announcements == ["due", "lasting"]
