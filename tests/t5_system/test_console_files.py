@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import html
+import http.client
 import json
 import os
 import re
@@ -181,6 +182,13 @@ def test_a_folder_is_uploaded_sorted_copied_moved_and_downloaded(console, browse
         press(page, "Move them")
         expect(page.get_by_text("Moved 1 item")).to_be_visible()
         assert sh(console, "course/data-copy/run-copy.sh") == "ran\n"
+        asked = {"selected": f"{VOLUME}/course/data-copy", "to": "~"}
+        assert [console.post(at("course", f"selected/{how}"), **asked).status for how in ("move", "copy", "copy")] == [
+            400,
+            303,
+            409,
+        ]
+        assert sh(console, "cat ~/data-copy/ä; rm -r ~/data-copy") == "deep"
         press(page, "Select all on this page", "checkbox")
         with page.expect_download() as download:
             press(page, "Download")
@@ -189,6 +197,17 @@ def test_a_folder_is_uploaded_sorted_copied_moved_and_downloaded(console, browse
         press(page, "Delete the selected entries")
         press(page, "Delete them")
         expect(page.get_by_text("This folder is empty")).to_be_visible()
+
+
+def test_an_archive_that_fails_halfway_breaks_its_connection(console):
+    sh(console, "mkdir half; head -c 24M /dev/urandom >half/a; echo last >half/z")  # more than the sockets can buffer
+    with contextlib.closing(http.client.HTTPConnection(console.host)) as line:
+        line.sock = console.connect()
+        line.request("GET", at("half", "zip"), headers={"Cookie": console.cookie})
+        with line.getresponse() as answer:
+            sh(console, "rm -r half")
+            with pytest.raises((http.client.IncompleteRead, ConnectionResetError)):
+                answer.read()
 
 
 def test_the_console_opens_nothing_outside_a_volume(console):

@@ -112,7 +112,7 @@ def last_sid(grid):
 def test_a_member_signs_in_uses_a_terminal_and_an_app_and_signs_out(shared, page, echo):
     page.goto("/terminal")
     sign_in(page, "alice", "wrong")
-    expect(page.locator("form [role=alert]")).to_have_text("User name or password is wrong.")
+    expect(page.locator("#sign-in [role=alert]")).to_have_text("User name or password is wrong.")
     inspect(page, "sign-in")
     sign_in(page, "alice", password_of(shared, "alice"))
     page.locator("form[action='/terminal'] button").first.click()
@@ -157,11 +157,16 @@ def test_a_batch_script_is_made_from_a_template_and_its_output_is_shown(page):
     press(page, "New batch script", "link")
     page.wait_for_url("**/new-script")
     inspect(page, "templates")
-    press(page.get_by_role("region", name="Several machines"), "Use this template")
-    for button in ("Create", "Save", "Submit", "Submit it"):
+    press(page.get_by_role("region", name="One job"), "Use this template")
+    press(page, "Create")
+    page.locator(".CodeMirror").click()
+    page.keyboard.press("Control+f")
+    page.keyboard.type("cpus-per-task=1\n")
+    page.keyboard.type("ntasks=2")  # the reader must ask for the nodes' cores
+    expect(page.locator(".CodeMirror")).to_contain_text("#SBATCH --ntasks=2")
+    for button in ("Save", "Submit", "Submit it"):
         press(page, button)
-    for host in ("p0", "p1"):
-        expect(page.locator("#output-file-1 .output")).to_contain_text(host)
+    expect(page.locator("#output-file-1 .output")).to_contain_text("Hello from")
     inspect(page, "job-batch")
 
 
@@ -328,7 +333,7 @@ def test_a_stranger_applies_sets_a_password_and_signs_in_with_a_second_factor(sh
             codes = totp.generator(base64.b32decode(typing.stdout.readline().split()[-1]))
             typing.communicate(f"{codes.generate(time.time()).decode()}\n")
         sign_in(page, name, PASSWORD)
-        expect(page.locator("form [role=alert]")).to_contain_text("one-time code")
+        expect(page.locator("#sign-in [role=alert]")).to_contain_text("one-time code")
         page.get_by_label("One-time code").fill(codes.generate(time.time() + totp.STEP_S).decode())
         press(page, "Sign in")
         expect(page.locator(".who")).to_contain_text(name)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
+import logging
 import socket
 import sys
 from collections.abc import AsyncIterator
@@ -110,9 +110,10 @@ async def _in_session(request: web.Request, handler: Handler) -> web.StreamRespo
     except XosError as raised:
         error = raised
     if request.writer.output_size:  # a download has begun, and must not look complete
-        assert request.transport is not None
-        request.transport.abort()
-        raise ConnectionResetError(errno.ECONNRESET, error.line())
+        log.warning("a download was broken off: %s", error.line())
+        if request.transport is not None:
+            request.transport.abort()
+        return views.refusal(error)  # nobody receives it
     if "text/html" not in request.headers.get("Accept", ""):
         return views.refusal(error)
     return views.View("error.html", error=error, status=views.status_of(error)).response(request, views.status_of(error))

@@ -67,7 +67,8 @@ async def _refused(session: Session, jobs: listings.JobList) -> list[jobrows.Row
             return ""
 
     queued = sorted((one for one in jobs.statuses if one.state == "queued" and one.reason), key=lambda one: (one.seq, one.job))
-    examined = list({one.reason: one for one in queued}.values())[:EXPLAINED_MAX]
+    # Each step of a flow waits for another job, and so has a reason of its own. Those come last.
+    examined = sorted({one.reason: one for one in queued}.values(), key=lambda one: "for job" in one.reason)[:EXPLAINED_MAX]
     found = zip(examined, await asyncio.gather(*map(refusal, examined)), strict=True)
     return [replace(jobrows.row_of([one]), word="refused", remark=why) for one, why in found if why]
 
