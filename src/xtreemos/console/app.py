@@ -28,6 +28,7 @@ from xtreemos.console.pages import (
     machines,
     mail,
     people,
+    portal,
     roster,
     rules,
     run,
@@ -41,7 +42,30 @@ from xtreemos.console.session import SESSION, Session
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.foundation.tools import as_client_only
 
-PAGES: Final = (home, jobs, job, flow, run, terminal, files, apps, machines, people, invitations, roster, mail, rules, usage, audit)
+log = logging.getLogger(__name__)
+
+PAGES: Final = (
+    home,
+    jobs,
+    job,
+    flow,
+    run,
+    terminal,
+    files,
+    selection,
+    scripts,
+    apps,
+    machines,
+    mail,
+    people,
+    invitations,
+    roster,
+    rules,
+    usage,
+    audit,
+    portal,
+    account,
+)
 """A module may also define `lifetime`, a cleanup context of aiohttp, for state of its own."""
 FORM_BYTES_MAX: Final = 4 << 20
 STOP_S: Final = 1.0
