@@ -153,6 +153,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def from_wire(cls, row: Mapping[str, Any]) -> JobStatus:
         """Decode a row of a node's `job.list`. Raises msgspec.ValidationError."""
+        if _FIELDS.issuperset(row):
+            return msgspec.convert({**row, "reported": tuple(row)}, cls)
         known = {name: value for name, value in row.items() if name in _FIELDS}
         newer = {name: value for name, value in row.items() if name not in _FIELDS}
         return msgspec.convert({**known, "reported": tuple(row), "newer": newer}, cls)
@@ -165,6 +167,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
             record = {"code": None, "signal": None, "reason": view.get("reason") or view.get("outcome")}
         cpu_s, memory_bytes = usage_of(record or {})
         reason = view.get("reason") or ""
+        before, won_by, ancestors = view.get("before", ()), view.get("won_by"), view.get("ancestors", [])
         return cls(
             job=view["job"],
             user=view.get("user", ""),
@@ -182,11 +185,11 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
             always=view.get("always", False),
             restarts=view.get("restarts", 0),
             losses=view.get("losses", 0),
-            before=tuple(EarlierAttempt(node, what) for node, what in view.get("before", ())),
+            before=tuple(EarlierAttempt(node, what) for node, what in before) if before else (),
             among=view.get("among"),
             preemption=str(view.get("preemption", "")),
-            won_by=msgspec.convert(view.get("won_by"), tuple[str, str] | None),
-            ancestors=msgspec.convert(view.get("ancestors", ()), tuple[Ancestor, ...]),
+            won_by=None if won_by is None else msgspec.convert(won_by, tuple[str, str]),
+            ancestors=() if ancestors == [] else msgspec.convert(ancestors, tuple[Ancestor, ...]),
             detached=True,
             exit=record,
             outcome=view.get("outcome"),
@@ -204,7 +207,10 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     def to_wire(self) -> dict[str, Any]:
         """Return the known fields as plain values, for `job.list` and `--json`."""
         row = {name: getattr(self, name) if name in _FIELDS else self.newer[name] for name in self.reported}
-        return row | {name: msgspec.to_builtins(row[name]) for name in _NESTED if name in row}
+        for name in _NESTED:
+            if name in row:
+                row[name] = msgspec.to_builtins(row[name])
+        return row
 
     def hindrance(self, cannot_move: str) -> str:
         """Return `stays` as a predicate; "" if nothing hinders the job."""
@@ -216,13 +222,21 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     def updated_by(self, other: JobStatus) -> JobStatus:
         """Return a copy with all the fields that another report of the same job has."""
-        fields = {name: getattr(other, name) for name in other.reported if name in _FIELDS}
+        fields = {name: getattr(other, name) for name in _known(other.reported)}
         fields["won_by"] = other.won_by or self.won_by
         fields["preemption"] = other.preemption or self.preemption
         if self.wrapper and not other.wrapper:  # a node knows only the wrapper
             fields.pop("command", None)
         reported = _union(self.reported, other.reported)
         return msgspec.structs.replace(self, reported=reported, newer=self.newer | other.newer, **fields)
+
+    def completed_by(self, other: JobStatus) -> JobStatus:
+        """Return a copy with those fields of another report of the same job that this one lacks."""
+        fields = {name: getattr(other, name) for name in _known(other.reported, self.reported)}
+        fields["won_by"] = self.won_by or other.won_by
+        fields["preemption"] = self.preemption or other.preemption
+        reported = _union(self.reported, other.reported)
+        return msgspec.structs.replace(self, reported=reported, newer=other.newer | self.newer, **fields)
 
     # -- its end ---------------------------------------------------------------------------------------------------------
 
@@ -298,7 +312,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     def parent_among(self, living: Collection[str]) -> str | None:
         """Return the present parent: the job that started this job, or after its end the nearest living ancestor that adopts."""
-        line = self.ancestors
+        if not (line := self.ancestors):
+            return None
         return next((one.job for one in reversed(line) if one.job in living and (one.adopts or one is line[-1])), None)
 
 
@@ -309,6 +324,12 @@ _NESTED: Final = ("before", "ancestors", "step")
 @functools.lru_cache(64)  # all jobs of a listing share a few sets of fields
 def _union(first: tuple[str, ...], second: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(first + second))
+
+
+@functools.lru_cache(64)
+def _known(names: tuple[str, ...], without: tuple[str, ...] = ()) -> tuple[str, ...]:
+    """Return the names that are fields, as the class's own strings: msgspec finds those much faster than decoded ones."""
+    return tuple(name for name in _FIELDS if name in names and name not in without)
 
 
 def usage_of(record: ExitRecord) -> tuple[float, int]:

@@ -361,19 +361,22 @@ class _Exit(msgspec.Struct):
     ended_at: _Seconds | None = None
 
 
+_SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
+
+
 def is_shallow(value: object, depth: int = NESTING_MAX) -> bool:
     """A value that could just be decoded may be too deep to be compared or encoded again."""
     if not isinstance(value, dict | list | tuple):
         return True
     inner = [*value, *value.values()] if isinstance(value, dict) else value
-    return depth > 0 and all(is_shallow(one, depth - 1) for one in inner)
+    return depth > 0 and (_SCALARS.issuperset(map(type, inner)) or all(is_shallow(one, depth - 1) for one in inner))
 
 
 def checked_exit(record: dict[str, Any] | None) -> dict[str, Any] | None:
     """Return a node's exit record with a reason of bounded length; in place of a malformed or oversized one, a record that says so."""
     if record is None:
         return None
-    if isinstance(reason := record.get("reason"), str):
+    if isinstance(reason := record.get("reason"), str) and len(reason) > REASON_CHARS_MAX:
         record = record | {"reason": reason[:REASON_CHARS_MAX]}
     try:
         msgspec.convert(record, _Exit)

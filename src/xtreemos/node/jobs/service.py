@@ -232,7 +232,7 @@ class JobService(Component):
         theirs = [one for one in self.jobs.live.values() if one.vo == call.caller.vo and (everybody or one.user == call.caller.name)]
         theirs = [one for one in theirs if one.attempt != SANDBOX and not one.arrives and not one.has_moved]
         rows = [self.jobs.usage(one) for one in theirs]
-        if call.params.get("moves") and self.moves is not None:
+        if theirs and call.params.get("moves") and self.moves is not None:
             obstacles = zip(rows, await self.moves.obstacles(theirs), strict=True)
             rows = [row if row.exit else row.having(movable=not why, stays=why) for row, why in obstacles]
         since_at = call.params.get("since_at")

@@ -55,12 +55,13 @@ def fold_parts(statuses: Sequence[JobStatus]) -> list[JobStatus]:
     drivers = {status.job for status in statuses if status.parts}
     jobs: dict[str, list[JobStatus]] = {}
     for status in statuses:
-        starter = status.started_by or (status.exit or {}).get("started_by")
-        if status.part_of and starter in drivers:
+        if not status.part_of:
+            jobs.setdefault(status.job, []).append(status)
+        elif (starter := status.started_by or (status.exit or {}).get("started_by")) in drivers:
             jobs.setdefault(str(starter), []).append(status)
         else:
-            jobs.setdefault(status.job if _has_failed_alone(status) else status.part_of or status.job, []).append(status)
-    return [_one_row(rows) for rows in jobs.values()]
+            jobs.setdefault(status.job if _has_failed_alone(status) else status.part_of, []).append(status)
+    return [_one_row(rows) if len(rows) > 1 or rows[0].parts else rows[0] for rows in jobs.values()]
 
 
 def _has_failed_alone(part: JobStatus) -> bool:
@@ -72,7 +73,7 @@ def _one_row(rows: Sequence[JobStatus]) -> JobStatus:
     driver = next((one for one in rows if one.parts), None)
     if driver is not None:
         return with_parts(driver, rows)
-    return _job_of_parts(rows) if len(rows) > 1 else rows[0]
+    return _job_of_parts(rows)
 
 
 def with_parts(driver: JobStatus, others: Sequence[JobStatus]) -> JobStatus:

@@ -6,6 +6,7 @@ table, so it imports a command's module only on request. `native/ghost.c` repeat
 
 from __future__ import annotations
 
+import functools
 import importlib
 import itertools
 import os
@@ -49,10 +50,12 @@ class Command(NamedTuple):
     is_local: bool = False
     """The agent answers it without the network."""
 
+    @functools.cache  # noqa: B019  # the rows are constants
     def module(self) -> Any:
         """Import and return the module that implements the command."""
         return importlib.import_module(f"{__package__}.{self.name.replace('-', '_')}")
 
+    @functools.cache  # noqa: B019
     def parser(self) -> ArgumentParser:
         """Return the parser, which declares every option of the command."""
         parser: ArgumentParser = self.module().parser()

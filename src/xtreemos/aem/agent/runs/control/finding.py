@@ -40,7 +40,7 @@ def combine(managed: Iterable[JobStatus], claims: Iterable[JobStatus]) -> list[J
         if before is None:
             known[claim.job] = claim
         elif before.has_ended and before.detached:
-            known[claim.job] = before.updated_by(claim).updated_by(before)  # also keeps what only the manager's record has
+            known[claim.job] = before.completed_by(claim)
         elif (before.always or before.state == "queued") and claim.has_ended:
             continue  # the manager starts the job again
         elif claim.attempt >= before.attempt:

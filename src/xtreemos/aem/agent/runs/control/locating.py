@@ -56,12 +56,15 @@ def claims_of(node: str, rows: Iterable[Any]) -> list[JobStatus]:
         if not isinstance(row, Mapping):
             log.warning("node %s lists a malformed job: expected a map, got %s", node, type(row).__name__)
             continue
+        fields = {**row, "node": node}
+        fields.pop("claimed_by", None)
         try:
-            claim = JobStatus.from_wire({name: value for name, value in row.items() if name != "claimed_by"} | {"node": node})
+            claim = JobStatus.from_wire(fields)
         except msgspec.ValidationError as error:
             log.warning("node %s lists a malformed job: %s", node, error)
             continue
-        claims.append(claim.having(exit=checked_exit(claim.exit)) if claim.exit else claim)
+        record = checked_exit(claim.exit)
+        claims.append(claim if record is claim.exit else claim.having(exit=record))
     return claims
 
 
