@@ -1,8 +1,13 @@
 """What `xos sub` says of a script that will not do what its author expects."""
 
+import asyncio
 import os
 
-from xtreemos.aem.agent.commands.scripts import warnings
+from xtreemos.aem.agent.commands import scripts
+
+
+def warnings(argv, folder):
+    return asyncio.run(scripts.warnings(argv, folder))
 
 
 def test_directives_and_windows_line_ends_are_named(tmp_path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import re
@@ -29,13 +30,16 @@ def warnings_of(name: str, head: bytes, *, is_program: bool) -> list[str]:
     return found
 
 
-def warnings(argv: list[str], folder: bytes) -> list[str]:
-    """Return the warnings for `./script ...` or `bash script ...`, as typed in `folder`. Blocks, and opens a file that the caller names."""
+async def warnings(argv: list[str], folder: bytes) -> list[str]:
+    """Return the warnings for `./script ...` or `bash script ...`, as typed in `folder`. Opens a file that the caller names."""
     is_program = os.path.basename(argv[0]) not in ("sh", "bash", "zsh")
     name = argv[0] if is_program else "".join(argv[1:2])
     if not name or name.startswith("-") or (is_program and "/" not in name):
         return []
-    path = os.path.join(folder, bytes_of(name))
+    return await asyncio.to_thread(_of_file, name, os.path.join(folder, bytes_of(name)), is_program=is_program)
+
+
+def _of_file(name: str, path: bytes, *, is_program: bool) -> list[str]:
     try:
         if not stat.S_ISREG(os.stat(path).st_mode):
             return []

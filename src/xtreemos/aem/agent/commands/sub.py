@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING
 
 from xtreemos.aem import options
@@ -32,7 +31,7 @@ async def run(api: JobsApi, args: JobDefinition, call: Invocation) -> int:
         return 0
     await show(await api.submit(args, call.hello, stdin=call.stdin, warn=call.warn), call)
     if api.own_job is None and args.argv and call.hello.cwd:  # the agent of jobs must not open a caller's files
-        for line in await asyncio.to_thread(scripts.warnings, list(args.argv), call.hello.cwd):
+        for line in await scripts.warnings(list(args.argv), call.hello.cwd):
             await call.warn(line)
     return 0
 

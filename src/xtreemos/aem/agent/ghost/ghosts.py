@@ -54,6 +54,7 @@ SENT_ENDS_MAX = 16
 WATCH_EVERY_S = 0.2
 LOAN_END_S = 3.0  # a ghost that is stopped does not answer
 LAST_CALLS_S = 5.0  # to hand the last signals to a run that is being left
+_NULL = os.stat(os.devnull).st_rdev
 
 
 class AlreadyServed(XosError):
@@ -172,8 +173,8 @@ def _remove_if_dead(path: Path) -> None:
     raise AlreadyServed(f"an agent already listens on {path}", "log out first")
 
 
-def _pipe_number(fd: int | None) -> int:
-    return status.st_ino if fd is not None and stat.S_ISFIFO((status := os.fstat(fd)).st_mode) else 0
+def _pipe_number(status: os.stat_result | None) -> int:
+    return status.st_ino if status is not None and stat.S_ISFIFO(status.st_mode) else 0
 
 
 def _same_file(one: int, two: int) -> bool:
@@ -340,7 +341,6 @@ class _Ghost:
                 os.close(fd)
             raise
         self._parts.clear()
-        self._hello = replace(self._hello, pid=self._pid or self._hello.pid)  # in a job it knows itself by another number
         return self._hello, self._first_fds
 
     def _on_first(self, value: wire.FromGhost, fds: list[int]) -> None:
@@ -371,15 +371,17 @@ class _Ghost:
         if raw_allowed:
             self._terminal_fd = fds[-1]
         self._given = list(named.values())
-        if 0 in named and stat.S_ISFIFO((status := os.fstat(named[0])).st_mode):
-            self.pipe = status.st_dev, status.st_ino
+        of_input = os.fstat(named[0]) if 0 in named else None
+        if of_input is not None and stat.S_ISFIFO(of_input.st_mode):
+            self.pipe = of_input.st_dev, of_input.st_ino
         if isinstance(first, Hello):
             merged = _same_file(named[1], named[2]) if 1 in named and 2 in named else hello.isatty[1] and hello.isatty[2]
             self._hello = replace(
                 hello,
                 merged=merged,
-                pipes=(_pipe_number(named.get(0)), _pipe_number(named.get(1))),
-                stdin=named.get(0),
+                pid=self._pid or hello.pid,  # in a job it knows itself by another number
+                pipes=(_pipe_number(of_input), _pipe_number(os.fstat(named[1]) if 1 in named else None)),
+                stdin=None if of_input is None or of_input.st_rdev == _NULL else named[0],
                 descriptors=(named[0], named[1], named[2]) if len(named) == 3 else None,
             )
 

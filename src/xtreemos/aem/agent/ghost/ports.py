@@ -50,7 +50,7 @@ class Hello:
     pipes: tuple[int, int] = (0, 0)
     """The inode numbers of the ghost's 0 and 1; 0 for one that is no pipe."""
     stdin: int | None = None
-    """A descriptor of what is the ghost's 0, if that is no terminal; with the same terms as `descriptors`."""
+    """A descriptor of what is the ghost's 0, if that is neither a terminal nor /dev/null; with the same terms as `descriptors`."""
     descriptors: tuple[int, int, int] | None = None
     """The ghost's own 0, 1 and 2, if none of them is a terminal: a program on this very machine may get them as they are. They
     belong to the ghost side and are open until `launch` has returned; whoever passes them on duplicates them."""

@@ -82,7 +82,8 @@ class Detached:
 
     async def submit_from(self, spec: JobSpec, outbox: str) -> str:
         """As `submit`, in the name of an outbox. A job that is repeated or restored belongs to none."""
-        spec = msgspec.structs.replace(spec, outbox=outbox)
+        if spec.outbox != outbox:
+            spec = msgspec.structs.replace(spec, outbox=outbox)
         if needed := features_needed(spec):
             await self._client.require(needed)
         elif spec.course is not None:

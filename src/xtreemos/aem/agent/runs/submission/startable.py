@@ -224,7 +224,8 @@ async def _narrowed(spec: JobSpec, registry: RegistryView | None) -> JobSpec:
         return spec
     standing = await registry.standing_on_to_show()
     spec = groups.resolved(spec, registry.clusters) if spec.node else spec
-    return msgspec.structs.replace(spec, where=query.narrowed(spec.where, standing))
+    where = query.narrowed(spec.where, standing)
+    return spec if where == spec.where else msgspec.structs.replace(spec, where=where)
 
 
 async def _matching(spec: JobSpec, pool: NodePool, need: Need) -> list[Candidate]:

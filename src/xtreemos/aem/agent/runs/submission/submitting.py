@@ -31,7 +31,7 @@ from xtreemos.aem.manager.client import SUBMIT_S_MAX
 from xtreemos.aem.manager.model import PARTS, NoManager
 from xtreemos.errors import NotFound, Unreachable, UsageError
 from xtreemos.foundation import documents, filescope, releases
-from xtreemos.foundation.cancelling import cancel_all
+from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.words import bytes_of
 from xtreemos.names import job_id, task_index
 
@@ -84,14 +84,15 @@ async def submit(detached: Detached, spec: JobSpec, warn: Callable[[str], Awaita
     """Submit a job. If that takes long, name the job, so that a user who gives up can look for it."""
 
     async def warn_later() -> None:
-        await asyncio.sleep(WARN_AFTER_S)
         await warn(f"job {spec.job} is not acknowledged yet; waiting (after Ctrl-C, see `xos ps` before you submit it again)")
 
-    warning = asyncio.create_task(warn_later())
+    warning = Tasks()
+    timer = asyncio.get_running_loop().call_later(WARN_AFTER_S, lambda: warning.start(warn_later(), "slow submission"))
     try:
         await detached.submit(spec)
     finally:
-        await cancel_all([warning])
+        timer.cancel()
+        await warning.close()
 
 
 def output_warning(chosen: JobDefinition, spec: JobSpec) -> str:
