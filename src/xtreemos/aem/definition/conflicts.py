@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import functools
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -97,7 +97,7 @@ DEPENDENCIES: Final = (
 KEEP_AS_RETRY: Final = "a job with a GPU cannot be saved, so --keep acts as --retry: it starts anew if its node fails"
 
 
-def _broken(job: JobDefinition, *, detached: bool, is_resolved: bool) -> Iterator[Conflict | Dependency]:
+def _broken(job: JobDefinition, *, detached: bool, is_resolved: bool) -> tuple[Conflict | Dependency, ...]:
     facts = {option.flag: True for option in options_set(job)} | {
         "--count": "count" in job.given,
         "--gpus": job.gpus or (job.keep_s is not None and job.gpu_count),
@@ -107,10 +107,16 @@ def _broken(job: JobDefinition, *, detached: bool, is_resolved: bool) -> Iterato
         IMAGE: job.image_ref,
         MACHINE: is_resolved and job.node,
     }
-    has = {name for name, holds in facts.items() if holds}
-    if is_resolved or not job.again:  # the repeated job may have the needed option
-        yield from (row for row in DEPENDENCIES if row.needs not in has and not has.isdisjoint(row.these))
-    yield from (row for row in CONFLICTS if has.issuperset(row.these) and not has.isdisjoint(row.others) and row.unless not in has)
+    has = frozenset(filter(facts.get, facts))
+    return _rows_against(has, is_complete=is_resolved or not job.again)  # the repeated job may have the needed option
+
+
+@functools.lru_cache(64)
+def _rows_against(has: frozenset[str], *, is_complete: bool) -> tuple[Conflict | Dependency, ...]:
+    return (
+        *(row for row in DEPENDENCIES if is_complete and row.needs not in has and not has.isdisjoint(row.these)),
+        *(row for row in CONFLICTS if has.issuperset(row.these) and not has.isdisjoint(row.others) and row.unless not in has),
+    )
 
 
 def settled(

@@ -244,9 +244,7 @@ class _Ghost:
         self._all_told = asyncio.Event()
         self._all_told.set()
         self._calls: deque[gm.Effect] = deque()
-        self._calls_wanted = asyncio.Event()
-        self._calls_done = asyncio.Event()
-        self._calls_done.set()
+        self._calling: asyncio.Task[None] | None = None
         self._children: set[asyncio.Task[None]] = set()
         self._launching: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
@@ -387,9 +385,8 @@ class _Ghost:
 
     async def _leave_run(self) -> None:
         """Hand over the last signals, then let go of the run and of everything that served it."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LAST_CALLS_S):
-                await self._calls_done.wait()
+        if self._calling is not None:
+            await asyncio.wait([self._calling], timeout=LAST_CALLS_S)
         await self._stop_children()
         self._close_given()
         if self._run is not None:
@@ -414,7 +411,7 @@ class _Ghost:
 
     async def _stop_children(self) -> None:
         children = [child for child in self._children if child is not asyncio.current_task()]
-        await cancel_all(children)
+        await cancel_all(child for child in children if not child.done())
         for child in children:
             if not child.cancelled() and (error := child.exception()) is not None:
                 log.error("a task of ghost %d failed", self._pid, exc_info=error)
@@ -451,7 +448,6 @@ class _Ghost:
             run.detach()
             return
         self._run = run
-        self._child(self._make_calls(run))
         others = self._other_readers() if run.reads_input else []
         self._on(gm.Launched(run.token, run.wants_tty, run.reads_input, run.replay_bytes_max, is_input_shared=bool(others)))
         if others:
@@ -494,20 +490,17 @@ class _Ghost:
 
     async def _make_calls(self, run: Run) -> None:
         """Carry out calls on the run one after the other: the order of signals is kept."""
-        while True:
-            await self._calls_wanted.wait()
-            while self._calls:
-                call = self._calls.popleft()
-                if isinstance(call, gm.SignalProgram):
-                    await run.signal(call.signal, group=call.group)
-                elif isinstance(call, gm.ResizeProgram):
-                    await run.winsize(call.rows, call.cols)
-                elif isinstance(call, gm.ReniceProgram):
-                    await run.renice(call.nice)
-                elif isinstance(call, gm.BreakOutput):
-                    await run.output_broken(call.stream)
-            self._calls_wanted.clear()
-            self._calls_done.set()
+        while self._calls:
+            call = self._calls.popleft()
+            if isinstance(call, gm.SignalProgram):
+                await run.signal(call.signal, group=call.group)
+            elif isinstance(call, gm.ResizeProgram):
+                await run.winsize(call.rows, call.cols)
+            elif isinstance(call, gm.ReniceProgram):
+                await run.renice(call.nice)
+            elif isinstance(call, gm.BreakOutput):
+                await run.output_broken(call.stream)
+        self._calling = None
 
     # -- the machine -----------------------------------------------------------------------------------------------------
 
@@ -553,8 +546,8 @@ class _Ghost:
         if isinstance(call, gm.ResizeProgram | gm.ReniceProgram):
             self._calls = deque(other for other in self._calls if type(other) is not type(call))
         self._calls.append(call)
-        self._calls_done.clear()
-        self._calls_wanted.set()
+        if self._calling is None:
+            self._calling = self._child(self._make_calls(self._run))
 
     # -- the ghost's socket ----------------------------------------------------------------------------------------------
 

@@ -334,7 +334,8 @@ class AgentCore:
         return run
 
     def _with_wait(self, spec: JobSpec) -> JobSpec:
-        return msgspec.structs.replace(spec, away_s=self.away.policy.away_s(spec))
+        away_s = self.away.policy.away_s(spec)
+        return spec if away_s == spec.away_s else msgspec.structs.replace(spec, away_s=away_s)
 
     def waiting_run(self, job: str) -> RemoteRun | ParallelRun | None:
         """Return the run of a foreground job of this agent that waits for its first node; None for any other job."""
@@ -424,6 +425,8 @@ class AgentCore:
         Not with `--retry`: who reads the descriptors itself leaves nothing to replay.
         """
         if self.local is None or not self.local.name or hello.descriptors is None or spec.tty or spec.retry or chosen.no_stdin:
+            return []
+        if spec.node not in (None, self.local.name):
             return []
         try:
             verdicts = self.pool.verdicts(await self._candidates(spec), (), self.unable.request(spec))
