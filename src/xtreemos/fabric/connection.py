@@ -547,14 +547,16 @@ class Fabric:
         if link is not None and not link.dead.is_set():
             with contextlib.suppress(Unreachable):  # the next link takes it along
                 await link.round_trip(self.settings.connect_s_max)
+        turn = asyncio.Lock()  # without it, each message would wake all idle workers
         for _ in range(concurrency):
-            self._beside.start(self._serve(subscription, handler), f"service {subscription.subject}")
+            self._beside.start(self._serve(subscription, handler, turn), f"service {subscription.subject}")
         return subscription
 
-    async def _serve(self, subscription: Subscription, handler: Handler) -> None:
+    async def _serve(self, subscription: Subscription, handler: Handler, turn: asyncio.Lock) -> None:
         while True:
             try:
-                message = await subscription.next()
+                async with turn:
+                    message = await subscription.next()
             except FabricClosed:
                 return
             if message is not None:
