@@ -369,7 +369,7 @@ def is_shallow(value: object, depth: int = NESTING_MAX) -> bool:
     if not isinstance(value, dict | list | tuple):
         return True
     inner = [*value, *value.values()] if isinstance(value, dict) else value
-    return depth > 0 and (_SCALARS.issuperset(map(type, inner)) or all(is_shallow(one, depth - 1) for one in inner))
+    return depth > 0 and all(is_shallow(one, depth - 1) for one in inner if type(one) not in _SCALARS)
 
 
 def checked_exit(record: dict[str, Any] | None) -> dict[str, Any] | None:
