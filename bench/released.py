@@ -28,6 +28,7 @@ TASKS = 2000
 GIB = "dd if=/dev/zero bs=1M count=1024 status=none"
 SINK = "dd of=/dev/null bs=1M status=none"
 RUN = "xos run --node n2 --"
+SUBMISSIONS = f"xos wait $(for n in $(seq {STARTS}); do xos sub --node n2 -- true; done)"
 
 
 def used_ms(name: str, node: str = "n2") -> float:
@@ -83,6 +84,7 @@ MEASURES: dict[str, Callable[[Path, str], float]] = {
     "CPU time of a start": start_ms,
     "CPU time of a start, on both nodes": partial(both_ms, f"for n in $(seq {STARTS}); do {RUN} true; done", STARTS),
     "CPU time of an array's task, on both nodes": partial(both_ms, f"xos wait $(xos sub --node n2 --count {TASKS} -- true)", TASKS),
+    "CPU time of a submitted job, on both nodes": partial(both_ms, SUBMISSIONS, STARTS),
     "time of a start": partial(wait_ms, ""),
     "time of a start in a new sandbox": partial(wait_ms, "--memory 1G"),
     MOVE: pause_ms,

@@ -99,13 +99,20 @@ def _against(group: str, ours: str, theirs: str) -> Callable[[dict[tuple[str, st
     return lambda medians: ratio(medians.get((group, ours)), medians.get((group, theirs)))
 
 
+def _listing_ratio(medians: dict[tuple[str, str], float]) -> float | None:
+    """The labels of a quick run end with the number of jobs."""
+    times = {label.partition(" (")[0]: value for (group, label), value in medians.items() if group == "ps"}
+    return ratio(times.get("xos ps"), times.get("squeue"))
+
+
 GOALS = (
     Goal("`xos run -- true` on a terminal / multiplexed ssh", _against("pty", "xos run", "ssh, multiplexed"), 0.7, True, "x"),
     Goal("`xos run -- true` on a terminal / crun run", _against("pty", "xos run", "crun run"), 1, True, "x"),
     Goal("`xos run -- true` on a terminal / srun --pty, tuned", _against("pty", "xos run", "srun --pty, tuned"), 1, True, "x"),
     Goal("first program after log-in", lambda medians: medians.get(("cold", "xos run, after log-in")), 0.150, True, "s"),
     Goal("jobs a second, one array / tuned Slurm", _against("batch-array", "xos sub, array", "Slurm, tuned"), 10, False, "x"),
-    Goal("jobs a second, one by one / tuned Slurm", _against("batch-one", "xos sub", "Slurm, tuned"), 3, False, "x"),
+    Goal("jobs a second, one by one / tuned Slurm", _against("batch-one", "xos sub", "Slurm, tuned"), 5, False, "x"),
+    Goal("`xos ps` / squeue", _listing_ratio, 1, True, "x"),
     Goal("list of 1,000 jobs", lambda medians: medians.get(("ps", "xos ps")), 0.050, True, "s"),
     Goal("kill to process gone", lambda medians: medians.get(("kill", "xos kill")), 0.020, True, "s"),
     Goal("keystroke to echo / ssh", _against("echo", "xos run", "ssh"), 1.3, True, "x"),
@@ -185,6 +192,8 @@ def daemon_rows(daemons: list[dict[str, Any]]) -> list[list[str]]:
             label = name if len(same) == 1 else f"{name} ({len(same)})"
             rows.append([where, label, *_weight(same)])
         rows.append([where, "**all**", *_weight(items)])
+        if "agent" in merged:
+            rows.append([where, "**all but the agent**", *_weight([item for item in items if item["name"] != "agent"])])
     return rows
 
 
