@@ -23,8 +23,7 @@ from xtreemos.node.moves import inputs, writers
 from xtreemos.node.moves.moments import Moments
 from xtreemos.node.moves.undoing import FilesCannotGoBack, Terms
 from xtreemos.node.moves.volume import acting_as, folder_of
-from xtreemos.xtreemfs.client.jobs.following import FilesNotKept
-from xtreemos.xtreemfs.client.jobs.segment import SMALL_BYTES
+from xtreemos.xtreemfs.client.jobs.segment import SMALL_BYTES, FilesNotKept
 from xtreemos.xtreemfs.notes import COPIED_BYTES, notes_in
 
 pytestmark = [*on_mounts(timeout_s=120), pytest.mark.integrity]

@@ -14,6 +14,8 @@ from xtreemos.names import member_of
 CallerKind = Literal["anonymous", "user", "node", "personal", "local"]
 JOB_ROLE = "job:"
 """Before a job's id, the role of credentials that are that job's (see `vo.children`)."""
+OUTLIVES = "outlives"
+"""Role of credentials of the line that a log-out leaves."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,9 +25,8 @@ from xtreemos.vo.grid import load_grid
 from xtreemos.xtreemfs.mrc.errors import StoreBroken
 from xtreemos.xtreemfs.mrc.machine import schema
 from xtreemos.xtreemfs.mrc.store.database import Snapshot, check_format
-from xtreemos.xtreemfs.osd.disks import FORMAT as DISK_FORMAT
-from xtreemos.xtreemfs.osd.disks import DiskName
-from xtreemos.xtreemfs.osd.model import NAME_FILE
+from xtreemos.xtreemfs.osd.model import FORMAT as DISK_FORMAT
+from xtreemos.xtreemfs.osd.model import NAME_FILE, DiskName
 
 _NOT_OURS_TO_TELL = (NotFound, UsageError, StoreBroken, OSError, msgspec.MsgspecError, sqlite3.Error, lmdb.Error)
 

@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from xtreemos.fabric.caller import JOB_ROLE, Caller
+from xtreemos.fabric.caller import JOB_ROLE, OUTLIVES, Caller
 from xtreemos.names import DEPTH_MAX, serves
 from xtreemos.vo.client import Issued
 from xtreemos.vo.credentials import SessionKeys, check_proofs
@@ -37,8 +37,6 @@ LIFE_S: Final = 3600
 TICKET_S: Final = 2 * SKEW_S
 """A ticket is made when it is needed."""
 RECORD_BYTES_MAX: Final = 16 * 1024
-OUTLIVES: Final = "outlives"
-"""Role of credentials of the line that a log-out leaves."""
 _NO_SID: Final = "0" * 32
 _FOREGROUND, _DETACHED = 1, 2
 

@@ -16,6 +16,7 @@ from xtreemos.foundation.paths import NATS_PORT, RPC_PORT, has_node
 from xtreemos.names import check_vo
 from xtreemos.vo.document import Trust, open_document
 
+CORES = 3
 HOW_TO_KNOW = "accept an invitation: xos vo accept TOKEN; or, as a member: xos login USER@LINK, with the link from `xos vo link`"
 ONE_PER_NAME = (
     "a machine keeps one VO of each name, also after leaving it: use another name or machine, or `xos leave --purge` for the old VO"

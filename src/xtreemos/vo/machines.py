@@ -23,6 +23,7 @@ from xtreemos.vo import former, personal_grants, pop, sites
 from xtreemos.vo.credentials import check_proofs
 from xtreemos.vo.desk import Desk, Method, add_node_issue, kinds
 from xtreemos.vo.errors import AlreadyThere, BadCredential, BadToken, NoSuchMember, NotAllowed, Replayed, Revoked
+from xtreemos.vo.grid import CORES
 from xtreemos.vo.members import check_token_id
 from xtreemos.vo.model import (
     JOIN_S,
@@ -44,7 +45,6 @@ from xtreemos.vo.tokens import holds, make_token, open_consent, secret_hash
 NodeExtra = Callable[[str, Mapping[str, Any]], Awaitable[Mapping[str, Any]]]
 CONSENT_S_MAX: Final = 3600
 ADDRESSES_MAX: Final = 8
-CORES: Final = 3
 _BAD_TOKEN = "this token is not valid (any more)"  # noqa: S105  # a message, not a secret
 
 

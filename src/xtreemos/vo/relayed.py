@@ -13,8 +13,7 @@ from xtreemos.errors import XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.meeting import meet
 from xtreemos.vo.document import Trust
-from xtreemos.vo.grid import split_endpoint
-from xtreemos.vo.machines import CORES
+from xtreemos.vo.grid import CORES, split_endpoint
 from xtreemos.vo.tls import Identity, client_context, identify_node
 from xtreemos.vo.x509 import vo_dns
 

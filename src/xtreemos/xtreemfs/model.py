@@ -19,6 +19,7 @@ from xtreemos.foundation.attested import Attested
 NUMBER_BITS = 40
 """An inode number is `volume id << 40 | number in the volume`: unique in the VO, and the FUSE node id, so no table maps them."""
 VO_ROOT_INO = 1  # volume ids begin at 1, so this can be no file: the list of the VO's volumes
+DEPTH_MAX = 256  # folders of a path
 NAME_BYTES_MAX = 255
 SYMLINK_BYTES_MAX = 4095
 XATTR_NAME_BYTES_MAX = 255

@@ -17,12 +17,11 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from xtreemos.fabric.caller import Caller
+from xtreemos.fabric.caller import OUTLIVES, Caller
 from xtreemos.foundation import filescope
 from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.placed import Claim
 from xtreemos.names import serves
-from xtreemos.vo.children import OUTLIVES
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadCredential, Revoked
 from xtreemos.vo.lapsed import last_valid_at

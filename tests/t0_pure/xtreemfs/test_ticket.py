@@ -8,9 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from xtreemos.errors import XosError
-from xtreemos.fabric.caller import Caller
+from xtreemos.fabric.caller import OUTLIVES, Caller
 from xtreemos.foundation.placed import Claim
-from xtreemos.vo.children import OUTLIVES
 from xtreemos.vo.errors import Revoked
 from xtreemos.vo.limits import Limits
 from xtreemos.vo.x509 import der, make_ca

@@ -29,9 +29,8 @@ from xtreemos.node.renewing import renew
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.client import CdaClient
 from xtreemos.vo.founding import load_grid
-from xtreemos.vo.grid import VoEntry, save_grid, split_endpoint
+from xtreemos.vo.grid import CORES, VoEntry, save_grid, split_endpoint
 from xtreemos.vo.grid import load_grid as load_grid_file
-from xtreemos.vo.machines import CORES
 
 log = logging.getLogger(__name__)
 

@@ -38,7 +38,7 @@ from xtreemos.node.core.replacing import peer_id
 from xtreemos.node.supervisor import supervise
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.founding import has_grid_keys, has_issuing_keys, load_grid
-from xtreemos.vo.machines import CORES
+from xtreemos.vo.grid import CORES
 from xtreemos.vo.tls import client_context, identify_node
 from xtreemos.vo.x509 import vo_dns
 

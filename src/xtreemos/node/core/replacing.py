@@ -24,7 +24,7 @@ from xtreemos.fabric.sysaccount import ServerPeer, SystemAccount
 from xtreemos.foundation.paths import ROUTE_PORT
 from xtreemos.node.config import NodeConfig, node_of
 from xtreemos.node.vo.runtime import VoRuntime
-from xtreemos.vo.machines import CORES
+from xtreemos.vo.grid import CORES
 
 _DIGITS: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 LOST_S: Final = 10.0  # the servers themselves give each other up then

@@ -34,9 +34,8 @@ from xtreemos.node.moves.segments import Done, Task, numbers
 from xtreemos.node.moves.standins import ABANDONED_S, StandIns, needless
 from xtreemos.node.moves.undoing import OUTAGE_ERRNOS, FilesCannotGoBack, Terms
 from xtreemos.node.moves.volume import Whose, acting_as, ask, ask_mount, folder_of
-from xtreemos.xtreemfs.client.jobs.following import GAP_SUFFIX, FilesNotKept
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
-from xtreemos.xtreemfs.client.jobs.segment import Followed
+from xtreemos.xtreemfs.client.jobs.segment import GAP_SUFFIX, FilesNotKept, Followed
 from xtreemos.xtreemfs.notes import bytes_name, snapshot_prefix
 
 log = logging.getLogger(__name__)

@@ -19,7 +19,7 @@ from xtreemos.node.people.accounts import Guests
 from xtreemos.node.people.sshd import SshDoors
 from xtreemos.node.vo.revocations import Revocations
 from xtreemos.node.vo.runtime import VoRuntime
-from xtreemos.vo.machines import CORES
+from xtreemos.vo.grid import CORES
 from xtreemos.vo.sites import CORE_SITE
 
 log = logging.getLogger(__name__)

@@ -54,8 +54,7 @@ from xtreemos.vo.audit import parts_of
 from xtreemos.vo.erasing import is_personal
 from xtreemos.vo.founding import has_issuing_keys
 from xtreemos.vo.grid import load_grid, save_grid, without_vo
-from xtreemos.xtreemfs.osd.disks import FORMAT, DiskName
-from xtreemos.xtreemfs.osd.model import NAME_FILE
+from xtreemos.xtreemfs.osd.model import FORMAT, NAME_FILE, DiskName
 
 log = logging.getLogger(__name__)
 

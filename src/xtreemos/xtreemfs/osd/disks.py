@@ -27,14 +27,12 @@ from xtreemos.foundation.files import write_atomically
 from xtreemos.xtreemfs.osd.files import RealDisk
 from xtreemos.xtreemfs.osd.marks import Marks, mark_row
 from xtreemos.xtreemfs.osd.mending import open_marks
-from xtreemos.xtreemfs.osd.model import NAME_FILE, data_name, key_of, sums_name
+from xtreemos.xtreemfs.osd.model import FORMAT, NAME_FILE, DiskName, data_name, key_of, sums_name
 from xtreemos.xtreemfs.osd.packs import FOLDER as PACKS
 from xtreemos.xtreemfs.osd.shelf import Shelf
 
 log = logging.getLogger(__name__)
 
-FORMAT = 2
-"""The format of a disk from its first pack on. Until then it stays at 1, which earlier versions read."""
 LOCKED_FILE = "locked"
 """A disk whose folder has a file of this name gets no new bytes; put there by an administrator."""
 
@@ -44,20 +42,6 @@ class DiskRefused(XosError):
 
     fault = "environment"
     code = "osd-disk"
-
-
-class DiskName(msgspec.Struct, frozen=True):
-    """What stands in a disk's folder. The file's format is that of the whole folder: columns, sums and marks."""
-
-    vo: str
-    node: str
-    id: str
-    together: tuple[str, ...]
-    """Ids of all disks of this OSD."""
-    since: int = 1
-    """When the OSD's store was made, seconds since 1970: what was written before is on none of its disks. 1: by a version that did not note it."""
-    folders: dict[str, str] = {}
-    """Id of each disk of this OSD -> where it was when all were there last."""
 
 
 @contextlib.contextmanager

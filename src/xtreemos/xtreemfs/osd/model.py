@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 NAME_FILE = "osd-disk.json"
-"""In the folder of each disk: which it is, see `disks.DiskName`."""
+"""In the folder of each disk: which it is, see `DiskName`."""
 FOLDERS = 4096
 """Columns are spread over so many folders of a disk; a million columns are 250 names in each (two files per column: 500)."""
 PARTS = [f"{number:02x}" for number in range(FOLDERS >> 4)]
@@ -16,6 +16,22 @@ PARTS = [f"{number:02x}" for number in range(FOLDERS >> 4)]
 FOLDERS_AT_ONCE = 64
 """Folders are made so many together, for one sync of their names: new files have numbers in a row, so they will want the next ones too."""
 _FOLDER = re.compile(r"[0-9a-f]{3}")
+FORMAT = 2
+"""The format of a disk from its first pack on. Until then it stays at 1, which earlier versions read."""
+
+
+class DiskName(msgspec.Struct, frozen=True):
+    """What stands in a disk's folder. The file's format is that of the whole folder: columns, sums and marks."""
+
+    vo: str
+    node: str
+    id: str
+    together: tuple[str, ...]
+    """Ids of all disks of this OSD."""
+    since: int = 1
+    """When the OSD's store was made, seconds since 1970: what was written before is on none of its disks. 1: by a version that did not note it."""
+    folders: dict[str, str] = {}
+    """Id of each disk of this OSD -> where it was when all were there last."""
 
 
 class Key(NamedTuple):

@@ -19,12 +19,11 @@ from xtreemos.xtreemfs.client.cache.names import FolderNames
 from xtreemos.xtreemfs.client.data.file import FileData
 from xtreemos.xtreemfs.client.data.limits import Limits
 from xtreemos.xtreemfs.fuse.constants import PAGE_BYTES
-from xtreemos.xtreemfs.model import FILE_BYTES_MAX, Attr, Level
+from xtreemos.xtreemfs.model import DEPTH_MAX, FILE_BYTES_MAX, Attr, Level
 from xtreemos.xtreemfs.protocol import Grant, Update
 
 INODES_MAX: Final = 60_000  # 3 to 4 KiB each, 6 KiB if they were open; more only while the kernel or open files hold them
 NAME_ROWS_MAX: Final = 1_000_000  # in all directories together, by `FolderNames.weight`; about 130 bytes each
-DEPTH_MAX: Final = 256  # folders of a path
 
 
 class Opened:

@@ -24,13 +24,12 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.errors import XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.filescope import is_checkpoints_of
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.jobs.programs import accepts_existing
 from xtreemos.xtreemfs.client.jobs.roll import Roll, job_of
-from xtreemos.xtreemfs.client.jobs.segment import Followed, Segment
+from xtreemos.xtreemfs.client.jobs.segment import GAP_SUFFIX, FilesNotKept, Followed, Segment
 from xtreemos.xtreemfs.client.jobs.syncing import Syncing, unless_stalled
 from xtreemos.xtreemfs.client.jobs.within import FULL, Within
 from xtreemos.xtreemfs.client.operations.files import locked_by, place_of
@@ -49,14 +48,6 @@ OTHERS: Final = ("link", "unlink", "rmdir", "rename", "open", "setattr", "write"
 RECORDED: Final = (stat.S_IFREG, stat.S_IFLNK)
 """The types of inodes whose mtimes are recorded."""
 THREADS_MAX: Final = 4096
-GAP_SUFFIX: Final = ".gap"
-
-
-class FilesNotKept(XosError):
-    """The files of a job cannot be kept as they are, so no checkpoint of it is made; the text says why. The job goes on."""
-
-    fault = "environment"
-    code = "files-not-kept"
 
 
 class Following:

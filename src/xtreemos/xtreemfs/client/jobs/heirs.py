@@ -11,7 +11,7 @@ import fcntl
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -20,12 +20,14 @@ from xtreemos.fabric.rpc import Handler, NoSuchMethod, ServerCall
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.client.jobs.roll import Roll, job_of
 from xtreemos.xtreemfs.client.jobs.within import Within
-from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.client.session.connection import DEADLINE_S
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.lease.locks_model import Lenders
 from xtreemos.xtreemfs.protocol import Inherit
+
+if TYPE_CHECKING:  # xosd imports this module, and does not need the rest of a mount
+    from xtreemos.xtreemfs.client.operations.table import Operations
 
 T = TypeVar("T")
 

@@ -10,14 +10,16 @@ import asyncio
 import logging
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from xtreemos.xtreemfs.client.core import Core
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 from xtreemos.xtreemfs.client.ledger import job_key
-from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.protocol import LockRow, OfferLocks
+
+if TYPE_CHECKING:  # xosd imports this module, and does not need the rest of a mount
+    from xtreemos.xtreemfs.client.core import Core
+    from xtreemos.xtreemfs.client.session.session import Session
 
 log = logging.getLogger(__name__)
 

@@ -5,21 +5,24 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
 import msgspec
 
+from xtreemos.errors import XosError
 from xtreemos.xtreemfs import disks, sealing
 from xtreemos.xtreemfs import protocol_snapshots as ps
 from xtreemos.xtreemfs.authorship import Activity
-from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.jobs.recording import Recording
 from xtreemos.xtreemfs.client.jobs.within import Within
 from xtreemos.xtreemfs.client.session.connection import NONE
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import volume_of
 from xtreemos.xtreemfs.notes import COPIED_BYTES, GAP_ATTRIBUTE, TAIL_BYTES, Depth, Name, Note, Old, line_of, snapshot_prefix
+
+if TYPE_CHECKING:  # xosd imports this module, and does not need the rest of a mount
+    from xtreemos.xtreemfs.client.cache.inodes import Inode
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +33,14 @@ SNAPSHOTS_MAX: Final = 48
 """With so many of a volume none is made for a job: the rest of 64 are for nights and people."""
 SEGMENT_SNAPSHOTS_MAX: Final = 4
 REMEMBERED_MAX: Final = 200_000  # names and inodes; then they are noted anew, which does no harm
+GAP_SUFFIX: Final = ".gap"
+
+
+class FilesNotKept(XosError):
+    """The files of a job cannot be kept as they are, so no checkpoint of it is made; the text says why. The job goes on."""
+
+    fault = "environment"
+    code = "files-not-kept"
 
 
 class Followed(msgspec.Struct, frozen=True):

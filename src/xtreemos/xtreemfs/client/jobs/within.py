@@ -8,16 +8,18 @@ import errno
 import os
 import stat
 from collections.abc import AsyncIterator, Awaitable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from xtreemos.xtreemfs import protocol as p
-from xtreemos.xtreemfs.client.cache.inodes import DEPTH_MAX, Inode
-from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.lease import holder_model as h
-from xtreemos.xtreemfs.model import Level, make_ino, volume_of
+from xtreemos.xtreemfs.model import DEPTH_MAX, Level, make_ino, volume_of
 from xtreemos.xtreemfs.notes import Name
+
+if TYPE_CHECKING:  # xosd imports this module, and does not need the rest of a mount
+    from xtreemos.xtreemfs.client.cache.inodes import Inode
+    from xtreemos.xtreemfs.client.operations.table import Operations
 
 PAGE_NAMES: Final = 512
 FULL: Final = (errno.ENOSPC, errno.EDQUOT)
