@@ -37,7 +37,7 @@ def test_the_page_cache_is_no_memory_of_a_job_and_costs_no_sandbox(grid):
     write = "dd if=/dev/zero of=/tmp/cached bs=1M count=40 status=none"
     job = grid.out(f"xos sub --node n2 --memory 256M -- sh -c '{write}; head -c 8M /dev/zero >/dev/shm/held; echo ready; sleep 1000'").strip()
     try:
-        until(lambda: grid.out(f"xos logs {job}"), "the job has written its files")
+        until(lambda: grid.out(f"xos logs {job} || true"), "the job has written its files")
         assert 8 << 20 <= grid.row(job)["memory_bytes"] < 24 << 20
     finally:
         grid.out(f"xos kill {job}")
