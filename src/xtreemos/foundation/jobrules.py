@@ -219,6 +219,7 @@ def remove_rules(ranges: Ranges, routing: Sequence[str] = ()) -> None:
     run_tool(["nft", "-f", "-"], _DELETE_FILTER + _DELETE_MARKS)
 
 
+@resolver.until_changed
 def _link_local_name_servers() -> list[str]:
     servers = resolver.name_servers(resolver.read_resolver(resolver.choose_resolver()))
     addresses = {IPv4Address(server.partition("%")[0]) for server in servers if resolver.serves_jobs(server)}

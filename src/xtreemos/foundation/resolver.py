@@ -11,11 +11,18 @@ from __future__ import annotations
 
 import functools
 import os
+import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from ipaddress import IPv4Address, ip_address
+from typing import TypeVar
 
 MACHINES = "/etc/resolv.conf"
 UPLINKS = ("/run/systemd/resolve/resolv.conf", "/run/NetworkManager/no-stub-resolv.conf", "/run/dnsmasq/resolv.conf")
+SETTLED_S = 2.0
+"""A younger file can change again without a new timestamp."""
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +64,23 @@ def choose_resolver() -> str:
     return next(useful, MACHINES)
 
 
+def _version() -> object:
+    """Return a value that differs after a change of any of the files, or of the link to it."""
+    try:
+        present = [path for path in (MACHINES, *UPLINKS) if os.access(path, os.F_OK)]
+        stamps = [(one.st_ctime, one.st_dev, one.st_ino) for one in (*map(os.stat, present), *map(os.lstat, present))]
+    except OSError:  # one is being replaced
+        return object()
+    return (*present, *stamps) if MACHINES in present and time.time() - max(stamps)[0] > SETTLED_S else object()
+
+
+def until_changed(read: Callable[[], T]) -> Callable[[], T]:
+    """Cache the result of a function that depends only on the resolver's files."""
+    cached = functools.lru_cache(maxsize=1)(lambda _version: read())
+    return functools.wraps(read)(lambda: cached(_version()))
+
+
+@until_changed
 def find_resolver() -> ResolverFile | None:
     """Look what must be shown to a job that starts now; None if it sees the right file anyhow, or there is none.
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 
 from xtreemos.foundation import resolver
@@ -52,3 +54,21 @@ def test_a_link_is_shown_where_it_leads(machine, tmp_path):
     (tmp_path / "run").write_text("nameserver 10.0.0.1\n")
     mine.symlink_to("run")
     assert find_resolver() == ResolverFile(str(tmp_path / "run"), str(tmp_path / "run"))
+
+
+def test_settled_files_are_read_again_only_after_a_change(machine, tmp_path, monkeypatch):
+    mine, uplinks = machine
+    read = resolver.until_changed(itertools.count().__next__)
+    mine.write_text("nameserver 127.0.0.1\n")
+    monkeypatch.setattr(resolver, "SETTLED_S", 3600)
+    assert [read(), read()] == [0, 1]
+    monkeypatch.setattr(resolver, "SETTLED_S", -3600)
+    assert [read(), read()] == [2, 2]
+    uplinks.touch()
+    assert [read(), read()] == [3, 3]
+    mine.symlink_to(mine.rename(tmp_path / "run"))
+    assert [read(), read()] == [4, 4]
+    changed_at = mine.stat().st_ctime
+    while mine.stat().st_ctime == changed_at:
+        mine.write_text("nameserver 127.0.0.2\n")
+    assert [read(), read()] == [5, 5]
