@@ -74,6 +74,16 @@ def scan(jobs: Path, known: Container[str]) -> list[Folder]:
     return found
 
 
+def remove_if_bare(jobs: Path, key: str) -> bool:
+    """Delete a folder that holds only an exit record, and tell whether it did. This is cheaper than handing it to a thread."""
+    try:
+        os.unlink(f"{jobs}/{key}/exit.json")
+        os.rmdir(f"{jobs}/{key}")
+    except OSError:
+        return False
+    return True
+
+
 def remove(jobs: Path, keys: Iterable[str]) -> None:
     """Delete folders; one that is gone is fine. Blocks: for a thread."""
     for key in keys:

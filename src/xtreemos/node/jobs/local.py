@@ -304,7 +304,8 @@ class LocalJobs:
         if self._forgetting is None or self._forgetting.done():
             self._forgetting = self._beside.start(self._forget_all(), "forget")
         await asyncio.shield(self._forgetting)
-        if not running.detached or running.attempt == SANDBOX or running.arrives:
+        is_removed = running.spare and jobs_folders.remove_if_bare(self.paths.jobs, running.key)
+        if not is_removed and (not running.detached or running.attempt == SANDBOX or running.arrives):
             await asyncio.to_thread(jobs_folders.remove, self.paths.jobs, [running.key])
         running.gone.set()
 
