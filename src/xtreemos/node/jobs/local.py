@@ -16,7 +16,6 @@ import signal
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -413,11 +412,13 @@ class LocalJobs:
         if refusal is not None:
             raise refusal
         offer = _offer(spec, attempt)
+        recorded: asyncio.Future[Any] | None = None
 
-        @cache
         def recording() -> asyncio.Future[Any]:
             """Begin it by the first call: it is written while the container is made; the caller hears of a start only when both are done."""
-            return asyncio.ensure_future(self.commit.do_lightly(self._accept_and_hand_over, offer))
+            nonlocal recorded
+            recorded = recorded or self.commit.do_lightly(self._accept_and_hand_over, offer)
+            return recorded
 
         try:
             running = await self.start(spec, attempt=attempt, sid=sid, fds=fds, netns=netns, follow=follow, meanwhile=recording)

@@ -6,12 +6,14 @@ import asyncio
 import sqlite3
 from collections.abc import Callable
 from concurrent.futures import Executor
+from functools import partial
 from typing import Any, TypeVar
 
 from xtreemos.errors import XosError
 from xtreemos.node.jobs.detached.nodestore import NodeStore, StoreBroken
 
 T = TypeVar("T")
+_Group = list[tuple[Callable[[], Any], asyncio.Future[Any]]]
 
 
 class GroupCommit:
@@ -23,9 +25,9 @@ class GroupCommit:
     def __init__(self, store: NodeStore, executor: Executor | None) -> None:
         self._store = store
         self._executor = executor
-        self._waiting: list[tuple[Callable[[], Any], asyncio.Future[Any]]] = []
+        self._waiting: _Group = []
         self._is_durable = False  # one of them wants the disk
-        self._running: asyncio.Task[None] | None = None
+        self._is_busy = False
 
     async def do(self, call: Callable[..., T], *args: Any) -> T:
         """Run `call(*args)` in the next transaction; returns (or raises what it raised) when that is on disk.
@@ -35,46 +37,49 @@ class GroupCommit:
         self._is_durable = True
         return await self.do_lightly(call, *args)
 
-    async def do_lightly(self, call: Callable[..., T], *args: Any) -> T:
+    def do_lightly(self, call: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         """As `do`, but the disk need not be waited for: it outlives this process, perhaps not a power cut."""
-        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self._waiting.append((lambda: call(*args), future))
-        if self._running is None:
-            self._running = asyncio.get_running_loop().create_task(self._drain())
-        return await future
-
-    async def _drain(self) -> None:
         loop = asyncio.get_running_loop()
-        try:
-            while self._waiting:
-                group, self._waiting = self._waiting, []
-                durable, self._is_durable = self._is_durable, False
-                calls = [call for call, _ in group]
-                try:
-                    results = (
-                        self._commit(calls, durable)
-                        if self._executor is None
-                        else await loop.run_in_executor(self._executor, self._commit, calls, durable)
-                    )
-                except sqlite3.Error as error:
-                    broken = StoreBroken("the node's job store failed", "look at the disk")
-                    broken.__cause__ = error
-                    results = [broken] * len(group)
-                for (_, future), result in zip(group, results, strict=True):
-                    _settle(future, result)
-        finally:
-            self._running = None
+        future: asyncio.Future[T] = loop.create_future()
+        self._waiting.append((partial(call, *args), future))
+        if not self._is_busy:
+            self._is_busy = True
+            loop.call_soon(self._begin, loop)
+        return future
 
-    def _commit(self, calls: list[Callable[[], Any]], durable: bool) -> list[Any]:
-        results: list[Any] = []
-        with self._store.batch() if durable else self._store.light_batch():
-            for call in calls:
-                try:
-                    with self._store.batch():
-                        results.append(call())
-                except XosError as error:
-                    results.append(error)
-        return results
+    def _begin(self, loop: asyncio.AbstractEventLoop) -> None:
+        group, self._waiting = self._waiting, []
+        durable, self._is_durable = self._is_durable, False
+        if self._executor is None:
+            self._finish(loop, group, self._results(group, durable))
+        else:  # `run_in_executor` with a task around it costs as much as a small transaction
+            self._executor.submit(lambda: loop.call_soon_threadsafe(self._finish, loop, group, self._results(group, durable)))
+
+    def _finish(self, loop: asyncio.AbstractEventLoop, group: _Group, results: list[Any]) -> None:
+        for (_, future), result in zip(group, results, strict=True):
+            _settle(future, result)
+        self._is_busy = bool(self._waiting)
+        if self._is_busy:
+            self._begin(loop)
+
+    def _results(self, group: _Group, durable: bool) -> list[Any]:
+        """Commit the calls, and return the result or the error of each."""
+        try:
+            with self._store.batch(durable=durable):
+                return [self._apart(call) for call, _ in group] if len(group) > 1 else [group[0][0]()]
+        except sqlite3.Error as error:
+            broken = StoreBroken("the node's job store failed", "look at the disk")
+            broken.__cause__ = error
+            return [broken] * len(group)
+        except Exception as error:  # noqa: BLE001  # the callers raise it
+            return [error] * len(group)
+
+    def _apart(self, call: Callable[[], Any]) -> Any:
+        try:
+            with self._store.batch():
+                return call()
+        except XosError as error:
+            return error
 
 
 def _settle(future: asyncio.Future[Any], result: Any) -> None:

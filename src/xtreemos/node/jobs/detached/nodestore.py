@@ -16,7 +16,7 @@ import os
 import sqlite3
 import threading
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -169,13 +169,14 @@ class NodeStore:
         """
         self._lock = threading.RLock()
         self._depth = 0
+        self._is_durable = True
         with ExitStack() as opened:
             try:
                 self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
                 opened.callback(self._db.close)
                 self._db.execute("PRAGMA journal_mode=WAL")
                 self._db.execute("PRAGMA synchronous=FULL")
-                with self.batch():
+                with self._writing():
                     self._create(path, vos)
             except sqlite3.Error as error:
                 raise StoreBroken(f"the job store {path} cannot be opened", "look at the disk, then restart the node") from error
@@ -229,9 +230,14 @@ class NodeStore:
             self._db.close()
 
     @contextmanager
-    def batch(self) -> Iterator[None]:
-        """Make all calls inside one transaction, one fsync; inside another batch, a savepoint that fails alone."""
+    def batch(self, *, durable: bool = True) -> Iterator[None]:
+        """Make all calls inside one transaction, one fsync; inside another batch, a savepoint that fails alone.
+
+        A transaction that is not `durable` has no fsync: the next one that has it takes this along.
+        """
         with self._lock:
+            if self._depth == 0:
+                self._set_durable(durable)
             begin, end, undo = ("BEGIN IMMEDIATE", "COMMIT", "ROLLBACK") if self._depth == 0 else (
                 f"SAVEPOINT s{self._depth}", f"RELEASE s{self._depth}", f"ROLLBACK TO s{self._depth}")  # fmt: skip
             self._db.execute(begin)
@@ -245,16 +251,15 @@ class NodeStore:
             self._depth -= 1
             self._db.execute(end)
 
-    @contextmanager
-    def light_batch(self) -> Iterator[None]:
-        """As `batch`, not within one, and without the fsync: the next one that has it takes this along."""
+    def _set_durable(self, durable: bool) -> None:
+        if durable != self._is_durable:
+            self._db.execute("PRAGMA synchronous=FULL" if durable else "PRAGMA synchronous=NORMAL")
+            self._is_durable = durable
+
+    def _writing(self) -> AbstractContextManager[object]:
+        """Join this thread's batch, or begin one. A savepoint would copy every page that is changed."""
         with self._lock:
-            self._db.execute("PRAGMA synchronous=NORMAL")
-            try:
-                with self.batch():
-                    yield
-            finally:
-                self._db.execute("PRAGMA synchronous=FULL")
+            return self._lock if self._depth else self.batch()
 
     def fence(self, vo: str) -> int:
         """Return the highest token of a manager of `vo` ever obeyed, 0 at first; orders with a lower one are void."""
@@ -265,7 +270,7 @@ class NodeStore:
         if fence < self.fence(vo):
             return False
         if fence > self.fence(vo):
-            with self.batch():
+            with self._writing():
                 self._db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (f"fence.{vo}", str(fence)))
             self._fences[vo] = fence
         return True
@@ -277,14 +282,14 @@ class NodeStore:
 
     def forget_manager(self, vo: str, manager: str) -> None:
         """Drop the fence and the outbox of a manager that has nothing on this node any more."""
-        with self.batch():
+        with self._writing():
             self._db.execute("UPDATE attempt SET outbox = 0 WHERE outbox = 1 AND vo = ? AND manager = ?", (vo, manager))
             self._db.execute("DELETE FROM meta WHERE key = ?", (f"fence.{fence_name(vo, manager)}",))
         self._fences.pop(fence_name(vo, manager), None)
 
     def accept(self, offers: Sequence[Offer], now_at: float) -> list[Answer]:
         """Take attempts, or remember their refusal; answers in order of `offers`. Asked again, it answers the same."""
-        with self.batch():
+        with self._writing():
             return [self._accept(offer, now_at) for offer in offers]
 
     def _accept(self, offer: Offer, now_at: float) -> Answer:
@@ -318,7 +323,7 @@ class NodeStore:
     def hand_over(self, keys: Iterable[tuple[str, int]], life: str) -> list[tuple[str, int]]:
         """Note that accepted attempts are given to jobd in its life `life`, *before* they are; return those still wanted."""
         wanted = []
-        with self.batch():
+        with self._writing():
             for job, attempt in keys:
                 done = self._db.execute(
                     "UPDATE attempt SET state = 'starting', life = ? WHERE job = ? AND attempt = ? AND state IN ('accepted', 'starting')",
@@ -330,7 +335,7 @@ class NodeStore:
 
     def started(self, job: str, attempt: int, started_at: float) -> None:
         """Note when it started; only for listings, so losing it would not matter."""
-        with self.batch():
+        with self._writing():
             self._db.execute(
                 "UPDATE attempt SET started_at = ? WHERE job = ? AND attempt = ? AND state = 'starting'", (started_at, job, attempt)
             )
@@ -338,7 +343,7 @@ class NodeStore:
     def ended(self, ends: Sequence[Ended], now_at: float) -> list[tuple[str, int]]:
         """Note how attempts ended, once each; return those for which this was news. The end of a fenced attempt is `lost`."""
         news = []
-        with self.batch():
+        with self._writing():
             for end in ends:
                 # Setting the rowid reinserts the row. SQLite does not merge pages whose rows shrink, so each row would keep 4 KiB.
                 done = self._db.execute(
@@ -357,7 +362,7 @@ class NodeStore:
 
     def withdraw(self, vo: str, user: str, job: str, attempt: int) -> None:
         """Take back the record of a user's foreground attempt that certainly does not run and never will."""
-        with self.batch():
+        with self._writing():
             self._db.execute(
                 "DELETE FROM attempt WHERE vo = ? AND user = ? AND job = ? AND attempt = ? AND origin = 'run'",
                 (vo, user, job, attempt),
@@ -369,7 +374,7 @@ class NodeStore:
         One that is not known at all is recorded as killed: a start that comes later finds it ended. One that is not this VO's or
         not detached is left alone.
         """
-        with self.batch():
+        with self._writing():
             row = self._db.execute(
                 "SELECT state, vo, origin, manager FROM attempt WHERE job = ? AND attempt = ?", (job, attempt)
             ).fetchone()
@@ -395,7 +400,7 @@ class NodeStore:
     ) -> list[tuple[str, int]]:
         """Void attempts whose lease ended, or that their user has cancelled; return those that may be running and must be killed now."""
         running = []
-        with self.batch():
+        with self._writing():
             for job, attempt in keys:
                 self._db.execute(
                     "UPDATE attempt SET fenced = ?, reason = ?"
@@ -427,7 +432,7 @@ class NodeStore:
 
         May itself be lost with a crash: the manager is then told again and confirms again.
         """
-        with self.batch():
+        with self._writing():
             self._db.executemany(
                 "UPDATE attempt SET outbox = 0 WHERE vo = ? AND job = ? AND attempt = ? AND state = 'ended'",
                 [(vo, job, attempt) for job, attempt in keys],
@@ -484,7 +489,7 @@ class NodeStore:
 
     def forget(self, keys: Iterable[tuple[str, int]]) -> None:
         """Delete attempts, and overwrite their bytes in the file."""
-        with self.batch():
+        with self._writing():
             [before] = self._db.execute("PRAGMA secure_delete").fetchone()
             self._db.execute("PRAGMA secure_delete = ON")
             self._db.executemany("DELETE FROM attempt WHERE job = ? AND attempt = ?", keys)
@@ -498,7 +503,7 @@ class NodeStore:
     def forget_vo(self, vo: str) -> None:
         """Erase a VO's attempts and the token of its manager: a later VO of that name counts its tokens from the beginning."""
         with self._lock:
-            with self.batch():
+            with self._writing():
                 self._db.execute("DELETE FROM attempt WHERE vo = ?", (vo,))
                 for manager in self.managers(vo):
                     self.forget_manager(vo, manager)
@@ -511,7 +516,7 @@ class NodeStore:
         old, beyond = f"{rows} AND ended_at < ?2 LIMIT ?3", f"{rows} ORDER BY ended_at DESC LIMIT ?3 OFFSET ?2"
         rules = (old, "refused", now_at - KEEP_REFUSED_S), (old, "ended", now_at - keep_s), (beyond, "ended", keep_max)
         dropped = 0
-        with self.batch():
+        with self._writing():
             for query, state, bound in rules:
                 found = self._db.execute(query, (state, bound, PRUNE_ROWS_MAX - dropped)).fetchall()
                 self._db.executemany("DELETE FROM attempt WHERE rowid = ?", found)
