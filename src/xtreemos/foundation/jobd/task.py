@@ -59,6 +59,7 @@ RECEIVE_BYTES = 512
 CREDENTIALS_ROOM = socket.CMSG_SPACE(12)  # pid, uid, gid
 PACKETS_PER_TURN = 256
 WRITE_RETRY_S = 1.0
+GATHER_S = 0.01
 SIGKILL = 9
 OUTPUTS = ("stdout", "stderr")
 
@@ -80,16 +81,28 @@ class Journal:
         self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self._loop = loop
         self._waiting: list[tuple[bytes, Callable[[], None]]] = []
+        self._is_due = False
 
     def note(self, **line: Any) -> None:
         """Add a line that need not be durable. Raises OSError."""
         os.write(self._fd, json.dumps(line).encode() + b"\n")
 
-    def settle(self, job: str, record: dict[str, Any], then: Callable[[], None]) -> None:
-        """Add the end of a task; `then` is called when it is on the disk."""
+    def settle(self, job: str, record: dict[str, Any], then: Callable[[], None], *, running_count: int) -> None:
+        """Add the end of a task; `then` is called when it is on the disk.
+
+        While more tasks run than have ended, it waits up to GATHER_S for further ends. They then share xosd's commit and messages, too.
+        """
         self._waiting.append((json.dumps({"job": job, "exit": record}).encode() + b"\n", then))
-        if len(self._waiting) == 1:
+        if len(self._waiting) >= running_count and not self._is_due:
+            self._is_due = True
             self._loop.call_later(0, self._write)
+        elif len(self._waiting) == 1:
+            self._loop.call_later(GATHER_S, partial(self._end_gathering, self._waiting))
+
+    def _end_gathering(self, gathered: object) -> None:
+        if gathered is self._waiting and not self._is_due:
+            self._is_due = True
+            self._write()
 
     def _write(self) -> None:
         try:
@@ -100,7 +113,7 @@ class Journal:
             print(f"jobd: ends of tasks are not written yet: {error}", flush=True)
             self._loop.call_later(WRITE_RETRY_S, self._write)
             return
-        done, self._waiting = self._waiting, []
+        done, self._waiting, self._is_due = self._waiting, [], False
         for _, then in done:
             then()
 
@@ -324,7 +337,8 @@ class Task:
                 case Announce():
                     self._announce(self)
                 case Persist(record):
-                    self._tasks.journal.settle(self.request.job, record.to_wire(), partial(self._on_settled, effects[done + 1 :]))
+                    then = partial(self._on_settled, effects[done + 1 :])
+                    self._tasks.journal.settle(self.request.job, record.to_wire(), then, running_count=len(self._tasks.running()))
                     return
                 case SignalTree(number):
                     self._signal_tree(number)
