@@ -82,7 +82,7 @@ class Group:
         for name, folder in self.v1:
             if name == controller:
                 return folder
-        return self.v2 if (self.v2 / f"{controller}.max").exists() else None
+        return self.v2 if os.access(f"{self.v2}/{controller}.max", os.F_OK) else None
 
     @property
     def join_folders(self) -> tuple[str, ...]:
@@ -105,7 +105,7 @@ def _write(path: Path, text: str) -> None:
         os.close(fd)
 
 
-def _read(path: Path) -> str:
+def _read(path: Path | str) -> str:
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         return os.read(fd, 1 << 20).decode()
@@ -339,10 +339,10 @@ class Cgroups:
     def stats(self, group: Group) -> Stats:
         """Read what the job uses; a job that is gone uses nothing more (zeros)."""
         try:
-            cpu = _table(_read(group.v2 / "cpu.stat"))
+            cpu = _table(_read(f"{group.v2}/cpu.stat"))
             pids = len(self.pids(group))
             memory = group.folder("memory")
-            stat = _table(_read(memory / "memory.stat")) if memory else {}
+            stat = _table(_read(f"{memory}/memory.stat")) if memory else {}
             memory_bytes = _held_bytes(stat) if memory else _resident_bytes(self.pids(group))
         except OSError as error:
             if error.errno in (errno.ENOENT, errno.ENODEV):
@@ -356,7 +356,7 @@ class Cgroups:
         if folder is None:
             return 0
         name = "memory.events" if folder == group.v2 else "memory.oom_control"
-        return _table(_read(folder / name)).get("oom_kill", 0)
+        return _table(_read(f"{folder}/{name}")).get("oom_kill", 0)
 
     def has_reached_memory_limit(self, group: Group) -> bool:
         """Tell whether the job has run into its own limit. On v1 it counts, too, if its page cache has filled the limit."""
@@ -372,7 +372,7 @@ class Cgroups:
     def pids(self, group: Group) -> list[int]:
         """Process ids of the job's whole tree as seen from here; [] when the group is gone."""
         try:
-            return [int(pid) for pid in _read(group.v2 / "cgroup.procs").split()]
+            return [int(pid) for pid in _read(f"{group.v2}/cgroup.procs").split()]
         except OSError as error:
             if error.errno in (errno.ENOENT, errno.ENODEV):
                 return []

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import os
 import struct
 import termios
@@ -50,6 +51,11 @@ class Stream(NamedTuple):
         return self.is_closed and self.base == self.end
 
 
+@functools.lru_cache(maxsize=16)
+def _streams_of(rows: bytes) -> tuple[Stream, ...]:
+    return tuple(map(Stream._make, _STREAM.iter_unpack(rows)))
+
+
 def _waiting(pipe: int) -> int:
     return int(struct.unpack("i", fcntl.ioctl(pipe, termios.FIONREAD, bytes(4)))[0])
 
@@ -81,9 +87,9 @@ class Carried:
 
     # -- the memory file -----------------------------------------------------------------------------------------------------
 
-    def streams(self) -> list[Stream]:
+    def streams(self) -> tuple[Stream, ...]:
         """Return how far each has come."""
-        return [Stream(*row) for row in _STREAM.iter_unpack(os.pread(self._memory, _WISHES, 0))]
+        return _streams_of(os.pread(self._memory, _WISHES, 0))
 
     def _put(self, number: int, stream: Stream) -> None:
         """Only while no carrier writes there."""

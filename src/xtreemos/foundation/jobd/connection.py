@@ -23,6 +23,7 @@ GATHER_BYTES = 8 * 1024  # a larger piece is sent at once
 GATHERED_MAX = 256  # pieces; the kernel takes 1,024 in one call
 FDS_PER_MESSAGE = 3
 FDS_WAITING_MAX = 3 * 16
+_MSG_CTRUNC = int(socket.MSG_CTRUNC)  # arithmetic on an enum runs in Python
 
 
 class Channel(Protocol):
@@ -159,7 +160,7 @@ class Connection:
             self.close()
             return
         self._keep_fds(ancillary)
-        if not data or flags & socket.MSG_CTRUNC or len(self._fds) > FDS_WAITING_MAX:
+        if not data or flags & _MSG_CTRUNC or len(self._fds) > FDS_WAITING_MAX:
             self.close()
             return
         try:

@@ -104,11 +104,11 @@ def persist(folder: Path, name: str, value: Any, *, durable: bool = True) -> Non
     One fsync, after the rename: it forces the journal (log, log tree) in which the rename stands as well. A file cut short by a
     loss of power before it reads as no file (`read_record`); nobody was told of it yet.
     """
-    fresh = folder / f".{name}.new"
+    fresh = f"{folder}/.{name}.new"
     fd = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
         os.write(fd, json.dumps(value).encode())
-        os.rename(fresh, folder / name)
+        os.rename(fresh, f"{folder}/{name}")
         if durable:
             os.fsync(fd)
     finally:
@@ -137,6 +137,7 @@ class Job:
     ) -> None:
         self.request = request
         self.folder = job_folder(request)
+        self._marker = self.folder / "jobd.json"
         self.machine = JobMachine(request.wall_s, time.time())
         self.pid: int | None = None
         self._loop = loop
@@ -216,7 +217,8 @@ class Job:
     def _note_start(self, fifo: Path) -> None:
         if self.request.stdio in (Stdio.PIPES, Stdio.PTY):
             self._carrier.ensure()
-        (self.folder / "jobd.json").write_text(json.dumps({"job": self.request.job, "meta": self.request.meta}))
+        with open(self._marker, "wb") as marker:
+            marker.write(json.dumps({"job": self.request.job, "meta": self.request.meta}).encode())
         self._fifo = os.open(fifo, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
 
     def _prepare_restore(self, restore: Restore, inner: list[int], outer: list[int]) -> None:
@@ -256,7 +258,7 @@ class Job:
         if self._group:
             self._cgroups.kill(self._group)
         self._bury()
-        (self.folder / "jobd.json").unlink(missing_ok=True)
+        self._marker.unlink(missing_ok=True)
 
     def _on_runtime_ended(
         self, status: int, outer: list[int], console: Console | None, done: Callable[[XosError | None], None]
@@ -659,7 +661,7 @@ class Job:
         self._on_streams()
         if self.tasks:
             self.tasks.release()
-        (self.folder / "jobd.json").unlink(missing_ok=True)
+        self._marker.unlink(missing_ok=True)
 
     def _let_go_of_streams(self) -> None:
         spools, carried, self._spools, self._carried = self._spools, self._carried, {}, None  # a timer may hold this job for a while

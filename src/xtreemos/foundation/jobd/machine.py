@@ -495,7 +495,7 @@ class JobMachine:
 
     def _on_ended(self, event: ContainerEnded, now_s: float) -> Effects:
         said = self._said or _from_status(event.status)
-        if said is not self._past.ended:  # the kernel counts from the restore on
+        if said is not self._past.ended and (self._past.user_s or self._past.system_s):  # the kernel counts from the restore on
             said = replace(said, user_s=said.user_s + self._past.user_s, system_s=said.system_s + self._past.system_s)
         if self._moved is not None:
             said = replace(said, code=None, signal=None)

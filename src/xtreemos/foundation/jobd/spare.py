@@ -95,6 +95,9 @@ class Spare:
             line.close()
             return
         self._end_job(SIGKILL)
+        self._loop.call_later(0, partial(self._offer, line))  # the job's end is sent first
+
+    def _offer(self, line: socket.socket) -> None:
         used = self._cgroups.stats(self.group)
         if not self._is_wanted or used.memory_bytes > MEMORY_BYTES_MAX or self._cgroups.oom_kills(self.group):
             line.close()

@@ -22,7 +22,7 @@ SPOOL_NAMES = {STDOUT: "stdout", STDERR: "stderr"}
 class SpoolStream:
     """One output stream in `path`, at most `bytes_max` of the job's bytes. Opened again, it goes on at the file's end."""
 
-    def __init__(self, path: Path, bytes_max: int) -> None:
+    def __init__(self, path: Path | str, bytes_max: int) -> None:
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         self.end = os.fstat(self._fd).st_size
         self.base = 0

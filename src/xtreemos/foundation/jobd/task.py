@@ -284,7 +284,7 @@ class Task:
 
     def _open_output(self, name: str) -> int:
         """Open one output file and the pipe into it; return the task's end."""
-        stream = SpoolStream(Path(self.request.spool_dir) / name, self.request.spool_bytes_max)
+        stream = SpoolStream(f"{self.request.spool_dir}/{name}", self.request.spool_bytes_max)
         outer, inner = os.pipe2(os.O_CLOEXEC)
         self._readers.append(Reader(self._tasks.loop, outer, stream, lambda: None))
         return inner
