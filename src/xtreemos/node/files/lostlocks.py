@@ -21,7 +21,7 @@ from xtreemos.node.files.outages import NAME_CHARS_MAX
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import Running
-from xtreemos.xtreemfs.client.jobs.lockholders import lost_lock_mark, lost_lock_marks
+from xtreemos.xtreemfs.client.jobs.lockholders import has_lost_lock, lost_lock_mark, lost_lock_marks
 from xtreemos.xtreemfs.client.ledger import job_key
 
 log = logging.getLogger(__name__)
@@ -61,8 +61,8 @@ class LostLocks(JobHook, Component):
 
     async def review(self, running: Running, record: ExitRecord) -> ExitRecord:
         for vo in self._vos:
-            mark = lost_lock_mark(self._jobs.paths.mount_socket(vo), job_key(running.task))
-            if name := _locked_file(running, mark):
+            control, key = self._jobs.paths.mount_socket(vo), job_key(running.task)
+            if has_lost_lock(control, key) and (name := _locked_file(running, mark := lost_lock_mark(control, key))):
                 if running.spare:  # the sandbox may serve the next job at once
                     mark.unlink(missing_ok=True)
                 if not (record.get("reason") or running.why or running.lease.is_revoked):

@@ -39,7 +39,7 @@ from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.vo.runtime import VoRuntime
-from xtreemos.xtreemfs.client.jobs.writers import writer_mark
+from xtreemos.xtreemfs.client.jobs.writers import is_writer
 
 log = logging.getLogger(__name__)
 
@@ -112,6 +112,10 @@ class FileOutages(JobHook, Component):
         reason = record.get("reason")
         if reason not in CUT_SHORT and (reason or record.get("signal") in SENT):  # it was killed, has moved, or never ran
             return record
+        if not (
+            running.part or self._mounts_of(running) or os.access(f"{self._jobs.paths.jobs}/{running.key}/{UNDELIVERED}", os.F_OK)
+        ):
+            return record  # it has written nothing
         mark = self._jobs.paths.jobs / running.key / UNDELIVERED
         refused: dict[str, int] = {}
         if mark.exists() and mark.read_text() != self._jobs.life:
@@ -172,7 +176,7 @@ class FileOutages(JobHook, Component):
     def _mounts_of(self, running: Running) -> set[str]:
         """Return the VOs whose files a job has changed lately."""
         paths, job = self._node.paths, container_of(running)
-        return {vo for vo in self._node.config.vos if writer_mark(paths.mount_socket(vo), job).exists()}
+        return {vo for vo in self._node.config.vos if is_writer(paths.mount_socket(vo), job)}
 
     def _vos_seen_by(self, vo: str) -> set[str]:
         shared = self._shared.agreed(vo) if len(self._node.vos) > 1 else ()

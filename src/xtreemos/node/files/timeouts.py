@@ -38,7 +38,7 @@ class FileTimeouts(JobHook):
 
     def release(self, running: Running) -> None:
         try:
-            for mark in () if running.spare else self._marks(running):
+            for mark in () if running.spare or running.array else self._marks(running):
                 mark.unlink(missing_ok=True)
         except OSError as error:
             log.warning("the mark of job %s stays: %s", running.key, error)

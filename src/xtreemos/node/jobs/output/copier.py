@@ -37,13 +37,13 @@ PRUNE_SHARE: Final = 16
 """A node also prunes a folder whenever it has added this fraction of the quota."""
 
 
-def streams_of(attempt: Path) -> dict[Path, int]:
+def streams_of(attempt: Path | str) -> dict[Path, int]:
     """Return the streams in an attempt's folder that are not empty, with their sizes."""
     sizes = {}
     for name in SPOOL_NAMES.values():
         with contextlib.suppress(FileNotFoundError):  # the program never ran, or its output has expired
             sizes[name] = os.stat(f"{attempt}/spool/{name}").st_size  # joining a Path costs more than the call
-    return {attempt / "spool" / name: size for name, size in sizes.items() if size}
+    return {Path(attempt, "spool", name): size for name, size in sizes.items() if size}
 
 
 class Copier:

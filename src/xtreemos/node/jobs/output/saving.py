@@ -138,11 +138,11 @@ class SavedOutput(JobHook, Component):
         ):
             self._copier(running.user, running.vo).leave_interim(running.key)
             return
-        attempt = self._jobs.paths.jobs / running.key
+        attempt = f"{self._jobs.paths.jobs}/{running.key}"
         if not (size_bytes := sum(streams_of(attempt).values())):
             return
         try:
-            (attempt / UNSAVED).write_bytes(msgspec.json.encode([running.user, running.vo]))
+            Path(attempt, UNSAVED).write_bytes(msgspec.json.encode([running.user, running.vo]))
         except OSError as error:
             log.info("only this daemon can save the output of %s: %s", running.key, error)
         await self._copier(running.user, running.vo).add(Copy(running.key, size_bytes))

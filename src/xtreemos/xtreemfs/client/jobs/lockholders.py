@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -30,6 +31,11 @@ OFFER_CALL_S: Final = 2.0
 def lost_lock_mark(control: Path, key: int) -> Path:
     """Return the mark of the job with this `job_key`. The mark contains the path of the locked file."""
     return folder_beside(control) / f"{key}{SUFFIX}"
+
+
+def has_lost_lock(control: Path, key: int) -> bool:
+    """Tell whether `lost_lock_mark` exists. The end of every job asks, so this builds no Path."""
+    return os.access(f"{folder_beside(control)}/{key}{SUFFIX}", os.F_OK)
 
 
 def lost_lock_marks(control: Path) -> dict[int, Path]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -17,6 +18,11 @@ SUFFIX: Final = ".writes"
 def writer_mark(control: Path, job: str) -> Path:
     """Return the file that exists while a job may have unsent or lost changes in the mount with this control socket."""
     return folder_beside(control) / f"{job}{SUFFIX}"
+
+
+def is_writer(control: Path, job: str) -> bool:
+    """Tell whether `writer_mark` exists. The end of every job asks, so this builds no Path."""
+    return os.access(f"{folder_beside(control)}/{job}{SUFFIX}", os.F_OK)
 
 
 class Writers:
