@@ -59,6 +59,8 @@ def check_tag(word: str) -> str:
 
 def read_tags(path: Path) -> list[str]:
     """Return the valid tags in the owner's file, sorted. `node.ownerfiles` reports the other words, and a file that cannot be read."""
+    if not os.access(path, os.F_OK):
+        return []
     try:
         return sorted({word for _line, word in documents.read_words(path) if _TAG.fullmatch(word)})
     except UsageError:

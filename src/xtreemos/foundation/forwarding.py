@@ -58,7 +58,7 @@ def closed_interfaces() -> tuple[str, ...]:
 
 def filters_bridges() -> bool:
     """Tell whether br_netfilter is loaded. Its switches do not matter: each bridge has one of its own, too."""
-    return _BRIDGE_FILTER.exists()
+    return os.access(_BRIDGE_FILTER, os.F_OK)
 
 
 def bridges() -> list[str]:

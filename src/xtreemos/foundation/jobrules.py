@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import select
 import socket
 import struct
 from collections.abc import Iterator, Sequence
@@ -269,6 +270,7 @@ class JobRules:
         self._interfaces: dict[str, bool] | None = None
         self._filters_bridges = False
         self._listeners: dict[tuple[int, int], socket.socket] = {}
+        self._readable = select.poll()
         self._is_stale = True
 
     def descriptors(self) -> list[int]:
@@ -282,9 +284,11 @@ class JobRules:
 
     def was_changed(self) -> bool:
         """Like `is_stale`, but without reading the machine's name servers again."""
+        self._is_stale |= forwarding.filters_bridges() != self._filters_bridges
+        if not self._readable.poll(0):  # lost notifications show as POLLERR
+            return self._is_stale
         removals = [kind for kind, _ in self._received(_XFRM_POLICY) if kind is None or kind in _XFRM_REMOVALS]
         rerouted = bool(list(self._received(_IPV4_NETCONF))) and _interfaces() != self._interfaces
-        rerouted |= forwarding.filters_bridges() != self._filters_bridges
         self._is_stale |= self._count_transactions() > 0 or bool(removals) or rerouted
         return self._is_stale
 
@@ -315,6 +319,7 @@ class JobRules:
 
     def close(self) -> None:
         """Stop listening. The rules stay, since jobs run on."""
+        self._readable = select.poll()
         while self._listeners:
             self._listeners.popitem()[1].close()
 
@@ -328,6 +333,7 @@ class JobRules:
     def _listen(self, channel: tuple[int, int]) -> None:
         if channel not in self._listeners:
             self._listeners[channel] = _subscribe(*channel)
+            self._readable.register(self._listeners[channel], select.POLLIN)
 
     def _received(self, channel: tuple[int, int]) -> Iterator[tuple[int | None, bytes]]:
         return _notifications(self._listeners[channel]) if channel in self._listeners else iter(())

@@ -147,6 +147,7 @@ class Features:
         self.dissolving = Dissolving(node, self.core, retire=self.admin.retire, closing_changed=self._wake_detached)
         listed = self.in_order()
         self.components = [one for one in listed if isinstance(one, Component)]
+        self._with_facts = [one for one in self.components if type(one).facts is not Component.facts]
         self.jobs.use_hooks(one for one in listed if isinstance(one, JobHook))
 
     def in_order(self) -> list[Component | JobHook]:
@@ -267,7 +268,7 @@ class Features:
     def facts(self, vo: str) -> dict[str, Any]:
         """Return everything this node says of itself to members of a VO."""
         found: dict[str, Any] = {}
-        for component in self.components:
+        for component in self._with_facts:
             found.update(component.facts(vo))
         return found
 

@@ -697,5 +697,5 @@ def is_preempted(record: dict[str, Any] | None) -> bool:
 
 def short_name(argv: Sequence[str]) -> str:
     """Return a command line for listings: printable, one line, bounded."""
-    text = readable(" ".join(argv))
-    return "".join(c if c.isprintable() else "?" for c in text[:NAME_CHARS_MAX])
+    text = readable(" ".join(argv))[:NAME_CHARS_MAX]
+    return text if text.isprintable() else "".join(c if c.isprintable() else "?" for c in text)

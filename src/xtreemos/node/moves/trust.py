@@ -21,7 +21,7 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import documents, formats
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.files import write_atomically
-from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.paths import NodePaths, below
 from xtreemos.names import check_node, check_vo
 from xtreemos.vo import former
 
@@ -82,7 +82,7 @@ class Bindings(msgspec.Struct, frozen=True):
 
 
 def _path(paths: NodePaths) -> Path:
-    return paths.private / "trusts"
+    return below(paths.private, "trusts")
 
 
 def _bindings_path(paths: NodePaths) -> Path:

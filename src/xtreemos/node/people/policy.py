@@ -107,9 +107,10 @@ class NodePolicy(JobHook):
 
     def version(self) -> tuple[int, int] | None:
         """Return what is another thing when the owner has changed his rules."""
-        path = self._folder / FILE
+        path = f"{self._folder}/{FILE}"
         try:
-            status = path.stat() if path.exists() else path.lstat()  # a link that leads nowhere is a file that cannot be used
+            link = os.lstat(path)
+            status = os.stat(path) if os.path.exists(path) else link  # a link that leads nowhere is a file that cannot be used
         except FileNotFoundError:
             return None
         return status.st_mtime_ns, status.st_size

@@ -23,6 +23,7 @@ from xtreemos.errors import PermissionRefused, UsageError, XosError
 from xtreemos.foundation import jobnet, tcptable
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.listener import accept_each
+from xtreemos.foundation.paths import below
 from xtreemos.foundation.sandbox import Bind
 from xtreemos.foundation.tcptable import Address
 from xtreemos.node.component import Component
@@ -94,7 +95,7 @@ class Reaching(JobHook, Component):
 
     def hosts(self, vo: str) -> tuple[Bind, ...]:
         """Return the /etc/hosts of a VO's jobs: the machine's, and behind it the services. None if the machine's is no plain file."""
-        path = self._jobs.paths.run / f"hosts-{vo}"
+        path = below(self._jobs.paths.run, f"hosts-{vo}")
         try:
             changed_ns = HOSTS.lstat().st_mtime_ns
             if self._written.get(vo) != changed_ns:

@@ -233,7 +233,7 @@ class Launcher(JobHook, Component):
     def _wake_waiting(self) -> None:
         """Tell the managers whose jobs wait that the free room has changed. The others hear it with the next heartbeat."""
         for detached in self.by_vo.values():
-            if detached.wanted():
+            if detached.has_line or detached.wanted():
                 detached.wake()
 
     def _has_line(self, vo: str) -> bool:

@@ -542,13 +542,16 @@ class NodeJobs:
 
     async def _launch_forever(self) -> None:
         while True:
-            free = self._hooks.capacity().slots - self._running_count()
-            batch = self._for_free_slots(free) or self._for_lent_slots()
-            if batch:
+            if self._pending and (batch := self._next_batch()):
                 await self._launch_all(batch)
                 continue
             self._wake_launch.clear()
             await self._wake_launch.wait()
+
+    def _next_batch(self) -> list[Key]:
+        capacity = self._hooks.capacity()
+        free = capacity.slots - self._running_count()
+        return self._for_free_slots(free) or self._for_lent_slots(capacity, free)
 
     def _launchable(self) -> list[Key]:
         """Return the line without the attempts that wait for the lease."""
@@ -570,10 +573,8 @@ class NodeJobs:
         self._pending = deque(key for key in self._pending if key in self._held and key not in taken)
         return batch
 
-    def _for_lent_slots(self) -> list[Key]:
+    def _for_lent_slots(self, capacity: Capacity, free: int) -> list[Key]:
         """Take the first one out of the line that may have the slot of a job which starts jobs."""
-        capacity = self._hooks.capacity()
-        free = capacity.slots - self._running_count()
         for key in self._launchable() if capacity.drivers else ():
             held = self._held.get(key)
             if (
