@@ -19,6 +19,7 @@ HERE = Path("/proc/thread-self")
 _AT_FDCWD, _AT_STATX_DONT_SYNC, _STATX_INO, _STATX_BYTES = -100, 0x4000, 0x100, 256
 
 _libc = ctypes.CDLL(None)
+_Statx = ctypes.c_char * _STATX_BYTES
 
 
 class MountRow(NamedTuple):
@@ -69,10 +70,10 @@ def uppermost(place: str, process: Path = HERE) -> MountRow | None:
     return next((row for row in reversed(mount_rows(mount_list(process))) if row.place == place), None)
 
 
-def identity(path: str) -> bytes:
+def identity(path: bytes) -> bytes:
     """Return what tells a file from another one at the same path, b"" if there is none. No file server is asked about the root of a mount."""
-    found = ctypes.create_string_buffer(_STATX_BYTES)
-    if _libc.statx(_AT_FDCWD, os.fsencode(path), _AT_STATX_DONT_SYNC, _STATX_INO, found):
+    found = _Statx()
+    if _libc.statx(_AT_FDCWD, path, _AT_STATX_DONT_SYNC, _STATX_INO, found):
         return b""
     return found.raw[32:40] + found.raw[136:144]  # inode; device
 

@@ -258,7 +258,8 @@ def spare_of(spec: SandboxSpec) -> SandboxSpec:
 def order_of(spec: SandboxSpec) -> bytes:
     """Return what makes the init of a spare sandbox that of this job."""
     argv = _init_argv(spec)
-    return b"".join(bytes_of(word) + b"\0" for word in (str(len(argv)), *argv, *(f"{name}={value}" for name, value in spec.env)))
+    words = (str(len(argv)), *argv, *map("=".join, spec.env), "")
+    return b"\0".join(map(bytes_of, words)) if "\0" in "".join(words) else "\0".join(words).encode()
 
 
 def _init_argv(spec: SandboxSpec) -> list[str]:

@@ -680,13 +680,13 @@ class LocalJobs:
 
     def _params(self, spec: JobSpec, running: Running, *, stdio: str | None, order: bytes) -> dict[str, Any]:
         """Return what jobd is asked."""
-        folder = self.paths.jobs / running.key
-        spool = {"spool_dir": str(folder / "spool"), "spool_bytes_max": SPOOL_BYTES_MAX} if spec.detached and stdio is None else {}
+        folder = f"{self.paths.jobs}/{running.key}"
+        spool = {"spool_dir": f"{folder}/spool", "spool_bytes_max": SPOOL_BYTES_MAX} if spec.detached and stdio is None else {}
         if spool:
-            (folder / "spool").mkdir(exist_ok=True, mode=0o700)
+            Path(folder, "spool").mkdir(exist_ok=True, mode=0o700)
         return {
             "job": running.key,
-            "bundle": str(folder / "bundle"),
+            "bundle": f"{folder}/bundle",
             "spare": running.spare,
             "order": order,
             "stdio": stdio or ("spool" if spec.detached else "pty" if spec.tty else "pipes"),

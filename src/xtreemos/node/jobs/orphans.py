@@ -53,7 +53,9 @@ class UnattendedStarts:
         try:
             yield
         finally:
-            self._waiting -= Counter([key])
+            self._waiting[key] -= 1
+            if not self._waiting[key]:
+                del self._waiting[key]
             running = self._jobs.live.get(key)
             if call.peer.is_lost and running and (running.vo, running.user) == (call.caller.vo, call.caller.name):
                 asyncio.get_running_loop().call_later(call.peer.heard_s + FENCE_S - boot_clock_s(), self._expire, running)

@@ -70,6 +70,13 @@ def callers_variables(spec: JobSpec, of_owner: Sequence[str]) -> dict[str, str]:
     return env | {"PATH": search_path(spec.env.get("PATH", ""), spec.user, spec.vo, shown)}
 
 
+def has_nodes_path(spec: JobSpec, of_owner: tuple[str, ...]) -> bool:
+    """Tell whether a job's PATH is certainly JOB_PATH."""
+    if "PATH" in spec.env_named or keeps_modules(spec, of_owner):
+        return False
+    return search_path(spec.env.get("PATH", ""), spec.user, spec.vo, of_owner) == JOB_PATH
+
+
 def lacks(folder: str, shown: Mapping[str, str], links: Iterable[str]) -> bool:
     """Tell whether a job surely finds no such folder. `shown`: place in the sandbox -> what of this machine is there; `links`: of the root."""
     if ".." in folder.split("/") or any(f"{folder}/".startswith(f"{place}/") for place in (*links, *_MADE)):

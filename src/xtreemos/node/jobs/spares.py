@@ -10,6 +10,7 @@ import asyncio
 import dataclasses
 import functools
 import logging
+import os
 import secrets
 import time
 from collections.abc import Awaitable, Callable
@@ -47,7 +48,7 @@ class Kind:
 
     vo: str
     user: str
-    sandbox: SandboxSpec
+    sandbox: SandboxSpec = dataclasses.field(hash=False)
     mounted: tuple[object, ...]
 
 
@@ -58,9 +59,14 @@ def kind_of(vo: str, user: str, described: SandboxSpec) -> Kind:
     """Return which spares fit a job whose home is mounted."""
     resolver = find_resolver()
     system = described.system.of_node if described.system.source else described.system.folders  # an image never changes
-    sources = [described.home, described.init_path, *system, *(bind.source for bind in described.work), *([resolver.source] if resolver else [])]
-    roots = ("/".join(path.split("/")[:3]) if path.startswith(f"{GRID_FILES}/") else path for path in sources)  # to find a volume would ask its server
+    roots = _roots(described.home, described.init_path, *system, *[bind.source for bind in described.work], *([resolver.source] if resolver else []))
     return Kind(vo, user, sandbox.spare_of(described), (*map(identity, roots), _software().now()))
+
+
+@functools.lru_cache(maxsize=WAITING_MAX)
+def _roots(*sources: str) -> tuple[bytes, ...]:
+    """Return the paths to identify. A VO's mount stands for its volumes: to find a volume would ask its server."""
+    return tuple(os.fsencode("/".join(path.split("/")[:3]) if path.startswith(f"{GRID_FILES}/") else path) for path in sources)
 
 
 @dataclass(slots=True, eq=False)

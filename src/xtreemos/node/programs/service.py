@@ -25,7 +25,7 @@ from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import CannotExecute, ProgramMissing
-from xtreemos.node.jobs.sandbox import JOB_PATH
+from xtreemos.node.jobs.sandbox import has_nodes_path
 from xtreemos.node.jobs.service import guarded
 from xtreemos.node.jobs.topic_door import INNER_FOLDER, folder_of
 from xtreemos.node.moves.volume import Whose, acting_as
@@ -91,9 +91,10 @@ class Programs(JobHook, Component):
             return None, ""
         names = [os.fsdecode(bytes_of(name)) for name in programs_of(substituted(legacy.executed(spec)), spec.env)]
         home = f"/home/{unix_name(spec.user, spec.vo)}"
-        env = self._jobs.sandboxes.environment(spec, home, [place for place in mounted if not is_in(place, _OWN)])
-        if env["PATH"] == JOB_PATH and all(map(programs.is_installed, names)):
+        of_owner = _not_own(tuple(mounted))
+        if has_nodes_path(spec, of_owner) and all(map(programs.is_installed, names)):
             return None, ""  # the usual case needs no thread
+        env = self._jobs.sandboxes.environment(spec, home, of_owner)
         ours = folder_of(self._jobs.paths, spec.vo) / "bin"
         names = [name for name in names if "/" in name or not os.path.lexists(ours / name)]
         env["PATH"] = ":".join(folder for folder in env["PATH"].split(":") if folder != _OUR_FOLDER)
@@ -134,6 +135,11 @@ class Programs(JobHook, Component):
                 shown[home] = f"{volumes}/{home_volume}"  # the home itself may not be mounted yet
         others = {place for place in (home, *mounted) if place not in shown and not place.startswith(str(GRID_FILES))}
         return View(shown, dict(self._system.links), {*_OWN, str(self._jobs.paths.dir), *others})
+
+
+@functools.lru_cache(maxsize=16)
+def _not_own(places: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(place for place in places if not is_in(place, _OWN))
 
 
 def _look(judge: Judge, names: Sequence[str], whose: Whose) -> tuple[Misfit | None, str]:
