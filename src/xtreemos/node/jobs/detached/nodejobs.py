@@ -657,7 +657,7 @@ class NodeJobs:
         self._is_in_dialogue, self._replied_s = now_s - self._replied_s < model.AWAY_S, now_s
         self.manager_credits_freezes, self.manager_knows_programs = reply.credits_freezes, reply.knows_programs
         if reply.acks:
-            await self._commit.do(self._store.acknowledge, self._vo, reply.acks)
+            await self._commit.do_lightly(self._store.acknowledge, self._vo, reply.acks)
         leaves = self._hooks.draining() and bool(reply.acks)  # `wait_idle` waits for a look at what is left
         withheld = not offers and (not self._is_in_dialogue or self._hooks.may_offer())
         return leaves or withheld or reply.want_facts or len(report.ended) == model.REPORT_ENDED_MAX
