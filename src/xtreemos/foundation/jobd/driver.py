@@ -10,7 +10,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -221,12 +221,13 @@ class Jobd:
             if not left:
                 connection.send(Kind.RESULT, frame.channel, answers)
 
+        oom_kills = cache(runner.tasks.oom_kills)  # one reading serves all
         for place, entry in enumerate(entries):
-            self._start_task(runner.tasks, entry, partial(answer, place))
+            self._start_task(runner.tasks, entry, partial(answer, place), oom_kills)
         if not entries:
             connection.send(Kind.RESULT, frame.channel, [])
 
-    def _start_task(self, tasks: Tasks, entry: Any, answer: Callable[[str, XosError | None], None]) -> None:
+    def _start_task(self, tasks: Tasks, entry: Any, answer: Callable[[str, XosError | None], None], oom_kills: Callable[[], int]) -> None:
         name = str(entry.get("job")) if isinstance(entry, dict) else ""
         try:
             request = TaskRequest.from_params(entry)
@@ -244,7 +245,7 @@ class Jobd:
                 del self._jobs[name]
             answer(name, error)
 
-        task.start(done)
+        task.start(done, oom_kills)
 
     def _close(self, connection: Connection, frame: Frame, params: Any) -> None:
         """End the container of an array, and with it what still runs in it."""

@@ -262,14 +262,14 @@ class Task:
         self._readers: list[Reader] = []
         self._when_started: Callable[[XosError | None], None] | None = None
 
-    def start(self, done: Callable[[XosError | None], None]) -> None:
+    def start(self, done: Callable[[XosError | None], None], oom_kills: Callable[[], int]) -> None:
         """Order it; `done(None)` once it runs, `done(error)` when certainly nothing of it does."""
         inner: list[int] = []
         try:
             self._tasks.journal.note(job=self.request.job, meta=self.request.meta, at=time.time())
             for name in OUTPUTS:
                 inner.append(self._open_output(name))  # noqa: PERF401  # what was opened before a failure must be closed
-            self._oom_kills_before = self._tasks.oom_kills()
+            self._oom_kills_before = oom_kills()
             self._number = self._tasks.number(self)
             self._tasks.send(self._order(), tuple(inner))  # last: an error above means that it certainly does not run
         except (OSError, XosError) as cause:

@@ -107,8 +107,13 @@ class Arrays:
         raise NoSandbox(f"the sandbox of array {array} does not stay", "see the node's log")
 
     def _task_params(self, spec: JobSpec, running: Running) -> dict[str, Any]:
-        spool = f"{self._jobs.paths.jobs}/{running.key}/spool"
-        os.makedirs(spool, mode=0o700, exist_ok=True)
+        folder = f"{self._jobs.paths.jobs}/{running.key}"
+        spool = f"{folder}/spool"
+        try:
+            os.mkdir(folder)
+            os.mkdir(spool, 0o700)
+        except FileExistsError:  # its start has come twice
+            os.makedirs(spool, mode=0o700, exist_ok=True)
         return {
             "job": running.key,
             "env": {"XOS_JOB": spec.job, "XOS_INDEX": spec.env.get("XOS_INDEX", "0")},
