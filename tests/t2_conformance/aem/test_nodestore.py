@@ -356,3 +356,26 @@ def test_ended_attempts_are_small_and_are_dropped_in_bounded_steps(store, tmp_pa
     store.empty_log()
     assert (tmp_path / "jobs.db").stat().st_size < 1200 * 600
     assert [store.prune(3.0, keep_max=100) for _ in range(4)] == [500, 500, 100, 0]
+
+
+def test_a_write_after_a_light_batch_is_durable_again(store):
+    with store.batch(durable=False):
+        store.accept([offer(A)], 1.0)
+    assert store._db.execute("PRAGMA synchronous").fetchone() == (1,)  # NORMAL
+    store.accept([offer(B)], 1.0)
+    assert store._db.execute("PRAGMA synchronous").fetchone() == (2,)  # FULL
+
+
+def test_a_lone_call_that_fails_is_rolled_back_and_the_next_one_runs(store):
+    def bad():
+        store.accept([offer(B)], 1.0)
+        raise TryLater("no")
+
+    async def both(commit):
+        with pytest.raises(TryLater):
+            await commit.do(bad)
+        await commit.do(store.accept, [offer(A)], 1.0)
+
+    with ThreadPoolExecutor(1) as pool:
+        asyncio.run(both(GroupCommit(store, pool)))
+    assert [a.job for a in store.live()] == [A]
