@@ -195,7 +195,7 @@ def test_a_budget_is_set_and_usage_is_downloaded(console, member, page):
     follow(page, "Usage")
     press(page, "Set a budget")
     fill(page, "Member or group", "alice")
-    fill(page, "Core hours", "54321")
+    fill(page, "Hours", "54321")
     submit(page, "Save")
     follow(page, "Usage")
     expect(page.locator(".cards")).to_contain_text("of 54,321")

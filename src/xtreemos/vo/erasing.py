@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from xtreemos import names
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.filescope import HOME_PREFIX, is_checkpoints_of
-from xtreemos.vo import proving
+from xtreemos.vo import budgets, proving
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NoSuchMember
 from xtreemos.vo.mail.job_ends import notified
@@ -90,8 +90,9 @@ async def _drop_from_settings(desk: Desk, name: str) -> None:
     registry = desk.registry
     if await registry.users.get(name) is None:  # an applicant may have asked for the name of a group
         return
-    if await registry.budgets.get(name) is not None:
-        await registry.budgets.delete(name)
+    for key in (name, budgets.key_of(name, gpu=True)):
+        if await registry.budgets.get(key) is not None:
+            await registry.budgets.delete(key)
     if await registry.shares.get("vo") is not None:
         await registry.shares.change("vo", lambda old: Shares(shares=without(old.shares if old else {})))
     if await registry.storage.get("vo") is not None:

@@ -181,16 +181,45 @@ class Rules(Record, frozen=True, kw_only=True):
 
 
 class Budget(Record, frozen=True, kw_only=True):
-    """The core hours of a member or a group, key `budget.HOLDER` in bucket `pub`. See `budgets`."""
+    """The core hours or GPU hours of a member or a group, key `budget.HOLDER` in bucket `pub`. See `budgets`."""
 
     holder: str
+    """See `budgets.key_of`. Earlier releases know only the bare name, so they never mistake another kind of budget for a pool."""
     core_hours: float
+    """GPU hours if it `counts_gpus`."""
     first_day: int = 0
     """From this day on use is counted; 0: the hours are for each calendar month."""
     level: int = 0
     """The highest of `budgets.LEVELS` that the use has reached."""
     renews_at: int = 0
     """When the level becomes void because the next month begins; 0: never."""
+    levels: dict[str, int] = {}
+    """If it `is_for_each`: the members who have reached a level. `level` is then the highest of them."""
+    member: str = ""
+    """Set only by `part_of`, and never stored."""
+
+    @property
+    def name(self) -> str:
+        """The member or the group."""
+        return self.holder.partition("/")[0]
+
+    @property
+    def is_for_each(self) -> bool:
+        """Whether each member of the group has these hours."""
+        return "/each" in self.holder
+
+    @property
+    def counts_gpus(self) -> bool:
+        return self.holder.endswith("/gpu")
+
+    @property
+    def amount(self) -> str:
+        """The hours with their unit."""
+        return f"{self.core_hours:.12g} {'GPU' if self.counts_gpus else 'core'} hours"
+
+    def part_of(self, user: str) -> Budget:
+        """Return the budget as it binds one member."""
+        return msgspec.structs.replace(self, level=self.levels.get(user, 0), levels={}, member=user) if self.is_for_each else self
 
 
 class StorageSettings(Record, frozen=True, kw_only=True):

@@ -48,7 +48,8 @@ def answer_of(
 
 
 async def _spent(desk: Desk, user: str) -> str:
-    return next((budgets.in_words(one, user) for one in await budgets.low_of(desk, user) if one.level >= budgets.SPENT), "")
+    spent = (one for one in await budgets.low_of(desk, user) if one.level >= budgets.SPENT and not one.counts_gpus)
+    return next((budgets.in_words(one, user) for one in spent), "")
 
 
 async def _publish(desk: Desk, user: str) -> None:

@@ -19,7 +19,7 @@ from xtreemos.node.jobs.hooks import HookChain
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import OwnerRefuses
 from xtreemos.node.usage import spending
-from xtreemos.node.usage.budgets import Bookkeeper, BudgetService
+from xtreemos.node.usage.budgets import Bookkeeper, BudgetService, listing, visible
 from xtreemos.vo.errors import NoSuchMember
 from xtreemos.vo.model import PublicUser
 
@@ -27,7 +27,7 @@ NOW = calendar.timegm((2027, 1, 20, 12, 0, 0))
 TODAY = day_of(NOW)
 GROUPS = {"bob": ("students",), "eve": ("students", "ml"), "ada": ()}
 USE = [("bob", 0, 10, 4), ("bob", -10, 1, 20), ("bob", -25, 100, 0), ("eve", -1, 51, 0), ("ada", 0, 7, 0)]
-"""User, day from today, CPU hours, booked hours."""
+"""User, day from today, CPU hours, booked hours. The GPU hours are a tenth of the booked ones."""
 
 
 @pytest.fixture
@@ -40,8 +40,12 @@ def world(tmp_path, monkeypatch):
         for user, groups in GROUPS.items():
             await made.member(user)
             await made.cda.call("set_groups", ROOT, {"user": user, "groups": list(groups)})
-        rows = tuple(Row(TODAY + day, user, Totals(cpu * 3600, booked * 3600)) for user, day, cpu, booked in USE)
-        await Archive(made.vo_bucket).take("n2", Report("0" * 16, 0, Size(cores=64), 0, 1, rows), joined_at=0, now_at=NOW)
+        rows = tuple(
+            Row(TODAY + day, user, Totals(cpu * 3600, booked * 3600, gpu_s=booked * 360)) for user, day, cpu, booked in USE
+        )
+        await Archive(made.vo_bucket).take(
+            "n2", Report("0" * 16, 0, Size(cores=64, gpus=1, slots=1), 0, 1, rows), joined_at=0, now_at=NOW
+        )
 
     asyncio.run(fill())
     return made
@@ -128,3 +132,34 @@ def test_a_budget_that_cannot_be_meant_is_refused(world, budget, error):
 def test_a_core_node_with_a_wrong_clock_settles_no_budget():
     with pytest.raises(TryLater, match="clock"):
         asyncio.run(BudgetService({}, None)._settle(SimpleNamespace(node="n1", clock_off_s=40 * DAY_S)))
+
+
+def set_kind(world, holder, hours, **kind):
+    asyncio.run(world.cda.call("set_budget", ROOT, {"holder": holder, "core_hours": hours, **kind}))
+    return asyncio.run(Bookkeeper().settle(world.registry.budgets, Archive(world.vo_bucket), GROUPS, world.clock()))
+
+
+def test_a_budget_for_each_member_stops_only_who_has_spent_it_and_yields_to_an_own_budget(world):
+    found = set_kind(world, "students", 50, each=True)
+    assert [one.member for one, _used, has_risen in found if has_risen] == ["eve"]
+    assert "user eve in group students (50 core hours) is spent" in node_of(world).refusal("demo", "eve")
+    assert node_of(world).refusal("demo", "bob") == ""
+    assert "budget.students" not in world.pub.items, "earlier nodes would stop the whole group"
+    assert [one["user"] for one in listing(found, GROUPS, NOW)["budgets"][0]["members"]] == ["eve", "bob"]
+    (his,) = listing(visible(found, "bob", {"bob", "students"}), GROUPS, NOW)["budgets"]
+    assert (his["used_core_hours"], his["level"], his["members"]) == (30, 0, [])
+    set_kind(world, "eve", 100)
+    assert node_of(world).refusal("demo", "eve") == ""
+    with pytest.raises(UsageError, match="needs a group"):
+        set_kind(world, "eve", 1, each=True)
+
+
+@pytest.mark.parametrize("each", [False, True])
+def test_spent_gpu_hours_stop_only_jobs_with_gpus(world, each):
+    answer = listing(set_kind(world, "students", 2, gpu=True, each=each), GROUPS, NOW)
+    assert (answer["budgets"], answer["gpu_budgets"][0]["used_gpu_hours"]) == ([], pytest.approx(2.4))
+    node = node_of(world)
+    with pytest.raises(OwnerRefuses, match="2 GPU hours"):
+        node.admit_start(JobSpec(job=job_id(os.urandom(16)), vo="demo", user="bob", argv=["x"], gpus=1))
+    assert node.refusal("demo", "bob") == ""
+    assert bool(node.refusal("demo", "eve", 1)) != each

@@ -178,6 +178,8 @@ class Holding:
         for one in blocked:
             if one.user in users or (one.width > 1 and now_s < self._allowances[one.user].paused_until_s):
                 continue
+            if self._accounts.is_spent(one.user, one.part.resources):
+                continue
             if one not in self._denied and _competes(job, node, one):
                 waits = _waits(one, nodes, now_s)
                 if chosen := self._first_free(one, (name for name in waits if name not in wanted)):
@@ -190,7 +192,9 @@ class Holding:
         return len(self._holds) > count
 
     def may_claim(self, job: Job, node: str) -> bool:
-        """Tell whether a node is held for no other job, unless that job's user comes later in the order."""
+        """Tell whether a node is held for no other job, unless that job's user comes later in the order. A spent budget claims none."""
+        if self._accounts.is_spent(job.user, job.part.resources):
+            return False
         other = self.held_for(node)
         return other is None or other is job or self._accounts.priority(job.user) < self._accounts.priority(other.user)
 
@@ -242,7 +246,8 @@ class Holding:
             if is_queued(job) and (now_s >= hold.until_s or not all(name in nodes for name in hold.nodes)):
                 hold.nodes = dict.fromkeys(self._better(job, list(hold.nodes), _waits(job, nodes, now_s)))
                 hold.until_s = now_s + REVIEW_S
-            if not (is_queued(job) and hold.nodes and (job.width == 1 or self._allowances[job.user].spend(passed_s, now_s))):
+            is_wanted = is_queued(job) and not self._accounts.is_spent(job.user, job.part.resources)
+            if not (is_wanted and hold.nodes and (job.width == 1 or self._allowances[job.user].spend(passed_s, now_s))):
                 del self._holds[job]
                 self._denied.clear()
 

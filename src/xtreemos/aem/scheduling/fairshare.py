@@ -36,6 +36,8 @@ class Share(NamedTuple):
 
     holder: str
     weight: float = 1.0
+    spent: frozenset[str] = frozenset()
+    """Which of the user's budgets are spent: "cores", "gpus" or both."""
 
 
 def share_of(user: str, groups: Iterable[str], shares: Mapping[str, float]) -> Share:
@@ -94,6 +96,11 @@ class Accounts:
         account.held = _less(account.held, amount)
         if is_reported:
             account.reported = _less(account.reported, amount)
+
+    def is_spent(self, user: str, wanted: Resources) -> bool:
+        """Tell whether nodes would refuse such a job for a spent budget. No room is held or freed for it."""
+        spent = self._account(user).share.spent
+        return "cores" in spent or ("gpus" in spent and wanted.gpus > 0)
 
     def held(self, user: str) -> Resources:
         """Return what the user's jobs have booked now."""

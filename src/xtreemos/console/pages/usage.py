@@ -19,7 +19,7 @@ from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import View, done, form_of, page, paged
 from xtreemos.errors import UsageError
 from xtreemos.names import check_group
-from xtreemos.vo.budgets import parse_day, parse_hours
+from xtreemos.vo.budgets import kind_params, parse_day, parse_hours, rows_of
 
 routes = web.RouteTableDef()
 FIGURES: Final = {
@@ -47,8 +47,8 @@ async def _table(request: web.Request, by: str) -> dict[str, Any]:
 
 async def _budgets_of(session: Session) -> list[dict[str, Any]]:
     """Return the budgets that the member may see, the most spent first."""
-    rows = (await session.snapshots.get("budgets", lambda: session.agent.call("budgets")))["budgets"]
-    return sorted(rows, key=lambda row: (-row["level"], -row["used_core_hours"] / (row["core_hours"] or 1), row["holder"]))
+    rows = rows_of(await session.snapshots.get("budgets", lambda: session.agent.call("budgets")))
+    return sorted(rows, key=lambda row: (-row["level"], -row["used"] / (row["hours"] or 1), row["holder"]))
 
 
 @routes.get("/usage")
@@ -91,6 +91,7 @@ async def _budgets(request: web.Request, session: Session) -> View:
 @routes.post("/usage/budgets")
 async def _set_budget(request: web.Request) -> web.Response:
     session, form = request.app[SESSION], await form_of(request)
-    holder, hours = check_group(name_of(session, form["holder"])), None if form["remove"] else parse_hours(form["hours"].strip())
-    await session.agent.cda("set_budget", holder=holder, core_hours=hours, first_day=parse_day(form["since"] or None))
+    holder, hours = (check_group(name_of(session, form["holder"])), None if form["remove"] else parse_hours(form["hours"].strip()))
+    kind = kind_params(each=bool(form["each"]), gpu=bool(form["gpu"]))
+    await session.agent.cda("set_budget", holder=holder, core_hours=hours, first_day=parse_day(form["since"] or None), **kind)
     return done(request, "/usage/budgets", f"The budget of {holder} is {'removed' if hours is None else 'set'}.")

@@ -47,14 +47,14 @@ T = TypeVar("T")
 
 
 class RuleService(Component):
-    """Serves `policy.ask` and `policy.replay`. `spent(vo, user)` says which budget of a user is spent, if any."""
+    """Serves `policy.ask` and `policy.replay`. `spent(vo, user, gpus)` says which budget of a user is spent, if any."""
 
     def __init__(
         self,
         vos: Mapping[str, VoRuntime],
         policy: NodePolicy,
         facts: Callable[[str], Mapping[str, Any]],
-        spent: Callable[[str, str], str],
+        spent: Callable[[str, str, int], str],
     ) -> None:
         self._vos = vos
         self._policy = policy
@@ -86,7 +86,7 @@ class RuleService(Component):
             self._need_admin(call, "ask for another user")
         if job.user not in runtime.users:
             raise NoSuchMember(f"VO {runtime.vo} has no member {job.user[:64]!r}", "see `xos vo members`")
-        found = [Objection("budget", why, REMEDY)] if (why := self._spent(runtime.vo, job.user)) else []
+        found = [Objection("budget", why, REMEDY)] if (why := self._spent(runtime.vo, job.user, job.gpus)) else []
         if sets := self._policy.sets(runtime.vo):
             base = self._policy.request(
                 job.user, runtime.vo, when_at(time.time()), action="run", program=job.program, image=job.image

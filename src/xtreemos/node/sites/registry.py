@@ -10,7 +10,7 @@ import msgspec
 
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import budgets, isolation, machines, sites, standing
-from xtreemos.vo.model import Budget, ClusterNames, R, Service, StandingOn, VoImages
+from xtreemos.vo.model import ClusterNames, R, Service, StandingOn, VoImages
 
 
 def _record(runtime: VoRuntime, key: str, kind: type[R]) -> R | None:
@@ -24,8 +24,7 @@ def _images(runtime: VoRuntime) -> VoImages:
 
 def _standing_on(runtime: VoRuntime, user: str) -> dict[str, Any]:
     own, now = _record(runtime, f"standing.{user}", StandingOn), int(time.time())
-    holders = (user, *(runtime.users[user].groups if user in runtime.users else ()))
-    held = filter(None, (_record(runtime, f"budget.{holder}", Budget) for holder in holders))
+    held = budgets.binding(runtime.public, user, runtime.users[user].groups if user in runtime.users else ())
     return standing.answer_of(
         own,
         images=_images(runtime),

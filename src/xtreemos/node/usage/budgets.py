@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
 from xtreemos.aem.usage import budgets
@@ -32,6 +33,8 @@ log = logging.getLogger(__name__)
 LOOK_S: Final = 20.0
 CLOSED_S: Final = 600.0
 """Days before yesterday change only when a node comes back, so they are read this seldom."""
+MEMBERS_LISTED: Final = 200
+"""An administrator sees the parts of this many members of a budget, those with the most use."""
 
 
 class Bookkeeper:
@@ -52,22 +55,29 @@ class Bookkeeper:
     async def settle(
         self, shelf: Shelf[Budget], archive: Archive, groups: Mapping[str, Sequence[str]], now_at: float
     ) -> list[tuple[Budget, float, bool]]:
-        """Store the level of each budget. Return (budget, core hours used, whether this has raised its level), sorted by holder."""
+        """Store the level of each budget. Return (budget, hours used, whether this has raised its level), sorted by holder.
+
+        A budget for each member has the largest use of any member, never counts as raised, and is followed by each member's part.
+        """
         async with self._turn:
             held = await shelf.all_held()
             if not held:
                 return []
             known = [one.record for one in held.values()]
             charges = await self._charges(archive, min(budgets.first_day_of(one, now_at) for one in known), now_at)
-            used = await asyncio.to_thread(budgets.used_of, known, charges, lambda user: groups.get(user, ()), now_at)
+            used = await asyncio.to_thread(budgets.used_of, known, charges, groups, now_at)
             found = []
             for holder, old in sorted(held.items()):
-                new, has_risen = budgets.with_level(old.record, used[holder], now_at), False
+                new, is_stored = (budgets.with_level(old.record, used[holder], now_at), False)
                 if new != old.record:
                     with contextlib.suppress(RevisionMismatch):  # it was set or settled meanwhile; the next look sees that
                         await shelf.replace(holder, old, new)
-                        has_risen = new.level > old.record.level
-                found.append((new, used[holder], has_risen))
+                        is_stored = True
+                if new.is_for_each:
+                    found.append((new, max(used[holder].values(), default=0.0), False))
+                for name, hours in used[holder].items():
+                    part = new.part_of(name)
+                    found.append((part, hours, is_stored and part.level > old.record.part_of(name).level))
             return found
 
 
@@ -95,8 +105,8 @@ class BudgetService(Component):
         found = await self._keepers[runtime.vo].settle(shelf, archive, groups, time.time())
         for budget, used_hours, has_risen in found:
             if has_risen:
-                why, who = f"{used_hours:.2f} of {budget.core_hours:.12g} core hours are used", f"node {runtime.node}@{runtime.vo}"
-                detail: dict[str, str | int | bool] = {"subject": budget.holder, "level": budget.level}
+                why, who = (f"{used_hours:.2f} of {budget.amount} are used", f"node {runtime.node}@{runtime.vo}")
+                detail: dict[str, str | int | bool] = {"subject": budget.member or budget.name, "level": budget.level}
                 runtime.audit.append(AuditRecord(int(time.time()), runtime.vo, who, "budget.reached", True, why, detail))
         return found
 
@@ -111,23 +121,40 @@ class BudgetService(Component):
                     log.warning("VO %s: its budgets are not compared with its usage now: %s", runtime.vo, error.line())
 
     async def _list(self, call: ServerCall) -> Any:
-        """`usage.budgets` of a user: `{budgets: [{holder, kind, core_hours, used_core_hours, monthly, since, level}]}`, those of the caller and the caller's groups; for an administrator, all."""
+        """`usage.budgets` of a user: `{budgets: [{holder, kind, core_hours, used_core_hours, monthly, since, level, each, members}], gpu_budgets}`, those of the caller and the caller's groups; for an administrator, all. Rows of `gpu_budgets` have `gpu_hours` and `used_gpu_hours`."""
         caller, runtime = call.caller, runtime_of(self._vos, call)
         found = await self._settle(runtime)
         member = runtime.users.get(caller.name)  # the certificate may be older than a demotion
         is_admin = caller.has_role("admin") and member is not None and "admin" in member.roles
         own = {caller.name, *(member.groups if member else ())}
-        rows = [
+        return listing(found if is_admin else visible(found, caller.name, own), runtime.users, time.time())
+
+
+def visible(found: Sequence[tuple[Budget, float, bool]], user: str, own: Collection[str]) -> list[tuple[Budget, float, bool]]:
+    """Return the results of `settle` that a member may see. `own` are the member's name and groups."""
+    return [row for row in found if (row[0].member == user if row[0].is_for_each else row[0].name in own)]
+
+
+def listing(found: Sequence[tuple[Budget, float, bool]], users: Collection[str], now_at: float) -> dict[str, list[dict[str, Any]]]:
+    """Return the answer to `usage.budgets`. GPU hours have their own list, because earlier clients would take them for core hours."""
+    answer: dict[str, list[dict[str, Any]]] = {"budgets": [], "gpu_budgets": []}
+    for _holder, rows in itertools.groupby(found, lambda row: row[0].holder):
+        (one, used_hours, _has_risen), *parts = rows
+        unit, most = (
+            "gpu" if one.counts_gpus else "core",
+            sorted(parts, key=lambda row: (-row[1], row[0].member))[:MEMBERS_LISTED],
+        )
+        answer["gpu_budgets" if one.counts_gpus else "budgets"].append(
             {
-                "holder": one.holder,
-                "kind": "user" if one.holder in runtime.users else "group",
-                "core_hours": one.core_hours,
-                "used_core_hours": used_hours,
+                "holder": one.name,
+                "kind": "user" if one.name in users else "group",
+                f"{unit}_hours": one.core_hours,
+                f"used_{unit}_hours": used_hours,
                 "monthly": not one.first_day,
-                "since": date_of(budgets.first_day_of(one, time.time())),
+                "since": date_of(budgets.first_day_of(one, now_at)),
                 "level": one.level,
+                "each": one.is_for_each,
+                "members": [{"user": part.member, "used": hours, "level": part.level} for part, hours, _risen in most],
             }
-            for one, used_hours, _has_risen in found
-            if is_admin or one.holder in own
-        ]
-        return {"budgets": rows}
+        )
+    return answer

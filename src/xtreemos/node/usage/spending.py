@@ -5,14 +5,10 @@ The core nodes publish the level of each budget, so a start looks up only its us
 
 from __future__ import annotations
 
-import functools
-import logging
 import math
 import time
 from collections.abc import Mapping
 from typing import Final
-
-import msgspec
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Cause
@@ -26,20 +22,9 @@ from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import budgets
 from xtreemos.vo.model import Budget
 
-log = logging.getLogger(__name__)
-
 AGAIN_S: Final = 3600.0
 """A user's foreground jobs repeat a warning this seldom: `make` may start thousands."""
 REMEDY: Final = "an administrator can raise it; see `xos vo budget`"
-
-
-@functools.lru_cache(1024)
-def _decoded(record: bytes) -> Budget | None:
-    try:
-        return Budget.from_bytes(record)
-    except msgspec.MsgspecError as error:
-        log.warning("a budget cannot be read: %s", error)
-        return None
 
 
 class Spending(JobHook, Component):
@@ -51,24 +36,23 @@ class Spending(JobHook, Component):
         self._warned: dict[tuple[str, str], tuple[Budget, float]] = {}
         """By VO and user: the last warning in a foreground job, and its time."""
 
-    def _worst(self, vo: str, user: str) -> Budget | None:
+    def _worst(self, vo: str, user: str, gpus: int) -> Budget | None:
         if (runtime := self._vos.get(vo)) is None:
             return None
         groups = runtime.users[user].groups if user in runtime.users else ()
-        records = filter(None, (runtime.public.get(f"budget.{holder}") for holder in (user, *groups)))
-        return budgets.worst(filter(None, map(_decoded, records)), time.time())
+        return budgets.worst(budgets.binding(runtime.public, user, groups, gpus=gpus > 0), time.time())
 
-    def refusal(self, vo: str, user: str) -> str:
-        """Return why a user may start no job; "" if no budget is spent."""
-        budget = self._worst(vo, user)
+    def refusal(self, vo: str, user: str, gpus: int = 0) -> str:
+        """Return why a user may start no job with so many GPUs; "" if no budget is spent."""
+        budget = self._worst(vo, user, gpus)
         return budgets.in_words(budget, user) if budget is not None and budget.level >= budgets.SPENT else ""
 
     def admit_start(self, spec: JobSpec) -> None:
-        if (why := self.refusal(spec.vo, spec.user)) and not auxiliary.is_sealed(spec):
+        if (why := self.refusal(spec.vo, spec.user, spec.gpu_count)) and not auxiliary.is_sealed(spec):
             raise OwnerRefuses(why, REMEDY, is_budget=True)
 
     async def before_start(self, running: Running) -> None:
-        if running.array or not running.is_attempt or (budget := self._worst(running.vo, running.user)) is None:
+        if running.array or not running.is_attempt or (budget := self._worst(running.vo, running.user, running.gpus)) is None:
             return
         if not running.detached:
             last, at_s = self._warned.get((running.vo, running.user), (None, -math.inf))
@@ -83,23 +67,25 @@ class Spending(JobHook, Component):
             self._warn(running)
 
     def _warn(self, running: Running, holder: str = "") -> None:
-        budget = self._worst(running.vo, running.user) if running.is_attempt else None
+        budget = self._worst(running.vo, running.user, running.gpus) if running.is_attempt else None
         if budget is not None and holder in ("", budget.holder):
             self._jobs.say(running, budgets.in_words(budget, running.user))
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
-        levels: dict[str, int] = {}
+        known: dict[str, Budget | None] = {}
 
         def changed(key: str, value: bytes | None) -> None:
             """Tell the detached jobs that are running when a level rises."""
             kind, _dot, holder = key.partition(".")
             if kind != "budget":
                 return
-            budget = _decoded(value) if value else None
-            before, levels[holder] = levels.get(holder, 0), budget.level if budget else 0
-            if runtime.synced.is_set() and levels[holder] > before:
-                for running in list(self._jobs.live.values()):
-                    if running.vo == runtime.vo and running.detached and not running.array and running.exit is None:
-                        self._warn(running, holder)
+            budget = budgets.decoded(value) if value else None
+            before, known[holder] = known.get(holder), budget
+            if budget is None or not runtime.synced.is_set():
+                return
+            for running in list(self._jobs.live.values()):
+                has_risen = budget.part_of(running.user).level > (before.part_of(running.user).level if before else 0)
+                if has_risen and running.vo == runtime.vo and running.detached and not running.array and running.exit is None:
+                    self._warn(running, holder)
 
         runtime.watchers.add(changed)

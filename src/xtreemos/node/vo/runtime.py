@@ -59,7 +59,7 @@ from xtreemos.node.vo.applications import serve_applications
 from xtreemos.node.vo.audit import note_for_ever
 from xtreemos.node.vo.managers import Managers
 from xtreemos.node.vo.owner_key import owner_key
-from xtreemos.vo import personal_view, sites
+from xtreemos.vo import budgets, personal_view, sites
 from xtreemos.vo.admission import Admission
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.cda import Cda
@@ -658,7 +658,9 @@ class VoRuntime:
     def share(self, user: str) -> Share:
         """Return the share under which a member's waiting jobs are served."""
         groups = self.users[user].groups if user in self.users else ()
-        return share_of(user, groups, _shares_in(self.public.get("shares.vo")))
+        own = budgets.binding(self.public, user, groups, gpus=True)
+        spent = frozenset("gpus" if one.counts_gpus else "cores" for one in own if budgets.level_of(one, time.time()) >= budgets.SPENT)
+        return share_of(user, groups, _shares_in(self.public.get("shares.vo")))._replace(spent=spent)
 
     def core(self) -> CdaClient:
         """Return the way to the VO's core nodes, as this node and with what it knows of them now."""

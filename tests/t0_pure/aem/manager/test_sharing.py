@@ -400,3 +400,14 @@ def test_only_users_who_wait_for_the_same_nodes_take_turns():
     assert "turn" not in vo.reason(hers) + vo.reason(his)
     vo.sub("carol", HOUR)
     assert vo.reason(his).endswith("it is the turn of carol, and bob is number 2 of 2 waiting users")
+
+
+@pytest.mark.parametrize(("spent", "is_held"), [("cores", False), ("gpus", True)])
+def test_no_room_is_held_for_a_job_that_a_spent_budget_would_refuse(spent, is_held):
+    vo = Cluster()
+    vo.shares["bob"] = Share("bob", spent=frozenset({spent}))
+    vo.sub("alice", between(10 * MINUTE, HOUR), 200, cpus=1)
+    vo.run(MINUTE)
+    vo.sub("bob", HOUR, 1, cpus=8)
+    vo.run(2 * HOUR)
+    assert bool(vo.slot_seconds["bob"]) == is_held
