@@ -241,9 +241,9 @@ class StandIn:
         return Advertising(
             Fake(config=Fake(name=self.name, address="127.0.0.1"), spawn=self.spawn, vos={VO: self.runtime}),
             jobs=cast("Any", Jobs()),
-            availability=Fake(takes_none=lambda _vo: False),
+            availability=Fake(why_closed=lambda _vo: ""),
             reachability=Fake(relays=lambda _vo: []),
-            reservations=Fake(is_taken=lambda _vo: False),
+            reservations=Fake(why_taken=lambda _vo: ""),
             ssh=Fake(port=lambda _vo: 0),
         )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import types
 
+import msgspec
 import pytest
 
 from kits.nodejobs import VO, NodeKit
@@ -14,15 +15,21 @@ from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.scheduling.holds import Hold
+from xtreemos.aem.scheduling.model import Resources
+from xtreemos.aem.usage.machine import Booking, Mark, Reading, advance
 from xtreemos.errors import NotFound, Unreachable, UsageError, XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import query
 from xtreemos.foundation.formats import NewerFormat
+from xtreemos.foundation.grouppaths import Account
 from xtreemos.names import reservation_id
 from xtreemos.node.jobs import reservations as module
 from xtreemos.node.jobs.refusals import NodeFull, NotMatching, OwnerRefuses
 from xtreemos.node.jobs.reservations import NotYourReservation, Reservations
 from xtreemos.node.jobs.service import NotForYou
+from xtreemos.node.people.oversight import Oversight
+from xtreemos.vo.model import PublicUser
+from xtreemos.vo.rule_questions import Job
 
 NOW, R = 1_000_000.0, "raaaaaaaaaaaa"
 ALL = ["n1", "n2", "n3"]
@@ -35,12 +42,19 @@ class Nodes:
         self.now_at = NOW
         self.kits = {name: NodeKit(folder / name) for name in ALL}
         self.books, self.failing = {}, {}
+        self.users = {name: PublicUser(name=name, state="active", groups=("class",)) for name in ("alice", "eve")}
+        self.users |= {name: PublicUser(name=name, state="active") for name in ("bob", "owen")}
+        self.users["ada"] = PublicUser(name="ada", state="active", roles=("admin",))
+        self.audit, self.refused = [], []
         for name in ALL:
             self.kits[name].jobs._alive.set()
             self.start(name)
 
     def start(self, name):
-        self.books[name] = Reservations(self.kits[name].jobs, allowed=self.kits[name].admit, is_void=lambda _hold: False, changed=lambda: None, now_at=lambda: self.now_at)
+        admission = types.SimpleNamespace(refuse=lambda who, what, *_why: self.refused.append((who, what)))
+        vos = {VO: types.SimpleNamespace(users=self.users, audit=self.audit, admission=admission)}
+        people = Oversight(vos, lambda: [f"owen@{VO}"] if name == "n1" else [], list)
+        self.books[name] = Reservations(self.kits[name].jobs, people, allowed=self.kits[name].admit, why_void=lambda _hold: "", changed=lambda: None, now_at=lambda: self.now_at)
 
     async def call(self, caller, node, method, params):
         if (node, method) in self.failing:
@@ -52,7 +66,7 @@ class Nodes:
         return [one for one in found if query.parse(where).matches(one.facts)]
 
     def agent(self, user="alice"):
-        caller = Caller("user", vo=VO, name=user)
+        caller = Caller("user", vo=VO, name=user, roles=self.users[user].roles)
         return Reserving(types.SimpleNamespace(ask=self.ask, late=lambda _where: Absent(), ask_all=self.ask, call=lambda *words: self.call(caller, *words)), VO, user)
 
     def holding(self):
@@ -68,8 +82,8 @@ def nodes(tmp_path):
         kit.jobs.accounts.close()
 
 
-def wish(name=R, cpus=2.0):
-    return Hold(id=name, vo=VO, user="alice", cpus=cpus, begins_at=NOW, ends_at=NOW + 600)
+def wish(name=R, cpus=2.0, group=""):
+    return Hold(id=name, vo=VO, user="alice", cpus=cpus, begins_at=NOW, ends_at=NOW + 600, group=group)
 
 
 def reserve(nodes, candidates, count, **how):
@@ -176,3 +190,49 @@ def test_a_damaged_file_stops_no_node_and_a_newer_one_is_left_alone(nodes):
     path.write_text('{"format": 2}')
     with pytest.raises(NewerFormat):
         nodes.start("n1")
+
+
+def test_a_group_shares_it_while_they_are_members_and_cannot_end_it(nodes):
+    reserve(nodes, ALL, 1, group="class")
+    asyncio.run(nodes.agent("eve").check(job("eve", reservation=R)))
+    assert nodes.books["n1"].limit(job("eve", reservation=R)).wall_s == 600
+    with pytest.raises(XosError, match="only alice, administrators"):
+        asyncio.run(nodes.agent("eve").give_back(R))
+    assert nodes.refused == [(f"user eve@{VO}", "reserve.drop")]
+    nodes.users["eve"] = msgspec.structs.replace(nodes.users["eve"], groups=())
+    with pytest.raises(NotYourReservation):
+        nodes.books["n1"].limit(job("eve", reservation=R))
+    for group, why in (("class", "only its members"), ("clas", "has no members")):
+        with pytest.raises(XosError, match=why):
+            asyncio.run(nodes.agent("bob").make(wish(group=group), ["n2"], 1))
+
+
+def test_an_owner_ends_it_on_the_own_node_and_an_administrator_everywhere(nodes):
+    reserve(nodes, ALL, 2)
+    seen = {user: len(asyncio.run(nodes.agent(user).reservations(all_users=True))) for user in ("bob", "owen", "ada")}
+    assert seen == {"bob": 0, "owen": 1, "ada": 1}
+    assert asyncio.run(nodes.agent("owen").give_back(R)) == nodes.holding() == ["n2"]
+    assert asyncio.run(nodes.agent("ada").give_back(R)) == nodes.holding() == []
+    assert [one.what for one in nodes.audit[::2]] == ["reserve.hold", "reserve.keep", "reserve.drop"]
+    assert [one.who for one in nodes.audit[-2:]] == [f"user owen@{VO}", f"user ada@{VO}"]
+
+
+def test_its_user_is_charged_what_no_job_has_booked_until_it_ends(nodes):
+    nodes.now_at += 10
+    reserve(nodes, ALL, 1, group="class")
+    assert nodes.kits["n1"].jobs.ledger.capacity(VO).foreground == {"alice": Resources(2.0, 0, 1)}
+    nodes.now_at += 30
+    asyncio.run(nodes.agent().give_back(R))
+    nodes.now_at += 20
+    inside = Booking(Account(VO, "eve"), 20, 50, cpus=1, reservation=R)
+    step = advance(Mark("boot", 0, NOW, {}), Reading("boot", 60, nodes.now_at, {}, [inside], nodes.books["n1"].bookings(60)))
+    assert {account.user: totals.booked_cpu_s for (account, _day), totals in step.additions.items()} == {"alice": 40, "eve": 30}
+    assert nodes.kits["n1"].jobs.ledger.capacity(VO).foreground == {}
+
+
+def test_a_node_names_the_reservation_in_a_jobs_way_but_no_user_of_another_vo(nodes):
+    reserve(nodes, ALL, 1, cpus=1.0)
+    book, large = nodes.books["n1"], Job(user="bob", program="x", cpus=2)
+    assert book.why_taken(VO) == ""
+    assert book.why_taken(VO, large) == "is reserved by alice until 1970-01-12 13:56 UTC"
+    assert book.why_taken("other", large).startswith("is reserved for another VO")

@@ -6,7 +6,9 @@ import json
 import os
 
 import pytest
+from playwright.sync_api import expect
 
+from kits.console import chromium, inspect, press, running
 from kits.grid import own_lab, until
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.story]
@@ -55,6 +57,50 @@ def test_a_whole_node_is_hers_over_the_death_of_its_daemon_until_she_gives_it_ba
     until(lambda: "n2: it is reserved" in reason(lab, his, "bob"), "his still waits")
     lab.out(f"xos reserve --end {held}")
     assert lab.out(f"xos wait {his} && xos logs {his}", user="bob") == "n2\n"
+
+
+def test_a_members_reservation_is_named_charged_and_ended_by_a_spent_budget_or_the_owner(lab):
+    cpus = json.loads(lab.out("xos nodes --where node==n2 --json"))[0]["cpus"]
+    reserve = f"xos reserve --node n2 --cpus {cpus} --time 7d"
+    held = lab.out(reserve, user="bob").strip()
+    for command in ("xos nodes", "xos why --node n2 -- true"):
+        assert "is reserved by bob until" in lab.out(command)
+    assert held in lab.out("xos reserve --all")
+    assert held in lab.out("xos reserve --all", user=None, node="n2")
+    assert "takes 0 more" in lab.out("xos status", user=None, node="n2")
+    lab.out(f"xos reserve --end {held}", user=None, node="n2")
+    used = json.loads(lab.out("xos usage --here --json", user=None, node="n2"))["rows"]
+    assert [row["booked_core_hours"] > 0 for row in used if "bob" in row["user"]] == [True]
+
+    held = lab.out(reserve, user="bob").strip()
+    lab.out("xos vo budget bob 0")
+    until(lambda: held not in lab.file("n2", KEPT).read_text(), "n2 has withdrawn it")
+    assert lab.sh(reserve, user="bob").returncode == 77
+    assert f"{held}: the budget of user bob" in lab.out("xos vo audit --what reserve")
+    lab.out("xos vo budget bob none")
+
+
+def test_a_teacher_reserves_a_machine_for_a_group_in_the_console(lab):
+    lab.out("xos vo group bob students")
+    with running(lab) as console, chromium(lab) as browser, console.opened(browser, "/reservations") as page:
+        press(page, "Reserve machines")
+        page.locator("[name=group]").fill("students")
+        page.locator("[name=machines]").fill("n2")
+        inspect(page, "reserve")
+        with page.expect_navigation():
+            press(page, "Reserve")
+        expect(page.get_by_role("heading", name="Group students")).to_be_visible()
+        inspect(page, "reservations")
+        (held,) = listed(lab, "bob")
+        assert f"--reservation {held}" in console.get(f"/run?reservation={held}").text
+        job = lab.out(f"xos sub --reservation {held} -- sleep 600", user="bob").strip()
+        until(lambda: job in lab.out("xos status", user=None, node="n2"), "the owner sees the student's job")
+        assert "guests" not in json.loads(lab.out("xos status --json", user="bob"))
+        assert "<strong>sleep</strong>" in console.get("/machines/n2").text, "without its arguments"
+        press(page, f"End {held}")
+        press(page, "End the reservation")
+        expect(page.get_by_text("There is no reservation")).to_be_visible()
+    lab.out(f"xos kill {job}", user="bob")
 
 
 @pytest.mark.guard

@@ -335,3 +335,16 @@ def _known(names: tuple[str, ...], without: tuple[str, ...] = ()) -> tuple[str, 
 def usage_of(record: ExitRecord) -> tuple[float, int]:
     """Return the CPU seconds of an ended attempt, and the most memory that one of its processes had."""
     return float(record.get("user_s") or 0) + float(record.get("system_s") or 0), int(record.get("rss_bytes_max") or 0)
+
+
+class Guest(msgspec.Struct, frozen=True):
+    """A job as the owners of its node see it: with its limits, and without its arguments."""
+
+    job: str
+    user: str
+    program: str
+    state: str
+    started_at: Annotated[float, msgspec.Meta(ge=0, le=1e11)]
+    cpus: float | None = None
+    memory_bytes: int | None = None
+    gpus: int = 0

@@ -68,7 +68,13 @@ def ensure_agent(argv: list[str]) -> bool:
 
 
 def _without_session(argv: list[str], error: XosError) -> NoReturn:
-    """Fail, unless the outbox can answer."""
+    """Fail, unless the outbox or, for its owner, this machine's node can answer."""
+    if argv[1:] and table.split_command(argv)[0].name == "reserve" and os.geteuid() == 0:
+        from xtreemos.cli import guests
+
+        context.choose(table.option_value(table.global_options(argv), "--grid"), None)
+        context.run(guests.reserve(table.split_command(argv)[1], error))
+        sys.exit(0)
     if argv[1:] and os.path.isdir(user_state_dir() / "outbox") and table.split_command(argv)[0].name in ("sub", "ps", "kill"):
         from xtreemos.cli import outbox
 

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal
 
 import typer
 
-from xtreemos.cli import context
+from xtreemos.cli import context, guests
 from xtreemos.cli.troubles import full_disks, line, troubles
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.foundation import releases
@@ -303,7 +303,8 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
         return
     lending = found.get("lending", {})  # an older xosd does not tell
     is_closed = found.get("paused") or lending.get("withheld") or found.get("job_rules") or any(row.get("clock_off_s") for row in found["vos"])
-    free = 0 if is_closed or (user and any(row.get("out") for row in found["vos"])) else found["free"]
+    is_reserved = any(row.get("reserved") for row in found["vos"])
+    free = 0 if is_closed or is_reserved or (user and any(row.get("out") for row in found["vos"])) else found["free"]
     slurm = _rootless().slurm_lines() if user else []
     role, *details = slurm or [f"{'core' if found['core'] else 'resource'}  {found['jobs']} jobs, takes {free} more"]
     print(f"node {found['node']}  {found['address']}  {role}  release {found['release']}", *details, sep="\n")
@@ -326,6 +327,8 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
         print("the grid grows to three core nodes: log-ins and submissions wait meanwhile, programs run on")
     if found.get("paused"):
         print("this machine is paused: it takes no jobs until you say `xos pause --end`")
+    if is_reserved:
+        print("this machine is reserved, so other jobs wait; root can end that with `xos reserve --end ID`")
     _print_lending(lending)
     if found.get("tmp"):
         print(f"programs have memory as /tmp here, 2 GB each, counted as their own: {found['tmp']}")
@@ -333,6 +336,8 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
         print(f"not running: {', '.join(stopped)} (`xos up` starts it)")
     if not any(found.get(which) for which in ("vos", "unserved", "opening")):
         print("in no VO yet: xos vo create NAME --admin USER, or xos join TOKEN")
+    for said in guests.status_lines(found):
+        print(said)
 
 
 def _refuse_personal(text: str) -> None:

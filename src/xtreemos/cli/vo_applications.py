@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from argparse import ArgumentTypeError
+import time
 from typing import Annotated, Any
 
 import typer
@@ -43,15 +43,12 @@ def form_add(
     vo: Vo = None,
 ) -> None:
     """Open the VO for applications; prints the link to publish."""
-    from xtreemos.aem.options import duration_s
+    from xtreemos.aem.agent.commands.since import term_s
 
     async def work() -> None:
         from xtreemos.foundation import documents
 
-        try:
-            member_s = max(1, round(duration_s(duration))) if duration is not None else 0
-        except ArgumentTypeError as error:
-            raise UsageError(str(error), "") from None
+        member_s = round(term_s(duration, time.time())) if duration is not None else 0
         written = documents.text_of(*documents.read_argument(terms)) if terms is not None else ""
         made = await ask("add_form", {"terms": written, "group": group, "member_s": member_s}, vo)
         text.show(made, as_json, f"form {made['id']} offers {_offer(made)}; people apply by:\n  xos vo apply {made['link']}")

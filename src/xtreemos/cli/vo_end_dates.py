@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 import time
 from typing import Annotated, Any, Literal
 
@@ -22,11 +21,9 @@ app = typer.Typer()
 
 def parse_end(when: str) -> int | None:
     """Return the seconds since 1970 that a date or a duration means, None for `never`. Raises UsageError."""
-    from xtreemos.aem.agent.commands.since import ahead_at
+    from xtreemos.aem.agent.commands.since import end_at
 
-    if re.fullmatch(r"\d+ ?[mM]", when):
-        raise UsageError(f"{when[:16]} could mean minutes or months", "write days, as in 180d, or a date")
-    return None if when == "never" else math.ceil(ahead_at(when, time.time()))
+    return None if when == "never" else math.ceil(end_at(when, time.time()))
 
 
 @app.command()
@@ -34,7 +31,9 @@ def until(
     user: Annotated[
         str | None, typer.Argument(metavar="[USER|GROUP]", help="Without it: your own dates, or everybody's for an administrator.")
     ] = None,
-    when: Annotated[str | None, typer.Argument(metavar="[WHEN]", help="YYYY-MM-DD, 180d from now, or never.")] = None,
+    when: Annotated[
+        str | None, typer.Argument(metavar="[WHEN]", help="YYYY-MM-DD, a duration such as 180d, 26w, 6mo or 1y, or never.")
+    ] = None,
     role: Annotated[
         Literal["member", "admin"], typer.Option(help="admin: only that role ends, and the membership continues.")
     ] = "member",

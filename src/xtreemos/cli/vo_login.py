@@ -6,6 +6,7 @@ import base64
 import io
 import secrets
 import sys
+import time
 from argparse import ArgumentTypeError
 from collections.abc import Callable
 from typing import Annotated, Any
@@ -268,10 +269,11 @@ def robot_token(
     vo: Vo = None,
 ) -> None:
     """Print a new token, which the robot gives to `xos login --password-stdin` (administrators)."""
+    from xtreemos.aem.agent.commands.since import term_s
     from xtreemos.aem.options import duration_s
 
     try:
-        times = {"life_s": int(duration_s(life)), "session_s": int(duration_s(session))}
+        times = {"life_s": int(term_s(life, time.time())), "session_s": int(duration_s(session))}
     except ArgumentTypeError as error:
         context.fail(UsageError(str(error), ""))
     name, vo = member_of(name, vo)

@@ -46,6 +46,7 @@ from xtreemos.node.jobs.descriptors import Deposits
 from xtreemos.node.jobs.detached.launcher import Launcher
 from xtreemos.node.jobs.guard import Guard
 from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.reservations import Reservations
 from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.lending.service import Lending
@@ -53,6 +54,7 @@ from xtreemos.node.moves import wishes
 from xtreemos.node.moves.service import MoveService
 from xtreemos.node.outdated import Outdated
 from xtreemos.node.people.mapping import MappedAccounts
+from xtreemos.node.people.oversight import Oversight
 from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.people.sshd import SshDoors
 from xtreemos.node.services.exposing import Ingress
@@ -108,6 +110,8 @@ class Features(Protocol):
     cluster: Membership
     health: Health
     mapped: MappedAccounts
+    oversight: Oversight
+    reservations: Reservations
 
 
 class Admin(Component):
@@ -132,6 +136,7 @@ class Admin(Component):
             "pause": self._pause,
             **self._features.cluster.methods_of_root(),
             **self._features.mapped.methods_of_root(),
+            **self._features.reservations.methods_of_root(),
             "trust": self._trust,
             "move_away": self._move_away,
             "audit.noted": self._audit_noted,
@@ -164,10 +169,14 @@ class Admin(Component):
         return {"status": self._status}
 
     async def _status(self, call: ServerCall) -> Any:
-        """`status {outdated?}` of any process of the machine: how the node and its VOs are, as `xos status` shows it. With `outdated` each VO's nodes are asked for their version."""
+        """`status {outdated?}` of any process of the machine: how the node and its VOs are, as `xos status` shows it. With `outdated` each VO's nodes are asked for their version. Only the owner gets `guests` and `reservations`."""
         node, features = self.node, self._features
         await features.guard.restore()
         status = self.local_status(for_owner=call.caller.uid == os.geteuid())
+        for row in status["vos"]:
+            row["reserved"] = bool(features.reservations.why_taken(row["vo"]))
+        if call.caller.uid == os.geteuid():
+            status |= {"guests": features.oversight.guests(), "reservations": features.reservations.rows()}
         for row in status["vos"] if call.params.get("outdated") else ():
             row["outdated"] = await self._outdated.of(node.vos[row["vo"]])
         own = features.core.fabric_disk.told.operators if features.core.fabric_disk is not None else ""

@@ -76,8 +76,21 @@ class Availability(JobHook):
 
     def takes_none(self, vo: str) -> bool:
         """Tell whether schedulers must avoid this node: it is unreachable, paused, not lent or leaving, or its clock or firewall is wrong."""
+        return bool(self.why_closed(vo))
+
+    def why_closed(self, vo: str) -> str:
+        """Return why the node `takes_none`, as words behind its name; "" if it takes jobs."""
         vos = self._node.vos
-        is_off = (vo in vos and vos[vo].clock_off_s != 0) or bool(self._guard.trouble)
-        is_unreachable = self._reachability.is_shut(vo) and not self._reachability.relays(vo)
-        is_taken_back = wishes.is_paused(self._node.paths) or bool(self._lending.withheld())
-        return vo in self.leaving or is_unreachable or is_off or is_taken_back
+        if vo in self.leaving:
+            why = "it is leaving the VO"
+        elif wishes.is_paused(self._node.paths):
+            why = "its owner has paused it"
+        elif vo in vos and vos[vo].clock_off_s != 0:
+            why = "its clock is wrong"
+        elif self._guard.trouble:
+            why = "its firewall rules for jobs are missing"
+        elif self._reachability.is_shut(vo) and not self._reachability.relays(vo):
+            why = "it cannot be reached"
+        else:
+            return self._lending.withheld()
+        return f"takes no new jobs because {why}"

@@ -125,6 +125,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The InfiniBand and RoCE devices that guests get: all, none, or names with commas between them."""
     rdma_fabric: str = "default"
     """The name that all nodes have whose RDMA devices reach each other."""
+    owners: tuple[str, ...] = ()
+    """Members, as USER@VO, who see that VO's jobs on this machine and can end its reservations here."""
     audit_bytes: Annotated[int, msgspec.Meta(ge=0, lt=1 << 60)] = 0
     """Of each audit log, at least the newest so many bytes are kept and older segments are deleted; 0: all entries are kept."""
     metrics: str = ""

@@ -8,6 +8,7 @@ from typing import Any
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.holds import Hold
+from xtreemos.aem.usage.machine import Booking
 from xtreemos.fabric import meeting
 from xtreemos.fabric.rpc import Handler
 from xtreemos.foundation import carrying
@@ -90,6 +91,7 @@ from xtreemos.node.people.defaults import with_defaults
 from xtreemos.node.people.lingering import Lingering
 from xtreemos.node.people.logins import Logins
 from xtreemos.node.people.mapping import MappedAccounts
+from xtreemos.node.people.oversight import Oversight
 from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.people.rule_service import RuleService
 from xtreemos.node.people.seats import Seats
@@ -238,7 +240,8 @@ class Features:
             Authority(node.vos),
             UsageService(node.vos),
             BudgetService(node.vos, node.spawn),
-            RuleService(node.vos, self.policy, self.facts, self.spending.refusal),
+            RuleService(node.vos, self.policy, self.facts, self.spending.refusal, self.reservations.why_taken),
+            self.oversight,
             AuditService(node.paths, node.vos),
             PerVo(node.spawn, "audit retention", lambda runtime: expire_for_ever(node.paths, runtime.vo, runtime.ask_cda)),
             *self._removers(),
@@ -371,8 +374,10 @@ class Features:
 
     def _build_job_features(self) -> None:
         node, jobs = self._node, self.jobs
+        settings = FollowedSettings(node.paths).now
+        self.oversight = Oversight(node.vos, lambda: settings().owners, jobs.ledger.entries)
         self.reservations = Reservations(
-            jobs, allowed=self._may_reserve, is_void=self.policy.withdraws, changed=self._wake_detached
+            jobs, self.oversight, allowed=self._may_reserve, why_void=self._why_void, changed=self._wake_detached
         )
         self.cluster = Membership(node, jobs, self.policy.trouble, self._wake_detached)
         self.cluster_logins = ClusterLogins(jobs, self.cluster.cluster_in)
@@ -424,7 +429,7 @@ class Features:
             has_files=self._has_grid_files,
         )
         self.samples = Samples(jobs)
-        self.metering = Metering(node, jobs)
+        self.metering = Metering(node, jobs, self._reserved)
         self.spending = Spending(node.vos, jobs)
         self.deposits = Deposits(node.vos)
         self.service = JobService(jobs, self.deposits, self.moves)
@@ -464,6 +469,17 @@ class Features:
         self.availability.check_open(hold.vo)
         self.availability.check_period(hold.begins_at, hold.ends_at)
         self.policy.check_hold(hold)
+        self.spending.check_hold(hold)
+
+    def _why_void(self, hold: Hold) -> str:
+        return (
+            "its user is no active member, or the rules refuse it" if self.policy.withdraws(hold) else self.spending.why_void(hold)
+        )
+
+    def _reserved(self, now_s: float) -> list[Booking]:
+        """A reservation costs nothing while its node takes no jobs."""
+        usable = {vo for vo in self._node.vos if not self.availability.takes_none(vo)}
+        return [one for one in self.reservations.bookings(now_s) if one.account.vo in usable]
 
     def _admission_rules(self) -> object:
         return self.policy.version(), wishes.is_paused(self._node.paths), self.lending.withheld(), sorted(self.availability.leaving)

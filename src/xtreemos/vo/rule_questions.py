@@ -48,6 +48,8 @@ class Objections(msgspec.Struct, frozen=True):
     """The answer to `policy.ask`."""
 
     objections: Annotated[list[Objection], msgspec.Meta(max_length=3)] = []
+    reserved: Text = ""
+    """Why the job would wait unless it names a reservation, as words behind the node's name."""
 
 
 class Replay(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -90,7 +90,7 @@ def nodes(where: str = "", vo: str | None = None, *, on: str | None = None, gpus
 
 def reserve(
     seconds: float, *, cpus: float = 1, memory_bytes: int = 0, nodes: int = 1, where: str = "", begins_at: float | None = None, vo: str | None = None,
-    memory: str | int | None = None, gpus: int = 0, on: str | None = None,
+    memory: str | int | None = None, gpus: int = 0, on: str | None = None, group: str = "",
 ) -> Reservation:
     """Hold cores and memory on each of some nodes, or on none. Jobs run in it by `Wanted(reservation=...)`, or `--reservation`.
 
@@ -105,6 +105,7 @@ def reserve(
         memory: on each node, in bytes or as "2G"; by default none is held.
         gpus: only nodes with so many GPUs; the GPUs are not held.
         on: an expression that the nodes match.
+        group: its members may run jobs in the reservation, too.
 
     Raises:
         XosError: too few nodes have room (`retry` is true), owners refuse, or it is beyond a limit.
@@ -113,6 +114,7 @@ def reserve(
     length_s = demands.amount("seconds", seconds, "a number")
     words = [f"--time={length_s:.3f}", f"--cpus={asked.cpus or 0}", f"--memory={asked.memory_bytes or 0}", f"--nodes={nodes}"]
     words += [f"--on={asked.on}"] if asked.on else []
+    words += [f"--group={group}"] if group else []
     ahead = [] if begins_at is None else [f"--at={max(0.0, begins_at - time.time()):.3f}"]
     return Reservation.of(Jobs(vo).ask("reserve", *words, *ahead))
 
@@ -161,7 +163,7 @@ def replicate(
 
 
 def reservations(vo: str | None = None) -> list[Reservation]:
-    """Return your reservations that have not ended, the earliest first. A warning is logged if a node does not answer."""
+    """Return your and your groups' reservations that have not ended, the earliest first. A warning is logged if a node does not answer."""
     return [Reservation.of(row) for row in Jobs(vo).ask("reserve", warn=logging.getLogger(__name__).warning)]
 
 

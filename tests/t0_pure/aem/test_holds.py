@@ -153,7 +153,7 @@ def test_only_its_nodes_match_a_job_and_its_children_until_it_runs_anew():
 
 @pytest.mark.parametrize(("where", "free"), [("", 0), ("reservations", 0), (holds.query("alice", R), 7)])
 def test_a_reserved_node_offers_its_room_only_for_the_reservation(where, free):
-    answer = queries.answer(msgspec.msgpack.encode({"where": where}), {"reservations": [f"alice/{R}"]}, {"free": 7}, members=1, is_reserved=True)
+    answer = queries.answer(msgspec.msgpack.encode({"where": where}), {"reservations": [f"alice/{R}"]}, {"free": 7}, members=1, reserved="is reserved")
     assert msgspec.msgpack.decode(answer)["candidate"]["free"] == free
 
 

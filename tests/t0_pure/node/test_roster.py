@@ -40,6 +40,12 @@ def test_a_connection_between_parts_that_no_process_holds_is_unsettled_until_its
     assert unsettled(f"{head}\n0: 0100F50A:1F90 {far}:C000 {state} 00000000:00000000 00:00000000 00000000 5000 0 {inode} 1\n", DEFAULTS.part_numbers) == parts
 
 
+def test_the_entry_of_a_parallel_job_says_which_part_is_frozen():
+    first = JobStatus(job="a", part_of="a", part=0, node="n1", state="running")
+    [row] = fold_parts([first, first.having(job="b", part=1, node="n2", state="stopped", frozen=True, reason="frozen: node n2 is in use")])
+    assert "p1 frozen: node n2 is in use; p0 on n1" in ps_table([row], 200)
+
+
 def test_the_entry_of_a_parallel_job_says_which_part_cannot_move():
     rows = [{"job": "a", "part_of": "a", "part": 0, "node": "n1", "stays": ""}, {"job": "b", "part_of": "a", "part": 1, "node": "n1", "stays": "holds a GPU"}]
     [row] = fold_parts([JobStatus.from_wire(row) for row in rows])

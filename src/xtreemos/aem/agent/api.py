@@ -50,10 +50,10 @@ from xtreemos.aem.discovery.nodes import GATHER_S, Candidate, with_attested
 from xtreemos.aem.jobspec import Input, JobSpec
 from xtreemos.aem.manager.model import JobUnknown, NoManager
 from xtreemos.aem.scheduling.explanation import Explanation
-from xtreemos.aem.status import ExitRecord, JobStatus
+from xtreemos.aem.status import ExitRecord, Guest, JobStatus
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.foundation import attested, query
-from xtreemos.names import check_reservation, task_index
+from xtreemos.names import check_node, check_reservation, task_index
 
 POLL_S: Final = 0.2
 Warn = Callable[[str], Awaitable[None]]
@@ -513,13 +513,17 @@ class JobsApi:
         """Reserve cores and memory on all requested nodes, or on none."""
         return await self._core.reserving.reserve(request)
 
-    async def reservations(self, *, attendance: Attendance | None = None) -> Sequence[Reservation]:
-        """Return the user's reservations, the earliest first."""
-        return await self._core.reserving.reservations(attendance=attendance)
+    async def reservations(self, *, all_users: bool = False, attendance: Attendance | None = None) -> Sequence[Reservation]:
+        """Return the reservations that the user may use, or with `all_users` may see, the earliest first."""
+        return await self._core.reserving.reservations(all_users=all_users, attendance=attendance)
 
-    async def end_reservation(self, reservation: str) -> None:
-        """End a reservation on all its nodes. Raises NotFound, or Unreachable if some nodes may still hold it."""
-        await self._core.reserving.give_back(check_reservation(reservation))
+    async def guests(self, node: str) -> Sequence[Guest]:
+        """Return the jobs of all members on a node. It refuses everybody but administrators and its owners."""
+        return msgspec.convert((await self._core.pool.call(check_node(node), "node.guests", {}))["guests"], tuple[Guest, ...])
+
+    async def end_reservation(self, reservation: str) -> Sequence[str]:
+        """End a reservation; return the nodes where the user may not. Raises NotFound, or Unreachable if some may still hold it."""
+        return await self._core.reserving.give_back(check_reservation(reservation))
 
     # -- the VO ----------------------------------------------------------------------------------------------------------
 

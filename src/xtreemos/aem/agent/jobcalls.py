@@ -16,7 +16,7 @@ import msgspec
 
 from xtreemos.aem import options
 from xtreemos.aem.agent.api import JobsApi, Submitted, Warn
-from xtreemos.aem.agent.commands import notebook, stat, sub
+from xtreemos.aem.agent.commands import notebook, reserve, stat, sub
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.control.named import mark_arrays
 from xtreemos.aem.definition import legacy, outputs
@@ -61,7 +61,8 @@ def handlers(api: JobsApi) -> dict[str, Handler]:
     looking = (_list, _get, _stat, _flow, _logs, _nodes, _would, _preview, _definition, _outputs)
     acting = (_submit, _stop, _migrate, _checkpoint)
     apps = (_services, _forward, _notebook)
-    return {f"jobs.{method.__name__.lstrip('_')}": served(method) for method in (*looking, *acting, *apps)}
+    machines = (_guests, _reservations, _reserve, _end_reservation)
+    return {f"jobs.{method.__name__.lstrip('_')}": served(method) for method in (*looking, *acting, *apps, *machines)}
 
 
 async def _send_rows(call: ServerCall, rows: Iterable[object]) -> None:
@@ -133,6 +134,28 @@ async def _nodes(api: JobsApi, _params: Params, call: ServerCall) -> Any:
     attendance = Attendance()
     await _send_rows(call, await api.nodes(attendance=attendance))
     return await api.absent(attendance)
+
+
+async def _guests(api: JobsApi, params: Params, call: ServerCall) -> None:
+    """Rows of `Guest`: the jobs on the node `name`."""
+    await _send_rows(call, await api.guests(params.name))
+
+
+async def _reservations(api: JobsApi, _params: Params, call: ServerCall) -> Any:
+    """Rows of every `Reservation` that the user may see; the result is an `Absent`."""
+    attendance = Attendance()
+    await _send_rows(call, await api.reservations(all_users=True, attendance=attendance))
+    return await api.absent(attendance)
+
+
+async def _reserve(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """The `Hold` that `xos reserve WORDS` makes."""
+    return (await api.reserve(reserve.request_of(reserve.parser().parse_args(params.words)))).hold
+
+
+async def _end_reservation(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """End the reservation `name`; the result names the nodes where the user may not."""
+    return await api.end_reservation(params.name)
 
 
 async def _would(api: JobsApi, params: Params, _call: ServerCall) -> Any:

@@ -28,7 +28,7 @@ from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.lateness import Overdue, Tally
 from xtreemos.aem.discovery.need import ANY_NEED, EXAMPLES, LATE_S, LISTING, SMALL_MAX, SOME, Need
 from xtreemos.aem.scheduling.fit import fits, names_text
-from xtreemos.aem.scheduling.model import ANY_JOB, NodeState, Request, Resources, Scorer, state_of_answer
+from xtreemos.aem.scheduling.model import ANY_JOB, NodeState, Request, Resources, Scorer, node_words, state_of_answer
 from xtreemos.aem.scheduling.rank import (
     Verdict,
     at_the_own_site,
@@ -148,6 +148,8 @@ class Candidate:
     ledger: ReportedLedger | None = None
     is_remote: bool = False
     """It belongs to another site than the asker."""
+    closed: str = ""
+    """Why it offers no slot although it may have some. Show it only through `node_words`."""
 
     @property
     def is_shut(self) -> bool:
@@ -164,13 +166,15 @@ class Candidate:
         ledger = msgspec.to_builtins(self.ledger)
         if ledger is not None:
             del ledger["lent_by_user"]
-        counts = {"running": self.running, "free": self.free, "ledger": ledger}
+        counts = {"running": self.running, "free": self.free, "ledger": ledger, "closed": node_words(self.closed)}
         missing = {name: 0 for name in ("cpus", "load", "memory", "memory_free") if name not in self.facts}  # programs rely on them
         return {**self.facts, **missing, "node": self.node, "address": self.address, **counts}
 
     def state(self, started: int = 0) -> NodeState:
         """Return the node as the scheduler sees it, with the jobs that the caller has `started` there since this answer."""
         state = state_of_answer(self.node, self.facts, self.free, self.running, self.ledger)
+        if self.closed:
+            state = state._replace(closed=node_words(self.closed))
         if self.is_shut:
             state = state._replace(is_open=False)
         if self.is_remote:

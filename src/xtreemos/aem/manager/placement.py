@@ -38,6 +38,7 @@ from xtreemos.aem.scheduling.model import (
     Request,
     Resources,
     Scorer,
+    node_words,
 )
 from xtreemos.aem.scheduling.pilots import names_cluster
 from xtreemos.aem.scheduling.queue import Waiting
@@ -474,6 +475,7 @@ class NodeView:
                 used,
                 self._lent(),
                 is_open=not self.draining,
+                closed=node_words(self.card.get(ANSWER, {}).get("closed")) if self.draining else "",
                 facts=self.facts,
                 matches=self._matches_by_facts,
                 reservations=reservations,

@@ -44,7 +44,7 @@ class Group:
     reason: str
     nodes: tuple[str, ...]
     who: tuple[str, ...] = ()
-    """Those who refuse the job, as far as that is known: user, vo, owner or budget."""
+    """Those who refuse the job, as far as that is known: user, vo, owner, budget or reservation."""
     remedy: str = ""
     """What would help."""
 

@@ -92,7 +92,7 @@ def _check_preempted(request: Request, node: NodeState) -> Refusal | None:
 def _check_open(_request: Request, node: NodeState) -> Refusal | None:
     if node.is_open:
         return None
-    return Refusal(Obstacle.CLOSED, withheld) if (withheld := why_withheld(node.facts)) else _CLOSED
+    return Refusal(Obstacle.CLOSED, why) if (why := why_withheld(node.facts) or node.closed) else _CLOSED
 
 
 def _borrowable(request: Request, node: NodeState) -> Resources:
@@ -115,7 +115,7 @@ def _check_ledger(request: Request, node: NodeState) -> Refusal | None:
     if wanted.cpus or wanted.memory_bytes:
         used -= node.expected
     if wanted.slots and used.slots + wanted.slots > capacity.slots:
-        return _NO_SLOT
+        return Refusal(Obstacle.FULL, node.closed) if node.closed else _NO_SLOT
     if wanted.cpus and used.cpus + wanted.cpus > capacity.cpus + _ROUNDING and not request.reservation:
         of = f"cores of {capacity.cpus:g} with overbooking" if capacity.cpus > node.cores else f"of its {capacity.cpus:g} cores"
         return Refusal(Obstacle.FULL, f"has booked {used.cpus:g} {of}, {wanted.cpus:g} more are wanted")

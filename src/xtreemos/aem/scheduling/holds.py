@@ -21,7 +21,7 @@ from xtreemos.aem.jobspec import CPUS_MAX, NARROW_PARTS_MAX, JobSpec
 from xtreemos.aem.scheduling.model import UNKNOWN_BYTES, Request, Resources, memory_text
 from xtreemos.errors import UsageError
 from xtreemos.foundation.clocks import span
-from xtreemos.names import check_node, check_reservation
+from xtreemos.names import check_group, check_node, check_reservation
 
 ASSUMED_S: Final = 3600.0
 LASTS_S_MAX: Final = 7 * 86400.0
@@ -30,6 +30,8 @@ EACH_MAX: Final = 8
 """Reservations of one user on one node."""
 HOLDS_MAX: Final = 64
 """Of all users on one node: each report to a manager has them all."""
+SHARERS_MAX: Final = 1024
+"""Members of groups, summed over the reservations of one node: each is a word of FACT. Groups may later grow to twice that."""
 CPUS_MIN: Final = 0.01
 MEMORY_BYTES_MIN: Final = 16 << 20
 """No control group is given less."""
@@ -57,9 +59,13 @@ class Hold(msgspec.Struct, frozen=True, kw_only=True):
     begins_at: float
     ends_at: float
     nodes: tuple[str, ...] = ()
+    group: str = ""
+    """Its members may run jobs in the reservation, too."""
 
     def __post_init__(self) -> None:
         check_reservation(self.id)
+        if self.group:
+            check_group(self.group)
         for node in self.nodes:
             check_node(node)
         if not CPUS_MIN <= self.cpus <= CPUS_MAX:
@@ -159,6 +165,19 @@ def why_not_held(book: Book, hold: Hold) -> str:
         if hold.memory_bytes > memory_bytes:
             return f"{memory_text(memory_bytes)} of its memory are free then"
     return ""
+
+
+def unused(hold: Hold, uses: Iterable[Use]) -> Resources:
+    """Return the part of a reservation that no job has booked."""
+    taken = _sum(one for one in uses if one.reservation == hold.id)
+    return Resources(max(0.0, hold.cpus - taken.cpus), max(0, hold.memory_bytes - taken.memory_bytes))
+
+
+def in_the_way(book: Book, wish: Use) -> Hold | None:
+    """Return the reservation to name to a job without one that has to wait: the largest that has begun, or else the next."""
+    if not isinstance(grant(book, wish), str):
+        return None
+    return min(book.holds, key=lambda one: (max(one.begins_at, book.now_at), -one.cpus))
 
 
 def is_concerned(book: Book, wish: Use) -> bool:

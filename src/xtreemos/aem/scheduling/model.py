@@ -19,6 +19,7 @@ UNKNOWN_BYTES: Final = 1 << 62
 """Stands for the memory of a node that has not reported any. Such a node decides by itself."""
 WITHHELD: Final = "withheld"
 """The fact in which a node says why its owner does not lend it now, and until when. It is empty while the node is lent."""
+REASON_CHARS_MAX: Final = 200
 WITHHELD_CHARS_MAX: Final = 100
 TRANSFER_VARIABLE: Final = "XOS_FAR_END"  # as in transfer/sealed.py
 PARALLEL_JOBS: Final = "parallel jobs"
@@ -242,12 +243,18 @@ class NodeState(NamedTuple):
     """The part of `used` that jobs are only expected to need. It is in the way of other expected needs, never of a limit, and is not lent."""
     is_remote: bool = False
     """The node belongs to another site than the caller."""
+    closed: str = ""
+    """The node's own reason for offering no slot; see `node_words`."""
+
+
+def node_words(said: object) -> str:
+    """Return a node's reason, fit for a user's terminal: the words that follow the node's name."""
+    return "".join(filter(str.isprintable, said[:REASON_CHARS_MAX])) if isinstance(said, str) else ""
 
 
 def why_withheld(facts: Mapping[str, Any]) -> str:
     """Return a node's fact WITHHELD, fit for a user's terminal: the words that follow the node's name."""
-    said = facts.get(WITHHELD)
-    return "".join(filter(str.isprintable, said[:WITHHELD_CHARS_MAX])) if isinstance(said, str) else ""
+    return node_words(facts.get(WITHHELD))[:WITHHELD_CHARS_MAX]
 
 
 def _number(value: object, default: float) -> float:

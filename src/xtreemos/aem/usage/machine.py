@@ -29,7 +29,7 @@ class Counter(NamedTuple):
 
 
 class Booking(NamedTuple):
-    """What an attempt has booked, and when. `ended_s` is None while it runs."""
+    """What an attempt or a reservation has booked, and when. `ended_s` is None while it runs."""
 
     account: Account
     began_s: float
@@ -37,6 +37,11 @@ class Booking(NamedTuple):
     cpus: float = 0.0
     memory_bytes: int = 0
     gpus: int = 0
+    reservation: str = ""
+
+    def within(self, began_s: float, ended_s: float) -> tuple[float, float]:
+        """Return the part of an interval that the booking covers; it may be empty or reversed."""
+        return max(self.began_s, began_s), ended_s if self.ended_s is None else min(self.ended_s, ended_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +50,7 @@ class Reading:
 
     `counters`: by a name that no other group has had in this boot. A counter must be in every reading for as long as it exists.
     `bookings`: the attempts that run, and those that have ended since the last reading. Earlier ones do no harm.
+    `reserved`: likewise the reservations. Their users are charged what the attempts in them have not booked.
     """
 
     boot: str
@@ -52,6 +58,7 @@ class Reading:
     now_at: float
     counters: Mapping[str, Counter] = field(default_factory=dict)
     bookings: Sequence[Booking] = ()
+    reserved: Sequence[Booking] = ()
 
 
 class Mark(msgspec.Struct, frozen=True):
@@ -94,11 +101,25 @@ def advance(mark: Mark | None, reading: Reading) -> Step:
         add(counter.account, Totals(cpu_s=counted[name] - before.get(name, 0.0)), since_s, reading.now_s)
         add(counter.account, Totals(memory_byte_s=counter.memory_bytes * sampled_s), reading.now_s - sampled_s, reading.now_s)
     for one in reading.bookings:
-        began_s, ended_s = max(one.began_s, since_s), reading.now_s if one.ended_s is None else min(one.ended_s, reading.now_s)
+        began_s, ended_s = one.within(since_s, reading.now_s)
         if ended_s > began_s:
             rates = Totals(booked_cpu_s=one.cpus, booked_memory_byte_s=one.memory_bytes, gpu_s=one.gpus)
             add(one.account, rates.times(ended_s - began_s), began_s, ended_s)
+    for one in reading.reserved:
+        began_s, ended_s = one.within(since_s, reading.now_s)
+        if ended_s > began_s:
+            add(one.account, _unused(one, reading.bookings, began_s, ended_s), began_s, ended_s)
     return Step(following, dict(additions))
+
+
+def _unused(held: Booking, attempts: Sequence[Booking], began_s: float, ended_s: float) -> Totals:
+    cpu_s, byte_s = held.cpus * (ended_s - began_s), held.memory_bytes * (ended_s - began_s)
+    for one in attempts:
+        if one.reservation == held.reservation:
+            from_s, until_s = one.within(began_s, ended_s)
+            cpu_s -= one.cpus * max(0.0, until_s - from_s)
+            byte_s -= one.memory_bytes * max(0.0, until_s - from_s)
+    return Totals(booked_cpu_s=max(0.0, cpu_s), booked_memory_byte_s=max(0.0, byte_s))
 
 
 def _since_s(mark: Mark, reading: Reading) -> float:

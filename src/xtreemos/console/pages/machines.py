@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import functools
 import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
@@ -12,7 +13,9 @@ import msgspec
 from aiohttp import web
 
 from xtreemos.aem.discovery.nodes import Candidate
-from xtreemos.aem.scheduling.model import why_withheld
+from xtreemos.aem.scheduling.holds import RESERVED
+from xtreemos.aem.scheduling.model import node_words, why_withheld
+from xtreemos.aem.status import Guest
 from xtreemos.console import listings
 from xtreemos.console.organisation import registered_nodes, words_in
 from xtreemos.console.session import SESSION, Session
@@ -57,7 +60,11 @@ def condition_of(one: Candidate | None) -> Condition:
         )
     if withheld := why_withheld(one.facts):
         return Condition("waiting", "not lent", f"it {withheld}")
-    if not (one.free or one.running):
+    if one.closed.startswith(RESERVED):
+        return Condition("waiting", "reserved", f"it {node_words(one.closed)}")
+    if one.closed:
+        return Condition("waiting", "no slots", f"it {node_words(one.closed)}", "sudo xos status")
+    if not (one.free or one.running):  # a node of an earlier release gives no reason
         return Condition(
             "waiting", "no slots", "it takes no jobs, and may be paused, reserved, leaving or faulty", "sudo xos status"
         )
@@ -114,12 +121,26 @@ async def _machines(request: web.Request, session: Session) -> View:
     )
 
 
+async def _guests(session: Session, machine: Machine) -> list[Guest] | str:
+    """Return the jobs on a machine, or why they are not shown."""
+    if machine.answer is None:
+        return "the machine does not answer"
+    try:
+        return (await session.agent.rows(Guest, "jobs.guests", {"name": machine.answer.node}))[0]
+    except XosError as error:
+        return "a machine of an earlier release does not list its jobs" if error.code == "no-such-method" else error.message
+
+
 @routes.get("/machines/{node}")
 @page
 async def _machine(request: web.Request, session: Session) -> View:
     for one in await _all(session):
         if one.entry["node"] == request.match_info["node"]:
-            return View("machine.html", one=one)
+            return View(
+                "machine.html",
+                one=one,
+                guests=await session.snapshots.get(("guests", one.entry["node"]), functools.partial(_guests, session, one)),
+            )
     raise NotFound("the VO has no such machine")
 
 

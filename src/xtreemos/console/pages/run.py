@@ -19,7 +19,7 @@ from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import Form, View, done, form_of, page
 from xtreemos.errors import UsageError
 from xtreemos.images.sources import source_of
-from xtreemos.names import array_of
+from xtreemos.names import array_of, check_reservation
 
 routes = web.RouteTableDef()
 SIZES: Final = ("cpus", "memory", "time", "gpus")
@@ -123,6 +123,8 @@ def form_like(job: JobDefinition) -> Form:
 @page
 async def _form(request: web.Request, session: Session) -> View:
     form = Form(cwd=request.query.get("cwd", ""))
+    if reservation := request.query.get("reservation"):
+        form["more"] = f"--reservation {check_reservation(reservation)}"
     if like := request.query.get("like"):
         form = form_like(msgspec.convert(await session.agent.call("jobs.definition", {"name": like}), JobDefinition))
     return View("run.html", form=form, fields=list(FIELDS.values()))

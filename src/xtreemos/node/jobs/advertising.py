@@ -57,31 +57,31 @@ class Advertising(Component):
         if runtime.is_out:
             return None
         vo = runtime.vo
-        is_reserved = self._reservations.is_taken(vo)
         return queries.answer(
             message.data,
             self._jobs.facts(vo),
             self._me(vo),
             members=len(runtime.personal) if runtime.member else runtime.site_size,
             has_personal=bool(runtime.personal),
-            is_reserved=is_reserved,
+            reserved=self._reservations.why_taken(vo),
             has_sites=bool(runtime.sites),
         )
 
     def card(self, vo: str) -> dict[str, Any]:
         """Return what the manager needs, beside the facts, to list this node and to send askers here."""
-        me = self._me(vo) | ({"free": 0} if self._reservations.is_taken(vo) else {})
+        me = queries.closed_by(self._reservations.why_taken(vo), self._me(vo))
         return {ANSWER: me, PROGRAM_SET: programs.digest()}
 
     def _me(self, vo: str) -> dict[str, Any]:
-        return {
+        me = {
             "node": self._node.config.name,
             "address": self._node.config.address,
             "port": RPC_PORT,
-            "free": 0 if self._availability.takes_none(vo) else self._jobs.free,
+            "free": self._jobs.free,
             "running": self._jobs.running_count,
             "ledger": self._jobs.ledger.summary(vo),
             "ssh": self._ssh.port(vo),
             "relays": self._reachability.relays(vo),
             "generation": 1,  # `xos status` of release 0.3 warns of nodes without it
         }
+        return dict(queries.closed_by(self._availability.why_closed(vo), me))

@@ -58,12 +58,13 @@ def _is_charged(one: Running) -> bool:
     return not (one.detached or one.is_transfer) and (one.part is None or not one.ancestors or one.part.is_charged)
 
 
-def _by_user(attempts: Iterable[Running]) -> dict[str, Resources]:
-    """Add up what attempts have booked for each of the users with the most."""
-    groups: dict[str, list[Running]] = {}
+def _by_user(attempts: Iterable[Running], reserved: Mapping[str, Resources]) -> dict[str, Resources]:
+    """Add up what attempts and reservations have booked, for each of the users with the most."""
+    groups: dict[str, list[Running]] = {user: [] for user in reserved}
     for one in attempts:
         groups.setdefault(one.user, []).append(one)
-    return {user: _total(groups[user]) for user in sorted(groups, key=lambda user: -len(groups[user]))[:CHARGED_USERS_MAX]}
+    most = sorted(groups, key=lambda user: (user not in reserved, -len(groups[user])))[:CHARGED_USERS_MAX]
+    return {user: _total(groups[user]) + reserved.get(user, NOTHING) for user in most}
 
 
 def _lent(drivers: Sequence[Running], vo: str) -> tuple[Resources, ...]:
@@ -107,6 +108,7 @@ class Ledger:
         self._size: tuple[float, int] | None = None
         self._drivers: Collection[Running] = ()
         self._book: Callable[[str], Book | None] = lambda _vo: None
+        self._reserved: Callable[[str], Mapping[str, Resources]] = lambda _vo: {}
         self._demand: Callable[[], Mapping[str, tuple[Wanted, ...]]] = dict
         self._has_line: Callable[[str], bool] = lambda _vo: False
         self._cards: Callable[[], Sequence[gpus.Card]] = tuple
@@ -119,8 +121,9 @@ class Ledger:
         """Take a live view of the attempts that start jobs. They lend to deeper jobs: slots to all, cores and memory to their user's."""
         self._drivers = drivers
 
-    def follow_reservations(self, book: Callable[[str], Book | None]) -> None:
-        """Take the function that returns the node's reservations as a VO may see them."""
+    def follow_reservations(self, book: Callable[[str], Book | None], unused: Callable[[str], Mapping[str, Resources]]) -> None:
+        """Take the functions that return the node's reservations as a VO may see them, and their unused parts by user."""
+        self._reserved = unused
         self._book = book
 
     def follow_demand(self, demand: Callable[[], Mapping[str, tuple[Wanted, ...]]], has_line: Callable[[str], bool]) -> None:
@@ -282,7 +285,7 @@ class Ledger:
             memory_bytes=summary.capacity.memory_bytes + self._reserve_bytes,  # an earlier manager takes it for the node's size
             drivers=tuple(lent.slots for lent in summary.lent),
             ledger=summary,
-            foreground=_by_user(one for one in others if one.vo == vo and _is_charged(one)),
+            foreground=_by_user((one for one in others if one.vo == vo and _is_charged(one)), self._reserved(vo)),
         )
 
     def refusal(self, spec: JobSpec, *, needs_slot: bool, order: Order = Order.OUTSIDE) -> XosError | None:

@@ -35,13 +35,18 @@ def matches(where: str | None, facts: Mapping[str, Any], has: Callable[[str], bo
     return attested.judge(asked, {**facts, "programs": list(filter(has, wanted))} if wanted else facts)
 
 
+def closed_by(why: str, me: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a node's answer without free slots, if there is a reason. An earlier reason stays."""
+    return {"closed": why, **me, "free": 0} if why else me
+
+
 def answer(
-    question: bytes, facts: Mapping[str, Any], me: Mapping[str, Any], *, members: int, is_reserved: bool = False, has_sites: bool = False,
+    question: bytes, facts: Mapping[str, Any], me: Mapping[str, Any], *, members: int, reserved: str = "", has_sites: bool = False,
     has_personal: bool = False,
 ) -> bytes | None:
     """Return the answer of a node that says `me` of itself, in a VO of so many nodes; None if it does not match.
 
-    A question with `all` is answered also then, with the node's name in place of a candidate. `more` names facts of MORE. A node that `is_reserved` has room only for who asks for a reservation.
+    A question with `all` is answered also then, with the node's name in place of a candidate. `more` names facts of MORE. A node that is `reserved` has room only for who asks for a reservation.
     """
     asked = msgspec.msgpack.decode(question)
     found: dict[str, Any] = {"members": max(1, members)} | ({"sites": True} if has_sites else {}) | ({"personal": True} if has_personal else {})
@@ -49,8 +54,8 @@ def answer(
         is_match = matches(asked.get("where"), facts)
     except query.BadQuery:
         return None
-    if is_reserved and f"{holds.FACT}==" not in (asked.get("where") or ""):
-        me = {**me, "free": 0}
+    if reserved and f"{holds.FACT}==" not in (asked.get("where") or ""):
+        me = closed_by(reserved, me)
     if is_match:
         found["candidate"] = {**me, "facts": {**facts, **{name: tell() for name, tell in MORE.items() if name in (asked.get("more") or ())}}}
     elif asked.get("all"):

@@ -10,7 +10,8 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,23 +20,32 @@ import msgspec
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.scheduling.holds import BadReservation, Book, Hold, Use
-from xtreemos.errors import PermissionRefused, TryLater, XosError
+from xtreemos.aem.scheduling.model import NOTHING, ONE_SLOT, Resources, memory_text
+from xtreemos.aem.usage.machine import Booking
+from xtreemos.errors import NotFound, PermissionRefused, TryLater, XosError
+from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation import formats
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.files import write_atomically
+from xtreemos.foundation.grouppaths import Account
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.auxiliary import is_transfer
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import NodeFull, NotMatching
 from xtreemos.node.jobs.service import after, guarded
+from xtreemos.node.people.oversight import Oversight
+from xtreemos.vo.errors import AuditBroken, NotAllowed
+from xtreemos.vo.rule_questions import Job
 
 log = logging.getLogger(__name__)
 
 FILE: Final = "reservations.json"
 OFFER_S: Final = 60.0
 LOOK_S: Final = 2.0
+ENDED_MAX: Final = 4096
+"""Ended reservations that are remembered for the meter's next reading."""
 
 
 class NotReserved(TryLater):
@@ -79,21 +89,23 @@ def forget_vo(path: Path, vo: str) -> None:
 class Reservations(JobHook, Component):
     """See the module. `allowed` raises for what the owner or the VO refuses; `changed` is told when more or less is held.
 
-    `is_void` tells whether the rules no longer allow a reservation that was made.
+    `why_void` says why a reservation that was made is no longer allowed, or returns "".
     """
 
     def __init__(
         self,
         jobs: LocalJobs,
+        people: Oversight,
         *,
         allowed: Callable[[Hold], None],
-        is_void: Callable[[Hold], bool],
+        why_void: Callable[[Hold], str],
         changed: Callable[[], None],
         now_at: Callable[[], float] = time.time,
     ) -> None:
         self._jobs = jobs
         self._allowed = allowed
-        self._is_void = is_void
+        self._people = people
+        self._why_void = why_void
         self._changed = changed
         self._announce: Callable[[str], Awaitable[None]] | None = None
         self._now_at = now_at
@@ -102,7 +114,16 @@ class Reservations(JobHook, Component):
         self._offered: dict[str, tuple[Hold, float]] = {}
         """Each with the reading of `boot_clock_s` at which it lapses."""
         self._writing = asyncio.Lock()
-        jobs.ledger.follow_reservations(self.book)
+        self._sharers: dict[str, Sequence[str]] = {}
+        """By reservation, the other members of its group. A start reads the facts, and must not walk the VO's members."""
+        self._charged = {name: (one, max(one.begins_at, now_at()), one.ends_at) for name, one in self._kept.items()}
+        """What is offered or kept, with the times between which it is charged."""
+        self._ended: deque[tuple[Hold, float, float]] = deque(maxlen=ENDED_MAX)
+        jobs.ledger.follow_reservations(self.book, self.unused)
+
+    def methods_of_root(self) -> dict[str, Handler]:
+        """Return the rows for the admin socket."""
+        return {"reserve.end": self.end}
 
     def methods(self) -> dict[str, Handler]:
         """Return the table for users' connections."""
@@ -133,22 +154,68 @@ class Reservations(JobHook, Component):
 
     def labels(self, vo: str) -> tuple[str, ...]:
         """Return the attribute `holds.FACT`."""
-        return tuple(holds.label(one.user, one.id) for one in self._firm().values() if one.vo == vo)
+        own = (one for one in self._firm().values() if one.vo == vo)
+        return tuple(holds.label(user, one.id) for one in own for user in (one.user, *self._sharers.get(one.id, ())))
+
+    def _follow_groups(self) -> None:
+        sharers: dict[str, Sequence[str]] = {}
+        room = 2 * holds.SHARERS_MAX
+        for one in sorted(self._firm().values(), key=lambda one: one.begins_at):
+            sharers[one.id] = [user for user in self._people.members(one.vo, one.group) if user != one.user][:room]
+            room -= len(sharers[one.id])
+        if sharers != self._sharers:
+            self._sharers = sharers
+            self._changed()
+
+    def rows(self) -> Any:
+        """Return the reservations of all VOs for the owner, the earliest first."""
+        return msgspec.to_builtins(sorted(self._firm().values(), key=lambda one: one.begins_at))
+
+    def unused(self, vo: str) -> dict[str, Resources]:
+        """Return, by user, what is reserved now and booked by no job. It counts against the fair share like one job."""
+        found: dict[str, Resources] = {}
+        for one in self._all().values():
+            if one.vo == vo and one.begins_at <= self._now_at() and (left := holds.unused(one, self._jobs.ledger.uses(vo))) != NOTHING:
+                found[one.user] = found.get(one.user, ONE_SLOT) + left
+        return found
+
+    def bookings(self, now_s: float) -> Sequence[Booking]:
+        """Return the present and the latest reservations for the meter, whose clock reads `now_s`."""
+        offset_s = now_s - self._now_at()
+        return [
+            Booking(Account(one.vo, one.user), from_at + offset_s, until_at + offset_s, one.cpus, one.memory_bytes, 0, one.id)
+            for one, from_at, until_at in (*self._ended, *self._charged.values())
+        ]
+
+    def _stop_charging(self) -> None:
+        for name in self._charged.keys() - self._all().keys():
+            one, from_at, until_at = self._charged.pop(name)
+            if from_at < (ended_at := min(until_at, self._now_at())):
+                self._ended.append((one, from_at, ended_at))
 
     def _book(self, vo: str) -> Book:
         """Return the book as a VO may read it: without names of people, or of other VOs' jobs."""
         facts, now_at = self._jobs.facts(vo), self._now_at()
-        held = tuple(msgspec.structs.replace(one, vo="", user="", nodes=()) for one in self._all().values())
+        held = tuple(msgspec.structs.replace(one, vo="", user="", nodes=(), group="") for one in self._all().values())
         return Book(now_at, float(facts["cpus"]), int(facts["memory"]), self._jobs.slots, held, self._jobs.ledger.uses(vo))
 
     def book(self, vo: str) -> Book | None:
         """Return what the VO's manager is told; None if nothing is held."""
         return self._book(vo) if self._all() else None
 
-    def is_taken(self, vo: str) -> bool:
-        """Tell whether a job that names no reservation and no limits would have to wait."""
-        book = self.book(vo)
-        return book is not None and isinstance(holds.grant(book, Use()), str)
+    def why_taken(self, vo: str, job: Job | None = None) -> str:
+        """Say why a job that names no reservation would have to wait, as words behind the node's name; "" if it would not."""
+        if not (held := self._all()):
+            return ""
+        book = self._book(vo)
+        wish = Use("", job.cpus, job.memory_bytes, job.wall_s and book.now_at + job.wall_s) if job else Use()
+        if (found := holds.in_the_way(book, wish)) is None:
+            return ""
+        one = held[found.id]
+        whose = "for another VO" if one.vo != vo else f"for group {one.group}" if one.group else f"by {one.user}"
+        if one.begins_at > book.now_at:
+            return f"{holds.RESERVED} {whose} from {_utc(one.begins_at)}, and takes jobs whose --time ends before"
+        return f"{holds.RESERVED} {whose} until {_utc(one.ends_at)}"
 
     def limit(self, spec: JobSpec) -> JobSpec:
         """Return a job with the limits that it gets now. A program beside a job and a sealed transfer book nothing, and always come in.
@@ -169,30 +236,57 @@ class Reservations(JobHook, Component):
             raise NotMatching(f"reservation {spec.reservation} has just ended")
         return msgspec.structs.replace(spec, cpus=given.cpus, memory_bytes=given.memory_bytes, wall_s=wall_s)
 
+    def _is_for(self, hold: Hold, vo: str, user: str) -> bool:
+        return hold.vo == vo and (hold.user == user or self._people.is_in(vo, user, hold.group))
+
     def _check_inside(self, spec: JobSpec) -> None:
         hold = self._firm().get(spec.reservation)
         if hold is None:
             raise NotMatching(f"node {self._jobs.node} has no reservation {spec.reservation}", "see `xos reserve`")
-        _check_whose(hold, spec.vo, spec.user)
+        if not self._is_for(hold, spec.vo, spec.user):
+            raise _not_yours(hold)
         if why := holds.why_too_small(hold, spec):
             raise NotMatching(why)
 
     # -- methods ---------------------------------------------------------------------------------------------------------
 
     async def hold(self, call: ServerCall) -> Any:
-        """`reserve.hold {id, cpus, memory_bytes?, begins_at, ends_at}` of a user: sets cores and memory aside for a minute, in which `reserve.keep` may come."""
+        """`reserve.hold {id, cpus, memory_bytes?, begins_at, ends_at, group?}` of a user: sets cores and memory aside for a minute, in which `reserve.keep` may come."""
         wanted = _hold_of({**call.params, "vo": call.caller.vo, "user": call.caller.name})
         wanted.check_time(self._now_at())
         if self._own(call, self._all()) is not None:
             raise BadReservation(f"node {self._jobs.node} has a reservation {wanted.id} already")
-        self._allowed(wanted)
+        try:
+            self._allowed(wanted)
+            self._check_group(wanted, call.caller)
+        except PermissionRefused as error:
+            self._people.audit_refusal(call, error.message)
+            raise
         if sum((one.vo, one.user) == (wanted.vo, wanted.user) for one in self._all().values()) >= holds.EACH_MAX:
             raise NotReserved(f"you have {holds.EACH_MAX} reservations on node {self._jobs.node}, which is the most", "give one back")
         if why := holds.why_not_held(self._book(wanted.vo), wanted):
             raise NotReserved(f"node {self._jobs.node} has no room: {why}", "ask for less, or for another time")
+        self._audit(wanted, str(call.caller), "reserve.hold")
+        self._stop_charging()
+        self._charged[wanted.id] = wanted, max(wanted.begins_at, self._now_at()), wanted.ends_at
         self._offered[wanted.id] = (wanted, boot_clock_s() + OFFER_S)
         self._changed()
         return {}
+
+    def _check_group(self, wanted: Hold, caller: Caller) -> None:
+        if not wanted.group:
+            return
+        if not self._people.members(wanted.vo, wanted.group):
+            raise BadReservation(f"the group {wanted.group} has no members", "see `xos vo group`")
+        if not (self._people.is_in(wanted.vo, wanted.user, wanted.group) or self._people.oversees(caller)):
+            raise NotAllowed(f"only its members, administrators and the machine's owners may reserve for group {wanted.group}")
+        if sum(len(self._people.members(one.vo, one.group)) for one in (wanted, *self._all().values())) > holds.SHARERS_MAX:
+            raise NotReserved(f"at most {holds.SHARERS_MAX} members share the reservations of node {self._jobs.node}")
+
+    def _audit(self, hold: Hold, who: str, what: str, why: str = "") -> None:
+        amount = f"{hold.cpus:g} cores" + (f" and {memory_text(hold.memory_bytes)}" if hold.memory_bytes else "")
+        terms = f"{amount} from {_utc(hold.begins_at)} until {_utc(hold.ends_at)}" + (f" for group {hold.group}" if hold.group else "")
+        self._people.audit(hold.vo, who, what, f"{hold.id}: {why or terms}", subject=hold.user, reservation=hold.id)
 
     async def keep(self, call: ServerCall) -> Any:
         """`reserve.keep {id, nodes}` of a user: what was set aside is a reservation of these nodes, on disk when this answers."""
@@ -201,6 +295,7 @@ class Reservations(JobHook, Component):
             if offered is None:
                 raise NotReserved(f"node {self._jobs.node} has set nothing aside, or was started anew since", "try again")
             kept = _hold_of({**msgspec.to_builtins(offered), "nodes": call.params.get("nodes")})
+            self._audit(kept, str(call.caller), "reserve.keep")
             self._offered[kept.id] = (offered, math.inf)  # it must not lapse while the disk is slow
             try:
                 await self._write(self._firm() | {kept.id: kept})
@@ -211,22 +306,46 @@ class Reservations(JobHook, Component):
         return {}
 
     async def drop(self, call: ServerCall) -> Any:
-        """`reserve.drop {id}` of a user: gives a reservation back, if it is here. Its jobs go on until it would have ended."""
+        """`reserve.drop {id}` of its user, an administrator or one of the node's `owners`: ends a reservation, if it is here. Its jobs go on until it would have ended."""
         async with self._writing:
-            if (own := self._own(call, self._all())) is not None:
-                self._offered.pop(own.id, None)
-                await self._write({name: one for name, one in self._firm().items() if name != own.id})
+            if (found := self._all().get(str(call.params.get("id")))) is not None:
+                if not self._may_end(found, call.caller):
+                    self._people.audit_refusal(call, _not_yours(found).message)
+                    raise _not_yours(found)
+                await self._remove(found, str(call.caller))
         return {}
 
+    def _may_end(self, hold: Hold, caller: Caller) -> bool:
+        return hold.vo == caller.vo and (hold.user == caller.name or self._people.oversees(caller))
+
+    async def end(self, call: ServerCall) -> Any:
+        """`reserve.end {id}` of root: ends a reservation of any VO on this node."""
+        async with self._writing:
+            if (found := self._all().get(name := str(call.params.get("id")))) is None:
+                raise NotFound(f"this machine has no reservation {name[:20]!r}", "see `xos reserve --all`")
+            await self._remove(found, str(call.caller))
+        return {}
+
+    async def _remove(self, hold: Hold, who: str, why: str = "") -> None:
+        """Under `_writing`. An audit that cannot be written must not keep a node reserved."""
+        try:
+            self._audit(hold, who, "reserve.drop", why)
+        except AuditBroken as error:
+            log.warning("the end of reservation %s is not audited: %s", hold.id, error.message)
+        self._offered.pop(hold.id, None)
+        await self._write({name: one for name, one in self._firm().items() if name != hold.id})
+
     async def list(self, call: ServerCall) -> Any:
-        """`reserve.list` of a user: `{reservations}`, the caller's on this node."""
-        own = [one for one in self._firm().values() if (one.vo, one.user) == (call.caller.vo, call.caller.name)]
-        return {"reservations": msgspec.to_builtins(own)}
+        """`reserve.list {all?}` of a user: `{reservations, oversees?}`, those of the caller and the caller's groups on this node. With `all`, an administrator or one of the node's `owners` gets those of the whole VO, and `oversees`."""
+        caller = call.caller
+        oversees = bool(call.params.get("all")) and self._people.oversees(caller)
+        found = [one for one in self._firm().values() if one.vo == caller.vo and (oversees or self._is_for(one, caller.vo, caller.name))]
+        return {"reservations": msgspec.to_builtins(found)} | ({"oversees": True} if oversees else {})
 
     def _own(self, call: ServerCall, among: dict[str, Hold]) -> Hold | None:
         found = among.get(str(call.params.get("id")))
-        if found is not None:
-            _check_whose(found, call.caller.vo, call.caller.name)
+        if found is not None and (found.vo, found.user) != (call.caller.vo, call.caller.name):
+            raise _not_yours(found)
         return found
 
     async def _write(self, kept: dict[str, Hold]) -> None:
@@ -238,6 +357,8 @@ class Reservations(JobHook, Component):
             except OSError as error:
                 raise NotReserved(f"node {self._jobs.node} cannot write its reservations down: {error.strerror}", "tell its owner") from error
             self._kept = kept
+            self._stop_charging()
+            self._follow_groups()
             self._changed()
 
         writing = asyncio.ensure_future(write())
@@ -248,20 +369,22 @@ class Reservations(JobHook, Component):
 
     # -- the last word ---------------------------------------------------------------------------------------------------
 
-    async def withdraw(self, is_void: Callable[[Hold], bool]) -> None:
+    async def withdraw(self) -> None:
         """End the reservations that their users may have no more. Raises NotReserved: they stay."""
         async with self._writing:
-            firm = self._firm()
-            if void := [name for name, one in firm.items() if is_void(one)]:
-                log.info("reservations are withdrawn: %s", ", ".join(void))
-                await self._write({name: one for name, one in firm.items() if name not in void})
+            for one in self._firm().values():
+                if why := self._why_void(one):
+                    log.info("reservation %s is withdrawn: %s", one.id, why)
+                    await self._remove(one, f"node {self._jobs.node}@{one.vo}", why)
 
     async def run(self) -> None:
         """Look again and again: nobody tells when an owner has saved his rules."""
         while True:
             await asyncio.sleep(LOOK_S)
+            self._stop_charging()
+            self._follow_groups()
             try:
-                await self.withdraw(self._is_void)
+                await self.withdraw()
             except NotReserved as error:
                 log.warning("%s", error)
 
@@ -273,6 +396,9 @@ def _hold_of(wire: dict[str, Any]) -> Hold:
         raise BadReservation(f"the reservation is not valid: {error}") from error
 
 
-def _check_whose(hold: Hold, vo: str, user: str) -> None:
-    if (hold.vo, hold.user) != (vo, user):
-        raise NotYourReservation(f"reservation {hold.id} is somebody else's", "see `xos reserve`")
+def _not_yours(hold: Hold) -> NotYourReservation:
+    return NotYourReservation(f"reservation {hold.id} is somebody else's", "see `xos reserve`")
+
+
+def _utc(at: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(at))

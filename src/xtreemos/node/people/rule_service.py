@@ -55,11 +55,13 @@ class RuleService(Component):
         policy: NodePolicy,
         facts: Callable[[str], Mapping[str, Any]],
         spent: Callable[[str, str, int], str],
+        reserved: Callable[[str, Job], str],
     ) -> None:
         self._vos = vos
         self._policy = policy
         self._facts = facts
         self._spent = spent
+        self._reserved = reserved
         self._turns: dict[tuple[str, str], asyncio.Lock] = collections.defaultdict(asyncio.Lock)
         """By VO and method: a VO's questions occupy at most one thread each."""
 
@@ -80,7 +82,7 @@ class RuleService(Component):
             raise NotAllowed(why)
 
     async def _ask(self, call: ServerCall) -> Any:
-        """`policy.ask {user, program, cpus?, memory_bytes?, wall_s?, gpus?, image?, containers?, rdma?}` of that user or an administrator: `{objections: [{who, why, remedy}]}`, all who would refuse such a job here now."""
+        """`policy.ask {user, program, cpus?, memory_bytes?, wall_s?, gpus?, image?, containers?, rdma?}` of that user or an administrator: `{objections: [{who, why, remedy}], reserved}`, all who would refuse such a job here now."""
         job, runtime = _params(call, Job), self._vos[call.caller.vo]
         if job.user != call.caller.name:
             self._need_admin(call, "ask for another user")
@@ -93,7 +95,7 @@ class RuleService(Component):
             )
             async with self._turns[runtime.vo, call.method]:
                 found += await asyncio.to_thread(objections, job, base, self._facts(runtime.vo), *sets)
-        return msgspec.to_builtins(Objections(found))
+        return msgspec.to_builtins(Objections(found, self._reserved(runtime.vo, job)))
 
     async def _replay(self, call: ServerCall) -> Any:
         """`policy.replay {text, since}` of an administrator: `{jobs, refused, allowed, changes, problem}`, what these rules of the VO would have made of this node's jobs since then."""

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
 import os
 import sqlite3
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
 import msgspec
 
 from xtreemos.aem.usage.asking import NoAccounting, ask_core
-from xtreemos.aem.usage.machine import advance
+from xtreemos.aem.usage.machine import Booking, advance
 from xtreemos.aem.usage.model import IDLE_REPORT_S, READING_S, Receipt, Report, Size
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation.clocks import boot_clock_s
@@ -47,7 +48,9 @@ async def _send(runtime: VoRuntime, report: Report) -> int:
 class Metering(Component):
     """The accounting of one node. `readings` is its job hook. A full disk delays it, and stops nothing else."""
 
-    def __init__(self, node: Node, jobs: LocalJobs) -> None:
+    def __init__(self, node: Node, jobs: LocalJobs, reserved: Callable[[float], Sequence[Booking]] = lambda _now_s: ()) -> None:
+        """`reserved` returns `Reading.reserved` for the time of a reading."""
+        self._reserved = reserved
         self._node = node
         self._jobs = jobs
         self.readings = Readings(jobs, self._now_at)
@@ -87,7 +90,7 @@ class Metering(Component):
                 reading = await self.readings.take(mark.now_s if mark is not None and mark.boot == self.readings.boot else 0.0)
             except OSError as cause:
                 raise TryLater(f"the control groups cannot be read: {cause}") from cause
-            step = advance(mark, reading)
+            step = advance(mark, dataclasses.replace(reading, reserved=self._reserved(reading.now_s)))
             await self._in_store(lambda store: store.commit(step))
         for event in self._was_read.values():
             event.set()

@@ -50,7 +50,9 @@ class _Followed(NamedTuple):
             ended_s = min(_monotonic_s(frozen_at), math.inf if ended_s is None else ended_s)
         if running.into:  # as in the ledger, a program beside a job books nothing
             return Booking(_account(running), self.began_s, ended_s)
-        return Booking(_account(running), self.began_s, ended_s, use.cpus or 0.0, use.memory_bytes or 0, running.gpus)
+        return Booking(
+            _account(running), self.began_s, ended_s, use.cpus or 0.0, use.memory_bytes or 0, running.gpus, use.reservation
+        )
 
 
 class _Seen(NamedTuple):

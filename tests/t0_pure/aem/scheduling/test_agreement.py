@@ -236,7 +236,7 @@ def test_memory_that_a_reservation_holds_is_there_although_an_earlier_job_lasts(
     node, name = Node(), "raaaaaaaaaaaa"
     node.enter(spec(1, memory_bytes=6 * G))
     hold = Hold(id=name, vo=VO, user="alice", cpus=1, memory_bytes=4 * G, begins_at=0, ends_at=600)
-    node.ledger.follow_reservations(lambda vo: Book(1.0, 2, 8 * G, 32, (hold,), node.ledger.uses(vo)))
+    node.ledger.follow_reservations(lambda vo: Book(1.0, 2, 8 * G, 32, (hold,), node.ledger.uses(vo)), lambda _vo: {})
     assert node.says(spec(memory_bytes=4 * G, reservation=name)) is None
     assert node.says(spec(memory_bytes=G)) == "is reserved"
 
@@ -306,7 +306,7 @@ def test_a_retry_does_not_wait_for_its_own_lost_attempt_in_a_full_reservation():
     node, name = Node(), "raaaaaaaaaaaa"
     node.enter(job := spec(1, cpus=1.0, reservation=name))
     book = Book(1.0, 2, 8 * G, 32, (Hold(id=name, vo=VO, user="alice", cpus=1, begins_at=0, ends_at=600),), node.ledger.uses(VO))
-    node.ledger.follow_reservations(lambda _vo: book)
+    node.ledger.follow_reservations(lambda _vo: book, lambda _vo: {})
     assert node.says(job) is None
     assert "no room left" in node.says(spec(2, cpus=1.0, reservation=name))
     view = node.manager()

@@ -252,7 +252,7 @@ def test_a_core_node_that_was_taken_out_serves_the_vo_no_more(monkeypatch, is_ou
     monkeypatch.setattr(growing, "give_place_up", give_place_up)
     ended = []
     node = MagicMock(config=FOUNDER, gate=SimpleNamespace(remove=ended.append), spawn=lambda work, name: (ended.append(name), work.close()))
-    availability = SimpleNamespace(leaving=set(), takes_none=lambda _vo: False)
+    availability = SimpleNamespace(leaving=set(), why_closed=lambda _vo: "")
     jobs = SimpleNamespace(free=1, running_count=0, ledger=SimpleNamespace(summary=lambda _vo: None), facts=lambda _vo: {"cpus": 2})
     ssh = SimpleNamespace(port=lambda _vo: 1)
     revoking = revocations.Revocations(node, jobs=jobs, availability=availability, core=MagicMock(), ssh=ssh, seats=None)
@@ -261,7 +261,7 @@ def test_a_core_node_that_was_taken_out_serves_the_vo_no_more(monkeypatch, is_ou
         jobs=jobs,
         availability=availability,
         reachability=SimpleNamespace(relays=lambda _vo: []),
-        reservations=SimpleNamespace(is_taken=lambda _vo: False),
+        reservations=SimpleNamespace(why_taken=lambda _vo: ""),
         ssh=ssh,
     )
     demo = SimpleNamespace(vo="demo", secrets="keys", nodes={}, site_size=1, sites={}, member="", personal={}, is_out=is_out, stop_managing=lambda: ended.append("manager"))

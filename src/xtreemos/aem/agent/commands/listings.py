@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from xtreemos.aem.discovery import groups
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX
 from xtreemos.aem.scheduling.fit import names_text
-from xtreemos.aem.scheduling.model import why_withheld
+from xtreemos.aem.scheduling.model import node_words, why_withheld
 from xtreemos.aem.status import JobStatus
 from xtreemos.foundation import attested
 from xtreemos.foundation.clocks import moment, span
@@ -93,7 +93,8 @@ def _job_of_parts(statuses: Sequence[JobStatus]) -> JobStatus:
     places = [f"p{one.part} on {one.node}" for one in parts]
     where = names_text(places) if len(places) > NARROW_PARTS_MAX else ", ".join(places)
     stays = next((f"; p{one.part} cannot move: {one.stays}" for one in parts if one.stays), "")
-    waits = next((f"p{one.part} {one.reason}" for one in parts if one.waits_for), "")
+    stalled = [one for one in parts if one.frozen and not one.has_ended] or [one for one in parts if one.waits_for]
+    waits = f"p{stalled[0].part} {stalled[0].reason}" if stalled else ""
     count = len({one.node for one in parts})
     return parts[0].having(
         cpu_s=sum(one.cpu_s for one in parts),
@@ -303,7 +304,7 @@ def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = (), note
             )
             + (f"  {off_line(one.node, facts['clock_off'])}" if facts.get("clock_off") else "")
             + ("  drained" if facts.get("drained") else "")
-            + (f"  {withheld}" if (withheld := why_withheld(facts)) else "")
+            + (f"  {why}" if (why := why_withheld(facts) or node_words(one.closed)) else "")
         )
     return "\n".join(lines) + "\n"
 

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import argparse
+import calendar
+import datetime as dt
 import re
 import time
 
+from xtreemos.aem.definition.values import check_no_date
 from xtreemos.aem.options import duration_s
 from xtreemos.errors import UsageError
 
-_FORMATS = ("%Y-%m-%d", "%Y-%m-%d %H:%M", "%Y-%m-%dT%H:%M")
+_FORMATS = ("%Y-%m-%d", *(f"%Y-%m-%d{gap}%H:%M{seconds}{zone}" for gap in " T" for seconds in ("", ":%S") for zone in ("", "%z")))
+_YEARS_MAX = 100
 
 
 def since_at(text: str, now_at: float) -> float:
@@ -17,6 +21,7 @@ def since_at(text: str, now_at: float) -> float:
 
     Raises:
         argparse.ArgumentTypeError: it is no time.
+        UsageError: it is ambiguous.
     """
     if text in ("today", "yesterday"):
         day = time.localtime(now_at)
@@ -46,10 +51,40 @@ def ahead_at(text: str, now_at: float) -> float:
         raise UsageError(f"{text!r} is no time", "write for example 18:00, '2026-12-01 18:00' or 3h") from None
 
 
+def term_s(text: str, now_at: float) -> float:
+    """Return the length of a membership or a token that begins now: `12h`, `180d`, `26w`, `6mo` or `1y`. Raises UsageError."""
+    hint = "write for example 180d, 26w, 6mo or 1y"
+    if (found := re.fullmatch(r"([0-9]{1,10}(?:\.[0-9]+)?) ?([a-z]*)", text.lower())) is None:
+        raise UsageError(f"{text[:32]!r} is no duration", hint)
+    count, unit = float(found[1]), found[2]
+    if unit in ("", "m"):
+        raise UsageError(f"{text[:16]} could mean minutes or months" if unit else f"{text[:16]} has no unit", hint)
+    units_s = {"s": 1, "min": 60, "h": 3600, "d": 86400, "w": 7 * 86400, "mo": 30 * 86400, "y": 365 * 86400}
+    if not 1 <= count * units_s.get(unit, 0) <= _YEARS_MAX * units_s["y"] or (unit in ("mo", "y") and not count.is_integer()):
+        raise UsageError(f"{text[:32]!r} is no duration of up to {_YEARS_MAX} years", hint)
+    if unit not in ("mo", "y"):
+        return count * units_s[unit]
+    today = dt.date(*time.localtime(now_at)[:3])
+    year, month = divmod(today.year * 12 + today.month - 1 + int(count) * (12 if unit == "y" else 1), 12)
+    return (dt.date(year, month + 1, min(today.day, calendar.monthrange(year, month + 1)[1])) - today).total_seconds()
+
+
+def end_at(text: str, now_at: float) -> float:
+    """Return the end of a membership, given as a date or as for `term_s`. Raises UsageError."""
+    if re.fullmatch(r"[0-9]+:[0-9]+", text) or ("-" in text and _date_at(text) is not None):
+        return ahead_at(text, now_at)
+    try:
+        return now_at + term_s(text, now_at)
+    except UsageError as error:
+        why = error.message.replace("is no duration", "is no date or duration")
+        raise UsageError(why, f"{error.hint}, or a date as YYYY-MM-DD") from None
+
+
 def _date_at(text: str) -> float | None:
+    check_no_date(text)
     for form in _FORMATS:
         try:
-            return time.mktime(time.strptime(text, form))
-        except ValueError:
+            return dt.datetime.strptime(text, form).timestamp()  # noqa: DTZ007  # without a zone, the local one is meant
+        except (ValueError, OverflowError):
             continue
     return None

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from xtreemos.aem import options
 from xtreemos.aem.agent.commands import listings, scripts
 from xtreemos.aem.definition.model import JobDefinition
+from xtreemos.foundation.clocks import moment
 from xtreemos.names import array_of
 
 if TYPE_CHECKING:
@@ -30,6 +31,8 @@ async def run(api: JobsApi, args: JobDefinition, call: Invocation) -> int:
         await call.write(listings.explanation(await api.explain_submission(args, call.hello), as_json=args.json))
         return 0
     await show(await api.submit(args, call.hello, stdin=call.stdin, warn=call.warn), call)
+    if args.begin_at and call.interactive:  # programs take each line for a warning
+        await call.warn(f"the earliest start is {moment(args.begin_at)}")
     if api.own_job is None and args.argv and call.hello.cwd:  # the agent of jobs must not open a caller's files
         for line in await scripts.warnings(list(args.argv), call.hello.cwd):
             await call.warn(line)

@@ -22,8 +22,8 @@ from xtreemos.aem.discovery.registry import RegistryView, narrowed
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX, JobSpec
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.scheduling.holds import Hold
-from xtreemos.errors import NotFound, RemoteError, TryLater, Unreachable, UsageError, XosError
-from xtreemos.foundation import query
+from xtreemos.errors import NotFound, PermissionRefused, RemoteError, TryLater, Unreachable, UsageError, XosError
+from xtreemos.foundation import query, releases
 from xtreemos.names import check_node, reservation_id
 
 log = logging.getLogger(__name__)
@@ -45,6 +45,7 @@ class ReservationRequest:
     """None: all of `nodes`, or one node."""
     nodes: tuple[str, ...] = ()
     where: str | None = None
+    group: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +54,10 @@ class Reservation:
 
     hold: Hold
     missing: tuple[str, ...] = ()
+    is_usable: bool = True
+    """Whether the user may run jobs in it."""
+    may_end: bool = True
+    """Whether the user may end it, at least on some nodes."""
 
 
 class Reserving:
@@ -81,6 +86,7 @@ class Reserving:
             memory_bytes=request.memory_bytes,
             begins_at=begins_at,
             ends_at=begins_at + request.duration_s,
+            group=request.group,
         )
         wanted.check_time(now_at)
         await self._pool.check_query(request.where)
@@ -90,13 +96,16 @@ class Reserving:
             for one in full_nodes(
                 await self._pool.ask(where, ALL_NODES, GATHER_S, Need(from_table=True, only=tuple(named) or None))
             )
-            if holds.FACT in one.facts and (not named or one.node in named)
+            if holds.FACT in one.facts
+            and (not named or one.node in named)
+            and (not request.group or releases.can(one.release, releases.Feature.SHARED_RESERVATIONS))
         ]
         ranked = self._pool.ordered(found, frozenset(), wanted.request())  # a node that answers twice counts once
         if len(ranked) < count:
             raise NoNode(
                 self._pool.late(where).qualify(
                     f"the reservation wants {count} nodes, and {len(ranked)} answer that match and know reservations"
+                    + " for groups, which need release 0.4" * bool(request.group)
                 ),
                 "see `xos nodes`",
             )
@@ -149,40 +158,57 @@ class Reserving:
 
         return dict(zip(nodes, await asyncio.gather(*map(call, nodes)), strict=True))
 
-    async def reservations(self, where: str = holds.FACT, *, attendance: Attendance | None = None) -> list[Reservation]:
-        """Return the reservations that nodes have, the earliest first."""
-        mine = holds.label(self._user, "")
-        nodes = [
-            one.node
-            for one in await self._pool.ask_all(where, GATHER_S, attendance or Attendance())
-            if any(word.startswith(mine) for word in one.facts[holds.FACT])
-        ]
-        found: dict[Hold, list[str]] = {}
-        for node, answer in (await self._call(nodes, "reserve.list", {})).items():
+    async def reservations(
+        self, where: str = holds.FACT, *, all_users: bool = False, attendance: Attendance | None = None
+    ) -> list[Reservation]:
+        """Return the reservations that the user may use, or with `all_users` may see, the earliest first."""
+        wanted = "" if all_users else holds.label(self._user, "")
+        answers = await self._pool.ask_all(where, GATHER_S, attendance or Attendance())
+        nodes = [one.node for one in answers if any(word.startswith(wanted) for word in one.facts[holds.FACT])]
+        labels = {word for one in answers for word in one.facts[holds.FACT]}
+        having = {(one.node, word) for one in answers for word in one.facts[holds.FACT]}
+        may_end: dict[Hold, bool] = {}
+        for node, answer in (await self._call(nodes, "reserve.list", {"all": all_users})).items():
             if isinstance(answer, XosError):
                 raise answer
-            for hold in msgspec.convert(answer["reservations"], list[Hold]):
-                found.setdefault(hold, []).append(node)
+            for listed in msgspec.convert(answer["reservations"], list[Hold]):
+                hold = (
+                    listed if node in listed.nodes else msgspec.structs.replace(listed, nodes=(node,))
+                )  # its user wrote that list
+                may_end[hold] = may_end.get(hold) or hold.user == self._user or bool(answer.get("oversees"))
         return [
-            Reservation(hold, tuple(node for node in hold.nodes if node not in found[hold]))
-            for hold in sorted(found, key=lambda one: (one.begins_at, one.id))
+            Reservation(
+                hold,
+                missing=tuple(node for node in hold.nodes if (node, holds.label(hold.user, hold.id)) not in having),
+                is_usable=holds.label(self._user, hold.id) in labels,
+                may_end=may_end[hold],
+            )
+            for hold in sorted(may_end, key=lambda one: (one.begins_at, one.id))
         ]
 
-    async def _find(self, reservation: str) -> Hold:
-        where = holds.query(self._user, reservation)
-        for one in await self.reservations(where):
+    async def _find(self, reservation: str, *, all_users: bool = False) -> Hold:
+        where = holds.FACT if all_users else holds.query(self._user, reservation)
+        for one in await self.reservations(where, all_users=all_users):
             if one.hold.id == reservation:
                 return one.hold
         if late := self._pool.late(where):
             raise TryLater(late.line(f"reservation {reservation} may be there"), "try again")
         raise NotFound(f"no node that answers has a reservation {reservation} of yours", "see `xos reserve`")
 
-    async def give_back(self, reservation: str) -> None:
-        """End a reservation on all its nodes. Raises NotFound; Unreachable: the others have ended it."""
-        hold = await self._find(reservation)
-        if failures := await self._tell(hold.nodes, "reserve.drop", {"id": reservation}):
+    async def give_back(self, reservation: str) -> list[str]:
+        """End a reservation, and return those of its nodes on which the user may not. Raises NotFound; Unreachable: the others have ended it."""
+        try:
+            hold = await self._find(reservation)
+        except (NotFound, TryLater):  # ending one's own must not depend on the nodes of other reservations
+            hold = await self._find(reservation, all_users=True)
+        errors = await self._tell(hold.nodes, "reserve.drop", {"id": reservation})
+        refusing = [node for node, error in errors.items() if error.code == "not-your-reservation"]
+        if refusing and len(refusing) == len(hold.nodes):
+            raise PermissionRefused(f"only {hold.user}, administrators and the machines' owners can end reservation {reservation}")
+        if failures := {node: error for node, error in errors.items() if node not in refusing}:
             why = next(iter(failures.values())).message
             raise Unreachable(f"reservation {reservation} may still be held on {', '.join(failures)}: {why}", "say it again later")
+        return refusing
 
     async def check(self, spec: JobSpec) -> None:
         """Refuse a job that would wait for ever for the reservation that it names. Raises NotFound, UsageError."""

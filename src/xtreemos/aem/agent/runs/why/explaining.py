@@ -78,9 +78,9 @@ async def _objections(core: AgentCore, spec: JobSpec, survey: _Survey, standing:
     """Return who refuses a job on which node: its user by the standing `--on`, and the others as the nodes that could fit say."""
     verdicts = core.pool.verdicts(survey.matching, (), Request.of(spec))
     possible = [one.node for one in verdicts if not (one.refusal and one.refusal.is_permanent)]
-    answers = await objecting.ask_nodes(core.pool, spec, possible[:SOME])
+    answers = await objecting.ask_nodes(core.pool, spec, possible[:SOME], reservations=True)
     if len(answers.refused) == SOME < len(possible):  # else the job's node is among the best
-        answers = await objecting.ask_nodes(core.pool, spec, possible)
+        answers = await objecting.ask_nodes(core.pool, spec, possible, reservations=True)
     if standing and core.registry and query.narrowed(spec.where, standing) == spec.where:
         whose = "your standing --on" if spec.user == core.user else f"the standing --on of {spec.user}"
         own = Refused(f"{whose} excludes it", ("user",), "a wider `xos vo standing-on`, which holds for new jobs")
@@ -129,6 +129,8 @@ async def of_command(core: AgentCore, options: JobDefinition, caller: Hello, wou
         winners, reason = _choose_parts(core, request, willing, options.nodes)
     else:
         winners, reason = [one.node for one in verdicts if one.refusal is None][:1], why_none(verdicts)
+    if not winners and any(objecting.RESERVATION in one.who for one in refused.values()):
+        reason = "the job would wait, because nodes are reserved"
     scorer = None
     if winners:
         scorer, reason = (None, NAMED) if spec.node else why_won(verdicts, winners, (*first, *SCORERS))

@@ -20,6 +20,8 @@ from xtreemos.vo.rule_questions import Job, Objections
 
 AT_ONCE: Final = 32
 ASK_S: Final = 5.0
+RESERVATION: Final = "reservation"
+"""The `who` of a node on which a job would only wait."""
 
 
 class Answers(NamedTuple):
@@ -29,8 +31,8 @@ class Answers(NamedTuple):
     unknown: list[str]
 
 
-async def ask_nodes(pool: NodePool, spec: JobSpec, nodes: Iterable[str]) -> Answers:
-    """Ask these nodes about the VO's rules, their owners' rules and the user's budgets."""
+async def ask_nodes(pool: NodePool, spec: JobSpec, nodes: Iterable[str], *, reservations: bool = False) -> Answers:
+    """Ask these nodes about the VO's rules, their owners' rules and the user's budgets, and if wanted about `reservations` in the way."""
     if command_of(spec).role is Role.NOTIFICATION:  # the answers would be about an ordinary job, which has no exemptions
         return Answers({}, [])
     job = Job(
@@ -51,16 +53,18 @@ async def ask_nodes(pool: NodePool, spec: JobSpec, nodes: Iterable[str]) -> Answ
             try:
                 await pool.verify(node, spec.where)
                 answer = await pool.call(node, "policy.ask", msgspec.to_builtins(job), ASK_S)
-                said = msgspec.convert(answer, Objections).objections
+                told = msgspec.convert(answer, Objections)
             except (XosError, msgspec.ValidationError):
                 found.unknown.append(node)
                 return
-        if said:
+        if said := told.objections:
             found.refused[node] = Refused(
                 printable("; ".join(one.why for one in said)),
                 tuple(one.who for one in said),
                 printable("; and ".join(dict.fromkeys(one.remedy for one in said))),
             )
+        elif told.reserved and reservations and not (spec.reservation or spec.into):
+            found.refused[node] = Refused(printable(f"it {told.reserved}"), (RESERVATION,), "wait, or ask an administrator")
 
     await asyncio.gather(*map(ask, nodes))
     return Answers(dict(sorted(found.refused.items())), sorted(found.unknown))
