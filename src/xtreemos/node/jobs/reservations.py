@@ -212,7 +212,8 @@ class Reservations(JobHook, Component):
         if (found := holds.in_the_way(book, wish)) is None:
             return ""
         one = held[found.id]
-        whose = "for another VO" if one.vo != vo else f"for group {one.group}" if one.group else f"by {one.user}"
+        own = f"for group {one.group} (--reservation {one.id})" if one.group else f"by {one.user}"
+        whose = own if one.vo == vo else "for another VO"
         if one.begins_at > book.now_at:
             return f"{holds.RESERVED} {whose} from {_utc(one.begins_at)}, and takes jobs whose --time ends before"
         return f"{holds.RESERVED} {whose} until {_utc(one.ends_at)}"
