@@ -91,7 +91,7 @@ class Modules(build_py):
             for name in ("init", "part", "sshfront", "tether", "xsave", *earlier, *(["pager"] if has_xxhash() else [])):
                 build(name, Path(self.build_lib) / "xtreemos/native" / name)
             build("ghost", Path(self.build_lib) / "xtreemos/native/xos")  # for jobs, wherever the command is installed
-            for name in ("node", "session"):
+            for name in ("node", "session", "packet"):
                 build(f"carrier/{name}", Path(self.build_lib) / f"xtreemos/native/{name}-carrier", *CARRIER)
             build("drmaa/drmaa", Path(self.build_lib) / "xtreemos/native/libdrmaa.so", *LIBRARY)
             for name in ("criu", "restore", "catch", "view", "shm"):

@@ -254,6 +254,7 @@ XOSD = (
     Row("part.save",            "F H + H F H F F F", lambda s: {"job": s.job, "id": "c" + "a" * 12}, then=NO_PART),
     Row("part.news",            "F F F F F F F + P", _part),
     Row("part.link",            "F F F F F F F + P", _part),
+    Row("part.carry",           "F F F F F F F + P", _part),
     Row("reserve.hold",         "F + + + F + F F F", _hold),
     Row("reserve.keep",         "F O + O F O F F F", lambda s: {"id": RESERVATION, "nodes": ["n1"]}),
     Row("reserve.list",         "F 0 + 0 + 0 0 F F", shows=lambda s: RESERVATION),

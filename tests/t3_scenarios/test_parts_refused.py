@@ -32,6 +32,9 @@ JOIN = {"job": JOB, "nodes": ["n1", "n2"]}
         (Caller("node", vo=VO, name="n2"), "part.link", LINK | {"from": 0}, "refused"),
         (Caller("node", vo=VO, name="n2"), "part.link", LINK | {"from": -1}, "refused"),
         (Caller("node", vo=VO, name="n2"), "part.drained", JOIN, "not-for-you"),
+        (Caller("user", vo=VO, name=USER), "part.carry", LINK, "not-for-you"),
+        (Caller("node", vo="other", name="n2"), "part.carry", LINK, "job-not-here"),
+        (Caller("node", vo=VO, name="n3"), "part.carry", LINK, "refused"),
     ],
 )
 def test_all_others_are_refused(tmp_path, caller, method, params, code):

@@ -16,6 +16,10 @@ ROOT = Path(__file__).parents[2]
 PAGE = "docs/run/cluster.md"
 SSH = "xos ssh-config >~/hall.conf; ssh -F ~/hall.conf hall-c"
 LOOP = "sh -c 'began=$(date +%s); while :; do echo $began $(hostname); sleep 0.2; done'"
+COUNT_ROUTES = """while sleep 0.2; do
+    for a in 0 1 2; do $XOS_RSH -n p$a 'for b in 0 1 2; do $XOS_RSH -n p$b true; done; ip route | grep -c xv0'; done >vxlan-new
+    mv vxlan-new vxlan-routes
+done"""
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.story]
 
@@ -58,6 +62,29 @@ def _job(hall, words, user="alice"):
 def test_programs_still_get_one_row_for_each_machine(hall):
     rows = until(lambda: len(found := json.loads(hall.out("xos nodes --json"))) == 3 and found, "all nodes answer")
     assert {row["node"]: row.get("cluster") for row in rows} == {"n1": None, "n2": "hall-c", "n3": "hall-c"}
+
+
+def test_a_private_network_admits_only_members_and_can_be_withdrawn_under_a_job(hall):
+    def rule():
+        return hall.out("nft list chain inet xtreemos_jobs input | grep 'udp dport 7600'", node="n2", user=None).strip()
+
+    def join(option):
+        return [hall.out(f"xos cluster join hall-c {option}", node=node, user=None) for node in ("n2", "n3")]
+
+    def by_vxlan():
+        return sorted(hall.sh("cat vxlan-routes").stdout.decode().split())
+
+    closed = rule()
+    assert closed.endswith("drop")
+    assert "saddr" not in closed
+    assert all("NOT encrypted" in said for said in join("--private-network"))
+    (address,) = [row["addresses"][0] for row in json.loads(hall.out("xos vo resource list --json")) if row["node"] == "n3"]
+    assert rule() == f"udp dport 7600 ip saddr != {address} drop"
+    with _job(hall, f"--nodes 3 -- sh -c {shlex.quote(COUNT_ROUTES)}"):
+        until(lambda: by_vxlan() == ["0", "1", "1"], "the two members use vxlan", 100)
+        assert not any("encrypted" in said for said in join("--no-private-network"))
+        assert rule() == closed
+        until(lambda: by_vxlan() == ["0", "0", "0"], "all use TLS", 100)
 
 
 def test_a_session_starts_jobs_only_in_the_cluster(hall):

@@ -335,6 +335,18 @@ def test_a_narrow_parallel_job_spans_old_and_new_nodes_and_a_wide_one_avoids_the
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", released.having(Feature.PARALLEL))
 @pytest.mark.soak
+def test_busy_parts_talk_between_old_and_new_nodes(old):
+    new = Grid(old.name)
+    for node in ("n2", "n3"):
+        _upgrade(new, node)
+    ring = "xos run -n --nodes 3 -- sh -c 'head -c 50000000 /dev/zero | $XOS_RSH p1 $XOS_RSH p2 cat | wc -c'"
+    until(lambda: new.sh("xos run -n --nodes 3 -- true", node="n3").returncode == 0, "all nodes are back")
+    assert new.out(ring, node="n3") == "50000000\n"
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("release", released.having(Feature.PARALLEL))
+@pytest.mark.soak
 def test_a_parallel_job_keeps_its_files_when_the_last_node_is_upgraded(old):
     """Its agent stays that of the released version. bob logs out, since his old log-in gives its tickets to every node."""
     new = Grid(old.name)

@@ -11,6 +11,7 @@ import pytest
 
 from kits.grid import until
 from kits.moves import run
+from kits.parts import with_parts
 
 BOTH = "xos run --nodes 2"
 
@@ -69,6 +70,23 @@ def test_it_is_one_entry_that_one_ctrl_c_ends_and_no_other_job_reaches_it(grid, 
     own_shell.sendcontrol("c")
     own_shell.answer()
     assert own_shell.code() == 130
+
+
+def test_busy_parts_bypass_xosd_also_after_their_carrier_or_xosd_was_killed(grid):
+    def carrier():
+        """The newest one, once it has written a megabyte to its part."""
+        script = "pid=$(pgrep -nf '^xos-carrier packet') && grep -Eq '^wchar: [0-9]{7}' /proc/$pid/io && echo $pid"
+        return grid.sh(script, user=None, node="n2").stdout.decode().strip()
+
+    until(lambda: not carrier(), "earlier parts have ended", 150)
+    with_parts(grid, f"ln -sfn $PWD ../busy; ({BOTH} --each -- python3 program.py >out; echo $? >code) &>/dev/null </dev/null &")
+    seen = ["", until(carrier, "packets bypass xosd")]
+    for victim in (seen[-1], grid.pid("n2", "xosd")):
+        grid.out(f"kill -9 {victim}", user=None, node="n2")
+        seen.append(until(lambda: (pid := carrier()) not in seen and pid, "another carrier has taken over", 100))
+    ended = grid.out("cd moves/busy; touch end; until [ -s code ]; do sleep 0.05; done; cat code; sort out")
+    assert ended.split() == ["0", "p0:whole", "p1:whole"]
+    until(lambda: not carrier(), "the carrier has ended with its part")
 
 
 def test_connections_between_parts_outlive_the_daemon_that_carries_them(grid):

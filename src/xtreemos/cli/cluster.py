@@ -20,6 +20,10 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="The cluster.")]
 DRAIN_AGAIN_S = 5.0
 TOKEN_HELP = "From the first machine, or from `xos cluster invite`; - reads it from standard input."  # noqa: S105  # no secret
 OWNER_HELP = "A member who sees and signals everybody's processes after `ssh NAME`; may be given again. Replaces the earlier list."
+PRIVATE_HELP = "Let parallel jobs use vxlan, which is faster and NOT encrypted, to the cluster's machines that have this option, too. A member joins again to change it."
+NOT_ENCRYPTED = (
+    "private network: packets of parallel jobs are NOT encrypted between machines with this option (vxlan, port 7600/udp)"
+)
 
 
 def _as_root(method: str, **params: object) -> Any:
@@ -28,7 +32,12 @@ def _as_root(method: str, **params: object) -> Any:
 
 
 def _invitation(made: Mapping[str, Any]) -> str:
-    return f"on your other machines, within a day:\n  xos cluster join {made['cluster']} {made['token']}"
+    option = " --private-network" if made.get("private_network") else ""
+    return f"on your other machines, within a day:\n  xos cluster join {made['cluster']} {made['token']}{option}"
+
+
+def _network(found: Mapping[str, Any]) -> list[str]:
+    return [NOT_ENCRYPTED] if found.get("private_network") else []
 
 
 def _warn(found: Mapping[str, Any]) -> None:
@@ -43,6 +52,7 @@ def join(
     name: Name,
     token: Annotated[str | None, typer.Argument(metavar="[TOKEN]", help=TOKEN_HELP)] = None,
     owners: Annotated[list[str] | None, typer.Option("--owner", metavar="MEMBER", help=OWNER_HELP)] = None,
+    private_network: Annotated[bool | None, typer.Option("--private-network/--no-private-network", help=PRIVATE_HELP)] = None,
     vo: Vo = None,
     as_json: Json = False,
 ) -> None:
@@ -50,11 +60,19 @@ def join(
     if name.startswith("xosc1."):
         raise typer.BadParameter("the cluster's name comes before the token", param_hint="NAME")
     text = sys.stdin.readline() if token == "-" else token  # noqa: S105  # not a secret but a sign
-    found = _as_root("join", cluster=name, token=text, owners=owners, vo=vo or context.vo_option())
+    found = _as_root("join", cluster=name, token=text, owners=owners, private_network=private_network, vo=vo or context.vo_option())
+    if private_network and "private_network" not in found:
+        sys.exit(
+            "xos: this machine has joined, but its running daemon is too old for --private-network; run `xos up --restart`, then join again"
+        )
     if token is None and found["machines"] == [found["node"]]:
         found |= _as_root("invite")
     _warn(found)
-    lines = [f"node {found['node']} is a machine of cluster {name}", *([_invitation(found)] if "token" in found else [])]
+    lines = [
+        f"node {found['node']} is a machine of cluster {name}",
+        *_network(found),
+        *([_invitation(found)] if "token" in found else []),
+    ]
     print(json.dumps(found, indent=1) if as_json else "\n".join(lines))
 
 
@@ -76,6 +94,7 @@ def show(as_json: Json = False) -> None:
         f"owners: {', '.join(found['owners']) or 'none'}",
         f"balancing: {found['balance']}",
         f"settings: version {found['version']}",
+        *_network(found),
         *(["this machine is drained"] if found["drained"] else []),
     ]
     print(json.dumps(found, indent=1) if as_json else "\n".join(lines))

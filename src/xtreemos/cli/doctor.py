@@ -92,13 +92,20 @@ def _settings() -> tuple[NodeConfig | None, list[Check]]:
         return None, []
 
 
+def _has_private_peers() -> bool:
+    try:
+        return bool(json_module.loads((node_paths().private / "cluster.json").read_bytes()).get("private_peers"))
+    except (OSError, ValueError):  # no cluster, or the caller is not root
+        return False
+
+
 def _of_machine(config: NodeConfig | None) -> list[Check]:
     """Return the rows for the machine. The kernel is asked for a running node's rules, because jobs also run while xosd is dead."""
     if config is not None and config.network == "none":
         return [replace(row, state="warn") if (row.name, row.state) == ("nft", "fail") else row for row in examine()]
     is_running = os.geteuid() == 0 and read_pids(str(node_paths().run))
     ranges, of_addresses = addressing.examine(node_paths(), config)
-    of_vxlan = [probe_vxlan()] if config is not None and private_networks(config) else []
+    of_vxlan = [probe_vxlan()] if config is not None and (private_networks(config) or _has_private_peers()) else []
     return [*([probe_job_rules()] if is_running else []), *examine(ranges), *of_addresses, *of_vxlan]
 
 

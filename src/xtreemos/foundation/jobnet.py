@@ -185,16 +185,25 @@ class JobNetPool:
 
         Twice in the pool it would be given to two jobs at once. Without an owner ("") it serves nobody again.
         """
+        if (surplus := self.take_back(net, owner)) is not None:
+            self.remove(surplus)
+
+    def take_back(self, net: JobNet, owner: str) -> JobNet | None:
+        """Do the part of `give_back` that runs no program; return the network that the caller has to `remove`, if any."""
         with self._lock:
             if net.number not in self._used or net.number in self._leaving or self._is_ready(net):
-                return
+                return None
             leaving = net
             if owner:
                 self._waiting.append((owner, net))
                 if len(self._fresh) + len(self._waiting) <= self._kept:
-                    return
+                    return None
                 leaving = self._waiting.popleft()[1]
             self._leaving.add(leaving.number)
+        return leaving
+
+    def remove(self, leaving: JobNet) -> None:
+        """Destroy a network that `take_back` has returned. Raises NetworkFailed."""
         self._destroy(leaving.interface, Path(leaving.path))
         with self._lock:
             self._used.discard(leaving.number)

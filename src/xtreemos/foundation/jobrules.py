@@ -21,8 +21,8 @@ import select
 import socket
 import struct
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv4Network
+from dataclasses import dataclass, replace
+from ipaddress import IPv4Address, IPv4Network, collapse_addresses
 
 from xtreemos.foundation import forwarding, resolver
 from xtreemos.foundation.jobnet import SERVICE_PORT, VXLAN_PORT, NetworkFailed, run_tool
@@ -124,7 +124,7 @@ def ruleset(wishes: Wishes, machine: Surroundings) -> str:
     those that stay within one user's programs. The owner's own NAT rules, such as those for a container's ports, come first.
     """
     ranges, node_ports, private = wishes.ranges, wishes.node_ports, wishes.private
-    strangers = f"udp dport {VXLAN_PORT} ip saddr != {{ {', '.join(private)} }} drop" if private else ""
+    strangers = f"ip saddr != {{ {', '.join(private)} }}" if private else "meta nfproto ipv4"  # a device may outlast the setting
     listed = ", ".join(map(str, node_ports))
     allowed = f'iifname "{PREFIX}*" tcp dport {{ {listed} }} accept' if node_ports else ""
     leave = "accept" if wishes.outgoing else "reject with icmpx admin-prohibited"
@@ -146,7 +146,7 @@ table inet {TABLE} {{
     iifname "{PREFIX}*" icmp type echo-request accept
     iifname "{PREFIX}*" ct status dnat tcp dport {SERVICE_PORT} accept
     {allowed}
-    {strangers}
+    udp dport {VXLAN_PORT} {strangers} drop
     iifname "{PREFIX}*" reject with icmpx admin-prohibited
   }}
   chain forward {{
@@ -265,13 +265,19 @@ class JobRules:
     """The tables, the XFRM policies and IP forwarding in the caller's network namespace. One thread at a time may use it."""
 
     def __init__(self, wishes: Wishes) -> None:
-        self._wishes = wishes
+        self._wishes = self._loaded = wishes
+        self._configured = wishes.private
         self._name_servers: list[str] = []
         self._interfaces: dict[str, bool] | None = None
         self._filters_bridges = False
         self._listeners: dict[tuple[int, int], socket.socket] = {}
         self._readable = select.poll()
         self._is_stale = True
+
+    def admit_vxlan(self, addresses: Sequence[str]) -> None:
+        """Accept vxlan from these addresses, besides the configured networks, from the next `load` on. May be called during a load."""
+        networks = collapse_addresses(map(IPv4Network, (*self._configured, *addresses)))
+        self._wishes = replace(self._wishes, private=list(map(str, networks)))
 
     def descriptors(self) -> list[int]:
         """Return the descriptors that become readable when the answer of `is_stale` may have changed."""
@@ -284,7 +290,7 @@ class JobRules:
 
     def was_changed(self) -> bool:
         """Like `is_stale`, but without reading the machine's name servers again."""
-        self._is_stale |= forwarding.filters_bridges() != self._filters_bridges
+        self._is_stale |= forwarding.filters_bridges() != self._filters_bridges or self._wishes is not self._loaded
         if not self._readable.poll(0):  # lost notifications show as POLLERR
             return self._is_stale
         removals = [kind for kind, _ in self._received(_XFRM_POLICY) if kind is None or kind in _XFRM_REMOVALS]
@@ -295,7 +301,7 @@ class JobRules:
     def load(self) -> None:
         """Replace the tables in one transaction, then set the policies and switch forwarding on. Raises NetworkFailed."""
         self.is_stale()  # consumes the notifications of earlier changes
-        self._is_stale = False
+        self._is_stale, self._loaded = False, self._wishes
         try:
             self._listen(_NFTABLES)
             self._listen(_IPV4_NETCONF)
@@ -308,7 +314,7 @@ class JobRules:
                 filters_bridges=self._filters_bridges,
                 name_servers=self._name_servers,
             )
-            run_tool(["nft", "-f", "-"], ruleset(self._wishes, machine))
+            run_tool(["nft", "-f", "-"], ruleset(self._loaded, machine))
             self._is_stale = self._count_transactions() > 1  # one of them is ours
             self._block_unmarked()
             if self._wishes.outgoing:

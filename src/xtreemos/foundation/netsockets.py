@@ -6,6 +6,7 @@ import contextlib
 import fcntl
 import functools
 import os
+import re
 import socket
 import struct
 from collections.abc import Callable
@@ -71,6 +72,19 @@ def open_tun(netns: str, name: str) -> int:
 def tcp_table(netns: str) -> str:
     """Return the kernel's tables of TCP sockets there, as /proc/net/tcp has them. Raises OSError."""
     return _made_in(netns, read_table)
+
+
+def open_tcp_table(netns: str) -> str:
+    """As `tcp_table`, but sockets in TIME_WAIT may be missing. Raises OSError.
+
+    For the tables of even an empty network the kernel walks those of the whole machine, which takes some 10 ms.
+    """
+
+    def read() -> str:
+        counts = "".join(path.read_text() for path in Path("/proc/thread-self/net").glob("sockstat*"))
+        return "" if set(re.findall(r"TCP6?: inuse (\S+)", counts)) == {"0"} else read_table()
+
+    return _made_in(netns, read)
 
 
 def extend_tcp_timeouts(netns: str, outage_s: float) -> None:

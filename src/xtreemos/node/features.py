@@ -84,6 +84,7 @@ from xtreemos.node.mail.service import Mailer
 from xtreemos.node.moves import wishes
 from xtreemos.node.moves.precopy import channel
 from xtreemos.node.moves.service import MoveService
+from xtreemos.node.parts import bypass
 from xtreemos.node.parts.service import Parts
 from xtreemos.node.people.accounts import Guests
 from xtreemos.node.people.commands import SessionCommands
@@ -291,6 +292,7 @@ class Features:
             carrying.MARK: self.service.links.take,
             obituary.MARK: self.dissolving.answer,
             channel.MARK: self.moves.inlets.take,
+            bypass.MARK: self.parts.arrivals.take,
         }
 
     # -- construction ----------------------------------------------------------------------------------------------------
@@ -379,7 +381,7 @@ class Features:
         self.reservations = Reservations(
             jobs, self.oversight, allowed=self._may_reserve, why_void=self._why_void, changed=self._wake_detached
         )
-        self.cluster = Membership(node, jobs, self.policy.trouble, self._wake_detached)
+        self.cluster = Membership(node, jobs, self.policy.trouble, self._wake_detached, self.guard.admit_vxlan)
         self.cluster_logins = ClusterLogins(jobs, self.cluster.cluster_in)
         self.vouching = Vouching(jobs, self.cluster.cluster_in)
         self.foreground_leases = ForegroundLeases(jobs, self.fencing)
@@ -411,7 +413,9 @@ class Features:
             reservations=self.reservations,
             ssh=self.ssh,
         )
-        self.parts = Parts(jobs, node.vos, lambda: node.config, has_networks=self.networks.enabled)
+        self.parts = Parts(
+            jobs, node.vos, lambda: node.config, has_networks=self.networks.enabled, is_private_peer=self.cluster.is_private_peer
+        )
         self.temporary = TemporaryJobs(node, jobs, self.policy, self.networks)
         self.images = Images(node, jobs, self.home_rule, HookChain([self.policy, self.temporary]))
         self.moves = MoveService(

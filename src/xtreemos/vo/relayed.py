@@ -28,9 +28,9 @@ def _close(unwanted: asyncio.Future[T]) -> None:
         unwanted.result().close()
 
 
-async def first_of(ways: Sequence[Callable[[], Awaitable[T]]]) -> T:
-    """Return the first connection that comes about; raises the last way's XosError if none does."""
-    tries: list[asyncio.Future[T]] = []
+async def first_of(ways: Sequence[Callable[[], Awaitable[T]]], *, together: int = 1) -> T:
+    """Return the first connection that comes about; raises the last way's XosError if none does. The first `together` begin at once."""
+    tries: list[asyncio.Future[T]] = [asyncio.ensure_future(way()) for way in ways[: together - 1]]
     found: asyncio.Future[T] | None = None
     try:
         while found is None and (len(tries) < len(ways) or not all(one.done() for one in tries)):

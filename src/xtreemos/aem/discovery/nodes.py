@@ -382,11 +382,14 @@ class NodePool:
         registry: Registry = _none_attested,
         prepare: Callable[[], Awaitable[None]] | None = None,
         has_sites: Callable[[], bool] = bool,
+        is_public: Callable[[], bool] = bool,
     ) -> None:
         """`tune` sets options of each connection before it is used. Without a `registry` no node matches a query that names attested values.
 
-        `prepare` is awaited before each connection, and may renew the identity.
+        `prepare` is awaited before each connection, and may renew the identity. A machine that `is_public` is behind no
+        router, so it seldom reaches a relayed node directly, and tries the relay at the same time.
         """
+        self._is_public = is_public
         self._prepare = prepare
         self._has_sites = has_sites
         self._pings_seldom = False
@@ -785,7 +788,7 @@ class NodePool:
             return peer
 
         tries = [functools.partial(connect_by, way) for way in ways]
-        return await (relayed.first_of(tries) if one.relays else tries[0]())
+        return await (relayed.first_of(tries, together=2 if self._is_public() else 1) if one.relays else tries[0]())
 
     async def _tuned(self, way: Callable[[], Awaitable[socket.socket]]) -> socket.socket:
         sock = await way()

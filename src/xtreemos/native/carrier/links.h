@@ -1,5 +1,5 @@
 /*
- * links.h: what both carriers are made of: one loop, orders from the Python process that decides (descriptor 0; the end of it is ours), news for it,
+ * links.h: what all carriers are made of: one loop, orders from the Python process that decides (descriptor 0; the end of it is ours), news for it,
  * and links. A link is a connection with frames of many channels: TLS 1.3 with a key that both ends were given, or a plain socket on this machine.
  * foundation/carrying.py is the other side of orders and news.
  */

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -36,9 +36,21 @@ CERTIFIED_S: Final = 60.0
 
 
 class Membership(Component):
-    """`policy_trouble` tells why the owner's rules cannot be used. `changed` is called when the machine has joined or left."""
+    """`policy_trouble` tells why the owner's rules cannot be used. `changed` is called when the machine has joined or left.
 
-    def __init__(self, node: Node, jobs: LocalJobs, policy_trouble: Callable[[], str], changed: Callable[[], None]) -> None:
+    `admit_vxlan` opens the firewall to the machines of a private network.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        jobs: LocalJobs,
+        policy_trouble: Callable[[], str],
+        changed: Callable[[], None],
+        admit_vxlan: Callable[[Sequence[str]], Awaitable[None]],
+    ) -> None:
+        self._admit_vxlan = admit_vxlan
+        self._admitted: tuple[str, ...] = ()
         self._node = node
         self._jobs = jobs
         self._policy_trouble = policy_trouble
@@ -60,6 +72,7 @@ class Membership(Component):
             log.warning("%s cannot be read, so this machine has to join its cluster again: %s", self._path, error)
             return
         self._has_state.set()
+        await self._admit(self._state.private_peers)
 
     def cluster_in(self, vo: str) -> str:
         """Return the cluster on which the owner and a VO agree; "" if there is none."""
@@ -85,12 +98,33 @@ class Membership(Component):
         self._state = state
         self._has_state.set()
 
+    # -- the private network ---------------------------------------------------------------------------------------------
+
+    def is_private_peer(self, vo: str, address: str) -> bool:
+        """Tell whether the parts of a VO's jobs may use vxlan between this machine and that address."""
+        return self._state is not None and self._state.vo == vo and address in self._admitted
+
+    async def _admit(self, peers: tuple[str, ...]) -> None:
+        if peers != self._admitted:
+            self._admitted = peers
+            await self._admit_vxlan(peers)
+
+    async def _follow_members(self) -> None:
+        state = self._state
+        if state is None or (runtime := self._node.vos.get(state.vo)) is None:
+            await self._admit(())
+        elif (state.private_network and runtime.synced.is_set()) or (self._admitted and not state.private_network):
+            await self._admit(peers := settings.private_peers(state, runtime.node, runtime.nodes))
+            if peers != state.private_peers:
+                self._save(msgspec.structs.replace(state, private_peers=peers))
+
     # -- the shared files ------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
         while await self._has_state.wait():
             async with self._turn:
                 try:
+                    await self._follow_members()
                     if self._state is not None and self.cluster_in(self._state.vo):
                         self._receive()
                         await self._publish()
@@ -144,7 +178,7 @@ class Membership(Component):
         }
 
     async def _join(self, call: ServerCall) -> Any:
-        """`cluster.join {cluster, vo?, token?, owners?}` of root: joins a cluster, or without a token founds it. Answers as `cluster.show`."""
+        """`cluster.join {cluster, vo?, token?, owners?, private_network?}` of root: joins a cluster, or without a token founds it. Answers as `cluster.show`."""
         name, runtime = check_full_node(str(call.params.get("cluster", ""))), self._runtime(call.params.get("vo"))
         token, owners = call.params.get("token"), [str(one) for one in call.params.get("owners") or ()]
         await runtime.synced.wait()
@@ -162,6 +196,9 @@ class Membership(Component):
             self._receive()
             if owners:
                 write_atomically(self._folder / settings.OWNERS, listed)
+            if isinstance(is_private := call.params.get("private_network"), bool):
+                self._save(msgspec.structs.replace(self._current()[0], private_network=is_private))
+            await self._follow_members()
         return await self._show(call)
 
     def _runtime(self, vo: object) -> VoRuntime:
@@ -199,11 +236,11 @@ class Membership(Component):
         self._changed()
 
     async def _invite(self, _call: ServerCall) -> Any:
-        """`cluster.invite` of root: `{cluster, token, expires_at}` for further machines. The earlier token becomes void."""
+        """`cluster.invite` of root: `{cluster, token, expires_at, private_network}` for further machines. The earlier token becomes void."""
         state, runtime = self._current()
         token = settings.make_token(state.key, os.urandom(settings.KEY_BYTES))
         answer = await runtime.ask_cda("cluster_invite", {"cluster": state.cluster, "secret": settings.open_token(token)[1]})
-        return {"cluster": state.cluster, "token": token, **answer}
+        return {"cluster": state.cluster, "token": token, "private_network": state.private_network, **answer}
 
     async def _remove(self, call: ServerCall) -> Any:
         """`cluster.remove {node?, force?}` of root: takes a machine, by default this one, out of the cluster; answers `{cluster, node}`."""
@@ -218,6 +255,7 @@ class Membership(Component):
                 self._path.unlink(missing_ok=True)
                 self._state = None
                 self._has_state.clear()
+                await self._follow_members()
                 await self._wait_certified(runtime, "")
         return {"cluster": state.cluster, "node": node}
 
@@ -230,7 +268,7 @@ class Membership(Component):
         return [one.job for one in live if "cluster" in attested.named(query.parse(self._jobs.spec_of(one).where))]
 
     async def _show(self, _call: ServerCall) -> Any:
-        """`cluster.show` of root: `{cluster, vo, node, machines, owners, balance, version, drained, replaced, trouble}`."""
+        """`cluster.show` of root: `{cluster, vo, node, machines, owners, balance, version, drained, private_network, replaced, trouble}`."""
         state, runtime = self._current()
         return {
             "cluster": state.cluster,
@@ -241,6 +279,7 @@ class Membership(Component):
             "balance": wishes.policy_name(self._node.paths),
             "version": state.version,
             "drained": wishes.is_paused(self._node.paths),
+            "private_network": state.private_network,
             "replaced": [str(path) for name in settings.SHARED if (path := self._folder / f"{name}.replaced").exists()],
             "trouble": self._trouble,
         }

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Mapping
+from ipaddress import ip_address
 from typing import Final
 
 import msgspec
@@ -18,6 +19,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from xtreemos.errors import UsageError
 from xtreemos.vo.clusters import SEALED_BYTES_MAX
 from xtreemos.vo.errors import BadCredential, BadToken
+from xtreemos.vo.model import PublicNode
 
 OWNERS: Final = "cluster-owners"
 SHARED: Final = ("policy.cedar", "balance", OWNERS)
@@ -37,6 +39,18 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     key: bytes
     version: int
     files: dict[str, bytes]
+    private_network: bool = False
+    """This machine's choice of vxlan."""
+    private_peers: tuple[str, ...] = ()
+    """The last result of `private_peers`, for a daemon that has not read the registry yet."""
+
+
+def private_peers(state: State, own: str, nodes: Mapping[str, PublicNode]) -> tuple[str, ...]:
+    """Return the IPv4 addresses with which the machine `own` may exchange vxlan: those of its cluster's other machines."""
+    members = {name: one.addresses[:1] for name, one in nodes.items() if one.attested.cluster == state.cluster}
+    if not state.private_network or members.pop(own, None) is None:
+        return ()
+    return tuple(sorted(address for first in members.values() for address in first if ip_address(address).version == 4))
 
 
 def make_token(key: bytes, salt: bytes) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections.abc import Sequence
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.foundation.jobnet import NetworkFailed
@@ -57,6 +58,12 @@ class Guard(JobHook, Component):
         """Return when the rules are in place: at once, unless they were just changed. Raises RulesMissing."""
         await self.restore()
         self.check()
+
+    async def admit_vxlan(self, addresses: Sequence[str]) -> None:
+        """Load rules that accept vxlan from these machines, and no longer from those of the last call."""
+        if self._rules is not None:
+            self._rules.admit_vxlan(addresses)
+            await self.restore()
 
     async def restore(self, *, retry: bool = False) -> None:
         """Load the rules if they were changed or, with `retry`, if the last load failed. Cancellation does not stop a load."""

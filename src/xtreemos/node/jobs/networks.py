@@ -9,6 +9,7 @@ from typing import Any
 
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.fabric import rpc
+from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.jobnet import JobNet, JobNetPool, NetworkFailed, close_way_out
 from xtreemos.foundation.jobranges import Ranges
 from xtreemos.foundation.jobrules import JobRules, Wishes
@@ -24,6 +25,7 @@ log = logging.getLogger(__name__)
 
 READY = 8
 LOW = 4  # with fewer ready than this new ones are made: to replace each one that is lent would make and destroy one for every job
+REMOVALS_MAX = 2
 KEPT_MAX = 48  # networks that wait after a burst of jobs; each costs the kernel some 100 KiB
 
 
@@ -35,6 +37,8 @@ class Nets:
         self._pool = pool
         self._kept = dict(kept or {})
         self._filling: asyncio.Task[None] | None = None
+        self._removals = Tasks()
+        self._removing = asyncio.Semaphore(REMOVALS_MAX)
 
     async def take(self, vo: str) -> JobNet:
         """Return a network for a job of a VO; at once if one is ready."""
@@ -53,8 +57,13 @@ class Nets:
 
     def give_back(self, path: str, vo: str) -> None:
         """Take back the network of a VO's ended job; only jobs of that VO get it again."""
+        if (surplus := self._pool.take_back(self._pool.find(path), vo)) is not None:
+            self._removals.start(self._remove(surplus), f"remove network {surplus.interface}")
+
+    async def _remove(self, net: JobNet) -> None:
         try:
-            self._pool.give_back(self._pool.find(path), vo)
+            async with self._removing:  # many at once would occupy all threads
+                await asyncio.to_thread(self._pool.remove, net)
         except XosError as error:
             log.warning("%s", error)
 

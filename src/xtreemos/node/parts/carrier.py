@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import socket
 import time
 from collections.abc import AsyncIterator, Callable
 
@@ -15,10 +14,12 @@ from xtreemos.aem.jobspec import Part
 from xtreemos.aem.roster import LINGER_S, Move, Roster
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.fabric.rpc import ClientCall
-from xtreemos.foundation import netsockets, portable
+from xtreemos.foundation import netsockets
 from xtreemos.foundation.cancelling import Tasks, side_by_side
 from xtreemos.foundation.frames import CHUNK_BYTES
+from xtreemos.foundation.tools import native
 from xtreemos.node.parts.backlog import Backlog
+from xtreemos.node.parts.bypass import Bypass, packets_before_link
 from xtreemos.node.parts.direct import Direct
 from xtreemos.node.parts.packets import knocks, packets, receiver, reset, unsettled
 
@@ -29,15 +30,9 @@ READS_MAX = 32  # in one turn of the loop
 UNSENT_BYTES_MAX = 1 << 20  # to one node; more is dropped, which tells TCP in the job to slow down
 AGAIN_S = 0.2
 AGAIN_S_MAX = 1.0
+BYPASS_AGAIN_S = 2.0
 TELL_S = 10.0
 QUIET_S = 1.0  # what a part wrote last may be on its way still: it is gone when no packet came for so long
-
-
-def tune(sock: socket.socket) -> None:
-    """Make a connection fit to carry TCP: little waits in it, and a lost packet does not slow all streams inside."""
-    sock.setsockopt(socket.IPPROTO_TCP, portable.TCP_NOTSENT_LOWAT, 128 * 1024)
-    with contextlib.suppress(FileNotFoundError, PermissionError):  # this kernel has none
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
 
 
 class Carrier:
@@ -58,7 +53,12 @@ class Carrier:
         """Has an entry for each part for which `_keep_linked` runs."""
         self._busy_s = 0.0
         self._beside = Tasks()
-        asyncio.get_running_loop().add_reader(tun, self._on_readable)
+        self._until_bypass: dict[int, int] = {}
+        """For each linked part whose node has a native carrier: after how many more packets we ask for a bypass."""
+        self._bypassing: set[int] = set()
+        self._source = tun
+        self.bypass = Bypass(native("packet-carrier"), tun, first_address=self._numbers.start, index=part.index, read_from=self._read_from)
+        self._read_from(tun)
         self._beside.start(direct.open(), f"vxlan of {part.of}")  # a daemon may have died while it was shut
 
     @property
@@ -73,9 +73,11 @@ class Carrier:
         """Parts have come, gone or moved. Connections to those that are gone are reset."""
         before, self.roster = self.roster, roster
         if gone := set(before.living).intersection(roster.gone):
+            self.bypass.forget(*gone)
             self._beside.start(self._mourn(gone), f"parts of {self.part.of} are gone")
         for move in set(roster.moves) - set(before.moves):
             self._unlink(move.index)
+            self.bypass.forget(move.index)
             self._beside.start(self.direct.forget(move.index), f"part {move.index} of {self.part.of} has moved")
 
     def _unlink(self, to: int) -> None:
@@ -90,19 +92,25 @@ class Carrier:
         """
         self._is_cut_off = True
         try:
+            await self.bypass.shut()
             async with self.direct.shut():
                 yield
         finally:
             if not has_left():
                 self._is_cut_off = False
+                if self._tun >= 0:
+                    self.bypass.open()
                 self._beside.start(self.direct.open(), f"vxlan of {self.part.of}")
                 for to in self._links:  # a new link brings the route by vxlan back
                     self._unlink(to)
 
+    async def _tcp_table(self) -> str:
+        return await asyncio.to_thread(netsockets.open_tcp_table, self.direct.netns)
+
     async def _mourn(self, gone: set[int]) -> None:
         await self.direct.forget(*gone)
         with contextlib.suppress(OSError):  # this part has ended, too
-            self.deliver(b"".join(knocks(netsockets.tcp_table(self.direct.netns), gone, self._numbers)))
+            self.deliver(b"".join(knocks(await self._tcp_table(), gone, self._numbers)))
 
     async def tell(self, roster: Roster, but: int | None = None, *, first: int = 0) -> None:
         """Tell the other parts, from number `first` on, where the parts are."""
@@ -123,15 +131,21 @@ class Carrier:
         elif not self.part.index:
             await self.tell(roster, first=self.part.count)
 
+    def _read_from(self, source: int) -> None:
+        loop = asyncio.get_running_loop()
+        loop.remove_reader(self._source)
+        self._source = source
+        loop.add_reader(source, self._on_readable)
+
     def _on_readable(self) -> None:
         batches: dict[int, list[bytes]] = {}
         for _ in range(READS_MAX):
             try:
-                packet = os.read(self._tun, PACKET_BYTES_MAX)
+                packet = os.read(self._source, PACKET_BYTES_MAX)
             except BlockingIOError:
                 break
             except OSError:  # the device has gone with its network
-                asyncio.get_running_loop().remove_reader(self._tun)
+                asyncio.get_running_loop().remove_reader(self._source)
                 break
             if (to := receiver(packet, self._numbers)) is not None and 0 <= to < len(self.nodes) and not self._is_cut_off:
                 batches.setdefault(to, []).append(packet)
@@ -154,6 +168,17 @@ class Carrier:
         for at in range(0, len(batch), step):
             if link.peer.unsent_bytes < UNSENT_BYTES_MAX:
                 link.send_data(0, 0, b"".join(batch[at : at + step]))
+        if to in self._until_bypass and to not in self._bypassing:
+            self._until_bypass[to] -= len(batch)
+            if self._until_bypass[to] <= 0:
+                self._bypassing.add(to)
+                self._beside.start(self._bypass(to), f"bypass to part {to} of {self.part.of}")
+
+    async def _bypass(self, to: int) -> None:
+        if node := self.nodes[to]:
+            await self.bypass.connect(to, self.pool, node, self._asked(to))
+        await asyncio.sleep(BYPASS_AGAIN_S)
+        self._bypassing.remove(to)
 
     async def _keep_linked(self, to: int) -> None:
         """Connect again and again while packets wait; afterwards the next packet begins anew."""
@@ -172,19 +197,24 @@ class Carrier:
     async def _link(self, to: int, node: str) -> None:
         """Connect, send the backlog, and stay until the link ends."""
         with contextlib.closing(await self.pool.open(node, "part.link", self._asked(to))) as call:
-            offer = (await call.receive()).body.get("direct")
+            linked = (await call.receive()).body
             if self.nodes[to] != node:
                 return
             self._links[to] = call
+            if linked.get("carries"):
+                is_relayed = any(one.relays for one in self.pool.last_answers([node]))
+                self._until_bypass[to] = packets_before_link(self.part.index, to, is_relayed=is_relayed)
             try:
                 backlog, self._waiting[to] = self._waiting[to], Backlog()
                 self._send(to, backlog.at(time.monotonic()))
-                if offer:
+                if offer := linked.get("direct"):
                     self._beside.start(self.direct.take(to, offer), f"vxlan to part {to} of {self.part.of}")
                 await call.result()
                 await self.direct.forget(to)
             finally:
                 del self._links[to]
+                self._until_bypass.pop(to, None)
+                self.bypass.forget(to)  # in an outage the backlog has to get the packets
 
     def deliver(self, data: bytes | memoryview) -> bool:
         """Give the part packets that came for it; False: it has ended."""
@@ -200,7 +230,7 @@ class Carrier:
         end_s = began_s + LINGER_S
         while (left_s := min(end_s, self._busy_s + QUIET_S) - time.monotonic()) > 0:
             await asyncio.sleep(left_s)
-            if receivers := unsettled(netsockets.tcp_table(self.direct.netns), self._numbers) & set(self.roster.living):
+            if receivers := unsettled(await self._tcp_table(), self._numbers) & set(self.roster.living):
                 self._busy_s = time.monotonic()
                 if receivers - self._links.keys():
                     end_s = min(self._busy_s, began_s + outage_s) + LINGER_S
@@ -211,8 +241,9 @@ class Carrier:
             await self._linger(outage_s)
         tell = self.tell if move or (self.part.is_late and self.nodes[0]) else self.tell_unannounced
         await tell(self.roster.after(move) if move else self.roster.without(self.part.index))
-        asyncio.get_running_loop().remove_reader(self._tun)
-        os.close(self._tun)
-        self._tun = -1
+        tun, self._tun = self._tun, -1
+        await self.bypass.shut()
+        asyncio.get_running_loop().remove_reader(tun)
+        os.close(tun)
         await self._beside.close()
         os.close(self._network)

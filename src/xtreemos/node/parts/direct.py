@@ -1,4 +1,4 @@
-"""The kernel's way between parts, vxlan: five times as fast as the carrier, and not encrypted. Only between machines whose owners both call their network private.
+"""The kernel's way between parts, vxlan: faster than the carrier, and not encrypted. Only between machines whose owners both call their network private.
 
 Each part has a device with a random number (VNI) of its own. It has no address: a route for each single part leads there, past the tun device.
 The route exists only while probes by vxlan are answered: a firewall may close its UDP port at any time.
@@ -42,10 +42,10 @@ def _hardware(index: int) -> str:
 
 
 class Direct:
-    """Of one part. Whatever fails here leaves the packets to the carrier. `is_shut`: nobody reaches this node."""
+    """Of one part. Whatever fails here leaves the packets to the carrier. `allows` tells whether an address may be used."""
 
     def __init__(
-        self, netns: str, index: int, folder: Path, config: NodeConfig, is_shut: Callable[[], bool], ranges: Ranges
+        self, netns: str, index: int, folder: Path, config: NodeConfig, allows: Callable[[str], bool], ranges: Ranges
     ) -> None:
         self.netns = netns
         self.ranges = ranges
@@ -56,14 +56,14 @@ class Direct:
         with contextlib.suppress(FileNotFoundError, ValueError):
             self._number = int(self._file.read_text())
         self._config = config
-        self._is_shut = is_shut
+        self._allows = allows
         self._one_at_a_time = asyncio.Lock()
         self._offers: dict[int, object] = {}
         """By part, a token of the call of `take` that may route to it."""
 
     async def offer(self, far: str) -> dict[str, Any] | None:
         """Return how the node at this address may send to the part directly, if it may."""
-        if self._is_shut() or not is_private(self._config, far):
+        if not self._allows(far):
             return None
         async with self._one_at_a_time:
             try:
@@ -98,11 +98,11 @@ class Direct:
         )
         own, worked = self.ranges.part_address(self._index), None
         while is_current():
-            works = await probe.answers(self.netns, DEVICE, own, address)
+            works = self._allows(far) and await probe.answers(self.netns, DEVICE, own, address)
             if works != worked and is_current():
                 route = f"route replace {address}/32 dev {DEVICE} src {own}" if works else f"route flush exact {address}/32"
                 await self._change(["ip", route], only_if=is_current)
-                if not works:
+                if not works and self._allows(far):
                     log.info("vxlan to %s does not work, so parts use TLS; is port %d/udp open there?", far, jobnet.VXLAN_PORT)
             worked = works
             await asyncio.sleep(PROBE_EVERY_S)

@@ -13,7 +13,6 @@ from typing import Any
 
 import msgspec
 
-from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX, PARTS_MAX, WIDE_FACT, Part
 from xtreemos.aem.manager.model import Cause, moved_to
 from xtreemos.aem.roster import Move, Roster, gone_in, roster_in
@@ -33,21 +32,24 @@ from xtreemos.node.jobs.refusals import NoSuchJob
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.parts import layout
-from xtreemos.node.parts.carrier import Carrier, tune
-from xtreemos.node.parts.direct import Direct
-from xtreemos.node.rss.pools import gather_for
+from xtreemos.node.parts.bypass import Arrivals
+from xtreemos.node.parts.carrier import Carrier
+from xtreemos.node.parts.direct import Direct, is_private
+from xtreemos.node.parts.pools import Pools
 from xtreemos.node.vo.runtime import VoRuntime
 
 log = logging.getLogger(__name__)
 
 DEVICE = "xg0"
+RELAYED_BYPASSES_MAX = 32  # each is a connection, and a relay carries only so many to one node
 JOIN_S = 10.0  # the agent tells all nodes at once: one that is called before waits so long for its own word
 
 
 class Parts(JobHook, Component):
     """Handlers of `part.*`."""
 
-    def __init__(self, jobs: LocalJobs, vos: Mapping[str, VoRuntime], config: Callable[[], NodeConfig], *, has_networks: bool = True) -> None:
+    def __init__(self, jobs: LocalJobs, vos: Mapping[str, VoRuntime], config: Callable[[], NodeConfig], *, has_networks: bool = True, is_private_peer: Callable[[str, str], bool] = lambda _vo, _address: False) -> None:
+        self._is_private_peer = is_private_peer
         self._has_networks = has_networks
         self._config = config
         self._tuns: dict[str, int] = {}
@@ -60,6 +62,9 @@ class Parts(JobHook, Component):
         """Parts that have ended, and whose last packets are carried."""
         self._carriers_changed = asyncio.Condition()
         self._beside = Tasks()
+        self._pools = Pools()
+        self.arrivals = Arrivals()
+        self._bypass_count = 0
         self.is_possible = layout.program() is not None and os.access(netsockets.TUN, os.W_OK)
         self._can_widen = jobs.ranges.can_widen
 
@@ -72,6 +77,7 @@ class Parts(JobHook, Component):
             "part.drained": guarded(frozenset({"user"}), after(self._jobs.wait_life, self._wait_drained)),
             "part.news": guarded(frozenset({"node"}), after(self._jobs.wait_life, self._news)),
             "part.link": guarded(frozenset({"node"}), after(self._jobs.wait_life, self._link)),
+            "part.carry": guarded(frozenset({"node"}), after(self._jobs.wait_life, self._bypass)),
         }
 
     def facts(self, _vo: str) -> dict[str, Any]:
@@ -95,7 +101,7 @@ class Parts(JobHook, Component):
             await asyncio.to_thread(jobnet.confine_sources, netns, ranges.parts)
         await asyncio.to_thread(jobnet.add_tun, netns, DEVICE, ranges, part.index)
         try:
-            netsockets.extend_tcp_timeouts(netns, start.running.away_s)
+            await asyncio.to_thread(netsockets.extend_tcp_timeouts, netns, start.running.away_s)
         except OSError as error:  # /proc/sys is read-only in some containers
             log.info("%s keeps the kernel's TCP timeouts: %s", start.running.key, error)
         self._tuns[netns] = self._open_tun(netns)
@@ -152,17 +158,9 @@ class Parts(JobHook, Component):
             await carrier.close(Move(carrier.part.index, running.attempt + 1, to.node) if to else None, outage_s)
         finally:
             del self._carriers[running.key], self._ending[running.key], self._carried[running.key]
-        if self._pool_of(running, carrier.part) is None:
-            await carrier.pool.close()
+            self._pools.give_back(carrier.pool)
         async with self._carriers_changed:
             self._carriers_changed.notify_all()
-
-    def _pool_of(self, running: Running, part: Part) -> NodePool | None:
-        """Return the connections that a job's parts here share, if any: each is pinged, and a node accepts few of another."""
-        for key, other in self._carried.items():
-            if (other.vo, other.user, self._carriers[key].part.of) == (running.vo, running.user, part.of):
-                return self._carriers[key].pool
-        return None
 
     async def _carry(self, running: Running, part: Part, roster: Roster) -> None:
         runtime = self._vos.get(running.vo)
@@ -170,15 +168,19 @@ class Parts(JobHook, Component):
             return
         self._note(running, part.count, roster)
         tun = self._tuns.pop(running.netns) if running.netns in self._tuns else self._open_tun(running.netns)
-        pool = self._pool_of(running, part) or NodePool(runtime.issued.trust, lambda: runtime.issued.identity, gather_for(runtime), tune=tune)
         network = os.open(running.netns, os.O_RDONLY | os.O_CLOEXEC)  # its path goes with the part, before its last packets have
         folder = self._jobs.paths.jobs / running.key
         ranges = layout.ranges_of(part, self._jobs.ranges)
-        direct = Direct(f"/proc/{os.getpid()}/fd/{network}", part.index, folder, self._config(), lambda: runtime.reach.is_shut, ranges)
+        allows = functools.partial(self._allows_vxlan, runtime)
+        direct = Direct(f"/proc/{os.getpid()}/fd/{network}", part.index, folder, self._config(), allows, ranges)
+        pool = self._pools.take(runtime, running.user)
         self._carriers[running.key] = Carrier(tun, network, part=part, user=running.user, roster=roster, pool=pool, direct=direct)
         self._carried[running.key] = running
         async with self._carriers_changed:
             self._carriers_changed.notify_all()
+
+    def _allows_vxlan(self, runtime: VoRuntime, far: str) -> bool:
+        return not runtime.reach.is_shut and (is_private(self._config(), far) or self._is_private_peer(runtime.vo, far))
 
     def _note(self, running: Running, known_count: int, roster: Roster) -> None:
         assert running.part is not None
@@ -281,10 +283,22 @@ class Parts(JobHook, Component):
         return {}
 
     async def _link(self, call: ServerCall) -> Any:
-        """`part.link {job, user, to, from}` of the node that has part `from`: EVENT `linked`, with `direct {address, number}` if it may send by vxlan; then DATA are whole IPv4 packets for part `to`."""
+        """`part.link {job, user, to, from}` of the node that has part `from`: EVENT `linked`, with `direct {address, number}` if it may send by vxlan, and `carries` if it may call `part.carry`; then DATA are whole IPv4 packets for part `to`."""
         running, carrier = await self._called(call)
         offer = await carrier.direct.offer(call.caller.address) if running.exit is None else None
-        call.send_event({"type": "linked", "direct": offer})
+        call.send_event({"type": "linked", "direct": offer, "carries": carrier.bypass.is_possible})
         while (frame := await call.receive()).kind is Kind.DATA and carrier.deliver(frame.body):
             pass
+        return {}
+
+    async def _bypass(self, call: ServerCall) -> Any:
+        """`part.carry {job, user, to, from}` of the node that has part `from`: EVENT `{ticket, key}` for a link between the two parts' native carriers. Stays open as long as the link."""
+        running, carrier = await self._called(call)
+        if self._vos[running.vo].reach.is_shut and self._bypass_count >= RELAYED_BYPASSES_MAX:
+            raise TryLater(f"node {self._jobs.node} takes no further link by its relay")
+        self._bypass_count += 1
+        try:
+            await carrier.bypass.accept(call.params["from"], call, self.arrivals)
+        finally:
+            self._bypass_count -= 1
         return {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 
 import pytest
 
@@ -76,6 +77,16 @@ def test_when_there_are_too_many_the_one_that_waits_longest_goes(pool):
     assert (pool.ready_count("red"), pool.ready_count("blue")) == (4, 8)
     pool.give_back(lent[15], "red")  # twice, and as somebody else: it is blue's and stays
     assert (pool.ready_count("red"), pool.ready_count("blue")) == (4, 8)
+
+
+def test_a_network_is_destroyed_outside_the_loop(pool, monkeypatch):
+    async def destroyer():
+        loop, thread = asyncio.get_running_loop(), asyncio.Future()
+        monkeypatch.setattr(JobNetPool, "_destroy", lambda *_: loop.call_soon_threadsafe(thread.set_result, threading.get_ident()))
+        Nets(pool).give_back(pool.take("red").path, "")
+        return await thread
+
+    assert asyncio.run(destroyer()) != threading.get_ident()
 
 
 def test_a_network_of_nobody_serves_nobody_again(pool):
