@@ -81,6 +81,8 @@ def test_busy_parts_bypass_xosd_also_after_their_carrier_or_xosd_was_killed(grid
     until(lambda: not carrier(), "earlier parts have ended", 150)
     with_parts(grid, f"ln -sfn $PWD ../busy; ({BOTH} --each -- python3 program.py >out; echo $? >code) &>/dev/null </dev/null &")
     seen = ["", until(carrier, "packets bypass xosd")]
+    groups = f"cat /proc/{seen[-1]}/cgroup"
+    until(lambda: "/user=alice/for=carriers" in grid.out(groups, user=None, node="n2"), "the carrier counts against its user")
     for victim in (seen[-1], grid.pid("n2", "xosd")):
         grid.out(f"kill -9 {victim}", user=None, node="n2")
         seen.append(until(lambda: (pid := carrier()) not in seen and pid, "another carrier has taken over", 100))

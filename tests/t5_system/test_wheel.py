@@ -44,7 +44,7 @@ def test_a_user_logs_in_and_works_with_it_without_root(grid, installed):
 
 
 def test_it_holds_what_a_node_needs_and_no_test_tools(installed):
-    ask = "from xtreemos.foundation.tools import native, modules; print(native('init'), native('sshfront'), native('tether'), (modules() / 'instruments').exists())"
+    ask = "from xtreemos.foundation.tools import native, modules; print(native('init'), native('sshfront'), native('tether'), native('packet-carrier'), (modules() / 'instruments').exists())"
     said = subprocess.run([installed / "bin/python", "-c", ask], cwd="/", capture_output=True, text=True, check=True).stdout.split()
     assert "None" not in said
     assert said[-1] == "False"

@@ -29,6 +29,13 @@ def test_no_file_needs_more_than_glibc_2_28(home):
     assert not [path for path, minor in needed.items() if minor > 28]
 
 
+@pytest.mark.parametrize("name", ["node", "session", "packet"])
+def test_a_carrier_finds_openssl_beside_itself(home, name):
+    native = home / "lib/common/xtreemos/native"
+    assert b"$ORIGIN\0" in (native / f"{name}-carrier").read_bytes()
+    assert (native / "libssl.so.3").samefile(home / "lib/libssl.so.3")
+
+
 def test_the_programs_start(home):
     assert "Usage" in printed(home / "bin/xos", "--help")
     assert "+CRIU" in printed(home / "tools/bin/crun", "--version")

@@ -861,7 +861,7 @@ async def serve_tls(
         except ssl.SSLError as error:
             failed(error, address)
         except OSError as error:
-            log.info("connection from %s ended before it was one: %s", address, error)
+            log.info("connection from %s ended during its handshake: %r", address, error)
 
     def taken(sock: socket.socket, address: str) -> None:
         if sum(host == address for host in greeting.values()) >= HANDSHAKES_EACH_MAX:

@@ -20,6 +20,7 @@ from pathlib import Path
 from xtreemos.errors import XosError
 from xtreemos.foundation.grouppaths import (
     ACCOUNTS_GLOB,
+    CARRIERS,
     Account,
     account_path,
     cgroup_path,
@@ -267,6 +268,12 @@ class Cgroups:
             self.remove(group)
             raise
         return group
+
+    def charge_carrier(self, account: Account, pid: int) -> None:
+        """Count a process in the share and the usage of a user, outside their jobs. Blocks. Raises CgroupError, OSError."""
+        group = self.create(CARRIERS, Limits(), account)
+        for folder in (str(group.v2), *group.join_folders):
+            _write(Path(folder, "cgroup.procs"), str(pid))
 
     def _limit(self, group: Group, limits: Limits) -> None:
         if limits.memory_bytes is not None:

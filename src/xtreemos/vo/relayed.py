@@ -66,6 +66,12 @@ async def through(relay: str, node: str, door: Door, trust: Trust, identity: Ide
         raise rpc.NoConnection(f"node {node} does not answer by its relay", "is that node up? try `xos nodes`") from error
 
 
-def ways(relays: Sequence[str], node: str, door: Door, trust: Trust, identity: Identity) -> list[Callable[[], Awaitable[socket.socket]]]:
-    """Return a way for each relay that a node has named."""
-    return [functools.partial(through, relay, node, door, trust, identity) for relay in relays[:CORES]]
+def ways(
+    relays: Sequence[str], node: str, door: Door, trust: Trust, identity: Callable[[], Identity]
+) -> list[Callable[[], Awaitable[socket.socket]]]:
+    """Return a way for each relay that a node has named. A way may outlast a certificate, so each use asks for the `identity`."""
+
+    async def way(relay: str) -> socket.socket:
+        return await through(relay, node, door, trust, identity())
+
+    return [functools.partial(way, relay) for relay in relays[:CORES]]

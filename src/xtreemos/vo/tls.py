@@ -23,6 +23,7 @@ from xtreemos.foundation import platform, portable
 from xtreemos.names import member_of
 from xtreemos.vo.admission import Admission
 from xtreemos.vo.document import Trust
+from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.x509 import attested_in, cda_dns, verify_node_x509, verify_personal_x509, vo_dns
 
 log = logging.getLogger(__name__)
@@ -169,7 +170,7 @@ class Gate:
 
 
 def identify_node(
-    trust: Trust, now: Callable[[], float], expected: str | None, member: str = ""
+    trust: Trust, now: Callable[[], float], expected: str | None, member: str = "", *, revoked: RevocationSet | None = None
 ) -> Callable[[ssl.SSLObject | ssl.SSLSocket, str], Caller]:
     """Return the client's check of a server: it must be node `expected` of the VO (any full node if None).
 
@@ -179,7 +180,9 @@ def identify_node(
 
     def identify(connection: ssl.SSLObject | ssl.SSLSocket, address: str) -> Caller:
         der = connection.getpeercert(binary_form=True)
-        caller, _issued_at = verify([der or b""], trust, int(now()))
+        caller, issued_at = verify([der or b""], trust, int(now()))
+        if revoked is not None and revoked.covers(caller, issued_at):
+            raise NotServed(f"node {caller.name} at {address} was removed from the VO")
         if expected is not None and caller.name != expected:
             raise NotServed(f"{address} is node {caller.name}, not {expected}")
         return replace(caller, address=address, attested=attested_in(der or b""))

@@ -52,5 +52,5 @@ async def dial_tls(record: MrcRecord | OsdRecord, identity: Identity) -> Peer:
     direct = functools.partial(rpc.connect_tls, host, port, context, name, identify=who, reach_s=REACH_S)
     if isinstance(record, MrcRecord) or not record.relays:
         return await direct()
-    ways = relayed.ways(record.relays, record.node, "osd", identity.trust, identity)
+    ways = relayed.ways(record.relays, record.node, "osd", identity.trust, lambda: identity)
     return await relayed.first_of([direct, *(functools.partial(direct, way=way) for way in ways)])

@@ -42,6 +42,17 @@ def test_a_job_gets_a_cpuset_if_the_kernel_has_that_controller_even_before_anybo
     assert [file.read_text() for file in files] == expected
 
 
+def test_a_carrier_joins_its_user_in_each_hierarchy_and_is_no_job(tmp_path):
+    files = [tmp_path / mount / "xtreemos-n1/vo=demo/user=alice/for=carriers/cgroup.procs" for mount in ("v2", "cpu")]
+    for file in files:
+        file.parent.mkdir(parents=True)
+        file.touch()
+    groups = Cgroups("n1", tmp_path / "v2", {"cpu": tmp_path / "cpu"})
+    groups.charge_carrier(Account("demo", "alice"), 77)
+    assert [file.read_text() for file in files] == ["77", "77"]
+    assert not groups.each_job()
+
+
 def test_jobs_are_found_in_both_layouts(tmp_path):
     paths = {"old.1": "/xtreemos-n1/old.1", "new.1": "/xtreemos-n1/vo=demo/user=alice/new.1"}
     for path in (*paths.values(), "/xtreemos-n1/vo=demo/user=bob"):

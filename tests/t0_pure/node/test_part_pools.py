@@ -44,6 +44,12 @@ def test_an_idle_pool_is_closed_after_a_while():
     asyncio.run(story())
 
 
+def test_a_kept_way_shows_the_relay_the_current_certificate(monkeypatch):
+    monkeypatch.setattr(relayed, "through", lambda *args: asyncio.sleep(0, args[-1]))
+    (way,) = relayed.ways(["relay"], "n2", "rpc", Mock(), iter(["first", "renewed"]).__next__)
+    assert [asyncio.run(way()), asyncio.run(way())] == ["first", "renewed"]
+
+
 def test_a_relay_can_be_tried_together_with_the_direct_way(monkeypatch):
     monkeypatch.setattr(relayed, "AHEAD_S", 3600)
     ways = [asyncio.Event().wait, lambda: asyncio.sleep(0, "relay")]

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import msgspec
 
+from xtreemos.foundation import forwarding
 from xtreemos.foundation.jobrules import JobRules, Surroundings, Wishes, ruleset
 from xtreemos.node.cluster.settings import State, private_peers
 
@@ -17,6 +18,15 @@ def test_only_a_member_that_chose_it_has_private_peers_and_those_are_members():
     new = msgspec.structs.replace(old, private_network=True)
     assert private_peers(new, "a", nodes) == ("10.0.0.2",)
     assert private_peers(old, "a", nodes) == private_peers(new, "c", nodes) == ()
+
+
+def test_other_members_make_the_rules_stale_without_a_message_from_the_kernel(monkeypatch):
+    monkeypatch.setattr(forwarding, "filters_bridges", bool)
+    rules = JobRules(Wishes(outgoing=True))
+    rules._is_stale = False
+    assert not rules.was_changed()
+    rules.admit_vxlan(["10.3.0.1"])
+    assert rules.was_changed()
 
 
 def test_members_are_admitted_beside_the_configured_networks_without_overlap():

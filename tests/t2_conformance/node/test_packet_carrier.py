@@ -6,7 +6,9 @@ import os
 import signal
 import socket
 import struct
+from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -28,9 +30,15 @@ def pair(stack, kind=socket.SOCK_STREAM):
 class Part:
     def __init__(self, stack, index):
         self.stack, self.index, self.sources = stack, index, []
+        self.charge = Mock()
         self.job, self.tun = pair(stack, socket.SOCK_SEQPACKET)
         self.bypass = Bypass(
-            native("packet-carrier"), self.tun.fileno(), first_address=FIRST, index=index, read_from=self.sources.append
+            native("packet-carrier"),
+            self.tun.fileno(),
+            first_address=FIRST,
+            index=index,
+            charge=self.charge,
+            read_from=self.sources.append,
         )
         stack.push_async_callback(self.bypass.shut)
 
@@ -80,6 +88,30 @@ def test_a_link_carries_both_ways_and_other_packets_go_to_xosd():
             assert await asyncio.get_running_loop().sock_recv(two.bypass._process.unrouted, 99) == other
 
     with_three(story)
+
+
+@pytest.mark.root
+def test_the_carrier_is_not_root_and_hides_its_keys():
+    async def story(one, two, _three):
+        await one.link(two)
+        file = Path(f"/proc/{one.bypass._process._pid}/status")
+        status = {name: values for name, *values in map(str.split, file.read_text().splitlines())}
+        assert status["Uid:"] == status["Gid:"] == ["65534"] * 4
+        assert (status["Groups:"], status["CapPrm:"], status["NoNewPrivs:"]) == ([], ["0" * 16], ["1"])
+        assert file.stat().st_uid == 0, "the process is not dumpable"
+
+    with_three(story)
+
+
+def test_a_carrier_that_cannot_be_charged_to_its_user_leaves_the_packets_to_xosd(caplog):
+    async def story(one, _two, _three):
+        one.charge.side_effect = PermissionError
+        await one.attach("C", 1, pair(one.stack)[0]).wait()
+        one.charge.assert_called_once_with(one.bypass._process._pid)
+        assert one.sources[-1] == one.tun.fileno()
+
+    with_three(story)
+    assert "control group" in caplog.text
 
 
 def test_a_full_link_does_not_stall_the_others():

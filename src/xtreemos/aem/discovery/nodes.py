@@ -56,6 +56,7 @@ from xtreemos.foundation.query import Query, parse
 from xtreemos.names import check_node, member_of
 from xtreemos.vo import relayed
 from xtreemos.vo.document import Trust
+from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.tls import Identity, client_context, identify_node
 from xtreemos.vo.x509 import user_in, vo_dns
 
@@ -383,12 +384,15 @@ class NodePool:
         prepare: Callable[[], Awaitable[None]] | None = None,
         has_sites: Callable[[], bool] = bool,
         is_public: Callable[[], bool] = bool,
+        revoked: RevocationSet | None = None,
     ) -> None:
         """`tune` sets options of each connection before it is used. Without a `registry` no node matches a query that names attested values.
 
         `prepare` is awaited before each connection, and may renew the identity. A machine that `is_public` is behind no
         router, so it seldom reaches a relayed node directly, and tries the relay at the same time.
+        No connection is made to a node whose certificate is `revoked`.
         """
+        self._revoked = revoked
         self._is_public = is_public
         self._prepare = prepare
         self._has_sites = has_sites
@@ -769,18 +773,19 @@ class NodePool:
     async def _dial(self, one: Candidate) -> Peer:
         """Connect at a node's address; soon also by its relays, since that address may be private, or another machine's here."""
         identity = self._identity()
+        member = user_in(identity.chain_pem) if member_of(one.node) else ""
         connect = functools.partial(
             rpc.connect_tls,
             one.address,
             one.port,
             client_context(self._trust, identity),
             vo_dns(self._trust.vo),
-            identify=identify_node(self._trust, time.time, one.node, user_in(identity.chain_pem) if member_of(one.node) else ""),
+            identify=identify_node(self._trust, time.time, one.node, member, revoked=self._revoked),
             timeout_s=CONNECT_S,
             who=f"node {one.node}",
         )
         direct: Callable[[], Awaitable[socket.socket]] = functools.partial(reached, one.address, one.port, UPLINK.allow(CONNECT_S))
-        ways = [direct, *relayed.ways(one.relays, one.node, "rpc", self._trust, identity)]
+        ways = [direct, *relayed.ways(one.relays, one.node, "rpc", self._trust, self._identity)]
 
         async def connect_by(way: Callable[[], Awaitable[socket.socket]]) -> Peer:
             peer = await connect(way=functools.partial(self._tuned, way))
@@ -809,7 +814,7 @@ class NodePool:
             raise rpc.NoConnection(
                 f"node {node} does not answer by a relay", "see `xos nodes`; if it is reached directly, run `xos ssh-config` again"
             )
-        return await relayed.first_of(relayed.ways(found[0].relays, node, door, self._trust, self._identity()))
+        return await relayed.first_of(relayed.ways(found[0].relays, node, door, self._trust, self._identity))
 
     async def _find_again(self, node: str) -> None:
         """Ask where a node is that was not there: it may have another address, for the next try."""
@@ -892,6 +897,10 @@ class NodePool:
 
         if not self._peers:
             await asyncio.gather(*map(again, sorted(self._used_s, key=self._used_s.__getitem__)[-REOPENED_MAX:]))
+
+    def peers(self) -> set[Peer]:
+        """Return the open connections."""
+        return {*self._peers.values(), *self._ping_due}
 
     def disconnect(self) -> None:
         """Close every connection, and forget which nodes could not be reached: this machine's network has changed."""

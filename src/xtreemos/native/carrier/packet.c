@@ -7,11 +7,13 @@
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
+#include <grp.h>
 
 #include "links.h"
 
 enum { PARTS = 4096, HEADER_BYTES = 20, SOURCE_AT = 12, TARGET_AT = 16, PACKET_BYTES_MAX = 65535, READS_MAX = 64 };
 enum { UNSENT_BYTES_MAX = 1 << 20 }; /* of one link. More is dropped: to stop reading the device would stall the other links */
+enum { NOBODY = 65534 };
 
 static struct watch tun = {.fd = -1};
 static int to_xosd = -1;
@@ -29,10 +31,21 @@ static int goes(const char *packet, size_t count, uint32_t from, uint32_t to)
     return count >= HEADER_BYTES && (packet[0] & 0xF0) == 0x40 && part_at(packet + SOURCE_AT) == from && part_at(packet + TARGET_AT) == to;
 }
 
+/* We parse what members send, and need only our descriptors. A change of user resets PR_SET_DUMPABLE and PR_SET_PDEATHSIG. */
+static void drop_root(void)
+{
+    tls_context(); /* perhaps only root can read the library */
+    if (!geteuid() && (setgroups(0, NULL) || setgid(NOBODY) || setuid(NOBODY)))
+        die("cannot drop root");
+    prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0);
+    prctl(PR_SET_DUMPABLE, 0);
+}
+
 static void take_order(const struct order *order, const int *fds)
 {
     if (order->what != 'T' || tun.fd >= 0)
         errno = EINVAL, die("order");
+    drop_root();
     prctl(PR_SET_PDEATHSIG, SIGKILL); /* the next xosd cannot open the device while we have it */
     first_address = order->job, own_part = order->channel, to_xosd = fds[1];
     watch(&tun, fds[0], EPOLLIN, NULL);

@@ -41,7 +41,7 @@ from xtreemos.node.moves.precopy import pager, sender
 from xtreemos.node.moves.precopy.channel import Outlet
 from xtreemos.node.moves.precopy.model import FORMAT, JOB_BYTES_MIN, Offer, PrecopyFailed
 from xtreemos.node.moves.saving import Held, Saver
-from xtreemos.node.rss.pools import gather_for
+from xtreemos.node.rss.pools import pool_for
 from xtreemos.node.tree.rights import submission_of
 from xtreemos.node.vo.runtime import VoRuntime
 
@@ -91,7 +91,7 @@ class Leaving:
     async def pool(self, vo: str) -> AsyncIterator[NodePool]:
         """Yield the way to the VO's other nodes."""
         runtime = self._vos[vo]
-        pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, gather_for(runtime), registry=runtime.all_attested)
+        pool = pool_for(runtime, registry=runtime.all_attested)
         try:
             yield pool
         finally:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
+import math
 import secrets
 import socket
 from collections.abc import Callable, Iterator
@@ -27,13 +27,13 @@ from xtreemos.foundation.cancelling import until_one_ends
 from xtreemos.node.parts.pools import tune
 from xtreemos.node.parts.process import PacketProcess
 
-log = logging.getLogger(__name__)
-
 MARK: Final = b"P"
 """With this and a ticket a link's connection begins at a node's RPC port."""
 LINKS_MAX: Final = 128  # of one part
 BUSY_PACKETS: Final = 16  # more than the parts need to meet
 CONNECT_S: Final = 10.0
+AGAIN_S: Final = 2.0
+AGAIN_S_MAX: Final = 60.0
 
 
 def packets_before_link(own: int, to: int, *, is_relayed: bool) -> int:
@@ -42,6 +42,30 @@ def packets_before_link(own: int, to: int, *, is_relayed: bool) -> int:
     The two counts of a pair differ, so that usually one side asks: the one that needs no relay, or else the lower part.
     """
     return BUSY_PACKETS * (4 if own > to else 1) * (16 if is_relayed else 1)
+
+
+class Attempts:
+    """Decides when to ask for a link to one part: after `packets`, and then with a pause that doubles until a link lasts. Pure."""
+
+    def __init__(self, packets: int) -> None:
+        self._packets_left = packets
+        self._due_s = self._began_s = -math.inf
+        self._pause_s = 0.0
+
+    def begins(self, packets: int, now_s: float) -> bool:
+        """Count packets that xosd has sent, and tell whether an attempt begins now. No other begins before `end`."""
+        self._packets_left -= packets
+        if self._packets_left > 0 or now_s < self._due_s:
+            return False
+        self._began_s, self._due_s = now_s, math.inf
+        return True
+
+    def end(self, now_s: float) -> bool:
+        """Note that the attempt has failed or its link has ended. Tell whether the pause has just reached its maximum."""
+        before_s = self._pause_s if now_s - self._began_s < AGAIN_S_MAX else 0.0
+        self._pause_s = min(2 * before_s or AGAIN_S, AGAIN_S_MAX)
+        self._due_s = now_s + self._pause_s
+        return before_s < self._pause_s == AGAIN_S_MAX
 
 
 class _Grant(msgspec.Struct):
@@ -81,13 +105,24 @@ class Bypass:
     """The links of one part. Its native carrier starts with the first one.
 
     `read_from` is called with the descriptor from which xosd has to read the part's packets from then on.
+    For `charge`, see `PacketProcess`.
     """
 
-    def __init__(self, program: Path | None, tun: int, *, first_address: int, index: int, read_from: Callable[[int], None]) -> None:
+    def __init__(
+        self,
+        program: Path | None,
+        tun: int,
+        *,
+        first_address: int,
+        index: int,
+        charge: Callable[[int], None],
+        read_from: Callable[[int], None],
+    ) -> None:
         self._program = program
         self._tun = tun
         self._first_address = first_address
         self._index = index
+        self._charge = charge
         self._read_from = read_from
         self._process: PacketProcess | None = None
         self._is_shut = False
@@ -99,10 +134,10 @@ class Bypass:
         """Whether this installation has the native carrier."""
         return self._program is not None
 
-    async def connect(self, to: int, pool: NodePool, node: str, params: dict[str, Any]) -> None:
-        """Ask the node of a part for a link, unless there is one; return when it has ended or failed."""
+    async def connect(self, to: int, pool: NodePool, node: str, params: dict[str, Any]) -> str:
+        """Ask the node of a part for a link, unless there is one. When it has ended or failed, return the reason."""
         if to in self._ends.values():
-            return
+            return "another link is being made"
         try:
             with contextlib.ExitStack() as stack:
                 end = self._reserve(stack, to)
@@ -115,7 +150,8 @@ class Bypass:
                         self._attach(stack, end, carrying.CLIENT_LINK, sock, grant.key)
                 await until_one_ends(end.wait(), call.result())
         except (XosError, OSError, msgspec.ValidationError) as error:
-            log.debug("packets for part %d on node %s pass xosd: %r", to, node, error)
+            return repr(error)
+        return "a native carrier has ended the link; do both nodes have OpenSSL 3?"
 
     async def accept(self, sender: int, call: ServerCall, arrivals: Arrivals) -> None:
         """Grant a link to the node of a part, and return when it has ended. Raises TryLater."""
@@ -147,6 +183,7 @@ class Bypass:
                 self._tun,
                 first_address=self._first_address,
                 index=self._index,
+                charge=self._charge,
                 on_end=lambda: self._read_from(self._tun),
             )
             self._read_from(self._process.unrouted.fileno())

@@ -19,7 +19,7 @@ from xtreemos.foundation.cancelling import Tasks, side_by_side
 from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.foundation.tools import native
 from xtreemos.node.parts.backlog import Backlog
-from xtreemos.node.parts.bypass import Bypass, packets_before_link
+from xtreemos.node.parts.bypass import Attempts, Bypass, packets_before_link
 from xtreemos.node.parts.direct import Direct
 from xtreemos.node.parts.packets import knocks, packets, receiver, reset, unsettled
 
@@ -30,7 +30,6 @@ READS_MAX = 32  # in one turn of the loop
 UNSENT_BYTES_MAX = 1 << 20  # to one node; more is dropped, which tells TCP in the job to slow down
 AGAIN_S = 0.2
 AGAIN_S_MAX = 1.0
-BYPASS_AGAIN_S = 2.0
 TELL_S = 10.0
 QUIET_S = 1.0  # what a part wrote last may be on its way still: it is gone when no packet came for so long
 
@@ -38,7 +37,7 @@ QUIET_S = 1.0  # what a part wrote last may be on its way still: it is gone when
 class Carrier:
     """Of one part, until `close`. It takes over the descriptors: `tun`, and `network`, by which `direct` knows the part's network."""
 
-    def __init__(self, tun: int, network: int, *, part: Part, user: str, roster: Roster, pool: NodePool, direct: Direct) -> None:
+    def __init__(self, tun: int, network: int, *, part: Part, user: str, roster: Roster, pool: NodePool, direct: Direct, charge: Callable[[int], None]) -> None:
         self.roster = roster
         self.part = part
         self.direct = direct
@@ -53,11 +52,10 @@ class Carrier:
         """Has an entry for each part for which `_keep_linked` runs."""
         self._busy_s = 0.0
         self._beside = Tasks()
-        self._until_bypass: dict[int, int] = {}
-        """For each linked part whose node has a native carrier: after how many more packets we ask for a bypass."""
-        self._bypassing: set[int] = set()
+        self._attempts: dict[int, Attempts] = {}
+        """For each linked part whose node has a native carrier: when we ask for a bypass."""
         self._source = tun
-        self.bypass = Bypass(native("packet-carrier"), tun, first_address=self._numbers.start, index=part.index, read_from=self._read_from)
+        self.bypass = Bypass(native("packet-carrier"), tun, first_address=self._numbers.start, index=part.index, charge=charge, read_from=self._read_from)
         self._read_from(tun)
         self._beside.start(direct.open(), f"vxlan of {part.of}")  # a daemon may have died while it was shut
 
@@ -168,17 +166,14 @@ class Carrier:
         for at in range(0, len(batch), step):
             if link.peer.unsent_bytes < UNSENT_BYTES_MAX:
                 link.send_data(0, 0, b"".join(batch[at : at + step]))
-        if to in self._until_bypass and to not in self._bypassing:
-            self._until_bypass[to] -= len(batch)
-            if self._until_bypass[to] <= 0:
-                self._bypassing.add(to)
-                self._beside.start(self._bypass(to), f"bypass to part {to} of {self.part.of}")
+        if (attempts := self._attempts.get(to)) and attempts.begins(len(batch), time.monotonic()):
+            self._beside.start(self._bypass(to, attempts), f"bypass to part {to} of {self.part.of}")
 
-    async def _bypass(self, to: int) -> None:
+    async def _bypass(self, to: int, attempts: Attempts) -> None:
         if node := self.nodes[to]:
-            await self.bypass.connect(to, self.pool, node, self._asked(to))
-        await asyncio.sleep(BYPASS_AGAIN_S)
-        self._bypassing.remove(to)
+            reason = await self.bypass.connect(to, self.pool, node, self._asked(to))
+            level = logging.INFO if attempts.end(time.monotonic()) else logging.DEBUG
+            log.log(level, "packets for part %d of %s on node %s pass xosd: %s", to, self.part.of, node, reason)
 
     async def _keep_linked(self, to: int) -> None:
         """Connect again and again while packets wait; afterwards the next packet begins anew."""
@@ -203,7 +198,7 @@ class Carrier:
             self._links[to] = call
             if linked.get("carries"):
                 is_relayed = any(one.relays for one in self.pool.last_answers([node]))
-                self._until_bypass[to] = packets_before_link(self.part.index, to, is_relayed=is_relayed)
+                self._attempts[to] = Attempts(packets_before_link(self.part.index, to, is_relayed=is_relayed))
             try:
                 backlog, self._waiting[to] = self._waiting[to], Backlog()
                 self._send(to, backlog.at(time.monotonic()))
@@ -213,7 +208,7 @@ class Carrier:
                 await self.direct.forget(to)
             finally:
                 del self._links[to]
-                self._until_bypass.pop(to, None)
+                self._attempts.pop(to, None)
                 self.bypass.forget(to)  # in an outage the backlog has to get the packets
 
     def deliver(self, data: bytes | memoryview) -> bool:

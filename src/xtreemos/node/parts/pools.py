@@ -11,7 +11,7 @@ from typing import Final
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.foundation import portable
 from xtreemos.foundation.cancelling import Tasks
-from xtreemos.node.rss.pools import gather_for
+from xtreemos.node.rss.pools import pool_for
 from xtreemos.node.vo.runtime import VoRuntime
 
 IDLE_S: Final = 60.0
@@ -42,13 +42,7 @@ class Pools:
         """Return the pool for a part, to be given back once."""
         key = runtime.vo, user, runtime.issued.trust.document.version
         if (pool := self._pools.get(key)) is None:
-            pool = self._pools[key] = NodePool(
-                runtime.issued.trust,
-                lambda: runtime.issued.identity,
-                gather_for(runtime),
-                tune=tune,
-                is_public=lambda: not runtime.reach.is_shut,
-            )
+            pool = self._pools[key] = pool_for(runtime, tune=tune, is_public=lambda: not runtime.reach.is_shut)
         if pool in self._idle:
             self._idle.pop(pool).cancel()
         self._parts[pool] += 1

@@ -26,9 +26,12 @@ class PacketProcess:
     """One life of a part's native carrier. While it lives, it alone must read the tun device.
 
     `unrouted` gives the packets for which it has no link. `on_end` is called once, before that socket is closed.
+    `charge` is called in a thread, with the process id.
     """
 
-    def __init__(self, program: Path, tun: int, *, first_address: int, index: int, on_end: Callable[[], None]) -> None:
+    def __init__(
+        self, program: Path, tun: int, *, first_address: int, index: int, charge: Callable[[int], None], on_end: Callable[[], None]
+    ) -> None:
         """Raises OSError."""
         with contextlib.ExitStack() as on_error, contextlib.ExitStack() as given:
             self._orders, orders = _pair(on_error, given)
@@ -48,7 +51,13 @@ class PacketProcess:
         self.exited = asyncio.Event()
         loop = asyncio.get_running_loop()
         loop.add_reader(self._orders.fileno(), self._read_news)
-        loop.add_reader(self._pidfd, self._reap)
+        loop.run_in_executor(None, charge, self._pid).add_done_callback(self._on_charged)
+
+    def _on_charged(self, charging: asyncio.Future[None]) -> None:
+        asyncio.get_running_loop().add_reader(self._pidfd, self._reap)  # no earlier, or another process could get the id
+        if (error := charging.exception()) is not None and not isinstance(error, ProcessLookupError):
+            log.warning("a part's native carrier cannot join its user's control group: %r", error)
+            self.kill()
 
     def link(self, kind: str, to: int, sock: socket.socket, key: bytes, on_down: Callable[[], object]) -> int:
         """Give it a copy of a connection to the carrier of part `to`; return the link's number."""

@@ -21,6 +21,7 @@ from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation import jobnet, netsockets
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.frames import Kind
+from xtreemos.foundation.grouppaths import Account
 from xtreemos.foundation.jobranges import PARTS_FACT
 from xtreemos.foundation.sandbox import SandboxSpec
 from xtreemos.names import check_node
@@ -174,10 +175,17 @@ class Parts(JobHook, Component):
         allows = functools.partial(self._allows_vxlan, runtime)
         direct = Direct(f"/proc/{os.getpid()}/fd/{network}", part.index, folder, self._config(), allows, ranges)
         pool = self._pools.take(runtime, running.user)
-        self._carriers[running.key] = Carrier(tun, network, part=part, user=running.user, roster=roster, pool=pool, direct=direct)
+        charge = functools.partial(self._charge, Account(running.vo, running.user))
+        self._carriers[running.key] = Carrier(
+            tun, network, part=part, user=running.user, roster=roster, pool=pool, direct=direct, charge=charge
+        )
         self._carried[running.key] = running
         async with self._carriers_changed:
             self._carriers_changed.notify_all()
+
+    def _charge(self, account: Account, pid: int) -> None:
+        if self._jobs.nests_groups:  # else users have no groups
+            self._jobs.cgroups.charge_carrier(account, pid)
 
     def _allows_vxlan(self, runtime: VoRuntime, far: str) -> bool:
         return not runtime.reach.is_shut and (is_private(self._config(), far) or self._is_private_peer(runtime.vo, far))

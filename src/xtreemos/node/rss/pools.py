@@ -1,11 +1,11 @@
-"""How a node's own `NodePool`s reach the nodes of other sites."""
+"""A node's own `NodePool`s, and how they reach the nodes of other sites."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
 
-from xtreemos.aem.discovery.nodes import Gather
+from xtreemos.aem.discovery.nodes import Gather, NodePool
 from xtreemos.aem.discovery.sites import AskHead, gather_across
 from xtreemos.node.vo.runtime import VoRuntime
 
@@ -22,3 +22,10 @@ def own_heads(runtime: VoRuntime) -> AskHead:
 def gather_for(runtime: VoRuntime) -> Gather:
     """Return this node's way to ask the nodes of a VO."""
     return gather_across(runtime.fabric, own_heads(runtime))
+
+
+def pool_for(runtime: VoRuntime, **options: Any) -> NodePool:
+    """Return a new pool, with `options` of `NodePool`, that neither makes nor keeps a connection to a removed node."""
+    pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, gather_for(runtime), revoked=runtime.revoked, **options)
+    runtime.pools.add(pool)
+    return pool

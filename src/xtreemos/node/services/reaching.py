@@ -18,7 +18,6 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
 from xtreemos.aem.discovery.dialing import Dialer, Proofs
-from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.errors import PermissionRefused, UsageError, XosError
 from xtreemos.foundation import jobnet, tcptable
 from xtreemos.foundation.cancelling import Tasks
@@ -29,7 +28,7 @@ from xtreemos.foundation.tcptable import Address
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
-from xtreemos.node.rss.pools import gather_for, own_heads
+from xtreemos.node.rss.pools import own_heads, pool_for
 from xtreemos.node.services.own_ports import OwnPorts, PortClosed
 from xtreemos.node.services.proving import Party, Prover
 from xtreemos.node.services.serving import only_within
@@ -86,7 +85,7 @@ class Reaching(JobHook, Component):
         """Return the way to a VO's services, made anew when the VO has another document."""
         runtime = self._vos[vo]
         if vo not in self._dialers or self._dialers[vo][0] is not runtime.issued.trust:
-            pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, gather_for(runtime))
+            pool = pool_for(runtime)
             self._dialers[vo] = runtime.issued.trust, Dialer(pool, self._jobs.node, own_heads(runtime))
         return self._dialers[vo][1]
 

@@ -59,6 +59,8 @@ class Revocations:
                 log.info("%s", running.revoked(kind, standing=record.standing))
                 node.spawn(jobs.end(running), f"end {running.key}")  # one that is slow to start keeps no other one alive
         connected = node.peers()  # whoever comes later is judged at the door
+        if kind == "node":  # data also comes in on the connections that we have made
+            connected += [peer for pool in runtime.pools for peer in pool.peers()]
         asyncio.get_running_loop().call_later(LAST_WORDS_S, self._drop, runtime.vo, kind, name, record, connected)
 
     async def _taken_out(self, runtime: VoRuntime) -> None:

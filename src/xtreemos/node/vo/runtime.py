@@ -17,10 +17,12 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Mapping
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 import msgspec
 
 from xtreemos.aem.agent.login.session import fabric_settings, pack, unpack
+from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.manager.client import JobsClient
 from xtreemos.aem.manager.driver import ManagerDriver
 from xtreemos.aem.manager.events import AuditKill
@@ -177,6 +179,8 @@ class VoRuntime:
         """For a core node's questions to the manager. Each port subscribes for as long as the connection lives, so all share this one."""
         self.secrets = secrets
         self.revoked = RevocationSet()
+        self.pools: WeakSet[NodePool] = WeakSet()
+        """This node's connections to other nodes, which a revocation has to find."""
         self._chains = ChainCache()
         self.audit = Audit(folder / "audit.jsonl")
         self.programs = ProgramLog(folder, entry.vo, node)
