@@ -141,7 +141,7 @@ def unreadable(why: str) -> str:
 
 def not_saved(job: str, why: str) -> str:
     """Return the warning about a job that runs without new checkpoints."""
-    return f"job {job} cannot be saved: {why}. If its node dies, it goes back further"
+    return f"job {job} cannot be saved: {why}. If its node dies, all work that is not in a checkpoint is lost"
 
 
 def lost_notes(job: str, volume: str) -> str:

@@ -96,6 +96,18 @@ def test_a_job_that_has_run_for_200_s_is_given_up_early_only_if_that_helps(job, 
     assert ends_s <= took_s <= ends_s + min(ends_s / 10, 2 * AGAIN_S_MAX)
 
 
+@pytest.mark.parametrize(("saved_s", "why"), [(NEVER, ""), (60, "no contact with node n2 for 15 s")])
+def test_a_kept_part_is_not_given_up_before_its_job_has_a_checkpoint(saved_s, why):
+    async def scene():
+        world, said = Grid(node_s=900, others=2), asyncio.Queue()
+        away, spec = Away(world, world.confirm, world), replace(SPEC, retry=1, part=replace(PART, keep_s=30))
+        away.count_nodes_by(lambda part: part.count if world.now_s() >= saved_s else 0)
+        timeouts = away.timeouts(spec, "n2", ran_s=200, can_repeat=True)
+        return await away.wait_for(spec, "n2", timeouts, attach=world.reach, say=said.put), said.get_nowait()
+
+    assert run_virtual(scene()) == (why, "the job has no checkpoint yet; waiting up to 1 h for node n2")
+
+
 @pytest.mark.parametrize(
     ("signal_s", "ends_s", "end", "later"), [(0, 10, (None, 15), [1, 9]), (60, 60, (None, 15), [1, 9]), (None, 300, (75, None), [])]
 )

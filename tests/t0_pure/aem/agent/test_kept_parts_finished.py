@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from xtreemos.aem import keep
 from xtreemos.aem.agent.ghost.ports import Ended
@@ -15,7 +16,7 @@ from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun
 from xtreemos.aem.agent.runs.parts.together import Made, save_parts
 from xtreemos.aem.discovery.attendance import Absent
 from xtreemos.aem.discovery.nodes import Candidate
-from xtreemos.aem.jobspec import JobSpec, Part
+from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Part
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import RemoteError, TryLater
 from xtreemos.foundation.jobd.reasons import REASON_TIME
@@ -30,6 +31,20 @@ def parts(specs, driver=None, follow=None, refusal=None):
     pool = Mock(ask=nodes, call=AsyncMock(), late=lambda _where: Absent(), ordered=lambda found, *_how: found)
     place = AsyncMock(side_effect=refusal)
     return ParallelRun(specs, 2, pool=pool, place=place, follow=follow, own=lambda spec: spec, no_stdin=True, driver=driver)
+
+
+@pytest.mark.parametrize(("retry", "resume", "needed"), [(RETRY_MAX, "", 0), (RETRY_MAX, SAVED, 2), (3, "", 2)])
+def test_parts_that_have_run_can_be_replaced_only_with_a_checkpoint_or_retry(retry, resume, needed):
+    async def story():
+        run = parts([replace(one, retry=retry, resume=resume) for one in SPECS])
+        assert run.nodes_needed == 2
+        run.may_have_run = True
+        assert run.nodes_needed == needed
+        run.note_saved(1)
+        assert run.nodes_needed == 1
+        run.detach()
+
+    asyncio.run(story())
 
 
 def test_the_lowest_saved_part_leads_the_restore_and_avoids_older_nodes():

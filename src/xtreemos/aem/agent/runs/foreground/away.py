@@ -75,7 +75,7 @@ class Away:
         self._nodes_needed: Callable[[Part], int] = lambda part: part.count
 
     def count_nodes_by(self, nodes_needed: Callable[[Part], int]) -> None:
-        """Take a function that tells how many nodes the job of a part needs to start again."""
+        """Take a function that tells how many nodes the job of a part needs to start again; 0 if it lacks a checkpoint for that."""
         self._nodes_needed = nodes_needed
 
     @property
@@ -132,7 +132,8 @@ class Away:
                 return why
             if say and outage.lacks_replacement(clock_s()) and not has_said:
                 has_said = True
-                await say(f"no other node can take the job; waiting up to {span(timeouts.gone_s)} for node {node}")
+                lack = "the job has no checkpoint yet" if self._is_unsaved(spec) else "no other node can take the job"
+                await say(f"{lack}; waiting up to {span(timeouts.gone_s)} for node {node}")
             if self._registry is not None and clock_s() - looked_s >= (PILOT_EVERY_S if login_node_of(node) else REGISTRY_EVERY_S):
                 looked_s = clock_s()
                 if await self._registry.has_removed(node):
@@ -154,8 +155,11 @@ class Away:
             return False
         return True
 
+    def _is_unsaved(self, spec: JobSpec) -> bool:
+        return spec.part is not None and not self._nodes_needed(spec.part)
+
     async def _is_replaceable(self, spec: JobSpec, node: str) -> bool:
-        if spec.named_node == node:
+        if spec.named_node == node or self._is_unsaved(spec):
             return False
         job, count = (spec.part.of, self._nodes_needed(spec.part)) if spec.part else (spec.job, 1)
         if job not in self._searches:

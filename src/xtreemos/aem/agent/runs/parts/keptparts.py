@@ -25,11 +25,11 @@ import msgspec
 from xtreemos.aem import keep
 from xtreemos.aem.agent.ghost.ports import Ended, Ending, How, InputRefused, InputSaved, Line, Message, RunEvent
 from xtreemos.aem.agent.runs.foreground.remote import ENDING_SIGNALS, EVENTS_MAX, KEPT_BYTES_MAX
-from xtreemos.aem.agent.runs.parts.parallel import UNREADABLE, Driver, ParallelRun, named, next_event
+from xtreemos.aem.agent.runs.parts.parallel import UNREADABLE, Driver, ParallelRun, named, needs_checkpoint, next_event
 from xtreemos.aem.agent.runs.parts.together import save_parts, settled
 from xtreemos.aem.definition.restart import decide
 from xtreemos.aem.discovery.nodes import NodePool
-from xtreemos.aem.jobspec import PREDECESSORS_MAX, RETRY_MAX, JobSpec, Winsize, from_wire
+from xtreemos.aem.jobspec import PREDECESSORS_MAX, JobSpec, Winsize, from_wire
 from xtreemos.aem.manager.model import PartsEnd
 from xtreemos.aem.roster import roster_in
 from xtreemos.aem.status import NOT_RESTORED, JobStatus
@@ -251,9 +251,8 @@ class KeptParallelRun:
             self._driver.restore.note(wait, time.monotonic())
 
     def _lacks_checkpoint(self) -> bool:
-        """Tell whether the job would begin anew without its user's consent. `--keep` without `--retry` gives RETRY_MAX."""
-        first = self._specs[0]
-        return self._every_s is not None and first.retry == RETRY_MAX and not (self._saved or first.resume)
+        """Tell whether the job would begin anew without its user's consent."""
+        return self._saved is None and needs_checkpoint(self._specs[0])
 
     def _has_input(self) -> bool:
         first = self._specs[0]

@@ -32,7 +32,7 @@ from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
 from xtreemos.aem.discovery.personal import full_nodes
-from xtreemos.aem.jobspec import NARROW_PARTS_MAX, WIDE_FACT, JobSpec, Part, both, parallel_fact
+from xtreemos.aem.jobspec import NARROW_PARTS_MAX, RETRY_MAX, WIDE_FACT, JobSpec, Part, both, parallel_fact
 from xtreemos.aem.manager.model import NoManager, PartsEnd
 from xtreemos.aem.roster import Move, Roster, roster_in
 from xtreemos.aem.scheduling.fit import explain, fits
@@ -173,6 +173,11 @@ def charged(spec: JobSpec, *, of_driver: bool) -> JobSpec:
     return msgspec.structs.replace(spec, part=msgspec.structs.replace(spec.part, is_charged=spec.part.is_late or not of_driver))
 
 
+def needs_checkpoint(spec: JobSpec) -> bool:
+    """Tell whether a part may start again only from a checkpoint that is yet to be made. `--keep` without `--retry` gives RETRY_MAX."""
+    return _part(spec).keep_s is not None and spec.retry == RETRY_MAX and not spec.resume
+
+
 def named(specs: Sequence[JobSpec], job: str) -> list[JobSpec]:
     """Return the parts of a job, in their order, as those of a job of another name. The first one leads."""
     leader = _part(specs[0]).index
@@ -290,8 +295,7 @@ class ParallelRun:
         self.replay_bytes_max = 0
         self._specs = specs
         self._count = count
-        self.nodes_needed = len(specs)
-        """How many parts would start again after a loss."""
+        self._saved_count = 0
         self._each, self._lose_part = _part(spec).each, _part(spec).lose_part
         self._beside = Tasks()
         self._is_wide = _part(spec).is_wide
@@ -354,7 +358,12 @@ class ParallelRun:
 
     def note_saved(self, count: int) -> None:
         """The job's latest checkpoint has so many parts."""
-        self.nodes_needed = count
+        self._saved_count = count
+
+    @property
+    def nodes_needed(self) -> int:
+        """How many parts would start again after a loss; 0 if the job would end for lack of a checkpoint."""
+        return self._saved_count or (0 if self.may_have_run and needs_checkpoint(self._specs[0]) else len(self._specs))
 
     def living(self) -> dict[int, JobStatus]:
         """Return the id and the node of each part that runs, by its number."""
