@@ -781,14 +781,14 @@ class NodePool:
             client_context(self._trust, identity),
             vo_dns(self._trust.vo),
             identify=identify_node(self._trust, time.time, one.node, member, revoked=self._revoked),
-            timeout_s=CONNECT_S,
             who=f"node {one.node}",
         )
         direct: Callable[[], Awaitable[socket.socket]] = functools.partial(reached, one.address, one.port, UPLINK.allow(CONNECT_S))
         ways = [direct, *relayed.ways(one.relays, one.node, "rpc", self._trust, self._identity)]
 
         async def connect_by(way: Callable[[], Awaitable[socket.socket]]) -> Peer:
-            peer = await connect(way=functools.partial(self._tuned, way))
+            timeout_s = CONNECT_S if way is direct else CONNECT_S + relayed.ASK_S  # the relay has a handshake of its own
+            peer = await connect(way=functools.partial(self._tuned, way), timeout_s=timeout_s)
             self._ways[one.node] = way
             return peer
 
