@@ -66,7 +66,7 @@ def line(job: JobStatus, called: str = "", stderr: str = "") -> str:
     if is_success(job.exit or {}):
         though = what if fault else plain(job.exit_reason)  # a program may exit with 0 when an administrator ends it
         return f"{who} ended well{where}" + (f", though {though}" if though else "")
-    last = next((one for one in map(str.strip, reversed(_ESCAPE.sub("", stderr).splitlines())) if one), "")
+    last = next((one for one in map(str.strip, reversed(_ESCAPE.sub("", stderr).splitlines())) if any(map(str.isalnum, one))), "")
     return plain(f"{who} failed{where}: {what} ({fault})" + (f": {last[-TAIL_CHARS_MAX:]}" if last else ""))
 
 

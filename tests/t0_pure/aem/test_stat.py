@@ -88,7 +88,7 @@ def test_the_page_of_a_job():
 )
 def test_a_failure_is_one_line(end, told):
     assert (
-        verdict.line(JobStatus(job="j1", node="n2", **end), "", "first\n\x1b[31mlast\n\x1b[0m\n")
+        verdict.line(JobStatus(job="j1", node="n2", **end), "", "first\n\x1b[31mlast\n-----\n\x1b[0m\n")
         == f"job j1 failed on n2: {told}: last"
     )
 
