@@ -337,7 +337,8 @@ class SpaceGuard:
     def __init__(self, place: Shelf, size_bytes: int, disk: Path) -> None:
         self._place, self._disk = place, disk
         self._size_bytes = self._left_bytes = size_bytes
-        self._margin_bytes = space.free_on(disk) // space.MARGIN_PART
+        self._free_bytes = space.free_on(disk)
+        self._margin_bytes = self._free_bytes // space.MARGIN_PART
         self._is_reserved = False
         self._count = 0
 
@@ -350,7 +351,10 @@ class SpaceGuard:
         if not self._is_reserved and not self._count % PIECES_A_CHECK:
             self._place.check_space(left)
         if space.free_on(self._disk) < self._margin_bytes:
-            raise space.NoSpaceForJob(f"the node's disk cannot hold both its image of {self._size_bytes >> 20} MiB and a replica")
+            raise space.NoSpaceForJob(
+                f"the node's disk cannot hold both its image of {self._size_bytes >> 20} MiB and a replica: "
+                f"replicas or other files have used up the {space.usable_of(self._free_bytes) >> 20} MiB that it could spare"
+            )
         self._count += 1
 
 
