@@ -21,6 +21,9 @@ NO_CHECKPOINT: Final = "no-checkpoint"
 """The code of a node's error about a checkpoint that does not exist."""
 CHECKPOINTS_AWAY: Final = "checkpoints-away"
 """The code of a node's error about a checkpoint that cannot be read now."""
+NO_SPACE: Final = "no-space-for-job"
+"""The code of a node's error about a checkpoint for which it has no space now."""
+NO_SPACE_TRIES: Final = 10
 GONE_MEANWHILE: Final = "has moved or ended meanwhile"
 """The end of a node's refusal to save or move a job. Agents know it by these words, because it has no code of its own."""
 UNSYNCED: Final = "unsynced"
@@ -83,7 +86,7 @@ class Schedule:
         self._failures += 1
         self._wasted += paused_s > 0
         self.due_s, self._failed_s = now_s + max(min(every_s or AGAIN_S, AGAIN_S), backoff_s(self._wasted, paused_s)), now_s
-        return self._failures >= SAY_AFTER
+        return self._failures >= SAY_AFTER or backoff_s(self._wasted, paused_s) > AGAIN_S
 
 
 def is_preemptible(spec: JobSpec) -> bool:

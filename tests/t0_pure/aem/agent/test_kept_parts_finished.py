@@ -21,6 +21,7 @@ from xtreemos.aem.status import JobStatus
 from xtreemos.errors import RemoteError, TryLater
 from xtreemos.foundation.jobd.reasons import REASON_TIME
 from xtreemos.node.jobs.refusals import OwnerRefuses
+from xtreemos.node.moves.space import NoSpaceForJob
 
 JOB, NEXT, SAVED = "jaaaaaaaaaaaa", "jbbbbbbbbbbbb", "caaaaaaaaaaaa"
 SPECS = [JobSpec(job=JOB, vo="demo", user="alice", argv=["true"], part=Part(JOB, at, 2, each=True, keep_s=0.001)) for at in (0, 1)]
@@ -45,6 +46,29 @@ def test_parts_that_have_run_can_be_replaced_only_with_a_checkpoint_or_retry(ret
         run.detach()
 
     asyncio.run(story())
+
+
+def test_a_restore_tries_a_node_without_space_ten_times(monkeypatch):
+    monkeypatch.setattr(keep, "AGAIN_S", 0)
+    monkeypatch.setattr("xtreemos.aem.agent.runs.parts.parallel.LOST_S", 0)
+    driver, tried = Driver(JOB, 1, AsyncMock()), []
+
+    def refuse(spec, *_how, **_more):
+        tried.append(spec.node)
+        raise RemoteError(NoSpaceForJob("the disk is full").to_wire())
+
+    async def follow():
+        run = parts([replace(one, resume=SAVED) for one in SPECS], driver, refusal=refuse)
+        while not isinstance(await run.read(), Ended):
+            pass
+
+    asyncio.run(asyncio.wait_for(follow(), 30))
+    assert max(map(tried.count, tried)) == 10
+    assert driver.send.call_args.args[0].how == "refused"
+
+
+def test_a_first_failure_is_reported_if_it_delays_the_next_save():
+    assert [keep.Schedule(0).failed(0, 15, paused_s) for paused_s in (0, 1, 10)] == [False, False, True]
 
 
 def test_the_lowest_saved_part_leads_the_restore_and_avoids_older_nodes():

@@ -296,6 +296,8 @@ class ParallelRun:
         self._specs = specs
         self._count = count
         self._saved_count = 0
+        self._no_space = Counter[str]()
+        """How often each node has refused a part for lack of space."""
         self._each, self._lose_part = _part(spec).each, _part(spec).lose_part
         self._beside = Tasks()
         self._is_wide = _part(spec).is_wide
@@ -500,8 +502,14 @@ class ParallelRun:
             await turn.wait_for_parts(refused, CHOOSE_AGAIN_S * random.uniform(0.5, 1.5), is_for_room=bool(why))  # jitter
 
     async def _waits_for_checkpoint(self, refusals: Mapping[str, XosError], turn: queueing.Place) -> bool:
-        """Pause if the restore of a kept or detached job was refused because of an outage of a volume; tell whether it was."""
-        error = next((one for one in refusals.values() if one.retry and one.code in (keep.CHECKPOINTS_AWAY, "home-missing")), None)
+        """Pause if the restore of a kept or detached job was refused because of an outage of a volume; tell whether it was.
+
+        A node's lack of space counts as such for some tries: after the loss of a node, the old parts and re-replication use space.
+        """
+        passing = [one for one in refusals.values() if one.retry and one.code in (keep.CHECKPOINTS_AWAY, "home-missing")]
+        self._no_space.update(cramped := [node for node, one in refusals.items() if one.code == keep.NO_SPACE])
+        passing += [refusals[node] for node in cramped if self._no_space[node] < keep.NO_SPACE_TRIES]
+        error = next(iter(passing), None)
         if error is None or not self.spec.resume or (self._driver is None and _part(self.spec).keep_s is None):
             return False
         turn.leave()
