@@ -153,7 +153,7 @@ class Job:
         if (parts := self.parts) is None:
             return self.request
         resources = Resources(parts.cpus or 0.0, parts.memory_bytes or 0, 1, parts.gpus)
-        return self.request._replace(resources=resources, gpu_query=parts.gpu_query).of_part()
+        return self.request._replace(resources=resources, gpu_query=parts.gpu_query)
 
     @property
     def is_large(self) -> bool:

@@ -104,20 +104,18 @@ def test_a_job_that_fits_no_period_starts_where_it_may_run_on(guests, hours, nod
     assert bench.row(1).node == node
 
 
-def test_the_driver_of_a_parallel_job_needs_one_node_with_enough_time():
+@pytest.mark.parametrize("hours", [12, 24])
+def test_a_detached_parallel_job_starts_although_the_hours_never_overlap_for_its_time(hours):
     bench = Bench()
-    for node in ("n1", "n2"):
-        bench.beat(node, facts=outlook(6))
-    bench.submit(1, wall_s=4 * HOUR, course=Course(parts=Parts(2)))
-    assert "is lent for only 119m more" in answer_of(bench.ask("status", jobs=[job_name(1)])).result["jobs"][0]["reason"]
-    bench.beat("n2", facts=outlook(18))
+    bench.beat("n1", facts=outlook(22))
+    bench.beat("n2", facts=outlook(22, hours="22-6"))
+    bench.submit(1, wall_s=hours * HOUR, course=Course(parts=Parts(2)))
     bench.wait(1)
-    assert bench.row(1).node == "n2"
+    assert bench.row(1).node in ("n1", "n2")
 
 
-@pytest.mark.parametrize(("fields", "is_pinned"), [({}, True), ({"defaulted": ("wall_s",)}, False), ({"course": None}, False)])
-def test_parts_with_gpus_look_ahead_if_their_driver_does(fields, is_pinned):
+def test_the_parts_of_a_detached_parallel_job_do_not_look_ahead_even_with_gpus():
     common = {"vo": "demo", "user": "alice", "argv": ["true"]}
-    driver = JobSpec(job=job_name(1), detached=True, wall_s=HOUR, **common, **{"course": Course(parts=Parts(2, gpus=1)), **fields})
+    driver = JobSpec(job=job_name(1), detached=True, wall_s=HOUR, course=Course(parts=Parts(2, gpus=1)), **common)
     part = family.inherit(JobSpec(job=PART.of, gpus=1, part=PART, **common), family.Parent(driver, 1, 0.0), 1.0)
-    assert Request.of(part).is_pinned == is_pinned
+    assert not Request.of(part).is_pinned

@@ -174,10 +174,6 @@ async def shared_cards(spec: JobSpec, pool: NodePool) -> str:
     return earlier and f"on {earlier} all jobs share the GPUs, as in earlier releases; `--on {gpus.CARDS}` avoids such nodes"
 
 
-def _lasting_refusals(request: Request, nodes: list[Candidate]) -> dict[str, str]:
-    return {one.node: f"it {why.reason}" for one in nodes if (why := fits(request, one.state())) and why.is_permanent}
-
-
 async def why_no_node(spec: JobSpec, pool: NodePool, registry: RegistryView | None) -> str:
     """Return the warning for a job that the nodes which are up cannot take even when they are idle; "" if they can, or if nobody knows.
 
@@ -190,10 +186,7 @@ async def why_no_node(spec: JobSpec, pool: NodePool, registry: RegistryView | No
     count = parts.count if parts else 1
 
     def misfits(nodes: list[Candidate]) -> dict[str, str]:
-        unfit = _lasting_refusals(request, nodes)
-        return (
-            _lasting_refusals(request.of_part(), nodes) if parts and len(unfit) < len(nodes) else unfit
-        )  # one node takes the driver
+        return {one.node: f"it {why.reason}" for one in nodes if (why := fits(request, one.state())) and why.is_permanent}
 
     try:
         with contextlib.suppress(NoNode):  # the answer is usually cached, but may leave nodes out
