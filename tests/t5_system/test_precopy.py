@@ -177,7 +177,7 @@ def test_a_plain_save_is_refused_only_if_lost_sharing_would_exceed_the_limit(gri
         exec >&2; touch go; wait $!; xos restart --force $saved </dev/null; xos checkpoint --remove $saved
     """
     said = run(grid, script, stdin=REWRITER.encode())
-    assert len(re.findall(r"its restore would need 1\d\d MiB of memory, and its limit is 90 MiB", said)) == 2, said
+    assert len(re.findall(r"its restore could need 1\d\d MiB of memory, and its limit is 90 MiB", said)) == 2, said
 
 
 @pytest.mark.integrity

@@ -101,6 +101,11 @@ def test_a_fork_that_is_left_to_criu_counts_as_lost_sharing():
     assert (model.allowed_bytes(areas, areas), model.allowed_bytes(areas, areas[:1])) == (118 * MIB, 18 * MIB)
 
 
+def test_criu_shares_nothing_between_areas_with_different_bounds():
+    assert model.least_bytes_after_criu([forked(1), forked(2)]) == 100 * MIB
+    assert model.least_bytes_after_criu([forked(1), replace(forked(2), end=101 * MIB)]) == 200 * MIB
+
+
 @pytest.mark.parametrize(
     ("sizes", "goes_on"),
     [([], True), ([0], False), ([900, 90], True), ([900, 800], False), ([900, 2], False), ([900, 400, 200, 99, 50, 20], False)],

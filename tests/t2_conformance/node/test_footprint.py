@@ -1,5 +1,6 @@
 """The memory that an image needs after its restore."""
 
+import tracemalloc
 from mmap import PAGESIZE
 
 import pytest
@@ -43,8 +44,39 @@ def test_only_equal_pages_in_equal_mappings_of_parent_and_child_are_shared(tmp_p
     assert sharing.private_bytes(tmp_path) == page_count * PAGESIZE
 
 
+def test_a_fragmented_image_is_compared_in_constant_memory(tmp_path):
+    save(tmp_path, (0, "a." * 2000), (1, "a." * 2000))
+    tracemalloc.start()
+    try:
+        assert sharing.private_bytes(tmp_path) == 2000 * PAGESIZE
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize(("bound", "size", "page_count"), [("TABLES_BYTES_MAX", 200, 6), ("MAPPINGS_BYTES_MAX", 8, 9)])
+def test_forks_beyond_the_bounds_count_as_sharing_nothing(tmp_path, monkeypatch, bound, size, page_count):
+    save(tmp_path, (0, "abc"), (1, "abc"), (1, "abc"))
+    monkeypatch.setattr(sharing, bound, size)
+    assert sharing.private_bytes(tmp_path) == page_count * PAGESIZE
+
+
+def test_nothing_is_compared_far_below_the_limit(tmp_path):
+    save(tmp_path, (0, "abc"), (1, "abc"))
+    (tmp_path / "mm-1.img").unlink()
+    assert footprint.check_limit(tmp_path, 9 * PAGESIZE, other_bytes=0, wanted_bytes=3 * PAGESIZE) == 3 * PAGESIZE
+
+
+def test_a_refusal_holds_until_the_job_shrinks_or_it_expires():
+    refused = footprint.Refused("", frozenset({1, 2}), 100, 0.0)
+    assert refused.holds([1, 2, 3], 101, 1.0)
+    assert not refused.holds([1, 3], 100, 1.0)
+    assert not refused.holds([1, 2], 99, 1.0)
+    assert not refused.holds([1, 2], 100, footprint.REFUSED_S)
+
+
 def test_the_pager_gets_what_the_image_leaves_of_the_limit(tmp_path):
     save(tmp_path, (0, "abc"), (1, "abx"))
     assert footprint.check_limit(tmp_path, 9 * PAGESIZE, other_bytes=2 * PAGESIZE, wanted_bytes=5 * PAGESIZE) == 3 * PAGESIZE
-    with pytest.raises(NoSpaceForJob, match="its restore would need"):
+    with pytest.raises(NoSpaceForJob, match="its restore could need"):
         footprint.check_limit(tmp_path, 5 * PAGESIZE, other_bytes=2 * PAGESIZE, wanted_bytes=0)

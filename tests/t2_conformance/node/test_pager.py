@@ -188,6 +188,7 @@ def test_a_round_is_refused_if_lost_sharing_exceeds_the_spare_memory():
     async def read_round(pids, room_bytes):
         async with driver.started(pids[0], huge_pages=False) as started:
             await started.plan(pids, is_frozen=True)
+            assert started.wanted_bytes < 128 << 20  # shared pages count once
             started.confine(room_bytes)
             return sum([len(piece) async for piece in started.round()])
 

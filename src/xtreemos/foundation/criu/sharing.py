@@ -7,16 +7,19 @@ Source: `prepare_cow_vmas` and `restore_priv_vma_content` in CRIU's `criu/mem.c`
 
 from __future__ import annotations
 
-import functools
+import itertools
+import math
 import mmap
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from xtreemos.foundation.criu import wire
 
 PIECE_BYTES: Final = 256 << 10
+TABLES_BYTES_MAX, MAPPINGS_BYTES_MAX = 16 << 20, 1 << 20
+"""A job chooses the size of its tables. These bound the time for a whole image, and the memory for one process."""
 _MAGIC_BYTES: Final = 8
 _PROGRAM, _VMAS = 12, 14  # mm_entry
 _START, _END, _FILE, _FLAGS = 1, 2, 4, 6  # vma_entry
@@ -32,26 +35,35 @@ class _Span(NamedTuple):
     shifts: tuple[int, ...] = ()
 
 
-def _common(first: Sequence[_Span], second: Sequence[_Span]) -> list[_Span]:
-    """Intersect two sorted lists."""
-    found, at, other_at = [], 0, 0
-    while at < len(first) and other_at < len(second):
-        one, other = first[at], second[other_at]
+def _common(first: Iterator[_Span], second: Iterator[_Span]) -> Iterator[_Span]:
+    """Intersect two sorted streams."""
+    one, other = next(first, None), next(second, None)
+    while one and other:
         if (start := max(one.start, other.start)) < (end := min(one.end, other.end)):
-            found.append(_Span(start, end, one.shifts + other.shifts))
-        at, other_at = at + (one.end == end), other_at + (other.end == end)
-    return found
+            yield _Span(start, end, one.shifts + other.shifts)
+        if one.end == end:
+            one = next(first, None)
+        if other.end == end:
+            other = next(second, None)
+
+
+def _entries(path: Path) -> Iterator[list[wire.Field]]:
+    with path.open("rb") as file:
+        file.seek(_MAGIC_BYTES)
+        while size := file.read(4):
+            yield wire.decode(file.read(int.from_bytes(size, "little")))
 
 
 class _Process:
     def __init__(self, folder: Path, pid: int) -> None:
         self._mm, self._pagemap = folder / f"mm-{pid}.img", folder / f"pagemap-{pid}.img"
-        with self._pagemap.open("rb") as file:
-            file.seek(_MAGIC_BYTES)
-            head = wire.decode(file.read(int.from_bytes(file.read(4), "little")))
-        self.pages = folder / f"pages-{wire.integer(head, 1)}.img"
+        self.pages = folder / f"pages-{wire.integer(next(_entries(self._pagemap), []), 1)}.img"
 
-    @functools.cached_property
+    def tables_bytes(self) -> float:
+        """Return how much a comparison decodes; infinity if the mappings are too many."""
+        size = self._mm.stat().st_size
+        return size + self._pagemap.stat().st_size if size <= MAPPINGS_BYTES_MAX else math.inf
+
     def mappings(self) -> set[tuple[int, ...]]:
         """Rows of (start, end, and all else that must be equal in a parent), one for each private mapping."""
         (mm,) = wire.messages(self._mm.read_bytes())
@@ -62,22 +74,20 @@ class _Process:
                 found.add((start, end, program, flags & (_MAP_ANONYMOUS | _MAP_GROWSDOWN), 0 if flags & _MAP_ANONYMOUS else file))
         return found
 
-    @functools.cached_property
-    def stored(self) -> list[_Span]:
-        found, offset = [], 0
-        for entry in wire.messages(self._pagemap.read_bytes())[1:]:
+    def stored(self) -> Iterator[_Span]:
+        offset = 0
+        for entry in itertools.islice(_entries(self._pagemap), 1, None):
             start = wire.integer(entry, _ADDRESS) or 0
             size = (wire.integer(entry, _COUNT) or wire.integer(entry, _OLD_COUNT) or 0) * mmap.PAGESIZE
-            found.append(_Span(start, start + size, (offset - start,)))
+            yield _Span(start, start + size, (offset - start,))
             offset += size
-        return found
 
 
 def _inherited(child: _Process, parent: _Process) -> Iterator[int]:
     """Yield the bytes that a child shares with its parent, piece by piece."""
-    alike, page = [_Span(row[0], row[1]) for row in sorted(child.mappings & parent.mappings)], mmap.PAGESIZE
+    alike, page = (_Span(row[0], row[1]) for row in sorted(child.mappings() & parent.mappings())), mmap.PAGESIZE
     with child.pages.open("rb") as childs, parent.pages.open("rb") as parents:
-        for start, end, (shift, parent_shift) in _common(_common(alike, child.stored), parent.stored):
+        for start, end, (shift, parent_shift) in _common(_common(alike, child.stored()), parent.stored()):
             for address in range(start, end, PIECE_BYTES):
                 size = min(PIECE_BYTES, end - address)
                 one = os.pread(childs.fileno(), size, address + shift)
@@ -89,12 +99,21 @@ def _inherited(child: _Process, parent: _Process) -> Iterator[int]:
                 )
 
 
+def _shared(pairs: Iterator[tuple[_Process, _Process]]) -> Iterator[int]:
+    """Yield `_inherited` for each child and its parent. A pair whose tables exceed the bounds counts as sharing nothing."""
+    left_bytes: float = TABLES_BYTES_MAX
+    for child, parent in pairs:
+        if (size := child.tables_bytes() + parent.tables_bytes()) <= left_bytes:
+            left_bytes -= size
+            yield from _inherited(child, parent)
+
+
 def private_bytes(folder: Path, *, enough_bytes: int = 0) -> int:
     """Return the private memory of an image after its restore. Pages are compared only until the result is at most `enough_bytes`."""
     parents = {wire.integer(one, 1) or 0: wire.integer(one, 2) or 0 for one in wire.messages((folder / "pstree.img").read_bytes())}
     living = {pid: _Process(folder, pid) for pid in parents if (folder / f"pagemap-{pid}.img").exists()}  # a zombie has none
     size = sum(one.pages.stat().st_size for one in living.values())
-    pieces = (piece for pid, one in living.items() if parents[pid] in living for piece in _inherited(one, living[parents[pid]]))
+    pieces = _shared((one, living[parents[pid]]) for pid, one in living.items() if parents[pid] in living)
     while size > enough_bytes and (piece := next(pieces, None)) is not None:
         size -= piece
     return size

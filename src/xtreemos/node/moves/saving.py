@@ -54,7 +54,6 @@ from xtreemos.node.moves.captures import Captures
 from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import PRECOPIED_FORMAT, CannotMove, Image, NotMoved
 from xtreemos.node.moves.moments import Moments
-from xtreemos.node.moves.precopy.model import FORK_BYTES, RECEIVER_BYTES
 from xtreemos.node.moves.volume import Whose, ask_mount
 from xtreemos.node.parts import layout, packets
 from xtreemos.node.tree.shells import shell_of
@@ -71,8 +70,8 @@ DELIVERY_S = 15.0
 NO_SPACE = os.strerror(errno.ENOSPC)
 LOOKED_AT_MAX = 256  # jobs of one listing: each look takes about a millisecond
 
-Hide = Callable[[], Awaitable[Sequence[tuple[int, int, int]]]]
-"""Is called when the job is frozen, and returns the areas that CRIU must leave out: rows of (pid, start, end)."""
+Hide = Callable[[], Awaitable[tuple[Sequence[tuple[int, int, int]], int]]]
+"""Is called when the job is frozen. Returns the areas that CRIU must leave out, as (pid, start, end), and `Pager.wanted_bytes`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +117,7 @@ class Saver:
         self._bookings = space.Bookings(jobs.node)
         self._tmp_turns = collections.defaultdict[int, asyncio.Lock](asyncio.Lock)
         self._paused_s: dict[str, float] = {}
+        self._refused: dict[str, footprint.Refused] = {}
         self._trouble = "it is just starting"
         self._busy: dict[str, asyncio.Event] = {}
         """Attempt -> set when the save, move or restore that is under way has ended."""
@@ -407,6 +407,9 @@ class Saver:
         Raises:
             CannotMove, NoSpaceForJob, or what jobd and the grid's files say: it goes on.
         """
+        earlier = self._refused.get(running.key)
+        if hide is None and (limit := about.spec.memory_bytes) and (earlier or about.expected_bytes > limit):
+            await threads.locally(footprint.check_ahead, self.pids(running), limit, earlier)
         folder = self.folder(running)
         await threads.locally(shutil.rmtree, folder, ignore_errors=True)  # of a daemon that died
         folder.mkdir(mode=0o700)
@@ -421,11 +424,11 @@ class Saver:
         try:
             wanted = {"job": running.key, "images": str(folder), "uid": about.uid, "reserve_bytes": reserve_bytes}
             call = peer.open("hold", wanted | ({"hides": True} if hide else {}))
-            hidden: Sequence[tuple[int, int, int]] = ()
+            wanted_bytes = 0
             try:
                 if hide:
                     await call.receive()
-                    hidden = await hide()
+                    hidden, wanted_bytes = await hide()
                     call.send_event({"type": "hide", "areas": hidden})
                     about = replace(about, format=PRECOPIED_FORMAT)
                 stdin = int((await call.receive()).body["stdin"])
@@ -439,8 +442,7 @@ class Saver:
             await self.check(running, drop=about.spec.drop_connections)
             await self.check_no_loss(running, wait_s=DELIVERY_S)
             pids = self.pids(running)
-            hidden_bytes = sum(end - start for _pid, start, end in hidden)
-            room = await threads.for_user(about.uid, self._check_limit, running, about.spec, pids, hidden_bytes)
+            room = await self._room_bytes(running, about.uid, pids, wanted_bytes)
             locks = await self._locks.lend(self.whose_job(running), pids, folder)
             await threads.for_user(about.uid, self._add_tmp, running, about, pids, reserve_bytes=reserve_bytes, target=target)
             members = await threads.for_user(about.uid, self._add_files, running, about.uid, pids, target)
@@ -449,14 +451,24 @@ class Saver:
             peer.close()
             self.add_pause(running, time.monotonic() - began_s)
 
-    def _check_limit(self, running: Running, spec: JobSpec, pids: Sequence[int], hidden_bytes: int) -> float:
+    async def _room_bytes(self, running: Running, uid: int, pids: Sequence[int], wanted_bytes: int) -> float:
+        """Return `Held.room_bytes`, or remember why a plain save is refused. The pager may still be able to save that job."""
+        try:
+            return await threads.for_user(uid, self._check_limit, running, pids, wanted_bytes)
+        except space.NoSpaceForJob as error:
+            if not wanted_bytes:
+                dumped = await threads.locally(space.memory_in_image, pids)
+                self._refused = {key: one for key, one in self._refused.items() if key in self.jobs.live}
+                self._refused[running.key] = footprint.Refused(error.message, frozenset(pids), dumped, time.monotonic())
+            raise
+
+    def _check_limit(self, running: Running, pids: Sequence[int], wanted_bytes: int) -> float:
         """See `footprint.check_limit`."""
         cgroups, group = self.jobs.cgroups, self.jobs.group_of(running)
         try:
-            if not (limit_bytes := cgroups.memory_limit(group) or spec.memory_bytes):
+            if not (limit_bytes := cgroups.memory_limit(group)):
                 return math.inf
             other_bytes = cgroups.shared_bytes(group) + footprint.overhead_bytes(pids)
-            wanted_bytes = hidden_bytes and hidden_bytes + RECEIVER_BYTES + FORK_BYTES * len(pids)
             return footprint.check_limit(self.folder(running), limit_bytes, other_bytes=other_bytes, wanted_bytes=wanted_bytes)
         except OSError as error:  # as after a kill
             raise NotSaved(f"its memory cannot be measured: {error.strerror}") from error

@@ -87,11 +87,11 @@ class Draft:
             await in_volume(self._place.whose, writer.write, piece)
         await self._add(writer)
 
-    async def hide(self) -> list[tuple[int, int, int]]:
+    async def hide(self) -> tuple[list[tuple[int, int, int]], int]:
         """Plan the round of the frozen job: see `Hide`."""
         areas = await self._plan(is_frozen=True)
         (self._folder / waiting.AREAS_NAME).write_text(self._pager.listing())
-        return areas
+        return areas, self._pager.wanted_bytes
 
     async def read_frozen(self, held: Held) -> None:
         """Take that round. Raises PrecopyFailed if a restore could not replay the chain."""

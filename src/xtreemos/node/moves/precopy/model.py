@@ -182,6 +182,11 @@ def allowed_bytes(areas: Collection[Area], placed: Collection[Area]) -> int:
     return max(0, size + size // GROWTH_PART + GROWTH_BYTES - _used_bytes(cut_off))
 
 
+def least_bytes_after_criu(areas: Sequence[Area]) -> int:
+    """Return the least memory that these areas need if CRIU restores them. It shares pages only between areas with equal bounds."""
+    return sum({(one.start, one.end): one.used_bytes for one in sorted(areas, key=lambda one: one.used_bytes)}.values())
+
+
 def needs_another_round(sent_bytes: Sequence[int]) -> bool:
     """Tell whether one more round of the running job would shorten the pause, after rounds of these sizes."""
     if not sent_bytes:

@@ -72,6 +72,11 @@ def gain_bytes(pids: Sequence[int]) -> int:
     return sum(one.used_bytes for one in carried(pids))
 
 
+def least_bytes_after_criu(pids: Sequence[int]) -> int:
+    """Return the least memory that a job needs after a restore without the pager. Blocks."""
+    return model.least_bytes_after_criu(_areas_of(pids))
+
+
 class Pager:
     """The pager of one job. Call `plan` before each `round`. After a round that was not read to its end, the pager is useless."""
 
@@ -95,10 +100,14 @@ class Pager:
         self._round_count += 1
         return list(self._layout.placed)
 
+    @property
+    def wanted_bytes(self) -> int:
+        """The most memory that the receiver needs after the planned round. With so much room, `confine` changes nothing."""
+        return self._allowed_bytes + model.RECEIVER_BYTES + model.FORK_BYTES * len({one.pid for one in self._layout.placed})
+
     def confine(self, room_bytes: float) -> None:
         """Let the planned round of a frozen job fail if the receiver would need more than `Held.room_bytes`."""
-        room_bytes -= model.RECEIVER_BYTES + model.FORK_BYTES * len({one.pid for one in self._layout.placed})
-        self._allowed_bytes = int(max(0, min(self._allowed_bytes, room_bytes)))
+        self._allowed_bytes = int(max(0, self._allowed_bytes - max(0, self.wanted_bytes - room_bytes)))
 
     @property
     def planned_bytes(self) -> int:

@@ -65,11 +65,11 @@ class Sender:
             if await probe.is_outrun(sent_bytes=self.sent_bytes[-1], planned_bytes=size):
                 return
 
-    async def hide(self) -> list[tuple[int, int, int]]:
+    async def hide(self) -> tuple[list[tuple[int, int, int]], int]:
         """Plan the round of the frozen job: see `Hide`."""
         areas = await self._pager.plan(self._saver.pids(self._running), is_frozen=True)
         (self._saver.folder(self._running) / waiting.AREAS_NAME).write_text(self._pager.listing())
-        return [(one.pid, one.start, one.end) for one in areas]
+        return [(one.pid, one.start, one.end) for one in areas], self._pager.wanted_bytes
 
     async def send_last(self, room_bytes: float) -> None:
         """Send that round, after CRIU has saved the rest."""
