@@ -13,7 +13,7 @@ from xtreemos.foundation.criu import sharing
 from xtreemos.node.moves.precopy import pager
 from xtreemos.node.moves.space import NoSpaceForJob, memory_in_image
 
-BASE_BYTES, PROCESS_BYTES, THREAD_BYTES = 3 << 20, 512 << 10, 64 << 10
+BASE_BYTES, PROCESS_BYTES, THREAD_BYTES = 3 << 20, 512 << 10, 128 << 10
 """What CRIU and the kernel charge to a job during its restore, beside its pages and page tables. Rounded up by 2 to 3 MiB in all."""
 REFUSED_S: Final = 3600.0
 """A refusal expires, because only a dump shows that pages have become equal again."""
