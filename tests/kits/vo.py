@@ -73,7 +73,7 @@ class DictBucket:
         for entry in reversed(self.items.values()):  # in the order of their revisions
             if entry.revision <= revision:
                 break
-            newer += [entry] if fnmatch.fnmatchcase(entry.key, pattern) else []
+            newer += [entry] if fnmatch.fnmatchcase(entry.key, pattern.replace(">", "*")) else []
         return newer[-1] if newer else None
 
     async def get(self, key):

@@ -10,7 +10,7 @@ import pytest
 
 from kits.nodejobs import VO, NodeKit
 from xtreemos.aem.agent.runs.reserving import Reserving
-from xtreemos.aem.discovery.attendance import Absent
+from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling import holds
@@ -236,3 +236,63 @@ def test_a_node_names_the_reservation_in_a_jobs_way_but_no_user_of_another_vo(no
     assert book.why_taken(VO) == ""
     assert book.why_taken(VO, large) == "is reserved by alice until 1970-01-12 13:56 UTC"
     assert book.why_taken("other", large).startswith("is reserved for another VO")
+
+
+def charged_s(nodes):
+    """Return the core seconds that n1 charges within a day."""
+    step = advance(Mark("boot", 0, NOW, {}), Reading("boot", 86400, NOW + 86400, {}, [], nodes.books["n1"].bookings(nodes.now_at - NOW)))
+    return sum(totals.booked_cpu_s for totals in step.additions.values())
+
+
+def test_all_memory_costs_all_cores(nodes):
+    memory_bytes = nodes.kits["n1"].jobs.facts(VO)["memory"]
+    asyncio.run(nodes.agent().make(msgspec.structs.replace(wish(cpus=0.01), memory_bytes=memory_bytes), ["n1"], 1))
+    assert charged_s(nodes) == pytest.approx(2 * 600)
+
+
+@pytest.mark.parametrize(("ended_s", "cost_s", "owes"), [(3000, 0, False), (7000, 3400, True), (7201, 3600, True), (12200, 5000, False)])
+def test_it_costs_at_least_the_time_in_which_it_kept_jobs_out_before_its_start(nodes, ended_s, cost_s, owes):
+    asyncio.run(nodes.agent().make(msgspec.structs.replace(wish(), begins_at=NOW + 7200, ends_at=NOW + 14400), ["n1"], 1))
+    nodes.now_at += ended_s
+    asyncio.run(nodes.agent().give_back(R))
+    assert (charged_s(nodes), "alice" in nodes.books["n1"].unused(VO)) == (pytest.approx(2 * cost_s), owes)
+
+
+def test_an_administrator_ends_all_of_one_members_reservation_and_not_another_with_its_id(nodes):
+    asyncio.run(nodes.agent("ada").make(wish(group="class"), ["n1"], 1))
+    for node in ("n2", "n3"):
+        asyncio.run(nodes.agent("bob").make(wish(), [node], 1))
+    asyncio.run(nodes.call(Caller("user", vo=VO, name="bob"), "n2", "reserve.keep", {"id": R, "nodes": ["n1", "n2"]}))
+    with pytest.raises(UsageError, match=f"several members have a reservation {R}"):
+        asyncio.run(nodes.agent("ada").give_back(R))
+    asyncio.run(nodes.agent("ada").give_back(f"bob/{R}"))
+    assert nodes.holding() == ["n1"]
+
+
+def test_a_node_that_gives_no_list_is_named_and_hides_no_other_reservation(nodes):
+    reserve(nodes, ["n1"], 1)
+    reserve(nodes, ["n2"], 1, name="rbbbbbbbbbbbb")
+    nodes.failing["n2", "reserve.list"], attendance = Unreachable("n2 is away"), Attendance()
+    assert [one.hold.id for one in asyncio.run(nodes.agent("ada").reservations(all_users=True, attendance=attendance))] == [R]
+    assert attendance.absent(ALL).names == ("n2",)
+    asyncio.run(nodes.agent("ada").give_back(R))
+    with pytest.raises(XosError, match="no answer from n2"):
+        asyncio.run(nodes.agent("ada").give_back("rbbbbbbbbbbbb"))
+
+
+def test_a_member_adds_only_so_many_records_to_the_audit_in_an_hour(nodes, monkeypatch):
+    monkeypatch.setattr(module, "HOURLY_MAX", 1)
+    monkeypatch.setattr(module, "boot_clock_s", lambda: 0.0)
+    reserve(nodes, ["n1"], 1)
+    asyncio.run(nodes.call(Caller("user", vo=VO, name="alice"), "n1", "reserve.keep", {"id": R, "nodes": ["n1"]}))
+    asyncio.run(nodes.agent().give_back(R))
+    with pytest.raises(XosError, match="within an hour"):
+        reserve(nodes, ["n1"], 1)
+    assert len(nodes.audit) == 3
+    monkeypatch.setattr(module, "boot_clock_s", lambda: 3600.0)
+    reserve(nodes, ["n1"], 1)
+
+
+def test_an_agent_of_release_0_3_gets_no_reservation_of_a_group_member(nodes):
+    reserve(nodes, ["n1"], 1, group="class")
+    assert asyncio.run(nodes.call(Caller("user", vo=VO, name="eve"), "n1", "reserve.list", {})) == {"reservations": []}

@@ -72,12 +72,15 @@ def test_a_members_reservation_is_named_charged_and_ended_by_a_spent_budget_or_t
     used = json.loads(lab.out("xos usage --here --json", user=None, node="n2"))["rows"]
     assert [row["booked_core_hours"] > 0 for row in used if "bob" in row["user"]] == [True]
 
-    held = lab.out(reserve, user="bob").strip()
-    lab.out("xos vo budget bob 0")
+    lab.out("xos vo group bob students && xos vo budget students 5 --each")
+    made = lab.sh(reserve, user="bob")
+    assert f"about {168 * cpus:.2f} core hours, but your budget has" in made.stderr
+    held = made.stdout.strip()
+    lab.out("xos vo budget students 0 --each")
     until(lambda: held not in lab.file("n2", KEPT).read_text(), "n2 has withdrawn it")
     assert lab.sh(reserve, user="bob").returncode == 77
     assert f"{held}: the budget of user bob" in lab.out("xos vo audit --what reserve")
-    lab.out("xos vo budget bob none")
+    lab.out("xos vo budget students none --each")
 
 
 def test_a_teacher_reserves_a_machine_for_a_group_in_the_console(lab):
@@ -91,7 +94,23 @@ def test_a_teacher_reserves_a_machine_for_a_group_in_the_console(lab):
             press(page, "Reserve")
         expect(page.get_by_role("heading", name="Group students")).to_be_visible()
         inspect(page, "reservations")
-        (held,) = listed(lab, "bob")
+        (held,) = listed(lab, "alice")
+        assert held in lab.out("xos reserve", user="bob")
+        assert not listed(lab, "bob"), "programs get only their user's own"
+        back = page.url
+        page.goto(back.replace("/reservations", "/terminal"))
+        press(page, "Choose a size")
+        page.locator("select[name=reservation]").select_option(held)
+        inspect(page, "reservation-choice")
+        with page.expect_navigation():
+            press(page, "Start")
+        status = "xos status --json"
+        shells = until(lambda: json.loads(lab.out(status, user=None, node="n2"))["guests"], "the shell runs on the reserved node")
+        assert [(one["program"], one["cpus"]) for one in shells] == [("bash", 1)]
+        press(page, "Close")
+        with page.expect_navigation():
+            press(page, "Close the terminal")
+        page.goto(back)
         assert f"--reservation {held}" in console.get(f"/run?reservation={held}").text
         job = lab.out(f"xos sub --reservation {held} -- sleep 600", user="bob").strip()
         until(lambda: job in lab.out("xos status", user=None, node="n2"), "the owner sees the student's job")

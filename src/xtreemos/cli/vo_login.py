@@ -269,11 +269,13 @@ def robot_token(
     vo: Vo = None,
 ) -> None:
     """Print a new token, which the robot gives to `xos login --password-stdin` (administrators)."""
-    from xtreemos.aem.agent.commands.since import term_s
+    from xtreemos.aem.agent.commands.since import life_s
     from xtreemos.aem.options import duration_s
 
     try:
-        times = {"life_s": int(term_s(life, time.time())), "session_s": int(duration_s(session))}
+        times = {"life_s": int(life_s(life, time.time())), "session_s": int(duration_s(session))}
+    except UsageError as error:
+        context.fail(error)
     except ArgumentTypeError as error:
         context.fail(UsageError(str(error), ""))
     name, vo = member_of(name, vo)

@@ -16,6 +16,7 @@ from xtreemos.console.pages.run import check_image
 from xtreemos.errors import UsageError
 from xtreemos.foundation import documents
 from xtreemos.jobs.client import submission_of
+from xtreemos.names import check_reservation
 
 
 def _script(options: str, commands: str) -> str:
@@ -30,7 +31,7 @@ TEMPLATES: Final = {
 }
 
 
-def order_of(path: str, data: bytes, arguments: str, *, caller: Hello, grid: Grid) -> Order:
+def order_of(path: str, data: bytes, arguments: str, *, caller: Hello, grid: Grid, reservation: str = "") -> Order:
     """Return the job of `sbatch ./SCRIPT ARGUMENTS` in the script's folder. Blocks while it asks `grid`. Raises UsageError.
 
     The job makes the agent, which runs outside the sandbox, import no image and copy no folder.
@@ -38,8 +39,9 @@ def order_of(path: str, data: bytes, arguments: str, *, caller: Hello, grid: Gri
     folder, name = os.path.split(path)
     if (systems := DIRECTIVE.findall(data)) and b"SBATCH" not in systems:
         raise UsageError(f"the console does not obey #{systems[0].decode()} lines", "use #SBATCH lines, or `xos batch`")
+    chosen = [f"--reservation={check_reservation(reservation)}"] if reservation else []
     try:
-        words = [f"./{name}", *shlex.split(arguments)]
+        words = [*chosen, f"./{name}", *shlex.split(arguments)]
     except ValueError as error:
         raise UsageError("the arguments have a quotation mark that is not closed") from error
     try:

@@ -47,7 +47,7 @@ class BudgetParams(msgspec.Struct, forbid_unknown_fields=True):
 
 def key_of(name: str, *, each: bool = False, gpu: bool = False) -> str:
     """Return `Budget.holder`. A member or group has at most one budget of each kind."""
-    return name + "/each" * each + "/gpu" * gpu
+    return name + ".each" * each + ".gpu" * gpu
 
 
 @functools.lru_cache(1024)

@@ -184,7 +184,7 @@ class Budget(Record, frozen=True, kw_only=True):
     """The core hours or GPU hours of a member or a group, key `budget.HOLDER` in bucket `pub`. See `budgets`."""
 
     holder: str
-    """See `budgets.key_of`. Earlier releases know only the bare name, so they never mistake another kind of budget for a pool."""
+    """See `budgets.key_of`. Release 0.3 lists only `budget.*`, so it neither applies nor resets a budget with a dot in this name."""
     core_hours: float
     """GPU hours if it `counts_gpus`."""
     first_day: int = 0
@@ -201,16 +201,16 @@ class Budget(Record, frozen=True, kw_only=True):
     @property
     def name(self) -> str:
         """The member or the group."""
-        return self.holder.partition("/")[0]
+        return self.holder.partition(".")[0]
 
     @property
     def is_for_each(self) -> bool:
         """Whether each member of the group has these hours."""
-        return "/each" in self.holder
+        return ".each" in self.holder
 
     @property
     def counts_gpus(self) -> bool:
-        return self.holder.endswith("/gpu")
+        return self.holder.endswith(".gpu")
 
     @property
     def amount(self) -> str:

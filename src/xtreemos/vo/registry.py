@@ -104,10 +104,11 @@ class Held(Generic[R]):
 
 
 class Shelf(Generic[R]):
-    """Records of one type under one prefix of one bucket."""
+    """Records of one type under one prefix of one bucket. Listings skip names with dots unless it `is_nested`."""
 
-    def __init__(self, bucket: Bucket, prefix: str, kind: type[R]) -> None:
+    def __init__(self, bucket: Bucket, prefix: str, kind: type[R], *, is_nested: bool = False) -> None:
         self._bucket = bucket
+        self._pattern = f"{prefix}.{'>' if is_nested else '*'}"
         self._prefix = prefix
         self._kind = kind
 
@@ -161,21 +162,21 @@ class Shelf(Generic[R]):
     async def names(self) -> list[str]:
         """Names of all records, sorted."""
         cut = len(self._prefix) + 1
-        return sorted(key[cut:] for key in await self._bucket.keys(f"{self._prefix}.*"))
+        return sorted(key[cut:] for key in await self._bucket.keys(self._pattern))
 
     async def all(self) -> list[R]:
         """All records, sorted by name."""
-        entries = await self._bucket.entries(f"{self._prefix}.*")
+        entries = await self._bucket.entries(self._pattern)
         return [self._kind.from_bytes(entry.value) for entry in entries]
 
     async def all_held(self) -> dict[str, Held[R]]:
         """All records by name, with their revisions."""
-        entries, cut = await self._bucket.entries(f"{self._prefix}.*"), len(self._prefix) + 1
+        entries, cut = await self._bucket.entries(self._pattern), len(self._prefix) + 1
         return {entry.key[cut:]: Held(self._kind.from_bytes(entry.value), entry.revision) for entry in entries}
 
     async def next_after(self, revision: int) -> tuple[str, R | None, int] | None:
         """Return the next change after a revision as (name, record or None if deleted, revision); None if there is none."""
-        change = await self._bucket.next_after(f"{self._prefix}.*", revision)
+        change = await self._bucket.next_after(self._pattern, revision)
         if change is None:
             return None
         record = None if isinstance(change, Deleted) else self._kind.from_bytes(change.value)
@@ -244,7 +245,7 @@ class Registry:
         self.sites = Shelf(pub, "site", Site)
         self.public_standing_on = Shelf(pub, "standing", StandingOn)
         self.rules = Shelf(pub, "rules", Rules)
-        self.budgets = Shelf(pub, "budget", Budget)
+        self.budgets = Shelf(pub, "budget", Budget, is_nested=True)
         self.settings = Shelf(pub, "settings", JobSettings)
         self.storage = Shelf(pub, "storage", StorageSettings)
         self.home_sites = Shelf(pub, "home", HomeSite)

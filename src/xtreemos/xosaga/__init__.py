@@ -116,7 +116,7 @@ def reserve(
     words += [f"--on={asked.on}"] if asked.on else []
     words += [f"--group={group}"] if group else []
     ahead = [] if begins_at is None else [f"--at={max(0.0, begins_at - time.time()):.3f}"]
-    return Reservation.of(Jobs(vo).ask("reserve", *words, *ahead))
+    return Reservation.of(Jobs(vo).ask("reserve", *words, *ahead, warn=logging.getLogger(__name__).warning))
 
 
 def replicate(
@@ -162,9 +162,12 @@ def replicate(
     return Jobs().submit(wanted)
 
 
-def reservations(vo: str | None = None) -> list[Reservation]:
-    """Return your and your groups' reservations that have not ended, the earliest first. A warning is logged if a node does not answer."""
-    return [Reservation.of(row) for row in Jobs(vo).ask("reserve", warn=logging.getLogger(__name__).warning)]
+def reservations(vo: str | None = None, *, all_users: bool = False) -> list[Reservation]:
+    """Return your reservations that have not ended, the earliest first. A warning is logged if a node does not answer.
+
+    `all_users` adds those of your groups, and for administrators and owners those of all members.
+    """
+    return [Reservation.of(row) for row in Jobs(vo).ask("reserve", *["--all"] * all_users, warn=logging.getLogger(__name__).warning)]
 
 
 def give_back(reservation: str, vo: str | None = None) -> None:

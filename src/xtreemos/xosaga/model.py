@@ -73,11 +73,15 @@ class Reservation:
     nodes: tuple[str, ...]
     missing: tuple[str, ...]
     """Those of its nodes that do not answer, or have withdrawn it."""
+    user: str = ""
+    group: str = ""
+    """Its members may run jobs in the reservation, too."""
 
     @classmethod
     def of(cls, row: Mapping[str, Any]) -> Self:
         """Read a row of `xos reserve`."""
-        return cls(row["id"], row["cpus"], row["memory_bytes"], row["begins_at"], row["ends_at"], tuple(row["nodes"]), tuple(row["missing"]))
+        terms = row["cpus"], row["memory_bytes"], row["begins_at"], row["ends_at"]
+        return cls(row["id"], *terms, tuple(row["nodes"]), tuple(row["missing"]), row["user"], row.get("group", ""))
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from xtreemos.aem.agent.commands.since import ahead_at, end_at, since_at
+from xtreemos.aem.agent.commands.since import ahead_at, end_at, life_s, since_at
 from xtreemos.aem.definition.values import begin_at
 from xtreemos.errors import UsageError
 from xtreemos.foundation.clocks import moment
@@ -31,6 +31,9 @@ def test_an_end_is_a_date_or_a_duration_by_the_calendar(text, day):
     [
         "2028",
         "180",
+        "202810",
+        "20281001",
+        "36m",
         "1.10",
         "6m",
         "6M",
@@ -53,7 +56,16 @@ def test_an_end_that_is_unclear_or_past_is_refused(text):
 
 @pytest.mark.parametrize("read", [begin_at, lambda text: ahead_at(text, NOW), lambda text: since_at(text, NOW)])
 def test_a_number_that_looks_like_a_date_never_counts_as_seconds(read):
-    for text in ("2028", "202810", "20281001", "1830000000"):
+    for text in ("0900", "20281001", "1830000000"):
         with pytest.raises(UsageError, match="a date or seconds"):
             read(text)
     assert all(map(read, ("3600", "2028s", "2028.000")))
+
+
+def test_seconds_and_minutes_of_scripts_keep_their_meaning():
+    assert [life_s(text, NOW) for text in ("3600", "30m", "5m", "60", "1w")] == [3600, 1800, 300, 60, 7 * 86400]
+    assert [end_at(text, NOW) - NOW for text in ("3600", "30m")] == [3600, 1800]
+    assert ahead_at("2028", NOW) == NOW + 2028
+    assert begin_at("2028") == pytest.approx(time.time() + 2028, abs=60)
+    with pytest.raises(UsageError, match="a date or seconds"):
+        since_at("2026", NOW)

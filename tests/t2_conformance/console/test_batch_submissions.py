@@ -49,3 +49,11 @@ def test_a_script_that_the_console_cannot_obey_is_refused(line):
 
 def test_a_scripts_folder_is_never_a_keyword_of_the_agent():
     assert spec_of("#!/bin/sh\n#SBATCH --chdir=copy\ntrue\n").cwd == "/xos/demo/v/copy"
+
+
+def test_the_chosen_reservation_replaces_that_of_the_script():
+    script = b"#!/bin/sh\n#SBATCH --reservation=raaaaaaaaaaaa\ntrue\n"
+    for chosen, used in (("", "raaaaaaaaaaaa"), ("rbbbbbbbbbbbb", "rbbbbbbbbbbbb")):
+        assert (
+            batch.order_of("/home/job.sh", script, "", caller=CALLER, grid=NO_GRID, reservation=chosen).wanted.reservation == used
+        )

@@ -144,7 +144,8 @@ def test_a_budget_for_each_member_stops_only_who_has_spent_it_and_yields_to_an_o
     assert [one.member for one, _used, has_risen in found if has_risen] == ["eve"]
     assert "user eve in group students (50 core hours) is spent" in node_of(world).refusal("demo", "eve")
     assert node_of(world).refusal("demo", "bob") == ""
-    assert "budget.students" not in world.pub.items, "earlier nodes would stop the whole group"
+    keys = [key for key in world.pub.items if key.startswith("budget.")]
+    assert [key.count(".") for key in keys] == [2], "release 0.3 applies and resets what matches `budget.*`"
     assert [one["user"] for one in listing(found, GROUPS, NOW)["budgets"][0]["members"]] == ["eve", "bob"]
     (his,) = listing(visible(found, "bob", {"bob", "students"}), GROUPS, NOW)["budgets"]
     assert (his["used_core_hours"], his["level"], his["members"]) == (30, 0, [])

@@ -53,7 +53,7 @@ from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.status import ExitRecord, Guest, JobStatus
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.foundation import attested, query
-from xtreemos.names import check_node, check_reservation, task_index
+from xtreemos.names import check_node, task_index
 
 POLL_S: Final = 0.2
 Warn = Callable[[str], Awaitable[None]]
@@ -523,7 +523,7 @@ class JobsApi:
 
     async def end_reservation(self, reservation: str) -> Sequence[str]:
         """End a reservation; return the nodes where the user may not. Raises NotFound, or Unreachable if some may still hold it."""
-        return await self._core.reserving.give_back(check_reservation(reservation))
+        return await self._core.reserving.give_back(reservation)
 
     # -- the VO ----------------------------------------------------------------------------------------------------------
 

@@ -149,8 +149,8 @@ async def _reservations(api: JobsApi, _params: Params, call: ServerCall) -> Any:
 
 
 async def _reserve(api: JobsApi, params: Params, _call: ServerCall) -> Any:
-    """The `Hold` that `xos reserve WORDS` makes."""
-    return (await api.reserve(reserve.request_of(reserve.parser().parse_args(params.words)))).hold
+    """The `Reservation` that `xos reserve WORDS` makes."""
+    return await api.reserve(reserve.request_of(reserve.parser().parse_args(params.words)))
 
 
 async def _end_reservation(api: JobsApi, params: Params, _call: ServerCall) -> Any:
@@ -242,6 +242,8 @@ async def _notebook(api: JobsApi, params: Params, _call: ServerCall) -> Any:
         done = await api.submit(sub.parse(words), params.caller, stdin=notebook.new_input(), warn=_collecting(warnings))
         if done.errors:
             raise done.errors[0]
+    elif params.words:
+        warnings.append("your JupyterLab was started earlier; stop it to change its size or reservation")
     try:
         ended = await asyncio.wait_for(api.services.wait_open(name), NOTEBOOK_S)
     except TimeoutError:

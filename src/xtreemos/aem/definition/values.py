@@ -26,10 +26,14 @@ def duration_s(text: str) -> float:
     return float(found[1]) * _UNITS_S[found[2] or ""]
 
 
-def check_no_date(text: str) -> None:
-    """Raise UsageError for a bare number that would count as seconds, but looks like a year, a date or seconds since 1970."""
-    if re.fullmatch(r"20[2-9][0-9]((0[1-9]|1[0-2])([0-3][0-9])?)?|[0-9]{10}", text):
-        raise UsageError(f"{text} could mean a date or seconds", f"write a date as YYYY-MM-DD, or {text}s")
+def check_no_date(text: str, *, is_delay: bool = False) -> None:
+    """Raise UsageError for a bare number that would count as seconds, but looks like a date, a time of day or seconds since 1970.
+
+    Scripts compute delays, so a delay may look like a year or a month. Its command prints the resulting date.
+    """
+    is_period = not is_delay and re.fullmatch(r"20[2-9][0-9](0[1-9]|1[0-2])?", text)
+    if is_period or re.fullmatch(r"20[2-9][0-9](0[1-9]|1[0-2])[0-3][0-9]|0[0-9]{3,9}|[0-9]{10}", text):
+        raise UsageError(f"{text} could mean a date or seconds", f"write a date as YYYY-MM-DD or YYYY-MM-DDTHH:MM, or {text}s")
 
 
 def size_bytes(text: str) -> int:
@@ -80,7 +84,7 @@ def begin_at(text: str) -> float:
     """Return the time of `--begin`. This is not left to argparse, whose results are cached."""
     if not text:
         return 0.0
-    check_no_date(text)
+    check_no_date(text, is_delay=True)
     try:
         at = time.time() + duration_s(text) if DURATION.fullmatch(text) else datetime.fromisoformat(text).timestamp()
     except (ValueError, OverflowError):

@@ -34,6 +34,7 @@ from xtreemos.vo.sites import CORE_SITE
 
 log = logging.getLogger(__name__)
 
+BUDGETS_S: Final = 3.0
 FRESH_S: Final = 2.0
 WAIT_S: Final = 1.0
 """After this time an earlier answer stands in for one that is late, where that is allowed."""
@@ -279,6 +280,16 @@ class RegistryView:
     async def is_closing(self) -> bool:
         """Tell whether the VO is closing, as far as that is known. It comes with the standing `--on`."""
         return await self._standing.fresh_or_last() is not None and self._is_closing
+
+    async def core_hours_left(self) -> float:
+        """Return what is left of the user's tightest budget; infinity if there is none, or if no core node tells."""
+        try:
+            answer = await self._cda.ask("usage.budgets", {"own": True}, timeout_s=BUDGETS_S)
+        except XosError as error:
+            log.info("the budgets are not known: %s", error.line())
+            return math.inf
+        own = (row for row in answer["budgets"] if "each" in row)  # release 0.3 ignores `own`
+        return min((max(0.0, float(row["core_hours"] - row["used_core_hours"])) for row in own), default=math.inf)
 
     async def spent_budget(self) -> str:
         """Describe a spent budget of the user; "" if none is known. It comes with the standing `--on`."""

@@ -3,6 +3,9 @@
 A hold begins when a job whose turn it is fits nowhere and a later job is about to take room that it needs. On the nodes that are
 expected to empty first, the job's request then counts as booked. Other jobs still start there if they fit beside it. A user has one
 hold at a time, and so has a node. Nothing is planned, and nodes do not know of holds: their reservations are in `scheduling.holds`.
+
+Room that stays empty is added to its user's past use, and holds pause so that it stays within the user's share. It is added only when
+a hold ends or an allowance is used up: a user who fell back in the order from the first minute would be passed by every idle user.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from xtreemos.aem.scheduling.fairshare import Accounts
 from xtreemos.aem.scheduling.fit import NAMES_SHOWN, fits
 from xtreemos.aem.scheduling.holds import ASSUMED_S
 from xtreemos.aem.scheduling.model import NOTHING, ONE_SLOT, Obstacle, Resources
-from xtreemos.aem.scheduling.tenants import is_within
+from xtreemos.aem.scheduling.tenants import clipped, is_within
 
 REVIEW_S: Final = 60.0
 """A hold moves to other nodes after this time if they are expected to have room in less than half the time."""
@@ -32,8 +35,8 @@ REST_S: Final = 10.0
 """A parallel job whose parts found no room keeps its hold during a rest that is shorter than this. Each rest is twice as long."""
 CANDIDATES_MAX: Final = 8
 """A pass considers this many blocked jobs of one user for a hold, because each of them is judged again for every later placement."""
-WIDE_S: Final = 2 * 3600.0
-"""A user's holds of several nodes pause after this time, for as long again. Each pause doubles both times, until a wide job starts."""
+ALLOWED_S: Final = 2 * 3600.0
+"""A user's holds may have to pause after this time. Each pause doubles it, so that the job starts in the end."""
 FOREIGN_S: Final = 24 * 3600.0
 """Foreground jobs and those of other VOs are taken to last this long: the manager knows only their sum."""
 
@@ -52,6 +55,20 @@ class _Claim:
     """By node, the cores and memory of all foreground jobs that have started there during the hold."""
     starting_until_s: float = -math.inf
     """The hold of a parallel job lasts until then although the job is out of the queue."""
+    empty: Resources = NOTHING
+    """The held room that was free when the hold was last looked at."""
+    uncharged: list[tuple[Resources, float]] = field(default_factory=list)
+    """Values of `empty`, each with the seconds for which it has lasted."""
+    rivals: set[str] = field(default_factory=set)
+    """The users who have asked for nodes meanwhile."""
+    uncharged_s: float = 0.0
+
+    def count(self, seconds: float) -> None:
+        """Note that the hold has lasted so much longer."""
+        self.uncharged_s += seconds
+        if self.uncharged and self.uncharged[-1][0] == self.empty:
+            seconds += self.uncharged.pop()[1]
+        self.uncharged.append((self.empty, seconds))
 
     def has_parents(self, nodes: Nodes) -> bool:
         """Tell whether jobs start jobs on any of the held nodes."""
@@ -66,19 +83,26 @@ class _Claim:
 
 @dataclass(slots=True)
 class _Allowance:
-    """How long a user may keep several nodes empty. Behind a job of many days, they would otherwise idle for all those days."""
+    """How long a user may keep room empty. Behind a job of many days, it would otherwise idle for all those days."""
 
-    length_s: float = WIDE_S
+    length_s: float = ALLOWED_S
     used_s: float = 0.0
+    """By earlier holds whose jobs did not start."""
+    pause_s: float = 0.0
+    """The pause that those holds have earned."""
     paused_until_s: float = -math.inf
 
-    def spend(self, seconds: float, now_s: float) -> bool:
-        """Count time for which nodes were held, and tell whether the hold may go on."""
-        self.used_s += seconds
-        if self.used_s < self.length_s:
-            return True
-        self.length_s, self.used_s, self.paused_until_s = 2 * self.length_s, 0.0, now_s + self.length_s
-        return False
+    def renew(self, now_s: float) -> None:
+        """Begin the pause, if one is due, and the next allowance."""
+        if self.pause_s:
+            self.length_s, self.paused_until_s = 2 * self.length_s, now_s + self.pause_s
+        self.used_s = self.pause_s = 0.0
+
+
+def _empty(job: Job, held: Iterable[NodeView]) -> Resources:
+    """Return the free room that a job's hold keeps from others."""
+    wanted, states = job.part.resources, (node.state() for node in held)
+    return sum((clipped(wanted, state.capacity - state.used) for state in states), NOTHING)
 
 
 def _left_s(job: Job, now_s: float) -> float:
@@ -132,8 +156,27 @@ class Holding:
         self._accounts = accounts
         self._holds: dict[Job, _Claim] = {}
         self._denied: dict[Job, _Claim] = {}  # with the nodes for whose holds the job waits; no later job may hold those
-        self._allowances: dict[str, _Allowance] = defaultdict(_Allowance)  # by user, so that a new submission gains nothing
+        self._allowances: dict[tuple[str, bool], _Allowance] = defaultdict(_Allowance)
+        """By user, so that a new submission gains nothing, and by whether the holds have several nodes."""
         self._reviewed_s = 0.0
+
+    def _allowance(self, job: Job) -> _Allowance:
+        return self._allowances[job.user, job.width > 1]
+
+    def _charge(self, job: Job, hold: _Claim) -> None:
+        for empty, seconds in hold.uncharged:
+            self._accounts.charge_past(job.user, empty, seconds)
+        hold.uncharged, hold.uncharged_s, hold.rivals = [], 0.0, set()
+
+    def _spend(self, job: Job, hold: _Claim) -> None:
+        """Charge a hold whose job has not started. Its pause brings it down to the share, and a wide one to half of the time."""
+        allowance, held_s = self._allowance(job), hold.uncharged_s
+        due_s = self._accounts.due_after_s(job.user, hold.uncharged, hold.rivals)
+        allowance.used_s += held_s
+        allowance.pause_s += max(due_s - held_s, held_s if job.width > 1 else 0.0)
+        self._charge(job, hold)
+        if allowance.used_s >= allowance.length_s:
+            allowance.renew(self._reviewed_s)
 
     def waiting(self) -> list[Job]:
         """Return the queued jobs that hold nodes. They are tried before all others."""
@@ -160,6 +203,8 @@ class Holding:
         """
         if not self._holds or job.request.reservation or (job.always and job.row.restarts):
             return {}
+        for hold in self._holds.values():
+            hold.rivals.add(job.user)
         accounts, is_idle = self._accounts, not self._accounts.held(job.user).slots
         return {
             name: other
@@ -176,14 +221,15 @@ class Holding:
         """Hold nodes for the `blocked` jobs, in their order, which `job` would overtake on `node`. Tell whether a hold is new."""
         users, count, wanted = {one.user for one in self.waiting()}, len(self._holds), set[str]()
         for one in blocked:
-            if one.user in users or (one.width > 1 and now_s < self._allowances[one.user].paused_until_s):
+            if one.user in users or now_s < self._allowance(one).paused_until_s:
                 continue
             if self._accounts.is_spent(one.user, one.part.resources):
                 continue
             if one not in self._denied and _competes(job, node, one):
                 waits = _waits(one, nodes, now_s)
                 if chosen := self._first_free(one, (name for name in waits if name not in wanted)):
-                    self._holds[one] = _Claim(dict.fromkeys(chosen), now_s + REVIEW_S)
+                    empty = _empty(one, (nodes[name] for name in chosen))
+                    self._holds[one] = _Claim(dict.fromkeys(chosen), now_s + REVIEW_S, empty=empty)
                     users.add(one.user)
                 else:
                     self._denied[one] = _Claim(dict.fromkeys(waits) if len(waits) >= one.width else {}, now_s + RETRY_S)
@@ -201,7 +247,7 @@ class Holding:
     def claim(self, job: Job, node: str) -> None:
         """Hold the node on which jobs are preempted for a job, until `started` is called."""
         if (other := self.held_for(node)) is not None:
-            del self._holds[other]
+            self._charge(other, self._holds.pop(other))
         self._holds[job] = _Claim({node: None}, math.inf)
 
     def _first_free(self, job: Job, names: Iterable[str]) -> list[str]:
@@ -226,10 +272,10 @@ class Holding:
 
     def started(self, job: Job) -> None:
         """End the hold of a job that has got all its room."""
-        if self._holds.pop(job, None) is not None:
+        if (hold := self._holds.pop(job, None)) is not None:
             self._denied.clear()
-            if job.width > 1:
-                self._allowances.pop(job.user, None)
+            self._charge(job, hold)
+            self._allowance(job).length_s = ALLOWED_S
 
     def parts_found_no_room(self, job: Job, now_s: float) -> None:
         """Keep the hold of a parallel job that is about to rest for `job.rest_s`, or smaller jobs would fill its nodes meanwhile."""
@@ -246,8 +292,13 @@ class Holding:
             if is_queued(job) and (now_s >= hold.until_s or not all(name in nodes for name in hold.nodes)):
                 hold.nodes = dict.fromkeys(self._better(job, list(hold.nodes), _waits(job, nodes, now_s)))
                 hold.until_s = now_s + REVIEW_S
-            is_wanted = is_queued(job) and not self._accounts.is_spent(job.user, job.part.resources)
-            if not (is_wanted and hold.nodes and (job.width == 1 or self._allowances[job.user].spend(passed_s, now_s))):
+                hold.empty = _empty(job, (nodes[name] for name in hold.nodes))
+            is_wanted = is_queued(job) and hold.nodes and not self._accounts.is_spent(job.user, job.part.resources)
+            allowance, is_preempting = self._allowance(job), hold.until_s == math.inf
+            hold.count(passed_s)
+            if not is_wanted or allowance.used_s + hold.uncharged_s >= allowance.length_s:
+                self._spend(job, hold)
+            if not is_wanted or (now_s < allowance.paused_until_s and not is_preempting):
                 del self._holds[job]
                 self._denied.clear()
 

@@ -122,6 +122,18 @@ class Accounts:
             account.past, account.share = (cpus, memory_bytes, slots, gpus), self._share(user)
             self._members.setdefault(account.share.holder, []).append(account)
 
+    def charge_past(self, user: str, amount: Resources, seconds: float) -> None:
+        """Add to a user's decayed use as if a job had held `amount` for the last `seconds`."""
+        account, weight = self._account(user), 1 - 0.5 ** (seconds / HALF_LIFE_S)
+        cpus, memory_bytes, slots, gpus = (past + part * weight for past, part in zip(account.past, _use(amount), strict=True))
+        account.past = cpus, memory_bytes, slots, gpus
+
+    def due_after_s(self, user: str, uses: Iterable[tuple[Resources, float]], rivals: Iterable[str]) -> float:
+        """Return the time in which a user's share amounts to `uses`, rows of (amount, seconds), if only `rivals` compete."""
+        weights = {share.holder: share.weight for share in map(self._share, {user, *rivals})}
+        whole_s = sum(self._fraction(_use(amount)) * seconds for amount, seconds in uses)
+        return whole_s * sum(weights.values()) / self._share(user).weight
+
     def _fraction(self, use: Use) -> float:
         return max(part / whole if whole else 0.0 for part, whole in zip(use, self._pool, strict=True))
 

@@ -12,7 +12,7 @@ Nothing is killed to make room. A job without a time limit is taken to last ASSU
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Final, NamedTuple
 
 import msgspec
@@ -40,6 +40,8 @@ FACT: Final = "reservations"
 RESERVED: Final = "is reserved"
 """In the line of a refusal. Its code is that of a full node, for which agents of all versions wait."""
 _ROUNDING: Final = 1e-9
+_LATEST_AT: Final = 1e10
+"""Much later times cannot be printed as dates."""
 
 
 class BadReservation(UsageError):
@@ -74,6 +76,8 @@ class Hold(msgspec.Struct, frozen=True, kw_only=True):
             raise BadReservation(f"--memory is below {MEMORY_BYTES_MIN >> 20}M", "write for example --memory 2G")
         if not 0 < self.ends_at - self.begins_at <= LASTS_S_MAX:
             raise BadReservation(f"a reservation lasts some time, and at most {span(LASTS_S_MAX)}", "write for example --time 2h")
+        if abs(self.begins_at) > _LATEST_AT:
+            raise BadReservation(f"a reservation begins between now and {span(AHEAD_S_MAX)} ahead")
         if len(self.nodes) > NARROW_PARTS_MAX:
             raise BadReservation(f"a reservation has at most {NARROW_PARTS_MAX} nodes")
 
@@ -140,6 +144,12 @@ def label(user: str, reservation: str) -> str:
     return f"{user}/{reservation}"
 
 
+def labels_in(facts: Mapping[str, object]) -> list[str]:
+    """Return the labels among a node's facts, which may be malformed."""
+    words = facts.get(FACT)
+    return [word for word in words if isinstance(word, str)] if isinstance(words, list | tuple) else []
+
+
 def query(user: str, reservation: str) -> str:
     """Return what only the nodes of a user's reservation match. So managers and nodes of an earlier version put no job of it elsewhere."""
     return f"{FACT}=={label(user, reservation)}"
@@ -171,6 +181,17 @@ def unused(hold: Hold, uses: Iterable[Use]) -> Resources:
     """Return the part of a reservation that no job has booked."""
     taken = _sum(one for one in uses if one.reservation == hold.id)
     return Resources(max(0.0, hold.cpus - taken.cpus), max(0, hold.memory_bytes - taken.memory_bytes))
+
+
+def charged_cpus(hold: Hold, cores: float, memory_bytes: int) -> float:
+    """Return the cores that a reservation costs on a node of this size. Cores without memory are of no use to others."""
+    return max(hold.cpus, cores * min(1.0, hold.memory_bytes / max(1, memory_bytes)))
+
+
+def owed_s(hold: Hold, made_at: float, ended_at: float) -> float:
+    """Return by how much the time in which a reservation kept jobs out before its start exceeds the time that it lasted."""
+    before_s = min(ended_at, hold.begins_at) - max(made_at, hold.begins_at - ASSUMED_S)
+    return max(0.0, before_s - max(0.0, ended_at - hold.begins_at))
 
 
 def in_the_way(book: Book, wish: Use) -> Hold | None:

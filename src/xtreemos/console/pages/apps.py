@@ -47,7 +47,7 @@ async def _list(request: web.Request, session: Session) -> View:
 async def _submit(request: web.Request) -> web.Response:
     session, form = request.app[SESSION], await form_of(request)
     name = check_service(form["name"].strip())
-    asked = {"words": words_of(form, SERVICE_FIELDS), "caller": session.caller()}
+    asked = {"words": words_of(form, (*SERVICE_FIELDS, "reservation")), "caller": session.caller()}
     answer = await session.agent.call("jobs.submit", asked, timeout_s=None)
     return done(request, "/apps", f"Service {name} is submitted.", answer["warnings"])
 
@@ -55,7 +55,7 @@ async def _submit(request: web.Request) -> web.Response:
 @routes.post("/apps/notebook")
 async def _notebook(request: web.Request) -> web.Response:
     session, form, apps = request.app[SESSION], await form_of(request), request.app[APPS]
-    words = options_of(form, SIZES)
+    words = options_of(form, (*SIZES, "reservation"))
     answer = await session.agent.call("jobs.notebook", {"words": words, "caller": session.caller()}, timeout_s=None)
     if answer["is_open"] and apps.origins:
         return done(request, await apps.link(notebook.name_of(session.who.user)), warnings=answer["warnings"])

@@ -10,7 +10,7 @@ import msgspec
 from aiohttp import web
 
 from xtreemos.aem.discovery.attendance import Absent
-from xtreemos.aem.scheduling.holds import Hold
+from xtreemos.aem.scheduling.holds import Hold, label
 from xtreemos.console.organisation import name_of, words_in
 from xtreemos.console.rendering import plural, utc
 from xtreemos.console.session import SESSION, Session
@@ -43,22 +43,35 @@ def words_of(form: Form, group: str) -> list[str]:
     return [f"--{key}={value}" for key, value in given.items() if value] + [f"--{option}={one}" for one in machines]
 
 
+async def _rows(session: Session) -> tuple[list[Row], object]:
+    return await session.snapshots.get("reservations", lambda: session.agent.rows(Row, "jobs.reservations"))
+
+
+@routes.get("/reservations/choice")
+async def _choice(request: web.Request) -> web.Response:
+    rows, _absent = await _rows(request.app[SESSION])
+    view = View("reservation_choice.html", holds=[one.hold for one in rows if one.is_usable], now_at=time.time())
+    return web.Response(text=view.html(request), content_type="text/html")
+
+
 @routes.get("/reservations")
 @page
 async def _list(request: web.Request, session: Session) -> View:
-    rows, absent = await session.snapshots.get("reservations", lambda: session.agent.rows(Row, "jobs.reservations"))
+    rows, absent = await _rows(session)
     return View("reservations.html", shown=paged(request, rows), absent=msgspec.convert(absent, Absent), now_at=time.time())
 
 
 @routes.post("/reservations")
 async def _reserve(request: web.Request) -> web.Response:
     session, form = request.app[SESSION], await form_of(request)
-    made = await session.agent.call("jobs.reserve", {"words": words_of(form, name_of(session, form["group"]))})
+    answer = await session.agent.call("jobs.reserve", {"words": words_of(form, name_of(session, form["group"]))})
+    made, warnings = answer["hold"], [answer["warning"]] if answer["warning"] else []
     period = f"from {utc(made['begins_at'])} until {utc(made['ends_at'])}"
-    return done(request, "/reservations", f"You have reserved {plural(len(made['nodes']), 'machine')} {period}.")
+    return done(request, "/reservations", f"You have reserved {plural(len(made['nodes']), 'machine')} {period}.", warnings)
 
 
 @routes.post("/reservations/{id}/end")
 async def _end(request: web.Request) -> web.Response:
-    kept = await request.app[SESSION].agent.call("jobs.end_reservation", {"name": request.match_info["id"]})
+    name = label((await form_of(request))["user"], request.match_info["id"])
+    kept = await request.app[SESSION].agent.call("jobs.end_reservation", {"name": name})
     return done(request, "/reservations", f"The reservation has ended{', except on ' + ', '.join(kept) if kept else ''}.")

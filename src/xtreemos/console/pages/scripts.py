@@ -45,7 +45,15 @@ async def _submit(request: web.Request) -> web.Response:
     if len(head.data) > reading.TEXT_BYTES_MAX:
         raise UsageError("the script is too long", "submit a short one that runs it")
     grid = Call("sbatch", (), session.who.vo).grid
-    order = await asyncio.to_thread(batch.order_of, os.fsdecode(place.path), head.data, form["arguments"], caller=caller, grid=grid)
+    order = await asyncio.to_thread(
+        batch.order_of,
+        os.fsdecode(place.path),
+        head.data,
+        form["arguments"],
+        caller=caller,
+        grid=grid,
+        reservation=form["reservation"],
+    )
     warnings = list(order.notes)
     for path in order.folders:
         try:

@@ -56,7 +56,7 @@ async def _show(request: web.Request) -> web.StreamResponse:
 async def _open(request: web.Request) -> web.Response:
     if (xos := native("xos") or xos_path()) is None:
         raise NotFound("the command xos is not on the console's PATH")
-    sizes = options_of(await views.form_of(request), SIZES)
+    sizes = options_of(await views.form_of(request), (*SIZES, "reservation"))
     words = [*sizes, "--cwd=home", f"--env={interactive.VARIABLE}=1", "--", "bash"]  # a login shell would drop `xos` from PATH
     options.parse("run", words)  # so that the form shows a mistake
     argv = [str(xos), "--vo", request.app[SESSION].who.vo, "run", *words]

@@ -107,11 +107,22 @@ for (const form of document.querySelectorAll("[data-preview]")) {
   if (form.checkValidity()) schedule();
 }
 
+// A part of a dialog with `data-fetches` gets its content from that address, unless it has some.
+async function show(dialog) {
+  dialog.showModal();
+  for (const part of dialog.querySelectorAll("[data-fetches][hidden]")) {
+    const answer = await fetch(part.dataset.fetches, { headers: SCRIPTED }).catch(() => null);
+    if (!answer?.ok || answer.redirected) return complain("Some choices could not be loaded. Reload the page to try again.", dialog);
+    part.replaceChildren(...parse(await answer.text()).body.children);
+    part.hidden = !part.children.length;
+  }
+}
+
 document.addEventListener("click", async ({ target }) => {
   const button = target.closest("button");
   if (!button) return;
   const { opens, closes, copies } = button.dataset;
-  if (opens) document.getElementById(opens).showModal();
+  if (opens) await show(document.getElementById(opens));
   if (closes !== undefined) button.closest("dialog").close();
   if (copies) {
     await navigator.clipboard.writeText(document.getElementById(copies).textContent);

@@ -46,6 +46,8 @@ OFFER_S: Final = 60.0
 LOOK_S: Final = 2.0
 ENDED_MAX: Final = 4096
 """Ended reservations that are remembered for the meter's next reading."""
+HOURLY_MAX: Final = 120
+"""New reservations of one user in an hour. Each adds up to three records to the audit."""
 
 
 class NotReserved(TryLater):
@@ -116,8 +118,12 @@ class Reservations(JobHook, Component):
         self._writing = asyncio.Lock()
         self._sharers: dict[str, Sequence[str]] = {}
         """By reservation, the other members of its group. A start reads the facts, and must not walk the VO's members."""
-        self._charged = {name: (one, max(one.begins_at, now_at()), one.ends_at) for name, one in self._kept.items()}
-        """What is offered or kept, with the times between which it is charged."""
+        self._charged = {name: (one, now_at()) for name, one in self._kept.items()}
+        """What is offered or kept, and since when this daemon has it."""
+        self._owing: Sequence[tuple[Hold, float]] = ()
+        """Ended reservations, and until when they are still charged; see `holds.owed_s`."""
+        self._made: deque[tuple[float, Account]] = deque()
+        """Who has made reservations in the last hour, by `boot_clock_s`."""
         self._ended: deque[tuple[Hold, float, float]] = deque(maxlen=ENDED_MAX)
         jobs.ledger.follow_reservations(self.book, self.unused)
 
@@ -177,27 +183,48 @@ class Reservations(JobHook, Component):
         for one in self._all().values():
             if one.vo == vo and one.begins_at <= self._now_at() and (left := holds.unused(one, self._jobs.ledger.uses(vo))) != NOTHING:
                 found[one.user] = found.get(one.user, ONE_SLOT) + left
+        for one, until_at in self._owing:
+            if one.vo == vo and self._now_at() < until_at:
+                found[one.user] = found.get(one.user, ONE_SLOT) + Resources(one.cpus, one.memory_bytes)
         return found
 
     def bookings(self, now_s: float) -> Sequence[Booking]:
         """Return the present and the latest reservations for the meter, whose clock reads `now_s`."""
         offset_s = now_s - self._now_at()
+        spans = [*self._ended, *((one, max(one.begins_at, made_at), one.ends_at) for one, made_at in self._charged.values())]
+        sizes = {vo: self._size(vo) for vo in {one.vo for one, _from_at, _until_at in spans}}
         return [
-            Booking(Account(one.vo, one.user), from_at + offset_s, until_at + offset_s, one.cpus, one.memory_bytes, 0, one.id)
-            for one, from_at, until_at in (*self._ended, *self._charged.values())
+            Booking(
+                Account(one.vo, one.user),
+                from_at + offset_s,
+                until_at + offset_s,
+                holds.charged_cpus(one, *sizes[one.vo]),
+                one.memory_bytes,
+                reservation=one.id,
+            )
+            for one, from_at, until_at in spans
         ]
 
     def _stop_charging(self) -> None:
+        now_at = self._now_at()
+        owing = [(one, until_at) for one, until_at in self._owing if now_at < until_at]
         for name in self._charged.keys() - self._all().keys():
-            one, from_at, until_at = self._charged.pop(name)
-            if from_at < (ended_at := min(until_at, self._now_at())):
+            one, made_at = self._charged.pop(name)
+            if (from_at := max(one.begins_at, made_at)) < (ended_at := min(one.ends_at, now_at)):
                 self._ended.append((one, from_at, ended_at))
+            if owed_s := holds.owed_s(one, made_at, ended_at):  # from now on, because the meter has read the past
+                self._ended.append((one, now_at, now_at + owed_s))
+                owing.append((one, now_at + owed_s))
+        self._owing = owing
+
+    def _size(self, vo: str) -> tuple[float, int]:
+        facts = self._jobs.facts(vo)
+        return float(facts["cpus"]), int(facts["memory"])
 
     def _book(self, vo: str) -> Book:
         """Return the book as a VO may read it: without names of people, or of other VOs' jobs."""
-        facts, now_at = self._jobs.facts(vo), self._now_at()
         held = tuple(msgspec.structs.replace(one, vo="", user="", nodes=(), group="") for one in self._all().values())
-        return Book(now_at, float(facts["cpus"]), int(facts["memory"]), self._jobs.slots, held, self._jobs.ledger.uses(vo))
+        return Book(self._now_at(), *self._size(vo), self._jobs.slots, held, self._jobs.ledger.uses(vo))
 
     def book(self, vo: str) -> Book | None:
         """Return what the VO's manager is told; None if nothing is held."""
@@ -267,12 +294,21 @@ class Reservations(JobHook, Component):
             raise NotReserved(f"you have {holds.EACH_MAX} reservations on node {self._jobs.node}, which is the most", "give one back")
         if why := holds.why_not_held(self._book(wanted.vo), wanted):
             raise NotReserved(f"node {self._jobs.node} has no room: {why}", "ask for less, or for another time")
+        self._count(Account(wanted.vo, wanted.user))
         self._audit(wanted, str(call.caller), "reserve.hold")
         self._stop_charging()
-        self._charged[wanted.id] = wanted, max(wanted.begins_at, self._now_at()), wanted.ends_at
+        self._charged[wanted.id] = wanted, self._now_at()
         self._offered[wanted.id] = (wanted, boot_clock_s() + OFFER_S)
         self._changed()
         return {}
+
+    def _count(self, account: Account) -> None:
+        now_s = boot_clock_s()
+        while self._made and self._made[0][0] <= now_s - 3600:
+            self._made.popleft()
+        if sum(one == account for _at_s, one in self._made) >= HOURLY_MAX:
+            raise NotReserved(f"you have made {HOURLY_MAX} reservations on node {self._jobs.node} within an hour", "try again later")
+        self._made.append((now_s, account))
 
     def _check_group(self, wanted: Hold, caller: Caller) -> None:
         if not wanted.group:
@@ -296,7 +332,8 @@ class Reservations(JobHook, Component):
             if offered is None:
                 raise NotReserved(f"node {self._jobs.node} has set nothing aside, or was started anew since", "try again")
             kept = _hold_of({**msgspec.to_builtins(offered), "nodes": call.params.get("nodes")})
-            self._audit(kept, str(call.caller), "reserve.keep")
+            if kept.id in self._offered:  # else the call is repeated
+                self._audit(kept, str(call.caller), "reserve.keep")
             self._offered[kept.id] = (offered, math.inf)  # it must not lapse while the disk is slow
             try:
                 await self._write(self._firm() | {kept.id: kept})
@@ -307,10 +344,11 @@ class Reservations(JobHook, Component):
         return {}
 
     async def drop(self, call: ServerCall) -> Any:
-        """`reserve.drop {id}` of its user, an administrator or one of the node's `owners`: ends a reservation, if it is here. Its jobs go on until it would have ended."""
+        """`reserve.drop {id, user?}` of its user, an administrator or one of the node's `owners`: ends a reservation of `user` (default: the caller), if it is here. Its jobs go on until it would have ended."""
         async with self._writing:
-            if (found := self._all().get(str(call.params.get("id")))) is not None:
-                if not self._may_end(found, call.caller):
+            found, user = self._all().get(str(call.params.get("id"))), call.params.get("user")
+            if found is not None and user in (None, found.user):
+                if found.user != (user or call.caller.name) or not self._may_end(found, call.caller):
                     self._people.audit_refusal(call, _not_yours(found).message)
                     raise _not_yours(found)
                 await self._remove(found, str(call.caller))
@@ -337,10 +375,12 @@ class Reservations(JobHook, Component):
         await self._write({name: one for name, one in self._firm().items() if name != hold.id})
 
     async def list(self, call: ServerCall) -> Any:
-        """`reserve.list {all?}` of a user: `{reservations, oversees?}`, those of the caller and the caller's groups on this node. With `all`, an administrator or one of the node's `owners` gets those of the whole VO, and `oversees`."""
+        """`reserve.list {groups?, all?}` of a user: `{reservations, oversees?}`, those of the caller on this node, and with `groups` those of the caller's groups. With `all`, an administrator or one of the node's `owners` gets those of the whole VO, and `oversees`."""
         caller = call.caller
         oversees = bool(call.params.get("all")) and self._people.oversees(caller)
         found = [one for one in self._firm().values() if one.vo == caller.vo and (oversees or self._is_for(one, caller.vo, caller.name))]
+        if not (oversees or call.params.get("groups")):  # an agent of release 0.3 takes them all for its user's
+            found = [one for one in found if one.user == caller.name]
         return {"reservations": msgspec.to_builtins(found)} | ({"oversees": True} if oversees else {})
 
     def _own(self, call: ServerCall, among: dict[str, Hold]) -> Hold | None:

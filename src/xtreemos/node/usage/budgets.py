@@ -1,6 +1,7 @@
 """On core nodes: compares the VO's budgets with its usage, and publishes each level that a budget reaches.
 
-The core node that manages the VO's jobs does so regularly, and any core node does so when a member asks.
+The core node that manages the VO's jobs does so regularly, and any core node does so when a member asks. A manager of release 0.3
+sees no budgets for each member or of GPU hours, so while there are some, the other core nodes compare every CLOSED_S.
 """
 
 from __future__ import annotations
@@ -111,23 +112,27 @@ class BudgetService(Component):
         return found
 
     async def _settle_for_ever(self, runtime: VoRuntime) -> None:
+        looks = itertools.cycle(range(round(CLOSED_S / LOOK_S)))
         while self._vos.get(runtime.vo, runtime) is runtime:
             await asyncio.sleep(LOOK_S)
-            leads = runtime.manager is not None and runtime.manager.leads and not runtime.clock_off_s
-            if leads and any(key.startswith("budget.") for key in runtime.public):
+            leads = runtime.manager is not None and runtime.manager.leads
+            if runtime.clock_off_s or (next(looks) and not leads):
+                continue
+            if any(key.startswith("budget.") and (leads or key.count(".") > 1) for key in runtime.public):
                 try:
                     await self._settle(runtime)
                 except XosError as error:
                     log.warning("VO %s: its budgets are not compared with its usage now: %s", runtime.vo, error.line())
 
     async def _list(self, call: ServerCall) -> Any:
-        """`usage.budgets` of a user: `{budgets: [{holder, kind, core_hours, used_core_hours, monthly, since, level, each, members}], gpu_budgets}`, those of the caller and the caller's groups; for an administrator, all. Rows of `gpu_budgets` have `gpu_hours` and `used_gpu_hours`."""
+        """`usage.budgets {own?}` of a user: `{budgets: [{holder, kind, core_hours, used_core_hours, monthly, since, level, each, members}], gpu_budgets}`, those of the caller and the caller's groups; for an administrator, all unless `own` is set. Rows of `gpu_budgets` have `gpu_hours` and `used_gpu_hours`."""
         caller, runtime = call.caller, runtime_of(self._vos, call)
         found = await self._settle(runtime)
         member = runtime.users.get(caller.name)  # the certificate may be older than a demotion
         is_admin = caller.has_role("admin") and member is not None and "admin" in member.roles
         own = {caller.name, *(member.groups if member else ())}
-        return listing(found if is_admin else visible(found, caller.name, own), runtime.users, time.time())
+        sees_all = is_admin and not call.params.get("own")
+        return listing(found if sees_all else visible(found, caller.name, own), runtime.users, time.time())
 
 
 def visible(found: Sequence[tuple[Budget, float, bool]], user: str, own: Collection[str]) -> list[tuple[Budget, float, bool]]:

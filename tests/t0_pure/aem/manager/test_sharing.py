@@ -411,3 +411,16 @@ def test_no_room_is_held_for_a_job_that_a_spent_budget_would_refuse(spent, is_he
     vo.sub("bob", HOUR, 1, cpus=8)
     vo.run(2 * HOUR)
     assert bool(vo.slot_seconds["bob"]) == is_held
+
+
+@pytest.mark.parametrize(("nodes", "blocker_s"), [(2, 100 * HOUR), (3, 100 * HOUR), (2, 1.9 * HOUR)])
+def test_a_member_keeps_about_their_share_empty_by_holds_behind_their_own_small_job(nodes, blocker_s):
+    vo = Cluster(nodes)
+    large = {"course": Course(parts=Parts(nodes, memory_bytes=16 * G))} if nodes > 2 else {"memory_bytes": 16 * G, "node": "n1"}
+    vo.shares["alice"] = Share("alice", 9)
+    for _ in range(1 + int(40 * HOUR / blocker_s)):
+        vo.sub("bob", blocker_s, memory_bytes=G // 16, node="n1")
+        vo.sub("bob", 1, **large)
+    vo.sub("alice", HOUR, 400 * nodes, memory_bytes=2 * G)
+    vo.run(40 * HOUR)
+    assert vo.slot_seconds["alice"] / ((8 * nodes - 1) * 40 * HOUR) > 0.8

@@ -30,6 +30,7 @@ OPTIONS = {
     "memory": ("SIZE", "the memory limit, for example 2G"),
     "gpus": ("N", "book N GPUs for the notebooks"),
     "time": ("TIME", "the wall-clock limit, for example 8h"),
+    "reservation": ("ID", "run in this reservation; JupyterLab ends when the reservation does"),
     "cwd": ("DIR", "the working directory"),
     "env": ("NAME[=VALUE]", "set an environment variable; may be repeated"),
 }

@@ -32,7 +32,7 @@ def parser() -> options.Parser:
     """Declare the options."""
     made = options.command_parser(
         "reserve",
-        "With --time, reserve cores and memory for your jobs and print the reservation's id. Without options, list your reservations and those of your groups.",
+        "With --time, reserve cores and memory for your jobs and print the reservation's id. Without options, list your reservations and, except with --json, those of your groups.",
     )
     made.add_argument("--time", type=options.duration_s, metavar="TIME", help="the duration of the reservation, for example 2h")
     made.add_argument(
@@ -52,9 +52,11 @@ def parser() -> options.Parser:
     )
     made.add_argument("--group", metavar="GROUP", help="let the members of this group run jobs in the reservation, too")
     made.add_argument(
-        "--all", action="store_true", help="list the reservations of all members (administrators, and owners on their machines)"
+        "--all",
+        action="store_true",
+        help="list all that you may see: your groups' reservations, and as an administrator or owner those of all members",
     )
-    made.add_argument("--end", metavar="ID", help="end this reservation; administrators and owners can end those of others")
+    made.add_argument("--end", metavar="[USER/]ID", help="end this reservation; administrators and owners can end those of others")
     return made
 
 
@@ -63,20 +65,27 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     if is_request(args):
         made = await api.reserve(request_of(args))
         await (call.write_json(_json(made)) if args.json else call.write(f"{made.hold.id}\n"))
-        if not args.json:
+        if is_bare := (args.at or "").isdecimal():
+            await call.warn(f"--at {args.at} counts as seconds from now; write a time of day as HH:MM")
+        if is_bare or not args.json:
             hold = made.hold
             await call.warn(
                 f"reserved for {span(hold.ends_at - hold.begins_at)}, from {moment(hold.begins_at)} until {moment(hold.ends_at)}"
             )
+        if made.warning:
+            await call.warn(made.warning)
     elif args.end is not None:
         if kept := await api.end_reservation(args.end):
             await call.warn(f"the reservation continues on {names_text(kept)}, where you may not end it")
         await call.write(json.dumps({"id": args.end}) + "\n" if args.json else "")
     else:
         found = await api.reservations(all_users=args.all, attendance=(attendance := Attendance()))
+        absent = await api.absent(attendance)
         if args.all:
-            await _warn_of_hidden(api, found, call)
-        if absent := await api.absent(attendance):
+            await _warn_of_hidden(api, found, absent.names, call)
+        elif args.json:  # programs of release 0.3 take every row for their user's
+            found = [one for one in found if one.hold.user == api.user]
+        if absent:
             await call.warn(absent.line("reservations that only these nodes have are not listed"))
         await (
             call.write_json([_json(one) for one in found])
@@ -86,10 +95,12 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     return 0
 
 
-async def _warn_of_hidden(api: JobsApi, found: Sequence[Reservation], call: Invocation) -> None:
+async def _warn_of_hidden(api: JobsApi, found: Sequence[Reservation], absent: Sequence[str], call: Invocation) -> None:
     listed = {one.hold.id for one in found}
     hiding = [
-        one for one in await api.nodes(holds.FACT) if any(word.partition("/")[2] not in listed for word in one.facts[holds.FACT])
+        one
+        for one in await api.nodes(holds.FACT)
+        if one.node not in absent and any(word.partition("/")[2] not in listed for word in holds.labels_in(one.facts))
     ]
     if hiding:
         is_new = all(releases.can(one.release, releases.Feature.SHARED_RESERVATIONS) for one in hiding)

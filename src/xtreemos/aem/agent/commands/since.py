@@ -8,7 +8,7 @@ import datetime as dt
 import re
 import time
 
-from xtreemos.aem.definition.values import check_no_date
+from xtreemos.aem.definition.values import DURATION, check_no_date
 from xtreemos.aem.options import duration_s
 from xtreemos.errors import UsageError
 
@@ -26,6 +26,7 @@ def since_at(text: str, now_at: float) -> float:
     if text in ("today", "yesterday"):
         day = time.localtime(now_at)
         return time.mktime((day.tm_year, day.tm_mon, day.tm_mday - (text == "yesterday"), 0, 0, 0, 0, 0, -1))
+    check_no_date(text)
     if (at := _date_at(text)) is not None:
         return at
     try:
@@ -42,6 +43,7 @@ def ahead_at(text: str, now_at: float) -> float:
             time.mktime((day.tm_year, day.tm_mon, day.tm_mday + days, int(found[1]), int(found[2]), 0, 0, 0, -1)) for days in (0, 1)
         )
         return next(at for at in times if at > now_at)
+    check_no_date(text, is_delay=True)
     at = _date_at(text)
     if at is not None and at < now_at:
         raise UsageError(f"{text} is in the past")
@@ -52,14 +54,16 @@ def ahead_at(text: str, now_at: float) -> float:
 
 
 def term_s(text: str, now_at: float) -> float:
-    """Return the length of a membership or a token that begins now: `12h`, `180d`, `26w`, `6mo` or `1y`. Raises UsageError."""
+    """Return the length of a membership that begins now: `12h`, `180d`, `26w`, `6mo` or `1y`. Raises UsageError."""
     hint = "write for example 180d, 26w, 6mo or 1y"
     if (found := re.fullmatch(r"([0-9]{1,10}(?:\.[0-9]+)?) ?([a-z]*)", text.lower())) is None:
         raise UsageError(f"{text[:32]!r} is no duration", hint)
     count, unit = float(found[1]), found[2]
-    if unit in ("", "m"):
+    check_no_date(text)
+    could_be_months = unit == "m" and (count <= 24 or count in (36, 48) or text.endswith("M"))
+    if could_be_months or (not unit and count < 3600):
         raise UsageError(f"{text[:16]} could mean minutes or months" if unit else f"{text[:16]} has no unit", hint)
-    units_s = {"s": 1, "min": 60, "h": 3600, "d": 86400, "w": 7 * 86400, "mo": 30 * 86400, "y": 365 * 86400}
+    units_s = {"": 1, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400, "w": 7 * 86400, "mo": 30 * 86400, "y": 365 * 86400}
     if not 1 <= count * units_s.get(unit, 0) <= _YEARS_MAX * units_s["y"] or (unit in ("mo", "y") and not count.is_integer()):
         raise UsageError(f"{text[:32]!r} is no duration of up to {_YEARS_MAX} years", hint)
     if unit not in ("mo", "y"):
@@ -69,10 +73,16 @@ def term_s(text: str, now_at: float) -> float:
     return (dt.date(year, month + 1, min(today.day, calendar.monthrange(year, month + 1)[1])) - today).total_seconds()
 
 
+def life_s(text: str, now_at: float) -> float:
+    """Return how long a token is valid: as `term_s`, but in doubt the shorter time, which is the safe one. Raises UsageError."""
+    return duration_s(text) if DURATION.fullmatch(text) else term_s(text, now_at)
+
+
 def end_at(text: str, now_at: float) -> float:
     """Return the end of a membership, given as a date or as for `term_s`. Raises UsageError."""
     if re.fullmatch(r"[0-9]+:[0-9]+", text) or ("-" in text and _date_at(text) is not None):
         return ahead_at(text, now_at)
+    check_no_date(text)
     try:
         return now_at + term_s(text, now_at)
     except UsageError as error:
@@ -81,7 +91,6 @@ def end_at(text: str, now_at: float) -> float:
 
 
 def _date_at(text: str) -> float | None:
-    check_no_date(text)
     for form in _FORMATS:
         try:
             return dt.datetime.strptime(text, form).timestamp()  # noqa: DTZ007  # without a zone, the local one is meant

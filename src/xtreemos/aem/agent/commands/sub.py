@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING
 
 from xtreemos.aem import options
@@ -13,6 +14,9 @@ from xtreemos.names import array_of
 if TYPE_CHECKING:
     from xtreemos.aem.agent.api import JobsApi, Submitted
     from xtreemos.aem.agent.commands.invocation import Invocation
+
+_BARE_BEGIN = re.compile(rb"--begin[ =][0-9]+( |$)")
+"""It counts as seconds, but may be meant as a year or a time of day."""
 
 
 def parser() -> options.Parser:
@@ -31,7 +35,8 @@ async def run(api: JobsApi, args: JobDefinition, call: Invocation) -> int:
         await call.write(listings.explanation(await api.explain_submission(args, call.hello), as_json=args.json))
         return 0
     await show(await api.submit(args, call.hello, stdin=call.stdin, warn=call.warn), call)
-    if args.begin_at and call.interactive:  # programs take each line for a warning
+    # Programs take each line for a warning.
+    if args.begin_at and (call.interactive or _BARE_BEGIN.search(b" ".join(call.hello.argv))):
         await call.warn(f"the earliest start is {moment(args.begin_at)}")
     if api.own_job is None and args.argv and call.hello.cwd:  # the agent of jobs must not open a caller's files
         for line in await scripts.warnings(list(args.argv), call.hello.cwd):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import logging
+import math
 import os
 import time
 from collections.abc import Sequence
@@ -14,7 +15,7 @@ from typing import Any
 import msgspec
 
 from xtreemos.aem.discovery import groups
-from xtreemos.aem.discovery.attendance import Attendance
+from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, NodePool, NoNode
 from xtreemos.aem.discovery.personal import full_nodes
@@ -22,13 +23,13 @@ from xtreemos.aem.discovery.registry import RegistryView, narrowed
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX, JobSpec
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.scheduling.holds import Hold
+from xtreemos.aem.scheduling.model import state_of_answer
 from xtreemos.errors import NotFound, PermissionRefused, RemoteError, TryLater, Unreachable, UsageError, XosError
 from xtreemos.foundation import query, releases
-from xtreemos.names import check_node, reservation_id
+from xtreemos.names import check_node, check_reservation, reservation_id
 
 log = logging.getLogger(__name__)
 
-"""Nodes have so long to answer; when all have, nobody waits."""
 REFUSALS_TOLD = 3
 
 
@@ -58,6 +59,15 @@ class Reservation:
     """Whether the user may run jobs in it."""
     may_end: bool = True
     """Whether the user may end it, at least on some nodes."""
+    warning: str = ""
+    """For the user who has just made it."""
+
+
+class _Listing(msgspec.Struct):
+    """A node's answer to `reserve.list`."""
+
+    reservations: list[Hold]
+    oversees: bool = False
 
 
 class Reserving:
@@ -76,6 +86,7 @@ class Reserving:
         count = (len(named) or 1) if request.count is None else request.count
         if not 1 <= count <= (len(named) or NARROW_PARTS_MAX):
             raise UsageError(f"--nodes {count} is not between 1 and {len(named) or NARROW_PARTS_MAX}")
+        left_hours = await self._registry.core_hours_left() if self._registry else math.inf
         now_at = time.time()
         begins_at = now_at if request.begins_at is None else request.begins_at
         wanted = Hold(
@@ -109,7 +120,15 @@ class Reserving:
                 ),
                 "see `xos nodes`",
             )
-        return Reservation(await self.make(wanted, [one.node for one in ranked], count, where))
+        made = await self.make(wanted, [one.node for one in ranked], count, where)
+        sizes = (state_of_answer(one.node, one.facts, 0, 0, None) for one in ranked if one.node in made.nodes)
+        cpus = sum(holds.charged_cpus(made, size.cores, size.capacity.memory_bytes) for size in sizes)
+        hours = cpus * (request.duration_s + holds.owed_s(made, now_at, made.ends_at)) / 3600
+        warning = (
+            f"while unused, it costs you about {hours:.2f} core hours, but your budget has {left_hours:.2f} left; "
+            "nodes withdraw the reservation once the budget is spent, so ask an administrator for more"
+        )
+        return Reservation(made, warning=warning if hours > left_hours else "")
 
     async def _within_cluster(self, request: ReservationRequest) -> ReservationRequest:
         if self._registry is None or len(request.nodes) != 1:
@@ -135,7 +154,7 @@ class Reserving:
                 raise _too_few(count, failures)
         except BaseException:
             unsure = [node for node in asked if node not in refusals or not refusals[node].definite]
-            for node, error in (await self._tell(unsure, "reserve.drop", {"id": wanted.id})).items():
+            for node, error in (await self._tell(unsure, "reserve.drop", {"id": wanted.id, "user": self._user})).items():
                 log.info("node %s may have reservation %s, which was not made: %s", node, wanted.id, error)
             raise
         return made
@@ -158,53 +177,81 @@ class Reserving:
 
         return dict(zip(nodes, await asyncio.gather(*map(call, nodes)), strict=True))
 
-    async def reservations(
-        self, where: str = holds.FACT, *, all_users: bool = False, attendance: Attendance | None = None
-    ) -> list[Reservation]:
+    async def reservations(self, *, all_users: bool = False, attendance: Attendance | None = None) -> list[Reservation]:
         """Return the reservations that the user may use, or with `all_users` may see, the earliest first."""
-        wanted = "" if all_users else holds.label(self._user, "")
-        answers = await self._pool.ask_all(where, GATHER_S, attendance or Attendance())
-        nodes = [one.node for one in answers if any(word.startswith(wanted) for word in one.facts[holds.FACT])]
-        labels = {word for one in answers for word in one.facts[holds.FACT]}
-        having = {(one.node, word) for one in answers for word in one.facts[holds.FACT]}
+        attendance = attendance or Attendance()
+        found, failed = await self._list(await self._labels(holds.FACT, attendance), all_users=all_users)
+        for node in failed:
+            attendance.note_failure(node)
+        return found
+
+    async def _labels(self, where: str, attendance: Attendance, reservation: str = "") -> set[tuple[str, str]]:
+        """Return (node, label) for all reservations, or for those with one id."""
+        return {
+            (one.node, word)
+            for one in await self._pool.ask_all(where, GATHER_S, attendance)
+            for word in holds.labels_in(one.facts)
+            if word.endswith(reservation)
+        }
+
+    async def _list(self, having: set[tuple[str, str]], *, all_users: bool) -> tuple[list[Reservation], list[str]]:
+        """Return the reservations on the nodes of these labels, and the nodes that gave no list."""
+        nodes = sorted({node for node, word in having if all_users or word.startswith(holds.label(self._user, ""))})
         may_end: dict[Hold, bool] = {}
-        for node, answer in (await self._call(nodes, "reserve.list", {"all": all_users})).items():
-            if isinstance(answer, XosError):
-                raise answer
-            for listed in msgspec.convert(answer["reservations"], list[Hold]):
-                hold = (
-                    listed if node in listed.nodes else msgspec.structs.replace(listed, nodes=(node,))
-                )  # its user wrote that list
-                may_end[hold] = may_end.get(hold) or hold.user == self._user or bool(answer.get("oversees"))
-        return [
+        failed = []
+        for node, answer in (await self._call(nodes, "reserve.list", {"all": all_users, "groups": True})).items():
+            if isinstance(listing := _listing_of(answer), Exception):
+                log.info("node %s does not list its reservations: %s", node, listing)
+                failed.append(node)
+                continue
+            for listed in listing.reservations:  # its user wrote the list of nodes
+                hold = listed if node in listed.nodes else msgspec.structs.replace(listed, nodes=(node,))
+                may_end[hold] = may_end.get(hold) or hold.user == self._user or listing.oversees
+        found = [
             Reservation(
                 hold,
                 missing=tuple(node for node in hold.nodes if (node, holds.label(hold.user, hold.id)) not in having),
-                is_usable=holds.label(self._user, hold.id) in labels,
+                is_usable=any((node, holds.label(self._user, hold.id)) in having for node in hold.nodes),
                 may_end=may_end[hold],
             )
             for hold in sorted(may_end, key=lambda one: (one.begins_at, one.id))
         ]
+        return found, failed
 
-    async def _find(self, reservation: str, *, all_users: bool = False) -> Hold:
-        where = holds.FACT if all_users else holds.query(self._user, reservation)
-        for one in await self.reservations(where, all_users=all_users):
-            if one.hold.id == reservation:
-                return one.hold
-        if late := self._pool.late(where):
-            raise TryLater(late.line(f"reservation {reservation} may be there"), "try again")
-        raise NotFound(f"no node that answers has a reservation {reservation} of yours", "see `xos reserve`")
+    def _not_found(self, reservation: str, where: str, failed: Sequence[str]) -> XosError:
+        if late := Absent(tuple(failed)) or self._pool.late(where):
+            return TryLater(late.line(f"reservation {reservation} may be there"), "try again")
+        return NotFound(f"no node that answers has a reservation {reservation} of yours", "see `xos reserve`")
 
-    async def give_back(self, reservation: str) -> list[str]:
-        """End a reservation, and return those of its nodes on which the user may not. Raises NotFound; Unreachable: the others have ended it."""
-        try:
-            hold = await self._find(reservation)
-        except (NotFound, TryLater):  # ending one's own must not depend on the nodes of other reservations
-            hold = await self._find(reservation, all_users=True)
-        errors = await self._tell(hold.nodes, "reserve.drop", {"id": reservation})
+    async def _to_end(self, reservation: str, user: str) -> tuple[str, list[str]]:
+        """Return the user and the nodes of a reservation. Clients choose the ids, so several users may have the same."""
+        having = await self._labels(holds.FACT, Attendance(), reservation)
+        listed, failed = await self._list(having, all_users=True)
+        found = [one for one in listed if one.hold.id == reservation and user in ("", one.hold.user)]
+        if not found:
+            raise self._not_found(reservation, holds.FACT, failed)
+        user, *others = sorted({one.hold.user for one in found if one.may_end}) or [found[0].hold.user]
+        if others:
+            raise UsageError(
+                f"several members have a reservation {reservation}", f"see `xos reserve --all`, and write USER/{reservation}"
+            )
+        labelled = {node for node, word in having if word == holds.label(user, reservation)}
+        named = {node for one in found if one.hold.user == user for node in one.hold.nodes}
+        # A node of release 0.3 ignores the user in `reserve.drop`, and would end the caller's own reservation with this id.
+        return user, sorted(labelled | (named - {node for node, _word in having}))
+
+    async def give_back(self, name: str) -> list[str]:
+        """End the reservation ID or USER/ID, and return those of its nodes on which the caller may not.
+
+        Raises:
+            NotFound. UsageError: the id is ambiguous. Unreachable: only the other nodes have ended it.
+        """
+        user, _slash, reservation = name.rpartition("/")
+        user, nodes = await self._to_end(check_reservation(reservation), user)
+        errors = await self._tell(nodes, "reserve.drop", {"id": reservation, "user": user})
         refusing = [node for node, error in errors.items() if error.code == "not-your-reservation"]
-        if refusing and len(refusing) == len(hold.nodes):
-            raise PermissionRefused(f"only {hold.user}, administrators and the machines' owners can end reservation {reservation}")
+        if refusing and len(refusing) == len(nodes):
+            raise PermissionRefused(f"only {user}, administrators and the machines' owners can end reservation {reservation}")
         if failures := {node: error for node, error in errors.items() if node not in refusing}:
             why = next(iter(failures.values())).message
             raise Unreachable(f"reservation {reservation} may still be held on {', '.join(failures)}: {why}", "say it again later")
@@ -212,14 +259,28 @@ class Reserving:
 
     async def check(self, spec: JobSpec) -> None:
         """Refuse a job that would wait for ever for the reservation that it names. Raises NotFound, UsageError."""
-        if spec.reservation and (why := holds.why_too_small(await self._find(spec.reservation), spec)):
-            raise UsageError(why)
+        if not spec.reservation:
+            return
+        where = holds.query(self._user, spec.reservation)
+        listed, failed = await self._list(await self._labels(where, Attendance(), spec.reservation), all_users=False)
+        whys = [holds.why_too_small(one.hold, spec) for one in listed if one.hold.id == spec.reservation]
+        if not whys:
+            raise self._not_found(spec.reservation, where, failed)
+        if all(whys):
+            raise UsageError(whys[0])
+
+
+def _listing_of(answer: object) -> _Listing | Exception:
+    try:
+        return answer if isinstance(answer, XosError) else msgspec.convert(answer, _Listing)
+    except (msgspec.ValidationError, XosError) as error:
+        return error
 
 
 def _too_few(count: int, refusals: dict[str, XosError]) -> XosError:
     """Return the error for too many refusals: of their kind, and one that is worth another try if any is."""
     like = max(refusals.values(), key=lambda error: error.retry)
-    said = "; ".join(error.message for error in list(refusals.values())[:REFUSALS_TOLD])
+    said = "; ".join(list(dict.fromkeys(error.message for error in refusals.values()))[:REFUSALS_TOLD])
     return RemoteError(
         {**like.to_wire(), "message": f"nothing is reserved{f' on any of {count} nodes' if count > 1 else ''}: {said}"}
     )
