@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 import types
 
 import msgspec
@@ -23,11 +24,13 @@ from xtreemos.foundation import query
 from xtreemos.foundation.formats import NewerFormat
 from xtreemos.foundation.grouppaths import Account
 from xtreemos.names import reservation_id
+from xtreemos.node.config import NodeConfig
 from xtreemos.node.jobs import reservations as module
 from xtreemos.node.jobs.refusals import NodeFull, NotMatching, OwnerRefuses
 from xtreemos.node.jobs.reservations import NotYourReservation, Reservations
 from xtreemos.node.jobs.service import NotForYou
 from xtreemos.node.people.oversight import Oversight
+from xtreemos.node.people.policy import NodePolicy
 from xtreemos.vo.model import PublicUser
 from xtreemos.vo.rule_questions import Job
 
@@ -296,3 +299,15 @@ def test_a_member_adds_only_so_many_records_to_the_audit_in_an_hour(nodes, monke
 def test_an_agent_of_release_0_3_gets_no_reservation_of_a_group_member(nodes):
     reserve(nodes, ["n1"], 1, group="class")
     assert asyncio.run(nodes.call(Caller("user", vo=VO, name="eve"), "n1", "reserve.list", {})) == {"reservations": []}
+
+
+def test_a_rule_against_unlimited_memory_leaves_a_reservation_of_cores_and_is_named_if_it_ends_one(nodes, tmp_path):
+    rule = """@why("at most 1G") forbid (principal, action == Action::"run", resource)
+        when { context.unlimited.contains("memory") || context.memory_bytes > 1073741824 };"""
+    admission = types.SimpleNamespace(refuse=lambda *_words, **_detail: None)
+    vo = types.SimpleNamespace(users=nodes.users, rules=rule, public={}, admission=admission, synced=asyncio.Event())
+    vo.synced.set()
+    policy = NodePolicy(tmp_path, lambda: NodeConfig(name="n1", address="192.0.2.1"), nodes.kits["n1"].jobs.facts, {VO: vo})
+    hold = msgspec.structs.replace(wish(), begins_at=time.time(), ends_at=time.time() + 600)
+    assert policy.why_void(hold) == ""
+    assert "at most 1G" in policy.why_void(msgspec.structs.replace(hold, memory_bytes=2 << 30))

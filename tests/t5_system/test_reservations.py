@@ -74,8 +74,8 @@ def test_a_members_reservation_is_named_charged_and_ended_by_a_spent_budget_or_t
 
     lab.out("xos vo group bob students && xos vo budget students 5 --each")
     made = lab.sh(reserve, user="bob")
-    assert f"about {168 * cpus:.2f} core hours, but your budget has" in made.stderr
-    held = made.stdout.strip()
+    assert f"about {168 * cpus:.2f} core hours, but your budget has" in made.stderr.decode()
+    held = made.stdout.decode().strip()
     lab.out("xos vo budget students 0 --each")
     until(lambda: held not in lab.file("n2", KEPT).read_text(), "n2 has withdrawn it")
     assert lab.sh(reserve, user="bob").returncode == 77

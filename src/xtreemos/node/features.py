@@ -476,9 +476,7 @@ class Features:
         self.spending.check_hold(hold)
 
     def _why_void(self, hold: Hold) -> str:
-        return (
-            "its user is no active member, or the rules refuse it" if self.policy.withdraws(hold) else self.spending.why_void(hold)
-        )
+        return self.policy.why_void(hold) or self.spending.why_void(hold)
 
     def _reserved(self, now_s: float) -> list[Booking]:
         """A reservation costs nothing while its node takes no jobs."""

@@ -17,7 +17,7 @@ import msgspec
 
 from xtreemos.aem.definition.legacy import judged_program
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.scheduling.holds import Hold
+from xtreemos.aem.scheduling.holds import MEMORY_BYTES_MIN, Hold
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.attributes import demands
 from xtreemos.foundation.words import readable
@@ -165,28 +165,29 @@ class NodePolicy(JobHook):
 
     def check_hold(self, hold: Hold) -> None:
         """Refuse a reservation unless a program of its size might start at each of its hours that are to come; errors as of `admit`."""
-        size = Size(hold.cpus, hold.memory_bytes, round(hold.ends_at - hold.begins_at))
+        memory_bytes = hold.memory_bytes or MEMORY_BYTES_MIN  # rules take 0 for no limit; its jobs are judged one by one
+        size = Size(hold.cpus, memory_bytes, round(hold.ends_at - hold.begins_at))
         time.tzset()
         for when in hours_of(max(hold.begins_at, time.time()), hold.ends_at):
             self._check(user=hold.user, vo=hold.vo, when=when, action="run", program=RESERVE, size=size)
 
-    def withdraws(self, hold: Hold) -> bool:
-        """Tell whether a reservation has to end: its user is no member any more, or rules have changed and refuse it. A slip of the pen ends none."""
+    def why_void(self, hold: Hold) -> str:
+        """Say why a reservation has to end, or return "": its user is no member any more, or rules have changed and refuse it. A slip of the pen ends none."""
         found = self._vos.get(hold.vo)
         if found is None or not found.synced.is_set():
-            return hold.vo not in self._config().vos
+            return "" if hold.vo in self._config().vos else "the node has left its VO"
         member = found.users.get(hold.user)
         if member is None or member.state != "active":
-            return True
+            return "its user is no active member"
         judged_by = (self.version(), found.rules, member)
         if self._judged.get(hold) == judged_by or self.trouble():
-            return False
+            return ""
         try:
             self.check_hold(hold)
-        except OwnerRefuses:
-            return True
+        except OwnerRefuses as error:
+            return error.message
         self._judged = {one: by for one, by in self._judged.items() if one.ends_at > time.time()} | {hold: judged_by}
-        return False
+        return ""
 
     def check_ssh(self, action: SshAction, user: str, vo: str, address: str = "") -> None:
         """Refuse a log-in by ssh from `address`, or its port forwarding; errors as of `admit`."""
