@@ -1,10 +1,11 @@
 """A web server and a mail server in one program, for a node of a lab. It prints its two ports, then what it is sent, a line of JSON each; it ends with its input.
 
-GET answers with the path, but there is no /missing. Mail for unknown@ is refused, and mail for full@ is deferred.
+GET answers with the path, but there is no /missing. Mail for unknown@ is refused, and mail for full@ is deferred. Mail for mute@ is taken without a reply.
 With the arguments CERTIFICATE KEY PASSWORD both listen on loopback, and mail needs STARTTLS and a log-in.
 """
 
 import base64
+import itertools
 import json
 import socketserver
 import ssl
@@ -29,7 +30,10 @@ class Web(BaseHTTPRequestHandler):
         self.server.tell(
             {"kind": self.command, "body": self.rfile.read(int(self.headers["Content-Length"])).decode(), "login": login}
         )
-        self.answer(200)
+        if self.path == "/mute":
+            self.close_connection = True
+        else:
+            self.answer(200)
 
     def do_PUT(self):
         self.do_POST()
@@ -54,10 +58,12 @@ class Mail(socketserver.StreamRequestHandler):
         super().finish()
         self.request.close()
 
-    def log_in(self):
-        for _ in range(2 if self.server.mechanism == "LOGIN" else 1):
+    def log_in(self, line):
+        answer = line.split()[-1]
+        if self.server.mechanism == "LOGIN":
             self.say("334 ")
-            given = base64.b64decode(self.rfile.readline()).decode().rpartition("\0")[2]
+            answer = self.rfile.readline()
+        given = base64.b64decode(answer).decode().rpartition("\0")[2]
         self.say("235 welcome" if given == self.server.password else f"535 {given} is wrong")
         return given == self.server.password
 
@@ -65,7 +71,7 @@ class Mail(socketserver.StreamRequestHandler):
         server, to, may_send = self.server, [], not self.server.password
         if server.begins_with_tls:
             self.start_tls()
-        self.say("220 here")
+        self.say(server.greeting)
         while (line := self.rfile.readline().decode()) and (verb := line[:4].upper()) != "QUIT":
             if verb == "EHLO" and server.tls:
                 self.say(
@@ -76,7 +82,7 @@ class Mail(socketserver.StreamRequestHandler):
                 if server.tls:
                     self.start_tls()
             elif verb == "AUTH":
-                may_send = self.log_in()
+                may_send = self.log_in(line)
             elif not may_send:
                 self.say("530 log in first")
             elif verb == "RCPT":
@@ -85,8 +91,10 @@ class Mail(socketserver.StreamRequestHandler):
             else:
                 if verb == "DATA":
                     self.say("354 go on")
-                    body = b"".join(one.removeprefix(b".") for one in iter(self.rfile.readline, b".\r\n"))
+                    body = b"".join(one.removeprefix(b".") for one in itertools.takewhile(b".\r\n".__ne__, self.rfile))
                     server.tell({"kind": "mail", "to": to, "body": body.decode()})
+                    if to[-1].startswith("<mute@"):
+                        continue
                 self.say("250 ok")
         self.say("221 bye")
 
@@ -94,6 +102,7 @@ class Mail(socketserver.StreamRequestHandler):
 class MailServer(socketserver.TCPServer):
     tell = staticmethod(tell)
     mechanism, begins_with_tls = "PLAIN", False
+    greeting = "220 here"
 
     def __init__(self, host, certificate=None, key=None, password=""):
         super().__init__((host, 0), Mail)

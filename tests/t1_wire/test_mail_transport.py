@@ -6,16 +6,19 @@ import asyncio
 import contextlib
 import email.policy
 import json
+import socket
 import subprocess
 import threading
 
 import pytest
 
 from kits import mailbox
+from xtreemos.node.mail import smtp
 from xtreemos.node.mail.transport import Network
 from xtreemos.node.vo.web import Web
-from xtreemos.vo.errors import DeliveryFailed, MessageDeferred, MessageRefused, UrlRefused
+from xtreemos.vo.errors import DeliveryFailed, MessageDeferred, MessageRefused, MessageUnconfirmed, ProviderFailed, UrlRefused
 from xtreemos.vo.mail.model import Message, Secret, Settings
+from xtreemos.vo.mail.outbox import CLAIM_S
 
 TEXT = "Jörg\n.\nRCPT TO:<x@example.org>\n" + "long" * 400
 PASSWORD = "pässword"
@@ -67,7 +70,12 @@ def test_nothing_is_sent_to_a_server_that_is_not_allowed_or_not_proven(server):
         send(server, listed=False)
     with pytest.raises(DeliveryFailed, match="not trusted"):
         send(server, trusted=False)
-    server.tls, server.password = None, ""
+    with pytest.raises(DeliveryFailed, match="TLS with"):
+        send(server, "smtps")
+    server.begins_with_tls = True
+    with pytest.raises(DeliveryFailed, match="not trusted"):
+        send(server, "smtps", trusted=False)
+    server.tls, server.password, server.begins_with_tls = None, "", False
     with pytest.raises(DeliveryFailed, match="STARTTLS"):
         send(server)
     assert not server.got
@@ -89,3 +97,28 @@ def test_the_webhook_gets_json():
         url = f"http://127.0.0.1:{web.server_address[1]}"
         asyncio.run(Network("demo", Web(lambda: [url])).post(Secret(text=url), "1", Message(kind="test", subject="", text=TEXT)))
     assert json.loads(web.got[0]["body"]) == {"id": "1", "vo": "demo", "kind": "test", "text": f"[demo] {TEXT}"}
+
+
+def test_an_oversized_reply_is_refused(server):
+    server.greeting = "220-more\r\n" * 10_000 + "220 here"
+    with pytest.raises(DeliveryFailed, match="does not speak SMTP"):
+        send(server)
+
+
+def test_a_mail_without_a_reply_may_have_arrived(server, monkeypatch):
+    assert smtp.ENVELOPE_S + smtp.CONTENT_S + smtp.QUIT_S < CLAIM_S
+    monkeypatch.setattr(smtp, "CONTENT_S", 0.2)
+    with pytest.raises(MessageUnconfirmed):
+        send(server, to="mute")
+
+
+def test_a_post_without_an_answer_may_have_arrived_but_not_one_without_a_connection():
+    def post(url):
+        asyncio.run(Network("demo", Web(lambda: [url])).post(Secret(text=url), "1", Message(kind="test", subject="", text="")))
+
+    with serving(mailbox.WebServer(("127.0.0.1", 0), mailbox.Web)) as web, pytest.raises(MessageUnconfirmed):
+        post(f"http://127.0.0.1:{web.server_address[1]}/mute")
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        with pytest.raises(ProviderFailed):
+            post(f"http://127.0.0.1:{deaf.getsockname()[1]}")

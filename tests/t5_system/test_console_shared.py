@@ -462,6 +462,15 @@ def import_roster(page, content, group):
     inspect(page, "roster-result")
 
 
+def refused_notification(shared):
+    """Return the standard error of a notification whose member has lost the address since the submission."""
+    job = shared.out("xos vo person alice --mail alice@example.org >&2; xos sub --notify me -- sleep 600").split()[0]
+    (notification,) = (one["job"] for one in json.loads(shared.out("xos ps --json")) if "notification of" in one["command"])
+    shared.out(f"xos vo person alice --mail '' && xos kill {job}")
+    assert shared.sh(f"xos wait {notification}").returncode == 1
+    return shared.sh(f"xos logs {notification}").stderr.decode()
+
+
 def test_a_teacher_imports_a_roster_and_a_student_follows_the_mailed_link(shared, page, mail_server):
     url, mail_about = mail_server
     shared.out(f"xos vo mail set {url} --from grid@example.org --login grid --console {ORIGIN}", stdin=b"wrong\n")
@@ -494,6 +503,7 @@ def test_a_teacher_imports_a_roster_and_a_student_follows_the_mailed_link(shared
         job = shared.out(f"{script}; xos sub --notify me -- false && xos logout >&2").split()[0]
         assert mail_about(f"Job {job} failed")["To"] == f"{name}@example.org"
         assert b"xos vo person alice" in shared.sh("xos sub --notify me -- true").stderr
+        assert "the mail was not sent" in refused_notification(shared)
 
         search = "grep -rlsaF -D skip {} /var/lib/xtreemos/node/fabric /var/log/xtreemos; true"
         assert shared.out(search.format(f"{name}@example.org"), user=None)

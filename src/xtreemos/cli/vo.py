@@ -241,7 +241,7 @@ def suspend(user: Annotated[str, typer.Argument(metavar="USER|GROUP", help="The 
     """Stop a member at once: sessions end, running programs too (administrators)."""
     user, vo = vo_members.member_of(user, vo)
     outcome = context.run(vo_members.change("suspend", user, vo))
-    vo_members.report(outcome, lambda one: f"{one['user']} is suspended; back again: xos vo restore {one['user']}")
+    vo_members.report(outcome, vo_members.suspended_line)
 
 
 @app.command()

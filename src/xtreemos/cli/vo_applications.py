@@ -120,7 +120,7 @@ def applications(as_json: Json = False, vo: Vo = None) -> None:
     rows = answer["applications"]
     lines = [
         f"{row['id']}  {row['user']}{' for ' + row['group'] if row['group'] else ''}  {moment(row['applied_at'])} from {row['address']}\n"
-        f"  contact: {row['contact']}\n  reason: {row['reason']}"
+        f"  contact: {_contact(row)}\n  reason: {row['reason']}"
         for row in rows
     ]
     text.show(rows, as_json, "\n".join(lines) or "no application waits")
@@ -145,9 +145,13 @@ def approve(
     rows = [row for row in context.run(ask("applications", {}, vo))["applications"] if row["group"] == group]
     if not rows:
         context.fail(UsageError(f"no application for the group {group[:64]} waits for you", "see `xos vo applications`"))
-    print(text.table(("id", "user", "contact"), [(row["id"], row["user"], row["contact"]) for row in rows]))
+    print(text.table(("id", "user", "contact"), [(row["id"], row["user"], _contact(row)) for row in rows]))
     confirm("Approve all of these?", yes=yes)
     report(context.run(call_each(asker(vo), "approve", {row["id"]: {"id": row["id"]} for row in rows})), _approved)
+
+
+def _contact(row: dict[str, Any]) -> str:
+    return str(row["contact"]) + (f" (the member {row['same_as']} has this address)" if "same_as" in row else "")
 
 
 def _approved(made: dict[str, Any]) -> str:

@@ -13,8 +13,9 @@ from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json
 from xtreemos.cli.vo_end_dates import parse_end
 from xtreemos.cli.vo_members import Mail, Name, Vo, Yes, asker, confirm, member_of
-from xtreemos.errors import UsageError
+from xtreemos.errors import UsageError, XosError
 from xtreemos.foundation.clocks import moment
+from xtreemos.vo.errors import NoSuchMember
 from xtreemos.vo.member_calls import Ask, ask_new
 
 if TYPE_CHECKING:
@@ -30,7 +31,11 @@ def invite(
     ] = "",
     role: Annotated[list[str] | None, typer.Option(metavar="ROLE", help="member (default), admin; may be repeated.")] = None,
     again: Annotated[
-        bool, typer.Option("--again", help="A new token for somebody invited already, or who forgot the password.")
+        bool,
+        typer.Option(
+            "--again",
+            help="A new token for somebody invited already, or who forgot the password. With --from: for all who have not accepted.",
+        ),
     ] = False,
     as_json: Json = False,
     until: Annotated[
@@ -38,6 +43,10 @@ def invite(
     ] = None,
     name: Name = None,
     mail: Mail = None,
+    send: Annotated[
+        bool | None,
+        typer.Option("--send/--no-send", help="Mail the token, or not. By default it is mailed unless it resets a password."),
+    ] = None,
     group: Annotated[str, typer.Option("--group", metavar="GROUP", help="The invited people enter this group.")] = "",
     roster: Annotated[str, typer.Option("--from", metavar="FILE", help="Invite everybody in a CSV file, after a preview.")] = "",
     encoding: Annotated[str, typer.Option(metavar="NAME", help="The file's encoding, if it is not Unicode or Windows-1252.")] = "",
@@ -52,24 +61,54 @@ def invite(
         if bool(user) == bool(roster):
             raise UsageError("give either a user name or --from FILE")
         if roster:
-            if role or again or name or mail:
-                raise UsageError("--role, --again, --name and --mail are for one person, and do not go with --from")
-            _import(asker(vo), roster, encoding=encoding, group=group, until=end, yes=yes, as_json=as_json)
+            if role or name or mail or send is not None:
+                raise UsageError("--role, --name, --mail and --[no-]send are for one person, and do not go with --from")
+            _import(asker(vo), roster, encoding=encoding, group=group, until=end, again=again, yes=yes, as_json=as_json)
             return
         params: dict[str, Any] = {"user": user, "roles": sorted({"member", *(role or [])}), "again": again}
         if (name, mail, group) != (None, None, ""):  # earlier core nodes know none of these
-            params |= {"person": {"name": name, "mail": mail}, "groups": [group] if group else [], "until": None if again else end}
-        made = context.run(ask_new(asker(vo), "invite", params))
-        if until is not None and not params.get("until"):  # the token is shown only if this succeeds
-            context.run(ask_new(asker(vo), "set_end_date", {"user": user, "until": end}))
-        head = f"{user} {'gets this by mail' if made.get('mailed') else 'joins by'}:"
+            params |= {"person": {"name": name, "mail": mail}, "groups": [group] if group else []}
+        if send is not None:
+            params["send"] = send
+        made = context.run(ask_new(asker(vo), "invite", params) if until is None else invite_until(asker(vo), params, end))
+        head = f"{user} joins by:"
         if made.get("active"):  # a core node of an earlier version does not tell
             head = f"{user} works on with the old password until this sets a new one (a stolen account: xos vo suspend {user}):"
+        if made.get("mailed"):
+            text.note(f"{user} also gets this token by mail")
+        elif send:
+            text.note(f"the token is not mailed: the VO has no mail server, or no verified address of {user}")
         if end:
             text.note(f"the membership of {user} ends on {moment(end)}")
         text.show(_invitation(made), as_json, f"{head}\n  xos vo accept {made['token']}")
 
     context.guarded(work)
+
+
+async def invite_until(ask: Ask, params: dict[str, Any], until: int | None) -> Any:
+    """Invite a person. The token is neither mailed nor returned before the end date is in place."""
+    date = {"user": params["user"], "until": until}
+    if params["again"]:
+        try:
+            await ask_new(ask, "set_end_date", date)
+        except XosError as error:
+            if error.code != NoSuchMember.code:
+                raise
+        else:
+            return await _invite_after_date(ask, params)
+    if "person" in params:
+        return await ask_new(ask, "invite", params | {"again": False, "until": until})
+    made = await ask_new(ask, "invite", params | {"again": False})  # earlier core nodes know no `until`, and there is no address
+    await ask_new(ask, "set_end_date", date)
+    return made
+
+
+async def _invite_after_date(ask: Ask, params: dict[str, Any]) -> Any:
+    try:
+        return await ask_new(ask, "invite", params)
+    except XosError:
+        text.note(f"the end date of {params['user']} was changed")
+        raise
 
 
 def _invitation(made: dict[str, Any]) -> dict[str, Any]:
@@ -82,16 +121,16 @@ def _preview(plan: Plan, until: int | None) -> str:
     return "\n".join([text.table(("line", "user", "name", "mail", "action"), rows), *plan.notes, *ends])
 
 
-def _import(ask: Ask, file: str, *, encoding: str, group: str, until: int | None, yes: bool, as_json: bool) -> None:
+def _import(ask: Ask, file: str, *, encoding: str, group: str, until: int | None, again: bool, yes: bool, as_json: bool) -> None:
     from xtreemos.foundation import documents
     from xtreemos.vo.person_text import one_line
     from xtreemos.vo.rosters import client, reader
 
     data, name = documents.read_argument(file)
-    plan = context.run(client.plan_for(ask, reader.read(data, name, encoding), group))
+    plan = context.run(client.plan_for(ask, reader.read(data, name, encoding), group, again=again))
     print(_preview(plan, until), file=sys.stderr if as_json else sys.stdout, flush=True)
     client.check(plan)
-    if plan.count("invite", "join"):
+    if plan.invitations or plan.count("join"):
         confirm("Make these changes?", yes=yes)
 
     async def work() -> None:
@@ -105,3 +144,5 @@ def _import(ask: Ask, file: str, *, encoding: str, group: str, until: int | None
             text.show(made, as_json, f"{len(made)} invited, {sum(one['mailed'] for one in made)} of them by mail")
 
     context.run(work())
+    if plan.count("join") and not as_json:
+        print(f"{plan.count('join')} added to {group}")

@@ -89,6 +89,13 @@ def report(outcome: member_calls.Outcome, line: Callable[[Any], str], *, as_json
         raise XosError("not all changes were made")
 
 
+def suspended_line(answer: dict[str, Any]) -> str:
+    """Return the line about a suspension, with the command that lifts it."""
+    user = answer["user"]
+    command = f"invite {user} --again" if answer.get("needs_invitation") else f"restore {user}"
+    return f"{user} is suspended; back again: xos vo {command}"
+
+
 async def fetch(
     vo: str | None, *, match: str = "", after: str = "", group: str = "", limit: int = sys.maxsize
 ) -> list[dict[str, Any]]:
@@ -117,8 +124,14 @@ def members(
 
 
 def _member_line(row: dict[str, Any]) -> str:
-    more = (row.get("name"), row.get("mail") and f"<{row['mail']}>", row.get("groups") and f"in {','.join(row['groups'])}")
-    return f"{row['user']:<20} {row['state']:<10} {','.join(row['roles']):<13} {' '.join(filter(None, more))}".rstrip()
+    state = "lapsed" if row.get("is_lapsed") else row["state"]
+    more = (
+        row.get("name"),
+        row.get("mail") and f"<{row['mail']}>",
+        row.get("is_unverified") and "(unverified)",
+        row.get("groups") and f"in {','.join(row['groups'])}",
+    )
+    return f"{row['user']:<20} {state:<10} {','.join(row['roles']):<13} {' '.join(filter(None, more))}".rstrip()
 
 
 @app.command()
@@ -138,6 +151,10 @@ def person(
     answer = context.run(member_calls.ask_new(asker(vo), method, {"user": user, **more}))
     row = {field: answer.get(field, "") for field in ("user", *details)}
     text.show(row, as_json, "\n".join(f"{field:<7} {value or '-'}" for field, value in row.items()))
+    if answer.get("revoked"):
+        text.note(f"the invitation to the old address is now invalid; mail a new one: xos vo invite {user} --again --send")
+    if answer.get("is_unverified"):
+        text.note(f"these details are from an application; an administrator verifies them: xos vo person {user} --mail ADDRESS")
 
 
 @app.command()

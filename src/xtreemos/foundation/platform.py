@@ -16,7 +16,7 @@ HAS_LINUX_CALLS = hasattr(select, "epoll") and not hasattr(sys, "getandroidapile
 HAS_PROC = os.path.isdir("/proc/self/fd")
 """Whether /proc describes at least the user's own processes."""
 
-NODE_MODULES = frozenset({"argon2", "cedarpy", "isal", "joserfc", "lmdb", "nacl", "pynvml", "uvloop", "yaml"})
+NODE_MODULES = frozenset({"aiosmtplib", "argon2", "cedarpy", "isal", "joserfc", "lmdb", "nacl", "pynvml", "uvloop", "yaml"})
 """The modules of the packages that have an environment marker in pyproject.toml. A client may lack each of them."""
 
 READABLE, WRITABLE = 1, 4  # POLLIN and POLLOUT

@@ -20,6 +20,7 @@ from xtreemos import names
 from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
+from xtreemos.vo import people
 from xtreemos.vo.audit_search import printable
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import AlreadyThere, BadToken, NoSuchMember, NotAllowed, TooManyAttempts
@@ -221,12 +222,17 @@ class Decisions:
         self._members = Members(desk)
 
     async def applications(self, caller: Caller, _params: NoParams) -> dict[str, Any]:
-        """Answer `{applications: [{id, user, contact, reason, group, address, applied_at}], more}`: the oldest that the caller may decide."""
+        """Answer `{applications: [{id, user, contact, reason, group, address, applied_at, same_as?}], more}`: the oldest that the caller may decide. `same_as`, for administrators: a member with that mail address."""
         waiting = await waiting_for(self.desk, caller)
         if waiting is None:
             raise self._no_manager(caller)
         fields = ("id", "user", "contact", "reason", "group", "address", "applied_at")
         rows = [{name: getattr(one, name) for name in fields} for one in waiting[:PAGE_MAX]]  # all may not fit into a message
+        if rows and await self.desk.administers(caller):
+            users = {person.mail.lower(): user.name for user, person in await people.everybody(self.desk) if person.mail}
+            for row in rows:
+                if other := users.get(split_contact(row["contact"])[1].lower()):
+                    row["same_as"] = other
         return {"applications": rows, "more": len(waiting) - len(rows)}
 
     def _no_manager(self, caller: Caller) -> NotAllowed:

@@ -165,6 +165,13 @@ class DeliveryFailed(TryLater):
     code = "delivery-failed"
 
 
+class MessageUnconfirmed(DeliveryFailed):
+    """A message of the VO was sent, but its server did not answer. After three such attempts it waits for `xos vo mail retry`."""
+
+    code = "message-unconfirmed"
+    definite = False
+
+
 class MessageDeferred(TryLater):
     """The VO's mail server does not take one message now, for example for a full mailbox. It is retried."""
 

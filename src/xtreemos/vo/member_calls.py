@@ -56,6 +56,15 @@ async def change_each(ask: Ask, members: list[dict[str, Any]], method: str, **pa
     """Suspend, restore or set the end date of members. Administrators are left out, so that a class does not take its teacher along."""
     if method == "restore":  # it would void the sessions of an active member
         members = [one for one in members if one["state"] == "suspended"]
-    calls = {one["user"]: {"user": one["user"], **params} for one in members if "admin" not in one["roles"]}
-    notes = [f"{one['user']} is an administrator, and is left out" for one in members if one["user"] not in calls]
-    return (await call_each(ask, method, calls))._replace(notes=notes)
+    notes = {one["user"]: why for one in members if (why := _why_left_out(one, method))}
+    calls = {one["user"]: {"user": one["user"], **params} for one in members if one["user"] not in notes}
+    return (await call_each(ask, method, calls))._replace(notes=list(notes.values()))
+
+
+def _why_left_out(member: dict[str, Any], method: str) -> str:
+    user = member["user"]
+    if "admin" in member["roles"]:
+        return f"{user} is an administrator, and is left out"
+    if method == "restore" and member.get("needs_invitation"):
+        return f"{user} has no password yet, and needs a new invitation (xos vo invite {user} --again, or --from FILE --again)"
+    return ""

@@ -32,7 +32,7 @@ from xtreemos.vo.errors import (
 from xtreemos.vo.mail import texts
 from xtreemos.vo.mail.model import WEBHOOK
 from xtreemos.vo.mail.outbox import Outbox
-from xtreemos.vo.model import GROUPS_MAX, INVITE_S, USER_ROLES, Application, EndDates, PublicUser, TokenRecord, User
+from xtreemos.vo.model import GROUPS_MAX, INVITE_S, USER_ROLES, Application, EndDates, Person, PublicUser, TokenRecord, User
 from xtreemos.vo.overdue import check_renewed
 from xtreemos.vo.passwords import check_new
 from xtreemos.vo.person_text import split_contact
@@ -63,6 +63,10 @@ class InviteParams(msgspec.Struct, forbid_unknown_fields=True):
     groups: list[str] = []
     until: Annotated[int, msgspec.Meta(le=1 << 37)] | None = None
     """`groups` and `until` are for a new member. They are in place before the token exists."""
+    send: bool | None = None
+    """Whether the token is mailed. Nil: only for an account that was never used, since a thief may have the mailbox, too."""
+    announce: Annotated[int, msgspec.Meta(ge=0)] = 1
+    """How many new members the webhook is told of. A roster gives its total with the first invitation, and 0 with the others."""
 
 
 class AcceptParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -119,7 +123,10 @@ class Members:
         groups = await self.usable_groups(params.groups)
         await desk.roster.refresh()
         if desk.roster.has_tag(user) or user in groups:
-            raise AlreadyThere(f"VO {desk.vo} has a group {user}", "choose another name: a user has a group of that name, too")
+            hint = "choose another name: a user has a group of that name, too"
+            raise AlreadyThere(
+                f"VO {desk.vo} has a group {user}", "for a class: xos vo invite --from FILE --again" if params.again else hint
+            )
         if (known := desk.roster.records.get(user)) is None or known.state == "removed":
             await check_open(desk)
         elif known.state == "suspended" and params.again:
@@ -157,27 +164,33 @@ class Members:
         if was is not None and was.state in ("suspended", "removed"):  # what was issued before stays void, what comes now is not
             await self._tell(user)
             await self._end_all(user, str(caller))
+        is_active = was is not None and was.state == "active"
+        by_mail = entered.is_unused and not is_active if params.send is None else params.send
+        mailed = by_mail and caller.kind == "user" and await Outbox(desk).reaches(user, "invitation")  # never root's rescue
         record = TokenRecord(
             kind="invite",
             secret_sha256=secret_hash(token.secret),
             expires_at=now + INVITE_S,
             made_by=str(caller),
+            is_mailed=mailed,
             user=user,
             roles=roles,
         )
         await desk.registry.tokens.create(token.id, record, ttl_s=INVITE_S)
-        is_active = was is not None and was.state == "active"
-        mailed = caller.kind == "user" and await self._send(token, record)  # root's rescue must not reach a stolen mailbox
+        if caller.kind == "user":
+            await self._send(token, record, announce=params.announce if entered.is_unused else 1)
         return {"user": user, "token": token.text(), "expires_at": record.expires_at, "active": is_active, "mailed": mailed}
 
-    async def _send(self, token: Token, record: TokenRecord) -> bool:
-        """Queue an invitation; return whether it goes out by mail."""
+    async def _send(self, token: Token, record: TokenRecord, *, announce: int) -> None:
+        """Queue the messages about an invitation."""
         outbox = Outbox(self.desk)
-        if not (settings := await outbox.settings()).is_on:
-            return False
-        mail = texts.invitation(token.vo, record.user, token=token.text(), expires_at=record.expires_at, console=settings.console)
-        await outbox.add(WEBHOOK, texts.invited(record.user))
-        return await outbox.add(record.user, mail, token=token.id)
+        if announce:
+            await outbox.add(WEBHOOK, texts.invited(record.user, announce))
+        if record.is_mailed:
+            dates, console = await self.desk.registry.end_dates.get(record.user), (await outbox.settings()).console
+            until = min(filter(None, (record.expires_at, dates.record.member_until if dates else 0)))
+            mail = texts.invitation(token.vo, record.user, token=token.text(), expires_at=until, console=console)
+            await outbox.add(record.user, mail, token=token.id)
 
     async def enter_applicant(self, caller: Caller, application: Application) -> None:
         """Enter an invited user for an application that is being approved. It can be repeated. Raises AlreadyThere."""
@@ -206,9 +219,8 @@ class Members:
             return old
 
         entered, (real_name, mail) = await desk.registry.users.change(name, enter), split_contact(application.contact)
-        await people.write(
-            desk, entered, people.Details(name=real_name, mail=mail, origin=f"application by form {application.form}")
-        )
+        details = people.Details(name=real_name, mail=mail, origin=f"application by form {application.form}")
+        await people.write(desk, entered, details, is_unverified=True)
         if await desk.registry.is_barred(name):  # a removed invitation had the name
             await self._end_all(name, str(caller))
 
@@ -285,7 +297,7 @@ class Members:
         return {"ended": len(others), **await personal_grants.end_of_other_logins(self.desk, name, who, own)}
 
     async def members(self, caller: Caller, params: MembersParams) -> dict[str, Any]:
-        """Answer `{members: [{user, state, roles, groups}]}`, sorted by name; removed ones are left out. A full page may have a next one. Administrators also get and search `name, mail, number, origin`."""
+        """Answer `{members: [{user, state, roles, groups}]}`, sorted by name; removed ones are left out. A full page may have a next one. Administrators also get and search `name, mail, number, origin`, and get the flags of `member`."""
         desk, match = self.desk, params.match.casefold()
         await desk.roster.refresh()
         if is_admin := caller.kind != "node" and await desk.administers(caller):
@@ -294,27 +306,37 @@ class Members:
         def row_of(user: User) -> dict[str, Any] | None:
             if user.state == "removed" or (params.group and params.group not in user.groups):
                 return None
-            details = people.row_of(people.person_of(user, desk.people.records.get(user.name))) if is_admin else {}
+            person = people.person_of(user, desk.people.records.get(user.name))
+            details, marks = (people.row_of(person), people.marks_of(user, person)) if is_admin else ({}, {})
             if not any(match in text.casefold() for text in (user.name, *details.values())):
                 return None
-            return {"user": user.name, "state": user.state, "roles": list(user.roles), "groups": list(user.groups), **details}
+            return {
+                "user": user.name,
+                "state": user.state,
+                "roles": list(user.roles),
+                "groups": list(user.groups),
+                **details,
+                **marks,
+            }
 
         return {"members": list(itertools.islice(filter(None, map(row_of, desk.roster.after(params.after))), params.limit))}
 
     async def member(self, caller: Caller, params: UserParams) -> dict[str, Any]:
-        """Answer `{user, state, roles, groups, is_robot, manages, member_until, admin_until, ended_at, name, mail, number, origin, gets_mail}` of the caller, or for an administrator of any member."""
+        """Answer `{user, state, roles, groups, is_robot, manages, member_until, admin_until, ended_at, name, mail, number, origin, gets_mail, is_unverified?, is_lapsed?, needs_invitation?}` of the caller, or for an administrator of any member."""
         registry, name = self.desk.registry, names.check_user(params.user)
         if name != caller.name and not await self.desk.administers(caller):
             raise NotAllowed(f"{caller} is not an administrator of VO {self.desk.vo}")
         user, dates, manager = await self._held(name), await registry.end_dates.get(name), await registry.managers.get(name)
+        person = await people.read(self.desk, name)
         return msgspec.structs.asdict(dates.record if dates else EndDates(user=name)) | {
             "state": user.state,
             "roles": list(user.roles),
             "groups": list(user.groups),
             "is_robot": user.password == ROBOT,
             "manages": list(manager.record.groups) if manager else [],
-            **people.row_of(await people.read(self.desk, name)),
-            "gets_mail": await Outbox(self.desk).reaches(name),
+            **people.row_of(person),
+            **people.marks_of(user, person),
+            "gets_mail": await Outbox(self.desk).reaches(name, "job"),
         }
 
     async def member_sessions(self, _caller: Caller, params: UserParams) -> dict[str, Any]:
@@ -323,7 +345,7 @@ class Members:
         return await self.sessions.sessions(Caller("user", vo=self.desk.vo, name=name), NoParams())
 
     async def suspend(self, caller: Caller, params: UserParams) -> dict[str, Any]:
-        """Stop a user at once: no log-in, no renewal, every credential void. Answers `{user, state}`."""
+        """Stop a user at once: no log-in, no renewal, every credential void. Answers `{user, state, needs_invitation?}`."""
         if names.check_user(params.user) == caller.name:
             raise NotAllowed("you cannot suspend yourself", "another administrator can")
         return await self._set_state(caller, params.user, "suspended", revoke=True)
@@ -405,17 +427,17 @@ class Members:
             if old is None or (old.state == "removed" and state != "removed"):
                 raise NoSuchMember(f"VO {self.desk.vo} has no user {name}", "see `xos vo members`")
             if state == "active" and not old.password:
-                raise NotAllowed(f"{name} has not accepted the invitation yet")
+                raise NotAllowed(f"{name} has not accepted the invitation yet", f"make a new one: xos vo invite {name} --again")
             password, is_unused = "" if state == "removed" else old.password, old.is_unused and old.state != "active"
             return msgspec.structs.replace(old, state=state, password=password, token="", is_unused=is_unused)
 
-        await self.desk.registry.users.change(name, decide)
+        changed = await self.desk.registry.users.change(name, decide)
         if revoke:
             await self._end_all(name, str(caller), standing=True)
         else:
             await self.desk.revoke_user(name, str(caller), standing=False)
         await self._tell(name)
-        return {"user": name, "state": state}
+        return {"user": name, "state": state, **people.marks_of(changed, Person())}
 
     async def _end_all(self, name: str, who: str, *, standing: bool = False) -> None:
         """Void everything that was issued to a user up to now, in all three dialects."""

@@ -106,6 +106,10 @@ class Person(Record, frozen=True, kw_only=True):
     mail: str = ""
     number: str = ""
     origin: str = ""
+    is_unverified: bool = False
+    """An applicant has written the name and the address. It ends when an administrator or a provider sets the address."""
+    lapsed: str = ""
+    """The marker in `User.password` of an account that its provider no longer confirms."""
 
 
 class PublicUser(Record, frozen=True, kw_only=True):
@@ -508,6 +512,7 @@ class TokenRecord(Record, frozen=True, kw_only=True):
     secret_sha256: bytes
     expires_at: int
     made_by: str
+    is_mailed: bool = False
     user: str = ""
     roles: tuple[str, ...] = ()
     core: bool = False

@@ -55,6 +55,16 @@ def row_of(person: Person) -> dict[str, str]:
     return {field: getattr(person, field) for field in FIELDS}
 
 
+def marks_of(user: User, person: Person) -> dict[str, bool]:
+    """Return those flags for an answer that are set."""
+    marks = {
+        "is_unverified": person.is_unverified,
+        "is_lapsed": user.state == "active" and bool(person.lapsed) and person.lapsed == user.password,
+        "needs_invitation": user.state == "suspended" and not user.password,
+    }
+    return {name: True for name, is_set in marks.items() if is_set}
+
+
 async def read(desk: Desk, name: str) -> Person:
     """Return what is known of a member; nothing of a removed one."""
     user, held = await desk.registry.users.get(name), await desk.registry.people.get(name)
@@ -68,10 +78,31 @@ async def everybody(desk: Desk) -> list[tuple[User, Person]]:
     return [(user, person_of(user, desk.people.records.get(user.name))) for user in desk.roster.after("")]
 
 
-async def write(desk: Desk, user: User, details: Details) -> Person:
+async def write(desk: Desk, user: User, details: Details, *, is_unverified: bool = False) -> Person:
     """Change what is known of a user. Raises UsageError."""
-    changes = details.checked()
+    changes = details.checked() | ({} if details.mail is None else {"is_unverified": is_unverified})
     return await desk.registry.people.change(user.name, lambda old: replace(person_of(user, old), **changes))
+
+
+async def _revoke_misdirected(desk: Desk, user: User, address: str | None) -> bool:
+    """Revoke an open invitation that was mailed to another address than this new one; return whether there was one."""
+    if address is None or not user.token or address.lower() == (await read(desk, user.name)).mail.lower():
+        return False
+    token = await desk.registry.tokens.get(user.token)
+    if token is None or not token.record.is_mailed:
+        return False
+    await desk.registry.tokens.delete(user.token)
+    return True
+
+
+async def set_lapsed(desk: Desk, name: str, marker: str) -> None:
+    """Record `Person.lapsed`. An empty marker says that the provider confirms the member."""
+    if (
+        (await read(desk, name)).lapsed != marker
+        and (held := await desk.registry.users.get(name))
+        and held.record.state != "removed"
+    ):
+        await desk.registry.people.change(name, lambda old: replace(person_of(held.record, old), lapsed=marker))
 
 
 async def sweep(desk: Desk) -> None:
@@ -86,11 +117,13 @@ def table(desk: Desk) -> dict[str, Method]:
     """Rows of the CDA's table."""
 
     async def set_person(_caller: Caller, params: PersonParams) -> dict[str, Any]:
-        """Change who a member is. Answers `{user, name, mail, number, origin}`."""
+        """Change who a member is. Answers `{user, name, mail, number, origin, revoked}` and the flags of `member`. `revoked`: an invitation to the old address."""
         held = await desk.registry.users.get(names.check_user(params.user))
         if held is None or held.record.state == "removed":
             raise NoSuchMember(f"VO {desk.vo} has no user {params.user}", "see `xos vo members`")
-        return {"user": params.user, **row_of(await write(desk, held.record, params.person))}
+        revoked = await _revoke_misdirected(desk, held.record, params.person.checked().get("mail"))
+        person = await write(desk, held.record, params.person)
+        return {"user": params.user, **row_of(person), **marks_of(held.record, person), "revoked": revoked}
 
     def field_names(params: PersonParams, _answer: Any) -> dict[str, str]:
         return {"set": ",".join(params.person.checked())}

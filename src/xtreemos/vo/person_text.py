@@ -15,12 +15,15 @@ _ADDRESS: Final = re.compile(r"[\w+][\w+'&-]*(?:\.[\w+'&-]+)*@[A-Za-z0-9-]+(?:\.
 """Narrower than RFC 5321: without quotes, routes (`%`, `!`) and the signs of encoded words, an address is safe in any header."""
 _LETTERS: Final = str.maketrans({"æ": "ae", "œ": "oe", "ø": "o", "ł": "l", "đ": "d", "ð": "d", "þ": "th", "\u0131": "i"})
 """Latin letters that Unicode does not decompose."""
+_JOINERS: Final = "\u200c\u200d"
+"""Persian and Indic names are spelled with these. In Latin text they would only hide a difference."""
 
 
 def one_line(text: str, chars_max: int = LINE_CHARS_MAX) -> str:
     """Return a text with single spaces and without control characters, cut to a length."""
     spaced = " ".join(unicodedata.normalize("NFC", text[: 8 * chars_max]).split())
-    return "".join(filter(str.isprintable, spaced))[:chars_max].strip()
+    joiners = "" if re.search("[A-Za-z0-9]", spaced) or not any(map(str.isalpha, spaced)) else _JOINERS
+    return "".join(one for one in spaced if one.isprintable() or one in joiners)[:chars_max].strip()
 
 
 def is_address(text: str) -> bool:

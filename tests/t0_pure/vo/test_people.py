@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 from types import SimpleNamespace
 
 import pytest
@@ -10,14 +11,17 @@ import pytest
 from kits.vo import NOBODY, ROOT, START, World
 from xtreemos.aem.course import Course
 from xtreemos.aem.definition.wrappers import NOTIFICATION_BY_VO
-from xtreemos.errors import PermissionRefused, UsageError
+from xtreemos.aem.flow import notice
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.cli.vo_invite import invite_until
+from xtreemos.errors import PermissionRefused, TryLater, Unreachable, UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.documents import BadDocument
 from xtreemos.names import job_id
 from xtreemos.node.mail import notifying
 from xtreemos.vo import applying, member_calls, people, tokens
-from xtreemos.vo.errors import DeliveryFailed, MessageRefused, NotAllowed
-from xtreemos.vo.mail import conditions, job_ends
+from xtreemos.vo.errors import BadToken, DeliveryFailed, MessageRefused, MessageUnconfirmed, NotAllowed
+from xtreemos.vo.mail import conditions, job_ends, texts
 from xtreemos.vo.mail.outbox import CLAIM_S, Outbox
 from xtreemos.vo.model import Budget, Erased
 from xtreemos.vo.oidc.model import Provider, personal_details, proposed_names
@@ -49,9 +53,9 @@ class School(World):
         for name in ("alice", "bob"):
             self.call("set_person", user=name, person={"mail": f"{name}@example.org"})
 
-    def imported(self, text, group="class"):
+    def imported(self, text, group="class", *, again=False):
         async def work():
-            plan = await client.plan_for(self.ask, reader.read(text.encode(), "r.csv"), group)
+            plan = await client.plan_for(self.ask, reader.read(text.encode(), "r.csv"), group, again=again)
             return [step.user async for step, _ in client.carry_out(self.ask, plan, source="r.csv", group=group, until=None)]
 
         return run(work())
@@ -75,7 +79,7 @@ class School(World):
 
         async def work():
             await conditions.report(self.another_cda().desk, alarms)
-            await asyncio.gather(*(Outbox(self.another_cda().desk).deliver(self) for _ in range(2)))
+            await asyncio.gather(*(Outbox(self.another_cda().desk).deliver(self, posts=posts) for posts in (False, True) * 2))
 
         self.clock.now += after_s
         self.sent.clear()
@@ -109,7 +113,7 @@ def test_only_administrators_and_the_member_learn_who_a_member_is(school):
 def test_details_and_mail_go_with_an_erasure_or_a_withdrawn_invitation(school):
     school.imported(ROSTER)
     school.give_addresses()
-    school.call("invite", user="bob", again=True)
+    school.call("invite", user="bob", again=True, send=True)
     school.call("erase", user="bob")
     school.call("remove", user="anna-lee")
     run(school.registry.erased.put("alice", Erased()))  # all that a core node of release 0.3 would leave behind
@@ -169,13 +173,16 @@ def test_an_ambiguous_row_changes_nothing(school, row):
     assert school.stored() == before
 
 
-def test_a_change_of_a_group_spares_administrators_and_survives_a_refusal(school):
+def test_a_change_of_a_group_spares_administrators_and_names_those_who_need_a_new_invitation(school):
     def change(method):
         outcome = run(member_calls.change_each(school.ask, run(member_calls.in_group(school.ask, "class")), method))
-        return [one["user"] for one in outcome.answers], len(outcome.failures)
+        assert not outcome.failures
+        return [one["user"] for one in outcome.answers], str(outcome.notes).count("invite ann --again")
 
     school.imported("User name\nalice\nann\nbob")
     assert [change(method) for method in ("restore", "suspend", "restore")] == [([], 0), (["ann", "bob"], 0), (["bob"], 1)]
+    outcome = run(member_calls.call_each(school.ask, "restore", {name: {"user": name} for name in ("ann", "bob")}))
+    assert (len(outcome.failures), len(outcome.answers)) == (1, 1)
 
 
 def test_secrets_reach_neither_answers_nor_the_audit_nor_the_registry_in_plain_text(school):
@@ -201,7 +208,7 @@ def test_mail_survives_a_server_that_is_down_and_a_core_node_that_dies(school):
 
 
 def test_refused_mail_waits_for_a_corrected_address_and_a_rescue_is_not_mailed(school):
-    school.call("invite", user="dave", person={"mail": "dvae@example.org"})
+    school.call("invite", user="dave", person={"mail": "dvae@example.org"}, send=False, until=START + 20 * DAY)
     school.error = MessageRefused("unknown")
     school.delivered()
     school.error = None
@@ -245,12 +252,19 @@ def test_applicants_are_mailed_only_after_a_decision_and_keep_their_contact(scho
     assert school.delivered() == ["dave", "eve"]
     assert "spam" not in str(school.sent)
     assert school.call("member", user="dave")["name"] == "D. Lee"
+    school.call("apply", NOBODY, user="dave2", contact="DAVE@x.org", **form)
+    shown = [school.call("applications", caller)["applications"][0] for caller in (school.alice, school.bob)]
+    assert [one.get("same_as") for one in shown] == ["dave", None]
 
 
 def test_a_notification_mails_only_its_signer_once_and_without_foreign_text(school, monkeypatch):
     def take(job, data=NOTIFICATION_BY_VO):
         spec = SimpleNamespace(
-            user="bob", job=job, course=Course(after={job_id(bytes(8)): "any"}, told=True), input=SimpleNamespace(data=data)
+            user="bob",
+            job=job,
+            submitted_at=START,
+            course=Course(after={job_id(bytes(8)): "any"}, told=True),
+            input=SimpleNamespace(data=data),
         )
         run(notifying.take(school.cda.desk, SimpleNamespace(spec=spec, caller=school.bob), notifying.Ended(b"", 1, "spam")))
         return school.delivered()
@@ -264,16 +278,158 @@ def test_a_notification_mails_only_its_signer_once_and_without_foreign_text(scho
     assert take("first") == []
     with pytest.raises(NotAllowed, match="24 hours"):
         take("second")
+    school.clock.now += 31 * DAY
+    with pytest.raises(PermissionRefused, match="30 days"):
+        take("first")
 
 
-def test_a_member_over_the_limit_costs_a_node_one_call_and_stops_nobody_else():
-    async def ask(_method, params):
-        asked.append(params["record"])
-        raise NotAllowed("too many")
+def test_a_refused_notification_fails_with_the_reason_and_an_unanswered_one_waits(monkeypatch, capsys):
+    def hand_over(error):
+        async def ask(_method, _params):
+            raise error
 
-    asked, handover = [], notifying.Handover()
-    for user in ("bob", "bob", "eve"):
-        spec = SimpleNamespace(vo="demo", user=user, env={"XOS_ENDED": '{"failed": 0, "jobs": []}'})
-        with pytest.raises(NotAllowed):
-            run(handover.admit(SimpleNamespace(ask=ask), SimpleNamespace(spec=spec, record=user)))
-    assert asked == ["bob", "eve"]
+        spec = JobSpec(job=job_id(bytes(8)), vo="demo", user="bob", argv=["true"], env={"XOS_ENDED": '{"failed": 0, "jobs": []}'})
+        return run(notifying.hand_over(SimpleNamespace(ask=ask), SimpleNamespace(spec=spec, record=b"")))
+
+    with pytest.raises(TryLater):
+        hand_over(Unreachable("down"))
+    monkeypatch.setattr("sys.stdin", io.BytesIO(hand_over(NotAllowed("too many")).input.data))
+    assert (notice.main(), capsys.readouterr().err) == (1, "the mail was not sent: too many\n")
+
+
+def approve_as_anna(school):
+    link = tokens.parse_token(school.call("add_form")["link"])
+    form = {"id": link.id, "secret": link.secret, "reason": "-", "terms_sha256": applying.digest_of("")}
+    applied = school.call("apply", NOBODY, user="mal", contact="Anna Lee <anna@x.org>", **form)
+    school.call("approve", id=applied["id"])
+
+
+@pytest.mark.parametrize("roster", ["Email\nanna@x.org", "Name\nAnna Lee", "Name,Login\nAnna Lee,mal"])
+def test_an_applicants_details_count_only_once_they_are_verified(school, roster):
+    def is_mailed():
+        return {school.call("invite", user="mal", again=True, send=True)["mailed"], school.call("member", user="mal")["gets_mail"]}
+
+    approve_as_anna(school)
+    school.call("set_person", user="mal", person={"origin": "form"})
+    with pytest.raises(UsageError, match="nobody has verified"):
+        school.imported(roster)
+    assert is_mailed() == {False}
+    school.call("set_person", user="mal", person={"mail": "anna@x.org"})
+    assert (school.imported(roster), is_mailed()) == ([], {True})
+
+
+def test_a_removed_impostor_does_not_bar_the_victim(school):
+    approve_as_anna(school)
+    token = tokens.parse_token(school.call("invite", user="mal", again=True)["token"])
+    school.call("accept", NOBODY, id=token.id, secret=token.secret, password="correct horse")
+    school.call("remove", user="mal")
+    assert school.imported("Name,Email\nAnna Lee,anna@x.org") == ["anna"]
+
+
+def test_a_user_name_alone_is_shown_as_a_doubt_and_joins_nobody_of_another_name(school):
+    def preview(name):
+        roster = reader.read(f"Name,Email,Login\n{name},lee@x.org,bob".encode(), "r")
+        return run(client.plan_for(school.ask, roster, "class")).steps[0].in_words()
+
+    assert preview("Anna Lee") == "add to the group; only the user name matches (no real name)"
+    school.call("set_person", user="bob", person={"name": "Lee, Bob"})
+    assert preview("Anna Lee").startswith("the member bob is Lee, Bob")
+    assert preview("Bob Lee") == "add to the group; only the user name matches (Lee, Bob)"
+
+
+def test_a_password_reset_is_mailed_only_on_request(school):
+    school.give_addresses()
+    school.call("invite", user="dave", person={"mail": "dave@x.org"}, send=False)
+    for method in ("member", "suspend", "member"):
+        school.call(method, user="bob")
+        school.call("invite", user="bob", again=True)
+        assert school.delivered() == []
+    school.call("invite", user="bob", again=True, send=True)
+    school.call("invite", user="dave", again=True)
+    assert school.delivered() == ["bob", "dave"]
+
+
+@pytest.mark.parametrize("user", ["bob", "dave"])
+def test_no_token_is_mailed_without_its_end_date(school, user):
+    params = {"user": user, "again": True, "send": True, "person": {"mail": f"{user}@x.org"}}
+    with pytest.raises(UsageError, match="past"):
+        run(invite_until(school.ask, params, START - DAY))
+    assert school.delivered() == []
+    run(invite_until(school.ask, params, START + 99 * DAY))
+    assert (school.delivered(), school.call("member", user=user)["member_until"]) == ([user], START + 99 * DAY)
+
+
+def test_a_message_that_is_never_confirmed_is_sent_three_times(school):
+    school.call("test_mail")
+    school.error = MessageUnconfirmed("no reply")
+    for is_refused in (False, False, True):
+        school.delivered(900)
+        assert school.call("mail")["outbox"][0]["is_refused"] == is_refused
+
+
+@pytest.mark.parametrize(("holder", "told"), [("class/each", []), ("class/each/gpu", []), ("bob/gpu", []), ("class/gpu", ["eve"])])
+def test_each_kind_of_budget_is_reported_to_those_whom_it_binds(school, holder, told):
+    run(school.member("eve"))
+    school.give_addresses()
+    school.call("set_person", user="eve", person={"mail": "eve@x.org"})
+    school.imported("Login\nbob\neve")
+    for level in (80, 100):
+        run(school.registry.budgets.put(holder, Budget(holder=holder, core_hours=1, level=level, levels={"bob": level})))
+        assert school.delivered() == ["alice", "bob", *told]
+        assert ("GPU hours" in school.sent[0].text) == ("gpu" in holder)
+        assert school.delivered() == []
+
+
+def test_an_invitation_to_a_wrong_address_ends_with_the_correction(school):
+    def correct(user, mail):
+        return school.call("set_person", user=user, person={"mail": mail})["revoked"]
+
+    token = tokens.parse_token(school.call("invite", user="dave", person={"mail": "dvae@x.org"})["token"])
+    school.call("invite", user="eve")
+    assert [correct("eve", "eve@x.org"), correct("dave", "DVAE@x.org"), correct("dave", "dave@x.org")] == [False, False, True]
+    with pytest.raises(BadToken):
+        school.call("accept", NOBODY, id=token.id, secret=token.secret, password="correct horse")
+    assert school.delivered() == []
+
+
+def test_a_roster_is_one_post_and_names_the_details_that_it_does_not_store(school):
+    school.call("set_webhook", url="https://chat.example.org/x")
+    school.imported(ROSTER)
+    assert school.delivered() == ["", "anna.lee", "jw"]
+    assert run(client.plan_for(school.ask, reader.read(b"Login,Email\nbob,b@x.org", "r"), "")).notes[0].endswith("for bob")
+
+
+def test_a_link_may_lead_to_a_labs_console_and_ends_with_the_membership(school):
+    settings = {"server": "mail.example.org", "sender": "vo@example.org"}
+    with pytest.raises(UsageError):
+        school.call("set_mail", console="http://localhost.example.org", **settings)
+    school.call("set_mail", console="http://lab.localhost:8080", **settings)
+    school.call("invite", user="dave", person={"mail": "dave@x.org"}, until=START + DAY)
+    school.delivered()
+    assert f"until {texts.utc(START + DAY)}" in str(school.sent)
+
+
+def test_canvas_exports_lists_of_recipients_and_persian_names_are_read():
+    name = "\u0639\u0644\u06cc\u200c\u0631\u0636"
+    (row,) = reader.read(f"Student,ID,SIS User ID,SIS Login ID,Section\n{name},7,2023,ali,A".encode(), "r").rows
+    assert (row.name, row.number, row.user) == (name, "2023", "ali")
+    rows = reader.read(b"a@x.org; Lee, Bo <b@x.org>, c@x.org;", "r").rows
+    assert [(row.name, row.mail) for row in rows] == [("", "a@x.org"), ("Lee Bo", "b@x.org"), ("", "c@x.org")]
+
+
+def test_a_roster_invites_again_only_those_who_have_never_accepted(school):
+    school.give_addresses()
+    school.imported(roster := ROSTER + "Bob,,bob@example.org")
+    for user in ("bob", "anna-lee"):
+        school.call("suspend", user=user)
+    assert (school.imported(roster), school.imported(roster, again=True)) == ([], ["u20231234", "anna-lee"])
+    assert (school.delivered(), school.call("member", user="bob")["state"]) == (["anna.lee", "jw"], "suspended")
+
+
+def test_a_preview_names_returning_members_who_are_suspended_or_have_an_end_date(school):
+    school.call("set_end_date", user="bob", until=START + DAY)
+    school.call("suspend", user="bob")
+    assert run(client.plan_for(school.ask, reader.read(b"Login\nalice\nbob", "r"), "class")).notes == [
+        "these members stay suspended, and cannot log in: bob",
+        f"these members keep their end date, {texts.utc(START + DAY)}: bob",
+    ]

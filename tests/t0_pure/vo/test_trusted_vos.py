@@ -140,6 +140,21 @@ def test_simultaneous_first_logins_leave_one_member(vos):
     assert {answer["user"] for answer in answers} == {row["user"] for row in call(demo, "members")["members"]} == {name}
 
 
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_a_member_who_was_put_out_is_listed_as_lapsed_until_the_next_login(vos, is_refused):
+    demo, chem = vos
+    log_in(demo, chem, voucher(chem, demo))
+    call(chem, "set_groups", user="carol", groups=[])
+    if is_refused:
+        call(chem, "suspend", user="carol")
+    check(demo)
+    assert call(demo, "members")["members"][0]["is_lapsed"]
+    call(chem, "restore", user="carol")
+    call(chem, "set_groups", user="carol", groups=["staff"])
+    log_in(demo, chem, voucher(chem, demo))
+    assert "is_lapsed" not in call(demo, "member", user="carol")
+
+
 def test_a_ticket_from_before_a_failed_check_opens_no_session(vos):
     demo, chem = vos
     kept = call(demo, "login_by_vo", NOBODY, root=chem.secrets.root_sha256, voucher=voucher(chem, demo))

@@ -80,7 +80,10 @@ def _send(told: dict[str, Any], to: str, server: str) -> None:
 def main() -> int:
     """Send the notice; a server that is away is tried again for some minutes."""
     target = json.load(sys.stdin)
-    if target.get("by_vo"):  # the node has admitted this job only after a core node took the mail
+    if "refusal" in target:
+        print(f"the mail was not sent: {target['refusal']}", file=sys.stderr)
+        return 1
+    if target.get("by_vo"):  # the node has started this job only after a core node took the mail
         print("the mail is in the outbox of the VO")
         return 0
     told = notice(json.loads(os.environ["XOS_ENDED"]), target["flow"], os.environ["XOS_VO"])

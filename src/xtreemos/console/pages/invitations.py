@@ -71,6 +71,8 @@ async def _invite(request: web.Request, session: Session) -> View:
     }
     if form["name"] or form["mail"]:  # earlier core nodes know none of these
         params |= {"person": {"name": form["name"], "mail": form["mail"]}, "groups": groups, "until": until}
+    if form["gets_mail"]:
+        params["send"] = bool(form["send"])
     try:
         made = await ask_new(asker(session), "invite", params)
     except XosError as error:

@@ -155,9 +155,12 @@ async def _set_groups(request: web.Request) -> web.Response:
 @routes.post(f"{_PERSON}/details")
 async def _set_details(request: web.Request) -> web.Response:
     form = await form_of(request)
-    return await _change(
-        request, "set_person", "is updated", person={one: form[one] for one in ("name", "mail", "number", "origin")}
-    )
+    person = {one: form[one] for one in ("name", "mail", "number", "origin")}
+    if form["is_unverified"] and not form["verify"] and form["mail"] == form["old_mail"]:  # setting an address verifies it
+        del person["mail"]
+    made = await request.app[SESSION].agent.cda("set_person", user=request.match_info["user"], person=person)
+    warnings = ["the invitation to the old address is now invalid: make a new invitation"] if made["revoked"] else []
+    return done(request, f"/people/{made['user']}", f"{made['user']} is updated.", warnings)
 
 
 @routes.post(f"{_PERSON}/role/{{role:member|admin}}")

@@ -32,7 +32,7 @@ async def _plan(session: Session, form: Form) -> Plan:
     if len(data) > BYTES_MAX:
         raise UsageError(f"the file is larger than {BYTES_MAX >> 10} KiB")
     roster = reader.read(data, f"the file {one_line(form['file'])}", one_line(form["encoding"]))
-    return await client.plan_for(asker(session), roster, form["group"].strip())
+    return await client.plan_for(asker(session), roster, form["group"].strip(), again=bool(form["again"]))
 
 
 def _digest(plan: Plan) -> str:
@@ -69,4 +69,4 @@ async def _import(request: web.Request, session: Session) -> View:
     except XosError as error:
         failure = error.line()
     session.snapshots.forget()
-    return View("roster_result.html", made=made, failure=failure, origin=origin, group=group)
+    return View("roster_result.html", made=made, failure=failure, origin=origin, group=group, joined=plan.count("join"))

@@ -7,22 +7,22 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
 from typing import Annotated, Final
 
 import msgspec
 
 from xtreemos.aem.course import ENDS
 from xtreemos.aem.definition import wrappers
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import Input, JobSpec
 from xtreemos.aem.manager.signed import Submission
 from xtreemos.errors import PermissionRefused, TryLater, Unreachable, XosError
 from xtreemos.vo.client import CdaClient
 from xtreemos.vo.desk import Desk
 from xtreemos.vo.mail import job_ends
+from xtreemos.vo.model import JOB_S_MAX
 
-HAND_OVER_S: Final = 2.0
-PAUSE_S: Final = 60.0
+HAND_OVER_S: Final = 20.0
+"""Enough to pass over the core nodes that are down."""
 
 
 class Ended(msgspec.Struct, frozen=True):
@@ -40,39 +40,24 @@ def awaited_by(spec: JobSpec) -> list[str]:
     return list(spec.course.after)
 
 
-class Handover:
-    """Asks the core nodes. Other jobs' admission waits meanwhile, so a failure is repeated from memory for PAUSE_S."""
-
-    def __init__(self) -> None:
-        self._failures: dict[tuple[str, str], tuple[float, XosError]] = {}
-        """(until when, error) by VO and user. An empty user stands for all."""
-
-    async def admit(self, core: CdaClient, submission: Submission) -> None:
-        """Return when the mail is in the VO's outbox. After an XosError the job stays queued."""
-        vo, user = submission.spec.vo, submission.spec.user
-        self._failures = {key: one for key, one in self._failures.items() if one[0] > time.monotonic()}
-        if failure := self._failures.get((vo, "")) or self._failures.get((vo, user)):
-            raise failure[1].with_traceback(None)
-        try:
-            await _hand_over(core, submission)
-        except XosError as error:
-            self._failures[vo, "" if isinstance(error, TryLater) else user] = time.monotonic() + PAUSE_S, error
-            raise
+async def hand_over(core: CdaClient, submission: Submission) -> JobSpec:
+    """Have the mail queued, and return the job to start: after a refusal, one that fails with the reason. Raises TryLater."""
+    try:
+        async with asyncio.timeout(HAND_OVER_S):
+            await core.ask("mail.notify", _params_of(submission))
+    except (XosError, TimeoutError) as error:
+        if not isinstance(error, XosError) or error.exit_code in (TryLater.exit_code, Unreachable.exit_code):
+            raise TryLater("no core node takes the mail now") from error
+        return msgspec.structs.replace(submission.spec, input=Input(data=json.dumps({"refusal": error.line()}).encode()))
+    return submission.spec
 
 
-async def _hand_over(core: CdaClient, submission: Submission) -> None:
+def _params_of(submission: Submission) -> dict[str, object]:
     try:
         ends = json.loads(submission.spec.env[ENDS])
     except ValueError as error:
         raise XosError("the job manager's summary of the ended jobs is cut short") from error
-    params = {"record": submission.record, "failed": ends["failed"], "job": ends["jobs"][0]["job"] if ends["jobs"] else ""}
-    try:
-        async with asyncio.timeout(HAND_OVER_S):
-            await core.ask("mail.notify", params)
-    except (XosError, TimeoutError) as error:
-        if isinstance(error, XosError) and error.exit_code not in (TryLater.exit_code, Unreachable.exit_code):
-            raise
-        raise TryLater("no core node takes the mail now") from error
+    return {"record": submission.record, "failed": ends["failed"], "job": ends["jobs"][0]["job"] if ends["jobs"] else ""}
 
 
 async def take(desk: Desk, submission: Submission, ended: Ended) -> None:
@@ -80,5 +65,7 @@ async def take(desk: Desk, submission: Submission, ended: Ended) -> None:
     spec, jobs = submission.spec, awaited_by(submission.spec)
     if not jobs or submission.caller.job:
         raise PermissionRefused("this job is no notification that a log-in has asked for with --notify me")
+    if desk.now() > spec.submitted_at + JOB_S_MAX:  # a repetition would no longer be recognized
+        raise PermissionRefused(f"--notify me works for {JOB_S_MAX // 86400} days after the submission")
     job = ended.job if ended.job in jobs else jobs[0]
     await job_ends.queue(desk, spec.user, spec.job, job=job, count=len(jobs), failed=min(ended.failed, len(jobs)))

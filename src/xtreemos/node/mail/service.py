@@ -7,6 +7,7 @@ import contextlib
 import functools
 import itertools
 import logging
+from collections import defaultdict
 from typing import Any, Final
 
 import msgspec
@@ -43,7 +44,8 @@ class Mailer(Component):
     def __init__(self, node: Node, health: Health) -> None:
         self._node = node
         self._health = health
-        self._turn = asyncio.Lock()
+        self._turns = defaultdict[tuple[str, str], asyncio.Lock](asyncio.Lock)
+        """By VO and member."""
 
     def methods(self) -> dict[str, Handler]:
         return {"mail.notify": guarded(frozenset({"node"}), self._notify)}
@@ -58,23 +60,24 @@ class Mailer(Component):
         if runtime.secrets is None:
             raise NotFound(f"node {runtime.node} is no core node of VO {runtime.vo}", "ask a core node")
         desk, submission = (await runtime.served_cda()).desk, runtime.verify_submission(ended.record)
-        async with self._turn:  # or simultaneous calls would exceed the member's limit
+        async with self._turns[runtime.vo, submission.spec.user]:  # or simultaneous calls would exceed the member's limit
             await notifying.take(desk, submission, ended)
         return {}
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
         if runtime.secrets is not None:
-            self._node.spawn(self._deliver(runtime), f"mail {runtime.vo}")
+            self._node.spawn(self._deliver(runtime, posts=False), f"mail {runtime.vo}")
+            self._node.spawn(self._deliver(runtime, posts=True), f"webhook {runtime.vo}")  # no slow mail delays an alarm
             self._node.spawn(self._report(runtime), f"conditions {runtime.vo}")
 
     def _transport(self, vo: str) -> Transport:
-        from xtreemos.node.mail.transport import Network  # only a VO with mail needs the package `email`
+        from xtreemos.node.mail.transport import Network  # only a VO with mail needs `email` and `aiosmtplib`
 
         settings = functools.partial(usable_settings, self._node.paths)
         web = Web(lambda: settings().private_providers, proxy=lambda: settings().provider_proxy, ca=lambda: settings().provider_ca)
         return Network(vo, web)
 
-    async def _deliver(self, runtime: VoRuntime) -> None:
+    async def _deliver(self, runtime: VoRuntime, *, posts: bool) -> None:
         desk, transport = (await runtime.wait_cda()).desk, functools.cache(self._transport)
         outbox = Outbox(desk)
         while True:
@@ -84,7 +87,7 @@ class Mailer(Component):
             desk.mail_queued.clear()
             try:
                 if _may_act(runtime) and (await outbox.settings()).is_on:
-                    await outbox.deliver(transport(runtime.vo))
+                    await outbox.deliver(transport(runtime.vo), posts=posts)
             except XosError as error:
                 log.info("VO %s: its outbox is not delivered now: %s", runtime.vo, error)
 

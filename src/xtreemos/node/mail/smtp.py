@@ -1,78 +1,113 @@
-"""Submits one mail on an open connection (RFC 5321; STARTTLS: RFC 3207; AUTH: RFC 4954).
-
-`smtplib` reads replies of any size and cannot be cancelled. That does not suit a server which a VO's administrator chooses.
-"""
+"""Submits one mail with aiosmtplib, which bounds the size of replies. It gets a connected socket, so it resolves no name itself."""
 
 from __future__ import annotations
 
 import asyncio
-import base64
-import re
+import contextlib
+import socket
 import ssl
+from collections.abc import Iterator
 from typing import Final
 
+from aiosmtplib import SMTP, SMTPAuthenticationError, SMTPConnectError, SMTPException, SMTPResponseException
+
 from xtreemos.errors import XosError
-from xtreemos.vo.errors import DeliveryFailed, MessageDeferred, MessageRefused
+from xtreemos.node.vo.web import CONNECT_S, Origin, Web
+from xtreemos.vo.errors import DeliveryFailed, MessageDeferred, MessageRefused, MessageUnconfirmed
+from xtreemos.vo.mail.model import PLAIN, Secret, Settings
 from xtreemos.vo.person_text import one_line
 
-REPLY_BYTES_MAX: Final = 16 * 1024
-_LAST_LINE: Final = re.compile(rb"^(\d{3})(?: [^\n]*|\r)?\n", re.MULTILINE)
+ENVELOPE_S: Final = 120.0
+"""For everything before the content. Giving up there causes no duplicate."""
+CONTENT_S: Final = 600.0
+"""RFC 5321, 4.5.3.2.6."""
+QUIT_S: Final = 2.0
 _ABOUT_SERVER: Final = (421, 530)
 """The server shuts down, or wants a log-in."""
 
 
-class Smtp:
-    """One session. The caller limits its time and closes the connection. Methods raise OSError and the errors of `Transport`."""
+async def submit(web: Web, origin: Origin, settings: Settings, *, password: Secret, to: str, content: str) -> None:
+    """Send a message in ASCII. Raises OSError and the errors of `Transport`."""
+    smtp = SMTP(
+        hostname=origin.host,
+        local_hostname=settings.sender.partition("@")[2],
+        use_tls=origin.scheme == "smtps",
+        start_tls=origin.scheme == "smtp",
+        tls_context=None if origin.scheme == PLAIN else await web.tls(),
+        timeout=None,
+    )
+    try:
+        async with asyncio.timeout(ENVELOPE_S):
+            with _asking("the connection"):
+                await smtp.connect(sock=await _connect(await web.allowed_addresses(origin), origin.port))
+            if settings.login:
+                await _log_in(smtp, settings.login, password)
+            with _asking("the sender"):
+                await smtp.mail(settings.sender)
+            with _asking("the recipient", of_message=True):
+                await smtp.rcpt(to)
+        await _send_content(smtp, content)
+        with contextlib.suppress(SMTPException, OSError):  # the server has the message
+            await smtp.quit(timeout=QUIT_S)
+    finally:
+        if smtp.transport is not None:
+            smtp.transport.abort()  # type: ignore[attr-defined]  # it is a stream; `close` would wait for the server to read
+        smtp.close()
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
-        self._offers = ""
 
-    async def greet(self, own_name: str, host: str, start_tls: ssl.SSLContext | None) -> None:
-        """Begin the session. With `start_tls` nothing else is sent unless the server proves to be `host`."""
-        await self._expect("the connection", None, 2)
-        self._offers = await self._expect("the greeting", f"EHLO {own_name}", 2)
-        if start_tls is not None:
-            await self._expect("STARTTLS", "STARTTLS", 2)
-            await self._writer.start_tls(start_tls, server_hostname=host)
-            self._offers = await self._expect("the greeting", f"EHLO {own_name}", 2)
+async def _connect(addresses: list[str], port: int) -> socket.socket:
+    async def connect(address: str) -> socket.socket:
+        with contextlib.ExitStack() as on_failure:
+            sock = on_failure.enter_context(socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET))
+            sock.setblocking(False)
+            await asyncio.get_running_loop().sock_connect(sock, (address, port))
+            on_failure.pop_all()
+        return sock
 
-    async def log_in(self, login: str, password: str) -> None:
-        """Authenticate. The error has only the reply's code, since its text may repeat the password."""
-        offered = " ".join(re.findall(r"^250.AUTH[ =](.*)", self._offers.upper(), re.MULTILINE)).split()
-        if not {"PLAIN", "LOGIN"} & set(offered):
-            raise DeliveryFailed("the mail server offers no log-in by password")
-        mechanism, answers = ("PLAIN", [f"\0{login}\0{password}"]) if "PLAIN" in offered else ("LOGIN", [login, password])
-        code, _ = await self._ask(f"AUTH {mechanism}")
-        while code == 334 and answers:
-            code, _ = await self._ask(base64.b64encode(answers.pop(0).encode()).decode())
-        if code != 235:
-            raise DeliveryFailed(f"the mail server refuses the log-in with code {code}", "check the name and the password")
+    for address in addresses[:-1]:
+        with contextlib.suppress(OSError):  # the last address reports its error
+            return await asyncio.wait_for(connect(address), CONNECT_S)
+    return await connect(addresses[-1])
 
-    async def send(self, sender: str, to: str, content: str) -> None:
-        """Submit a message in ASCII whose lines end with CRLF."""
-        await self._expect("the sender", f"MAIL FROM:<{sender}>", 2)
-        await self._expect("the recipient", f"RCPT TO:<{to}>", 2, of_message=True)
-        await self._expect("the message", "DATA", 3, of_message=True)
-        await self._expect("the message", content.replace("\n.", "\n..") + ".", 2, of_message=True)
-        self._writer.write(b"QUIT\r\n")
 
-    async def _expect(self, what: str, line: str | None, first_digit: int, *, of_message: bool = False) -> str:
-        code, text = await self._ask(line)
-        if code // 100 == first_digit:
-            return text
-        error: type[XosError] = DeliveryFailed
-        if of_message and code not in _ABOUT_SERVER:
-            error = MessageRefused if code >= 500 else MessageDeferred
-        raise error(f"the mail server refuses {what}: {one_line(text, 200)}")
+async def _log_in(smtp: SMTP, login: str, password: Secret) -> None:
+    """The errors have neither the reply's text nor a cause, since these may repeat the password."""
+    try:
+        await smtp.login(login, password.text)
+    except SMTPAuthenticationError as error:
+        raise DeliveryFailed(
+            f"the mail server refuses the log-in with code {error.code}", "check the name and the password"
+        ) from None
+    except OSError:
+        raise
+    except (SMTPException, ValueError):  # the latter: a challenge that is not Base64
+        raise DeliveryFailed("the mail server offers no usable log-in by password") from None
 
-    async def _ask(self, line: str | None) -> tuple[int, str]:
-        """Return the reply to a line. Each read empties the buffer, so no plain text is left over to be taken for a reply within TLS."""
-        if line is not None:
-            self._writer.write(f"{line}\r\n".encode("ascii"))
-        reply = b""
-        while (last := _LAST_LINE.search(reply)) is None:
-            reply += (more := await self._reader.read(REPLY_BYTES_MAX + 1))
-            if not more or len(reply) > REPLY_BYTES_MAX:
-                raise DeliveryFailed("the mail server has closed the connection, or does not speak SMTP")
-        return int(last[1]), reply.decode(errors="replace")
+
+async def _send_content(smtp: SMTP, content: str) -> None:
+    try:
+        async with asyncio.timeout(CONTENT_S):
+            with _asking("the message", of_message=True):
+                await smtp.data(content)
+    except OSError as error:
+        raise MessageUnconfirmed("the mail server has not confirmed the message, which may have arrived") from error
+
+
+@contextlib.contextmanager
+def _asking(what: str, *, of_message: bool = False) -> Iterator[None]:
+    """Translate the library's errors. Those of the connection remain an OSError."""
+    try:
+        yield
+    except SMTPResponseException as error:
+        if not 400 <= error.code < 600:
+            raise ConnectionError("the reply is not valid SMTP") from error
+        kind: type[XosError] = DeliveryFailed
+        if of_message and error.code not in _ABOUT_SERVER:
+            kind = MessageRefused if error.code >= 500 else MessageDeferred
+        raise kind(f"the mail server refuses {what}: {error.code} {one_line(error.message, 200)}") from error
+    except OSError as error:
+        if isinstance(error, SMTPConnectError) and isinstance(error.__cause__, ssl.SSLError):
+            raise error.__cause__ from None
+        raise
+    except (SMTPException, ValueError) as error:
+        raise DeliveryFailed(f"the mail server cannot be used: {one_line(str(error), 200)}") from error

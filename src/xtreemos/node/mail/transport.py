@@ -10,12 +10,11 @@ from email.policy import SMTP
 from email.utils import formatdate
 from typing import Final
 
-from xtreemos.node.mail.smtp import Smtp
+from xtreemos.node.mail import smtp
 from xtreemos.node.vo.web import Origin, Web
-from xtreemos.vo.errors import DeliveryFailed, MessageRefused
+from xtreemos.vo.errors import DeliveryFailed, MessageRefused, MessageUnconfirmed, ProviderFailed
 from xtreemos.vo.mail.model import Message, Secret, Settings, parse_server
 
-MAIL_S: Final = 60.0
 _ABOUT_MESSAGE: Final = (400, 413, 422)
 
 
@@ -39,17 +38,9 @@ class Network:
     async def mail(self, settings: Settings, password: Secret, key: str, message: Message) -> None:
         server = parse_server(settings.server)
         origin = Origin(server.scheme, server.host.strip("[]"), server.port)
+        content = mail_text(self._vo, settings.sender, key, message)
         try:
-            async with asyncio.timeout(MAIL_S):
-                reader, writer = await self._web.connect(origin)
-                try:
-                    smtp, tls = Smtp(reader, writer), await self._web.tls() if server.scheme == "smtp" else None
-                    await smtp.greet(settings.sender.partition("@")[2], origin.host, tls)
-                    if settings.login:
-                        await smtp.log_in(settings.login, password.text)
-                    await smtp.send(settings.sender, message.to, mail_text(self._vo, settings.sender, key, message))
-                finally:
-                    writer.transport.abort()
+            await smtp.submit(self._web, origin, settings, password=password, to=message.to, content=content)
         except TimeoutError as error:
             raise DeliveryFailed(f"{origin} did not answer in time") from error
         except ssl.SSLCertVerificationError as error:
@@ -58,10 +49,16 @@ class Network:
         except ssl.SSLError as error:
             raise DeliveryFailed(f"TLS with {origin} failed", "port 587 usually needs smtp://, and port 465 smtps://") from error
         except (OSError, UnicodeError) as error:
-            raise DeliveryFailed(f"{origin} cannot be reached") from error
+            raise DeliveryFailed(f"{origin} cannot be reached, or does not speak SMTP") from error
 
     async def post(self, url: Secret, key: str, message: Message) -> None:
         body = {"id": key, "vo": self._vo, "kind": message.kind, "text": f"[{self._vo}] {message.text}"}
-        status, _ = await self._web.fetch(url.text, {}, json.dumps(body))
+        sent = asyncio.Event()
+        try:
+            status, _ = await self._web.fetch(url.text, {}, json.dumps(body), sent=sent)
+        except ProviderFailed as error:
+            if sent.is_set():
+                raise MessageUnconfirmed("the webhook has not confirmed the message, which may have arrived") from error
+            raise
         if status // 100 != 2:
             raise (MessageRefused if status in _ABOUT_MESSAGE else DeliveryFailed)(f"the webhook answers with HTTP status {status}")

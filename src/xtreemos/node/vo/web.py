@@ -1,4 +1,4 @@
-"""HTTP requests of a core node to the identity providers and webhooks of its VOs, and its connections to their mail servers.
+"""HTTP requests of a core node to the identity providers and webhooks of its VOs, and the addresses of their mail servers.
 
 A VO's administrator chooses the URLs, and the machine's owner may not know that administrator. A request therefore goes only over
 HTTPS to a public address, unless the owner has listed its origin in the setting `private_providers`. The host name is resolved once,
@@ -89,15 +89,20 @@ class Web:
         self._pending = 0
         self._threads = ThreadPoolExecutor(2, thread_name_prefix="provider")  # a slow name server must not occupy xosd's threads
 
-    async def fetch(self, url: str, headers: Mapping[str, str], form: Mapping[str, str] | str | None) -> tuple[int, bytes]:
-        """GET a URL, or POST a form or a JSON text to it; return the status and the body. Raises UrlRefused, ProviderFailed, Busy."""
+    async def fetch(
+        self, url: str, headers: Mapping[str, str], form: Mapping[str, str] | str | None, *, sent: asyncio.Event | None = None
+    ) -> tuple[int, bytes]:
+        """GET a URL, or POST a form or a JSON text to it; return the status and the body. Raises UrlRefused, ProviderFailed, Busy.
+
+        `sent` is set once the server may have the request.
+        """
         origin = origin_of(url)
         if origin is None:
             raise UrlRefused("the provider's address is no usable URL", "")
         try:
             with self.counted():
                 async with asyncio.timeout(REQUEST_S):
-                    return _parsed(origin, await self._exchange(origin, _request(url, headers, form)))
+                    return _parsed(origin, await self._exchange(origin, _request(url, headers, form), sent))
         except TimeoutError as error:
             raise ProviderFailed(f"{origin} did not answer in time") from error
         except ssl.SSLCertVerificationError as error:
@@ -117,10 +122,12 @@ class Web:
         finally:
             self._pending -= 1
 
-    async def _exchange(self, origin: Origin, request: bytes) -> bytes:
+    async def _exchange(self, origin: Origin, request: bytes, sent: asyncio.Event | None) -> bytes:
         reader, writer = await self.connect(origin)
         try:
             writer.write(request)
+            if sent is not None:
+                sent.set()
             answer = bytearray()
             while piece := await reader.read(65536):
                 answer += piece
@@ -158,9 +165,9 @@ class Web:
         return await asyncio.get_running_loop().run_in_executor(self._threads, _tls_context, self._ca())
 
     async def connect(self, origin: Origin) -> Streams:
-        """Connect to an origin; for `smtp` the caller must start TLS. Raises UrlRefused, ProviderFailed, OSError."""
+        """Connect to an origin. Raises UrlRefused, ProviderFailed, OSError."""
         proxy, hosts = await self._route(origin)
-        tls = await self.tls() if origin.scheme in ("https", "smtps") else None
+        tls = await self.tls() if origin.scheme == "https" else None
 
         async def connect(host: str) -> Streams:
             if proxy and tls:

@@ -16,7 +16,7 @@ DAILY_MAX: Final = 100
 
 
 class Notified(Record, frozen=True, kw_only=True):
-    """A notification job that has had its mail, key `notified.USER.JOB`. It is kept as long as the job's signature is valid."""
+    """A notification job that has had its mail, key `notified.USER.JOB`. It is kept until the job is too old for one."""
 
     at: int
 
@@ -38,12 +38,12 @@ def message_of(job: str, *, count: int, failed: int, console: str) -> Message:
 
 async def queue(desk: Desk, user: str, notification: str, *, job: str, count: int, failed: int) -> None:
     """Queue the mail of a notification job, once. Raises NotAllowed."""
-    outbox, earlier = Outbox(desk), await notified(desk, user).all_held()
-    if notification in earlier:
+    if await notified(desk, user).get(notification):
         return
+    outbox, earlier = Outbox(desk), await notified(desk, user).all_held()
     if sum(held.record.at > desk.now() - 86400 for held in earlier.values()) >= DAILY_MAX:
         raise NotAllowed(f"a member gets at most {DAILY_MAX} mails about jobs in 24 hours", "an array or a flow needs only one")
     message = message_of(job, count=count, failed=failed, console=(await outbox.settings()).console)
     if not await outbox.add(user, message, key=f"{user}-{notification}"):
-        raise NotAllowed(f"the VO has no mail server, or no address of {user}")
+        raise NotAllowed(f"the VO has no mail server, or no verified address of {user}")
     await notified(desk, user).change(notification, lambda old: old or Notified(at=desk.now()), JOB_S_MAX + CREDENTIAL_S_MAX)

@@ -68,7 +68,7 @@ class Mail:
             raise UsageError("a log-in at the mail server needs both a name and a password")
         if login and server.scheme == PLAIN:
             raise UsageError("a password is sent only with TLS", "use smtp:// or smtps://")
-        if console and not re.fullmatch(rf"https://({HOST})(:[0-9]{{1,5}})?", console):
+        if console and not re.fullmatch(rf"(https://({HOST})|http://([a-z0-9-]+\.)*localhost)(:[0-9]{{1,5}})?", console):
             raise UsageError("the console's address is not valid", "write https://HOST[:PORT]")
         password = self._outbox.sealed(params.password)
         return await self._change(caller, server=str(server), sender=sender, login=login, password=password, console=console)

@@ -59,6 +59,8 @@ class Queued(Record, frozen=True, kw_only=True):
     due_at: int = 0
     """The next attempt. A core node postpones it before it sends, which keeps the others away."""
     attempts: int = 0
+    unconfirmed: int = 0
+    """The attempts that may have delivered it."""
     trouble: str = ""
     """Why the last attempt failed; empty while one is under way."""
     is_refused: bool = False

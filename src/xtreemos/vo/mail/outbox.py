@@ -14,16 +14,19 @@ from xtreemos.errors import XosError
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.vo import people
 from xtreemos.vo.desk import Desk
-from xtreemos.vo.errors import DeliveryFailed, MessageDeferred, MessageRefused
+from xtreemos.vo.errors import DeliveryFailed, MessageDeferred, MessageRefused, MessageUnconfirmed
 from xtreemos.vo.mail.model import WEBHOOK, Message, Queued, Reported, Secret, Settings
 from xtreemos.vo.registry import Held
 from xtreemos.vo.sealing import seal, unseal
 
 KEPT_S: Final = 30 * 86400
-CLAIM_S: Final = 120
+CLAIM_S: Final = 780
 """Longer than an attempt can take."""
 PAUSES_S: Final = (15, 60, 300, 900)
 """After the first, second, third and each later failure."""
+UNCONFIRMED_MAX: Final = 3
+_FOR_VERIFIED: Final = ("invitation", "job")
+"""An applicant may have given a stranger's address, which must get neither a token nor a flood."""
 
 
 class Transport(Protocol):
@@ -57,17 +60,21 @@ class Outbox:
             raise DeliveryFailed("the VO's keys were replaced", "set the mail server and the webhook again")
         return secret
 
-    async def reaches(self, user: str, address: str = "") -> bool:
+    async def reaches(self, user: str, kind: str, address: str = "") -> bool:
         """Tell whether the VO can send to WEBHOOK, or to a user at this address or else the stored one."""
         settings = await self.settings()
         if user == WEBHOOK:
             return bool(settings.webhook)
-        return bool(settings.server and (address or (await people.read(self._desk, user)).mail))
+        return bool(settings.server and (address or await self._address_of(user, kind)))
+
+    async def _address_of(self, user: str, kind: str) -> str:
+        person = await people.read(self._desk, user)
+        return "" if person.is_unverified and kind in _FOR_VERIFIED else person.mail
 
     async def add(self, user: str, message: Message, *, token: str = "", key: str = "") -> bool:
         """Queue a message for a user or WEBHOOK; return False if the VO has no way to reach that recipient."""
         desk = self._desk
-        if not await self.reaches(user, message.to):
+        if not await self.reaches(user, message.kind, message.to):
             return False
         record = Queued(user=user, kind=message.kind, sealed=seal(desk, "message", message), queued_at=desk.now(), token=token)
         with contextlib.suppress(KeyExists):  # a repeated call with the same key
@@ -80,19 +87,18 @@ class Outbox:
         for key, held in (await self.queued.all_held()).items():
             if held.record.trouble:
                 with contextlib.suppress(RevisionMismatch):  # it is being sent
-                    await self._update(key, held, due_at=0, is_refused=False)
+                    await self._update(key, held, due_at=0, unconfirmed=0, is_refused=False)
         self._desk.mail_queued.set()
 
-    async def deliver(self, transport: Transport) -> None:
-        """Try the messages that are due. After a failure of a server, its other messages wait for the next call."""
-        failed: set[bool] = set()
+    async def deliver(self, transport: Transport, *, posts: bool) -> None:
+        """Try the mails, or else the webhook's `posts`, that are due. After a failure of the server, the rest wait for the next call."""
         waiting = sorted((await self.queued.all_held()).items(), key=lambda one: (one[1].record.due_at, one[1].revision))
         for key, held in waiting:
             is_post = held.record.user == WEBHOOK
-            if is_post not in failed and not held.record.is_refused and held.record.due_at <= self._desk.now():
+            if is_post == posts and not held.record.is_refused and held.record.due_at <= self._desk.now():
                 with contextlib.suppress(RevisionMismatch):  # another core node has it, or it was erased
                     if not await self._attempt(transport, key, held):
-                        failed.add(is_post)
+                        return
 
     async def _attempt(self, transport: Transport, key: str, held: Held[Queued]) -> bool:
         """Claim and send one message; return whether its server works."""
@@ -102,7 +108,9 @@ class Outbox:
             await self._send(transport, key, held.record)
         except XosError as error:
             due_at = self._desk.now() + PAUSES_S[min(attempts, len(PAUSES_S) - 1)]
-            await self._update(key, held, due_at=due_at, trouble=error.line(), is_refused=isinstance(error, MessageRefused))
+            unconfirmed = held.record.unconfirmed + isinstance(error, MessageUnconfirmed)
+            is_refused = isinstance(error, MessageRefused) or unconfirmed >= UNCONFIRMED_MAX
+            await self._update(key, held, due_at=due_at, trouble=error.line(), unconfirmed=unconfirmed, is_refused=is_refused)
             return isinstance(error, MessageRefused | MessageDeferred)
         await self.queued.delete(key)
         return True
@@ -114,14 +122,16 @@ class Outbox:
             if user is None or user.record.token != record.token:
                 return  # the invitation was used, replaced or withdrawn
             if token is None or token.record.expires_at <= desk.now():
-                raise MessageRefused("the invitation has expired", f"xos vo invite {record.user} --again")
+                raise MessageRefused(
+                    "the invitation has expired, or was for another address", f"xos vo invite {record.user} --again"
+                )
         if (message := unseal(desk, "message", record.sealed, Message)) is None:
             raise MessageRefused("the message is unreadable, because the VO's keys were replaced")
         if not (settings.webhook if record.user == WEBHOOK else settings.server):
             raise MessageRefused("its server was removed from the settings")
         if record.user == WEBHOOK:
             await transport.post(self._secret(settings.webhook), key, message)
-        elif to := message.to or (await people.read(desk, record.user)).mail:
+        elif to := message.to or await self._address_of(record.user, record.kind):
             await transport.mail(settings, self._secret(settings.password), key, replace(message, to=to))
         else:
             raise MessageRefused(f"{record.user} has no mail address any more")

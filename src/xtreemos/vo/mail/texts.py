@@ -23,9 +23,10 @@ def invitation(vo: str, user: str, *, token: str, expires_at: int, console: str)
     return Message(kind="invitation", subject="Your invitation", text="\n\n".join(paragraphs))
 
 
-def invited(user: str) -> Message:
+def invited(user: str, count: int) -> Message:
     """Return the webhook's version of an invitation, which has no token."""
-    return Message(kind="invitation", subject="Invitation", text=f"{user} is invited.")
+    text = f"{user} is invited." if count == 1 else f"{user} and {count - 1} more are being invited from a roster."
+    return Message(kind="invitation", subject="Invitation", text=text)
 
 
 def approval(vo: str, user: str) -> Message:

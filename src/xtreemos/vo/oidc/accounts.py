@@ -69,7 +69,10 @@ async def member_of(desk: Desk, provider: Provider, flow: Flow, claims: Mapping[
     elif user.password != MARKER + key:
         raise LoginRefused(f"{user.name} no longer logs in with this account", f"link it: xos login {user.name}@{desk.vo} --link")
     await apply_groups(desk, user, key, provider.mapped(values))
-    known = people.row_of(await people.read(desk, user.name))
+    person = await people.read(desk, user.name)
+    if person.lapsed:
+        await people.set_lapsed(desk, user.name, "")
+    known = people.row_of(replace(person, name="", mail="") if person.is_unverified else person)
     if missing := {field: value for field, value in personal_details(claims, provider).items() if value and not known[field]}:
         await people.write(desk, user, people.Details(**missing))
     return user

@@ -13,9 +13,10 @@ from xtreemos.vo.rosters.model import Plan, Step
 from xtreemos.vo.rosters.reader import Roster
 
 
-async def plan_for(ask: Ask, roster: Roster, group: str) -> Plan:
+async def plan_for(ask: Ask, roster: Roster, group: str, *, again: bool = False) -> Plan:
     """Return what an import would do."""
-    plan = msgspec.convert(await ask_new(ask, "plan_roster", {"rows": msgspec.to_builtins(roster.rows), "group": group}), Plan)
+    params = {"rows": msgspec.to_builtins(roster.rows), "group": group, "again": again}
+    plan = msgspec.convert(await ask_new(ask, "plan_roster", params), Plan)
     return Plan(plan.steps, [*roster.notes, *plan.notes])
 
 
@@ -30,16 +31,23 @@ def check(plan: Plan) -> None:
 async def carry_out(ask: Ask, plan: Plan, *, source: str, group: str, until: int | None) -> AsyncIterator[tuple[Step, Any]]:
     """Yield each invitation as soon as it is made, so that a later failure loses no token. `source` names the file."""
     check(plan)
+    announce = plan.invitations
     for step in plan.steps:
         row, user = step.row, step.user
         try:
             if step.action == "join":
                 groups = (await ask("member", {"user": user}))["groups"]
                 await ask("set_groups", {"user": user, "groups": [*groups, group]})
+            if step.renews:
+                if until:
+                    await ask("set_end_date", {"user": user, "until": until})
+                yield step, await ask_new(ask, "invite", {"user": user, "again": True, "announce": announce})
+                announce = 0
             elif step.action == "invite":
                 person = {"name": row.name, "mail": row.mail, "number": row.number, "origin": f"roster {source}"}
                 params = {"user": user, "person": person, "groups": [group] if group else [], "until": until}
-                yield step, await ask_new(ask, "invite", params)
+                yield step, await ask_new(ask, "invite", params | {"announce": announce})
+                announce = 0
         except XosError as error:
             hint = f"repeat it for the rest; if {user} is then shown as invited, make a new invitation for {user}"
             raise UsageError(f"the import stopped at line {row.line}: {error.message}", hint) from error

@@ -27,10 +27,15 @@ class Step(msgspec.Struct, frozen=True):
     action: Literal["invite", "join", "keep", "refuse"]
     user: str = ""
     why: str = ""
+    doubt: str = ""
+    """Who the member is, if neither an address nor a number links the row to that member."""
+    renews: bool = False
+    """The member has never accepted an invitation, and gets a new one."""
 
     def in_words(self) -> str:
         """Return the text for a preview."""
-        return {"invite": "invite", "join": "add to the group"}.get(self.action, self.why)
+        words = {"invite": "invite", "join": "add to the group"}.get(self.action, self.why)
+        return "; ".join(filter(None, (words, "invite again" * self.renews, self.doubt)))
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -42,3 +47,8 @@ class Plan(msgspec.Struct, frozen=True):
     def count(self, *actions: str) -> int:
         """Return the number of steps with one of these actions."""
         return sum(step.action in actions for step in self.steps)
+
+    @property
+    def invitations(self) -> int:
+        """The number of new and renewed invitations."""
+        return sum(step.action == "invite" or step.renews for step in self.steps)

@@ -17,8 +17,8 @@ from xtreemos.vo.rosters.model import ROWS_MAX, Row
 TITLE_LINES_MAX: Final = 30
 _HEADS: Final = {
     "mail": r"(student|adresse|adressede)?(e?mail|courriel|correo)(address|adresse|electronico)?",
-    "user": r"(sis)?(user|login|account|benutzer)(name|id)?|netid|anmeldename|kennung",
-    "number": r"(student|matriculation|matrikel|matr|id)(number|nummer|no|nr|id)|number|matrikel|matricul[ae]|numerod?etudiant",
+    "user": r"(?!sisuserid)(sis)?(user|login|account|benutzer)(name|id)?|netid|anmeldename|kennung",
+    "number": r"(student|matriculation|matrikel|matr|id)(number|nummer|no|nr|id)|sisuserid|number|matrikel|matricul[ae]|numerod?etudiant",
     "first": r"(first|given|fore)names?|first|vorname|prenom|nombre",
     "last": r"(last|family|sur|nach|familien)name|last|nomdefamille|apellidos?",
     "name": r"(full|real|student|display)?name|student|nom",
@@ -85,7 +85,7 @@ def _header(lines: list[str], name: str) -> tuple[int, str, list[str]]:
     best = max(found, key=lambda one: len(set(map(_field_of, one[2])) - {""}), default=None)
     if best is not None and any(map(_field_of, best[2])):
         return best
-    if all(_contact(line.strip())[1] for line in lines if line.strip()):
+    if all(_contact(one)[1] for line in lines for one in _contacts_in(line)):
         return 0, "", ["mail"]
     raise BadDocument(f"{name} has no header that names a column of names, mail addresses or numbers", _HEADER_HINT)
 
@@ -93,7 +93,7 @@ def _header(lines: list[str], name: str) -> tuple[int, str, list[str]]:
 def _records(lines: list[str], start: int, separator: str, name: str) -> Iterator[tuple[int, list[str]]]:
     """Yield (line number, cells) for the rows below the header."""
     if not separator:
-        yield from ((number, [line.strip()]) for number, line in enumerate(lines, 1))
+        yield from ((number, [one]) for number, line in enumerate(lines, 1) for one in _contacts_in(line))
         return
     text = re.sub(rf'" +(?=[{separator}\n]|\Z)', '"', "\n".join(lines[start:]))
     reader, line = csv.reader(io.StringIO(text), delimiter=separator, skipinitialspace=True, strict=True), start + 1
@@ -103,6 +103,17 @@ def _records(lines: list[str], start: int, separator: str, name: str) -> Iterato
             line = start + reader.line_num + 1
     except csv.Error as error:
         raise BadDocument(f"{name}:{line}: this row is no valid CSV", "check its quotation marks") from error
+
+
+def _contacts_in(line: str) -> list[str]:
+    """Split a list of recipients. Only a separator behind an address counts, since a name may be `Lee, Anna`."""
+    found, pending = [], []
+    for piece in re.split("[;,]", line):
+        pending.append(piece)
+        if "@" in piece:
+            found.append(",".join(pending))
+            pending = []
+    return list(filter(None, (one.strip(", \t") for one in (*found, ",".join(pending)))))
 
 
 def _contact(cell: str) -> tuple[str, str]:

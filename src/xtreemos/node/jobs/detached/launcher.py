@@ -77,7 +77,6 @@ class Launcher(JobHook, Component):
         self._availability = availability
         self._reservations = reservations
         self._see_folder = see_folder
-        self._handover = notifying.Handover()
         self._arrays = Arrays(jobs)
         self._absence = Absence(AWAY_S)
         self.by_vo: dict[str, NodeJobs] = {}
@@ -258,10 +257,10 @@ class Launcher(JobHook, Component):
         if error is not None:
             raise error
         await self._see_folder(submission.spec)  # else it would end at once
-        if notifying.awaited_by(submission.spec):
-            await self._handover.admit(self._node.vos[submission.spec.vo].core(), submission)
 
     async def _launch(self, runtime: VoRuntime, submission: Submission, attempt: int) -> float:
+        if notifying.awaited_by(submission.spec):  # not in `_admit`, for which other jobs wait
+            submission = dataclasses.replace(submission, spec=await notifying.hand_over(runtime.core(), submission))
         # Nothing may wait between this check and the job's entry among the live ones, which `Revocations` ends.
         runtime.check_may_start(submission)
         jobs, spec, sid = self._jobs, submission.spec, submission.caller.sid

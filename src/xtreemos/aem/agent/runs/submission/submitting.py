@@ -206,7 +206,7 @@ async def check_mailable(registry: RegistryView | None, user: str) -> None:
         raise UsageError("a job cannot use --notify me", "give the option to that job itself")
     if not await registry.gets_mail(user):
         hint = f"an administrator sets them: xos vo mail set, and xos vo person {user} --mail ADDRESS"
-        raise UsageError("--notify me needs a mail server of the VO, and your address", hint)
+        raise UsageError("--notify me needs a mail server of the VO, and your verified address", hint)
 
 
 async def _all_need_a_home(pool: NodePool, where: str | None) -> bool:
