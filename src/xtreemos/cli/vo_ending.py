@@ -11,7 +11,7 @@ import typer
 from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json
-from xtreemos.cli.vo_members import Vo, ask, member_of
+from xtreemos.cli.vo_members import Vo, ask, asker, member_of
 from xtreemos.errors import TryLater, UsageError, XosError
 from xtreemos.foundation.clocks import moment
 from xtreemos.names import check_user, check_vo
@@ -97,16 +97,26 @@ def erase(
     yes: Yes = False,
     as_json: Json = False,
     vo: Vo = None,
+    only: Annotated[
+        str, typer.Option(metavar="member|ID", help="If several people have the name: the member, or one application.")
+    ] = "",
 ) -> None:
     """Remove a person and erase their records, jobs, home, checkpoints and images (administrators). It can be repeated."""
     user, vo = member_of(user, vo)
 
     def work() -> None:
-        from xtreemos.vo.erasing import is_personal
+        from xtreemos.vo.erasing import MEMBER, is_personal
+        from xtreemos.vo.member_calls import ask_new
 
         check_user(user)
+        params = {"user": user} | ({"only": only} if only else {})
+        if only not in ("", MEMBER):
+            text.agree(f"Erase the application {only}, for good?", yes)
+            answer = context.run(ask_new(asker(vo), "erase", params))
+            text.show({**answer, "removed": [], "kept": []}, as_json, f"the application {only} is erased")
+            return
         text.agree(f"Erase the account, jobs, home, checkpoints and images of {user}, for good?", yes)
-        answer = context.run(ask("erase", {"user": user}, vo))  # first, so that the person creates no new home
+        answer = context.run(ask_new(asker(vo), "erase", params))  # first, so that the person creates no new home
         rows = context.run(_files(vo, "volumes", {}))
         owned = [row["name"] for row in rows if row["owner"] == user and not row.get("temporary")]  # those end with their owner
         removed, kept = [name for name in owned if is_personal(name, user)], [name for name in owned if not is_personal(name, user)]

@@ -292,7 +292,7 @@ class Decisions:
         answered = replace(held.record, answer=printable(params.reason), contact="", reason="", address="")
         await registry.rejected.create(params.id, answered, ttl_s=APPLICATION_S)
         if address := split_contact(held.record.contact)[1]:
-            await Outbox(self.desk).add(held.record.user, texts.rejection(self.desk.vo, address))
+            await Outbox(self.desk).add(held.record.user, texts.rejection(self.desk.vo, address), key=params.id)
         return {"id": params.id, "user": held.record.user}
 
 

@@ -6,11 +6,13 @@ The name stays taken, because uids, files in shared volumes and audit entries re
 from __future__ import annotations
 
 import contextlib
-from typing import Any, TypeGuard
+from typing import Any, Final, TypeGuard
 
+import msgspec
 from msgspec.structs import replace
 
 from xtreemos import names
+from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.filescope import HOME_PREFIX, is_checkpoints_of
 from xtreemos.vo import budgets, proving
@@ -23,16 +25,36 @@ from xtreemos.vo.model import Erased, Shares, StorageSettings, User
 from xtreemos.vo.oidc import accounts
 from xtreemos.vo.registry import Shelf
 
+MEMBER: Final = "member"
+
+
+class EraseParams(msgspec.Struct, forbid_unknown_fields=True):
+    """Applicants can ask for any name. `only` chooses among the people of one name: MEMBER, or the id of an application."""
+
+    user: str
+    only: str = ""
+
 
 def is_personal(volume: str, user: str) -> bool:
     """Tell whether a volume's name is that of the user's home, checkpoints or images."""
     return volume in (f"{HOME_PREFIX}{user}", f"images-{user}") or is_checkpoints_of(user, volume)
 
 
-async def erase(desk: Desk, caller: Caller, name: str) -> int:
-    """End a membership if there is one, and delete the person's records; return how many. Raises NoSuchMember, NotAllowed."""
+async def erase(desk: Desk, caller: Caller, name: str, only: str = "") -> int:
+    """End a membership if there is one, and delete the person's records; return how many. Raises NoSuchMember, NotAllowed, UsageError."""
     registry = desk.registry
-    if (known := await registry.users.get(name)) is not None:
+    known, applicants = await registry.users.get(name), await _applicants(desk, name)
+    choices = [MEMBER] * (known is not None) + sorted(applicants)
+    if only not in choices and (only or len(choices) > 1):
+        raise UsageError(
+            f"--only names no person called {name}" if only else f"the name {name} may belong to {len(choices)} different people",
+            f"see `xos vo applications`, and choose with --only: {', '.join(choices[:10]) or 'nobody has that name'}",
+        )
+    if only in applicants:
+        await Outbox(desk).queued.delete(only)
+        await applicants[only].delete(only)
+        return 1
+    if known is not None:
         with contextlib.suppress(NoSuchMember):  # removed before
             await Members(desk).remove(caller, UserParams(user=name))
         user = await registry.users.change(
@@ -45,12 +67,21 @@ async def erase(desk: Desk, caller: Caller, name: str) -> int:
             await registry.erased.put(name, Erased())
     count = 0
     for shelf, key in await _records(desk, name):
-        await shelf.delete(key)
-        count += 1
+        if not (only and key in applicants):
+            await shelf.delete(key)
+            count += 1
     await _drop_from_settings(desk, name)
     if known is None and not count:
         raise NoSuchMember(f"VO {desk.vo} has no member or applicant {name}", "see `xos vo members` and `xos vo applications`")
     return count
+
+
+async def _applicants(desk: Desk, name: str) -> dict[str, Shelf[Any]]:
+    """Return the shelves of the waiting and rejected applications for a name, by id. The mail of a rejection has that id, too."""
+    found: dict[str, Shelf[Any]] = {}
+    for shelf in (desk.registry.applications, desk.registry.rejected):
+        found |= {one.id: shelf for one in await shelf.all() if one.user == name and not one.approved_as}
+    return found
 
 
 def _is_removed(user: User | None) -> TypeGuard[User]:
@@ -104,8 +135,16 @@ async def _drop_from_settings(desk: Desk, name: str) -> None:
 def table(desk: Desk) -> dict[str, Method]:
     """Rows of the CDA's table."""
 
-    async def run(caller: Caller, params: UserParams) -> dict[str, Any]:
+    async def run(caller: Caller, params: EraseParams) -> dict[str, Any]:
         """Erase a member's or an applicant's records; answers `{user, records}`."""
-        return {"user": params.user, "records": await erase(desk, caller, names.check_user(params.user))}
+        return {"user": params.user, "records": await erase(desk, caller, names.check_user(params.user), params.only)}
 
-    return {"erase": Method(kinds("user", "local"), UserParams, run, admin=True)}
+    return {
+        "erase": Method(
+            kinds("user", "local"),
+            EraseParams,
+            run,
+            admin=True,
+            detail=lambda params, _answer: {"set": f"only {params.only}"} if params.only else {},
+        )
+    }

@@ -127,6 +127,8 @@ def test_only_the_name_of_an_erased_member_is_left_and_others_keep_everything(wo
         run(accounts.grants(desk).put(user, Grant(user=user, provider="p", identity="i", sealed="s", due_at=0, until=0)))
         run(proving.robot_tokens(desk, user).put("1", proving.RobotToken(id="1", secret_sha256=b"", expires_at=0, session_s=0)))
     others = mentions(world, "erin")
+    (applied,) = (one["id"] for one in call(world, "applications")["applications"] if one["user"] == "dave")
+    call(world, "erase", user="dave", only=applied)
     for _again in range(2):
         call(world, "erase", user="dave")
         assert mentions(world, "dave") == {"user.dave", "erased.dave", "revoked.user.dave"}
@@ -145,6 +147,23 @@ def test_an_applicant_or_an_unused_invitation_is_erased_and_the_name_stays_free(
         call(world, "erase", user=user)
         run(world.member(user))
     assert (call(world, "applications")["applications"], run(world.registry.erased.names())) == ([], [])
+
+
+def test_of_several_people_with_one_name_only_the_chosen_one_is_erased(world):
+    def waiting():
+        return [one["id"] for one in call(world, "applications")["applications"]]
+
+    run(world.member("dave"))
+    for _ in range(2):
+        apply(world, "dave")
+    first, second = waiting()
+    for only in ("", "0" * 16):
+        with pytest.raises(UsageError, match="dave"):
+            call(world, "erase", user="dave", only=only)
+    call(world, "erase", user="dave", only=first)
+    assert (waiting(), call(world, "member", user="dave")["state"]) == ([second], "active")
+    call(world, "erase", user="dave", only="member")
+    assert (waiting(), run(world.registry.erased.names())) == ([second], ["dave"])
 
 
 def test_nobody_erases_themselves_or_a_stranger(world):
