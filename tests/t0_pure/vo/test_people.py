@@ -367,7 +367,7 @@ def test_a_message_that_is_never_confirmed_is_sent_three_times(school):
         assert school.call("mail")["outbox"][0]["is_refused"] == is_refused
 
 
-@pytest.mark.parametrize(("holder", "told"), [("class/each", []), ("class/each/gpu", []), ("bob/gpu", []), ("class/gpu", ["eve"])])
+@pytest.mark.parametrize(("holder", "told"), [("class.each", []), ("class.each.gpu", []), ("bob.gpu", []), ("class.gpu", ["eve"])])
 def test_each_kind_of_budget_is_reported_to_those_whom_it_binds(school, holder, told):
     run(school.member("eve"))
     school.give_addresses()
