@@ -64,4 +64,5 @@ async def write(
                 while offset < size:
                     offset += await asyncio.to_thread(entry.write, await read(member, offset))
                     await send(unsent.take())
+            await send(unsent.take())
     await send(unsent.take())

@@ -11,10 +11,11 @@ import zipfile
 import pytest
 
 from xtreemos.console import archive
-from xtreemos.console.files import reading, trees
+from xtreemos.console.files import reading, sharing, trees
 from xtreemos.console.files.places import Place
 from xtreemos.errors import XosError
 from xtreemos.xtreemfs.copying.part import Part
+from xtreemos.xtreemfs.fuse import acl
 
 
 @pytest.fixture
@@ -77,3 +78,36 @@ def test_a_copy_replaces_nothing_and_does_not_go_into_itself(top, tmp_path):
         trees.copy(top / b"a", *trees.targets_of([top / b"a"], top))
     found = {str(one.relative_to(tmp_path)): one.read_text() for one in tmp_path.rglob("a*")}
     assert found == {"a": "a", "a-copy": "a", "a-copy-2": "a", "d/a": "d/a"}
+
+
+@pytest.mark.parametrize("limit", ["PATH_BYTES_MAX", "LISTED_BYTES_MAX"])
+def test_the_paths_of_an_archive_are_bounded(top, monkeypatch, limit):
+    monkeypatch.setattr(trees, limit, len((top / b"d").path))
+    assert trees.members_of([top / b"a"])
+    with pytest.raises(XosError, match="at most"):
+        trees.members_of([top / b"d"])
+
+
+@pytest.mark.parametrize("name", ["a", "d"])
+def test_a_copy_has_the_shares_of_its_new_folder_only(top, tmp_path, monkeypatch, name):
+    def share(path, uid):
+        for which in (acl.ACCESS, acl.DEFAULT)[: 1 + path.is_dir()]:
+            os.setxattr(path, which, acl.encode(sharing.granting(acl.minimal(0o707), sharing.Party(acl.USER, uid), 7)))
+
+    def guests(path):
+        lists = [os.getxattr(one, which) for one in (path, *path.glob("*")) for which in os.listxattr(one) if "acl" in which]
+        return {uid for one in lists for tag, _bits, uid in acl.decode(one) if tag == acl.USER}
+
+    monkeypatch.setattr(trees, "umask", lambda: 0o022)
+    (tmp_path / "team").mkdir()
+    for path, uid in {"a": 1, "d": 1, "d/a": 1, "team": 2}.items():
+        share(tmp_path / path, uid)
+    for folder in (top, top / b"team"):
+        trees.copy(top / name.encode(), folder / b"new")
+    assert [guests(tmp_path / one) for one in (name, "new", "team/new")] == [{1}, set(), {2}]
+    assert (tmp_path / "new").stat().st_mode & 0o7777 == 0o705
+
+
+def test_a_list_too_long_to_sort_by_size_is_sorted_by_name(top, monkeypatch):
+    monkeypatch.setattr(reading, "SORTED_MAX", 1)
+    assert reading.sorted_names(top / b"d", "", "-size") == [b"a", b"z"]

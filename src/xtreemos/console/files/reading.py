@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from xtreemos.console.files.places import Place, Status, regular, version_of
-from xtreemos.errors import UsageError, XosError
+from xtreemos.errors import XosError
 from xtreemos.xtreemfs.copying.entry import Entry, Folder
 
 NAMES_MAX: Final = 100_000
@@ -96,11 +96,14 @@ def names_in(place: Place, containing: str) -> list[bytes]:
 
 
 def sorted_names(place: Place, containing: str, order: str) -> list[bytes]:
-    """Return `names_in` by `name`, `size` or `changed`. A minus sign before the order reverses it."""
+    """Return `names_in` by `name`, `size` or `changed`. A minus sign before the order reverses it.
+
+    More than SORTED_MAX names can be sorted only by name.
+    """
     names, column = names_in(place, containing), order.removeprefix("-")
     if column in ("size", "changed"):
         if len(names) > SORTED_MAX:
-            raise UsageError(f"at most {SORTED_MAX:,} entries can be sorted by size or time", "filter them first")
+            return names
         rows = rows_of(place, names)
         rows.sort(
             key=lambda row: row.status.st_mtime_ns if column == "changed" else row.status.st_size if row.kind == "file" else -1

@@ -13,11 +13,15 @@ from typing import Final
 from xtreemos.console.files import changing
 from xtreemos.console.files.places import Place, Status, shown
 from xtreemos.console.files.reading import NAMES_MAX, Row
+from xtreemos.console.files.uploads import umask
 from xtreemos.errors import PermissionRefused, UsageError, XosError
 from xtreemos.xtreemfs.copying.copier import Copier, CopyIncomplete
 from xtreemos.xtreemfs.copying.entry import Entries, Entry, Folder
 
 DRAFT_START: Final = b".unfinished-copy-"
+PATH_BYTES_MAX: Final = 4096
+LISTED_BYTES_MAX: Final = 16 << 20
+"""For the paths and link targets of an archive, which stay in memory until its end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,19 +34,27 @@ class Member(Row):
 def members_of(places: Sequence[Place]) -> list[Member]:
     """Return these entries and all below them, except FIFOs, sockets and devices. Raises XosError unless all can be read."""
     found, pending, entries = list[Member](), list(reversed(places)), Entries()
+    entry_count, listed_bytes = len(places), sum(len(place.path) for place in places)
     while pending:
-        entry = entries.at((place := pending.pop()).path)
+        if len(path := (place := pending.pop()).path) > PATH_BYTES_MAX:
+            raise UsageError(f"a path in a download has at most {PATH_BYTES_MAX:,} bytes", "use tar in a terminal")
+        entry, names = entries.at(path), list[bytes]()
         with entry.handle() as handle:
             status = Status.of(os.stat(handle))
             member = Member(place, status, entry.words() if stat.S_ISLNK(status.st_mode) else b"")
             if (needed := {"file": os.R_OK, "folder": os.R_OK | os.X_OK}.get(member.kind)) and not os.access(handle, needed):
                 raise PermissionRefused(f"you may not read {shown(place.path)}", "select only the other entries")
             if member.kind == "folder":
-                pending += [place / name for name in sorted(os.listdir(handle), reverse=True)]
+                with os.scandir(handle) as inside:
+                    names = [one.name for one in itertools.islice(inside, NAMES_MAX)]
         if member.kind != "special":
             found.append(member)
-        if len(found) + len(pending) > NAMES_MAX:
-            raise UsageError(f"a download has at most {NAMES_MAX:,} entries", "select fewer, or use tar in a terminal")
+        entry_count += len(names)
+        listed_bytes += len(member.link) + sum(len(path) + len(name) for name in names)
+        if entry_count > NAMES_MAX or listed_bytes > LISTED_BYTES_MAX:
+            limit = f"{NAMES_MAX:,} entries, whose paths have at most {LISTED_BYTES_MAX >> 20} MiB together"
+            raise UsageError(f"a download has at most {limit}", "select fewer, or use tar in a terminal")
+        pending += [place / name for name in sorted(names, reverse=True)]
     return found
 
 
@@ -69,13 +81,14 @@ def targets_of(places: Sequence[Place], folder: Place) -> list[Place]:
 
 
 def copy(place: Place, target: Place) -> None:
-    """Copy an entry. The copy gets its name only when it is complete, and replaces nothing."""
+    """Copy an entry, with the permissions that plain `cp` gives. The copy gets its name only when it is complete, and replaces nothing."""
     made = draft = target.parent / (DRAFT_START + secrets.token_hex(8).encode())
     if not stat.S_ISDIR(place.entry().look().st_mode):  # the copier's partial file must go with the draft
         draft.entry().make_folder(0o700)
         made = draft / target.names[-1]
     try:
-        copier = Copier(os.fsdecode(place.path), os.fsdecode(made.path), threads=changing.COPY_THREADS, verify=False, owners=False)
+        paths = os.fsdecode(place.path), os.fsdecode(made.path)
+        copier = Copier(*paths, threads=changing.COPY_THREADS, verify=False, owners=False, umask=umask())
         copier.run()
         if copier.fatal or copier.tally.problems:
             problem = str(copier.fatal or copier.tally.problems[0]).replace(os.fsdecode(made.path), place.title)

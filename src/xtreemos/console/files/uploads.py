@@ -139,14 +139,14 @@ def finish(place: Place, token: str) -> None:
             with regular(target, os.O_WRONLY) as old:
                 take_attributes(old, descriptor)
         else:
-            os.fchmod(descriptor, acl.inherit(attributes.heritage(target.folder.handle).default, 0o666, _umask())[0])
+            os.fchmod(descriptor, acl.inherit(attributes.heritage(target.folder.handle).default, 0o666, umask())[0])
         os.fsync(descriptor)
         part.rename(target, replace=bool(existing))
     sync_folder(target)
 
 
-def _umask() -> int:
-    """`os.umask` would change it for a moment, for all threads."""
+def umask() -> int:
+    """Return the umask. `os.umask` would change it for a moment, for all threads."""
     return int(re.findall(rb"^Umask:\s*(\d+)", Path("/proc/self/status").read_bytes(), re.MULTILINE)[0], 8)
 
 

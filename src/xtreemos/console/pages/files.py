@@ -195,6 +195,7 @@ async def _contents(request: web.Request, item: reading.Details) -> dict[str, ob
     return {
         "shown": found,
         "rows": await mount.run(partial(reading.rows_of, place, [name for name in found.rows if name not in unfinished])),
+        "sorted_max": reading.SORTED_MAX,
         "is_cut": len(names) == reading.NAMES_MAX,
         "unfinished": unfinished,
         "volumes": await _with_use(session, near[:VOLUMES_BESIDE]),

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
+from typing import Final
 from urllib.parse import quote
 
 from aiohttp import web
@@ -16,9 +18,17 @@ from xtreemos.console.pages.files import MOUNT, READ_BYTES, place_named, place_o
 from xtreemos.console.rendering import plural
 from xtreemos.console.session import SESSION
 from xtreemos.console.views import done, form_of
-from xtreemos.errors import UsageError, XosError
+from xtreemos.errors import TryLater, UsageError, XosError
 
 routes = web.RouteTableDef()
+ARCHIVES_MAX: Final = 2
+ARCHIVES: Final = web.AppKey("archives", asyncio.Semaphore)
+
+
+async def lifetime(app: web.Application) -> AsyncIterator[None]:
+    """Count the downloads of archives, since each keeps its list of entries in memory."""
+    app[ARCHIVES] = asyncio.Semaphore(ARCHIVES_MAX)
+    yield
 
 
 async def _selected(request: web.Request) -> list[Place]:
@@ -47,8 +57,12 @@ async def _download(request: web.Request) -> web.StreamResponse:
     async def send(data: bytes) -> None:
         await response.prepare(request)
         await response.write(data)
+        await asyncio.sleep(0)  # empty files and a fast reader would keep other requests waiting
 
-    await archive.write(await mount.run(partial(trees.members_of, places), TREE_S), read, send)
+    if request.app[ARCHIVES].locked():
+        raise TryLater(f"at most {ARCHIVES_MAX} archives can be downloaded at once", "wait for the end of one, or cancel it")
+    async with request.app[ARCHIVES]:
+        await archive.write(await mount.run(partial(trees.members_of, places), TREE_S), read, send)
     return response
 
 

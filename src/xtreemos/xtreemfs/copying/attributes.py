@@ -28,13 +28,20 @@ class Heritage:
     default: acl.Acl | None = None
     """Its default ACL."""
     setgid: bool = False
+    umask: int | None = None
+    """If given, a copy is a new file: it loses the source's ACLs and special bits, and the default ACL or else this mask limits its mode."""
 
     def give(self, status: os.stat_result, xattrs: dict[str, bytes]) -> tuple[int, dict[str, bytes]]:
-        """Return the mode and the xattrs of a copy of a file with these. One that has ACLs keeps them.
+        """Return the mode and the xattrs of a copy of a file with these. Without `umask`, one that has ACLs keeps them.
 
         By the default ACL those whom it names may do what the owner may, unless the source's group may not even read: a private key stays private.
         """
         mode, folder = stat.S_IMODE(status.st_mode), stat.S_ISDIR(status.st_mode)
+        if self.umask is not None:
+            if ACCESS_ACL in xattrs and not self.default:  # the mode shows the mask, which may allow more than the group has
+                mode &= ~stat.S_IRWXG | next(bits for tag, bits, _ in acl.decode(xattrs[ACCESS_ACL]) if tag == acl.GROUP_OBJ) << 3
+            mode &= 0o777 if self.default else 0o777 & ~self.umask
+            xattrs = {name: value for name, value in xattrs.items() if name not in (ACCESS_ACL, DEFAULT_ACL)}
         if folder and self.setgid:
             mode |= stat.S_ISGID
         if self.default is None or stat.S_ISLNK(status.st_mode) or {ACCESS_ACL, DEFAULT_ACL} & xattrs.keys():
@@ -46,11 +53,11 @@ class Heritage:
         return mode, xattrs | {name: acl.encode(rows) for name, rows in given.items() if rows is not None}
 
 
-def heritage(folder: bytes, source: int | None = None) -> Heritage:
+def heritage(folder: bytes, source: int | None = None, umask: int | None = None) -> Heritage:
     """Return what is inherited from a folder by what is copied into it; no ACLs if that is a folder, `source`, with a default ACL of its own."""
-    own = source is not None and DEFAULT_ACL in _xattrs(source)
+    own = umask is None and source is not None and DEFAULT_ACL in _xattrs(source)
     default = None if own else _xattrs(folder).get(DEFAULT_ACL)
-    return Heritage(acl.decode(default) if default else None, bool(os.stat(folder).st_mode & stat.S_ISGID))
+    return Heritage(acl.decode(default) if default else None, bool(os.stat(folder).st_mode & stat.S_ISGID), umask)
 
 
 def keep(

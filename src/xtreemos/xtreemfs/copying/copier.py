@@ -45,7 +45,7 @@ class CopyIncomplete(XosError):
 class Copier:
     """One copy of `source` (a file or folder) to `target`, which is the copy's own path. `run` does it, `stop` ends it early."""
 
-    def __init__(self, source: str, target: str, *, threads: int, verify: bool, owners: bool) -> None:
+    def __init__(self, source: str, target: str, *, threads: int, verify: bool, owners: bool, umask: int | None = None) -> None:
         """Make it.
 
         Args:
@@ -54,6 +54,7 @@ class Copier:
             threads: how many files at a time.
             verify: read everything again and compare.
             owners: keep uids and gids; else the copy inherits group and ACLs as what is made there.
+            umask: if given, and not `owners`, drop the source's ACLs; see `Heritage.umask`.
         """
         self.tally = Tally()
         self._source = os.fsencode(source)
@@ -61,6 +62,7 @@ class Copier:
         self._threads = threads
         self._verify = verify
         self._owners = owners
+        self._umask = umask
         self._stopping = threading.Event()
         self._gate = threading.BoundedSemaphore(WAITING_MAX)
         self._folders: list[tuple[bytes, os.stat_result, bytes]] = []
@@ -142,7 +144,7 @@ class Copier:
                     branches.append(self._enter(source, target))
                     continue
                 if source == self._source and not self._owners:
-                    self._inherited = attributes.heritage(self._entries.at(target).folder.handle)
+                    self._inherited = attributes.heritage(self._entries.at(target).folder.handle, umask=self._umask)
             except OSError as error:
                 self._problem(source, error)
                 continue
@@ -174,7 +176,7 @@ class Copier:
             if top:
                 self._itself = os.stat(folder)
                 if not self._owners:
-                    self._inherited = attributes.heritage(folder, source)
+                    self._inherited = attributes.heritage(folder, source, self._umask)
             if top and made:  # at once: if this run is ended, the next one takes it for a folder with attributes of its own
                 self._keep(source, status, folder)
             if made or not top:
