@@ -9,6 +9,7 @@ from typing import Final
 from urllib.parse import quote
 
 from xtreemos.aem import verdict
+from xtreemos.aem.agent.commands.listings import has_failed_alone
 from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.status import JobStatus
 
@@ -38,10 +39,22 @@ class Row:
     depth: int = 0
 
 
+def ended_with_its_job(status: JobStatus) -> bool:
+    """Tell whether this is a further part of a parallel job, stopped by the job's end. Part 0 has the job's result."""
+    return bool(status.part) and status.has_failed and not has_failed_alone(status)
+
+
+def summary_of(status: JobStatus, stderr: str) -> str:
+    """Return how a job has ended, or why it waits."""
+    if ended_with_its_job(status):
+        return "this part ended with its parallel job"
+    return verdict.line(status, "the job", stderr) if status.has_ended else status.reason
+
+
 def kind_of(status: JobStatus) -> str:
     """Return one of KINDS."""
     if status.has_ended:
-        return "failed" if status.has_failed else "done"
+        return "failed" if status.has_failed and not ended_with_its_job(status) else "done"
     return "running" if status.state == "running" and not status.frozen else "waiting"
 
 
@@ -51,6 +64,8 @@ def word_of(status: JobStatus) -> str:
         return "frozen" if status.frozen else _LIVE_WORDS.get(status.state, status.state)
     if status.was_skipped:
         return "skipped"
+    if ended_with_its_job(status):
+        return "ended"
     return (
         "stopped"
         if status.has_failed and (status.was_killed or status.signal in verdict.SENT) and not _hit_limit(status)
@@ -93,7 +108,7 @@ def row_of(heads: Sequence[JobStatus], below: Sequence[JobStatus] = (), *, folds
     elif folds == "array" and first.array:
         name, remark = first.array, f"array: {counted(counts)}"
     else:
-        word, why = word_of(first), verdict.judge(first)[0] if first.has_failed else first.reason
+        word, why = word_of(first), verdict.judge(first)[0] if kind == "failed" else first.reason
         remark = " · ".join(filter(None, (name, why)))
     if below:
         remark += f" · child jobs: {counted(children := Counter(map(kind_of, below)))}"

@@ -167,3 +167,12 @@ def test_a_snapshot_hides_neither_a_change_of_the_user_nor_a_failure():
 def test_a_job_counts_as_refused_only_if_no_node_may_take_it_later(kind):
     why = Explanation(others=[Group(kind, "other", ("n1", "n2")), Group("refused", "give --memory", ("n3",))])
     assert jobrows.refusal_of(why) == ("No machine takes it. n3: give --memory" if kind == "not_matching" else "")
+
+
+@pytest.mark.parametrize(
+    ("part", "number", "shown"),
+    [(1, signal.SIGTERM, ("done", "ended")), (0, signal.SIGTERM, ("failed", "stopped")), (1, signal.SIGSEGV, ("failed", "failed"))],
+)
+def test_a_part_that_ends_with_its_job_has_not_failed(part, number, shown):
+    row = jobrows.row_of([job("a", state="exited", exit={"signal": number}, part=part, part_of="p")])
+    assert (row.kind, row.word) == shown

@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from xtreemos.aem import redirect, verdict
+from xtreemos.aem import redirect
 from xtreemos.aem.agent.runs.control.details import JobDetails, why_there
 from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.status import JobStatus
@@ -55,7 +55,7 @@ async def _job(request: web.Request, session: Session) -> View:
         "job.html",
         status=status,
         row=jobrows.row_of([status]),
-        summary=verdict.line(status, "the job", stderr) if status.has_ended else status.reason,
+        summary=jobrows.summary_of(status, stderr),
         details=details,
         why=why,
         why_there=why_there(status, details),
