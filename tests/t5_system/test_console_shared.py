@@ -12,6 +12,7 @@ import re
 import subprocess
 import sys
 import time
+import zipfile
 from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
@@ -435,7 +436,7 @@ MAIL_PASSWORD = "secret-of-the-mail-server"
 
 @pytest.fixture
 def mail_server(shared):
-    """A mail server on the core node's loopback: (its URL, a function that waits for the mail with a text in its subject)."""
+    """A mail server on the core node's loopback: (its URL, a function that waits for the mail with a text in a header)."""
     settings, files = shared.file("n1", "/var/lib/xtreemos/node/node.json"), ("/run/mail.pem", "/run/mail.key")
     shared.out(mailbox.certificate_command(*files), user=None)
     words = shared.inside("n1", "python3", "-c", (ROOT / "tests/kits/mailbox.py").read_text(), *files, MAIL_PASSWORD, user=None)
@@ -443,23 +444,59 @@ def mail_server(shared):
         url, before = f"smtp://127.0.0.1:{json.loads(process.stdout.readline())[1]}", settings.read_text()
         settings.write_text(json.dumps(json.loads(before) | {"private_providers": [url], "provider_ca": files[0]}))
         mails = (email.message_from_string(json.loads(line)["body"], policy=email.policy.default) for line in process.stdout)
-        yield url, lambda subject: next(one for one in mails if subject in one["Subject"])
+        yield url, lambda header, text: next(one for one in mails if text in one[header])
         shared.out("xos vo mail off")
         settings.write_text(before)
 
 
-def import_roster(page, content, group):
-    page.goto("/people")
-    press(page, "Import a roster", "link")
-    page.get_by_label("CSV file").set_input_files({"name": "class.csv", "mimeType": "text/csv", "buffer": content})
-    page.get_by_label("Group").fill(group)
+@pytest.fixture
+def course(shared):
+    """Yield the roster of 30 students, as a German spreadsheet saves it, and the user name of the first."""
+    first = 2023 * 10**6 + time.time_ns() % 10**6
+    names = dict(enumerate(["Jörg <b>Weiß", *(f"Student {number}" for number in range(2, 31))], first))
+    rows = "".join(f"{name};{number};u{number}@example.org\r\n" for number, name in names.items())
+    yield f"Physik I\r\n\r\nName;Matrikelnr.;E-Mail\r\n{rows}".encode("cp1252"), f"u{first}"
+    alice = Visitor(shared).sign_in("alice")
+    for path in re.findall(r'action="(/reservations/\w+/end)"', alice.get("/reservations").text):
+        alice.post(path)
+    alice.post("/usage/budgets", holder="physik", each="on", remove="on")
+    assert {alice.post(f"/people/u{number}/remove").status for number in names} == {303}
+
+
+def set_up_class(page, roster):
+    """Return the teacher's steps from Home on. Each link and each button is a step."""
+    steps = []
+
+    def step(name, role="button"):
+        steps.append(name)
+        press(page, name, role)
+
+    step("People", "link")
+    step("Import a roster", "link")
+    page.get_by_label("CSV file").set_input_files({"name": "class.csv", "mimeType": "text/csv", "buffer": roster})
+    page.get_by_label("Group").fill("physik")
     inspect(page, "roster")
-    press(page, "Preview")
+    step("Preview")
     expect(page.locator("main")).to_contain_text("Jörg <b>Weiß")
     inspect(page, "roster-preview")
-    press(page, "Import")
-    expect(page.locator("main")).to_contain_text("1 invited, 1 of them by mail")
+    step("Import")
+    expect(page.locator("main")).to_contain_text("30 invited, 30 of them by mail")
     inspect(page, "roster-result")
+    step("Reservations", "link")
+    step("Reserve machines")
+    for field, text in {"group": "physik", "machines": "2", "memory": "500M"}.items():
+        page.locator(f"#reserve [name={field}]").fill(text)
+    step("Reserve")
+    expect(page.locator("main")).to_contain_text("You have reserved 2 machines")
+    inspect(page, "reservations")
+    step("Usage", "link")
+    step("Set a budget")
+    page.get_by_label("Member or group").fill("physik")
+    page.get_by_label("Hours", exact=True).fill("20")
+    page.get_by_label("For each member").check()
+    step("Save")
+    expect(page.locator("main")).to_contain_text("For each member, monthly")
+    return steps
 
 
 def refused_notification(shared):
@@ -471,42 +508,85 @@ def refused_notification(shared):
     return shared.sh(f"xos logs {notification}").stderr.decode()
 
 
-def test_a_teacher_imports_a_roster_and_a_student_follows_the_mailed_link(shared, page, mail_server):
-    url, mail_about = mail_server
-    shared.out(f"xos vo mail set {url} --from grid@example.org --login grid --console {ORIGIN}", stdin=b"wrong\n")
-    with member(shared, "u2023") as name:
-        roster = f"Physik I\r\n\r\nName;Matrikelnr.;E-Mail\r\nJörg <b>Weiß;{name[1:]};{name}@example.org\r\n".encode("cp1252")
-        page.goto("/")
-        with page.expect_navigation():
-            sign_in(page, "alice", password_of(shared, "alice"))
-        import_roster(page, roster, "physik")
-        press(page, "See undelivered mail", "link")
-        expect(page.locator("#outbox")).to_contain_text("refuses the log-in")
-        inspect(page, "mail")
-        press(page, "Set the server")
-        page.locator("[name=password]").fill(MAIL_PASSWORD)
-        with page.expect_navigation():
-            press(page, "Save the server")
-        link = re.search(r"https://\S+", mail_about("invitation").get_content())[0]
-        page.goto("/people?group=physik&q=jörg")
-        expect(page.locator("tbody")).to_contain_text(f"{name}@example.org")
-        inspect(page, "group")
-        page.context.clear_cookies()
-        page.goto(link)
-        for label in ("New password", "Repeat it"):
-            page.get_by_label(label).fill(PASSWORD)
-        press(page, "Set the password")
-        expect(page.get_by_label("User name")).to_have_value(name)
-        assert "already a member" in shared.out("xos vo invite --from - --group physik", stdin=roster)
+def do_exercise(page, folder):
+    """Upload a folder, run its script in the class's reservation, and return the downloaded archive."""
+    (folder / "data").mkdir(parents=True)
+    (folder / "data/input").write_text("42\n")
+    (folder / "run.sh").write_text(
+        "#!/bin/bash\n#SBATCH --nodes=2 --mem=200M --time=5\nsrun cat data/input >result\necho in $SLURM_JOB_RESERVATION\n"
+    )
+    press(page, "Usage", "link")
+    expect(page.locator(".cards")).to_contain_text("of 20")
+    press(page, "Reservations", "link")
+    reservation = page.locator(".card", has_text="Group physik").locator("code").first.inner_text()
+    press(page, "Files", "link")
+    with page.expect_file_chooser() as chooser:
+        press(page, "Upload a folder")
+    chooser.value.set_files(folder)
+    expect(page.locator("#uploaded")).to_have_text("2 of 2 uploaded")
+    for name in (folder.name, "run.sh"):
+        press(page, name, "link")
+    press(page, "Submit")
+    page.get_by_label("Reservation", exact=True).fill(reservation)
+    inspect(page, "submit")
+    press(page, "Submit it")
+    expect(page.locator("#summary")).to_contain_text("ended well")
+    expect(page.locator("#output-file-1 .output")).to_contain_text(f"in {reservation}")
+    expect(page.locator("#children .done")).to_have_count(2)
+    inspect(page, "job-parts")
+    press(page, "Open its folder", "link")
+    with page.expect_download() as download:
+        press(page, "Download as ZIP", "link")
+    return zipfile.ZipFile(download.value.path())
 
+
+@pytest.mark.story
+def test_a_teacher_sets_up_a_class_and_a_student_works_in_the_browser(shared, page, mail_server, course, tmp_path):
+    (url, mail_with), (roster, name) = mail_server, course
+    shared.out(f"xos vo mail set {url} --from grid@example.org --login grid --console {ORIGIN}", stdin=b"wrong\n")
+    page.goto("/")
+    with page.expect_navigation():
+        sign_in(page, "alice", password_of(shared, "alice"))
+    assert len(set_up_class(page, roster)) <= 10
+
+<<<<<<< HEAD
         script = f"export XOS_AGENT_DIR=/tmp/{name}; echo {PASSWORD} | xos login {name}@demo --password-stdin >&2"
         job = shared.out(f"{script}; xos sub --notify me -- false && xos logout >&2").split()[0]
         assert mail_about(f"Job {job} failed")["To"] == f"{name}@example.org"
         assert b"xos vo person alice" in shared.sh("xos sub --notify me -- true").stderr
         assert "the mail was not sent" in refused_notification(shared)
+=======
+    page.goto("/people/-/mail")
+    expect(page.locator("#outbox")).to_contain_text("refuses the log-in")
+    inspect(page, "mail")
+    press(page, "Set the server")
+    page.locator("[name=password]").fill(MAIL_PASSWORD)
+    with page.expect_navigation():
+        press(page, "Save the server")
+    link = re.search(r"https://\S+", mail_with("To", name).get_content())[0]
+    page.goto("/people?group=physik&q=jörg")
+    expect(page.locator("tbody")).to_contain_text(f"{name}@example.org")
+    inspect(page, "group")
+>>>>>>> 745f07cf0 (console: Submit takes a reservation, and a test runs a whole class)
 
-        search = "grep -rlsaF -D skip {} /var/lib/xtreemos/node/fabric /var/log/xtreemos; true"
-        assert shared.out(search.format(f"{name}@example.org"), user=None)
-        assert not shared.out(search.format(f"{name}@example.org"), user=None, node=NODE)
-        assert not shared.out(search.format(MAIL_PASSWORD), user=None)
-        assert f"{name} is suspended" in shared.out("xos vo suspend physik")
+    page.context.clear_cookies()
+    page.goto(link)
+    for label in ("New password", "Repeat it"):
+        page.get_by_label(label).fill(PASSWORD)
+    press(page, "Set the password")
+    expect(page.get_by_label("User name")).to_have_value(name)
+    sign_in(page, name, PASSWORD)
+    with do_exercise(page, tmp_path / "sheet1") as archive:
+        assert archive.read("sheet1/result") == b"42\n42\n"
+    assert "already a member" in shared.out("xos vo invite --from - --group physik", stdin=roster)
+
+    script = f"export XOS_AGENT_DIR=/tmp/{name}; echo {PASSWORD} | xos login {name}@demo --password-stdin >&2"
+    job = shared.out(f"{script}; xos sub --notify me -- false && xos logout >&2").split()[0]
+    assert mail_with("Subject", f"Job {job} failed")["To"] == f"{name}@example.org"
+    assert b"xos vo person alice" in shared.sh("xos sub --notify me -- true").stderr
+
+    search = "grep -rlsaF -D skip {} /var/lib/xtreemos/node/fabric /var/log/xtreemos; true"
+    assert shared.out(search.format(f"{name}@example.org"), user=None)
+    assert not shared.out(search.format(f"{name}@example.org"), user=None, node=NODE)
+    assert not shared.out(search.format(MAIL_PASSWORD), user=None)
+    assert f"{name} is suspended" in shared.out("xos vo suspend physik")
