@@ -142,6 +142,7 @@ def test_home_lists_a_job_that_all_nodes_refuse(grid, page):
 
 def test_an_administrator_publishes_an_announcement_an_app_and_a_template(grid, console, page):
     text = EXAMPLE.replace("2030", "2999").replace("GPU", "<b>GPU</b>")
+    grid.out("mkdir ~/reports")
     try:
         press(page, "Portal", "link")
         page.get_by_label("Announcements").fill(text)
@@ -153,6 +154,7 @@ def test_an_administrator_publishes_an_announcement_an_app_and_a_template(grid, 
         assert "Exercise 1" in console.get("/files/new-script").text
         press(page, "Home", "link")
         expect(page.locator(".announcement")).to_contain_text("<b>GPU</b>")
+        expect(page).to_have_title("Home · Physics Grid")
         inspect(page, "announcement")
         press(page, "Apps", "link")
         press(card := page.locator("#offer-pages"), "Start")
@@ -164,7 +166,7 @@ def test_an_administrator_publishes_an_announcement_an_app_and_a_template(grid, 
         expect(page.get_by_role("heading", name="Directory listing")).to_be_visible()
     finally:
         grid.kill_all()
-        grid.out("xos services --remove pages-alice; xos vo portal - </dev/null")
+        grid.out("rmdir ~/reports; xos services --remove pages-alice; xos vo portal - </dev/null")
 
 
 def test_a_waiting_job_says_why_and_a_parent_lists_its_children(grid, page):

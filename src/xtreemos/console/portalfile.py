@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import hashlib
 import re
 import tomllib
 from typing import Any, Final
@@ -16,7 +17,7 @@ from xtreemos.console.pages.run import SIZES, words_of
 from xtreemos.console.views import Form
 from xtreemos.errors import UsageError
 from xtreemos.foundation.documents import BadDocument, text_of
-from xtreemos.vo.portal import TEXT_BYTES_MAX, Announcement, App, Link, Template
+from xtreemos.vo.portal import TEXT_BYTES_MAX, TITLE_CHARS_MAX, Announcement, App, Link, Template
 
 SERVICE_FIELDS: Final = ("name", "port", "image", *SIZES)
 DOTS_MAX: Final = 200
@@ -27,6 +28,8 @@ _TABLES: Final[dict[str, type[msgspec.Struct]]] = {"announcement": Announcement,
 def form_for(app: App, user: str) -> Form:
     """Return the form that starts an app as a service of one member."""
     name = f"{app.name}-{re.sub('[^a-z0-9]', '-', user)}".rstrip("-")
+    if name != f"{app.name}-{user}":  # a_b and a-b are different members
+        name += f"-{hashlib.sha256(user.encode()).hexdigest()[:6]}"
     return Form({key: str(getattr(app, key)) for key in ("command", *SERVICE_FIELDS)}, name=name, more=app.options)
 
 
@@ -39,6 +42,8 @@ def read(data: bytes, name: str) -> dict[str, Any]:
         contents = msgspec.to_builtins(tomllib.loads(text))  # dates become text
     except (ValueError, RecursionError) as error:
         raise BadDocument(f"{name} is no TOML: {error}", 'write each text in "straight quotes"') from error
+    if not isinstance(title := contents.pop("title", ""), str) or len(title) > TITLE_CHARS_MAX:
+        raise BadDocument(f"the title of {name} must be a text of at most {TITLE_CHARS_MAX} characters", "")
     for table, rows in contents.items():
         if table not in _TABLES or not isinstance(rows, list) or not all(isinstance(row, dict) for row in rows):
             raise BadDocument(f"{name} cannot have {table!r} there", f"begin each entry with [[{']] or [['.join(_TABLES)}]]")
@@ -48,7 +53,7 @@ def read(data: bytes, name: str) -> dict[str, Any]:
             except (ValueError, UsageError) as error:
                 why = error.line() if isinstance(error, UsageError) else error
                 raise BadDocument(f"{name}, {table} {index + 1}: {why}", "") from error
-    return {"text": text, "contents": contents}
+    return {"text": text, "contents": contents | {"title": title}}
 
 
 def _check(kind: type[msgspec.Struct], row: dict[str, Any], earlier: list[dict[str, Any]]) -> None:

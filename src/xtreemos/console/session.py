@@ -56,6 +56,7 @@ class Session:
     snapshots: Snapshots = field(default_factory=Snapshots)
     messages: deque[Message] = field(default_factory=lambda: deque(maxlen=MESSAGES_MAX))
     sockets: set[web.WebSocketResponse] = field(default_factory=set)
+    title: str = ""
 
     @classmethod
     async def of(cls, agent: Agent, *, shared_origin: str = "") -> Session:
@@ -66,6 +67,10 @@ class Session:
     def is_shared(self) -> bool:
         """Whether the console runs on a node whose owner has not given the member an account outside the sandbox."""
         return bool(self.shared_origin)
+
+    def show_title(self, title: str) -> None:
+        """Put the title of the VO's portal on all further pages."""
+        self.title = title
 
     async def check(self) -> None:
         """Raise NotLoggedIn unless the same user is still logged in."""

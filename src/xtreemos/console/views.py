@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 
 class View:
-    """A template and its values. Each template also gets `who`, `is_shared` and `url`."""
+    """A template and its values. Each template also gets `who`, `brand`, `is_shared` and `url`."""
 
     def __init__(self, template: str, /, **values: object) -> None:
         self.template = template
@@ -45,7 +45,7 @@ class View:
         """Render the view."""
         session = request.app[SESSION]
         shared = {"who": session.who, "is_shared": session.is_shared, "url": request.rel_url, "messages": messages}
-        return render(self.template, **shared, **self.values)
+        return render(self.template, brand=session.title, **shared, **self.values)
 
     def response(self, request: web.Request, status: int = 200) -> web.Response:
         """Return the view with the messages that have been waiting for a page."""

@@ -20,7 +20,8 @@ from xtreemos.vo.sessions import NoParams
 TEXT_BYTES_MAX: Final = 16 << 10
 STORED_BYTES_MAX: Final = 3 * TEXT_BYTES_MAX
 OLD_CORE: Final = "the portal needs core nodes of this version"
-Title = Annotated[str, Meta(min_length=1, max_length=60)]
+TITLE_CHARS_MAX: Final = 60
+Title = Annotated[str, Meta(min_length=1, max_length=TITLE_CHARS_MAX)]
 
 
 class Announcement(msgspec.Struct, frozen=True):
@@ -61,8 +62,9 @@ class Template(msgspec.Struct, frozen=True):
 
 
 class Contents(msgspec.Struct, frozen=True):
-    """The fields have the names of the file's tables."""
+    """The fields have the names of the file's keys and tables."""
 
+    title: Annotated[str, Meta(max_length=TITLE_CHARS_MAX)] = ""
     announcement: tuple[Announcement, ...] = ()
     link: tuple[Link, ...] = ()
     app: tuple[App, ...] = ()

@@ -7,7 +7,8 @@ import pytest
 from xtreemos.console import portalfile
 from xtreemos.console.pages.portal import EXAMPLE, Published
 from xtreemos.foundation.documents import BadDocument
-from xtreemos.vo.portal import Announcement, Contents
+from xtreemos.names import check_service
+from xtreemos.vo.portal import Announcement, App, Contents
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
@@ -27,7 +28,9 @@ def test_a_file_from_windows_reads_the_same(encoding):
         ("2030-03-15", '"2030-15-03"', "announcement 1"),
         ("2030-03-15", "2030", "until"),
         ("--time=", "--tiem=", "template 1"),
-        ('"Help desk"', "“Help desk”", "line 6"),
+        ('"Help desk"', "“Help desk”", "line 8"),
+        ('"Physics Grid"', "7", "title of f"),
+        ("Physics Grid", "x" * 61, "title of f"),
         ("[[app]]", '[[link]]\ntitle = "Help desk"\n[[app]]', "same title"),
         pytest.param("port =", "a." * 5000 + "a =", "dots", id="long key"),
     ],
@@ -41,3 +44,8 @@ def test_a_mistake_is_named(old, new, message):
 def test_an_announcement_ends_after_its_last_day():
     rows = Announcement("past", "2020-01-01"), Announcement("due", "2999-01-01"), Announcement("lasting")
     assert Published(Contents(announcement=rows)).announcements == ["due", "lasting"]
+
+
+def test_each_member_has_a_service_name_of_their_own():
+    app, users = App("a" * 20, "A", "true", 80), ("a_b", "a-b", "bob", "bob_", "bob-", "a_" * 8)
+    assert len({check_service(portalfile.form_for(app, user)["name"]) for user in users}) == len(users)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import AsyncIterator
 from typing import Final, NamedTuple
 
 import msgspec
@@ -20,6 +21,8 @@ routes = web.RouteTableDef()
 FRESH_S: Final = 10.0
 WAIT_S: Final = 3.0
 EXAMPLE: Final = """\
+title = "Physics Grid"
+
 [[announcement]]
 text = "The GPU machines are off on Friday."
 until = 2030-03-15
@@ -31,8 +34,8 @@ url = "mailto:help@example.org"
 [[app]]
 name = "pages"
 title = "Web pages"
-description = "Shows the HTML reports in your home."
-command = "python3 -m http.server 8000"
+description = "Shows the folder reports of your home."
+command = "python3 -m http.server 8000 --directory reports"
 port = 8000
 memory = "200M"
 time = "2h"
@@ -65,14 +68,22 @@ async def published(session: Session) -> Published:
 
     async def fetch() -> Published:
         try:
-            return Published(msgspec.convert((await session.agent.cda("portal"))["contents"], Contents))
+            contents = msgspec.convert((await session.agent.cda("portal"))["contents"], Contents)
         except XosError as error:  # core nodes of an earlier release have no portal
             return Published(trouble="" if error.code in NOT_OFFERED else error.message)
+        session.show_title(contents.title)
+        return Published(contents)
 
     try:
         return await asyncio.wait_for(session.snapshots.get("portal", fetch, fresh_s=FRESH_S), WAIT_S)
     except TimeoutError:
         return Published(trouble="the core nodes have not answered yet")
+
+
+async def lifetime(app: web.Application) -> AsyncIterator[None]:
+    """Fetch the title for the first page, whichever that is."""
+    await published(app[SESSION])
+    yield
 
 
 def _check_admin(session: Session) -> None:
@@ -90,6 +101,7 @@ async def _editor(_request: web.Request, session: Session) -> View:
         if error.code not in NOT_OFFERED:
             raise
         raise XosError(OLD_CORE, "upgrade them first") from error
+    session.show_title(portal["contents"]["title"])
     return View("portal.html", portal=portal, example=EXAMPLE)
 
 
