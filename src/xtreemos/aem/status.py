@@ -73,7 +73,7 @@ class EarlierAttempt(msgspec.Struct, frozen=True):
     what: str
 
 
-class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
+class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state of one job, or of one task of an array. Times are seconds since 1970."""
 
     job: str

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from functools import cached_property
 from typing import Final
 from urllib.parse import quote
 
@@ -17,26 +16,6 @@ KINDS: Final = ("running", "waiting", "done", "failed")
 _URGENCY: Final = ("running", "waiting", "failed", "done")
 _LIVE_WORDS: Final = {"queued": "waiting", "stopped": "suspended", "away": "unreachable"}
 STEPS_NAMED: Final = 6
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Row:
-    """One job, or several that belong together. `kind` is one of KINDS and chooses the colour; `word` may be more exact."""
-
-    name: str
-    url: str
-    title: str
-    remark: str
-    kind: str
-    word: str
-    counts: Mapping[str, int]
-    user: str
-    nodes: Sequence[str]
-    cpu_s: float
-    memory_bytes: int
-    at: float
-    searched: str
-    depth: int = 0
 
 
 def ended_with_its_job(status: JobStatus) -> bool:
@@ -95,42 +74,100 @@ def counted(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{counts[kind]:,} {kind}" for kind in KINDS if counts.get(kind))
 
 
-def row_of(heads: Sequence[JobStatus], below: Sequence[JobStatus] = (), *, folds: str = "", depth: int = 0) -> Row:
-    """Return the row of one job, or with `folds` ("array", "flow") of several. `below` are their descendants."""
-    first, everything = heads[0], [*heads, *below]
-    counts = Counter(map(kind_of, heads))
-    kind = next(filter(counts.get, _URGENCY))
-    name, title, word = name_of(first), first.command, kind
-    if folds == "flow" and first.step:
-        steps = list(dict.fromkeys(one.step.name for one in sorted(heads, key=lambda one: one.first_seq) if one.step))
-        name, title = first.step.flow, ", ".join(steps[:STEPS_NAMED]) + ", …" * (len(steps) > STEPS_NAMED)
-        remark = f"flow {first.label.rpartition(':')[0]}".strip() + f": {counted(counts)}"
-    elif folds == "array" and first.array:
-        name, remark = first.array, f"array: {counted(counts)}"
-    else:
-        word, why = word_of(first), verdict.judge(first)[0] if kind == "failed" else first.reason
-        remark = " · ".join(filter(None, (name, why)))
-    if below:
-        remark += f" · child jobs: {counted(children := Counter(map(kind_of, below)))}"
-        counts += children
-    live = [one for one in everything if not one.has_ended]
-    texts = {text for one in everything for text in (one.job, one.command, one.label, one.user, one.node)}
-    return Row(
-        name=name,
-        url=f"/{folds or 'job'}s/{quote(name, safe='')}",
-        title=title,
-        remark=f"{first.label} · {remark}" if first.label and folds != "flow" else remark,
-        kind=kind,
-        word=word,
-        counts=counts,
-        user=first.user,
-        nodes=sorted({one.node for one in live or everything if one.node}),
-        cpu_s=sum(one.cpu_s for one in everything),
-        memory_bytes=sum(one.memory_bytes for one in live) if live else max(one.memory_bytes for one in everything),
-        at=max(one.submitted_at or one.started_at or 0.0 for one in heads),
-        searched="\n".join([name, title, *texts]).lower(),
-        depth=depth,
-    )
+class Row:
+    """One job, or with `folds` ("array", "flow") several that belong together. `below` are their descendants.
+
+    A page shows few of a list's rows, so only what orders and counts them is computed at once.
+    """
+
+    def __init__(self, heads: Sequence[JobStatus], below: Sequence[JobStatus] = (), *, folds: str = "", depth: int = 0) -> None:
+        first = heads[0]
+        self._heads, self._below, self._folds = heads, below, folds
+        self._flow = first.step.flow if folds == "flow" and first.step else None
+        self._array = first.array if folds == "array" else None
+        self._all = [*heads, *below] if below else heads
+        self.name = self._flow or self._array or name_of(first)
+        self.user, self.depth = first.user, depth
+        self.counts = _counts(self._all)
+        self.at = 0.0
+        for one in heads:
+            self.at = max(self.at, one.submitted_at or one.started_at or 0.0)
+
+    @property
+    def url(self) -> str:
+        """The path of the row's page."""
+        return f"/{self._folds or 'job'}s/{quote(self.name, safe='')}"
+
+    @property
+    def kind(self) -> str:
+        """One of KINDS, which chooses the colour."""
+        return next(filter(self._own_counts.get, _URGENCY))
+
+    @cached_property
+    def word(self) -> str:
+        """The state, which may be more exact than `kind`."""
+        return self.kind if self._flow or self._array else word_of(self._heads[0])
+
+    @property
+    def title(self) -> str:
+        """The command, or the first steps of a flow."""
+        return self._steps if self._flow else self._heads[0].command
+
+    @cached_property
+    def remark(self) -> str:
+        """The line below the title."""
+        first = self._heads[0]
+        if self._flow:
+            texts = [f"flow {first.label.rpartition(':')[0]}".strip() + f": {counted(self._own_counts)}"]
+        elif self._array:
+            texts = [first.label, f"array: {counted(self._own_counts)}"]
+        else:
+            texts = [first.label, self.name, verdict.judge(first)[0] if self.kind == "failed" else first.reason]
+        if self._below:
+            texts.append(f"child jobs: {counted(_counts(self._below))}")
+        return " · ".join(filter(None, texts))
+
+    @cached_property
+    def nodes(self) -> list[str]:
+        """The nodes of the live jobs, or else of all."""
+        return sorted({one.node for one in self._live or self._all if one.node})
+
+    @cached_property
+    def cpu_s(self) -> float:
+        """The sum over all jobs."""
+        return sum(one.cpu_s for one in self._all)
+
+    @cached_property
+    def memory_bytes(self) -> int:
+        """The sum over the live jobs, or else the largest use."""
+        return sum(one.memory_bytes for one in live) if (live := self._live) else max(one.memory_bytes for one in self._all)
+
+    @cached_property
+    def searched(self) -> str:
+        """The text in which a search looks, in lower case."""
+        texts = {text for one in self._all for text in (one.job, one.command, one.label, one.user, one.node)}
+        return "\n".join([self.name, self.title, *texts]).lower()
+
+    @property
+    def _live(self) -> list[JobStatus]:
+        return [one for one in self._all if not one.has_ended]
+
+    @cached_property
+    def _own_counts(self) -> Mapping[str, int]:
+        return _counts(self._heads) if self._below else self.counts
+
+    @cached_property
+    def _steps(self) -> str:
+        steps = list(dict.fromkeys(one.step.name for one in sorted(self._heads, key=lambda one: one.first_seq) if one.step))
+        return ", ".join(steps[:STEPS_NAMED]) + ", …" * (len(steps) > STEPS_NAMED)
+
+
+def _counts(statuses: Iterable[JobStatus]) -> dict[str, int]:
+    """A `Counter` takes several times as long to make."""
+    counts = dict.fromkeys(KINDS, 0)
+    for status in statuses:
+        counts[kind_of(status)] += 1
+    return counts
 
 
 def fold(statuses: Sequence[JobStatus], user: str) -> list[Row]:
@@ -143,7 +180,7 @@ def fold(statuses: Sequence[JobStatus], user: str) -> list[Row]:
             ("flow", root.step.flow) if root.step and root.user == user else ("array", root.array) if root.array else ("", root.job)
         )
         groups.setdefault(key, ([], []))[root is not status].append(status)
-    rows = [row_of(heads or below, below if heads else (), folds=folds) for (folds, _name), (heads, below) in groups.items()]
+    rows = [Row(heads or below, below if heads else (), folds=folds) for (folds, _name), (heads, below) in groups.items()]
     return sorted(rows, key=lambda row: (row.at, row.name), reverse=True)
 
 

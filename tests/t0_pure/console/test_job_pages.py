@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import cProfile
+import pstats
 import signal
+from collections import Counter
 
+import msgspec
 import pytest
 
 from kits import definitions
@@ -36,7 +40,7 @@ def test_a_tree_an_array_and_a_flow_are_one_row_each():
         *(job("a0", 0, array="a", index=0), job("a1", 1, array="a", index=1)),
         *(job("first-try", 1, step=step, seq=1), job("second-try", 0, step=step, seq=2)),
     ]
-    assert {row.url: (row.kind, row.counts) for row in jobrows.fold(statuses, "alice")} == {
+    assert {row.url: (row.kind, +Counter(row.counts)) for row in jobrows.fold(statuses, "alice")} == {
         "/jobs/top": ("running", {"running": 2, "failed": 1}),
         "/arrays/a": ("failed", {"done": 1, "failed": 1}),
         "/flows/f": ("done", {"done": 1}),
@@ -174,5 +178,12 @@ def test_a_job_counts_as_refused_only_if_no_node_may_take_it_later(kind):
     [(1, signal.SIGTERM, ("done", "ended")), (0, signal.SIGTERM, ("failed", "stopped")), (1, signal.SIGSEGV, ("failed", "failed"))],
 )
 def test_a_part_that_ends_with_its_job_has_not_failed(part, number, shown):
-    row = jobrows.row_of([job("a", state="exited", exit={"signal": number}, part=part, part_of="p")])
+    row = jobrows.Row([job("a", state="exited", exit={"signal": number}, part=part, part_of="p")])
     assert (row.kind, row.word) == shown
+
+
+def test_a_long_list_costs_few_calls_and_fields_for_each_job():
+    statuses, profile = [job(str(number)) for number in range(1000)], cProfile.Profile()
+    profile.runcall(jobrows.fold, statuses, "alice")
+    assert pstats.Stats(profile).total_calls < 25 * len(statuses)
+    assert msgspec.to_builtins(statuses[0]).keys() == {"job", "user", "command", "state"}

@@ -1258,7 +1258,7 @@ class Machine:
         views: list[dict[str, Any]] = []
         room = model.MESSAGE_BYTES_MAX
         since_at = params.get("since_at")
-        recent = {array_of(name) for name, job in self._jobs.items() if self._is_recent(job, since_at)} if params.get("ended") else ()
+        recent: set[str] | None = None  # the arrays with a recent task: a pass over all jobs, which most pages do not need
         for job in self._jobs.values():
             row = job.row
             if array and array_of(row.job) != array:
@@ -1267,8 +1267,13 @@ class Machine:
                 continue
             if not (everybody or row.user == event.user) or row.guest is not None:
                 continue
-            if row.state is State.ENDED and not (params.get("ended") and (array or array_of(row.job) in recent)):
+            if row.state is State.ENDED and not params.get("ended"):
                 continue
+            if not (array or self._is_recent(job, since_at)):
+                if recent is None:
+                    recent = {array_of(name) for name, one in self._jobs.items() if self._is_recent(one, since_at)}
+                if array_of(row.job) not in recent:
+                    continue
             room -= len(msgspec.msgpack.encode(view := self.view(job)))
             if len(views) >= limit or (views and room < 0):
                 return {"jobs": views, "more": True}

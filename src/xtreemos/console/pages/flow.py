@@ -34,12 +34,12 @@ async def _flow(request: web.Request, session: Session) -> View:
     shown = paged(request, by_step.get(request.query.get("step", ""), tasks))
     return View(
         "flow.html",
-        whole=jobrows.row_of(tasks, folds="flow"),
-        steps={step: jobrows.row_of(own, folds="flow" if own[1:] else "") for step, own in by_step.items()},
+        whole=jobrows.Row(tasks, folds="flow"),
+        steps={step: jobrows.Row(own, folds="flow" if own[1:] else "") for step, own in by_step.items()},
         needs=needs,
         graph=drawing.graph_of(needs),
         shown=shown,
-        rows=[jobrows.row_of([task]) for task in shown.rows],
+        rows=[jobrows.Row([task]) for task in shown.rows],
     )
 
 

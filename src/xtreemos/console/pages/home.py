@@ -6,7 +6,6 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -37,7 +36,11 @@ EXPLAIN_WAIT_S: Final = 0.05
 @page
 async def _home(_request: web.Request, session: Session) -> View:
     jobs, reminders, portal = await asyncio.gather(listings.jobs_of(session), _reminders(session), published(session))
-    failed = list(itertools.islice((row for row in jobs.rows if row.word in ("failed", "unreachable")), FAILURES_SHOWN))
+    failed = list(
+        itertools.islice(
+            ((row, row.word, row.remark) for row in jobs.rows if row.word in ("failed", "unreachable")), FAILURES_SHOWN
+        )
+    )
     return View(
         "home.html",
         jobs=jobs,
@@ -48,8 +51,8 @@ async def _home(_request: web.Request, session: Session) -> View:
     )
 
 
-async def _refused(session: Session, jobs: listings.JobList) -> list[jobrows.Row]:
-    """Return queued jobs that all nodes refuse. Of jobs that wait for the same reason, only the latest is examined."""
+async def _refused(session: Session, jobs: listings.JobList) -> list[tuple[jobrows.Row, str, str]]:
+    """Return queued jobs that all nodes refuse, and why. Of jobs that wait for the same reason, only the latest is examined."""
 
     async def explain(job: str) -> str:
         try:
@@ -70,7 +73,7 @@ async def _refused(session: Session, jobs: listings.JobList) -> list[jobrows.Row
     # Each step of a flow waits for another job, and so has a reason of its own. Those come last.
     examined = sorted({one.reason: one for one in queued}.values(), key=lambda one: "for job" in one.reason)[:EXPLAINED_MAX]
     found = zip(examined, await asyncio.gather(*map(refusal, examined)), strict=True)
-    return [replace(jobrows.row_of([one]), word="refused", remark=why) for one, why in found if why]
+    return [(jobrows.Row([one]), "refused", why) for one, why in found if why]
 
 
 async def _reminders(session: Session) -> list[tuple[str, str]]:

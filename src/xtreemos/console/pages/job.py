@@ -54,7 +54,7 @@ async def _job(request: web.Request, session: Session) -> View:
     return View(
         "job.html",
         status=status,
-        row=jobrows.row_of([status]),
+        row=jobrows.Row([status]),
         summary=jobrows.summary_of(status, stderr),
         details=details,
         why=why,
@@ -68,7 +68,7 @@ async def _job(request: web.Request, session: Session) -> View:
         may_move=may_move,
         targets=[one.node for one in (await listings.nodes_of(session))[0] if one.node != status.node] if may_move else [],
         children=children,
-        child_rows=[jobrows.row_of([child], depth=depth) for child, depth in children.rows],
+        child_rows=[jobrows.Row([child], depth=depth) for child, depth in children.rows],
     )
 
 

@@ -39,9 +39,9 @@ async def _array(request: web.Request, session: Session) -> View:
 
     async def fetch() -> tuple[list[JobStatus], jobrows.Row]:
         tasks, _ = await session.agent.rows(JobStatus, "jobs.get", {"name": name})
-        return tasks, jobrows.row_of(tasks, folds="array")
+        return tasks, jobrows.Row(tasks, folds="array")
 
     tasks, whole = await session.snapshots.get(("array", name), fetch)
     state = request.query.get("state")
     shown = paged(request, [task for task in tasks if jobrows.kind_of(task) == state] if state else tasks)
-    return View("array.html", whole=whole, shown=shown, rows=[jobrows.row_of([task]) for task in shown.rows])
+    return View("array.html", whole=whole, shown=shown, rows=[jobrows.Row([task]) for task in shown.rows])
