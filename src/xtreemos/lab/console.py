@@ -8,7 +8,7 @@ import secrets
 import signal
 import socket
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final
 
 from xtreemos.foundation.cancelling import Tasks
@@ -17,7 +17,7 @@ from xtreemos.foundation.weborigin import Origin, listening
 from xtreemos.lab import linux, product, store
 from xtreemos.lab.enter import require_root
 from xtreemos.lab.launch import is_alive
-from xtreemos.lab.model import WrongState
+from xtreemos.lab.model import Node, NoSuchLab, WrongState
 
 CONNECTIONS_MAX: Final = 256
 CHUNK_BYTES: Final = 1 << 16
@@ -30,26 +30,42 @@ def serve(name: str, port: int, say: Callable[[str], None]) -> None:
     node = next((one for one in lab.nodes if one.init and is_alive(one.init)), None)
     if lab.bare or node is None or node.init is None:
         raise WrongState(f"lab {name} has no running node of a grid", "see `xos lab list`")
-    with listening(port, is_loopback=True) as listener, open(f"/proc/{node.init.pid}/ns/net") as network:
+    with listening(port, is_loopback=True) as listener:
         # The name is random, because browsers send a host's cookies to all its ports.
         origin = Origin("http", f"lab-{secrets.token_hex(4)}.localhost", listener.getsockname()[1])
         product.set_console(lab, node, str(origin))
         lines = f"{origin}\nsign in as alice; the passwords are in {store.lab_dir(name)}/users.json. Ctrl-C ends the console"
-        with ThreadPoolExecutor(1, initializer=linux.setns, initargs=(network.fileno(), linux.CLONE_NEWNET)) as inside:
-            asyncio.run(_forward(listener, inside, lambda: say(lines)))
-    if is_alive(node.init):
-        product.set_console(lab, node, "off")
+        with ThreadPoolExecutor(1) as inside:
+            asyncio.run(_forward(listener, lambda: inside.submit(_socket_in, name, node.name), lambda: say(lines)))
+    if running := _running(name, node.name):
+        product.set_console(store.load(name), running, "off")
 
 
-async def _forward(listener: socket.socket, inside: ThreadPoolExecutor, ready: Callable[[], None]) -> None:
+def _running(lab_name: str, node_name: str) -> Node | None:
+    try:
+        return next((one for one in store.load(lab_name).nodes if one.name == node_name and one.init and is_alive(one.init)), None)
+    except NoSuchLab:
+        return None
+
+
+def _socket_in(lab_name: str, node_name: str) -> socket.socket:
+    """Move this thread into a node's network, which is new after each start of the node, and make a socket there."""
+    if (node := _running(lab_name, node_name)) is None or node.init is None:
+        raise ConnectionRefusedError
+    with open(f"/proc/{node.init.pid}/ns/net") as network:
+        linux.setns(network.fileno(), linux.CLONE_NEWNET)
+    return socket.socket()
+
+
+async def _forward(listener: socket.socket, new_socket: Callable[[], Future[socket.socket]], ready: Callable[[], None]) -> None:
     loop, stop, joined = asyncio.get_running_loop(), asyncio.Event(), Tasks()
 
     async def join(near: socket.socket) -> None:
         with (
             near,
-            await loop.run_in_executor(inside, socket.socket) as far,
-            contextlib.suppress(ConnectionError),
-        ):  # the browser reports it
+            contextlib.suppress(ConnectionError),  # the browser reports it
+            await asyncio.wrap_future(new_socket()) as far,
+        ):
             for sock in (near, far):
                 sock.setblocking(False)
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
