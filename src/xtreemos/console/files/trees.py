@@ -67,7 +67,7 @@ def targets_of(places: Sequence[Place], folder: Place) -> list[Place]:
 
     for place in places:
         if place in (*folder.above, folder):
-            raise UsageError(f"{place.title} cannot be put into itself")
+            raise UsageError(f"the folder {place.title} cannot be put into itself")
         if (target := folder / place.names[-1]) == place:
             stem, suffix = os.path.splitext(place.names[-1])
             marks = (b"-copy-%d" % number if number > 1 else b"-copy" for number in itertools.count(1))

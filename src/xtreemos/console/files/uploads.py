@@ -76,7 +76,7 @@ def _own_part(part: Entry) -> Iterator[int]:
         if not os.path.samestat(status, part.look()):
             raise XosError(_SUPERSEDED)
         if status.st_uid != os.geteuid() or status.st_nlink != 1:  # planted in a shared folder, to read or redirect our bytes
-            raise PermissionRefused(f"{shown(part.name)} is in the way", "delete it")
+            raise PermissionRefused(f"the file {shown(part.name)} is in the way", "delete it")
         yield descriptor
 
 

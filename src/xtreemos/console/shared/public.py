@@ -59,6 +59,8 @@ async def _sign_in_page(request: web.Request) -> web.Response:
 async def _sign_in(request: web.Request) -> web.Response:
     form = await _form(request)
     user, code = form["user"].strip().removesuffix(f"@{form['vo']}"), "".join(form["code"].split())
+    if "@" in user:
+        raise UsageError("sign in with your user name, not a mail address", "the name is in your invitation")
     try:
         return await _enter(request, form, user, f"{form['password']} {code}" if code else form["password"])
     except XosError as error:  # the hints of these two are for the command line
