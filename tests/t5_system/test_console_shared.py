@@ -231,6 +231,7 @@ def test_a_wrong_password_and_the_owners_rule_start_no_process(shared):
     until(lambda: any(not one["allowed"] for one in shared.audit(NODE, "console.sign_in")), "the refusal is audited")
     assert visitor.post("/sign-in", vo="unknown", user="bob", password="wrong").status == 404
     assert visitor.post("/sign-in", vo="demo", user="../x").status == 400
+    assert "not a mail address" in visitor.post("/sign-in", vo="demo", user="bob@example.org").text
     before = rules.read_text() if rules.exists() else None
     rules.write_text('permit (principal, action, resource);\nforbid (principal, action == Action::"login", resource);\n')
     try:
@@ -492,7 +493,7 @@ def set_up_class(page, roster):
     step("Usage", "link")
     step("Set a budget")
     page.get_by_label("Member or group").fill("physik")
-    page.get_by_label("Hours", exact=True).fill("20")
+    page.locator("#budget [name=hours]").fill("20")
     page.get_by_label("For each member").check()
     step("Save")
     expect(page.locator("main")).to_contain_text("For each member, monthly")
@@ -512,13 +513,13 @@ def do_exercise(page, folder):
     """Upload a folder, run its script in the class's reservation, and return the downloaded archive."""
     (folder / "data").mkdir(parents=True)
     (folder / "data/input").write_text("42\n")
-    (folder / "run.sh").write_text(
-        "#!/bin/bash\n#SBATCH --nodes=2 --mem=200M --time=5\nsrun cat data/input >result\necho in $SLURM_JOB_RESERVATION\n"
-    )
     press(page, "Usage", "link")
     expect(page.locator(".cards")).to_contain_text("of 20")
     press(page, "Reservations", "link")
     reservation = page.locator(".card", has_text="Group physik").locator("code").first.inner_text()
+    (folder / "run.sh").write_text(
+        "#!/bin/bash\n#SBATCH --nodes=2 --mem=200M --time=5\nsrun cat data/input >result\necho in $SLURM_JOB_RESERVATION\n"
+    )
     press(page, "Files", "link")
     with page.expect_file_chooser() as chooser:
         press(page, "Upload a folder")
@@ -527,7 +528,7 @@ def do_exercise(page, folder):
     for name in (folder.name, "run.sh"):
         press(page, name, "link")
     press(page, "Submit")
-    page.get_by_label("Reservation", exact=True).fill(reservation)
+    page.locator("#submit select[name=reservation]").select_option(reservation)
     inspect(page, "submit")
     press(page, "Submit it")
     expect(page.locator("#summary")).to_contain_text("ended well")
@@ -548,14 +549,8 @@ def test_a_teacher_sets_up_a_class_and_a_student_works_in_the_browser(shared, pa
     with page.expect_navigation():
         sign_in(page, "alice", password_of(shared, "alice"))
     assert len(set_up_class(page, roster)) <= 10
+    assert b"has no members" in shared.sh("xos reserve --group pyhsik --time 1m").stderr
 
-<<<<<<< HEAD
-        script = f"export XOS_AGENT_DIR=/tmp/{name}; echo {PASSWORD} | xos login {name}@demo --password-stdin >&2"
-        job = shared.out(f"{script}; xos sub --notify me -- false && xos logout >&2").split()[0]
-        assert mail_about(f"Job {job} failed")["To"] == f"{name}@example.org"
-        assert b"xos vo person alice" in shared.sh("xos sub --notify me -- true").stderr
-        assert "the mail was not sent" in refused_notification(shared)
-=======
     page.goto("/people/-/mail")
     expect(page.locator("#outbox")).to_contain_text("refuses the log-in")
     inspect(page, "mail")
@@ -567,7 +562,6 @@ def test_a_teacher_sets_up_a_class_and_a_student_works_in_the_browser(shared, pa
     page.goto("/people?group=physik&q=jörg")
     expect(page.locator("tbody")).to_contain_text(f"{name}@example.org")
     inspect(page, "group")
->>>>>>> 745f07cf0 (console: Submit takes a reservation, and a test runs a whole class)
 
     page.context.clear_cookies()
     page.goto(link)
@@ -584,6 +578,7 @@ def test_a_teacher_sets_up_a_class_and_a_student_works_in_the_browser(shared, pa
     job = shared.out(f"{script}; xos sub --notify me -- false && xos logout >&2").split()[0]
     assert mail_with("Subject", f"Job {job} failed")["To"] == f"{name}@example.org"
     assert b"xos vo person alice" in shared.sh("xos sub --notify me -- true").stderr
+    assert "the mail was not sent" in refused_notification(shared)
 
     search = "grep -rlsaF -D skip {} /var/lib/xtreemos/node/fabric /var/log/xtreemos; true"
     assert shared.out(search.format(f"{name}@example.org"), user=None)

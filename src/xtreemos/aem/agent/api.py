@@ -511,6 +511,9 @@ class JobsApi:
 
     async def reserve(self, request: ReservationRequest) -> Reservation:
         """Reserve cores and memory on all requested nodes, or on none."""
+        registry = self._core.registry
+        if request.group and registry and self._is_admin() and not await registry.has_members(request.group):
+            raise UsageError(f"the group {request.group} has no members", "see `xos vo group`")
         return await self._core.reserving.reserve(request)
 
     async def reservations(self, *, all_users: bool = False, attendance: Attendance | None = None) -> Sequence[Reservation]:

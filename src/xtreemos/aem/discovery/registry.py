@@ -28,6 +28,7 @@ from xtreemos.foundation import query
 from xtreemos.foundation.attested import Attested
 from xtreemos.images.model import MINE
 from xtreemos.names import member_of
+from xtreemos.vo import member_pages
 from xtreemos.vo.client import CdaClient, Line
 from xtreemos.vo.model import NAMED_NODES_MAX, DefaultLimits, OfferedImage, TemporaryVo
 from xtreemos.vo.sites import CORE_SITE
@@ -314,6 +315,10 @@ class RegistryView:
     async def gets_mail(self, user: str) -> bool:
         """Tell whether the VO has a mail server and the address of the session's user."""
         return bool((await self._cda.call("member", {"user": user})).get("gets_mail"))
+
+    async def has_members(self, group: str) -> bool:
+        """Tell whether anybody is in a group, or is invited into it."""
+        return bool(await member_pages.fetch(lambda params: self._cda.call("members", params), group=group, limit=1))
 
     async def check_cores_know(self, method: str, harm: str) -> None:
         """Raise OldCoreNode if a core node that answers lacks a method. `harm` completes "they would"."""

@@ -313,7 +313,8 @@ class Reservations(JobHook, Component):
     def _check_group(self, wanted: Hold, caller: Caller) -> None:
         if not wanted.group:
             return
-        if not self._people.members(wanted.vo, wanted.group):
+        # A node does not know invited people. An administrator's agent asks the CDA for them.
+        if not (self._people.members(wanted.vo, wanted.group) or caller.has_role("admin")):
             raise BadReservation(f"the group {wanted.group} has no members", "see `xos vo group`")
         if not (self._people.is_in(wanted.vo, wanted.user, wanted.group) or self._people.oversees(caller)):
             raise NotAllowed(f"only its members, administrators and the machine's owners may reserve for group {wanted.group}")
