@@ -459,7 +459,7 @@ def course(shared):
     yield f"Physik I\r\n\r\nName;Matrikelnr.;E-Mail\r\n{rows}".encode("cp1252"), f"u{first}"
     alice = Visitor(shared).sign_in("alice")
     for path in re.findall(r'action="(/reservations/\w+/end)"', alice.get("/reservations").text):
-        alice.post(path)
+        assert alice.post(path, user="alice").status == 303
     alice.post("/usage/budgets", holder="physik", each="on", remove="on")
     assert {alice.post(f"/people/u{number}/remove").status for number in names} == {303}
 
