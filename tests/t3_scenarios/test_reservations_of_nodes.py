@@ -15,7 +15,7 @@ from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling import holds
-from xtreemos.aem.scheduling.holds import Hold
+from xtreemos.aem.scheduling.holds import Hold, id_for
 from xtreemos.aem.scheduling.model import Resources
 from xtreemos.aem.usage.machine import Booking, Mark, Reading, advance
 from xtreemos.errors import NotFound, Unreachable, UsageError, XosError
@@ -34,7 +34,7 @@ from xtreemos.node.people.policy import NodePolicy
 from xtreemos.vo.model import PublicUser
 from xtreemos.vo.rule_questions import Job
 
-NOW, R = 1_000_000.0, "raaaaaaaaaaaa"
+NOW, R = 1_000_000.0, id_for("alice", "raaaaaaaaaaaa")
 ALL = ["n1", "n2", "n3"]
 
 
@@ -210,6 +210,13 @@ def test_a_group_shares_it_while_they_are_members_and_cannot_end_it(nodes):
             asyncio.run(nodes.agent("bob").make(wish(group=group), ["n2"], 1))
 
 
+def test_a_member_cannot_reuse_the_id_of_the_groups_reservation(nodes):
+    reserve(nodes, ["n1"], 1, group="class")
+    with pytest.raises(XosError, match="id of another member's reservation"):
+        asyncio.run(nodes.agent("eve").make(wish(group="class"), ["n2"], 1))
+    asyncio.run(nodes.agent("eve").make(wish(id_for("eve", R), group="class"), ["n2"], 1))
+
+
 def test_an_owner_ends_it_on_the_own_node_and_an_administrator_everywhere(nodes):
     reserve(nodes, ALL, 2)
     seen = {user: len(asyncio.run(nodes.agent(user).reservations(all_users=True))) for user in ("bob", "owen", "ada")}
@@ -262,7 +269,7 @@ def test_it_costs_at_least_the_time_in_which_it_kept_jobs_out_before_its_start(n
 
 
 def test_an_administrator_ends_all_of_one_members_reservation_and_not_another_with_its_id(nodes):
-    asyncio.run(nodes.agent("ada").make(wish(group="class"), ["n1"], 1))
+    reserve(nodes, ["n1"], 1, group="class")
     for node in ("n2", "n3"):
         asyncio.run(nodes.agent("bob").make(wish(), [node], 1))
     asyncio.run(nodes.call(Caller("user", vo=VO, name="bob"), "n2", "reserve.keep", {"id": R, "nodes": ["n1", "n2"]}))

@@ -55,7 +55,7 @@ def until(
                 f"say when it ends for {user[:64]}", "for example 2027-10-01, 180d or never; `xos vo until` lists the dates"
             )
         if role == "member" and (group := await group_named(user, vo)):
-            report(await change_each(asker(vo), group, "set_end_date", until=parse_end(when)), _line, as_json=as_json)
+            report(await change_each(asker(vo), group, "set_end_date", until=parse_end(when)), _line_with_state, as_json=as_json)
             return
         answer = await ask("set_end_date", {"user": user, "role": role, "until": parse_end(when)}, vo)
         text.show(answer, as_json, _line(answer))
@@ -70,6 +70,10 @@ def _line(row: dict[str, Any]) -> str:
     return (
         f"{row['user']:<20} {', '.join(f'{said} {moment(row[key])}' for key, said in words.items() if row[key]) or 'no end date'}"
     )
+
+
+def _line_with_state(row: dict[str, Any]) -> str:
+    return _line(row) + ("; still suspended, see `xos vo restore`" if row["state"] == "suspended" else "")
 
 
 def remind(vo: str) -> None:

@@ -27,6 +27,8 @@ from xtreemos.aem.manager.events import (
     AnswerNode,
     AnswerUser,
     Asked,
+    Audit,
+    AuditHold,
     AuditKill,
     Effect,
     Event,
@@ -466,10 +468,10 @@ class _Leader:
                 return self._signal(effect)
             case ReadSubmission():
                 return self._submission(effect)
-            case AuditKill():
+            case AuditKill() | AuditHold():
                 return self._audit(effect)
 
-    async def _audit(self, effect: AuditKill) -> None:
+    async def _audit(self, effect: Audit) -> None:
         try:
             await self._owner.audit(effect)
         except XosError as error:  # a full disk must not end the manager's term
@@ -521,8 +523,8 @@ async def _answer(incoming: Incoming, data: bytes) -> None:
             await incoming.answer(encode(QueryReply(error=TooLarge(error.message, "name fewer jobs at once").to_wire())))
 
 
-async def _log_kill(kill: AuditKill) -> None:
-    logger.info("%s", kill)
+async def _log_audit(effect: Audit) -> None:
+    logger.info("%s", effect)
 
 
 class ManagerDriver:
@@ -548,7 +550,7 @@ class ManagerDriver:
         members: Callable[[], Collection[str]] = tuple,
         has_sites: Callable[[], bool] = bool,
         has_personal: Callable[[], bool] = bool,
-        audit: Callable[[AuditKill], Awaitable[None]] = _log_kill,
+        audit: Callable[[Audit], Awaitable[None]] = _log_audit,
         peers: Peers = NO_PEERS,
         clock_s: Callable[[], float],
         wall_at: Callable[[], float] = time.time,
@@ -573,7 +575,7 @@ class ManagerDriver:
             members: the nodes that the registry has for this fabric.
             has_sites: whether the VO has other fabrics.
             has_personal: whether the VO has personal nodes.
-            audit: records that an administrator has signalled another user's job.
+            audit: records that an administrator has signalled another user's job, or that room was held for a job.
             peers: the VO's other sites.
             clock_s: monotonic seconds, the same clock that the lease runs on; must go on while the machine sleeps.
             wall_at: seconds since 1970.

@@ -146,6 +146,19 @@ class AuditKill:
 
 
 @dataclass(frozen=True, slots=True)
+class AuditHold:
+    """Record in the audit log that room on so many nodes has been held for a waiting job of `user`."""
+
+    user: str
+    job: str
+    node_count: int
+    held_s: float
+
+
+Audit = AuditKill | AuditHold
+
+
+@dataclass(frozen=True, slots=True)
 class FindSites:
     """Search for other sites with `count` nodes that match; feed back `SitesFound`."""
 
@@ -177,7 +190,7 @@ class Fence:
     """Append to the log in this turn even if no row has changed, so that a deposed manager carries out none of its effects."""
 
 
-Effect = Fence | FindSites | SendSync | TellSite | SendOrders | SendSignal | AnswerNode | AnswerUser | ReadSubmission | AuditKill
+Effect = Fence | FindSites | SendSync | TellSite | SendOrders | SendSignal | AnswerNode | AnswerUser | ReadSubmission | Audit
 
 
 @dataclass(frozen=True, slots=True)

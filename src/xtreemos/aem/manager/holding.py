@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from xtreemos.aem.manager.events import AuditHold
 from xtreemos.aem.manager.model import State
 from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.manager.starting import PARTS_START_S
@@ -37,6 +38,8 @@ CANDIDATES_MAX: Final = 8
 """A pass considers this many blocked jobs of one user for a hold, because each of them is judged again for every later placement."""
 ALLOWED_S: Final = 2 * 3600.0
 """A user's holds may have to pause after this time. Each pause doubles it, so that the job starts in the end."""
+AUDITED_S: Final = 60.0
+"""Shorter holds are not audited, which bounds the records that one user can cause."""
 FOREIGN_S: Final = 24 * 3600.0
 """Foreground jobs and those of other VOs are taken to last this long: the manager knows only their sum."""
 
@@ -152,8 +155,9 @@ def _competes(job: Job, node: NodeView, blocked: Job) -> bool:
 class Holding:
     """The holds of one VO."""
 
-    def __init__(self, accounts: Accounts) -> None:
+    def __init__(self, accounts: Accounts, audit: Callable[[AuditHold], None]) -> None:
         self._accounts = accounts
+        self._audit = audit
         self._holds: dict[Job, _Claim] = {}
         self._denied: dict[Job, _Claim] = {}  # with the nodes for whose holds the job waits; no later job may hold those
         self._allowances: dict[tuple[str, bool], _Allowance] = defaultdict(_Allowance)
@@ -166,6 +170,8 @@ class Holding:
     def _charge(self, job: Job, hold: _Claim) -> None:
         for empty, seconds in hold.uncharged:
             self._accounts.charge_past(job.user, empty, seconds)
+        if hold.uncharged_s >= AUDITED_S:
+            self._audit(AuditHold(job.user, job.row.job, job.width, hold.uncharged_s))
         hold.uncharged, hold.uncharged_s, hold.rivals = [], 0.0, set()
 
     def _spend(self, job: Job, hold: _Claim) -> None:

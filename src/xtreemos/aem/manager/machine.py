@@ -207,7 +207,8 @@ class Machine:
         self._queue = FairQueue[Job](self._accounts.priority, lambda job: job.request.is_preempted)
         self._is_pool_stale = True
         self._ahead, self._starting, self._silence = Ahead(), Starting(), Silence(lost_after_s, is_removed, now_at)
-        self._holding, self._patience = Holding(self._accounts), Patience(self._accounts)
+        self._holding = Holding(self._accounts, lambda effect: self._send.append(effect))  # noqa: PLW0108  # a new list each turn
+        self._patience = Patience(self._accounts)
         self._turns = Turns(self._queue, self._holding, self._starting)
         self._ended = History(model.KEEP_ENDED_MAX, model.KEEP_ENDED_S)
         self._ended_steps = History(model.KEEP_STEPS_MAX, model.KEEP_STEPS_S)

@@ -11,6 +11,7 @@ Nothing is killed to make room. A job without a time limit is taken to last ASSU
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Final, NamedTuple
@@ -21,7 +22,7 @@ from xtreemos.aem.jobspec import CPUS_MAX, NARROW_PARTS_MAX, JobSpec
 from xtreemos.aem.scheduling.model import UNKNOWN_BYTES, Request, Resources, memory_text
 from xtreemos.errors import UsageError
 from xtreemos.foundation.clocks import span
-from xtreemos.names import check_group, check_node, check_reservation
+from xtreemos.names import check_group, check_node, check_reservation, reservation_id
 
 ASSUMED_S: Final = 3600.0
 LASTS_S_MAX: Final = 7 * 86400.0
@@ -42,6 +43,15 @@ RESERVED: Final = "is reserved"
 _ROUNDING: Final = 1e-9
 _LATEST_AT: Final = 1e10
 """Much later times cannot be printed as dates."""
+
+
+def id_for(user: str, proposed: str) -> str:
+    """Return an id whose second half is a hash of its first half and the user.
+
+    A group's reservation needs such an id. Otherwise another member could reuse the id elsewhere, and attract the group's jobs.
+    """
+    start = proposed[:7]
+    return start + reservation_id(hashlib.sha256(f"{start} {user}".encode()).digest()[:8])[7:]
 
 
 class BadReservation(UsageError):

@@ -318,6 +318,8 @@ class Reservations(JobHook, Component):
             raise BadReservation(f"the group {wanted.group} has no members", "see `xos vo group`")
         if not (self._people.is_in(wanted.vo, wanted.user, wanted.group) or self._people.oversees(caller)):
             raise NotAllowed(f"only its members, administrators and the machine's owners may reserve for group {wanted.group}")
+        if wanted.id != holds.id_for(wanted.user, wanted.id):
+            raise NotAllowed(f"{wanted.id} is the id of another member's reservation")
         if sum(len(self._people.members(one.vo, one.group)) for one in (wanted, *self._all().values())) > holds.SHARERS_MAX:
             raise NotReserved(f"at most {holds.SHARERS_MAX} members share the reservations of node {self._jobs.node}")
 

@@ -25,7 +25,7 @@ from xtreemos.aem.agent.login.session import fabric_settings, pack, unpack
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.manager.client import JobsClient
 from xtreemos.aem.manager.driver import ManagerDriver
-from xtreemos.aem.manager.events import AuditKill
+from xtreemos.aem.manager.events import Audit, AuditKill
 from xtreemos.aem.manager.fabricport import FabricPort, ensure_job_streams
 from xtreemos.aem.manager.model import GONE_S, Revocations
 from xtreemos.aem.manager.ports import MANAGER_LEASE
@@ -344,7 +344,7 @@ class VoRuntime:
             members=lambda: self.site_nodes,
             has_sites=lambda: bool(self.sites),
             has_personal=lambda: bool(self.personal),
-            audit=self._audit_kill,
+            audit=self._audit_for_manager,
             peers=self.managers,
             clock_s=boot_clock_s,
         )
@@ -446,9 +446,13 @@ class VoRuntime:
         for task in self._managing:
             task.cancel()
 
-    async def _audit_kill(self, kill: AuditKill) -> None:
-        who, why = f"user {kill.admin}@{self.vo}", f"signal {kill.signal} to job {kill.job}"
-        await self.audit.write(AuditRecord(int(time.time()), self.vo, who, "job.kill", True, why, {"subject": kill.user}))
+    async def _audit_for_manager(self, one: Audit) -> None:
+        if isinstance(one, AuditKill):
+            user, what, why = one.admin, "job.kill", f"signal {one.signal} to job {one.job}"
+        else:
+            nodes = "one node" if one.node_count == 1 else f"{one.node_count} nodes"
+            user, what, why = one.user, "job.hold", f"room on {nodes} was held for job {one.job!r} for {one.held_s / 60:.0f} min"
+        await self.audit.write(AuditRecord(int(time.time()), self.vo, f"user {user}@{self.vo}", what, True, why, {"subject": one.user}))
 
     def check_may_start(self, submission: Submission) -> None:
         """Judge once more at the last moment: a job may have waited on this node while its user was suspended.

@@ -61,7 +61,8 @@ def _of_budgets(desk: Desk, active: Sequence[User]) -> list[Condition]:
     told = defaultdict[str, list[str]](list)
     for user in active:
         for budget in budgets.low_among_known(desk, user.name, user.groups):
-            told[budgets.in_words(budget, user.name)].append(user.name)
+            more = "" if budget.counts_gpus else ", and reservations that are charged to it are withdrawn"
+            told[budgets.in_words(budget, user.name) + more].append(user.name)
     return [Condition("budget", text, f"{text[0].upper()}{text[1:]}.", users) for text, users in told.items()]
 
 

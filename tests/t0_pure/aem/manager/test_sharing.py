@@ -411,6 +411,7 @@ def test_no_room_is_held_for_a_job_that_a_spent_budget_would_refuse(spent, is_he
     vo.sub("bob", HOUR, 1, cpus=8)
     vo.run(2 * HOUR)
     assert bool(vo.slot_seconds["bob"]) == is_held
+    assert [(one.user, one.node_count) for one in vo.audited] == [("bob", 1)] * is_held
 
 
 @pytest.mark.parametrize(("nodes", "blocker_s"), [(2, 100 * HOUR), (3, 100 * HOUR), (2, 1.9 * HOUR)])

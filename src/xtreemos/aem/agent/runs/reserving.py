@@ -90,7 +90,7 @@ class Reserving:
         now_at = time.time()
         begins_at = now_at if request.begins_at is None else request.begins_at
         wanted = Hold(
-            id=reservation_id(os.urandom(8)),
+            id=holds.id_for(self._user, reservation_id(os.urandom(8))),
             vo=self._vo,
             user=self._user,
             cpus=request.cpus,
