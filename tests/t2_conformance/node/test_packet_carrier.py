@@ -103,6 +103,7 @@ def test_the_carrier_is_not_root_and_hides_its_keys():
     with_three(story)
 
 
+@pytest.mark.log_warnings("cannot join its user")
 def test_a_carrier_that_cannot_be_charged_to_its_user_leaves_the_packets_to_xosd(caplog):
     async def story(one, _two, _three):
         one.charge.side_effect = PermissionError
