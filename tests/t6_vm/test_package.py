@@ -12,7 +12,7 @@ from kits.guest import booted
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 second_guest = pytest.mark.xdist_group("second")
-"""A guest uses one core, so `make vm` boots two. The tests with this mark take about half of the time."""
+"""A guest uses one core, so `make vm` boots two. The tests with this mark run in the second one."""
 
 PASSWORD = "a-long-password-1"
 LOG_IN = f"""
