@@ -27,7 +27,7 @@ from xtreemos.aem.manager.events import (
     AnswerNode,
     AnswerUser,
     Asked,
-    Audit,
+    AuditEffect,
     AuditHold,
     AuditKill,
     Effect,
@@ -471,7 +471,7 @@ class _Leader:
             case AuditKill() | AuditHold():
                 return self._audit(effect)
 
-    async def _audit(self, effect: Audit) -> None:
+    async def _audit(self, effect: AuditEffect) -> None:
         try:
             await self._owner.audit(effect)
         except XosError as error:  # a full disk must not end the manager's term
@@ -523,7 +523,7 @@ async def _answer(incoming: Incoming, data: bytes) -> None:
             await incoming.answer(encode(QueryReply(error=TooLarge(error.message, "name fewer jobs at once").to_wire())))
 
 
-async def _log_audit(effect: Audit) -> None:
+async def _log_audit(effect: AuditEffect) -> None:
     logger.info("%s", effect)
 
 
@@ -550,7 +550,7 @@ class ManagerDriver:
         members: Callable[[], Collection[str]] = tuple,
         has_sites: Callable[[], bool] = bool,
         has_personal: Callable[[], bool] = bool,
-        audit: Callable[[Audit], Awaitable[None]] = _log_audit,
+        audit: Callable[[AuditEffect], Awaitable[None]] = _log_audit,
         peers: Peers = NO_PEERS,
         clock_s: Callable[[], float],
         wall_at: Callable[[], float] = time.time,

@@ -155,7 +155,7 @@ class AuditHold:
     held_s: float
 
 
-Audit = AuditKill | AuditHold
+AuditEffect = AuditKill | AuditHold
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +190,7 @@ class Fence:
     """Append to the log in this turn even if no row has changed, so that a deposed manager carries out none of its effects."""
 
 
-Effect = Fence | FindSites | SendSync | TellSite | SendOrders | SendSignal | AnswerNode | AnswerUser | ReadSubmission | Audit
+Effect = Fence | FindSites | SendSync | TellSite | SendOrders | SendSignal | AnswerNode | AnswerUser | ReadSubmission | AuditEffect
 
 
 @dataclass(frozen=True, slots=True)

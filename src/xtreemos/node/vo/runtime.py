@@ -25,7 +25,7 @@ from xtreemos.aem.agent.login.session import fabric_settings, pack, unpack
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.manager.client import JobsClient
 from xtreemos.aem.manager.driver import ManagerDriver
-from xtreemos.aem.manager.events import Audit, AuditKill
+from xtreemos.aem.manager.events import AuditEffect, AuditKill
 from xtreemos.aem.manager.fabricport import FabricPort, ensure_job_streams
 from xtreemos.aem.manager.model import GONE_S, Revocations
 from xtreemos.aem.manager.ports import MANAGER_LEASE
@@ -446,7 +446,7 @@ class VoRuntime:
         for task in self._managing:
             task.cancel()
 
-    async def _audit_for_manager(self, one: Audit) -> None:
+    async def _audit_for_manager(self, one: AuditEffect) -> None:
         if isinstance(one, AuditKill):
             user, what, why = one.admin, "job.kill", f"signal {one.signal} to job {one.job}"
         else:
