@@ -12,6 +12,7 @@ from typing import Final
 from aiosmtplib import SMTP, SMTPAuthenticationError, SMTPConnectError, SMTPException, SMTPResponseException
 
 from xtreemos.errors import XosError
+from xtreemos.fabric.rpcsockets import reached_by
 from xtreemos.node.vo.web import CONNECT_S, Origin, Web
 from xtreemos.vo.errors import DeliveryFailed, MessageDeferred, MessageRefused, MessageUnconfirmed
 from xtreemos.vo.mail.model import PLAIN, Secret, Settings
@@ -56,18 +57,10 @@ async def submit(web: Web, origin: Origin, settings: Settings, *, password: Secr
 
 
 async def _connect(addresses: list[str], port: int) -> socket.socket:
-    async def connect(address: str) -> socket.socket:
-        with contextlib.ExitStack() as on_failure:
-            sock = on_failure.enter_context(socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET))
-            sock.setblocking(False)
-            await asyncio.get_running_loop().sock_connect(sock, (address, port))
-            on_failure.pop_all()
-        return sock
-
     for address in addresses[:-1]:
         with contextlib.suppress(OSError):  # the last address reports its error
-            return await asyncio.wait_for(connect(address), CONNECT_S)
-    return await connect(addresses[-1])
+            return await reached_by(None, address, port, CONNECT_S)
+    return await reached_by(None, addresses[-1], port, ENVELOPE_S)
 
 
 async def _log_in(smtp: SMTP, login: str, password: Secret) -> None:
