@@ -23,7 +23,7 @@ CHECKPOINTS_AWAY: Final = "checkpoints-away"
 """The code of a node's error about a checkpoint that cannot be read now."""
 NO_SPACE: Final = "no-space-for-job"
 """The code of a node's error about a checkpoint for which it has no space now."""
-NO_SPACE_TRIES: Final = 10
+RESTORE_TRIES: Final = 10
 GONE_MEANWHILE: Final = "has moved or ended meanwhile"
 """The end of a node's refusal to save or move a job. Agents know it by these words, because it has no code of its own."""
 UNSYNCED: Final = "unsynced"

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.keep import GONE_MEANWHILE
+from xtreemos.aem.keep import GONE_MEANWHILE, RESTORE_TRIES
 from xtreemos.aem.manager.model import PREEMPTED, MovedTo, short_name
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation import filescope
@@ -53,7 +53,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-TRIES_MAX = 10
+TRIES_MAX = RESTORE_TRIES
 """A restore that has failed so often on one node, for reasons that might pass, is given up there."""
 FAILING_MAX = 10_000
 WORTH_CAPTURE_S = 600.0

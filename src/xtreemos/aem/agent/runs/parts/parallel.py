@@ -508,7 +508,7 @@ class ParallelRun:
         """
         passing = [one for one in refusals.values() if one.retry and one.code in (keep.CHECKPOINTS_AWAY, "home-missing")]
         self._no_space.update(cramped := [node for node, one in refusals.items() if one.code == keep.NO_SPACE])
-        passing += [refusals[node] for node in cramped if self._no_space[node] < keep.NO_SPACE_TRIES]
+        passing += [refusals[node] for node in cramped if self._no_space[node] < keep.RESTORE_TRIES]
         error = next(iter(passing), None)
         if error is None or not self.spec.resume or (self._driver is None and _part(self.spec).keep_s is None):
             return False
