@@ -59,9 +59,10 @@ def wait_checked(grid: Grid, job: str, node: str) -> None:
     """Wait until that program has found all its memory intact on a node."""
 
     def has_checked() -> bool:
-        said = grid.sh(f"xos logs {job}").stdout.decode()
-        assert "FAILED" not in said, said
-        return said.endswith(f"{node}\n")
+        row, logs = grid.row(job), grid.sh(f"xos logs {job}")
+        assert b"FAILED" not in logs.stdout, logs
+        assert row.get("exit") is None, f"{row}\n{logs}"
+        return logs.stdout.endswith(f"{node}\n".encode())
 
     until(has_checked, f"the check on {node}", 120)
 

@@ -167,6 +167,18 @@ def test_a_killed_job_keeps_its_checkpoint_and_goes_on_with_its_old_program_and_
 
 
 @pytest.mark.integrity
+def test_the_shutdown_of_a_killed_job_does_not_replace_its_checkpoint(grid):
+    script = r"""
+        xos sub --keep 1s -- sh -c 'trap "code=3" TERM; echo $XOS_JOB >job; until [ -e go ]; do sleep 0.05; done; exit ${code-0}' >/dev/null
+        job=$(job_of); until xos checkpoint | grep -q $job; do sleep 0.2; done
+        xos kill $job; until xos logs $job 2>&1 | grep -qE 'told to end|got a signal'; do sleep 0.2; done
+        touch go; xos wait $job || echo $?
+        xos wait $(xos restart $job)
+    """
+    assert run(grid, script) == "3\n"
+
+
+@pytest.mark.integrity
 def test_again_runs_a_kept_task_from_its_beginning_under_its_id_and_leaves_the_repaired_file(grid):
     script = r"""
         echo 'echo begins; echo bad >>input; echo $XOS_JOB >job; grep -q good input || sleep 1000' >script

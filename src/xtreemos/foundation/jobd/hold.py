@@ -41,6 +41,8 @@ class Wanted(msgspec.Struct, frozen=True):
     """The space that must stay free on the disk of the images."""
     hides: bool = False
     """The caller carries some of the job's memory by itself."""
+    replaces: bool = False
+    """The image will replace the job's last checkpoint, so a job that is ending is refused."""
 
 
 class Hidden(msgspec.Struct, frozen=True, tag="hide"):
@@ -89,6 +91,8 @@ class Hold:
         elif _is_in_vfork(group.v2):
             self._cgroups.thaw(group)
             self._loop.call_later(LOOK_S, self._freeze)
+        elif self._wanted.replaces and self._job.is_ending():
+            self._fail("it has just been told to end, or has lost a process")
         elif self._wanted.hides:
             self._awaits_areas = True
             self._connection.send(Kind.EVENT, self._channel, {"type": "frozen"})

@@ -161,6 +161,7 @@ class Job:
         self._restorer: Restorer | None = None
         self._pipes: dict[int, int] = {}  # see `Saved`
         self._call_off: Callable[[], None] = lambda: None
+        self._oom_kills = 0  # at the last `is_ending`
         self._used_before_s = (0.0, 0.0)  # in its group, by the jobs of a spare sandbox
 
     # --- start -------------------------------------------------------------------------------------------------------------
@@ -337,6 +338,13 @@ class Job:
         """From now on until `go_on` or `leave`, whatever would change the job calls `call_off` instead."""
         self._call_off = call_off
         self._apply(Frozen())
+
+    def is_ending(self) -> bool:
+        """As `JobMachine.is_ending`, for a frozen job. A process may have died that its parent has not noticed yet."""
+        self._on_fifo(READ)
+        known_kills, self._oom_kills = self._oom_kills, self._cgroups.oom_kills(self.group)
+        has_died = not self.machine.program_is_over and self._program() not in (0, *self._pids())  # a zombie
+        return has_died or self._oom_kills > known_kills or self.machine.is_ending(time.time())
 
     def saved(self) -> Saved:
         """Return what is ours to know of the job, whose processes stand still. It gets no more input."""

@@ -62,6 +62,8 @@ REPRIEVES_MAX = 3
 REST_GRACE_S = 0.2  # as init gives it
 SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGTERM, SIGCONT, SIGSTOP = 1, 2, 3, 9, 15, 18, 19
 ENDING = frozenset({SIGINT, SIGQUIT, SIGTERM})
+CLEAN_UP_S = 60.0
+"""A program that still runs so long after one of these signals has ignored the signal."""
 STOPPING = frozenset({SIGSTOP, 20, 21, 22})
 
 
@@ -281,7 +283,7 @@ class JobMachine:
         self._not_run: str | None = None
         self._out_of_time = False
         self._unwell = False
-        self._is_to_end = False
+        self._told_to_end_s: float | None = None
         self._lost: str | None = None
         self._past = Past()
         self._put_off: list[Event] | None = None
@@ -313,8 +315,13 @@ class JobMachine:
 
     @property
     def may_be_saved(self) -> bool:
-        """It runs, is not being saved, and has time left."""
-        return self.state in (State.RUNNING, State.STOPPED) and self._put_off is None and not self._out_of_time
+        """It runs, is not being saved, has time left, and has not been killed."""
+        return self.state in (State.RUNNING, State.STOPPED) and self._put_off is None and not (self._out_of_time or self._is_killed)
+
+    def is_ending(self, now_s: float) -> bool:
+        """Tell whether the job is probably on its way to a failure, which a restore of its present state would only repeat."""
+        has_failed = self._said is not None and self._said.code != 0 and not self.left
+        return has_failed or self._unwell or (self._told_to_end_s is not None and now_s - self._told_to_end_s < CLEAN_UP_S)
 
     def past(self, now_s: float, user_s: float, system_s: float) -> Past:
         """Return all that it has behind it, if it has used so much of the processors here."""
@@ -446,7 +453,7 @@ class JobMachine:
     def _on_said_ended(self, event: SaidEnded, _now_s: float) -> Effects:
         self._said = event
         # of a program that was killed init ends the rest itself
-        return self._end_the_rest() if self._is_to_end and event.signal is None else ()
+        return self._end_the_rest() if self._told_to_end_s is not None and event.signal is None else ()
 
     def _end_the_rest(self) -> Effects:
         return (SignalTree(SIGHUP), SignalTree(SIGCONT), Arm(REST_GRACE_S, GraceOver()))
@@ -466,7 +473,8 @@ class JobMachine:
             return (SignalTree(SIGKILL), *self._set_freezer())
         if self.program_is_over:
             return self._on_ordered_to_the_rest(number, now_s)
-        self._is_to_end |= number in ENDING
+        if number in ENDING:
+            self._told_to_end_s = now_s
         if event.reach is Reach.TREE or number == SIGKILL:
             return (SignalTree(number),)
         # a shell stops and continues whole groups, and a ghost cannot tell that from a stop of the ghost alone

@@ -240,7 +240,7 @@ class Checkpoints:
     ) -> tuple[Label, int]:
         about = await self.prepare(place, running, spec, draft)
         self._jobs.spares.discard(lambda spare: spare.name == running.spare)  # the changes of a next job in it would be noted as this one's
-        async with self._saver.held(running, about, hide=draft.hide if draft else None) as held:
+        async with self._saver.held(running, about, hide=draft.hide if draft else None, replaces=name == running.job) as held:
             if draft:
                 await draft.read_frozen(held)
             image = await self._saver.with_originals(held)

@@ -398,11 +398,11 @@ class Saver:
 
     @contextlib.asynccontextmanager
     async def held(
-        self, running: Running, about: Image, target: releases.Release = releases.CURRENT, hide: Hide | None = None
+        self, running: Running, about: Image, target: releases.Release = releases.CURRENT, hide: Hide | None = None, *, replaces: bool = False
     ) -> AsyncIterator[Held]:
         """Save a job, in its `turn`. It stands still until the block ends, and goes on then unless it has left.
 
-        `target` is the release of the node that will restore the job.
+        `target` is the release of the node that will restore the job. `replaces`: see jobd's `Wanted`.
 
         Raises:
             CannotMove, NoSpaceForJob, or what jobd and the grid's files say: it goes on.
@@ -413,17 +413,17 @@ class Saver:
         folder = self.folder(running)
         await threads.locally(shutil.rmtree, folder, ignore_errors=True)  # of a daemon that died
         folder.mkdir(mode=0o700)
-        async with self._cut_off(running), self._held(running, replace(about, roster=self.roster(running)), target, hide) as held:
+        async with self._cut_off(running), self._held(running, replace(about, roster=self.roster(running)), target, hide, replaces=replaces) as held:
             yield held
 
     @contextlib.asynccontextmanager
-    async def _held(self, running: Running, about: Image, target: releases.Release, hide: Hide | None) -> AsyncIterator[Held]:
+    async def _held(self, running: Running, about: Image, target: releases.Release, hide: Hide | None, *, replaces: bool) -> AsyncIterator[Held]:
         folder = self.folder(running)
         reserve_bytes = space.reserve_on(folder)
         peer, began_s = await rpc.connect_unix(self.jobs.paths.jobd_socket), time.monotonic()
         try:
             wanted = {"job": running.key, "images": str(folder), "uid": about.uid, "reserve_bytes": reserve_bytes}
-            call = peer.open("hold", wanted | ({"hides": True} if hide else {}))
+            call = peer.open("hold", wanted | {"hides": hide is not None, "replaces": replaces})
             wanted_bytes = 0
             try:
                 if hide:

@@ -82,7 +82,7 @@ class PartSaving:
             self._is_ready = True
         if self._given_up.done():
             raise TryLater("the other parts were not saved", "try again")
-        async with saver.held(running, about, hide=draft.hide if draft else None) as held:
+        async with saver.held(running, about, hide=draft.hide if draft else None, replaces=self._part.keep_s is not None) as held:
             if self._name_in(held.image.roster) != name:
                 raise Unsettled("one of the other parts has just ended", "try again")
             if draft:

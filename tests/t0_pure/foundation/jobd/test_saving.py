@@ -1,7 +1,7 @@
 """jobd's decisions about a job that is saved, leaves, or arrives."""
 
 from xtreemos.foundation.jobd import machine as m
-from xtreemos.foundation.jobd.model import Past, SaidEnded, State
+from xtreemos.foundation.jobd.model import Past, SaidEnded, SaidLeft, State
 from xtreemos.foundation.jobd.reach import Reach
 
 KILL = m.Ordered(9, Reach.TREE)
@@ -18,6 +18,22 @@ def test_a_signal_calls_the_saving_off_and_is_carried_out_afterwards():
     machine = after(m.Started(), m.Frozen())
     assert (machine.may_be_saved, machine.on(KILL, 101.0)) == (False, (m.CallOff(),))
     assert machine.on(m.Thawed(), 102.0) == after(m.Started()).on(KILL, 102.0) != ()
+
+
+def test_a_killed_job_is_not_saved_while_its_init_still_runs():
+    assert not after(m.Started(), m.Frozen(), KILL, m.Thawed()).may_be_saved
+
+
+def test_a_job_is_ending_for_a_while_after_a_request_to_end():
+    machine = after(m.Started(), m.Ordered(15, Reach.TREE))
+    assert (machine.is_ending(101.0), machine.is_ending(100.0 + m.CLEAN_UP_S)) == (True, False)
+    assert not after(m.Started(), m.Ordered(10, Reach.TREE)).is_ending(101.0)
+
+
+def test_a_job_whose_program_has_failed_is_ending_unless_other_processes_keep_it_running():
+    failed = SaidEnded(1, None, False, 0.0, 0.0, 0)
+    assert after(m.Started(), failed).is_ending(101.0)
+    assert not after(m.Started(), failed, SaidLeft(count=1, names=("worker",), ended=False)).is_ending(101.0)
 
 
 def test_a_job_that_has_left_was_not_killed_and_its_record_says_where_it_is():
