@@ -119,6 +119,8 @@ class Part(msgspec.Struct, frozen=True):
     """Tells the checkpoints of this parallel job from those of its parent's other ones (`keep.checkpoints_of`)."""
     leader: int = 0
     """The lowest part in the checkpoint from which the job was restored. It has the id `of`, and rolls the files of all back."""
+    has_pinned_driver: bool = False
+    """It belongs to a detached parallel job for which the scheduler looks ahead (`Request.is_pinned`)."""
 
     def __post_init__(self) -> None:
         check_job(self.of)

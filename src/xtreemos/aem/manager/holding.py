@@ -119,7 +119,7 @@ def _wait(job: Job, node: NodeView, now_s: float) -> _Wait | None:
     """Return when a node would have room for a job, or for one of its parts, if nothing else started there; None: never."""
     request = job.part
     refusal = node.verdict(request).refusal
-    if node.name in job.refused_by or (refusal is not None and refusal.obstacle is not Obstacle.FULL):
+    if job.hours_reason or node.name in job.refused_by or (refusal is not None and refusal.obstacle is not Obstacle.FULL):
         return None
     has_guess = request.expected is not NOTHING  # else the expected needs of others are not in its way, and their end frees nothing
     ending = [

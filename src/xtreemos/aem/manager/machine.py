@@ -33,7 +33,7 @@ import msgspec
 from xtreemos.aem import verdict
 from xtreemos.aem.definition.restart import Decision, decide
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.manager import model, parallel
+from xtreemos.aem.manager import hours, model, parallel
 from xtreemos.aem.manager.access import FileAccess
 from xtreemos.aem.manager.after import Gates
 from xtreemos.aem.manager.ahead import Ahead
@@ -876,6 +876,7 @@ class Machine:
             del self._nodes[name]
             self._due.pop(name, None)
         self._set_misfits_apart()
+        self._review_hours()
         self._end_those_without_folder()
         self._sites.look_at_clock()
         for job in self._withdrawn():
@@ -895,13 +896,20 @@ class Machine:
             return min((lookahead.offered_s(node.facts) for node in self._nodes.values() if self._is_live(node)), default=float("inf"))
 
         def is_misfit(job: Job) -> bool:
-            return 0 < lookahead.needed_s(job.part) > offered_s() or self._personal.is_misfit(job)
+            return 0 < lookahead.needed_s(job.request) > offered_s() or self._personal.is_misfit(job)
 
         for job in [job for line in self._queue.lines() if not line[0].is_apart and is_misfit(line[0]) for job in line]:
             self._queue.remove(job)  # each in turn: that keeps their order, and removing the first is quick
             if is_misfit(job):
                 job.set_apart()
             self._queue.add(job)
+
+    def _review_hours(self) -> None:
+        if self._now_s - self._since_s < model.AWAY_S:  # a new manager first hears of all nodes
+            return
+        for job in (line[0] for line in self._queue.lines()):
+            if job.is_apart and job.request.is_pinned and job.request.may_overrun is not None:
+                hours.review(job, self._live_nodes().values())
 
     def _withdrawn(self) -> list[Job]:
         """Return the waiting jobs that were submitted before their user's rights were withdrawn."""
@@ -996,6 +1004,8 @@ class Machine:
         return shortlist(self.table, job, request, held=held, now_s=self._now_s, ahead=self._ahead.slots)
 
     def _choose(self, job: Job, nodes: Mapping[str, NodeView]) -> tuple[NodeView, int] | Waiting:
+        if reason := job.hours_reason:
+            return Waiting(lambda: reason)
         held = self._holding.against(job, nodes)
         if job.parts is not None and (waiting := parallel.too_few(job, job.parts, self._shortlist(job, job.part, nodes, held).nodes, held)) is not None:
             return waiting

@@ -141,6 +141,8 @@ class Job:
     """See `keep.is_preemptible`."""
     is_apart: bool = False
     """A node has lacked the time or the privileges for it, so it waits apart from the jobs that may run there."""
+    hours_reason: str = ""
+    """Why the owners' hours keep a detached parallel job in the queue (`hours.py`)."""
 
     @property
     def user(self) -> str:
@@ -153,7 +155,7 @@ class Job:
         if (parts := self.parts) is None:
             return self.request
         resources = Resources(parts.cpus or 0.0, parts.memory_bytes or 0, 1, parts.gpus)
-        return self.request._replace(resources=resources, gpu_query=parts.gpu_query)
+        return self.request._replace(resources=resources, gpu_query=parts.gpu_query).of_part()
 
     @property
     def is_large(self) -> bool:
@@ -201,6 +203,16 @@ class Job:
         self.is_task, self.loses_little = spec.count > 1, legacy.loses_little(spec)
         self.is_kept, self.is_preemptible = spec.keep_s is not None, keep.is_preemptible(spec)
         self.update_request()
+        if request.may_overrun:
+            self.allow_overrun(is_allowed=False)
+
+    def allow_overrun(self, *, is_allowed: bool) -> None:
+        """Set `Request.may_overrun`, which does not change its `line`."""
+        self.request = self.request._replace(may_overrun=is_allowed)
+
+    def wait_for_hours(self, reason: str) -> None:
+        """Keep it from starting and from holding nodes, unless the reason is empty."""
+        self.hours_reason = reason
 
     def update_request(self) -> None:
         """Let the request say whether the job is preempted, as the row does."""
@@ -258,7 +270,7 @@ class Job:
         """Return the key of its line in the queue. The time limit and the data are left out: many jobs each have their own."""
         request = self.request
         if self.is_apart:
-            request = request._replace(wall_s=request.wall_s or math.inf, data=None)
+            request = request._replace(wall_s=request.wall_s or math.inf, data=None, may_overrun=None)
         elif request.wall_s is not None or request.data is not None or request.needs_root:
             request = request._replace(wall_s=None, data=None, needs_root="", is_pinned=False)
         apart = self.row.job if self.excluded else "" if self.row.guest is None else self.row.guest.site

@@ -71,7 +71,9 @@ def level_of(node: NodeView) -> int:
 
 def _general(request: Request) -> Request:
     """Leave out what only scorers and reservations read, so that many jobs share a sieve."""
-    return request._replace(service="", wall_s=None, is_pinned=False, job="", data=None, user=request.user if request.depth else "")
+    return request._replace(
+        service="", wall_s=None, is_pinned=False, may_overrun=None, job="", data=None, user=request.user if request.depth else ""
+    )
 
 
 def _words(facts: Mapping[str, Any], name: str) -> list[Any]:

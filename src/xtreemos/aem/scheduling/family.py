@@ -13,6 +13,7 @@ import msgspec
 from xtreemos.aem import interactive, keep
 from xtreemos.aem.definition import legacy, table
 from xtreemos.aem.jobspec import Ancestor, Anchor, BadSpec, JobSpec, both
+from xtreemos.aem.scheduling.model import Request
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import filescope
 from xtreemos.names import DEPTH_MAX
@@ -101,6 +102,7 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float, certified: str | None 
         wish,
         **inherited,
         ancestors=parent.line,
+        part=wish.part and msgspec.structs.replace(wish.part, has_pinned_driver=own.drives_parts and Request.of(own).is_pinned),
         notes=interactive.notes_of(wish, own),
         anchor=None if wish.detached else parent.anchor,
         subleased=parent.gives_subleases and not wish.detached,

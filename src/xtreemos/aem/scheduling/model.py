@@ -96,14 +96,14 @@ def needs_root(spec: JobSpec) -> str:
 def _is_pinned(spec: JobSpec) -> bool:
     """Only a time that the user has stated counts: a default or inherited limit, or a transfer's, says nothing about the job's length.
 
-    A detached parallel job could wait without end: the hours of its nodes may never be long enough together.
+    The driver of a detached parallel job cannot migrate. Parts can, unless they have GPUs.
     """
     if spec.service or spec.always or spec.reservation or spec.into or "wall_s" in spec.defaulted or TRANSFER_VARIABLE in spec.env:
         return False
-    if spec.ancestors or spec.drives_parts:
+    if spec.ancestors and not (spec.part and spec.part.has_pinned_driver):
         return False
     shares_sandbox = spec.count > 1 and spec.may_share_sandbox
-    return spec.gpu_count > 0 or spec.named_node is not None or spec.display or shares_sandbox
+    return spec.gpu_count > 0 or spec.named_node is not None or spec.display or spec.drives_parts or shares_sandbox
 
 
 class Request(NamedTuple):
@@ -143,6 +143,11 @@ class Request(NamedTuple):
     is_pinned: bool = False
     """The job states a `--time`, and its options keep it from migrating (`lookahead.py`)."""
     is_preempted: bool = False
+    may_overrun: bool | None = None
+    """Whether a pinned job may outlast the hours of a node with `--guests yield`. None: only if all its periods are too short.
+
+    It is set for detached parallel jobs and their parts (`manager/hours.py`).
+    """
 
     @classmethod
     def of(cls, spec: JobSpec) -> Request:
@@ -162,7 +167,12 @@ class Request(NamedTuple):
             gpu_query=spec.gpu_query,
             needs_root=needs_root(spec),
             is_pinned=spec.wall_s is not None and _is_pinned(spec),
+            may_overrun=True if (spec.course and spec.course.parts) or (spec.part and spec.part.has_pinned_driver) else None,
         )
+
+    def of_part(self) -> Request:
+        """Return the request of a part, given that of its parallel job with the resources of one part."""
+        return self._replace(is_pinned=False) if self.is_pinned and not self.resources.gpus else self
 
     def expected_on(self, cores: float, memory_bytes: int) -> Resources:
         """Return what the job books beyond `resources` on a node of this size, which is never too small for it."""

@@ -54,8 +54,12 @@ class Hours:
 
     def longest_s(self) -> int:
         """Return the length of the longest lent period, in a week without a change of the clocks."""
-        runs = itertools.groupby(minute % WEEK_MINUTES in self.minutes for minute in range(2 * WEEK_MINUTES))
-        return 60 * max(sum(run) for _is_lent, run in runs)
+        return 60 * max((minutes for _first, minutes in self.periods()), default=WEEK_MINUTES)
+
+    def periods(self) -> list[tuple[int, int]]:
+        """Return (first minute, minutes) of each lent period; none if the machine is always lent."""
+        firsts = sorted(minute for minute in self.minutes if (minute - 1) % WEEK_MINUTES not in self.minutes)
+        return [(at, next(step for step in itertools.count() if (at + step) % WEEK_MINUTES not in self.minutes)) for at in firsts]
 
     def covers(self, local: struct_time) -> bool:
         """Tell whether the machine is lent at a local time."""

@@ -9,7 +9,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.scheduling import lookahead
+from xtreemos.aem.scheduling import lookahead, overlap
 from xtreemos.foundation.clocks import span
 from xtreemos.node.lending.hours import Hours, LocalTime, day_name, parse
 
@@ -84,7 +84,7 @@ class LendingMachine:
         """Why the machine is not lent, and until when, as the words that follow the node's name; "" while it is lent."""
         self._hours: Hours | None = parse(terms.hours) if terms.hours else None
         self._longest_s = self._hours.longest_s() if self._hours else 0
-        self.outlook: dict[str, int] = {}
+        self.outlook: dict[str, int | str] = {}
         """The facts of `scheduling.lookahead`."""
         self._local_time = local_time
         self._withheld_s = 0.0
@@ -108,12 +108,13 @@ class LendingMachine:
         local = self._local_time(self._hours.next_change(at, self._local_time) or at)
         return f"is outside its owner's hours until {day_name(local.tm_wday)} {local.tm_hour}:{local.tm_min:02d} {local.tm_zone}"
 
-    def _look_ahead(self, at: float) -> dict[str, int]:
+    def _look_ahead(self, at: float) -> dict[str, int | str]:
         if self._hours is None or (change_at := self._hours.next_change(at, self._local_time)) is None:
             return {}
         left = {} if self._outside[1] else {lookahead.LEFT: 60 * int(change_at // 60 - at // 60 - 1)}
         yields = {lookahead.YIELDS: True} if self.terms.guests == "yield" else {}
-        return {lookahead.LONGEST: self._longest_s, **left, **yields}
+        week = overlap.week_text(self._hours.periods(), self._local_time(at).tm_gmtoff or 0)
+        return {lookahead.LONGEST: self._longest_s, lookahead.WEEK: week, **left, **yields}
 
     def lends_throughout(self, begins_at: float, ends_at: float) -> bool:
         """Tell whether the hours cover a whole period. Nobody knows in advance when the owner is idle."""

@@ -1,17 +1,24 @@
 """A job that cannot migrate does not start where the owner's hours end before its time limit."""
 
+import asyncio
 import calendar
 import time
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from kits.manager import Bench, answer_of, job_name
 from xtreemos import names
+from xtreemos.aem.agent.runs.parts.parallel import neighbours_first
+from xtreemos.aem.agent.runs.submission import startable
 from xtreemos.aem.course import Course, Parts
+from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec, Part
-from xtreemos.aem.scheduling import family
+from xtreemos.aem.manager.model import AWAY_S
+from xtreemos.aem.scheduling import family, overlap
 from xtreemos.aem.scheduling.lookahead import check_hours
 from xtreemos.aem.scheduling.model import NOTHING, NodeState, Obstacle, Request
+from xtreemos.aem.scheduling.rank import rank
 from xtreemos.node.lending.machine import LendingMachine, Terms
 from xtreemos.transfer import sealed
 
@@ -27,8 +34,10 @@ def outlook(hour, hours="18-8", guests="freeze"):
 
 
 def test_a_node_reports_the_rest_of_its_hours_and_their_longest_period():
-    assert outlook(6, "Mon-Fri 18-8, Sat-Sun") == {"lent_left": 119 * 60, "lent_longest": 62 * HOUR}
-    assert outlook(12) == {"lent_longest": 14 * HOUR}
+    week = "6840+3720,1080+840,2520+840,3960+840,5400+840"
+    assert outlook(6, "Mon-Fri 18-8, Sat-Sun") == {"lent_left": 119 * 60, "lent_longest": 62 * HOUR, "lent_week": week}
+    assert outlook(12, "Mon 18-8") == {"lent_longest": 14 * HOUR, "lent_week": "1080+840"}
+    assert overlap.week_text([(0, 90)], HOUR) == "10020+90"
     assert outlook(6, "") == outlook(6, "always") == {}
 
 
@@ -104,18 +113,73 @@ def test_a_job_that_fits_no_period_starts_where_it_may_run_on(guests, hours, nod
     assert bench.row(1).node == node
 
 
-@pytest.mark.parametrize("hours", [12, 24])
-def test_a_detached_parallel_job_starts_although_the_hours_never_overlap_for_its_time(hours):
+def lend(bench, hour, all_hours, guests):
+    """Let the nodes n0, n1, ... report at an hour of Monday; return the node of job 1, or why it waits."""
+    for _ in range(3):
+        for number, hours in enumerate(all_hours):
+            facts = outlook(hour, hours, guests)
+            withheld = "is outside its owner's hours" if hours and "lent_left" not in facts else ""
+            bench.beat(f"n{number}", facts={"release": "0.4", "withheld": withheld, **facts}, draining=bool(withheld))
+        bench.wait(AWAY_S / 2)
+    return bench.row(1).node or answer_of(bench.ask("status", jobs=[job_name(1)])).result["jobs"][0]["reason"]
+
+
+@pytest.mark.parametrize("guests", ["yield", "freeze"])
+@pytest.mark.parametrize("count", [2, 30])
+def test_a_detached_parallel_job_waits_for_the_evening_and_lets_a_short_one_pass(guests, count):
     bench = Bench()
-    bench.beat("n1", facts=outlook(22))
-    bench.beat("n2", facts=outlook(22, hours="22-6"))
+    for number, hours in ((1, 4), (2, 1)):
+        bench.submit(number, wall_s=hours * HOUR, course=Course(parts=Parts(2)))
+    assert "is lent for only 119m more" in lend(bench, 6, ["18-8"] * count, guests)
+    assert bench.row(2).node
+    lend(bench, 18, ["18-8"] * count, guests)
+    assert bench.row(1).node
+
+
+@pytest.mark.parametrize(
+    ("all_hours", "guests", "hours", "outcome"),
+    [
+        (["18-8", "22-6"], "yield", 12, "n"),
+        (["18-8", "22-6"], "yield", 24, "n"),
+        (["22-6", "18-8"], "yield", 9, "n1"),
+        (["18-8", "22-6", ""], "yield", 24, "n2"),
+        (["18-8", "22-6", "Sat-Sun"], "yield", 24, "waiting: the job wants 2 nodes at once, and too few are lent"),
+        (["18-8", "22-6"], "freeze", 12, "waiting: the owners' hours never give the job 2 nodes at once for its --time 12h"),
+    ],
+)
+def test_a_detached_parallel_job_outlasts_yielding_nodes_only_if_waiting_cannot_help(all_hours, guests, hours, outcome):
+    bench = Bench()
     bench.submit(1, wall_s=hours * HOUR, course=Course(parts=Parts(2)))
-    bench.wait(1)
-    assert bench.row(1).node in ("n1", "n2")
+    assert lend(bench, 22, all_hours, guests).startswith(outcome)
 
 
-def test_the_parts_of_a_detached_parallel_job_do_not_look_ahead_even_with_gpus():
-    common = {"vo": "demo", "user": "alice", "argv": ["true"]}
-    driver = JobSpec(job=job_name(1), detached=True, wall_s=HOUR, course=Course(parts=Parts(2, gpus=1)), **common)
-    part = family.inherit(JobSpec(job=PART.of, gpus=1, part=PART, **common), family.Parent(driver, 1, 0.0), 1.0)
-    assert not Request.of(part).is_pinned
+@pytest.mark.parametrize(
+    ("week", "is_possible"),
+    [("0+245", True), ("0+244", False), ("300+999", False), ("", True), ("99999+99999,x", True), ([1], False)],
+)
+def test_parts_with_gpus_need_their_time_together_also_across_the_end_of_the_week(week, is_possible):
+    request, nodes = Request(wall_s=4 * HOUR, is_pinned=True), [{"lent_week": "9720+840"}, {"lent_week": week}]
+    assert overlap.can_ever_start(request, nodes, request, nodes, count=2) == is_possible
+
+
+def driver_of(parts, **fields):
+    return JobSpec(job=job_name(1), vo="demo", user="alice", argv=["true"], detached=True, course=Course(parts=parts), **fields)
+
+
+@pytest.mark.parametrize(("guests", "hours", "warns"), [("freeze", 12, True), ("freeze", 9, False), ("yield", 12, False)])
+def test_a_submission_warns_of_hours_that_never_overlap(monkeypatch, guests, hours, warns):
+    nodes = AsyncMock(return_value=[Candidate(one, "", 0, free=1, facts=outlook(22, one, guests)) for one in ("18-8", "22-6")])
+    monkeypatch.setattr(startable, "_matching", nodes)
+    warning = asyncio.run(startable.why_no_node(driver_of(Parts(2), wall_s=hours * HOUR), Mock(candidates=nodes), None))
+    assert "hours never give" in warning if warns else not warning
+
+
+@pytest.mark.parametrize(("defaulted", "order"), [((), ["c", "b"]), (("wall_s",), ["a", "b", "c"])])
+def test_parts_with_gpus_avoid_short_hours_if_their_driver_does(defaulted, order):
+    driver = driver_of(Parts(2, gpus=1), wall_s=4 * HOUR, defaulted=defaulted)
+    wish = JobSpec(job=PART.of, vo="demo", user="alice", argv=["true"], gpus=1, part=PART)
+    request = Request.of(family.inherit(wish, family.Parent(driver, 1, 0.0), 1.0))._replace(resources=NOTHING)
+    facts = {"a": outlook(6), "b": outlook(6, guests="yield"), "c": outlook(18)}
+    nodes = [Candidate(name, "", 0, free=1, facts=one) for name, one in facts.items()]
+    verdicts = rank(request, [one.state() for one in nodes], neighbours_first(request, nodes, 2))
+    assert [one.node for one in verdicts if one.refusal is None] == order

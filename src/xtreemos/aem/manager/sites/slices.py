@@ -66,7 +66,7 @@ class _Line:
 
 
 def _key(job: Job) -> Hashable:
-    return job.request._replace(wall_s=None, data=None, unable=()), job.parts
+    return job.request._replace(wall_s=None, data=None, unable=(), may_overrun=None), job.parts
 
 
 def _kind(job: Job) -> Hashable:

@@ -36,6 +36,7 @@ from xtreemos.aem.jobspec import NARROW_PARTS_MAX, RETRY_MAX, WIDE_FACT, JobSpec
 from xtreemos.aem.manager.model import NoManager, PartsEnd
 from xtreemos.aem.roster import Move, Roster, roster_in
 from xtreemos.aem.scheduling.fit import explain, fits
+from xtreemos.aem.scheduling.lookahead import lent_for_its_time, needed_s, offered_s
 from xtreemos.aem.scheduling.model import NodeState, Request, Scorer
 from xtreemos.aem.status import NOT_RESTORED, JobStatus
 from xtreemos.aem.waits import ReportedWait, Wait
@@ -77,7 +78,7 @@ def of_one_range(candidates: Sequence[Candidate]) -> list[Candidate]:
 def neighbours_first(request: Request, candidates: Sequence[Candidate], count: int) -> list[Scorer]:
     """Return the scorers for a job of `count` parts. Pure.
 
-    They prefer nodes that others reach directly, then the network in which most nodes can start a part now.
+    After the owners' hours, they prefer nodes that others reach directly, then the network in which most nodes can start a part now.
     """
     network = {one.node: one.address.rpartition(".")[0] for one in candidates}
     relayed = {one.node for one in candidates if one.relays}
@@ -92,7 +93,8 @@ def neighbours_first(request: Request, candidates: Sequence[Candidate], count: i
     def same_network(_request: Request, node: NodeState) -> str:
         return network[node.name]
 
-    return [no_relay, network_with_most_free_nodes, same_network]
+    nearby: list[Scorer] = [no_relay, network_with_most_free_nodes, same_network]
+    return [lent_for_its_time, *nearby] if request.may_overrun else nearby
 
 
 class TooFewFree(NamedTuple):
@@ -522,16 +524,17 @@ class ParallelRun:
         return True
 
     async def _find(self, request: Request, refused: Mapping[str, str], full_count: int) -> list[Candidate]:
-        """Return enough nodes for the parts, and some to spare; all nodes if these differ in their addresses. Raises Unreachable."""
+        """Return enough nodes for the parts, and some to spare; all nodes if their addresses or hours do not suit. Raises Unreachable."""
 
         def suffices(found: list[Candidate]) -> bool:
             free = [one for one in full_nodes(found) if one.node not in refused and fits(request, one.state()) is None]
-            return len(of_one_range(free)) >= len(self._specs)
+            lasting = [one for one in free if not request.may_overrun or needed_s(request) <= offered_s(one.facts)]
+            return len(of_one_range(lasting)) >= len(self._specs)
 
         limit = len(self._specs) + len(self._specs) // PARTS_PER_SPARE + SOME + len(refused) + full_count
         wait_s = GATHER_S + (limit / ANSWERS_PER_S if self._is_wide else 0)
         found = full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, Need.of(request, limit), suffices))
-        if len(of_one_range(found)) < limit <= len(found):
+        if limit <= len(found) and (len(of_one_range(found)) < limit or (request.is_pinned and not suffices(found))):
             return full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, Need(), suffices))
         return found
 
@@ -544,7 +547,9 @@ class ParallelRun:
         A wide job replaces a node that refuses, because among thousands there is nearly always one.
         """
         offers, refusals = {one.node: one for one in found}, dict[str, XosError]()
-        others = iter(self._pool.ordered(spares(request, offers, nodes, refused), (), request) if self._is_wide else ())
+        others = iter(
+            self._pool.ordered(spares(request, offers, nodes, refused), (), request, [lent_for_its_time]) if self._is_wide else ()
+        )
         has_failed = False
 
         async def start(at: int) -> None:

@@ -22,6 +22,7 @@ from xtreemos.aem.discovery.need import LISTING, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
 from xtreemos.aem.discovery.registry import RegistryView, narrowed
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.scheduling import overlap
 from xtreemos.aem.scheduling.fit import explain, fits, names_text
 from xtreemos.aem.scheduling.model import Request, needs_root
 from xtreemos.errors import Unreachable, UsageError, XosError
@@ -183,14 +184,22 @@ async def why_no_node(spec: JobSpec, pool: NodePool, registry: RegistryView | No
     request, parts = Request.of(with_limits_of_parts(spec)), spec.course and spec.course.parts
     if not (parts or spec.cpus or spec.memory_bytes or spec.where or spec.node or request.is_pinned):
         return ""
-    count = parts.count if parts else 1
+    count, timed = parts.count if parts else 1, request
+    request = request.of_part() if parts else request
+
+    def lacks_hours(nodes: list[Candidate]) -> bool:
+        if not (parts and timed.is_pinned):
+            return False
+        unfit = misfits(nodes)
+        for_parts = [one.facts for one in nodes if one.node not in unfit]
+        return not overlap.can_ever_start(timed, [one.facts for one in nodes], request, for_parts, count=count)
 
     def misfits(nodes: list[Candidate]) -> dict[str, str]:
         return {one.node: f"it {why.reason}" for one in nodes if (why := fits(request, one.state())) and why.is_permanent}
 
     try:
         with contextlib.suppress(NoNode):  # the answer is usually cached, but may leave nodes out
-            if len(known := await pool.candidates(spec.where, spec.node)) - len(misfits(known)) >= count:
+            if len(known := await pool.candidates(spec.where, spec.node)) - len(misfits(known)) >= count and not lacks_hours(known):
                 return ""
         found = await _matching(
             spec, pool, msgspec.structs.replace(Need.of(request, max(SOME, count)), from_table=True, enough=ALL_NODES)
@@ -200,7 +209,8 @@ async def why_no_node(spec: JobSpec, pool: NodePool, registry: RegistryView | No
         log.info("nobody says which nodes there are: %s", error)
         return ""
     if (fitting := len(found) - len(unfit := misfits(found))) >= count:
-        return ""
+        is_never = len(found) < max(SOME, count) and lacks_hours(found)  # a longer answer may leave nodes out
+        return f"it waits in the queue, because {overlap.why_never(timed, count)}" if is_never else ""
     what = (
         f"the job wants {count} nodes, and {fitting} that are up can take it"
         if count > 1
