@@ -13,8 +13,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from xtreemos.foundation import distribution, tools
+from xtreemos.names import ENV_FAR_END
 
-VARIABLE: Final = "XOS_FAR_END"
+VARIABLE: Final = ENV_FAR_END
 SFTP_SERVER: Final = distribution.SFTP_SERVER
 ARGV: Final = (
     "python3",

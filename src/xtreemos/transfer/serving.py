@@ -62,9 +62,11 @@ def main_sealed() -> None:
     """Serve the modules that the client has announced (see `sealed`), and discard the source that it sends."""
     import ctypes
 
+    from xtreemos.names import ENV_FAR_END  # a far end that runs the client's source may lack this module
+
     if ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 0, 0, 0, 0):  # else a write to /proc/self/mem could replace the program
         sys.exit("the job that copies files cannot protect its memory")
-    _digest, idle_s, *modules = os.environ["XOS_FAR_END"].split()
+    _digest, idle_s, *modules = os.environ[ENV_FAR_END].split()
     signal.alarm(int(idle_s))
     sys.stdin.buffer.readline()
     main(modules, int(idle_s))

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field, fields
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
+from xtreemos.names import ENV_FAR_END
+
 if TYPE_CHECKING:
     from xtreemos.aem.jobspec import Data, JobSpec
 
@@ -21,7 +23,6 @@ WITHHELD: Final = "withheld"
 """The fact in which a node says why its owner does not lend it now, and until when. It is empty while the node is lent."""
 REASON_CHARS_MAX: Final = 200
 WITHHELD_CHARS_MAX: Final = 100
-TRANSFER_VARIABLE: Final = "XOS_FAR_END"  # as in transfer/sealed.py
 PARALLEL_JOBS: Final = "parallel jobs"
 
 
@@ -98,7 +99,7 @@ def _is_pinned(spec: JobSpec) -> bool:
 
     The driver of a detached parallel job cannot migrate. Parts can, unless they have GPUs.
     """
-    if spec.service or spec.always or spec.reservation or spec.into or "wall_s" in spec.defaulted or TRANSFER_VARIABLE in spec.env:
+    if spec.service or spec.always or spec.reservation or spec.into or "wall_s" in spec.defaulted or ENV_FAR_END in spec.env:
         return False
     if spec.ancestors and not (spec.part and spec.part.has_pinned_driver):
         return False
