@@ -26,6 +26,7 @@ class Budget:
 
     def __init__(self, store: Store, *, is_automatic: bool) -> None:
         self._store = store
+        self._is_automatic = is_automatic
         self._usable_bytes = self._reserve_bytes = 0
         self._left_bytes = math.inf
         if not store.is_far and (disk := shutil.disk_usage(store.folder)).total:  # else its server has not heard of any disk yet
@@ -44,6 +45,13 @@ class Budget:
             raise OSError(
                 errno.ENOSPC, f"it needs more than the {self._usable_bytes >> 20} MiB that the quota and the disks can spare"
             )
+
+    def check_estimate(self, size_bytes: int) -> None:
+        """Raise ENOSPC unless a capture of about this size may begin.
+
+        Equal files may halve the size. An automatic capture does not count on that: until it failed, it would take space from checkpoints.
+        """
+        self.check(size_bytes if self._is_automatic else size_bytes // 2)
 
     def put_pack(self, key: bytes, data: bytes) -> None:
         """Store a pack if it fits."""

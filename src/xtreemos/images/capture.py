@@ -162,7 +162,7 @@ class _Reader:
         raise ImportFailed(f"{min(failed)} keeps changing", f"try again later, or leave it out in {RULES_FILE}")
 
     def _check_space(self, files: Sequence[File]) -> None:
-        """Fail before anything is written if a sample shows that the files cannot fit. Equal files may halve the estimated size."""
+        """Fail before anything is written if a sample shows that the files cannot fit."""
         sizes = [one.node.size for one in files]
         if self._budget.allows(sum(sizes)):
             return
@@ -171,7 +171,7 @@ class _Reader:
             offset = dice.randrange(file.node.size) // PIECE_BYTES * PIECE_BYTES
             if not isinstance(read := self._piece(file, offset), OSError):
                 ratio += len(read[1] or b"") / min(PIECE_BYTES, file.node.size - offset) / SAMPLES
-        self._budget.check(int(sum(sizes) * ratio / 2))
+        self._budget.check_estimate(int(sum(sizes) * ratio))
 
     def _recall(self, file: File) -> bool:
         hashes = self._hashes.get(_key(file), [])

@@ -77,10 +77,11 @@ def machine(tmp_path, monkeypatch):
     return tmp_path / "root"
 
 
-def test_a_capture_that_cannot_fit_writes_nothing(tmp_path, machine, monkeypatch):
+@pytest.mark.parametrize("count", [15, 40])
+def test_a_capture_that_cannot_fit_writes_nothing(tmp_path, machine, monkeypatch, count):
     monkeypatch.setattr("xtreemos.images.packs.PACK_BYTES", 1)
     monkeypatch.setattr(Store, "put_pack", lambda *_args: pytest.fail("a pack was written"))
-    for number in range(40):
+    for number in range(count):
         (machine / f"usr/random{number}").write_bytes(os.urandom(MIB // 10))
     with pytest.raises(ImportFailed, match="more than the 1 MiB"):
         capture(Store(tmp_path), "mine", root=machine, is_automatic=True)
