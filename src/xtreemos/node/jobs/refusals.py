@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from xtreemos.aem.keep import NO_SPACE
 from xtreemos.errors import EXIT_TRY_LATER, NotFound, PermissionRefused, TryLater, Unreachable, XosError
 
 
@@ -99,10 +100,14 @@ class CannotRestore(TryLater):
 
     code = "cannot-restore"
 
-    def __init__(self, message: str, hint: str = "", *, is_lasting: bool = False) -> None:
+    def __init__(self, message: str, hint: str = "", *, is_lasting: bool = False, lacks_space: bool = False) -> None:
         """`is_lasting`: this node would say the same again later."""
         super().__init__(message, hint)
         self.is_lasting = is_lasting
+        self.lacks_space = lacks_space
+
+    def to_wire(self) -> dict[str, Any]:
+        return super().to_wire() | ({NO_SPACE: True} if self.lacks_space else {})
 
 
 class NeverRestored(XosError):

@@ -362,7 +362,7 @@ class Saver:
         try:
             self._book(running, disk_bytes, memory_bytes, is_saving=False)
         except space.NoSpaceForJob as error:
-            raise CannotRestore(error.message) from error
+            raise CannotRestore(error.message, lacks_space=True) from error
 
     def _book(self, running: Running, disk_bytes: int, memory_bytes: int, *, is_saving: bool) -> None:
         free = int(self.jobs.facts(running.vo)["memory_free"])

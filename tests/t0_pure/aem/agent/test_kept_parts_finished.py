@@ -21,6 +21,7 @@ from xtreemos.aem.status import JobStatus
 from xtreemos.errors import RemoteError, TryLater
 from xtreemos.foundation.jobd.reasons import REASON_TIME
 from xtreemos.node.jobs.refusals import OwnerRefuses
+from xtreemos.node.moves.saving import Saver
 from xtreemos.node.moves.space import NoSpaceForJob
 
 JOB, NEXT, SAVED = "jaaaaaaaaaaaa", "jbbbbbbbbbbbb", "caaaaaaaaaaaa"
@@ -48,14 +49,17 @@ def test_parts_that_have_run_can_be_replaced_only_with_a_checkpoint_or_retry(ret
     asyncio.run(story())
 
 
-def test_a_restore_tries_a_node_without_space_ten_times(monkeypatch):
+@pytest.mark.parametrize(("has_run_parts", "tries"), [(True, 10), (False, 1)])
+def test_a_detached_restore_without_space_returns_to_the_queue(monkeypatch, has_run_parts, tries):
     monkeypatch.setattr(keep, "AGAIN_S", 0)
     monkeypatch.setattr("xtreemos.aem.agent.runs.parts.parallel.LOST_S", 0)
-    driver, tried = Driver(JOB, 1, AsyncMock()), []
+    driver, tried = Driver(JOB, 1, AsyncMock(), has_run_parts=has_run_parts), []
 
     def refuse(spec, *_how, **_more):
         tried.append(spec.node)
-        raise RemoteError(NoSpaceForJob("the disk is full").to_wire())
+        with pytest.raises(TryLater) as refusal:
+            Saver.book_restore(Mock(_book=Mock(side_effect=NoSpaceForJob("the disk is full"))), Mock(), 1, 1)
+        raise RemoteError(refusal.value.to_wire())
 
     async def follow():
         run = parts([replace(one, resume=SAVED) for one in SPECS], driver, refusal=refuse)
@@ -63,8 +67,9 @@ def test_a_restore_tries_a_node_without_space_ten_times(monkeypatch):
             pass
 
     asyncio.run(asyncio.wait_for(follow(), 30))
-    assert max(map(tried.count, tried)) == 10
-    assert driver.send.call_args.args[0].how == "refused"
+    assert max(map(tried.count, tried)) == tries
+    (end,) = driver.send.call_args.args
+    assert (end.how, "the disk is full" in end.reason) == ("no-room", True)
 
 
 def test_a_first_failure_is_reported_if_it_delays_the_next_save():

@@ -180,7 +180,7 @@ class KeptParallelRun:
         """Run the job until it has ended for good; return its exit record."""
         specs = self._specs if self._driver is None else await self._wait_first_parts(self._driver)
         while not self._is_told_to_end:
-            driver = self._driver and dataclasses.replace(self._driver, send=self._report)
+            driver = self._driver and dataclasses.replace(self._driver, send=self._report, has_run_parts=self._losses > 0)
             run = self._run = self._start(specs, driver)
             self.token = run.token
             saving = self._beside.start(self._save_periodically(run), f"save {run.token}")

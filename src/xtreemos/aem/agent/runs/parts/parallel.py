@@ -217,6 +217,8 @@ class Driver:
     """As `notice`, and adds the text to the job's log. Set if the driver's standard error is the file of `-o`."""
     sync_output: Callable[[], Awaitable[None]] | None = None
     """Syncs that file."""
+    has_run_parts: bool = False
+    """Earlier parts have run in this attempt, so a return to the queue would end its output."""
 
     async def diverts(self, event: RunEvent, *, is_advice: bool = False) -> bool:
         """Keep a message of the grid out of the file of `-o`; tell whether the job's log has it now."""
@@ -247,10 +249,17 @@ async def next_event(events: asyncio.Queue[RunEvent], driver: Driver | None) -> 
             return event
 
 
+def _is_marked(refusal: XosError, key: str) -> bool:
+    return bool((refusal.wire if isinstance(refusal, RemoteError) else refusal.to_wire()).get(key))
+
+
 def _passes_in_queue(refusal: XosError) -> bool:
     """Tell whether a detached job outwaits a node's refusal in the manager's queue."""
-    wire = refusal.wire if isinstance(refusal, RemoteError) else refusal.to_wire()
-    return refusal.code in (*AWAY, "node-leaves", "not-matching") or bool(wire.get("budget"))
+    return (
+        refusal.code in (*AWAY, "node-leaves", "not-matching")
+        or _is_marked(refusal, "budget")
+        or _is_marked(refusal, keep.NO_SPACE)
+    )
 
 
 def _ending(record: Mapping[str, Any]) -> str:
@@ -507,10 +516,12 @@ class ParallelRun:
         """Pause if the restore of a kept or detached job was refused because of an outage of a volume; tell whether it was.
 
         A node's lack of space counts as such for some tries: after the loss of a node, the old parts and re-replication use space.
+        A driver that has run no parts returns to the queue at once.
         """
         passing = [one for one in refusals.values() if one.retry and one.code in (keep.CHECKPOINTS_AWAY, "home-missing")]
-        self._no_space.update(cramped := [node for node, one in refusals.items() if one.code == keep.NO_SPACE])
-        passing += [refusals[node] for node in cramped if self._no_space[node] < keep.RESTORE_TRIES]
+        self._no_space.update(cramped := [node for node, one in refusals.items() if _is_marked(one, keep.NO_SPACE)])
+        if self._driver is None or self._driver.has_run_parts:
+            passing += [refusals[node] for node in cramped if self._no_space[node] < keep.RESTORE_TRIES]
         error = next(iter(passing), None)
         if error is None or not self.spec.resume or (self._driver is None and _part(self.spec).keep_s is None):
             return False
