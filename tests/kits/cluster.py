@@ -5,7 +5,7 @@ from collections import Counter
 from kits.manager import Bench, answer_of
 from xtreemos import names
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.manager.events import Answered, AuditHold, Reported, SendOrders, Submitted
+from xtreemos.aem.manager.events import Answered, AnswerNode, AuditHold, Reported, SendOrders, Submitted
 from xtreemos.aem.manager.model import Answer, Capacity, Cause, Ended, Live, OrdersReply, Report, Said
 from xtreemos.aem.scheduling.model import Resources
 from xtreemos.aem.scheduling.wire import ReportedLedger
@@ -27,6 +27,8 @@ class Cluster(Bench):
         self.drivers = {}
         """By node, see `Capacity.drivers`."""
         self.audited = []
+        self.charged = []
+        """Each `ReportReply.held` that was not empty."""
         self._lasts = {}
         self._refused = set()
         self._report()
@@ -91,6 +93,7 @@ class Cluster(Bench):
         self._obey(self.on(*reports))
 
     def _obey(self, sent):
+        self.charged += [one.message.held for one in sent if isinstance(one, AnswerNode) and one.message.held]
         self.audited += [one for one in sent if isinstance(one, AuditHold)]
         for effect in (one for one in sent if isinstance(one, SendOrders)):
             jobs = self.running[effect.node]

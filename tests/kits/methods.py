@@ -354,6 +354,8 @@ CDA = (
     Row("cda.member_sessions",  "A X A A F + F A A", lambda s: {"user": s.member}),
     Row("cda.end_dates",        "A X + + F + F A A"),
     Row("cda.set_end_date",     "A X A A F + F A A", then=BAD),
+    Row("cda.withdrawals",      "A X + + F + F A A"),
+    Row("cda.report_withdrawal", "A X A A F A F + +", then=BAD),
     Row("cda.reminders",        "A X + + F + F A A"),
     Row("cda.add_form",         "A X A A F + F A A"),
     Row("cda.forms",            "A X A A F + F A A"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 import types
 
@@ -263,9 +264,49 @@ def test_all_memory_costs_all_cores(nodes):
 @pytest.mark.parametrize(("ended_s", "cost_s", "owes"), [(3000, 0, False), (7000, 3400, True), (7201, 3600, True), (12200, 5000, False)])
 def test_it_costs_at_least_the_time_in_which_it_kept_jobs_out_before_its_start(nodes, ended_s, cost_s, owes):
     asyncio.run(nodes.agent().make(msgspec.structs.replace(wish(), begins_at=NOW + 7200, ends_at=NOW + 14400), ["n1"], 1))
-    nodes.now_at += ended_s
+    nodes.now_at += min(ended_s, 7200)
+    nodes.books["n1"]._stop_charging()
+    nodes.now_at = NOW + ended_s
+    cost_s += min(ended_s, 7200) / 10
     asyncio.run(nodes.agent().give_back(R))
     assert (charged_s(nodes), "alice" in nodes.books["n1"].unused(VO)) == (pytest.approx(2 * cost_s), owes)
+
+
+def test_the_largest_future_reservation_costs_a_tenth_while_it_waits(nodes):
+    for name, cpus, at in ((R, 2.0, NOW + 7 * 86400), ("rbbbbbbbbbbbb", 1.0, NOW + 8 * 86400)):
+        asyncio.run(nodes.agent().make(msgspec.structs.replace(wish(name, cpus), begins_at=at, ends_at=at + 1), ["n1"], 1))
+    assert charged_s(nodes) == pytest.approx(0.2 * 86400)
+    assert nodes.books["n1"].unused(VO) == {"alice": Resources(0.2, 0, 1)}
+
+
+def test_held_room_is_charged_beside_running_jobs_while_the_manager_repeats_it(nodes):
+    held = {"bob": Resources(2.0, gpus=1)}
+    for after_s, told in ((0, held), (1, held), (2, {}), (10, held), (30, held)):
+        nodes.now_at = NOW + after_s
+        nodes.books["n1"].note_held(VO, told)
+    running = [Booking(Account(VO, "eve"), 0, cpus=1)]
+    step = advance(Mark("boot", 0, NOW, {}), Reading("boot", 60, NOW + 60, {}, running, nodes.books["n1"].bookings(30)))
+    charged = {account.user: (totals.booked_cpu_s, totals.gpu_s) for (account, _day), totals in step.additions.items()}
+    assert charged == {"bob": (24, 12), "eve": (60, 0)}
+
+
+@pytest.mark.parametrize(("user", "whys"), [("alice", []), ("ada", ["ada has ended it"])])
+def test_a_withdrawal_is_reported_once_in_spite_of_an_outage_and_a_restart(nodes, user, whys):
+    async def down(_method, _params):
+        raise Unreachable("no core node answers")
+
+    async def up(_method, params):
+        told.append(params["why"])
+
+    told = []
+    reserve(nodes, ALL, 1)
+    asyncio.run(nodes.agent(user).give_back(R))
+    for vo, ask in (("other", up), (VO, down), (VO, up), (VO, up)):
+        nodes.start("n1")
+        with contextlib.suppress(Unreachable):
+            asyncio.run(nodes.books["n1"].tell(vo, ask))
+        assert vo == VO or not told
+    assert told == whys
 
 
 def test_an_administrator_ends_all_of_one_members_reservation_and_not_another_with_its_id(nodes):

@@ -80,7 +80,23 @@ def test_a_members_reservation_is_named_charged_and_ended_by_a_spent_budget_or_t
     until(lambda: held not in lab.file("n2", KEPT).read_text(), "n2 has withdrawn it")
     assert lab.sh(reserve, user="bob").returncode == 77
     assert f"{held}: the budget of user bob" in lab.out("xos vo audit --what reserve")
+    for command in ("xos reserve", f"xos sub --reservation {held} -- true"):
+        assert f"{held} was withdrawn on n2: the budget of user bob" in lab.sh(command, user="bob").stderr.decode()
     lab.out("xos vo budget students none --each")
+
+
+def test_room_that_is_held_for_a_large_job_is_charged(lab):
+    def booked_s():
+        rows = json.loads(lab.out("xos usage --here --json", user=None, node="n2"))["rows"]
+        return 3600 * sum(row["booked_core_hours"] for row in rows if "alice" in row["user"])
+
+    large = int(0.55 * json.loads(lab.out("xos nodes --where node==n2 --json"))[0]["memory"]) >> 20
+    before_s = booked_s()
+    jobs = " ".join(lab.out(f"xos sub --node n2 --memory {size}M -- sleep 600").strip() for size in (large, large, 64))
+    until(lambda: "room is held" in reason(lab, jobs.split()[1], "alice"), "the large job holds n2")
+    until(lambda: booked_s() > before_s + 1, "n2 charges cores, although no job books any")
+    lab.out(f"xos kill {jobs}")
+    lab.sh(f"xos wait {jobs}")
 
 
 def test_a_teacher_reserves_a_machine_for_a_group_in_the_console(lab):
@@ -119,6 +135,9 @@ def test_a_teacher_reserves_a_machine_for_a_group_in_the_console(lab):
         press(page, f"End {held}")
         press(page, "End the reservation")
         expect(page.get_by_text("There is no reservation")).to_be_visible()
+        held = lab.out("xos reserve --node n1 --cpus 0.5 --at 2d --time 1h").strip()
+        lab.out(f"xos reserve --end {held}", user=None, node="n1")
+        until(lambda: f"{held} was withdrawn on n1" in console.get("/reservations").text, "the page tells of the withdrawal")
     lab.out(f"xos kill {job}", user="bob")
 
 

@@ -250,6 +250,7 @@ class Features:
             self.sites,
             self.health,
             Mailer(node, self.health),
+            PerVo(node.spawn, "withdrawals", lambda runtime: self.reservations.keep_telling(runtime.vo, runtime.ask_cda)),
             Background("files in /etc", lambda: keep_mounted(jobs)),
             Background("metrics", lambda: metrics.serve(node, jobs, self.samples, self.health)),
             PerVo(node.spawn, "topics", lambda runtime: keeper_for(node.paths, runtime, jobs.accounts).run()),
@@ -476,10 +477,10 @@ class Features:
         self.spending.check_hold(hold)
 
     def _why_void(self, hold: Hold) -> str:
-        return self.policy.why_void(hold) or self.spending.why_void(hold)
+        return self.policy.why_void(hold) or self.spending.refusal(hold.vo, hold.user)
 
     def _reserved(self, now_s: float) -> list[Booking]:
-        """A reservation costs nothing while its node takes no jobs."""
+        """Reserved and held room costs nothing while its node takes no jobs."""
         usable = {vo for vo in self._node.vos if not self.availability.takes_none(vo)}
         return [one for one in self.reservations.bookings(now_s) if one.account.vo in usable]
 

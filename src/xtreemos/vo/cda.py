@@ -47,6 +47,7 @@ from xtreemos.vo import (
     temporary,
     topics,
     topicshares,
+    withdrawals,
 )
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.desk import Account, Desk, Method
@@ -158,6 +159,7 @@ class Cda:
             **isolation.table(self.desk),
             **topics.table(self.desk),
             **topicshares.table(self.desk),
+            **withdrawals.table(self.desk),
         }
 
     def methods(self) -> dict[str, tuple[frozenset[CallerKind], Handler]]:

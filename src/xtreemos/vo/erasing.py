@@ -24,6 +24,7 @@ from xtreemos.vo.members import Members, UserParams
 from xtreemos.vo.model import Erased, Shares, StorageSettings, User
 from xtreemos.vo.oidc import accounts
 from xtreemos.vo.registry import Shelf
+from xtreemos.vo.withdrawals import withdrawn
 
 MEMBER: Final = "member"
 
@@ -93,7 +94,7 @@ async def _records(desk: Desk, name: str) -> list[tuple[Shelf[Any], str]]:
     registry, outbox = desk.registry, Outbox(desk)
     by_name: tuple[Shelf[Any], ...] = (
         proving.factors(desk), accounts.grants(desk), registry.standing_on, registry.end_dates, registry.managers,
-        registry.public_standing_on, registry.home_sites, registry.people, outbox.reported,
+        registry.public_standing_on, registry.home_sites, registry.people, outbox.reported, withdrawn(desk),
     )  # fmt: skip
     own: tuple[Shelf[Any], ...] = (
         proving.robot_tokens(desk, name),

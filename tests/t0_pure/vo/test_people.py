@@ -17,9 +17,9 @@ from xtreemos.cli.vo_invite import invite_until
 from xtreemos.errors import PermissionRefused, TryLater, Unreachable, UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.documents import BadDocument
-from xtreemos.names import job_id
+from xtreemos.names import job_id, reservation_id
 from xtreemos.node.mail import notifying
-from xtreemos.vo import applying, member_calls, people, tokens
+from xtreemos.vo import applying, member_calls, people, tokens, withdrawals
 from xtreemos.vo.errors import BadToken, DeliveryFailed, MessageRefused, MessageUnconfirmed, NotAllowed
 from xtreemos.vo.mail import conditions, job_ends, texts
 from xtreemos.vo.mail.outbox import CLAIM_S, Outbox
@@ -433,3 +433,26 @@ def test_a_preview_names_returning_members_who_are_suspended_or_have_an_end_date
         "these members stay suspended, and cannot log in: bob",
         f"these members keep their end date, {texts.utc(START + DAY)}: bob",
     ]
+
+
+def test_a_withdrawn_reservation_is_mailed_once_without_the_nodes_words_and_listed_for_its_holder(school):
+    school.give_addresses()
+    school.call("set_webhook", url="https://chat.example.org/hook")
+    notice = withdrawals.Notice(id="raaaaaaaaaaaa", user="bob", why="a rule\x1b", ends_at=0)
+    report = withdrawals.table(school.cda.desk)["report_withdrawal"].run
+    for node, told in (("n1", ["", "alice", "bob"]), ("n1", []), ("n2", [])):
+        run(report(Caller("node", name=node), notice))
+        assert school.delivered() == told
+        assert all(notice.id in one.text and "a rule" not in one.text for one in school.sent)
+    line = f"reservation {notice.id} was withdrawn on n1, n2: a rule?"
+    assert [school.call("withdrawals", who)["withdrawals"] for who in (school.bob, school.alice)] == [{notice.id: line}, {}]
+    with pytest.raises(NotAllowed):
+        school.call("report_withdrawal", id=notice.id, user="bob", why="", ends_at=0)
+
+
+def test_a_node_reports_only_so_many_withdrawals_of_a_member_in_a_day():
+    record = withdrawals.Withdrawals()
+    for number in range(100):
+        notice = withdrawals.Notice(id=reservation_id(bytes([number]) * 8), user="bob", why="", ends_at=0)
+        record = record.adding(notice, "n1", 0)
+    assert (len(record.current(0)), len(record.current(DAY))) == (withdrawals.EACH_NODE_MAX, 0)

@@ -520,6 +520,10 @@ class JobsApi:
         """Return the reservations that the user may use, or with `all_users` may see, the earliest first."""
         return await self._core.reserving.reservations(all_users=all_users, attendance=attendance)
 
+    async def withdrawals(self) -> Sequence[str]:
+        """Say where and why reservations of the user were withdrawn, one line for each."""
+        return [*(await self._core.reserving.withdrawals()).values()]
+
     async def guests(self, node: str) -> Sequence[Guest]:
         """Return the jobs of all members on a node. It refuses everybody but administrators and its owners."""
         return msgspec.convert((await self._core.pool.call(check_node(node), "node.guests", {}))["guests"], tuple[Guest, ...])

@@ -61,7 +61,7 @@ def handlers(api: JobsApi) -> dict[str, Handler]:
     looking = (_list, _get, _stat, _flow, _logs, _nodes, _would, _preview, _definition, _outputs)
     acting = (_submit, _stop, _migrate, _checkpoint)
     apps = (_services, _forward, _notebook)
-    machines = (_guests, _reservations, _reserve, _end_reservation)
+    machines = (_guests, _reservations, _withdrawals, _reserve, _end_reservation)
     return {f"jobs.{method.__name__.lstrip('_')}": served(method) for method in (*looking, *acting, *apps, *machines)}
 
 
@@ -146,6 +146,11 @@ async def _reservations(api: JobsApi, _params: Params, call: ServerCall) -> Any:
     attendance = Attendance()
     await _send_rows(call, await api.reservations(all_users=True, attendance=attendance))
     return await api.absent(attendance)
+
+
+async def _withdrawals(api: JobsApi, _params: Params, _call: ServerCall) -> Any:
+    """Lines that say where and why reservations of the user were withdrawn."""
+    return await api.withdrawals()
 
 
 async def _reserve(api: JobsApi, params: Params, _call: ServerCall) -> Any:

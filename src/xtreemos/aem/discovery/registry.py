@@ -292,6 +292,15 @@ class RegistryView:
         own = (row for row in answer["budgets"] if "each" in row)  # release 0.3 ignores `own`
         return min((max(0.0, float(row["core_hours"] - row["used_core_hours"])) for row in own), default=math.inf)
 
+    async def withdrawals(self) -> dict[str, str]:
+        """Return, by id, where and why reservations of the user were withdrawn; nothing if no core node tells in time."""
+        try:
+            async with asyncio.timeout(BUDGETS_S):
+                return dict((await self._cda.call("withdrawals", {}))["withdrawals"])
+        except (XosError, TimeoutError) as error:
+            log.info("the withdrawn reservations are not known: %r", error)
+            return {}
+
     async def spent_budget(self) -> str:
         """Describe a spent budget of the user; "" if none is known. It comes with the standing `--on`."""
         return "" if await self._standing.fresh_or_last() is None else self._spent_budget

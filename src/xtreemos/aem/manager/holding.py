@@ -2,7 +2,7 @@
 
 A hold begins when a job whose turn it is fits nowhere and a later job is about to take room that it needs. On the nodes that are
 expected to empty first, the job's request then counts as booked. Other jobs still start there if they fit beside it. A user has one
-hold at a time, and so has a node. Nothing is planned, and nodes do not know of holds: their reservations are in `scheduling.holds`.
+hold at a time, and so has a node. Nothing is planned, and nodes only meter holds: their reservations are in `scheduling.holds`.
 
 Room that stays empty is added to its user's past use, and holds pause so that it stays within the user's share. It is added only when
 a hold ends or an allowance is used up: a user who fell back in the order from the first minute would be passed by every idle user.
@@ -191,6 +191,15 @@ class Holding:
     def held_for(self, node: str) -> Job | None:
         """Return the queued job for which a node is held."""
         return next((job for job in self.waiting() if node in self._holds[job].nodes), None)
+
+    def charged_on(self, node: NodeView) -> dict[str, Resources]:
+        """Return, by user, what a node's hold costs now. Empty memory or slots cost their fraction of the cores, if those are free."""
+        if not self._holds or (job := self.held_for(node.name)) is None:
+            return {}
+        empty, size, state = _empty(job, [node]), node.size(), node.state()
+        fraction = max(empty.memory_bytes / max(1, size.memory_bytes), empty.slots / max(1, size.slots))
+        cpus = min(max(empty.cpus, fraction * state.cores), max(0.0, state.capacity.cpus - state.used.cpus))
+        return {job.user: Resources(cpus, empty.memory_bytes, gpus=empty.gpus)}
 
     def why(self, job: Job) -> str:
         """Return what a job's reason for waiting gains by its hold; "" if it has none."""

@@ -522,7 +522,8 @@ class Machine:
         asked = report.anchors[: model.ANCHORS_MAX]
         anchors = [parallel.anchor_silence_s(self._jobs.get(job), attempt, self._nodes, self._now_s) for job, attempt in asked]
         preempt = self._preemption.reported(node, report.live)
-        self._send.append(AnswerNode(reply, msgspec.structs.replace(message, anchors=anchors, preempt=preempt)))
+        held = self._holding.charged_on(node)
+        self._send.append(AnswerNode(reply, msgspec.structs.replace(message, anchors=anchors, preempt=preempt, held=held)))
 
     def _pass_fence(self, node: NodeView, fence: int) -> None:
         """Take an epoch above a node's fence. If we are deposed, this turn's append fails. Otherwise the log was restored from a backup."""

@@ -569,6 +569,8 @@ class ReportReply(msgspec.Struct, frozen=True, array_like=True):
     """For each of `Report.anchors`, the seconds since its node's last report; None if that attempt is over."""
     preempt: list[tuple[str, int]] = []
     """The attempts that the node is to save and end. The request holds only as long as the replies repeat it."""
+    held: dict[str, Resources] = {}
+    """By user, the room that stays empty on the node for a waiting job. The node charges it like an unused reservation."""
 
     def __post_init__(self) -> None:
         if not all(is_one_job(one.resources) and one.jobs > 0 for one in self.wanted):

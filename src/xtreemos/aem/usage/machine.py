@@ -50,7 +50,7 @@ class Reading:
 
     `counters`: by a name that no other group has had in this boot. A counter must be in every reading for as long as it exists.
     `bookings`: the attempts that run, and those that have ended since the last reading. Earlier ones do no harm.
-    `reserved`: likewise the reservations. Their users are charged what the attempts in them have not booked.
+    `reserved`: likewise reservations and held room. Their users are charged what the attempts in them have not booked.
     """
 
     boot: str
@@ -115,11 +115,11 @@ def advance(mark: Mark | None, reading: Reading) -> Step:
 def _unused(held: Booking, attempts: Sequence[Booking], began_s: float, ended_s: float) -> Totals:
     cpu_s, byte_s = held.cpus * (ended_s - began_s), held.memory_bytes * (ended_s - began_s)
     for one in attempts:
-        if one.reservation == held.reservation:
+        if held.reservation and one.reservation == held.reservation:
             from_s, until_s = one.within(began_s, ended_s)
             cpu_s -= one.cpus * max(0.0, until_s - from_s)
             byte_s -= one.memory_bytes * max(0.0, until_s - from_s)
-    return Totals(booked_cpu_s=max(0.0, cpu_s), booked_memory_byte_s=max(0.0, byte_s))
+    return Totals(booked_cpu_s=max(0.0, cpu_s), booked_memory_byte_s=max(0.0, byte_s), gpu_s=held.gpus * (ended_s - began_s))
 
 
 def _since_s(mark: Mark, reading: Reading) -> float:

@@ -58,7 +58,14 @@ async def _choice(request: web.Request) -> web.Response:
 @page
 async def _list(request: web.Request, session: Session) -> View:
     rows, absent = await _rows(session)
-    return View("reservations.html", shown=paged(request, rows), absent=msgspec.convert(absent, Absent), now_at=time.time())
+    withdrawn = await session.snapshots.get("withdrawals", lambda: session.agent.call("jobs.withdrawals", {}))
+    return View(
+        "reservations.html",
+        withdrawn=withdrawn,
+        shown=paged(request, rows),
+        absent=msgspec.convert(absent, Absent),
+        now_at=time.time(),
+    )
 
 
 @routes.post("/reservations")

@@ -51,7 +51,7 @@ CDA_METHODS = (
     "member", "member_sessions", "end_dates", "set_end_date", "reminders",
     "add_form", "forms", "remove_form", "set_manager", "read_form", "apply", "applications", "approve", "reject",
     "create_temporary_vo", "temporary_vos", "temporary_vo", "renew_temporary_vo", "end_temporary_vo", "isolation", "set_isolation",
-    "set_person", "plan_roster", "mail", "set_mail", "set_webhook", "retry_mail", "test_mail",
+    "set_person", "plan_roster", "mail", "set_mail", "set_webhook", "retry_mail", "test_mail", "withdrawals", "report_withdrawal",
     "close", "reopen", "erase",
     "images", "offer_image", "set_default_image",
     "attest_node", "standing_on", "set_standing_on",

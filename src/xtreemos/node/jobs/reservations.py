@@ -10,17 +10,19 @@ import asyncio
 import logging
 import math
 import time
-from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.manager.model import AWAY_S
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.scheduling.holds import BadReservation, Book, Hold, Use
 from xtreemos.aem.scheduling.model import NOTHING, ONE_SLOT, Resources, memory_text
+from xtreemos.aem.usage.idle import ENDED_MAX, IdleRoom
 from xtreemos.aem.usage.machine import Booking
 from xtreemos.errors import NotFound, PermissionRefused, TryLater, XosError
 from xtreemos.fabric.caller import Caller
@@ -38,16 +40,19 @@ from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.people.oversight import Oversight
 from xtreemos.vo.errors import AuditBroken, NotAllowed
 from xtreemos.vo.rule_questions import Job
+from xtreemos.vo.withdrawals import SHOWN_S, WHY_CHARS_MAX, Notice
 
 log = logging.getLogger(__name__)
 
 FILE: Final = "reservations.json"
 OFFER_S: Final = 60.0
 LOOK_S: Final = 2.0
-ENDED_MAX: Final = 4096
-"""Ended reservations that are remembered for the meter's next reading."""
+TELL_AGAIN_S: Final = 30.0
+UNTOLD_MAX: Final = 4 * holds.HOLDS_MAX
 HOURLY_MAX: Final = 120
 """New reservations of one user in an hour. Each adds up to three records to the audit."""
+
+AskCda = Callable[[str, dict[str, Any]], Awaitable[Any]]
 
 
 class NotReserved(TryLater):
@@ -66,26 +71,29 @@ class Kept(msgspec.Struct, frozen=True):
     """What FILE says."""
 
     reservations: list[Hold] = []
+    untold: list[tuple[str, Notice]] = []
+    """The withdrawals that no core node has confirmed, each with its VO."""
 
 
-def load(path: Path) -> list[Hold]:
+def load(path: Path) -> Kept:
     """Read the file; a damaged one is no reason to run no jobs. Raises NewerFormat."""
     try:
-        return formats.from_json(path, path.read_bytes(), Kept).reservations
+        return formats.from_json(path, path.read_bytes(), Kept)
     except FileNotFoundError:
-        return []
+        return Kept()
     except formats.NewerFormat:
         raise
     except (msgspec.DecodeError, XosError) as error:
         log.error("%s cannot be read, and its reservations are lost: %s", path, error)  # noqa: TRY400  # the line says it
-        return []
+        return Kept()
 
 
 def forget_vo(path: Path, vo: str) -> None:
     """Take a VO's reservations out of the file, while xosd does not run."""
     held = load(path)
-    if len(others := [one for one in held if one.vo != vo]) != len(held):
-        write_atomically(path, formats.to_json(Kept(others)))
+    others = Kept([one for one in held.reservations if one.vo != vo], [one for one in held.untold if one[0] != vo])
+    if others != held:
+        write_atomically(path, formats.to_json(others))
 
 
 class Reservations(JobHook, Component):
@@ -112,7 +120,12 @@ class Reservations(JobHook, Component):
         self._announce: Callable[[str], Awaitable[None]] | None = None
         self._now_at = now_at
         self._path = jobs.paths.private / FILE
-        self._kept = {one.id: one for one in load(self._path)}
+        stored = load(self._path)
+        self._kept = {one.id: one for one in stored.reservations}
+        self._untold: Sequence[tuple[str, Notice]] = stored.untold
+        self._waiting_room = IdleRoom()
+        self._held_room = defaultdict[str, IdleRoom](lambda: IdleRoom(AWAY_S))
+        """By VO."""
         self._offered: dict[str, tuple[Hold, float]] = {}
         """Each with the reading of `boot_clock_s` at which it lapses."""
         self._writing = asyncio.Lock()
@@ -186,14 +199,31 @@ class Reservations(JobHook, Component):
         for one, until_at in self._owing:
             if one.vo == vo and self._now_at() < until_at:
                 found[one.user] = found.get(one.user, ONE_SLOT) + Resources(one.cpus, one.memory_bytes)
+        for account, cost in self._waiting().items() if self._charged else ():
+            if account.vo == vo:
+                found[account.user] = found.get(account.user, ONE_SLOT) + cost
         return found
 
+    def _waiting(self) -> dict[Account, Resources]:
+        """Return what future reservations cost now. Only a user's largest counts, so that a weekly class pays once."""
+        most = defaultdict[Account, float](float)
+        for one in self._all().values():
+            if self._now_at() < one.begins_at:
+                account = Account(one.vo, one.user)
+                most[account] = max(most[account], holds.charged_cpus(one, *self._size(one.vo)))
+        return {account: Resources(holds.WAITING_RATE * cpus) for account, cpus in most.items()}
+
+    def note_held(self, vo: str, held: Mapping[str, Resources]) -> None:
+        """Charge the room that a VO's manager holds here, by user. The manager itself counts it in the fair share."""
+        self._held_room[vo].note(self._now_at(), {Account(vo, user): amount for user, amount in held.items()})
+
     def bookings(self, now_s: float) -> Sequence[Booking]:
-        """Return the present and the latest reservations for the meter, whose clock reads `now_s`."""
+        """Return the present and the latest reservations and held room for the meter, whose clock reads `now_s`."""
         offset_s = now_s - self._now_at()
         spans = [*self._ended, *((one, max(one.begins_at, made_at), one.ends_at) for one, made_at in self._charged.values())]
         sizes = {vo: self._size(vo) for vo in {one.vo for one, _from_at, _until_at in spans}}
-        return [
+        idle = [one for room in (self._waiting_room, *self._held_room.values()) for one in room.bookings(offset_s)]
+        return idle + [
             Booking(
                 Account(one.vo, one.user),
                 from_at + offset_s,
@@ -216,6 +246,7 @@ class Reservations(JobHook, Component):
                 self._ended.append((one, now_at, now_at + owed_s))
                 owing.append((one, now_at + owed_s))
         self._owing = owing
+        self._waiting_room.note(now_at, self._waiting())
 
     def _size(self, vo: str) -> tuple[float, int]:
         facts = self._jobs.facts(vo)
@@ -299,6 +330,7 @@ class Reservations(JobHook, Component):
         self._stop_charging()
         self._charged[wanted.id] = wanted, self._now_at()
         self._offered[wanted.id] = (wanted, boot_clock_s() + OFFER_S)
+        self._waiting_room.note(self._now_at(), self._waiting())
         self._changed()
         return {}
 
@@ -339,7 +371,7 @@ class Reservations(JobHook, Component):
                 self._audit(kept, str(call.caller), "reserve.keep")
             self._offered[kept.id] = (offered, math.inf)  # it must not lapse while the disk is slow
             try:
-                await self._write(self._firm() | {kept.id: kept})
+                await self._write(self._firm() | {kept.id: kept}, self._untold)
             finally:
                 self._offered.pop(kept.id, None)
         if self._announce is not None:
@@ -354,7 +386,8 @@ class Reservations(JobHook, Component):
                 if found.user != (user or call.caller.name) or not self._may_end(found, call.caller):
                     self._people.audit_refusal(call, _not_yours(found).message)
                     raise _not_yours(found)
-                await self._remove(found, str(call.caller))
+                why = "" if found.user == call.caller.name else f"{call.caller.name} has ended it"
+                await self._remove(found, str(call.caller), why)
         return {}
 
     def _may_end(self, hold: Hold, caller: Caller) -> bool:
@@ -365,17 +398,19 @@ class Reservations(JobHook, Component):
         async with self._writing:
             if (found := self._all().get(name := str(call.params.get("id")))) is None:
                 raise NotFound(f"this machine has no reservation {name[:20]!r}", "see `xos reserve --all`")
-            await self._remove(found, str(call.caller))
+            await self._remove(found, str(call.caller), "the machine's owner has ended it")
         return {}
 
-    async def _remove(self, hold: Hold, who: str, why: str = "") -> None:
-        """Under `_writing`. An audit that cannot be written must not keep a node reserved."""
+    async def _remove(self, hold: Hold, who: str, why: str) -> None:
+        """Under `_writing`. The holder is told `why`, if given. An audit that cannot be written must not keep a node reserved."""
         try:
             self._audit(hold, who, "reserve.drop", why)
         except AuditBroken as error:
             log.warning("the end of reservation %s is not audited: %s", hold.id, error.message)
         self._offered.pop(hold.id, None)
-        await self._write({name: one for name, one in self._firm().items() if name != hold.id})
+        notice = Notice(id=hold.id, user=hold.user, why=why[:WHY_CHARS_MAX], ends_at=int(hold.ends_at))
+        untold = [*self._untold, (hold.vo, notice)][-UNTOLD_MAX:] if why else self._untold
+        await self._write({name: one for name, one in self._firm().items() if name != hold.id}, untold)
 
     async def list(self, call: ServerCall) -> Any:
         """`reserve.list {groups?, all?}` of a user: `{reservations, oversees?}`, those of the caller on this node, and with `groups` those of the caller's groups. With `all`, an administrator or one of the node's `owners` gets those of the whole VO, and `oversees`."""
@@ -392,15 +427,15 @@ class Reservations(JobHook, Component):
             raise _not_yours(found)
         return found
 
-    async def _write(self, kept: dict[str, Hold]) -> None:
+    async def _write(self, kept: dict[str, Hold], untold: Sequence[tuple[str, Notice]]) -> None:
         """Hold these from now on. Under `_writing`; a caller that goes away does not stop it, or file and memory would differ."""
 
         async def write() -> None:
             try:
-                await asyncio.to_thread(write_atomically, self._path, formats.to_json(Kept([*kept.values()])))
+                await asyncio.to_thread(write_atomically, self._path, formats.to_json(Kept([*kept.values()], [*untold])))
             except OSError as error:
                 raise NotReserved(f"node {self._jobs.node} cannot write its reservations down: {error.strerror}", "tell its owner") from error
-            self._kept = kept
+            self._kept, self._untold = kept, untold
             self._stop_charging()
             self._follow_groups()
             self._changed()
@@ -420,6 +455,24 @@ class Reservations(JobHook, Component):
                 if why := self._why_void(one):
                     log.info("reservation %s is withdrawn: %s", one.id, why)
                     await self._remove(one, f"node {self._jobs.node}@{one.vo}", why)
+
+    async def tell(self, vo: str, ask: AskCda) -> None:
+        """Report a VO's withdrawals to a core node, unless they are outdated. Raises XosError: the rest stay on disk."""
+        for notice in [notice for its_vo, notice in self._untold if its_vo == vo]:
+            if self._now_at() < notice.ends_at + SHOWN_S:
+                await ask("report_withdrawal", msgspec.to_builtins(notice))
+            async with self._writing:
+                await self._write(self._firm(), [one for one in self._untold if one != (vo, notice)])
+
+    async def keep_telling(self, vo: str, ask: AskCda) -> None:
+        """Call `tell` for ever. Core nodes may be down, or of a release that lacks the method."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            try:
+                await self.tell(vo, ask)
+            except XosError as error:
+                log.info("VO %s: withdrawn reservations are not reported now: %s", vo, error)
+                await asyncio.sleep(TELL_AGAIN_S)
 
     async def run(self) -> None:
         """Look again and again: nobody tells when an owner has saved his rules."""

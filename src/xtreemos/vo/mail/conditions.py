@@ -1,4 +1,4 @@
-"""Messages about the VO's state: applications, end dates, budgets, its dissolution and alarms.
+"""Messages about the VO's state: applications, end dates, budgets, withdrawn reservations, its dissolution and alarms.
 
 They are derived from the registry, and not queued by the call that changes it, so a crash between the two loses none. A recipient
 gets each condition once while it lasts, and all new conditions of one kind in one message.
@@ -17,6 +17,7 @@ from xtreemos.vo.mail.model import WEBHOOK, Message, Reported
 from xtreemos.vo.mail.outbox import Outbox
 from xtreemos.vo.mail.texts import utc
 from xtreemos.vo.model import EndDates, User
+from xtreemos.vo.withdrawals import withdrawn
 
 WARNING_DAYS: Final = (1, 7, 30)
 ENDED_S: Final = 7 * 86400
@@ -26,6 +27,7 @@ _KINDS: Final = {
     "application": ("Applications are waiting", "xos vo applications", "/people"),
     "end-date": ("End dates", "xos vo until", "/people"),
     "budget": ("Budgets", "xos vo budget", "/usage"),
+    "reservation": ("A reservation was withdrawn", "xos reserve", "/reservations"),
     "dissolution": ("The VO is closing: save your files", "xos fs export --help", "/files"),
     "alarm": ("Alarm", "xos health", "/machines"),
 }
@@ -66,6 +68,18 @@ def _of_budgets(desk: Desk, active: Sequence[User]) -> list[Condition]:
     return [Condition("budget", text, f"{text[0].upper()}{text[1:]}.", users) for text, users in told.items()]
 
 
+async def _of_withdrawals(desk: Desk) -> list[Condition]:
+    """A node's own words stay out of the VO's mail, so only a suspension is named: that member cannot look the reason up."""
+    found = []
+    for name, held in (await withdrawn(desk).all_held()).items():
+        user = desk.roster.records.get(name)
+        why = f"{name} is suspended" if user and user.state == "suspended" else "the holder's list of reservations says why"
+        for one in held.record.current(desk.now()):
+            text = f"Reservation {one.notice.id} of {name} was withdrawn on {utc(one.at)}, first by node {one.nodes[0]}; {why}."
+            found.append(Condition("reservation", f"{name} {one.notice.id}", text, [name]))
+    return found
+
+
 def of_alarms(earlier: Mapping[str, str], latest: Mapping[str, str]) -> list[Condition]:
     """Return the alarms for the problems of two successive checks, by key. An alarm begins and ends only if both agree. Pure."""
     return [Condition("alarm", key, latest.get(key, "") if key in earlier else "") for key in sorted({*earlier, *latest})]
@@ -84,7 +98,7 @@ async def _present(desk: Desk, active: Sequence[User]) -> list[Condition]:
     await desk.end_dates.refresh()
     await desk.budgets.refresh()
     found = [one for dates in desk.end_dates.records.values() for one in of_end_dates(dates, now)]
-    found += _of_budgets(desk, active)
+    found += _of_budgets(desk, active) + await _of_withdrawals(desk)
     if applications := await registry.applications.all():
         managers, names = await registry.managers.all_held(), {user.name for user in active}
         for one in applications:

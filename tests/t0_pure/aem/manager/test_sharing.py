@@ -412,6 +412,17 @@ def test_no_room_is_held_for_a_job_that_a_spent_budget_would_refuse(spent, is_he
     vo.run(2 * HOUR)
     assert bool(vo.slot_seconds["bob"]) == is_held
     assert [(one.user, one.node_count) for one in vo.audited] == [("bob", 1)] * is_held
+    assert bool(vo.charged) == is_held
+
+
+@pytest.mark.parametrize(("large", "cpus"), [({"cpus": 8}, 6), ({"memory_bytes": 16 * G}, 4)])
+def test_a_node_is_told_to_charge_the_empty_part_of_held_room(large, cpus):
+    vo = Cluster(nodes=1)
+    vo.sub("alice", HOUR, cpus=2, memory_bytes=8 * G)
+    vo.sub("bob", HOUR, **large)
+    vo.sub("alice", HOUR, cpus=1, memory_bytes=G)
+    vo.run(MINUTE)
+    assert {(user, one.cpus) for held in vo.charged for user, one in held.items()} == {("bob", cpus)}
 
 
 @pytest.mark.parametrize(("nodes", "blocker_s"), [(2, 100 * HOUR), (3, 100 * HOUR), (2, 1.9 * HOUR)])

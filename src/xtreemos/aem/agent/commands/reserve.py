@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from collections.abc import Sequence
@@ -79,7 +80,10 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
             await call.warn(f"the reservation continues on {names_text(kept)}, where you may not end it")
         await call.write(json.dumps({"id": args.end}) + "\n" if args.json else "")
     else:
-        found = await api.reservations(all_users=args.all, attendance=(attendance := Attendance()))
+        attendance = Attendance()
+        found, withdrawn = await asyncio.gather(api.reservations(all_users=args.all, attendance=attendance), api.withdrawals())
+        for line in withdrawn:
+            await call.warn(line)
         absent = await api.absent(attendance)
         if args.all:
             await _warn_of_hidden(api, found, absent.names, call)

@@ -123,7 +123,8 @@ class Reserving:
         made = await self.make(wanted, [one.node for one in ranked], count, where)
         sizes = (state_of_answer(one.node, one.facts, 0, 0, None) for one in ranked if one.node in made.nodes)
         cpus = sum(holds.charged_cpus(made, size.cores, size.capacity.memory_bytes) for size in sizes)
-        hours = cpus * (request.duration_s + holds.owed_s(made, now_at, made.ends_at)) / 3600
+        waiting_s = holds.WAITING_RATE * max(0.0, begins_at - now_at)
+        hours = cpus * (request.duration_s + waiting_s + holds.owed_s(made, now_at, made.ends_at)) / 3600
         warning = (
             f"while unused, it costs you about {hours:.2f} core hours, but your budget has {left_hours:.2f} left; "
             "nodes withdraw the reservation once the budget is spent, so ask an administrator for more"
@@ -185,6 +186,10 @@ class Reserving:
             attendance.note_failure(node)
         return found
 
+    async def withdrawals(self) -> dict[str, str]:
+        """Return, by id, where and why reservations of the user were withdrawn."""
+        return await self._registry.withdrawals() if self._registry else {}
+
     async def _labels(self, where: str, attendance: Attendance, reservation: str = "") -> set[tuple[str, str]]:
         """Return (node, label) for all reservations, or for those with one id."""
         return {
@@ -218,9 +223,11 @@ class Reserving:
         ]
         return found, failed
 
-    def _not_found(self, reservation: str, where: str, failed: Sequence[str]) -> XosError:
+    async def _not_found(self, reservation: str, where: str, failed: Sequence[str]) -> XosError:
         if late := Absent(tuple(failed)) or self._pool.late(where):
             return TryLater(late.line(f"reservation {reservation} may be there"), "try again")
+        if why := (await self.withdrawals()).get(reservation):
+            return NotFound(why, "see `xos reserve`")
         return NotFound(f"no node that answers has a reservation {reservation} of yours", "see `xos reserve`")
 
     async def _to_end(self, reservation: str, user: str) -> tuple[str, list[str]]:
@@ -229,7 +236,7 @@ class Reserving:
         listed, failed = await self._list(having, all_users=True)
         found = [one for one in listed if one.hold.id == reservation and user in ("", one.hold.user)]
         if not found:
-            raise self._not_found(reservation, holds.FACT, failed)
+            raise await self._not_found(reservation, holds.FACT, failed)
         user, *others = sorted({one.hold.user for one in found if one.may_end}) or [found[0].hold.user]
         if others:
             raise UsageError(
@@ -265,7 +272,7 @@ class Reserving:
         listed, failed = await self._list(await self._labels(where, Attendance(), spec.reservation), all_users=False)
         whys = [holds.why_too_small(one.hold, spec) for one in listed if one.hold.id == spec.reservation]
         if not whys:
-            raise self._not_found(spec.reservation, where, failed)
+            raise await self._not_found(spec.reservation, where, failed)
         if all(whys):
             raise UsageError(whys[0])
 

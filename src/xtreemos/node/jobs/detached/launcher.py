@@ -110,6 +110,7 @@ class Launcher(JobHook, Component):
         anchored = dataclasses.replace(
             hooks,
             anchors=functools.partial(self._foreground.anchors, vo),
+            told_held=lambda held: self._reservations.note_held(vo, held),
             told_anchors=functools.partial(self._foreground.hear_manager, vo),
         )
         self.by_vo[vo] = self._connect(vo, own, runtime.fabric, anchored)

@@ -49,7 +49,7 @@ from xtreemos.aem.pace import Pace
 from xtreemos.aem.scheduling.fairshare import next_on_node
 from xtreemos.aem.scheduling.family import lent_to
 from xtreemos.aem.scheduling.holds import Book
-from xtreemos.aem.scheduling.model import Request
+from xtreemos.aem.scheduling.model import Request, Resources
 from xtreemos.aem.scheduling.tenants import Wanted
 from xtreemos.aem.status import has_lost_data
 from xtreemos.errors import NotFound, TryLater, XosError
@@ -129,6 +129,8 @@ class Hooks:
     card: Callable[[], dict[str, Any]] = dict
     save_s: Callable[[str, int], float | None] = lambda _job, _attempt: None
     """See `Live.save_s`."""
+    told_held: Callable[[Mapping[str, Resources]], None] = lambda _held: None
+    """See `ReportReply.held`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -233,6 +235,7 @@ class NodeJobs:
         self._manager_moves = False
         self._preempt: Collection[Key] = ()
         self._wanted: tuple[Wanted, ...] = ()
+        self._has_held_room = False
         self._replied_s = -math.inf
         self._is_in_dialogue = False
         """The last reply followed another within AWAY_S."""
@@ -631,8 +634,9 @@ class NodeJobs:
                 await asyncio.sleep(model.BEAT_S / 2)  # no manager right now: ask again soon, but not in a storm
                 continue
             if not more:
+                is_busy = self._held or self._wanted or self._has_held_room
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(model.BEAT_S if self._held or self._wanted else model.IDLE_BEAT_S):
+                    async with asyncio.timeout(model.BEAT_S if is_busy else model.IDLE_BEAT_S):
                         await self._wake_report.wait()
 
     async def _report_once(self) -> bool:
@@ -652,6 +656,9 @@ class NodeJobs:
         self._compare_clocks(reply, now_s, now_at, now_s - report.clock_s)
         self._manager_moves, self._wanted, self._preempt = reply.moves, reply.wanted, reply.preempt
         self._teller.hear(reply)
+        if reply.held or self._has_held_room:
+            self._has_held_room = bool(reply.held)
+            self._hooks.told_held(reply.held)
         for waiting in () if reply.want_facts else announcing:
             waiting.set()
         self._is_in_dialogue, self._replied_s = now_s - self._replied_s < model.AWAY_S, now_s
