@@ -184,3 +184,16 @@ def test_the_managers_memory_and_logs_level_off(monkeypatch):
         assert max(world.fabric.streams[name].used_bytes for name in (SUBMIT_STREAM, LOG_STREAM)) < 20_000
 
     play(story, job_s=0.01)
+
+
+def test_a_question_does_not_delay_the_next_one(monkeypatch):
+    monkeypatch.setattr(driver, "GATHER_S", 0.2)
+
+    async def story(world):
+        await world.client.list_jobs()
+        began_s = world.now_s()
+        for _ in range(20):
+            await world.client.list_jobs()
+        assert world.now_s() - began_s < 10 * driver.GATHER_S
+
+    play(story)

@@ -420,7 +420,10 @@ class _Leader:
         pace = Pace(GATHER_S)
         while True:
             await pace.wait()
+            last, only_questions = self._last, all(isinstance(event, Asked) for event in self._inbox)
             await self._turn(machine, tasks)
+            if only_questions and self._last == last:  # nothing was appended, so the next turn has no reason to wait
+                pace = Pace(GATHER_S)
             if self._rows_wanted is not None and not self._rows_wanted.done():
                 self._rows_wanted.set_result((self._seq, machine.rows()))
             self._rows_wanted = None
