@@ -25,12 +25,11 @@ from nacl.signing import SigningKey, VerifyKey
 
 from xtreemos.vo.model import SKEW_S
 from xtreemos.xtreemfs.errors import CapabilityRefused, FsError, SessionEnded, SignerUnknown
-from xtreemos.xtreemfs.model import BlockCapability, Capability, SessionToken
+from xtreemos.xtreemfs.model import SIGNATURE_BYTES, BlockCapability, Capability, SessionToken
 
 CAPABILITY_DOMAIN = b"xos-capability-v1|"
 BLOCK_DOMAIN = b"xos-capability-block-v1|"
 SESSION_DOMAIN = b"xos-client-session-v1|"
-SIGNATURE_BYTES = 64
 SEAL_BYTES = 16
 RECORD_BYTES_MAX = 2048
 VERIFIED_MAX = 16384

@@ -42,6 +42,7 @@ CHECKPOINTS_PREFIX = filescope.CHECKPOINTS_PREFIX
 COPIES_OF_NEW = 2
 """Copies of files in new homes and volumes whose maker does not say how many. It is a wish: files get the second one when a second machine gives space."""
 SUM_BYTES = 16 * 1024  # bytes under one checksum
+SIGNATURE_BYTES = 64  # before a signed record; not in `capability`, so that a mount does not load libsodium
 
 NOBODY = 65534
 

@@ -12,11 +12,10 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
-from xtreemos.xtreemfs.capability import SIGNATURE_BYTES
 from xtreemos.xtreemfs.client import gridtime
 from xtreemos.xtreemfs.fuse import acl
 from xtreemos.xtreemfs.fuse.errors import FuseError
-from xtreemos.xtreemfs.model import Attr, Capability, Layout
+from xtreemos.xtreemfs.model import SIGNATURE_BYTES, Attr, Capability, Layout
 from xtreemos.xtreemfs.protocol import Grant, Update
 from xtreemos.xtreemfs.protocol_ahead import SetAttr
 

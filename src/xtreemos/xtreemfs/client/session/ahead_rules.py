@@ -18,7 +18,6 @@ import msgspec
 from xtreemos.foundation.clocks import boot_clock_s as now_s
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs import protocol_ahead as pa
-from xtreemos.xtreemfs.capability import SIGNATURE_BYTES
 from xtreemos.xtreemfs.client import identity
 from xtreemos.xtreemfs.client.cache.attributes import Changed, Permit
 from xtreemos.xtreemfs.client.cache.inodes import Inode
@@ -32,7 +31,17 @@ from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.constants import UNIQUE_RESEND
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.lease import holder_model as h
-from xtreemos.xtreemfs.model import LINKS_MAX, Attr, BlockCapability, Capability, Layout, Level, make_ino, volume_of
+from xtreemos.xtreemfs.model import (
+    LINKS_MAX,
+    SIGNATURE_BYTES,
+    Attr,
+    BlockCapability,
+    Capability,
+    Layout,
+    Level,
+    make_ino,
+    volume_of,
+)
 
 log = logging.getLogger(__name__)
 

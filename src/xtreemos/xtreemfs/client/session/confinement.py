@@ -14,10 +14,9 @@ import msgspec
 
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.authority import Authority
-from xtreemos.xtreemfs.capability import SIGNATURE_BYTES
 from xtreemos.xtreemfs.directory import Directory
 from xtreemos.xtreemfs.errors import FsError
-from xtreemos.xtreemfs.model import Attr, Layout, SessionToken, make_ino, volume_of
+from xtreemos.xtreemfs.model import SIGNATURE_BYTES, Attr, Layout, SessionToken, make_ino, volume_of
 from xtreemos.xtreemfs.protocol_ahead import Block
 
 _token: Final = msgspec.msgpack.Decoder(SessionToken).decode
