@@ -25,6 +25,7 @@ from xtreemos.console import local
 from xtreemos.console.agent import Agent
 from xtreemos.console.session import Session
 from xtreemos.console.snapshots import Snapshots
+from xtreemos.foundation.daemon import tune_collector
 from xtreemos.foundation.paths import agent_dir
 
 JOBS, MEMBERS, MACHINES = 10_000, 10_000, 1000
@@ -59,6 +60,7 @@ async def fill(session: Session, first: int) -> str:
 
 
 async def measure() -> None:
+    tune_collector()  # as `xos console` does
     session = await Session.of(WithManyMachines(agent_dir() / "agent.sock"))
     job, *_ = await asyncio.gather(*(fill(session, first) for first in range(AT_ONCE)))
     async with local.serving(session, 0, lambda _link: None) as link:

@@ -31,10 +31,12 @@ async def _serve(vo: str | None, port: int, *, opens: bool) -> None:
     from xtreemos.console.session import Session
     from xtreemos.foundation import loopback
     from xtreemos.foundation.cancelling import Tasks
+    from xtreemos.foundation.daemon import tune_collector
 
     async def warn(line: str) -> None:
         fs_text.note(line)
 
+    tune_collector()
     session = await Session.of(Agent(context.agent_socket((await context.agent_call("whoami", vo=vo))["vo"])))
     await session.check()
     stop, beside = asyncio.Event(), Tasks()

@@ -50,7 +50,7 @@ class Agent:
         found: list[T] = []
         async with self.opened(method, params, CALL_S) as call:
             while (frame := await call.receive()).kind is not Kind.RESULT:
-                found += [msgspec.convert(row, kind) for row in frame.body]
+                found += msgspec.convert(frame.body, list[kind])  # type: ignore[valid-type]  # a type that is made at run time
             return found, frame.body
 
     async def cda(self, method: str, /, **params: object) -> Any:

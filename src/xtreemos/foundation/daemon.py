@@ -35,11 +35,19 @@ def take_descriptors() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (_OPEN_MAX if hard == resource.RLIM_INFINITY else hard, hard))
 
 
+def tune_collector() -> None:
+    """Let the garbage collector run rarely, and skip all that exists now. Call this after the imports.
+
+    A full collection walks every object of every module, which takes longer than most requests, and what requests leave behind is
+    freed without it but for a little.
+    """
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(YOUNG_MAX, ROUNDS, ROUNDS)
+
+
 def run_daemon(main: Coroutine[Any, Any, T]) -> T:
     """Run `main` to its end; return what it returns. All that the process needs is imported by now.
-
-    The collector leaves all that alone: a full collection walks every object of every module, which takes longer than most requests, and
-    what requests leave behind is freed without it but for a little.
 
     Freed blocks up to LARGE_BYTES are used again, SPARE_BYTES of them at most: glibc would give them back, and the kernel clear each anew
     (of 1 MiB: 0.6 ms instead of 0.1).
@@ -47,9 +55,7 @@ def run_daemon(main: Coroutine[Any, Any, T]) -> T:
     if platform.HAS_LINUX_CALLS and hasattr(libc := ctypes.CDLL(None), "mallopt"):
         libc.mallopt(_M_MMAP_THRESHOLD, LARGE_BYTES)
         libc.mallopt(_M_TRIM_THRESHOLD, SPARE_BYTES)
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(YOUNG_MAX, ROUNDS, ROUNDS)
+    tune_collector()
     return _run_loop(main)
 
 

@@ -22,6 +22,7 @@ from xtreemos.errors import XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation import portable
 from xtreemos.foundation.cancelling import until_one_ends
+from xtreemos.foundation.daemon import tune_collector
 from xtreemos.foundation.keyring import KeyringFailed, join_new_session
 from xtreemos.foundation.paths import agent_dir, find_grid_dir
 
@@ -72,6 +73,7 @@ def main() -> None:
     line.setblocking(False)
     with open(os.devnull) as null:
         os.dup2(null.fileno(), 0)
+    tune_collector()
     asyncio.run(_serve(line))
 
 
