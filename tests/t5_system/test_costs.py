@@ -6,6 +6,7 @@ The lab is a new one, because the rules, users and jobs of other tests would add
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
 
@@ -75,3 +76,17 @@ def test_a_plain_job_stays_within_its_counts(counted, kind):
     assert not excess
     assert all(lowest[daemon, field] for daemon in NODES for field in ("calls", "messages", "modules")), "the counters work"
     assert kind == "start" or (lowest["xosd", "syncs"] and lowest["jobd", "syncs"]), "a detached job is durable"
+
+
+def test_a_node_does_not_list_the_ends_that_the_manager_knows(counted):
+    grid, _files = counted
+
+    def calls() -> float:
+        return measure(*counted, "xos ps --all", TASKS)["xosd", "calls"]
+
+    before = min(calls(), calls())
+    grid.out(COMMANDS["task"][0])
+    until(lambda: calls() - before < 1, "an ended task costs its node no call")
+    listed = json.loads(grid.out("xos ps --all --json"))[-1]
+    [named] = json.loads(grid.out(f"xos ps --json {listed['array']}.{listed['index']}"))
+    assert listed == named, "the node's report, which a named job gets, adds nothing"

@@ -38,6 +38,8 @@ OF_MANAGER: Final = (
 )
 """The fields that the VO's manager reports of every detached job."""
 # fmt: on
+OF_LISTING: Final = (*OF_MANAGER, "array", "index", "parent")
+"""The same in a listing. The last three are None for most jobs, whose statuses thus need no copy to say so."""
 
 
 NOT_RESTORED = "no node can restore its checkpoint"
@@ -73,7 +75,7 @@ class EarlierAttempt(msgspec.Struct, frozen=True):
     what: str
 
 
-class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The state of one job, or of one task of an array. Times are seconds since 1970."""
 
     job: str
@@ -160,12 +162,12 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return msgspec.convert({**known, "reported": tuple(row), "newer": newer}, cls)
 
     @classmethod
-    def from_manager(cls, view: Mapping[str, Any]) -> JobStatus:
+    def from_manager(cls, view: Mapping[str, Any], reported: tuple[str, ...] = OF_MANAGER) -> JobStatus:
         """Decode the manager's view of a detached job (`Machine.view`). A job that ended without a program gets an exit record."""
         state, record = view.get("state", "queued"), view.get("exit") or None
         if record is None and state == "ended":
             record = {"code": None, "signal": None, "reason": view.get("reason") or view.get("outcome")}
-        cpu_s, memory_bytes = usage_of(record or {})
+        cpu_s, memory_bytes = usage_of(record) if record else (0.0, 0)
         reason = view.get("reason") or ""
         before, won_by, ancestors = view.get("before", ()), view.get("won_by"), view.get("ancestors", [])
         return cls(
@@ -194,14 +196,14 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             exit=record,
             outcome=view.get("outcome"),
             was_skipped=view.get("skipped") or released_texts.says_skipped(reason),  # also for a row that an earlier manager stored
-            awaits_turn=view.get("awaits_turn", released_texts.says_awaiting_turn(reason)),
+            awaits_turn=view["awaits_turn"] if "awaits_turn" in view else released_texts.says_awaiting_turn(reason),
             cpu_s=cpu_s,
             memory_bytes=memory_bytes,
             step=msgspec.convert(view["step"], FlowStep) if view.get("step") else None,
             seq=view.get("seq", 0),
             first_seq=view.get("first_seq") or view.get("seq", 0),
             parts=view.get("parts", 0),
-            reported=OF_MANAGER,
+            reported=reported,
         )
 
     def to_wire(self) -> dict[str, Any]:

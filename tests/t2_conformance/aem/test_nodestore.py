@@ -323,9 +323,11 @@ def test_the_history_is_the_asker_s_newest_first_bounded_and_without_what_never_
     for at, job in enumerate((A, B, C, D)):
         store.ended([exited(job)], 10.0 + at)
     store.ended([Ended(E, 1, Cause.REFUSED, "full")], 20.0)
-    assert [one.job for one in store.history(VO, "alice", 0.0, 9)] == [B, A]
-    assert [one.job for one in store.history(VO, None, 11.0, 9)] == [C, B]
-    assert [one.job for one in store.history(VO, None, 0.0, 1)] == [C]
+    assert [one.job for one in store.history(VO, "alice", 0.0, 9)[0]] == [B, A]
+    assert [one.job for one in store.history(VO, None, 11.0, 9)[0]] == [C, B]
+    assert [one.job for one in store.history(VO, None, 0.0, 1)[0]] == [C]
+    assert store.history(VO, None, 0.0, 1, {C}) == ([], True)
+    assert store.history(VO, "alice", 0.0, 9, {A, B}) == ([], False)
     plan = store._db.execute("EXPLAIN QUERY PLAN SELECT 1 FROM attempt WHERE state IN ('ended', 'refused') AND ended_at >= 1").fetchall()
     assert "attempt_ended" in str(plan)
 

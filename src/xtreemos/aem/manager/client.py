@@ -176,7 +176,7 @@ class JobsClient:
     async def list_jobs(
         self, *, everybody: bool = False, ended: bool = False, array: str = "", since_at: float | None = None
     ) -> list[dict[str, Any]]:
-        """Return views (see Machine.view) of one's own jobs, oldest first; `everybody` works for administrators of the VO; with `array` of its tasks.
+        """Return brief views (see Machine.view) of one's own jobs, oldest first; `everybody` works for administrators of the VO; with `array` of its tasks.
 
         `ended` adds the jobs that ended within a day or since `since_at`, and all other tasks of their arrays.
         """
@@ -184,7 +184,8 @@ class JobsClient:
         more = True
         while more:
             behind = {"after": jobs[-1]["seq"], "after_job": jobs[-1]["job"]} if jobs else {}
-            page = await self._ask("list", {"all": everybody, "ended": ended, "array": array, "since_at": since_at, **behind})
+            asked = {"all": everybody, "ended": ended, "array": array, "since_at": since_at, "brief": True}
+            page = await self._ask("list", asked | behind)
             jobs += page["jobs"]
             more = page["more"]
         return [job for job in jobs if not array or array_of(job["job"]) == array]  # an older manager lists all

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import operator
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -109,6 +110,13 @@ from xtreemos.foundation.clocks import span
 from xtreemos.foundation.dayclock import median
 from xtreemos.foundation.placed import Question
 from xtreemos.names import ARRAY_TASKS_MAX, array_of, check_job, is_job, member_of, task_index
+
+_RARE: Final = (
+    "losses", "moves", "restarts", "before", "step", "ancestors", "skipped", "label", "command", "notes", "first_seq", "parts",
+    "preemption",
+)  # fmt: skip
+"""The fields of a row that a brief view leaves out while they are empty."""
+_rare_of: Final = operator.attrgetter(*_RARE)
 
 HOLD_S: Final = 5.0
 """A question that waits for submissions still to arrive is answered with an error after this."""
@@ -1271,6 +1279,7 @@ class Machine:
         room = model.MESSAGE_BYTES_MAX
         since_at = params.get("since_at")
         recent: set[str] | None = None  # the arrays with a recent task: a pass over all jobs, which most pages do not need
+        view_of = self._brief_view if params.get("brief") else self.view
         for job in self._jobs.values():
             row = job.row
             if array and array_of(row.job) != array:
@@ -1286,7 +1295,7 @@ class Machine:
                     recent = {array_of(name) for name, one in self._jobs.items() if self._is_recent(one, since_at)}
                 if array_of(row.job) not in recent:
                     continue
-            room -= len(msgspec.msgpack.encode(view := self.view(job)))
+            room -= len(msgspec.msgpack.encode(view := view_of(job)))
             if len(views) >= limit or (views and room < 0):
                 return {"jobs": views, "more": True}
             views.append(view)
@@ -1423,17 +1432,26 @@ class Machine:
     def view(self, job: Job) -> dict[str, Any]:
         """Return a job as users see it: see docs of `xos ps --json`."""
         row = job.row
-        started_at = self._sites.origin.started_at(job) if row.state is State.HANDED else job.started_at
         return {
-            "job": row.job, "user": row.user, "name": row.name, "state": self._shown_state(job), "node": row.node,
-            "attempt": row.attempt, "losses": row.losses, "retry": row.retry, "cancelled": row.cancelled,
-            "submitted_at": row.submitted_at, "started_at": started_at, "outcome": row.outcome, "exit": row.exit,
-            "reason": self._shown_reason(job), "seq": row.seq, "moves": row.moves,
-            "always": job.always, "restarts": row.restarts, "before": row.before, "among": row.among, "step": row.step,
-            "ancestors": row.ancestors, "has_rights": self._access.lasts(job, self._now_s),
-            "skipped": row.skipped, "awaits_turn": self._awaits_turn(job), "label": row.label, "command": row.command,
-            "notes": row.notes, "first_seq": row.rank, "parts": row.parts, "won_by": row.won_by, "preemption": row.preemption,
+            **self._brief_view(job), **dict(zip(_RARE, _rare_of(row), strict=True)), "first_seq": row.rank, "always": job.always,
+            "retry": row.retry, "cancelled": row.cancelled, "has_rights": self._access.lasts(job, self._now_s),
         }  # fmt: skip
+
+    def _brief_view(self, job: Job) -> dict[str, Any]:
+        """Return a view from which `JobStatus.from_manager` makes the same status, with half the fields for most jobs."""
+        row = job.row
+        started_at = self._sites.origin.started_at(job) if row.state is State.HANDED else job.started_at
+        view = {
+            "job": row.job, "user": row.user, "name": row.name, "state": self._shown_state(job), "node": row.node,
+            "attempt": row.attempt, "submitted_at": row.submitted_at, "started_at": started_at, "outcome": row.outcome,
+            "exit": row.exit, "reason": self._shown_reason(job), "seq": row.seq, "among": row.among, "won_by": row.won_by,
+            "awaits_turn": self._awaits_turn(job),
+        }  # fmt: skip
+        if any(rare := _rare_of(row)):
+            view.update(itertools.compress(zip(_RARE, rare, strict=True), rare))
+        if job.always:
+            view["always"] = True
+        return view
 
     def _awaits_turn(self, job: Job) -> bool:
         """Tell whether a job waits although no node has been found unfit for it."""
@@ -1443,7 +1461,7 @@ class Machine:
         if job.row.state is State.HANDED:
             return self._sites.origin.shown(job)[0]
         if job.row.state is not State.PLACED:
-            return job.row.state.value
+            return str(job.row.state)
         if self._is_away(job):
             return "away"
         return "running" if job.started_at is not None else "starting"

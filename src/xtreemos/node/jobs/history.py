@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from typing import Any
 
+import msgspec
+
 from xtreemos.aem.manager.model import Cause
 from xtreemos.aem.status import OF_NODE, JobStatus, usage_of
 from xtreemos.foundation.jobd.reasons import REASON_SITE
@@ -12,6 +14,12 @@ from xtreemos.node.jobs.detached.nodestore import Attempt
 
 ROWS_MAX = 2000
 """Of one answer: the latest. They must fit one frame."""
+
+
+class Known(msgspec.Struct):
+    """The parameter of `job.list` with the jobs whose ends the caller has from the manager."""
+
+    known: frozenset[str] = frozenset()
 
 
 def rows(ended: Iterable[Attempt], node: str, live: Container[str]) -> list[JobStatus]:

@@ -17,7 +17,7 @@ from xtreemos.aem.jobspec import JobSpec, from_wire, to_wire
 from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.fabric.caller import Caller, CallerKind
-from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.fabric.rpc import Handler, ServerCall, params_as
 from xtreemos.foundation.accounts import Account
 from xtreemos.foundation.frames import CHUNK_BYTES, WINDOW_BYTES, Kind
 from xtreemos.node.component import Component
@@ -223,9 +223,10 @@ class JobService(Component):
         return {}
 
     async def list(self, call: ServerCall) -> Any:
-        """`job.list {everybody?, since_at?, moves?}` of a user: `{jobs, more?}`, the caller's jobs here, or for an administrator everybody's.
+        """`job.list {everybody?, since_at?, known?, moves?}` of a user: `{jobs, more?}`, the caller's jobs here, or for an administrator everybody's.
 
         With `since_at` (seconds since 1970) also the latest 2,000 that ended since then; `more`: there may be others. A node keeps them for 7 days.
+        Of these, it leaves out the jobs whose ids are in `known`.
         With `moves` those that run have `movable`, and `stays`: why not.
         """
         everybody = bool(call.params.get("everybody")) and call.caller.has_role("admin")
@@ -239,9 +240,10 @@ class JobService(Component):
         if not isinstance(since_at, int | float):
             return {"jobs": [row.to_wire() for row in rows]}
         whose = None if everybody else call.caller.name
-        ended = await self.jobs.commit.do(self.jobs.store.history, call.caller.vo, whose, since_at, history.ROWS_MAX)
+        known = params_as(call, history.Known).known
+        ended, more = await self.jobs.commit.do(self.jobs.store.history, call.caller.vo, whose, since_at, history.ROWS_MAX, known)
         rows = [*history.rows(ended, self.jobs.node, set(self.jobs.live)), *rows]
-        return {"jobs": [row.to_wire() for row in rows], "more": len(ended) == history.ROWS_MAX}
+        return {"jobs": [row.to_wire() for row in rows], "more": more}
 
     async def wait(self, call: ServerCall) -> Any:
         """`job.wait {job, attempt?}` of a user: the exit record of a job, when it has ended."""

@@ -195,7 +195,7 @@ class Keeping(JobHook):
         """Return how often to save a job whose user does not say, and whose checkpoint takes so long."""
         if wanted_s := self._usual_s(vo):
             return wanted_s
-        history = await self._jobs.commit.do(self._jobs.store.history, vo, None, time.time() - KEEP_ENDED_S, KEEP_ENDED_MAX // 25)
+        history, _more = await self._jobs.commit.do(self._jobs.store.history, vo, None, time.time() - KEEP_ENDED_S, KEEP_ENDED_MAX // 25)
         return interval_s(cost_s, deaths_in(history))
 
     async def ended(self, running: Running, cause: Cause) -> None:

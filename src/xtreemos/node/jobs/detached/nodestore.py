@@ -453,16 +453,21 @@ class NodeStore:
             asked = "SELECT ancestors FROM attempt WHERE job = ? AND vo = ? AND state != 'refused' AND ancestors IS NOT NULL"
             return [text.split() for (text,) in self._db.execute(asked, (job, vo))]
 
-    def history(self, vo: str, user: str | None, since_at: float, limit: int) -> list[Attempt]:
+    def history(
+        self, vo: str, user: str | None, since_at: float, limit: int, known: Collection[str] = ()
+    ) -> tuple[list[Attempt], bool]:
         """Return the latest attempts of a VO (with `user`: that are this user's) that ended since then, newest first.
 
         Not those that certainly never ran here: their job was started elsewhere, or its caller was told.
+        Those of `known` jobs count against `limit` but are left out. The second result tells whether `limit` was reached.
         """
         where = (  # the first term is that of the index, word for word: else SQLite reads the whole table
             "state IN ('ended', 'refused') AND state = 'ended' AND ended_at >= ?3 AND vo = ?1 AND (?2 IS NULL OR user = ?2)"
             " AND cause != 'refused' ORDER BY ended_at DESC LIMIT ?4"
         )
-        return self._select(where, (vo, user, since_at, limit))
+        with self._lock:
+            rows = self._db.execute(f"SELECT {_COLUMNS} FROM attempt WHERE {where}", (vo, user, since_at, limit)).fetchall()  # noqa: S608  # our own text
+        return [_attempt(row) for row in rows if row[0] not in known], len(rows) == limit
 
     def last_ends(self, vo: str) -> dict[str, float]:
         """Return when the last attempt of each user of a VO has ended."""

@@ -19,13 +19,15 @@ from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, ANYBODY, SMALL_MAX, Need
 from xtreemos.aem.discovery.nodes import GATHER_S, Candidate
 from xtreemos.aem.manager.model import JobUnknown, NoManager
-from xtreemos.aem.status import JobStatus
+from xtreemos.aem.status import OF_LISTING, JobStatus
 from xtreemos.errors import NotFound, PermissionRefused, Unreachable, UsageError, XosError
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.names import array_of, check_job, is_job, split_name
 
 LIST_S: Final = 5.0
 RETRY_S: Final = 0.2
+ENDS_MAX: Final = 2000
+"""A node lists no more ended jobs than this."""
 T = TypeVar("T")
 
 
@@ -67,10 +69,21 @@ def _nodes_of(jobs: Sequence[str], managed: Iterable[JobStatus], own: Mapping[st
     return {known[job] for job in jobs} if all(job in known for job in jobs) else None
 
 
+def _ends_by_node(managed: Iterable[JobStatus]) -> dict[str, list[str]]:
+    """Return the latest jobs that have ended on each node. The manager decides how they ended, so the node need not list them. Pure."""
+    ends: dict[str, list[str]] = {}
+    for status in managed:
+        if status.node and status.has_ended:
+            ends.setdefault(status.node, []).append(status.job)
+    return {node: jobs[-ENDS_MAX:] for node, jobs in ends.items()}
+
+
 def mark_parents(statuses: Sequence[JobStatus], also_living: Iterable[str] = ()) -> list[JobStatus]:
     """Return the statuses with their `parent` filled in. Pure."""
     living = {status.job for status in statuses if not status.has_ended}.union(also_living)
-    return [status.having(parent=status.parent_among(living)) for status in statuses]
+    return [
+        one if one.reported is OF_LISTING and not one.ancestors else one.having(parent=one.parent_among(living)) for one in statuses
+    ]
 
 
 def subtrees(statuses: Iterable[JobStatus], jobs: Iterable[str]) -> list[JobStatus]:
@@ -116,7 +129,10 @@ class JobFinder:
         located: asyncio.Future[set[str] | None] = asyncio.get_running_loop().create_future()
         if not jobs:
             located.set_result(None)
-        of_nodes = asyncio.ensure_future(self._claims(where, need, asked, attendance or Attendance(), located))
+        ends: asyncio.Future[dict[str, list[str]]] = asyncio.get_running_loop().create_future()
+        if ended_since is None or jobs is not None:
+            ends.set_result({})
+        of_nodes = asyncio.ensure_future(self._claims(where, need, asked, attendance or Attendance(), located=located, ends=ends))
         try:
             managed = await (
                 self._detached.statuses(everybody=all_users, ended_since=ended_since, attendance=attendance)
@@ -125,6 +141,8 @@ class JobFinder:
             )
             if jobs:
                 located.set_result(_nodes_of(jobs, managed, self._core.locator.own()))
+            if not ends.done():
+                ends.set_result(_ends_by_node(managed))
             claims = await of_nodes
         finally:
             await cancel_all([of_nodes])
@@ -134,10 +152,19 @@ class JobFinder:
         started = {claim.job for claim in believed}
         waiting = [status for status in (*self._core.waiting(), *self._core.unreachable()) if status.job not in started]
         found = mark_parents(mark_arrays(combine(managed, believed) + waiting))
+        if spared := {job for on_node in ends.result().values() for job in on_node}:  # add what their nodes would have reported
+            found = [status.having(vo=self._core.vo, pids=0) if status.job in spared else status for status in found]
         return sorted(found, key=lambda status: (status.started_at or status.submitted_at or 0.0, status.job))
 
     async def _claims(
-        self, where: str, need: Need, asked: dict[str, Any], attendance: Attendance, located: Awaitable[set[str] | None]
+        self,
+        where: str,
+        need: Need,
+        asked: dict[str, Any],
+        attendance: Attendance,
+        *,
+        located: Awaitable[set[str] | None],
+        ends: Awaitable[Mapping[str, list[str]]],
     ) -> list[JobStatus]:
         """Ask the nodes that may have jobs of the user. If these are many, ask only those on which the wanted jobs are `located`."""
         if (wanted := await located) is not None:
@@ -145,7 +172,11 @@ class JobFinder:
         nodes = await self.answering_nodes(where, attendance, need)
         if len(nodes) > SMALL_MAX and wanted is not None:
             nodes = [one for one in nodes if one.node in wanted]
-        calls = (self._core.pool.call(one.node, "job.list", asked, timeout_s=LIST_S) for one in nodes)
+        known = await ends
+        calls = (
+            self._core.pool.call(one.node, "job.list", asked | {"known": known.get(one.node, [])}, timeout_s=LIST_S)
+            for one in nodes
+        )
         claims = []
         for one, answer in zip(nodes, await asyncio.gather(*calls, return_exceptions=True), strict=True):
             if isinstance(answer, XosError):

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from xtreemos import urls
-from xtreemos.aem.status import JobStatus
+from xtreemos.aem.status import OF_LISTING, JobStatus
 from xtreemos.errors import NotFound
 from xtreemos.names import BadName, array_of, split_name, task_index
 
@@ -57,11 +57,12 @@ def mark_arrays(statuses: Sequence[JobStatus], known: Iterable[str] = ()) -> lis
 
     Tasks are known by what their ids have in common: by chance one pair of jobs in 2**45 does. `known`: arrays of which only one task may be listed.
     """
-    count = Counter(array_of(status.job) for status in statuses)
+    arrays = [array_of(status.job) for status in statuses]
+    count = Counter(arrays)
     count.update(dict.fromkeys(known, 2))
     return [
-        status.having(array=array_of(status.job), index=task_index(status.job))
-        if count[array_of(status.job)] > 1
-        else status.having(array=None, index=None)
-        for status in statuses
+        status.having(array=array, index=task_index(status.job))
+        if count[array] > 1
+        else (status if status.reported is OF_LISTING else status.having(array=None, index=None))
+        for status, array in zip(statuses, arrays, strict=True)
     ]

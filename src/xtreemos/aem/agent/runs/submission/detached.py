@@ -26,7 +26,7 @@ from xtreemos.aem.manager.model import LISTED_S, NoManager, PartsEnd, Turn, Turn
 from xtreemos.aem.manager.role import sign_role
 from xtreemos.aem.manager.signed import sign_submission
 from xtreemos.aem.manager.sites.client import AllSitesClient
-from xtreemos.aem.status import ExitRecord, JobStatus
+from xtreemos.aem.status import OF_LISTING, OF_MANAGER, ExitRecord, JobStatus
 from xtreemos.errors import NotFound, Unreachable, XosError
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.errors import FabricChanged
@@ -108,8 +108,8 @@ class Detached:
             self._learner.submitted(spec)
         return job
 
-    def _seen(self, views: Iterable[dict[str, Any]]) -> list[JobStatus]:
-        statuses = [JobStatus.from_manager(view) for view in views]
+    def _seen(self, views: Iterable[dict[str, Any]], reported: tuple[str, ...] = OF_MANAGER) -> list[JobStatus]:
+        statuses = [JobStatus.from_manager(view, reported) for view in views]
         if self._learner is not None:
             self._learner.saw(statuses)
         return statuses
@@ -126,7 +126,7 @@ class Detached:
         views = await self._client.list_jobs(everybody=everybody, ended=True, since_at=since_at)
         for head in itertools.chain(*self._client.absent().values()):
             (attendance or Attendance()).note_failure(head)
-        return self._seen(views)
+        return self._seen(views, OF_LISTING)
 
     def unless_absent(self, unknown: XosError) -> XosError:
         """Return the error for a job that was not found: `unknown`, or NoManager if a silent site may have it."""
