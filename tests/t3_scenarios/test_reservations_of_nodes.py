@@ -264,19 +264,9 @@ def test_all_memory_costs_all_cores(nodes):
 @pytest.mark.parametrize(("ended_s", "cost_s", "owes"), [(3000, 0, False), (7000, 3400, True), (7201, 3600, True), (12200, 5000, False)])
 def test_it_costs_at_least_the_time_in_which_it_kept_jobs_out_before_its_start(nodes, ended_s, cost_s, owes):
     asyncio.run(nodes.agent().make(msgspec.structs.replace(wish(), begins_at=NOW + 7200, ends_at=NOW + 14400), ["n1"], 1))
-    nodes.now_at += min(ended_s, 7200)
-    nodes.books["n1"]._stop_charging()
-    nodes.now_at = NOW + ended_s
-    cost_s += min(ended_s, 7200) / 10
+    nodes.now_at += ended_s
     asyncio.run(nodes.agent().give_back(R))
     assert (charged_s(nodes), "alice" in nodes.books["n1"].unused(VO)) == (pytest.approx(2 * cost_s), owes)
-
-
-def test_the_largest_future_reservation_costs_a_tenth_while_it_waits(nodes):
-    for name, cpus, at in ((R, 2.0, NOW + 7 * 86400), ("rbbbbbbbbbbbb", 1.0, NOW + 8 * 86400)):
-        asyncio.run(nodes.agent().make(msgspec.structs.replace(wish(name, cpus), begins_at=at, ends_at=at + 1), ["n1"], 1))
-    assert charged_s(nodes) == pytest.approx(0.2 * 86400)
-    assert nodes.books["n1"].unused(VO) == {"alice": Resources(0.2, 0, 1)}
 
 
 def test_held_room_is_charged_beside_running_jobs_while_the_manager_repeats_it(nodes):

@@ -25,11 +25,6 @@ from xtreemos.foundation.clocks import span
 from xtreemos.names import check_group, check_node, check_reservation, reservation_id
 
 ASSUMED_S: Final = 3600.0
-WAITING_RATE: Final = 0.1
-"""The part of its price that a reservation costs until it begins, since it keeps out the jobs whose time limit reaches into it.
-
-A charge for the jobs that really wait would let any member spend the holder's budget, and so end the reservation.
-"""
 LASTS_S_MAX: Final = 7 * 86400.0
 AHEAD_S_MAX: Final = 30 * 86400.0
 EACH_MAX: Final = 8

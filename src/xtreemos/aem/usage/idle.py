@@ -18,7 +18,7 @@ ENDED_MAX: Final = 4096
 class IdleRoom:
     """Turns samples into bookings. A sample counts until the next one, and for at most `valid_s`."""
 
-    def __init__(self, valid_s: float = math.inf) -> None:
+    def __init__(self, valid_s: float) -> None:
         self._valid_s = valid_s
         self._amounts: Mapping[Account, Resources] = {}
         self._since_s = self._until_s = -math.inf

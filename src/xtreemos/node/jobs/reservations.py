@@ -123,7 +123,6 @@ class Reservations(JobHook, Component):
         stored = load(self._path)
         self._kept = {one.id: one for one in stored.reservations}
         self._untold: Sequence[tuple[str, Notice]] = stored.untold
-        self._waiting_room = IdleRoom()
         self._held_room = defaultdict[str, IdleRoom](lambda: IdleRoom(AWAY_S))
         """By VO."""
         self._offered: dict[str, tuple[Hold, float]] = {}
@@ -199,19 +198,7 @@ class Reservations(JobHook, Component):
         for one, until_at in self._owing:
             if one.vo == vo and self._now_at() < until_at:
                 found[one.user] = found.get(one.user, ONE_SLOT) + Resources(one.cpus, one.memory_bytes)
-        for account, cost in self._waiting().items() if self._charged else ():
-            if account.vo == vo:
-                found[account.user] = found.get(account.user, ONE_SLOT) + cost
         return found
-
-    def _waiting(self) -> dict[Account, Resources]:
-        """Return what future reservations cost now. Only a user's largest counts, so that a weekly class pays once."""
-        most = defaultdict[Account, float](float)
-        for one in self._all().values():
-            if self._now_at() < one.begins_at:
-                account = Account(one.vo, one.user)
-                most[account] = max(most[account], holds.charged_cpus(one, *self._size(one.vo)))
-        return {account: Resources(holds.WAITING_RATE * cpus) for account, cpus in most.items()}
 
     def note_held(self, vo: str, held: Mapping[str, Resources]) -> None:
         """Charge the room that a VO's manager holds here, by user. The manager itself counts it in the fair share."""
@@ -222,7 +209,7 @@ class Reservations(JobHook, Component):
         offset_s = now_s - self._now_at()
         spans = [*self._ended, *((one, max(one.begins_at, made_at), one.ends_at) for one, made_at in self._charged.values())]
         sizes = {vo: self._size(vo) for vo in {one.vo for one, _from_at, _until_at in spans}}
-        idle = [one for room in (self._waiting_room, *self._held_room.values()) for one in room.bookings(offset_s)]
+        idle = [one for room in self._held_room.values() for one in room.bookings(offset_s)]
         return idle + [
             Booking(
                 Account(one.vo, one.user),
@@ -246,7 +233,6 @@ class Reservations(JobHook, Component):
                 self._ended.append((one, now_at, now_at + owed_s))
                 owing.append((one, now_at + owed_s))
         self._owing = owing
-        self._waiting_room.note(now_at, self._waiting())
 
     def _size(self, vo: str) -> tuple[float, int]:
         facts = self._jobs.facts(vo)
@@ -330,7 +316,6 @@ class Reservations(JobHook, Component):
         self._stop_charging()
         self._charged[wanted.id] = wanted, self._now_at()
         self._offered[wanted.id] = (wanted, boot_clock_s() + OFFER_S)
-        self._waiting_room.note(self._now_at(), self._waiting())
         self._changed()
         return {}
 

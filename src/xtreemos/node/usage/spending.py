@@ -12,7 +12,7 @@ from typing import Final
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Cause
-from xtreemos.aem.scheduling.holds import Hold
+from xtreemos.aem.scheduling.holds import ASSUMED_S, Hold
 from xtreemos.node.component import Component
 from xtreemos.node.jobs import auxiliary
 from xtreemos.node.jobs.hooks import JobHook
@@ -56,6 +56,10 @@ class Spending(JobHook, Component):
         """Raise OwnerRefuses if the budget of a reservation's user is spent."""
         if why := self.refusal(hold.vo, hold.user):
             raise OwnerRefuses(why, REMEDY, is_budget=True)
+
+    def why_void(self, hold: Hold) -> str:
+        """Return the spent budget that ends a reservation. A later one stays until it keeps jobs out: the budget may be renewed."""
+        return self.refusal(hold.vo, hold.user) if hold.begins_at < time.time() + ASSUMED_S else ""
 
     async def before_start(self, running: Running) -> None:
         if running.array or not running.is_attempt or (budget := self._worst(running.vo, running.user, running.gpus)) is None:

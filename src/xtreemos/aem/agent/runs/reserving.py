@@ -123,8 +123,7 @@ class Reserving:
         made = await self.make(wanted, [one.node for one in ranked], count, where)
         sizes = (state_of_answer(one.node, one.facts, 0, 0, None) for one in ranked if one.node in made.nodes)
         cpus = sum(holds.charged_cpus(made, size.cores, size.capacity.memory_bytes) for size in sizes)
-        waiting_s = holds.WAITING_RATE * max(0.0, begins_at - now_at)
-        hours = cpus * (request.duration_s + waiting_s + holds.owed_s(made, now_at, made.ends_at)) / 3600
+        hours = cpus * (request.duration_s + holds.owed_s(made, now_at, made.ends_at)) / 3600
         warning = (
             f"while unused, it costs you about {hours:.2f} core hours, but your budget has {left_hours:.2f} left; "
             "nodes withdraw the reservation once the budget is spent, so ask an administrator for more"
