@@ -179,6 +179,21 @@ def test_the_shutdown_of_a_killed_job_does_not_replace_its_checkpoint(grid):
 
 
 @pytest.mark.integrity
+def test_a_program_that_dies_just_before_a_save_keeps_its_last_checkpoint(grid):
+    job = run(grid, "cp /bin/sleep doomed; xos sub --node n2 --keep 3s -- ./doomed 600").strip()
+    until(lambda: job in grid.out("xos checkpoint"), "a checkpoint")
+    dies_unnoticed = """
+        set -e; pid=$(pgrep -x doomed)
+        echo 1 >$(findmnt -fno TARGET -t cgroup2)$(sed -n 's/^0:://p' /proc/$pid/cgroup)/cgroup.freeze; kill -9 $pid
+    """
+    grid.out(dies_unnoticed, user=None, node="n2")
+    assert grid.sh(f"xos wait {job}").returncode == 137
+    again = grid.out(f"xos restart {job} --node n2").strip()
+    until(lambda: not grid.sh("pgrep -x -r S doomed", user=None, node="n2").returncode, "the program runs again")
+    grid.sh(f"xos kill -9 {again}; xos wait {again}")
+
+
+@pytest.mark.integrity
 def test_again_runs_a_kept_task_from_its_beginning_under_its_id_and_leaves_the_repaired_file(grid):
     script = r"""
         echo 'echo begins; echo bad >>input; echo $XOS_JOB >job; grep -q good input || sleep 1000' >script
