@@ -200,10 +200,10 @@ async def customizes(start):
 def test_a_spare_sandbox_is_taken_only_if_nothing_of_a_hook_is_lost(kit, monkeypatch, prepare, takes_spare):
     kinds, orders = [], []
 
-    def take(kind, sid):
+    def take(kind, running):
         """One spare waits: the one that was made for the first job."""
         kinds.append(kind)
-        return Spare("spare-1", kind, sid, 0.0) if kinds[1:] == kinds[:1] else None
+        return Spare("spare-1", kind, running.sid, 0.0) if kinds[1:] == kinds[:1] else None
 
     async def on_start(call):
         orders.append(call.params["order"])

@@ -85,7 +85,8 @@ def test_when_memory_runs_out_the_user_above_his_booking_is_killed_and_told_why(
         (modest,) = begin(both, "bob", f'python3 -c "{grow}"', options="--memory 500M")
         (greedy,) = begin(both, "alice", f'python3 -c "{hold}"')
         until(lambda: both.out(f"xos logs {greedy}").count("ready") == 6, "six processes")
-        scores = f"for pid in $(cat {JOBS}/vo=demo/user=alice/{greedy}.1/cgroup.procs); do cat /proc/$pid/oom_score_adj; done"
+        group = f"$(grep -lx $(pgrep -nu alice.demo -f 'os[.]fork') {JOBS}/vo=demo/user=alice/*/cgroup.procs)"  # it may be a spare
+        scores = f"for pid in $(cat {group}); do cat /proc/$pid/oom_score_adj; done"
         until(lambda: set(as_root(both, scores).split()) == {"1000"}, "the greedy user's scores")
         assert both.sh(f"xos kill -USR1 {modest}; xos wait {modest}", user="bob").returncode == 0
         done = both.sh(f"xos wait {greedy}")

@@ -33,6 +33,18 @@ def test_programs_that_follow_one_another_share_sandboxes_and_each_counts_only_i
     assert all(float(word.rstrip(",")) < 0.2 for word in grid.out(script).split()[1::2])
 
 
+def test_submitted_jobs_share_sandboxes_and_each_has_its_own_output_and_exit_code(grid):
+    program = """cut -d" " -f22 /proc/1/stat; (sleep 0.05; echo $0) & exit $0"""
+    script = f"for n in $(seq 9); do j=$(xos sub --node n2 -- sh -c '{program}' $n); xos wait $j >&2; echo $? $(xos logs $j); done"
+
+    def is_shared() -> bool:
+        codes, sandboxes, outputs = zip(*map(str.split, grid.out(script).splitlines()), strict=True)
+        assert codes == outputs == tuple("123456789")
+        return len(set(sandboxes)) < 9
+
+    until(is_shared, "two jobs have had the same sandbox")
+
+
 def test_the_page_cache_is_no_memory_of_a_job_and_costs_no_sandbox(grid):
     write = "dd if=/dev/zero of=/tmp/cached bs=1M count=40 status=none"
     job = grid.out(f"xos sub --node n2 --memory 256M -- sh -c '{write}; head -c 8M /dev/zero >/dev/shm/held; echo ready; sleep 1000'").strip()

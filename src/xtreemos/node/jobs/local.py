@@ -54,7 +54,7 @@ from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import CannotRestore, JobdRestarted, NodeFull, NoSuchJob, StartUnknown
 from xtreemos.node.jobs.running import SANDBOX, AwayBounds, Running, meta_of, running_of, split_key
 from xtreemos.node.jobs.sandbox import Sandboxes
-from xtreemos.node.jobs.spares import PIDS_MAX, Spares, kind_of
+from xtreemos.node.jobs.spares import PIDS_MAX, ShortSeries, Spares, kind_of
 from xtreemos.node.people.accounts import Guests
 
 log = logging.getLogger(__name__)
@@ -125,6 +125,7 @@ class LocalJobs:
         self._jobd_has_spares = False
         self.nests_groups = False
         self.spares = Spares(paths, self._cgroup_path, take_net, give_net)
+        self._series = ShortSeries()
         self._jobd: rpc.Peer | None = None
         self._lines = Lines(paths.jobd_socket)
         self.sandboxes = Sandboxes(paths, node, guests.shown)
@@ -285,6 +286,8 @@ class LocalJobs:
             with contextlib.suppress(NoSuchJob):  # its end is recorded already
                 if image := self.spec_of(running).image:
                     self._record(running, [remark_on_missing_program(image.name, self.node)])
+        if running.detached and running.is_attempt and not running.array:
+            self._series.note_end(Account(running.vo, running.user), running.started_at)
         await self.hooks.ended(running, cause)
         self._release(running)
         await self._tell()
@@ -303,7 +306,7 @@ class LocalJobs:
         if self._forgetting is None or self._forgetting.done():
             self._forgetting = self._beside.start(self._forget_all(), "forget")
         await asyncio.shield(self._forgetting)
-        is_removed = running.spare and jobs_folders.remove_if_bare(self.paths.jobs, running.key)
+        is_removed = running.spare and not running.detached and jobs_folders.remove_if_bare(self.paths.jobs, running.key)
         if not is_removed and (not running.detached or running.attempt == SANDBOX or running.arrives):
             await asyncio.to_thread(jobs_folders.remove, self.paths.jobs, [running.key])
         running.gone.set()
@@ -500,19 +503,20 @@ class LocalJobs:
             order = self._take_spare(start, described) if start.origin is None and netns is None else b""
             if not order:
                 await self._lay_out(start, described, netns)
-            params = self._params(spec, running, stdio="fds" if fds else stdio, order=order) | {"cgroup_path": described.cgroup_path}
+            params = self._params(spec, running, described, stdio=stdio, order=order)
             meanwhile()
             if start.origin is None:
                 self._record(running, running.notes)
-                await self._hand_over(running, params, fds, follow=follow)
+                if not await self._try_start(running, params, fds, follow):
+                    await self._lay_out(start, described, netns)
+                    await self._hand_over(running, self._params(spec, running, described, stdio=stdio, order=b""), fds, follow=follow)
             else:
                 await self._restore(start, params, start.origin, asked.wall_s)
         except RemoteError as error:
             if error.code == "job-exists" and spec.detached:
+                self.spares.discard(lambda spare: spare.name == running.spare)
                 return await self.adopt(running)
             self.let_go(running)
-            if error.code == NoSpare.code:
-                raise JobdRestarted(f"a sandbox on node {self.node} has just ended; nothing was started", "try again") from error
             raise
         except StartUnknown:
             raise  # the next look at jobd tells; until then it counts as running
@@ -524,6 +528,18 @@ class LocalJobs:
             start.cancel_background()
         running.begins_as("running")
         return running
+
+    async def _try_start(self, running: Running, params: dict[str, Any], fds: tuple[int, ...], follow: Mapping[str, Any] | None) -> bool:
+        """As `_hand_over`, but return False if the job's spare sandbox has just ended. Nothing has run then."""
+        try:
+            await self._hand_over(running, params, fds, follow=follow)
+        except RemoteError as error:
+            if error.code != NoSpare.code:
+                raise
+            self.spares.discard(lambda spare: spare.name == running.spare)
+            running.moves_out()
+            return False
+        return True
 
     def say(self, running: Running, text: str, *, is_advice: bool = False) -> None:
         """Tell a job's user something, whether or not anybody follows the job (see `notices`)."""
@@ -664,10 +680,13 @@ class LocalJobs:
     def _take_spare(self, start: Start, described: sandbox.SandboxSpec) -> bytes:
         """Give a job a sandbox that waits, if one fits; return what its init is to be sent, else nothing."""
         spec, running = start.spec, start.running
-        is_special = not start.allows_spare or spec.detached or spec.input or any(auxiliary.bounds_of(spec))
+        is_special = not start.allows_spare or spec.input or any(auxiliary.bounds_of(spec))
+        if spec.detached and not is_special:  # the mounts already have a lease under the name of the job's own sandbox
+            is_plain = running.is_attempt and not (running.leased or spec.course or spec.service) and spec.keep_s is None
+            is_special = not (is_plain and self._series.is_under_way(Account(spec.vo, spec.user), running.started_at))
         if is_special or not self._jobd_has_spares or len(order := sandbox.order_of(described)) > ORDER_BYTES_MAX:
             return b""
-        if (spare := self.spares.take(kind_of(spec.vo, spec.user, described), running.sid)) is None:
+        if (spare := self.spares.take(kind_of(spec.vo, spec.user, described), running)) is None:
             return b""
         running.moves_into(spare.name, spare.netns, spare.cpu_s)
         return order
@@ -678,9 +697,10 @@ class LocalJobs:
         described = dataclasses.replace(described, netns=netns or start.running.netns)
         sandbox.write_bundle(start.folder, await start.customized(described))
 
-    def _params(self, spec: JobSpec, running: Running, *, stdio: str | None, order: bytes) -> dict[str, Any]:
+    def _params(self, spec: JobSpec, running: Running, described: sandbox.SandboxSpec, *, stdio: str | None, order: bytes) -> dict[str, Any]:
         """Return what jobd is asked."""
         folder = f"{self.paths.jobs}/{running.key}"
+        stdio = "fds" if running.own_streams else stdio
         spool = {"spool_dir": f"{folder}/spool", "spool_bytes_max": SPOOL_BYTES_MAX} if spec.detached and stdio is None else {}
         if spool:
             Path(folder, "spool").mkdir(exist_ok=True, mode=0o700)
@@ -698,6 +718,7 @@ class LocalJobs:
             "backlog_bytes_max": self.away_bounds().backlog_bytes(running, self.live.values()),
             "wall_s": spec.wall_s,
             "cgroup": {**auxiliary.bounds_of(spec)._asdict(), "pids_max": PIDS_MAX},
+            "cgroup_path": described.cgroup_path,
             "cores": running.cores,
             "meta": meta_of(running),
             "seen": spec.seen,

@@ -190,6 +190,10 @@ class Running:
         """It is to run in a spare sandbox."""
         self.spare, self.netns, self.cpu_before_s, self.borrows_net = spare, netns, cpu_s, True
 
+    def moves_out(self) -> None:
+        """That sandbox has ended before the attempt could start in it."""
+        self.spare, self.netns, self.cpu_before_s, self.borrows_net = "", None, 0.0, False
+
     @property
     def is_attempt(self) -> bool:
         """Whether it is an attempt of the node's store: neither an array's sandbox nor the waiting copy of a migrating job."""

@@ -13,6 +13,7 @@ import logging
 import os
 import secrets
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,6 +30,7 @@ from xtreemos.foundation.paths import GRID_FILES, NodePaths
 from xtreemos.foundation.resolver import find_resolver
 from xtreemos.foundation.sandbox import SandboxSpec
 from xtreemos.node.component import Component
+from xtreemos.node.jobs.running import Running
 from xtreemos.node.vo.runtime import VoRuntime
 
 log = logging.getLogger(__name__)
@@ -38,6 +40,8 @@ EACH_MAX = 8  # of one user
 MAKE_AFTER_S = 0.05  # a short program has given its sandbox back by then, and a long one has started undisturbed
 IDLE_S = 60.0
 LOOK_S = 1.0
+SERIES_JOBS = 3
+SERIES_S = 5.0
 PIDS_MAX = 4096
 SHOWN_TO_JOBS = ("rules", "user.", "volume.", "accepted.", "isolation.")  # records of a VO: when one changes, its spare sandboxes go
 
@@ -82,6 +86,26 @@ class Spare:
     call: rpc.ClientCall | None = None
     is_ready: bool = False
     has_job: bool = False
+    vacated: asyncio.Event | None = None
+    """Set when the node has finished with the last job's end. The mounts know a job by its sandbox, and must not confuse two."""
+
+    @property
+    def is_free(self) -> bool:
+        return self.is_ready and (self.vacated is None or self.vacated.is_set())
+
+
+class ShortSeries:
+    """Tells whose detached jobs are short and frequent. For other jobs a spare costs more than it saves, and it lengthens a migration's pause."""
+
+    def __init__(self) -> None:
+        self._started_at: dict[Account, deque[float]] = {}
+
+    def note_end(self, account: Account, started_at: float) -> None:
+        self._started_at.setdefault(account, deque(maxlen=SERIES_JOBS)).append(started_at)
+
+    def is_under_way(self, account: Account, now_at: float) -> bool:
+        """Tell whether each of the user's last SERIES_JOBS ended jobs has started within SERIES_S."""
+        return sum(abs(now_at - at) < SERIES_S for at in self._started_at.get(account, ())) == SERIES_JOBS
 
 
 class Spares:
@@ -100,20 +124,21 @@ class Spares:
         self._connecting = asyncio.Lock()
         self._beside = Tasks()
 
-    def take(self, kind: Kind, sid: str) -> Spare | None:
+    def take(self, kind: Kind, running: Running) -> Spare | None:
         """Return a sandbox for a program, if one waits; see to it that one waits for the next."""
         if not self._due:
             asyncio.get_running_loop().call_later(MAKE_AFTER_S, self._make_due)
-        self._due[kind] = sid
-        spare = next((one for one in self._all if one.is_ready and one.kind == kind), None)
+        self._due[kind] = running.sid
+        spare = next((one for one in self._all if one.is_free and one.kind == kind), None)
         if spare is not None:
-            spare.is_ready, spare.has_job, spare.sid, spare.used_s = False, True, sid, time.monotonic()
+            spare.is_ready, spare.has_job, spare.sid, spare.used_s = False, True, running.sid, time.monotonic()
+            spare.vacated = running.gone if running.detached else running.reviewed
         return spare
 
     def _make_due(self) -> None:
         due, self._due = self._due, {}
         for kind, sid in due.items():
-            if not any(one.kind == kind and not one.has_job for one in self._all):
+            if not any(one.kind == kind and (one.is_free or one.vacated is None) for one in self._all):
                 spare = Spare(f"spare-{secrets.token_hex(6)}", kind, sid, time.monotonic())
                 self._all.append(spare)
                 self._some.set()
