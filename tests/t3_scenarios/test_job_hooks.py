@@ -1,6 +1,7 @@
 """Job hooks: the sequence of their calls, and a node's real list of features. Jobd is scripted."""
 
 import asyncio
+import collections
 import contextlib
 import dataclasses
 import json
@@ -281,3 +282,27 @@ def test_the_example_of_contributing_gives_a_job_a_new_mount(kit, tmp_path):
     (mount,) = [one for one in bundle(kit.jobs)["mounts"] if one["destination"] == "/datasets"]
     assert mount["source"] == str(tmp_path)
     assert "ro" in mount["options"]
+
+
+def test_no_check_of_admission_reads_an_attribute_that_is_collected_only_for_queries(kit):
+    asked = set()
+
+    class Watched(collections.UserDict):
+        def __contains__(self, name):
+            asked.add(name)
+            return name in self.data
+
+        def __getitem__(self, name):
+            asked.add(name)
+            return self.data[name]
+
+    with real_features(kit) as built:
+        ledger = built.jobs.ledger
+        checked = ledger._checked_facts(VO)
+        ledger.follow_checked_facts(lambda _vo: Watched(checked))
+        for fields in ({}, {"gpus": 1}, {"cpus": 1, "wall_s": 60}, {"memory_bytes": 1 << 50}):
+            ledger.refusal(msgspec.structs.replace(SPEC, **fields), needs_slot=True)
+        skipped = built.facts(VO).keys() - checked.keys()
+    assert "memory" in asked
+    assert "checkpoints" in skipped
+    assert not asked & skipped

@@ -62,7 +62,7 @@ def _row(fields: list[str]) -> MountRow:
 
 
 def _plain(name: str) -> str:
-    return re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), name)
+    return re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), name) if "\\" in name else name
 
 
 def uppermost(place: str, process: Path = HERE) -> MountRow | None:

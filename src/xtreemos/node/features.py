@@ -130,6 +130,16 @@ from xtreemos.node.vo.temporary import TemporaryJobs
 from xtreemos.vo import obituary
 from xtreemos.vo.grid import VoEntry
 
+ONLY_FOR_QUERIES = (Containers, JobService, MoveService, NodePolicy, OwnerFolders, Parts, Rdma, Reachability, Reservations, Serving)
+"""No check of `scheduling.fit` reads the attributes of these components, so the admission of a job without a query skips them."""
+
+
+def _facts_of(components: list[Component], vo: str) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    for component in components:
+        found.update(component.facts(vo))
+    return found
+
 
 class Features:
     """The features of one node. A feature is an attribute only if another one needs it. `open_vo`: see `Xosd.open_vo`."""
@@ -151,6 +161,8 @@ class Features:
         listed = self.in_order()
         self.components = [one for one in listed if isinstance(one, Component)]
         self._with_facts = [one for one in self.components if type(one).facts is not Component.facts]
+        self._with_checked_facts = [one for one in self._with_facts if not isinstance(one, ONLY_FOR_QUERIES)]
+        self.jobs.ledger.follow_checked_facts(lambda vo: _facts_of(self._with_checked_facts, vo))
         self.jobs.use_hooks(one for one in listed if isinstance(one, JobHook))
 
     def in_order(self) -> list[Component | JobHook]:
@@ -272,10 +284,7 @@ class Features:
 
     def facts(self, vo: str) -> dict[str, Any]:
         """Return everything this node says of itself to members of a VO."""
-        found: dict[str, Any] = {}
-        for component in self._with_facts:
-            found.update(component.facts(vo))
-        return found
+        return _facts_of(self._with_facts, vo)
 
     def methods(self) -> dict[str, Handler]:
         """Return the table of the TLS listener."""

@@ -76,8 +76,11 @@ class Carried:
         self._is_held = self._has_ended = self._was_routed = False
         self._memory = portable.memfd_create("streams")
         os.ftruncate(self._memory, PAGE_BYTES + 3 * self._ring_bytes)
-        self._put(STDIN, Stream(saved.written, saved.written))
+        if saved.written:  # the zeros of a new file are three empty streams
+            self._put(STDIN, Stream(saved.written, saved.written))
         for number in OUTPUTS:
+            if number in fds and number not in saved.outputs:
+                continue
             first, kept = saved.outputs.get(number, (0, b""))
             self._put(number, Stream(first, first + len(kept)) if number in fds else Stream(is_closed=True, is_dropped=True))
             self._write_ring(number, first, kept)

@@ -55,14 +55,18 @@ JOBS_MAX = 8192
 class Watch:
     """A `watch` call: it hears of every change until it is closed."""
 
-    def __init__(self, jobd: Jobd, connection: Connection, channel: int) -> None:
+    def __init__(self, jobd: Jobd, connection: Connection, channel: int, *, is_brief: bool) -> None:
+        self._is_brief = is_brief
         self._jobd = jobd
         self._connection = connection
         self._channel = channel
 
     def tell(self, row: dict[str, Any]) -> None:
         """Send one job's row."""
-        self._connection.send(Kind.EVENT, self._channel, {"type": "job", **row})
+        event = {"type": "job", **row}
+        if self._is_brief:
+            del event["meta"]
+        self._connection.send(Kind.EVENT, self._channel, event)
 
     def synced(self) -> None:
         """All jobs of the start have been told."""
@@ -342,7 +346,7 @@ class Jobd:
                 for job in self._jobs.values():
                     if isinstance(job, Job):
                         job.suspend(reason, on=False)
-        watch = Watch(self, connection, frame.channel)
+        watch = Watch(self, connection, frame.channel, is_brief=isinstance(params, dict) and params.get("brief") is True)
         connection.channels[frame.channel] = watch
         self.watches.add(watch)
         for job in self._jobs.values():

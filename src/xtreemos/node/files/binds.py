@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import functools
 import os
 import stat
 from collections.abc import Collection
@@ -84,9 +85,14 @@ def is_bound(source: Path, place: Path, mountinfo: str | None = None) -> bool:
 
     It has names only: a home that was removed and made anew may look as if it were there.
     """
-    mounts = {row.place: row for row in _mounts(mountinfo)}  # of several at one place the last is on top
+    mounts = _by_place(mount_list() if mountinfo is None else mountinfo)
     top, here = mounts.get(str(source.parent)), mounts.get(str(place))
     return top is not None and here is not None and (here.device, here.root) == (top.device, f"/{source.name}")
+
+
+@functools.lru_cache(maxsize=1)
+def _by_place(mountinfo: str) -> dict[str, MountRow]:
+    return {row.place: row for row in _mounts(mountinfo)}  # of several at one place the last is on top
 
 
 def _mounts(mountinfo: str | None) -> list[MountRow]:

@@ -96,7 +96,7 @@ class Arrays:
         await self._jobs.hooks.before_start(running)
         task = self._task_params(spec, running)
         for _ in range(TRIES):
-            shared = self._shared.setdefault(array, _Shared())
+            shared = self._shared.get(array) or self._shared.setdefault(array, _Shared())
             async with shared.lock:
                 await self._open(shared, spec, array, running)
             try:

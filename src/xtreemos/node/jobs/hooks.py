@@ -91,6 +91,10 @@ class Start:
 
     # -- for `LocalJobs` -------------------------------------------------------------------------------------------------
 
+    @property
+    def has_background(self) -> bool:
+        return bool(self._background)
+
     async def wait_background(self) -> None:
         for work in self._background:
             await work

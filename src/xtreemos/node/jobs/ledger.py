@@ -104,6 +104,7 @@ class Ledger:
         self._node = node
         self._slots = slots
         self._facts = facts
+        self._checked_facts = facts
         self._live = live
         self._size: tuple[float, int] | None = None
         self._drivers: Collection[Running] = ()
@@ -116,6 +117,10 @@ class Ledger:
         self._served: dict[str, None] = {}  # the VO that started a job last is at the end
         self._excess: dict[str, float] = {}
         self._freeing: list[tuple[int, Callable[[], bool]]] = []
+
+    def follow_checked_facts(self, facts: Callable[[str], Mapping[str, Any]]) -> None:
+        """Take a cheaper function for the attributes that `fits` reads by itself. Only a job with a query then pays for all."""
+        self._checked_facts = facts
 
     def follow_drivers(self, drivers: Collection[Running]) -> None:
         """Take a live view of the attempts that start jobs. They lend to deeper jobs: slots to all, cores and memory to their user's."""
@@ -259,11 +264,13 @@ class Ledger:
             facts = self._facts(vo)
             self._size = float(facts["cpus"]), int(facts["memory"]) - self._reserve_bytes
         cores, memory_bytes = self._size
+        capacity = Resources(cores * self._overbooking(), memory_bytes, self._slots, len(self._cards()))
+        used = self._with_freeing(_total(entries)) if self._freeing else _total(entries)
+        if not self._drivers:
+            return ReportedLedger(cores, capacity, used, (), {}, _expected(entries))
         drivers = self._living_drivers()
         users = sorted({one.user for one in drivers if one.vo == vo and _limits([one]) != ONE_SLOT})[:lenders_max]
         by_user = {user: _lent([one for one in drivers if (one.vo, one.user) == (vo, user)], vo) for user in users}
-        capacity = Resources(cores * self._overbooking(), memory_bytes, self._slots, len(self._cards()))
-        used = self._with_freeing(_total(entries)) if self._freeing else _total(entries)
         return ReportedLedger(cores, capacity, used, _lent(drivers, vo), by_user, _expected(entries))
 
     def summary(self, vo: str) -> ReportedLedger:
@@ -296,10 +303,11 @@ class Ledger:
         request = Request.of(spec)._replace(job=spec.job)
         if not needs_slot:
             request = request._replace(resources=request.resources - Resources(slots=1))
-        facts, summary = self._facts(spec.vo), self._summary(spec.vo, self.entries(), lenders_max=None)
+        facts = (self._facts if request.where else self._checked_facts)(spec.vo)
+        summary = self._summary(spec.vo, self.entries(), lenders_max=None)
         pipeline = self.pipeline(spec)
-        shared = Resources(_limits(pipeline).cpus)
-        if (shared != NOTHING or _expected(pipeline) != NOTHING) and order is Order.YIELDS:
+        shared = Resources(_limits(pipeline).cpus) if pipeline else NOTHING
+        if pipeline and (shared != NOTHING or _expected(pipeline) != NOTHING) and order is Order.YIELDS:
             order = Order.OUTSIDE  # the waiting jobs may be waiting for the pipeline's end
         state = NodeState(
             self._node,
@@ -314,7 +322,7 @@ class Ledger:
             expected=summary.expected,
         )
         spare = self._spare_slots(spec, order) if needs_slot else 0
-        refusal = fits(request, state._replace(capacity=state.capacity + Resources(slots=spare)))
+        refusal = fits(request, state._replace(capacity=state.capacity + Resources(slots=spare)) if spare else state)
         is_exempt = (
             request.is_beside or request.reservation or spec.part or (self._is_interactive(spec) and request.resources == ONE_SLOT)
         )

@@ -9,6 +9,7 @@ from typing import Any
 
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.fabric import rpc
+from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.frames import Kind
 from xtreemos.node.jobs.running import Running
 
@@ -20,6 +21,7 @@ class Lines:
 
     def __init__(self, socket: Path) -> None:
         self._socket = socket
+        self._beside = Tasks()
         self._idle: list[rpc.Peer] = []
 
     async def _connect(self) -> rpc.Peer:
@@ -64,11 +66,14 @@ class Lines:
 
     async def join(self, call: rpc.ServerCall, line: rpc.ClientCall, name: str) -> Any:
         """Copy frames both ways until the job has ended and all was acknowledged; return how it ended. The line is over then."""
+        up = self._beside.start(_copy_up(call, line), f"up {name}")
         try:
-            result = await _copy_both_ways(call, line, name)
+            result = await _copy(line, call)
         except BaseException:
             line.peer.close()
             raise
+        finally:
+            up.cancel()  # waiting for it would delay the answer, and separate it from the last events
         if len(self._idle) < IDLE_MAX:
             self._idle.append(line.peer)
         else:
@@ -97,14 +102,9 @@ async def wait_reviewed(running: Running, call: rpc.ServerCall) -> None:
             frame.cancel()
 
 
-async def _copy_both_ways(call: rpc.ServerCall, line: rpc.ClientCall, name: str) -> Any:
-    up = asyncio.create_task(_copy(call, line), name=f"up {name}")
-    try:
-        return await _copy(line, call)
-    finally:
-        up.cancel()
-        with contextlib.suppress(asyncio.CancelledError, XosError):
-            await up
+async def _copy_up(call: rpc.ServerCall, line: rpc.ClientCall) -> None:
+    with contextlib.suppress(XosError):  # the loss of either connection also ends `join`
+        await _copy(call, line)
 
 
 async def _copy(source: rpc.Call, target: rpc.Call) -> Any:

@@ -44,7 +44,7 @@ from xtreemos.foundation.proctree import Usage, usage_below
 from xtreemos.images.model import remark_on_missing_program
 from xtreemos.node.jobs import auxiliary, notices
 from xtreemos.node.jobs import folders as jobs_folders
-from xtreemos.node.jobs.detached.groupcommit import GroupCommit
+from xtreemos.node.jobs.detached.groupcommit import DEFER_S, GroupCommit
 from xtreemos.node.jobs.detached.nodestore import AttemptState, NodeStore, Offer, plan_recovery
 from xtreemos.node.jobs.followers import Followers
 from xtreemos.node.jobs.hooks import HookChain, JobHook, Start
@@ -67,6 +67,8 @@ FIND_OUT_S = 10.0  # a jobd that went away in the midst of a start is back after
 SLOTS_PER_CPU = 16
 VOID_MAX = 10_000
 SWEEP_S = 120.0
+ANSWER_FIRST_S = 0.001  # the hooks of a plain end leave the processor to the caller's answer
+RETIRE_S = DEFER_S + 0.02
 
 
 class LocalJobs:
@@ -133,6 +135,11 @@ class LocalJobs:
         self._alive = asyncio.Event()
         self._beside = Tasks()
         self._restoring: set[str] = set()
+        self._deferred: dict[str, Running] = {}
+        """Ended foreground attempts that the store may still show as running. Jobd keeps their exit records meanwhile."""
+        self._retiring: dict[str, Running] = {}
+        """Such attempts, recorded or not, whose callers have everything. They are not live, but jobd still lists them."""
+        self._retirement: asyncio.Task[None] | None = None
         self._forgotten: list[str] = []
         self._forgetting: asyncio.Task[None] | None = None
         self._void: deque[tuple[str, str, str, int, int]] = deque(maxlen=VOID_MAX)
@@ -164,7 +171,7 @@ class LocalJobs:
             try:
                 peer = await self.jobd()
                 await self._recover(peer)
-                call = peer.open("watch", {"suspends": True, "fences": True})
+                call = peer.open("watch", {"suspends": True, "fences": True, "brief": True})
                 while True:
                     frame = await call.receive()
                     if isinstance(frame.body, dict):
@@ -178,7 +185,9 @@ class LocalJobs:
     async def _recover(self, peer: rpc.Peer) -> None:
         hello = await peer.call("hello", timeout_s=10)
         life = f"{hello['pid']}@{hello['started_at']}"
+        retiring = set(self._retiring)
         rows = await peer.call("list", timeout_s=10)
+        retiring.update(self._retiring)
         known = {split_key(row["job"]): row for row in rows}
         self.life, self.jobd_saves, self._jobd_has_spares = life, bool(hello.get("saves")), bool(hello.get("spares"))
         self.jobd_restores, self.jobd_suspends = bool(hello.get("restores")), bool(hello.get("suspends"))
@@ -186,6 +195,8 @@ class LocalJobs:
         self.jobd_precopies = bool(hello.get("precopies"))
         self.nests_groups = bool(hello.get("nests")) and self.paths.nested_groups.exists()
         for key, row in known.items():
+            if row["job"] in retiring:
+                continue
             known_here = self.live.get(row["job"])
             if known_here is None:
                 self.live[row["job"]] = running_of(row, *key, self._adopt_net)
@@ -268,8 +279,11 @@ class LocalJobs:
             log.warning("the end of %s could not be noted: %s; asking jobd again", running.key, error)
             running.hears_of_end(None)
             await self.tell_jobd_again()
+        finally:
+            self._deferred.pop(running.key, None)
 
     async def _ended(self, running: Running, record: dict[str, Any]) -> None:
+        reported, recorded = record, None
         if running.is_attempt:
             record = await self.hooks.review(running, record)
         if record.get("code") == 0 and str(record.get("reason")).startswith(REASON_OUTPUT):
@@ -281,7 +295,11 @@ class LocalJobs:
             if part and running.ancestors:
                 part["started_by"] = running.ancestors[-1].job
             end = Ended(running.job, running.attempt, cause, record.get("reason") or "", record | part)
-            await self.commit.do_lightly(self.store.ended, [end], time.time())
+            if record is reported and _has_plain_end(running):  # else jobd's record could not replace ours after a crash
+                self._deferred[running.key], recorded = running, self.commit.defer(self.store.ended, [end], time.time())
+                await asyncio.sleep(ANSWER_FIRST_S)
+            else:
+                await self.commit.do_lightly(self.store.ended, [end], time.time())
         elif running.is_attempt and record.get("reason") == REASON_NOT_FOUND:
             with contextlib.suppress(NoSuchJob):  # its end is recorded already
                 if image := self.spec_of(running).image:
@@ -291,6 +309,8 @@ class LocalJobs:
         await self.hooks.ended(running, cause)
         self._release(running)
         await self._tell()
+        if recorded is not None:
+            await recorded
         if running.detached or running.arrives:
             await self.forget(running)
 
@@ -298,18 +318,39 @@ class LocalJobs:
         async with self._changed:
             self._changed.notify_all()
 
-    async def forget(self, running: Running) -> None:
-        """Let go of an ended attempt: jobd drops its streams, its folder goes."""
+    def retire(self, running: Running) -> None:
+        """Forget an attempt whose caller has everything. Those with deferred ends share one call to jobd."""
+        if running.key not in self._deferred:
+            self._beside.start(self.forget(running), f"forget {running.key}")
+            return
+        self._retiring[running.key] = running
         self.live.pop(running.key, None)
-        running.drop_line()
-        self._forgotten.append(running.key)
+        if self._retirement is None or self._retirement.done():
+            self._retirement = self._beside.start(self._forget_retiring(), "forget retiring jobs")
+
+    async def _forget_retiring(self) -> None:
+        while self._retiring:
+            await asyncio.sleep(RETIRE_S)
+            recorded = [one for key, one in self._retiring.items() if key not in self._deferred]
+            if recorded:
+                await self.forget(*recorded)
+            for running in recorded:
+                del self._retiring[running.key]
+
+    async def forget(self, *ended: Running) -> None:
+        """Let go of ended attempts: jobd drops their streams, their folders go."""
+        for running in ended:
+            self.live.pop(running.key, None)
+            running.drop_line()
+            self._forgotten.append(running.key)
         if self._forgetting is None or self._forgetting.done():
             self._forgetting = self._beside.start(self._forget_all(), "forget")
         await asyncio.shield(self._forgetting)
-        is_removed = running.spare and not running.detached and jobs_folders.remove_if_bare(self.paths.jobs, running.key)
-        if not is_removed and (not running.detached or running.attempt == SANDBOX or running.arrives):
-            await asyncio.to_thread(jobs_folders.remove, self.paths.jobs, [running.key])
-        running.gone.set()
+        for running in ended:
+            keeps_output = running.detached and running.is_attempt
+            if not (keeps_output or (running.spare and jobs_folders.remove_if_bare(self.paths.jobs, running.key))):
+                await asyncio.to_thread(jobs_folders.remove, self.paths.jobs, [running.key])
+            running.gone.set()
 
     async def _forget_all(self) -> None:
         """Tell jobd of all that is to be forgotten by now, in one call."""
@@ -449,7 +490,7 @@ class LocalJobs:
 
         A detached job of the same user may come twice: jobd then says that it is there. The copy of a moving job may not.
         """
-        holder = self.live.get(f"{spec.job}.{attempt}")
+        holder = self.live.get(key := f"{spec.job}.{attempt}") or self._retiring.get(key)
         may_repeat = spec.detached and not is_copy
         if holder is not None and not (may_repeat and (holder.vo, holder.user, holder.detached) == (spec.vo, spec.user, True)):
             raise NoSuchJob(f"job {spec.job} was already given to node {self.node}", "its agent has started it by another message")
@@ -661,7 +702,8 @@ class LocalJobs:
         await self.hooks.prepare(start)
         if start.origin is None and spec.image is None:  # else the folder may come with the job
             await self.sandboxes.check_folder(spec, start.binds)
-        await asyncio.sleep(0)  # the home is asked for; while the answer is on its way the folder is made
+        if start.has_background:
+            await asyncio.sleep(0)  # the home is asked for; while the answer is on its way the folder is made
         described = self.sandboxes.describe(
             start,
             groups=self.guests.gids(spec.user, spec.vo),
@@ -786,7 +828,7 @@ class LocalJobs:
             # The caller is told first: should this daemon die now, jobd still has the end, and recovery records it.
             # A later attempt is listed for as long as a lost one may be (see `orphans`).
             if not running.detached and (running.attempt == 1 or running.has_moved):
-                self._beside.start(self.forget(running), f"forget {running.key}")
+                self.retire(running)
             return result
         finally:
             running.detach(call)
@@ -805,6 +847,8 @@ class LocalJobs:
         None if it did not end, is not known here, or is another user's or VO's.
         """
         rows = [one for one in self.store.get(vo, job, user) if one.origin == "run" and attempt in (None, one.attempt)]
+        if rows and (deferred := self._deferred.get(f"{job}.{rows[-1].attempt}")):
+            return deferred.verdict
         return rows[-1].exit if rows and rows[-1].state is AttemptState.ENDED else None
 
     async def describe(self, running: Running) -> JobSpec:
@@ -890,6 +934,11 @@ class LocalJobs:
                 why = "has no contact with the " + ("job manager" if running.detached else "job's agent or parent")
             return status.having(state="stopped", frozen=True, reason=f"frozen: node {self.node} {why}")
         return status.having(reason=f"left: {running.left}") if running.left else status
+
+
+def _has_plain_end(running: Running) -> bool:
+    """Tell whether a foreground attempt has ended in a spare sandbox, with no lease to settle and no further attempt to follow."""
+    return bool(running.spare) and not (running.leased or running.has_moved) and running.lease.ends_s == math.inf
 
 
 def _ran_s(restore: Restore) -> float:

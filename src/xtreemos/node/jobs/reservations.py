@@ -159,6 +159,8 @@ class Reservations(JobHook, Component):
         return (hold := self._firm().get(reservation)) is None or hold.ends_at - self._now_at() < 1.0
 
     def _all(self) -> dict[str, Hold]:
+        if not self._offered:
+            return dict(self._firm())
         now_s = boot_clock_s()
         self._offered = {name: offer for name, offer in self._offered.items() if now_s < offer[1]}
         return {name: one for name, (one, _lapses_s) in self._offered.items()} | self._firm()

@@ -303,7 +303,7 @@ class SshLogins:
         finally:
             signals.cancel()
             running.detach(call)
-        await self._jobs.forget(running)
+        self._jobs.retire(running)
         return {"exit": running.verdict}
 
     async def _signals(self, running: Running, call: ServerCall) -> None:

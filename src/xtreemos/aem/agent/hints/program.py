@@ -58,8 +58,8 @@ def _absolute(path: str, cwd: str) -> str:
 
 
 def _named(key: str, name: str) -> Program:
-    printable = "".join(char if char.isprintable() else "?" for char in readable(key[-KEY_CHARS_MAX:]))
-    return Program(printable, name)
+    text = readable(key[-KEY_CHARS_MAX:])
+    return Program(text if text.isprintable() else "".join(char if char.isprintable() else "?" for char in text), name)
 
 
 def _whole_line(name: str, argv: Sequence[str], spec: JobSpec) -> Program:

@@ -12,6 +12,8 @@ from typing import Any, TypeVar
 from xtreemos.errors import XosError
 from xtreemos.node.jobs.detached.nodestore import NodeStore, StoreBroken
 
+DEFER_S = 0.05
+
 T = TypeVar("T")
 _Group = list[tuple[Callable[[], Any], asyncio.Future[Any]]]
 
@@ -28,6 +30,7 @@ class GroupCommit:
         self._waiting: _Group = []
         self._is_durable = False  # one of them wants the disk
         self._is_busy = False
+        self._timer: asyncio.TimerHandle | None = None
 
     async def do(self, call: Callable[..., T], *args: Any) -> T:
         """Run `call(*args)` in the next transaction; returns (or raises what it raised) when that is on disk.
@@ -39,15 +42,30 @@ class GroupCommit:
 
     def do_lightly(self, call: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         """As `do`, but the disk need not be waited for: it outlives this process, perhaps not a power cut."""
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[T] = loop.create_future()
+        future = self._add(call, args)
+        self._submit(future.get_loop())
+        return future
+
+    def defer(self, call: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        """As `do_lightly`, but wait up to DEFER_S to share the transaction of a later call. The order of all calls is kept."""
+        future = self._add(call, args)
+        self._timer = self._timer or future.get_loop().call_later(DEFER_S, self._submit, future.get_loop())
+        return future
+
+    def _add(self, call: Callable[..., T], args: tuple[Any, ...]) -> asyncio.Future[T]:
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._waiting.append((partial(call, *args), future))
+        return future
+
+    def _submit(self, loop: asyncio.AbstractEventLoop) -> None:
         if not self._is_busy:
             self._is_busy = True
             loop.call_soon(self._begin, loop)
-        return future
 
     def _begin(self, loop: asyncio.AbstractEventLoop) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
         group, self._waiting = self._waiting, []
         durable, self._is_durable = self._is_durable, False
         if self._executor is None:
