@@ -168,7 +168,7 @@ class SandboxSpec:
     def __post_init__(self) -> None:
         if not self.argv or any(b"\0" in bytes_of(word) for word in (*self.argv, self.cwd)):
             raise BadSandbox("a job needs a program", "give PROG [ARG]...")
-        for path in (self.home, self.fifo_dir, self.init_path, self.root or "/", *(bind.source for bind in self.work)):
+        for path in (self.home, self.fifo_dir, self.init_path, self.root or "/", *[bind.source for bind in self.work]):
             if not path.startswith("/") or "\0" in path or "/../" in f"{path}/":
                 raise BadSandbox(f"{path[:80]!r} is not an absolute path without ..")
         for name, _, _ in self.rlimits:

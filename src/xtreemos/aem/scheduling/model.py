@@ -91,7 +91,7 @@ def needs_root(spec: JobSpec) -> str:
         "X11 forwarding": spec.display,
         "--into": spec.into,
     }
-    return next((name for name, is_wanted in wanted.items() if is_wanted), "")
+    return next(filter(wanted.get, wanted), "")
 
 
 def _is_pinned(spec: JobSpec) -> bool:

@@ -23,7 +23,8 @@ Demand = Annotated[tuple[Wanted, ...], Meta(max_length=WANTED_MAX)]
 
 def is_bounded(amount: Resources) -> bool:
     """Tell whether all numbers of an amount are finite and not negative."""
-    return all(0 <= number <= UNKNOWN_BYTES for number in (amount.cpus, amount.memory_bytes, amount.slots, amount.gpus))
+    most = UNKNOWN_BYTES
+    return 0 <= amount.cpus <= most and 0 <= amount.memory_bytes <= most and 0 <= amount.slots <= most and 0 <= amount.gpus <= most
 
 
 def is_one_job(amount: Resources) -> bool:
@@ -46,6 +47,5 @@ class ReportedLedger(LedgerSummary):
             *self.lent,
             *(one for lent in self.lent_by_user.values() for one in lent),
         ]
-        numbers = [self.cores, *(number for one in amounts for number in (one.cpus, one.memory_bytes, one.slots, one.gpus))]
-        if not all(0 <= number <= UNKNOWN_BYTES for number in numbers):
+        if not (0 <= self.cores <= UNKNOWN_BYTES and all(map(is_bounded, amounts))):
             raise ValueError("a number in the ledger is negative, too large or not finite")

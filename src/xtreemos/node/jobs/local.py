@@ -131,7 +131,7 @@ class LocalJobs:
         self._jobd: rpc.Peer | None = None
         self._lines = Lines(paths.jobd_socket)
         self.sandboxes = Sandboxes(paths, node, guests.shown)
-        self._changed = asyncio.Condition()
+        self._changed = asyncio.Event()
         self._alive = asyncio.Event()
         self._beside = Tasks()
         self._restoring: set[str] = set()
@@ -175,7 +175,7 @@ class LocalJobs:
                 while True:
                     frame = await call.receive()
                     if isinstance(frame.body, dict):
-                        await self._on_jobd_event(frame.body)
+                        self._on_jobd_event(frame.body)
             except XosError as error:
                 log.warning("jobd: %s; connecting again", error)
                 await asyncio.sleep(JOBD_AGAIN_S)
@@ -218,7 +218,7 @@ class LocalJobs:
             await self.commit.do(self.store.ended, lost, time.time())
             for end in lost:
                 self.live.pop(f"{end.job}.{end.attempt}", None)
-                await self._tell()
+                self._tell()
 
     async def _go_on_with_held(self) -> None:
         """Let restored jobs run that an earlier daemon had written down as started."""
@@ -252,7 +252,7 @@ class LocalJobs:
         """Tell whether the kernel is still freeing an attempt that has moved away: see jobd's `Job.leave`."""
         return running.has_moved and self.cgroups.is_populated(self.group_of(running))
 
-    async def _on_jobd_event(self, body: dict[str, Any]) -> None:
+    def _on_jobd_event(self, body: dict[str, Any]) -> None:
         running = self.live.get(str(body.get("job", "")))
         if running is None:
             return
@@ -262,7 +262,7 @@ class LocalJobs:
         elif state in ("running", "stopped"):
             running.changes(state, body)
             if running.left:
-                await self._tell()
+                self._tell()
 
     def _begin_end(self, running: Running, record: dict[str, Any]) -> None:
         """Record an end once, in the background: its review may wait for long, and ends that come together share a commit."""
@@ -297,6 +297,7 @@ class LocalJobs:
             end = Ended(running.job, running.attempt, cause, record.get("reason") or "", record | part)
             if record is reported and _has_plain_end(running):  # else jobd's record could not replace ours after a crash
                 self._deferred[running.key], recorded = running, self.commit.defer(self.store.ended, [end], time.time())
+                self._tell()
                 await asyncio.sleep(ANSWER_FIRST_S)
             else:
                 await self.commit.do_lightly(self.store.ended, [end], time.time())
@@ -308,15 +309,15 @@ class LocalJobs:
             self._series.note_end(Account(running.vo, running.user), running.started_at)
         await self.hooks.ended(running, cause)
         self._release(running)
-        await self._tell()
+        self._tell()
         if recorded is not None:
             await recorded
         if running.detached or running.arrives:
             await self.forget(running)
 
-    async def _tell(self) -> None:
-        async with self._changed:
-            self._changed.notify_all()
+    def _tell(self) -> None:
+        self._changed.set()
+        self._changed.clear()
 
     def retire(self, running: Running) -> None:
         """Forget an attempt whose caller has everything. Those with deferred ends share one call to jobd."""
@@ -886,8 +887,7 @@ class LocalJobs:
 
     async def wait_change(self) -> None:
         """Wait until some job of this node has ended, or its program has left processes behind."""
-        async with self._changed:
-            await self._changed.wait()
+        await self._changed.wait()
 
     def group_of(self, running: Running) -> Group:
         """Return the control group of an attempt; of one that has ended, none that exists: its sandbox may have the next."""

@@ -139,6 +139,11 @@ class Running:
     verdict: dict[str, Any] | None = None
     """The exit record after `JobHook.review`, from the moment at which `reviewed` is set."""
     reviewed: asyncio.Event = field(default_factory=asyncio.Event)
+    key: str = field(init=False)
+    """The name jobd knows."""
+
+    def __post_init__(self) -> None:
+        self.key = f"{self.job}.{self.attempt}"
 
     def waits(self, awaited: str) -> None:
         """See `waits_for`; "" ends the wait."""
@@ -313,11 +318,6 @@ class Running:
         if record:
             record.update(self.sampled)
         return result
-
-    @property
-    def key(self) -> str:
-        """The name jobd knows."""
-        return f"{self.job}.{self.attempt}"
 
     def drop_line(self) -> None:
         """Nobody took its streams, and nobody will."""

@@ -251,8 +251,8 @@ class Moments:
         self._with_children.pop(group, None)
         for folder in self._rolls():
             for suffix in (".followed", ".heir", GAP_SUFFIX):
-                with contextlib.suppress(FileNotFoundError):
-                    os.unlink(f"{folder}/{group}{suffix}")
+                if os.access(path := f"{folder}/{group}{suffix}", os.F_OK):  # rare, and an exception costs more than the look
+                    Path(path).unlink(missing_ok=True)
 
     def _rolls(self) -> list[Path]:
         """Return the folder of each mount's entries."""
