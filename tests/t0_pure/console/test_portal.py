@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from xtreemos.aem.agent.commands import notebook
 from xtreemos.console import portalfile
 from xtreemos.console.pages.portal import EXAMPLE, Published
 from xtreemos.foundation.documents import BadDocument
@@ -49,3 +50,10 @@ def test_an_announcement_ends_after_its_last_day():
 def test_each_member_has_a_service_name_of_their_own():
     app, users = App("a" * 20, "A", "true", 80), ("a_b", "a-b", "bob", "bob_", "bob-", "a_" * 8)
     assert len({check_service(portalfile.form_for(app, user)["name"]) for user in users}) == len(users)
+
+
+@pytest.mark.parametrize(("first", "second"), [("a_b", "a-b"), ("a-b", "a_b")])
+def test_a_notebook_keeps_its_name_and_avoids_that_of_another_member(first, second):
+    assert notebook.name_of(first, {}) == notebook.name_of(first, {"notebook-a-b": first}) == "notebook-a-b"
+    other = check_service(notebook.name_of(second, {"notebook-a-b": first}))
+    assert notebook.name_of(second, {other: second}) == other != "notebook-a-b"

@@ -232,7 +232,7 @@ async def _forward(api: JobsApi, params: Params, call: ServerCall) -> None:
 
     service = await api.services.record(params.name)
     await api.services.knock(params.name)
-    is_notebook = (params.name, service["user"]) == (notebook.name_of(api.user), api.user)
+    is_notebook = service["user"] == api.user and params.name in notebook.names_of(api.user)
     token = notebook.token_of(await api.services.submission_of(params.name)) if is_notebook else ""
     async with api.services.forwarded(params.name, warn=warn) as port:
         call.send_event({"local_port": port, "port": service["port"], "job": service["job"], "token": token})
@@ -242,7 +242,7 @@ async def _forward(api: JobsApi, params: Params, call: ServerCall) -> None:
 async def _notebook(api: JobsApi, params: Params, _call: ServerCall) -> Any:
     """Start JupyterLab as `xos notebook WORDS` does, unless it runs, and wait a while for it: `{is_open, warnings}`."""
     warnings: list[str] = []
-    name, words = notebook.submission(api.user, notebook.parser().parse_args(params.words))
+    name, words = notebook.submission(api.user, notebook.parser().parse_args(params.words), await api.services.owners())
     if (status := await api.services.job_of(name)) is None or status.has_ended:
         done = await api.submit(sub.parse(words), params.caller, stdin=notebook.new_input(), warn=_collecting(warnings))
         if done.errors:

@@ -24,11 +24,16 @@ async def _services(session: Session) -> list[dict[str, Any]]:
     return (await session.agent.rows(dict[str, Any], "jobs.services"))[0]
 
 
+def _notebook_in(services: list[dict[str, Any]], user: str) -> dict[str, Any] | None:
+    own = {one["name"]: one for one in services if one["user"] == user}
+    return own.get(notebook.name_of(user, dict.fromkeys(own, user)))
+
+
 @routes.get("/apps")
 @page
 async def _list(request: web.Request, session: Session) -> View:
     user, found = session.who.user, await session.snapshots.get("services", lambda: _services(session))
-    own = next((one for one in found if (one["name"], one["user"]) == (notebook.name_of(user), user)), None)
+    own = _notebook_in(found, user)
     portal, mine = await published(session), {one["name"]: one for one in found if one["user"] == user}
     offered = [(app, form := form_for(app, user), mine.get(form["name"])) for app in portal.contents.app]
     with_card = [own, *(service for _app, _form, service in offered)]
@@ -57,8 +62,8 @@ async def _notebook(request: web.Request) -> web.Response:
     session, form, apps = request.app[SESSION], await form_of(request), request.app[APPS]
     words = options_of(form, (*SIZES, "reservation"))
     answer = await session.agent.call("jobs.notebook", {"words": words, "caller": session.caller()}, timeout_s=None)
-    if answer["is_open"] and apps.origins:
-        return done(request, await apps.link(notebook.name_of(session.who.user)), warnings=answer["warnings"])
+    if answer["is_open"] and apps.origins and (own := _notebook_in(await _services(session), session.who.user)):
+        return done(request, await apps.link(own["name"]), warnings=answer["warnings"])
     waiting = [] if answer["is_open"] else ["JupyterLab is not ready yet; its job says why"]
     return done(request, "/apps", warnings=[*answer["warnings"], *waiting])
 

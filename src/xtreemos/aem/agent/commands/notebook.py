@@ -6,6 +6,7 @@ standard input, so it is in no command line, and in no variable that kernels wou
 
 from __future__ import annotations
 
+import hashlib
 import re
 import secrets
 from typing import TYPE_CHECKING
@@ -18,6 +19,7 @@ from xtreemos.errors import EXIT_FAILURE
 
 if TYPE_CHECKING:
     from argparse import Namespace
+    from collections.abc import Mapping
 
     from xtreemos.aem.agent.api import JobsApi
     from xtreemos.aem.agent.commands.invocation import Invocation
@@ -57,7 +59,8 @@ def parser() -> options.Parser:
 
 async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     """Start JupyterLab unless it is running, and open it."""
-    services, (name, words) = api.services, submission(api.user, args)
+    services = api.services
+    name, words = submission(api.user, args, await services.owners())
     if (status := await services.job_of(name)) is None or status.has_ended:
         await call.write("JupyterLab starts as job ")
         await sub.show(await api.submit(sub.parse(words), call.hello, stdin=new_input(), warn=call.warn), call)
@@ -76,15 +79,22 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     return await browser.show(api, name, call, token=token_of(await services.submission_of(name)))
 
 
-def name_of(user: str) -> str:
-    """Return the service name of a user's notebook."""
-    return f"notebook-{re.sub('[^a-z0-9]', '-', user)}".rstrip("-")
+def names_of(user: str) -> tuple[str, str]:
+    """Return the usual service name of a user's notebook, which `a_b` shares with `a-b`, and a distinct one."""
+    usual = f"notebook-{re.sub('[^a-z0-9]', '-', user)}".rstrip("-")
+    return usual, f"{usual}-{hashlib.sha256(user.encode()).hexdigest()[:6]}"
 
 
-def submission(user: str, args: Namespace) -> tuple[str, list[str]]:
+def name_of(user: str, owners: Mapping[str, str]) -> str:
+    """Return the service name of a user's notebook, given the owner of each name that is taken."""
+    usual, distinct = names_of(user)
+    return distinct if owners.get(distinct) == user or owners.get(usual, user) != user else usual
+
+
+def submission(user: str, args: Namespace, owners: Mapping[str, str]) -> tuple[str, list[str]]:
     """Return the name of a user's notebook, and the words for `xos sub` that start it. Pure."""
     given = [f"--{option}={value}" for option, values in vars(args).items() if option in OPTIONS for value in values or ()]
-    name = name_of(user)
+    name = name_of(user, owners)
     return name, [*given, f"--name={name}", f"--port={PORT}", "--retry=3", *TOKEN_VARIABLES, RUNTIME_FOLDER, "--", *JUPYTER]
 
 

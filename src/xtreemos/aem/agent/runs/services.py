@@ -64,6 +64,10 @@ class Services:
         wanted |= {"within": spec.within} if spec.within else {}  # earlier core nodes refuse the parameter
         await self._cda("claim_service", wanted | {"after": old["job"] if old else ""})
 
+    async def owners(self) -> dict[str, str]:
+        """Return the member who holds each service name of the VO."""
+        return {name: record["user"] for name, record in (await self._records()).items()}
+
     async def job_of(self, name: str) -> JobStatus | None:
         """Return the row of the user's job that was last submitted under a name."""
         record = (await self._records()).get(name)
