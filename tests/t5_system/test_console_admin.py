@@ -330,9 +330,15 @@ def test_axe_finds_nothing_on_the_rarer_pages_and_a_silent_machine_comes_first(g
     expect(page.locator("#machine-n2 progress")).to_have_count(2)
 
 
-def test_a_group_gets_an_end_date_and_is_suspended(console):
+def test_a_group_gets_an_end_date_and_a_quota_and_is_suspended(grid, console):
     assert console.post("/people/-/invite", user="webida", name=MARKUP, groups="webclass").status == 200
     assert "End date 2090-01-01: webida." in change(console, "/people/-/groups/webclass/until", until="2090-01-01")
+    assert re.fullmatch(r"webida +member until 2090-01-01.*\n", grid.out("TZ=UTC xos vo until webclass"))
+    assert "old date was 2090-01-01" in grid.out("TZ=UTC xos vo until webclass 1y")
+    assert console.post("/people/-/groups/webclass/quota", quota="0").status == 400
+    for typed, quota_bytes in (("2", 2 << 30), ("", 0)):
+        change(console, "/people/-/groups/webclass/quota", quota=typed)
+        assert f'"quota_bytes": {quota_bytes}' in grid.out("xos vo quota webida --json")
     assert "Suspended: webida." in (shown := change(console, "/people/-/groups/webclass/suspend"))
     assert ("thesis" in shown, MARKUP in shown) == (True, False)
     change(console, "/people/webida/remove")
@@ -342,5 +348,6 @@ def test_a_group_gets_an_end_date_and_is_suspended(console):
 def test_a_member_reaches_no_roster_mail_setting_or_group_change(member):
     assert {member.get(f"/people/-/{path}").status for path in ("roster", "mail")} == {403}
     mail = (f"-/mail/{step}" for step in ("server", "webhook", "test", "retry"))
-    for path in ("-/roster", "-/roster/import", "-/groups/any/suspend", "-/requests/approve", "bob/details", *mail):
+    group = (f"-/groups/any/{step}" for step in ("suspend", "quota"))
+    for path in ("-/roster", "-/roster/import", *group, "-/requests/approve", "bob/details", *mail):
         assert member.post(f"/people/{path}", data="YUBleGFtcGxlLm9yZw==").status == 403, path

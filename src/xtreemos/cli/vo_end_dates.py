@@ -12,7 +12,7 @@ from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json
 from xtreemos.cli.vo_members import Vo, ask, asker, group_named, member_of, report
-from xtreemos.errors import UsageError, XosError
+from xtreemos.errors import XosError
 from xtreemos.foundation.clocks import moment
 from xtreemos.vo.member_calls import change_each
 
@@ -32,7 +32,10 @@ def until(
         str | None, typer.Argument(metavar="[USER|GROUP]", help="Without it: your own dates, or everybody's for an administrator.")
     ] = None,
     when: Annotated[
-        str | None, typer.Argument(metavar="[WHEN]", help="YYYY-MM-DD, a duration such as 180d, 26w, 6mo or 1y, or never.")
+        str | None,
+        typer.Argument(
+            metavar="[WHEN]", help="YYYY-MM-DD, a duration such as 180d, 26w, 6mo or 1y, or never. Without it: show the dates."
+        ),
     ] = None,
     role: Annotated[
         Literal["member", "admin"], typer.Option(help="admin: only that role ends, and the membership continues.")
@@ -45,15 +48,15 @@ def until(
         user, vo = member_of(user, vo)
 
     async def work() -> None:
-        if user is None:
-            answer = await ask("end_dates", {}, vo)
-            more = [f"and {answer['more']} later ones"] if answer["more"] else []
-            text.show(answer, as_json, "\n".join([*map(_line, answer["dates"]), *more]) or "there are no end dates")
-            return
-        if when is None:
-            raise UsageError(
-                f"say when it ends for {user[:64]}", "for example 2027-10-01, 180d or never; `xos vo until` lists the dates"
+        if user is None or when is None:
+            answer = await _dates(user, vo)
+            more = [f"the VO's {answer['more']} later dates are not shown"] if answer["more"] else []
+            text.show(
+                answer,
+                as_json,
+                "\n".join([*map(_line, answer["dates"]), *more]) or f"there are no end dates{' that you may see' if user else ''}",
             )
+            return
         if role == "member" and (group := await group_named(user, vo)):
             report(await change_each(asker(vo), group, "set_end_date", until=parse_end(when)), _line_with_state, as_json=as_json)
             return
@@ -65,11 +68,19 @@ def until(
     context.run(work())
 
 
+async def _dates(name: str | None, vo: str | None) -> dict[str, Any]:
+    """Return the dates that the caller may see: all, or those of a member or a group."""
+    answer = dict(await ask("end_dates", {}, vo))
+    if name is None:
+        return answer
+    users = {row["user"] for row in await group_named(name, vo) or [await ask("member", {"user": name}, vo)]}
+    return answer | {"dates": [row for row in answer["dates"] if row["user"] in users]}
+
+
 def _line(row: dict[str, Any]) -> str:
     words = {"member_until": "member until", "admin_until": "administrator until", "ended_at": "membership ended on"}
-    return (
-        f"{row['user']:<20} {', '.join(f'{said} {moment(row[key])}' for key, said in words.items() if row[key]) or 'no end date'}"
-    )
+    dates = ", ".join(f"{said} {moment(row[key])}" for key, said in words.items() if row[key]) or "no end date"
+    return f"{row['user']:<20} {dates}" + (f" (the old date was {moment(row['previous'])})" if row.get("previous") else "")
 
 
 def _line_with_state(row: dict[str, Any]) -> str:

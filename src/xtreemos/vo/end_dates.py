@@ -63,7 +63,7 @@ def table(desk: Desk) -> dict[str, Method]:
         return {"dates": [msgspec.structs.asdict(one) for one in dates[:PAGE_MAX]], "more": max(0, len(dates) - PAGE_MAX)}
 
     async def set_end_date(caller: Caller, params: EndDateParams) -> dict[str, Any]:
-        """Set or remove an end date. Answers `{user, member_until, admin_until, ended_at, state}`."""
+        """Set or remove an end date. Answers `{user, member_until, admin_until, ended_at, state, previous}`; `previous` is 0 for no date."""
         held = await desk.registry.users.get(name := names.check_user(params.user))
         if held is None or held.record.state == "removed":
             raise NoSuchMember(f"VO {desk.vo} has no user {name}", "see `xos vo members`")
@@ -77,10 +77,12 @@ def table(desk: Desk) -> dict[str, Method]:
             raise UsageError(f"{name} does not have the role admin", f"give it first: xos vo role {name} member admin")
         until = params.until or 0
         change = {"admin_until": until} if params.role == "admin" else {"member_until": until, "ended_at": 0}
+        before = await desk.registry.end_dates.get(name)
+        previous = getattr(before.record, f"{params.role}_until") if before else 0
         dates = await desk.registry.end_dates.change(
             name, lambda old: msgspec.structs.replace(old or EndDates(user=name), **change)
         )
-        return msgspec.structs.asdict(dates) | {"state": held.record.state}
+        return msgspec.structs.asdict(dates) | {"state": held.record.state, "previous": previous}
 
     return {
         "end_dates": Method(kinds("user", "local"), NoParams, end_dates, audited=False),

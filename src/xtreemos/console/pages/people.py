@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime as dt
+import re
 import time
 from typing import Any, Final
 
@@ -110,6 +111,18 @@ async def _change_group(request: web.Request) -> web.Response:
     method, what, params = steps[request.match_info["step"]]
     outcome = await member_calls.change_each(asker(session), await members_of(session, group=group), method, **params)
     return _reported(request, f"/people?group={group}", what, outcome)
+
+
+@routes.post("/people/-/groups/{group:[a-z0-9_-]+}/quota")
+async def _set_group_quota(request: web.Request) -> web.Response:
+    """The CDA refuses everybody but administrators."""
+    session, group, gib = request.app[SESSION], request.match_info["group"], (await form_of(request))["quota"].strip()
+    if gib and not re.fullmatch(r"[1-9][0-9]{0,8}", gib):
+        raise UsageError("the quota is a whole number of GiB, at least 1", "leave it empty for the VO's default")
+    users = [one["user"] for one in await members_of(session, group=group)]
+    await session.agent.cda("set_storage", member_quotas=dict.fromkeys(users, int(gib) << 30 if gib else None))
+    what = f"Quota of {gib} GiB" if gib else "Default quota"
+    return done(request, f"/people?group={group}", f"{what}: {', '.join(users) or 'nobody'}.")
 
 
 @routes.post("/people/-/requests/{id}/reject")
