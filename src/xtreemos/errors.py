@@ -115,6 +115,12 @@ class TryLater(XosError):
     exit_code = EXIT_TRY_LATER
 
 
+class NoMail(UsageError):
+    """The VO cannot send the mail of `--notify me`. Nothing was submitted."""
+
+    code = "no-mail"
+
+
 class NotFound(XosError):
     """The named thing does not exist (or the caller may not know of it)."""
 

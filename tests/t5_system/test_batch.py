@@ -30,7 +30,7 @@ def test_an_array_of_slurm_s_is_submitted_seen_and_found_in_its_files(batch):
         r"""
 cat > s.sh <<'E'
 #!/bin/bash
-#SBATCH --job-name=fit --array=1-5:2 --output=%x-%a.txt --cpus-per-task=1
+#SBATCH --job-name=fit --array=1-5:2 --output=%x-%a.txt --cpus-per-task=1 --mail-type=END
 srun -n2 bash -c 'echo $SLURM_ARRAY_TASK_ID $SLURM_ARRAY_JOB_ID'
 exit $((SLURM_ARRAY_TASK_ID == 3))
 E

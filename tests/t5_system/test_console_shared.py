@@ -163,7 +163,7 @@ def test_a_batch_script_is_made_from_a_template_and_its_output_is_shown(page):
     page.locator(".CodeMirror").click()
     page.keyboard.press("Control+f")
     page.keyboard.type("cpus-per-task=1\n")
-    page.keyboard.type("ntasks=2")  # the reader must ask for the nodes' cores
+    page.keyboard.type("ntasks=2 --mail-type=END")  # the reader must ask for the nodes' cores
     expect(page.locator(".CodeMirror")).to_contain_text("#SBATCH --ntasks=2")
     for button in ("Save", "Submit", "Submit it"):
         press(page, button)
@@ -518,7 +518,7 @@ def do_exercise(page, folder):
     press(page, "Reservations", "link")
     reservation = page.locator(".card", has_text="Group physik").locator("code").first.inner_text()
     (folder / "run.sh").write_text(
-        "#!/bin/bash\n#SBATCH --nodes=2 --mem=200M --time=5\nsrun cat data/input >result\necho in $SLURM_JOB_RESERVATION\n"
+        "#!/bin/bash\n#SBATCH --nodes=2 --mem=200M --time=5 --mail-type=END\nsrun cat data/input >result\necho in $SLURM_JOB_RESERVATION\n"
     )
     press(page, "Files", "link")
     with page.expect_file_chooser() as chooser:
@@ -572,10 +572,11 @@ def test_a_teacher_sets_up_a_class_and_a_student_works_in_the_browser(shared, pa
     sign_in(page, name, PASSWORD)
     with do_exercise(page, tmp_path / "sheet1") as archive:
         assert archive.read("sheet1/result") == b"42\n42\n"
+    assert mail_with("Subject", "succeeded")["To"] == f"{name}@example.org"
     assert "already a member" in shared.out("xos vo invite --from - --group physik", stdin=roster)
 
     script = f"export XOS_AGENT_DIR=/tmp/{name}; echo {PASSWORD} | xos login {name}@demo --password-stdin >&2"
-    job = shared.out(f"{script}; xos sub --notify me -- false && xos logout >&2").split()[0]
+    job = shared.out(f"{script}; xos sub --notify me:fail -- false && xos logout >&2").split()[0]
     assert mail_with("Subject", f"Job {job} failed")["To"] == f"{name}@example.org"
     assert b"xos vo person alice" in shared.sh("xos sub --notify me -- true").stderr
     assert "the mail was not sent" in refused_notification(shared)

@@ -185,6 +185,9 @@ class Jobs:
         done = self._call("sub", [*extras, *words], given=text, env=env)
         if done.returncode and extras and _is_unknown_option(reports.last_error(done.returncode, done.stderr), extras):
             done = self._call("sub", words, given=text, env=env)
+        if done.returncode and done.stdout and warn is not None and "notify" in wanted.options:
+            warn(f"the job is submitted, but its notification is not: {reports.last_error(done.returncode, done.stderr).message}")
+            return done.stdout.decode().split()
         if done.returncode:
             raise reports.last_error(done.returncode, done.stderr)
         for line in done.stderr.decode(errors="replace").splitlines():

@@ -162,6 +162,8 @@ class Job:
     """The id of the job that started it."""
     paused_s: float = 0.0
     """How much of a live job's `elapsed_s` does not count against its time limit."""
+    is_notification: bool = False
+    """It is the extra job of `--notify`."""
 
     @property
     def name(self) -> str:
@@ -212,6 +214,7 @@ def job_of(row: Mapping[str, Any]) -> Job:
         notes=notes,
         part=part,
         paused_s=row.get("paused_s") or 0.0,
+        is_notification=row.get("command") == wrappers.NOTIFICATION_SHOWN,
         started_by=(row.get("ancestors") or [None])[-1],
     )
 

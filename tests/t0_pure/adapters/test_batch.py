@@ -110,6 +110,9 @@ def notes(*options, text="#!/bin/sh\n"):
         ("--array 1-9:2 -o %A_%a", {"tasks": "1-9:2", "stdout": '"$_job"_"$_task"'}),
         ("-w n3 --exclude n1,n2", {"node": "n3", "where": "node!=n1 and node!=n2"}),
         ("-C big&(a|b) --gres=gpu:a100:2", {"where": "(tags==big and (tags==a or tags==b)) and gpus>=2"}),
+        ("--mail-type end --mail-type fail", {"options": {"notify": "me"}}),
+        ("--mail-type BEGIN,FAIL", {"options": {"notify": "me:fail"}}),
+        ("--mail-type ALL --mail-type NONE", {"options": {}}),
         ("-p long -A me --qos q --comment x --mail-type ALL --no-requeue", {"where": None, "retry": 0}),
         ("--reservation rabcdefgh2345", {"reservation": "rabcdefgh2345"}),
         ("--reservation maintenance", {"reservation": None}),
@@ -192,7 +195,8 @@ def test_the_calls_of_clients_are_understood():
 @pytest.mark.parametrize(
     ("options", "note"),
     [
-        ("--mail-type ALL --mail-user a", "ignored: --mail-type, --mail-user (no mail"),
+        ("--mail-type ALL --mail-user a", "ignored: --mail-user (mail goes only"),
+        ("--mail-type begin,end", "ignored: --mail-type=BEGIN ("),
         ("--reservation rabcdefgh", "ignored: --reservation=rabcdefgh"),
         ("-p gpu", "ignored: --partition=gpu"),
         ("--gres gpu:a100:1", "GPU type a100"),

@@ -10,7 +10,7 @@ import pytest
 
 from kits.vo import NOBODY, ROOT, START, World
 from xtreemos.aem.course import Course
-from xtreemos.aem.definition.wrappers import NOTIFICATION_BY_VO
+from xtreemos.aem.definition.wrappers import NOTIFICATION_BY_VO, NOTIFICATIONS_BY_VO
 from xtreemos.aem.flow import notice
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.cli.vo_invite import invite_until
@@ -258,7 +258,7 @@ def test_applicants_are_mailed_only_after_a_decision_and_keep_their_contact(scho
 
 
 def test_a_notification_mails_only_its_signer_once_and_without_foreign_text(school, monkeypatch):
-    def take(job, data=NOTIFICATION_BY_VO):
+    def take(job, data=NOTIFICATION_BY_VO, failed=1):
         spec = SimpleNamespace(
             user="bob",
             job=job,
@@ -266,13 +266,14 @@ def test_a_notification_mails_only_its_signer_once_and_without_foreign_text(scho
             course=Course(after={job_id(bytes(8)): "any"}, told=True),
             input=SimpleNamespace(data=data),
         )
-        run(notifying.take(school.cda.desk, SimpleNamespace(spec=spec, caller=school.bob), notifying.Ended(b"", 1, "spam")))
+        run(notifying.take(school.cda.desk, SimpleNamespace(spec=spec, caller=school.bob), notifying.Ended(b"", failed, "spam")))
         return school.delivered()
 
     monkeypatch.setattr(job_ends, "DAILY_MAX", 1)
     school.give_addresses()
     with pytest.raises(PermissionRefused, match="no notification"):
         take("first", b"{}")
+    assert take("fine", NOTIFICATIONS_BY_VO["me:fail"], failed=0) == []
     assert take("first") == ["bob"]
     assert "spam" not in str(school.sent)
     assert take("first") == []

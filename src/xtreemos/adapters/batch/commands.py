@@ -18,6 +18,7 @@ from xtreemos.adapters.batch import (
     gridengine,
     hostlists,
     injob,
+    mail,
     pbs,
     pbs_looking,
     scontrol,
@@ -63,9 +64,9 @@ class Call:
 
     @functools.cached_property
     def known(self) -> list[Job]:
-        """All jobs, with the parts of parallel jobs."""
+        """All jobs, with the parts of parallel jobs. Notifications are left out, so that `scancel --me` cancels no mail."""
         known, self.outage = self.jobs.survey(self._warn_of_gap, partial=self.name in _WITHOUT_MANAGER)
-        return list(known.values())
+        return [job for job in known.values() if not job.is_notification]
 
     def _warn_of_gap(self, line: str) -> None:
         """A program that reads both streams as one would take the warning for a row."""
@@ -127,7 +128,14 @@ def _submit(call: Call, order: Order, receipt: Callable[[int], str]) -> int:
         call.say(*order.notes, *missing)
     if order.test_only:
         return _test(call, order)
-    ids = call.jobs.submit(order.wanted, warn=call.say)
+    try:
+        ids = call.jobs.submit(order.wanted, warn=call.say)
+    except XosError as error:
+        if (plain := mail.dropped(order, error)) is None:
+            raise
+        if not order.quiet:
+            call.say(*plain.notes)
+        ids = call.jobs.submit(plain.wanted, warn=call.say)
     if text := receipt(Job(ids[0], State.WAITING, order.wanted.label).array_number):
         print(text, flush=True)
     if not order.wait:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from xtreemos.adapters.batch import hostlists, slurm_options, words
+from xtreemos.adapters.batch import hostlists, mail, slurm_options, words
 from xtreemos.adapters.batch.moments import slurm_at
 from xtreemos.adapters.batch.options import Chosen, number
 from xtreemos.adapters.batch.resources import Resources, resources_of
@@ -91,6 +91,7 @@ def sbatch(arguments: Sequence[str], text: str | None, folder: str, caller: Mapp
         begin_at=begin_at if begin_at > grid.now_at else None,
         notes={**job.notes, **({"requeue": "1"} if may_requeue else {})},
         shown_as=_shown(chosen),
+        options=mail.options_of(chosen),
     )
     homes = {_absolute(one, _absolute(job.cwd or ".", folder)).rpartition("/")[0] for one in patterns[1:] if "/" in one}
     flags = {key: chosen.has(f"--{key.replace('_', '-')}") for key in ("parsable", "quiet", "wait", "test_only")}

@@ -36,7 +36,7 @@ _SHARED: Final = (
         "-p --partition=, -A --account=, -q --qos=, -M --clusters --cluster=, --comment=, --wckey=, -b --begin=, -d --dependency="
     ),
     implied("-s --oversubscribe --share, --use-min-nodes"),
-    ignored("--mail-type=, --mail-user=", "no mail is sent; see `xos sub --notify`"),
+    ignored("--mail-user=", "mail goes only to your address in the VO"),
     ignored("--nice[=], --priority=, --prefer=, --deadline=, --time-min=", "jobs start by fair share, with their full time limit"),
     ignored("--mem-bind --mem_bind=, --hint=, --gres-flags=, --tres-bind=, -B --extra-node-info=", LAYOUT),
     ignored("--cores-per-socket=, --sockets-per-node=, --threads-per-core=, --ntasks-per-core=, --ntasks-per-socket=", LAYOUT),
@@ -66,6 +66,7 @@ _FILES: Final = obeyed("-o --output=, -e --error=, -i --input=, --open-mode=, --
 _LIMITS: Final = ignored("--propagate[=]", "a job always gets your resource limits")
 _LOGIN: Final = ignored("--get-user-env[=]", "no login shell is run; begin the script with #!/bin/bash -l")
 _WAITS: Final = ignored("-I --immediate[=]", "the command waits until nodes are free; Ctrl-C gives up")
+_MAIL: Final = ignored("--mail-type=", "only sbatch sends mail")
 _X11: Final = refused("--x11[=]", "use `xos run -X`")
 
 SBATCH: Final = Table(
@@ -74,6 +75,7 @@ SBATCH: Final = Table(
     *_SHARED,
     _FILES,
     obeyed("-a --array=, --wrap=, --parsable, -W --wait, --requeue, --no-requeue, --kill-on-invalid-dep=, --ignore-pbs"),
+    obeyed("--mail-type="),
     implied("--wait-all-nodes="),
     _LIMITS,
     _LOGIN,
@@ -92,6 +94,7 @@ SALLOC: Final = Table(
     _LOGIN,
     _WAITS,
     _X11,
+    _MAIL,
     refused("--no-shell", "an allocation ends with its command; see `xos reserve`"),
     takes_program=True,
     version=VERSION,
@@ -107,6 +110,7 @@ SRUN: Final = Table(
     _LIMITS,
     _WAITS,
     _X11,
+    _MAIL,
     ignored("--accel-bind=", LAYOUT),
     ignored("--msg-timeout=, --treewidth=, --slurmd-debug=, -T --threads=", NO_SITE),
     ignored("--bcast[=], --bcast-exclude=, --compress[=], --send-libs[=]", "your home is the same on all nodes"),

@@ -249,7 +249,7 @@ class JobsApi:
 
     async def notices(self, targets: Sequence[str], like: JobSpec, jobs: Iterable[str], flow: str = "") -> Sequence[JobSpec]:
         """Return the specifications of the jobs that notify URLs or mail addresses when `jobs` have ended."""
-        if submitting.ME in targets:
+        if submitting.is_by_vo(targets):
             await submitting.check_mailable(None if self._core.own_job else self._core.registry, like.user)
         return await submitting.notices(self._core.pool, targets, like, jobs, flow)
 

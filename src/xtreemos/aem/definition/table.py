@@ -416,7 +416,7 @@ OPTIONS: Final = (
     Option(
         "--notify",
         "notify",
-        "when the job ends, mail you through the VO, post to this URL, or send mail to this address through XOS_SMTP; may be repeated",
+        "when the job ends, mail you through the VO (me:fail: only after a failure), post to this URL, or send mail to this address through XOS_SMTP; may be repeated",
         "me|URL|ADDRESS",
         only="sub",
         join=list,

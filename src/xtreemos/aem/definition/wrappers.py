@@ -9,6 +9,8 @@ DRIVER: Final = "/run/xos/app/bin/xos"
 NOTIFICATION: Final = ("python3", "-I", "/run/xos/app/xtreemos/aem/flow/notice.py")
 NOTIFICATION_BY_VO: Final = b'{"by_vo": true}'
 """The standard input of the job for `--notify me`."""
+NOTIFICATIONS_BY_VO: Final = {"me": NOTIFICATION_BY_VO, "me:fail": b'{"by_vo": true, "if_failed": true}'}
+NOTIFICATION_SHOWN: Final = "notification of --notify"
 NOTIFICATION_S: Final = 300.0
 NOTIFICATION_BYTES: Final = 128 << 20
 NOTIFICATION_VARIABLES: Final = ("http_proxy", "https_proxy", "no_proxy", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE")

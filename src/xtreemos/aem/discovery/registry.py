@@ -323,7 +323,12 @@ class RegistryView:
 
     async def gets_mail(self, user: str) -> bool:
         """Tell whether the VO has a mail server and the address of the session's user."""
-        return bool((await self._cda.call("member", {"user": user})).get("gets_mail"))
+        try:
+            return bool((await self._cda.call("member", {"user": user})).get("gets_mail"))
+        except XosError as error:
+            if error.code not in ("no-such-method", "not-for-you"):  # a core node of an earlier release
+                raise
+            return False
 
     async def has_members(self, group: str) -> bool:
         """Tell whether anybody is in a group, or is invited into it."""

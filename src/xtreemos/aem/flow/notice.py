@@ -84,7 +84,7 @@ def main() -> int:
         print(f"the mail was not sent: {target['refusal']}", file=sys.stderr)
         return 1
     if target.get("by_vo"):  # the node has started this job only after a core node took the mail
-        print("the mail is in the outbox of the VO")
+        print("the mail is in the outbox of the VO" + (", if a job has failed" if target.get("if_failed") else ""))
         return 0
     told = notice(json.loads(os.environ["XOS_ENDED"]), target["flow"], os.environ["XOS_VO"])
     for pause_s in PAUSES_S:

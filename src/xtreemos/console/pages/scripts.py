@@ -8,6 +8,7 @@ from functools import partial
 
 from aiohttp import web
 
+from xtreemos.adapters.batch import mail
 from xtreemos.adapters.batch.commands import Call
 from xtreemos.console import batch
 from xtreemos.console.files import changing, reading
@@ -63,5 +64,11 @@ async def _submit(request: web.Request) -> web.Response:
             if error.code != NotFound.code:
                 raise
             warnings.append(f"there is no folder {path}; the job fails unless the folder exists when it starts")
-    answer = await session.agent.call("jobs.submit", batch.params_of(order, caller), timeout_s=None)
+    try:
+        answer = await session.agent.call("jobs.submit", batch.params_of(order, caller), timeout_s=None)
+    except XosError as error:
+        if (plain := mail.dropped(order, error)) is None:
+            raise
+        warnings += plain.notes
+        answer = await session.agent.call("jobs.submit", batch.params_of(plain, caller), timeout_s=None)
     return done(request, page_of(answer["jobs"]), warnings=[*warnings, *answer["warnings"]])

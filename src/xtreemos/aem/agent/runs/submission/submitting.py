@@ -29,14 +29,13 @@ from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.jobspec import DRIVER_VARIABLE, Input, JobSpec, both, is_everywhere
 from xtreemos.aem.manager.client import SUBMIT_S_MAX
 from xtreemos.aem.manager.model import PARTS, NoManager
-from xtreemos.errors import NotFound, Unreachable, UsageError
+from xtreemos.errors import NoMail, NotFound, Unreachable, UsageError
 from xtreemos.foundation import documents, filescope, releases
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.words import bytes_of
 from xtreemos.names import job_id, task_index
 
 WARN_AFTER_S = SUBMIT_S_MAX + 7  # by then, a submission that was never sent has failed
-ME = "me"
 NOTICES_MAX = 8
 _ADDRESS = re.compile(r"[\w.+'=-]{1,64}@[A-Za-z0-9][A-Za-z0-9.-]{0,254}", re.ASCII)
 _SERVER = re.compile(r"[A-Za-z0-9.-]{1,255}(:[0-9]{1,5})?")
@@ -174,14 +173,14 @@ async def notices(pool: NodePool, targets: Sequence[str], like: JobSpec, jobs: I
     """
     check_targets(targets, like)
     where = legacy.definition_of(like).where if targets else None
-    if ME in targets:
+    if is_by_vo(targets):
         where = both(where, releases.query_for(releases.Feature.MAIL))
     specs = [
         JobSpec(
-            job=job_id(os.urandom(8)), vo=like.vo, user=like.user, argv=list(wrappers.NOTIFICATION), command="notification of --notify", detached=True, retry=3, where=where, submitted_at=time.time(),
+            job=job_id(os.urandom(8)), vo=like.vo, user=like.user, argv=list(wrappers.NOTIFICATION), command=wrappers.NOTIFICATION_SHOWN, detached=True, retry=3, where=where, submitted_at=time.time(),
             env={name: like.env[name] for name in wrappers.NOTIFICATION_VARIABLES if name in like.env},
             wall_s=wrappers.NOTIFICATION_S, memory_bytes=wrappers.NOTIFICATION_BYTES, gpus=0,
-            input=Input(data=wrappers.NOTIFICATION_BY_VO if target == ME else json.dumps({**_target(target, like.env.get("XOS_SMTP", "")), "flow": flow}).encode()),
+            input=Input(data=wrappers.NOTIFICATIONS_BY_VO.get(target) or json.dumps({**_target(target, like.env.get("XOS_SMTP", "")), "flow": flow}).encode()),
             course=Course(after=dict.fromkeys(jobs, "any"), told=True),
         )
         for target in targets
@@ -196,17 +195,22 @@ def check_targets(targets: Sequence[str], like: JobSpec) -> None:
     if len(targets) > NOTICES_MAX:
         raise UsageError(f"--notify may be given {NOTICES_MAX} times")
     for target in targets:
-        if target != ME:
+        if not is_by_vo([target]):
             _target(target, like.env.get("XOS_SMTP", ""))
 
 
+def is_by_vo(targets: Sequence[str]) -> bool:
+    """Tell whether one of the targets needs the VO's mail server."""
+    return any(target in wrappers.NOTIFICATIONS_BY_VO for target in targets)
+
+
 async def check_mailable(registry: RegistryView | None, user: str) -> None:
-    """Raise UsageError unless the VO can send the mail of `--notify me`. A job passes no `registry`."""
+    """Raise NoMail unless the VO can send the mail of `--notify me`. A job passes no `registry`."""
     if registry is None:
-        raise UsageError("a job cannot use --notify me", "give the option to that job itself")
+        raise NoMail("a job cannot use --notify me", "give the option to that job itself")
     if not await registry.gets_mail(user):
         hint = f"an administrator sets them: xos vo mail set, and xos vo person {user} --mail ADDRESS"
-        raise UsageError("--notify me needs a mail server of the VO, and your verified address", hint)
+        raise NoMail("--notify me needs a mail server of the VO, and your verified address", hint)
 
 
 async def _all_need_a_home(pool: NodePool, where: str | None) -> bool:
@@ -234,4 +238,4 @@ def _target(target: str, server: str) -> dict[str, str]:
             return {"url": target}
     except ValueError as error:
         raise UsageError(f"--notify: the URL is not valid: {error}") from error
-    raise UsageError("--notify takes a URL that begins with http:// or https://, a mail address, or `me`")
+    raise UsageError("--notify takes a URL that begins with http:// or https://, a mail address, `me` or `me:fail`")
