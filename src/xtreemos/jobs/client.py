@@ -174,7 +174,8 @@ class Jobs:
     def submit(self, wanted: Wanted, *, warn: Callable[[str], None] | None = None) -> list[str]:
         """Submit a job that outlives this program; return its id, of an array those of its tasks in order. It is durable when this returns.
 
-        `warn` gets the grid's warnings, for example that no present node can take the job.
+        `warn` gets the grid's warnings, for example that no present node can take the job. With `warn`, a refusal of
+        only the option `notify`, after the job was accepted, is a warning too.
 
         Raises:
             XosError: it was refused, or nobody answered; `definite` tells whether it certainly does not run.
@@ -186,6 +187,8 @@ class Jobs:
         if done.returncode and extras and _is_unknown_option(reports.last_error(done.returncode, done.stderr), extras):
             done = self._call("sub", words, given=text, env=env)
         if done.returncode and done.stdout and warn is not None and "notify" in wanted.options:
+            for line in done.stderr.decode(errors="replace").splitlines()[:-1]:
+                warn(line.removeprefix("xos: "))
             warn(f"the job is submitted, but its notification is not: {reports.last_error(done.returncode, done.stderr).message}")
             return done.stdout.decode().split()
         if done.returncode:

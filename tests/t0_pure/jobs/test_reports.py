@@ -86,3 +86,28 @@ def test_the_request_for_json_reaches_no_job():
     env = {"PATH": os.environ["PATH"], "XOS_JOB": "jaaaaaaaaaaaa", JSON_ERRORS: "1"}
     seen = subprocess.run(["sh", "-s"], input=script(Wanted(["env"])), env=env, capture_output=True, text=True, check=True).stdout
     assert ("XOS_JOB=" in seen, JSON_ERRORS in seen) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("ids", "options", "has_warn", "is_warning"),
+    [
+        ("j1", {"notify": "me"}, True, True),
+        ("j1", {"notify": "me"}, False, False),
+        ("", {"notify": "me"}, True, False),
+        pytest.param("j1", {}, True, False, id="a Wanted of release 0.3 has no options"),
+    ],
+)
+def test_only_the_refused_notification_of_a_submitted_job_is_a_warning(monkeypatch, tmp_path, ids, options, has_warn, is_warning):
+    (tmp_path / "said").write_bytes(b"xos: no node fits\n" + as_json(TryLater("the log is full")))
+    front = tmp_path / "xos"
+    front.write_text(f"#!/bin/sh\nprintf '{ids}'\ncat {tmp_path}/said >&2\nexit 75\n")
+    front.chmod(0o755)
+    monkeypatch.setattr(client, "xos_path", lambda: str(front))
+    wanted, warnings = Wanted(["true"], options=options), []
+    if is_warning:
+        assert Jobs().submit(wanted, warn=warnings.append) == ["j1"]
+        assert warnings == ["no node fits", "the job is submitted, but its notification is not: the log is full"]
+    else:
+        with pytest.raises(XosError) as refused:
+            Jobs().submit(wanted, warn=warnings.append if has_warn else None)
+        assert (refused.value.code, refused.value.message, warnings) == (TryLater.code, "the log is full", [])
