@@ -322,7 +322,7 @@ class Members:
         return {"members": list(itertools.islice(filter(None, map(row_of, desk.roster.after(params.after))), params.limit))}
 
     async def member(self, caller: Caller, params: UserParams) -> dict[str, Any]:
-        """Answer `{user, state, roles, groups, is_robot, manages, member_until, admin_until, ended_at, name, mail, number, origin, gets_mail, is_unverified?, is_lapsed?, needs_invitation?}` of the caller, or for an administrator of any member."""
+        """Answer `{user, state, roles, groups, is_robot, manages, member_until, admin_until, ended_at, name, mail, number, origin, gets_mail, gets_posts, is_unverified?, is_lapsed?, needs_invitation?}` of the caller, or for an administrator of any member."""
         registry, name = self.desk.registry, names.check_user(params.user)
         if name != caller.name and not await self.desk.administers(caller):
             raise NotAllowed(f"{caller} is not an administrator of VO {self.desk.vo}")
@@ -337,6 +337,7 @@ class Members:
             **people.row_of(person),
             **people.marks_of(user, person),
             "gets_mail": await Outbox(self.desk).reaches(name, "job"),
+            "gets_posts": (await Outbox(self.desk).settings()).has_only_webhook,
         }
 
     async def member_sessions(self, _caller: Caller, params: UserParams) -> dict[str, Any]:

@@ -66,7 +66,7 @@ class Bench:
     async def check(self, _spec):
         return
 
-    async def notices(self, *_words):
+    async def notices(self, *_words, warn):
         return []
 
     async def submit_specs(self, specs):

@@ -187,3 +187,7 @@ def test_a_long_list_costs_few_calls_and_fields_for_each_job():
     profile.runcall(jobrows.fold, statuses, "alice")
     assert pstats.Stats(profile).total_calls < 25 * len(statuses)
     assert msgspec.to_builtins(statuses[0]).keys() == {"job", "user", "command", "state"}
+
+
+def test_the_run_form_has_a_field_for_notify():
+    assert "--notify=me:fail" in words_of(Form(command="true", notify=" me:fail"))

@@ -9,12 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 from kits.vo import NOBODY, ROOT, START, World
+from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.course import Course
 from xtreemos.aem.definition.wrappers import NOTIFICATION_BY_VO, NOTIFICATIONS_BY_VO
+from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.flow import notice
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.cli.vo_invite import invite_until
-from xtreemos.errors import PermissionRefused, TryLater, Unreachable, UsageError
+from xtreemos.errors import NoMail, PermissionRefused, TryLater, Unreachable, UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.documents import BadDocument
 from xtreemos.names import job_id, reservation_id
@@ -282,6 +284,40 @@ def test_a_notification_mails_only_its_signer_once_and_without_foreign_text(scho
     school.clock.now += 31 * DAY
     with pytest.raises(PermissionRefused, match="30 days"):
         take("first")
+
+
+def test_a_webhook_carries_a_notification_only_if_it_was_asked_of_a_vo_without_mail(school):
+    job, warnings = job_id(bytes(8)), []
+
+    async def warn(line):
+        warnings.append(line)
+
+    def submitted(target):
+        view = SimpleNamespace(_cda=SimpleNamespace(call=lambda method, params: school.cda.call(method, school.bob, params)))
+        registry = SimpleNamespace(notification_channel=lambda user: RegistryView.notification_channel(view, user))
+        api = SimpleNamespace(_core=SimpleNamespace(own_job=None, registry=registry, pool=None))
+        like = JobSpec(job=job, vo="demo", user="bob", argv=["private"], volumes={})
+        return run(JobsApi.notices(api, [target], like, [job], warn=warn))[0]
+
+    def ended(spec):
+        run(notifying.take(school.cda.desk, SimpleNamespace(spec=spec, caller=school.bob), notifying.Ended(b"", 0, job)))
+        return school.delivered()
+
+    school.call("set_webhook", url="https://chat.example.org/hook")
+    with pytest.raises(NoMail):
+        submitted("me")
+    school.give_addresses()
+    assert (ended(submitted("me")), warnings) == (["bob"], [])
+    for_mail = submitted("me")
+    school.call("set_mail", server="")
+    with pytest.raises(NotAllowed, match="no mail server"):
+        ended(for_mail)
+    with pytest.raises(NoMail):
+        submitted("mail")
+    assert ended(submitted("me:fail")) == []
+    assert ended(submitted("me")) == [""]
+    assert school.sent[0].text == f"For bob: Job {job} succeeded.\n\nSee `xos stat {job}`"
+    assert "its webhook gets" in warnings[0]
 
 
 def test_a_refused_notification_fails_with_the_reason_and_an_unanswered_one_waits(monkeypatch, capsys):

@@ -1,4 +1,4 @@
-"""`sbatch --mail-type` as `--notify me`. A script also runs where no mail can be sent. Pure."""
+"""`sbatch --mail-type` as `--notify mail`. A script also runs where no mail can be sent. Pure."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ def options_of(chosen: Chosen) -> dict[str, object]:
     if others := kinds - {"END", "FAIL", "ALL"}:
         chosen.ignore(f"--mail-type={','.join(sorted(others))[:80]}", "mail is sent only for END and FAIL")
     if kinds & {"END", "ALL"}:
-        return {"notify": "me"}
-    return {"notify": "me:fail"} if "FAIL" in kinds else {}
+        return {"notify": "mail"}
+    return {"notify": "mail:fail"} if "FAIL" in kinds else {}
 
 
 def dropped(order: Order, error: XosError) -> Order | None:

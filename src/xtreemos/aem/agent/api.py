@@ -172,7 +172,7 @@ class JobsApi:
             return await self.submit_specs(plan.specs)
         async with self.copier.submission(options, caller) if self.copier else contextlib.nullcontext() as copy:
             spec = await self._job_in(copy, options, caller)
-            notices = await self.notices(options.notify, spec, spec.tasks())
+            notices = await self.notices(options.notify, spec, spec.tasks(), warn=warn)
             if isinstance(stdin, Input):
                 spec = msgspec.structs.replace(spec, input=stdin)
             elif stdin is not None and not options.no_stdin and spec.input is None:
@@ -247,11 +247,15 @@ class JobsApi:
         """Refuse a job that could never start, for example because of a misspelt attribute or volume."""
         await self._core.check(spec)
 
-    async def notices(self, targets: Sequence[str], like: JobSpec, jobs: Iterable[str], flow: str = "") -> Sequence[JobSpec]:
+    async def notices(
+        self, targets: Sequence[str], like: JobSpec, jobs: Iterable[str], flow: str = "", *, warn: Warn | None = None
+    ) -> Sequence[JobSpec]:
         """Return the specifications of the jobs that notify URLs or mail addresses when `jobs` have ended."""
-        if submitting.is_by_vo(targets):
-            await submitting.check_mailable(None if self._core.own_job else self._core.registry, like.user)
-        return await submitting.notices(self._core.pool, targets, like, jobs, flow)
+        registry = None if self._core.own_job else self._core.registry
+        posts = submitting.is_by_vo(targets) and await submitting.needs_webhook(registry, like.user, targets)
+        if posts and warn:
+            await warn("the VO has no mail server, so its webhook gets the notification: your user name, a job's id and the result")
+        return await submitting.notices(self._core.pool, targets, like, jobs, flow, posts=posts)
 
     async def submit_specs(self, specs: Sequence[JobSpec]) -> Submitted:
         """Submit finished specifications. A job may depend on earlier ones of the same call."""

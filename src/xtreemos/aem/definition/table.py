@@ -416,11 +416,12 @@ OPTIONS: Final = (
     Option(
         "--notify",
         "notify",
-        "when the job ends, mail you through the VO (me:fail: only after a failure), post to this URL, or send mail to this address through XOS_SMTP; may be repeated",
+        "when the job ends, tell you by the VO's mail or else its webhook (me:fail: only after a failure; mail, mail:fail: never by the webhook), post to this URL, or send mail to this address through XOS_SMTP; may be repeated",
         "me|URL|ADDRESS",
         only="sub",
         join=list,
         in_flows=False,
+        form=("Notify at the end", "me, me:fail or a URL"),
     ),
     # Services
     Option(

@@ -9,7 +9,13 @@ DRIVER: Final = "/run/xos/app/bin/xos"
 NOTIFICATION: Final = ("python3", "-I", "/run/xos/app/xtreemos/aem/flow/notice.py")
 NOTIFICATION_BY_VO: Final = b'{"by_vo": true}'
 """The standard input of the job for `--notify me`."""
-NOTIFICATIONS_BY_VO: Final = {"me": NOTIFICATION_BY_VO, "me:fail": b'{"by_vo": true, "if_failed": true}'}
+_IF_FAILED: Final = b'{"by_vo": true, "if_failed": true}'
+NOTIFICATIONS_BY_VO: Final = {"me": NOTIFICATION_BY_VO, "me:fail": _IF_FAILED, "mail": NOTIFICATION_BY_VO, "mail:fail": _IF_FAILED}
+POSTS_BY_VO: Final = {
+    "me": b'{"by_vo": true, "may_post": true}',
+    "me:fail": b'{"by_vo": true, "if_failed": true, "may_post": true}',
+}
+"""The same in a VO that has only a webhook. Others read its posts, so the submitter signs the permission."""
 NOTIFICATION_SHOWN: Final = "notification of --notify"
 NOTIFICATION_S: Final = 300.0
 NOTIFICATION_BYTES: Final = 128 << 20

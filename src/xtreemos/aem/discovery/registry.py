@@ -321,14 +321,15 @@ class RegistryView:
         """Raise OldCoreNode if a core node that answers knows no default for the disks of homes: its metadata server would ignore it."""
         await self.check_cores_know("cda.storage", "store homes on any disk")
 
-    async def gets_mail(self, user: str) -> bool:
-        """Tell whether the VO has a mail server and the address of the session's user."""
+    async def notification_channel(self, user: str) -> str:
+        """Return how the VO can report the end of a job to the session's user: "mail", "webhook" or ""."""
         try:
-            return bool((await self._cda.call("member", {"user": user})).get("gets_mail"))
+            member = await self._cda.call("member", {"user": user})
         except XosError as error:
             if error.code not in ("no-such-method", "not-for-you"):  # a core node of an earlier release
                 raise
-            return False
+            return ""
+        return "mail" if member.get("gets_mail") else "webhook" if member.get("gets_posts") else ""
 
     async def has_members(self, group: str) -> bool:
         """Tell whether anybody is in a group, or is invited into it."""

@@ -225,7 +225,7 @@ class FlowCommand:
             is_alike = len({(step.chosen.where, step.chosen.within) for step in self._flow.steps}) == 1
             like = groups[0][0] if is_alike else msgspec.structs.replace(groups[0][0], where=None)
             try:
-                groups.append(await self._api.notices(self._flow.notify, like, every, self._name))
+                groups.append(await self._api.notices(self._flow.notify, like, every, self._name, warn=self._call.warn))
             except UsageError as error:
                 raise BadDocument(self._flow.notify_place + error.message.removeprefix("--"), error.hint) from error
         if groups and self._copy:

@@ -23,6 +23,7 @@ from xtreemos.vo.model import JOB_S_MAX
 
 HAND_OVER_S: Final = 20.0
 """Enough to pass over the core nodes that are down."""
+_INPUTS: Final = (*wrappers.NOTIFICATIONS_BY_VO.values(), *wrappers.POSTS_BY_VO.values())
 
 
 class Ended(msgspec.Struct, frozen=True):
@@ -37,7 +38,7 @@ def awaited_by(spec: JobSpec) -> list[str]:
     """Return the jobs that a job of `--notify me` waits for; none for any other job."""
     if spec.course is None or not spec.course.told or spec.input is None:
         return []
-    return list(spec.course.after) if spec.input.data in wrappers.NOTIFICATIONS_BY_VO.values() else []
+    return list(spec.course.after) if spec.input.data in _INPUTS else []
 
 
 async def hand_over(core: CdaClient, submission: Submission) -> JobSpec:
@@ -67,7 +68,11 @@ async def take(desk: Desk, submission: Submission, ended: Ended) -> None:
         raise PermissionRefused("this job is no notification that a log-in has asked for with --notify me")
     if desk.now() > spec.submitted_at + JOB_S_MAX:  # a repetition would no longer be recognized
         raise PermissionRefused(f"--notify me works for {JOB_S_MAX // 86400} days after the submission")
-    if not ended.failed and spec.input and spec.input.data == wrappers.NOTIFICATIONS_BY_VO["me:fail"]:
+    assert spec.input is not None, "`awaited_by` has checked it"
+    asked = json.loads(spec.input.data)
+    if not ended.failed and "if_failed" in asked:
         return
     job = ended.job if ended.job in jobs else jobs[0]
-    await job_ends.queue(desk, spec.user, spec.job, job=job, count=len(jobs), failed=min(ended.failed, len(jobs)))
+    await job_ends.queue(
+        desk, spec.user, spec.job, job=job, count=len(jobs), failed=min(ended.failed, len(jobs)), may_post="may_post" in asked
+    )

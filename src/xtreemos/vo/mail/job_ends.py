@@ -1,12 +1,14 @@
-"""The mail of `--notify me`. It goes only to the submitter's own address and has none of the submitter's text, so it is no relay."""
+"""The message of `--notify me`. It goes to the submitter's own address or the VO's webhook, and has none of the submitter's text, so it is no relay."""
 
 from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from xtreemos.vo.desk import Desk
 from xtreemos.vo.errors import NotAllowed
-from xtreemos.vo.mail.model import Message
+from xtreemos.vo.mail.model import WEBHOOK, Message
 from xtreemos.vo.mail.outbox import Outbox
 from xtreemos.vo.model import CREDENTIAL_S_MAX, JOB_S_MAX, Record
 from xtreemos.vo.registry import Shelf
@@ -36,14 +38,17 @@ def message_of(job: str, *, count: int, failed: int, console: str) -> Message:
     return Message(kind="job", subject=subject, text=f"{subject}.\n\nSee `xos stat {job}`{link}")
 
 
-async def queue(desk: Desk, user: str, notification: str, *, job: str, count: int, failed: int) -> None:
-    """Queue the mail of a notification job, once. Raises NotAllowed."""
+async def queue(desk: Desk, user: str, notification: str, *, job: str, count: int, failed: int, may_post: bool) -> None:
+    """Queue the message of a notification job, once. Raises NotAllowed."""
     if await notified(desk, user).get(notification):
         return
     outbox, earlier = Outbox(desk), await notified(desk, user).all_held()
     if sum(held.record.at > desk.now() - 86400 for held in earlier.values()) >= DAILY_MAX:
-        raise NotAllowed(f"a member gets at most {DAILY_MAX} mails about jobs in 24 hours", "an array or a flow needs only one")
-    message = message_of(job, count=count, failed=failed, console=(await outbox.settings()).console)
-    if not await outbox.add(user, message, key=f"{user}-{notification}"):
+        raise NotAllowed(f"a member gets at most {DAILY_MAX} messages about jobs in 24 hours", "an array or a flow needs only one")
+    settings = await outbox.settings()
+    to, message = user, message_of(job, count=count, failed=failed, console=settings.console)
+    if may_post and settings.has_only_webhook:
+        to, message = WEBHOOK, replace(message, text=f"For {user}: {message.text}")
+    if not await outbox.add(to, message, key=f"{user}-{notification}"):
         raise NotAllowed(f"the VO has no mail server, or no verified address of {user}")
     await notified(desk, user).change(notification, lambda old: old or Notified(at=desk.now()), JOB_S_MAX + CREDENTIAL_S_MAX)

@@ -30,6 +30,11 @@ class Settings(Record, frozen=True, kw_only=True):
     def is_on(self) -> bool:
         return bool(self.server or self.webhook)
 
+    @property
+    def has_only_webhook(self) -> bool:
+        """Whether the webhook carries `--notify me`."""
+        return bool(self.webhook and not self.server)
+
 
 class Secret(Record, frozen=True, kw_only=True):
     """A password, or the URL of a webhook."""

@@ -162,7 +162,9 @@ async def _awaited(words: Iterable[str], spec: JobSpec, detached: Detached) -> C
     return msgspec.structs.replace(spec.course or Course(), after=after, conditions=conditions, paired=paired)
 
 
-async def notices(pool: NodePool, targets: Sequence[str], like: JobSpec, jobs: Iterable[str], flow: str = "") -> list[JobSpec]:
+async def notices(
+    pool: NodePool, targets: Sequence[str], like: JobSpec, jobs: Iterable[str], flow: str = "", *, posts: bool = False
+) -> list[JobSpec]:
     """Describe for each target the job that tells it when `jobs` have ended: a job of the same user, so it reaches only what any of his does.
 
     It has the same `--on`, but not the same `--node`: that may be what has failed. The target goes by standard input: the URL of a webhook is its secret.
@@ -175,12 +177,13 @@ async def notices(pool: NodePool, targets: Sequence[str], like: JobSpec, jobs: I
     where = legacy.definition_of(like).where if targets else None
     if is_by_vo(targets):
         where = both(where, releases.query_for(releases.Feature.MAIL))
+    by_vo = wrappers.POSTS_BY_VO if posts else wrappers.NOTIFICATIONS_BY_VO
     specs = [
         JobSpec(
             job=job_id(os.urandom(8)), vo=like.vo, user=like.user, argv=list(wrappers.NOTIFICATION), command=wrappers.NOTIFICATION_SHOWN, detached=True, retry=3, where=where, submitted_at=time.time(),
             env={name: like.env[name] for name in wrappers.NOTIFICATION_VARIABLES if name in like.env},
             wall_s=wrappers.NOTIFICATION_S, memory_bytes=wrappers.NOTIFICATION_BYTES, gpus=0,
-            input=Input(data=wrappers.NOTIFICATIONS_BY_VO.get(target) or json.dumps({**_target(target, like.env.get("XOS_SMTP", "")), "flow": flow}).encode()),
+            input=Input(data=by_vo.get(target) or json.dumps({**_target(target, like.env.get("XOS_SMTP", "")), "flow": flow}).encode()),
             course=Course(after=dict.fromkeys(jobs, "any"), told=True),
         )
         for target in targets
@@ -200,17 +203,20 @@ def check_targets(targets: Sequence[str], like: JobSpec) -> None:
 
 
 def is_by_vo(targets: Sequence[str]) -> bool:
-    """Tell whether one of the targets needs the VO's mail server."""
+    """Tell whether one of the targets needs the VO's mail server or webhook."""
     return any(target in wrappers.NOTIFICATIONS_BY_VO for target in targets)
 
 
-async def check_mailable(registry: RegistryView | None, user: str) -> None:
-    """Raise NoMail unless the VO can send the mail of `--notify me`. A job passes no `registry`."""
+async def needs_webhook(registry: RegistryView | None, user: str, targets: Sequence[str]) -> bool:
+    """Tell whether the VO posts `--notify me` in place of mailing it. Raises NoMail if it can do neither. A job passes no `registry`."""
     if registry is None:
         raise NoMail("a job cannot use --notify me", "give the option to that job itself")
-    if not await registry.gets_mail(user):
+    channel = await registry.notification_channel(user)
+    posts = channel == "webhook" and all(one in wrappers.POSTS_BY_VO for one in targets if is_by_vo([one]))
+    if channel != "mail" and not posts:
         hint = f"an administrator sets them: xos vo mail set, and xos vo person {user} --mail ADDRESS"
-        raise NoMail("--notify me needs a mail server of the VO, and your verified address", hint)
+        raise NoMail("the notification needs a mail server of the VO, and your verified address", hint)
+    return posts
 
 
 async def _all_need_a_home(pool: NodePool, where: str | None) -> bool:
@@ -238,4 +244,4 @@ def _target(target: str, server: str) -> dict[str, str]:
             return {"url": target}
     except ValueError as error:
         raise UsageError(f"--notify: the URL is not valid: {error}") from error
-    raise UsageError("--notify takes a URL that begins with http:// or https://, a mail address, `me` or `me:fail`")
+    raise UsageError("--notify takes a URL that begins with http:// or https://, a mail address, `me[:fail]` or `mail[:fail]`")
