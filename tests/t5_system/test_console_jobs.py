@@ -17,6 +17,7 @@ pytestmark = pytest.mark.root
 FLOW = """
 [fetch]
 run = "echo fetched"
+reads = "*.toml"
 [simulate]
 run = "echo case $XOS_INDEX"
 count = 4
@@ -189,8 +190,51 @@ def test_an_array_is_one_row_with_its_tasks_behind_it(grid, page):
     expect(page.locator("tbody small")).to_have_text([re.compile(r"\.4 · exit code 1")])
 
 
+def submit_flow(page, folder):
+    page.goto(f"/files?path=home-alice/{folder.rpartition('/')[2]}/flow.toml")
+    press(page, "Run as a flow")
+    press(page, "Submit the flow")
+
+
+def test_a_flow_of_the_console_sees_only_the_volumes(grid, page):
+    outside = grid.out("mktemp -p /tmp").strip()
+    folder = grid.out(f"cd $(mktemp -d -p ~); ln -s {outside} link; test -e link && pwd").strip()
+    for line, refusal in {
+        f'reads = "{outside}"': "in no volume",
+        'reads = "link"': "in no volume",
+        f'image = "sif:{outside}"': "stored under a name",
+        'cwd = "copy"': "copies no folder",
+    }.items():
+        grid.out(f"cat >{folder}/flow.toml", stdin=f'[one]\nrun = "true"\n{line}\n'.encode())
+        submit_flow(page, folder)
+        expect(page.get_by_role("dialog")).to_contain_text(refusal)
+    grid.out(f"rm -r {outside} {folder}")
+
+
+def test_a_terminal_explains_only_its_own_jobs_and_names_the_pages_of_other_commands(grid):
+    def typed(line):
+        return grid.sh(f"xos run --env=XOS_INTERACTIVE=1 -- bash -c '{line}'")
+
+    other = grid.out("xos sub --begin 1h -- true").strip()
+    own = typed("j=$(xos sub --begin 1h -- true) && xos why $j && xos kill $j && xos why -- true")
+    assert own.returncode == 0, own.stderr
+    assert b"no job" in typed(f"xos why {other}").stderr
+    grid.out(f"xos why {other} && xos kill {other}")
+    for line, hint in {
+        "xos why --would bob -- true": b"only an administrator",
+        "xos flow flow.toml": b"Run as a flow",
+        "xos fs volumes": b"use Files",
+        "xos vo members": b"use People",
+    }.items():
+        done = typed(line)
+        assert (bool(done.returncode), hint in done.stderr) == (True, True), done.stderr
+
+
 def test_a_flow_is_a_live_graph(grid, page):
-    folder = grid.out("cd $(mktemp -d -p ~); cat >flow.toml; xos flow --detach flow.toml >&2; pwd", stdin=FLOW.encode()).strip()
+    folder = grid.out("cd $(mktemp -d -p ~); cat >flow.toml; pwd", stdin=FLOW.encode()).strip()
+    submit_flow(page, folder)
+    page.wait_for_url("**/flows/*")
+    page.goto("/")
     row = page.locator("tbody a", has_text="calibrate").first
     expect(row).to_contain_text("1 running, 1 waiting, 5 done")
     inspect(page, "home")
@@ -199,6 +243,7 @@ def test_a_flow_is_a_live_graph(grid, page):
     inspect(page, "flow")
     grid.out(f"touch {folder}/calibrated")
     expect(page.locator(".step.done")).to_have_count(4)
+    assert {step["state"] for step in json.loads(grid.out(f"xos flow --json {folder}/flow.toml"))} == {"done"}
     for name, path in {"jobs": "/jobs?all=1", "jobs-none": "/jobs?q=nothing-like-it", "error": "/jobs/jaaaaaaaaaaaa"}.items():
         page.goto(path)
         inspect(page, name)

@@ -11,7 +11,16 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from xtreemos.errors import EXIT_FAILURE, NotLoggedIn, PermissionRefused, Unreachable, UsageError, XosError, error_report
+from xtreemos.errors import (
+    EXIT_FAILURE,
+    NotLoggedIn,
+    PermissionRefused,
+    RemoteError,
+    Unreachable,
+    UsageError,
+    XosError,
+    error_report,
+)
 from xtreemos.foundation.paths import NodePaths, agent_dir, find_grid_dir
 from xtreemos.foundation.tools import need_node
 
@@ -60,8 +69,21 @@ def need_root() -> None:
         raise PermissionRefused(ROOT_NEEDED, _unless_rootless("run it with sudo"))
 
 
+def _for_a_job(error: XosError) -> XosError:
+    """Name the console's page in place of `xos login`, if there is one for this command."""
+    from xtreemos.aem.agent.commands import table
+
+    words = sys.argv[1:]
+    name = "".join(words[len(table.global_options(["xos", *words])) :][:1])
+    if name not in table.IN_CONSOLE:
+        return error
+    return RemoteError(error.to_wire() | {"message": "a job has no log-in for this command", "hint": table.IN_CONSOLE[name]})
+
+
 def fail(error: XosError) -> NoReturn:
     """Print an error as one line and leave with its code."""
+    if os.environ.get("XOS_JOB") and not os.environ.get("XOS_AGENT_DIR") and "xos login" in error.line():
+        error = _for_a_job(error)
     print(error_report(error, os.environ), file=sys.stderr)
     cause = error.__cause__
     if os.environ.get("XOS_DEBUG") and cause is not None:

@@ -471,6 +471,6 @@ def check(hello: Hello) -> None:
     command, _words = table.split_command(hello.words)
     if not command.in_jobs:
         offered = ", ".join(name for name, one in table.COMMANDS.items() if one.in_jobs)
-        raise NotInJobs(f"a job cannot use `xos {command.name}`", f"it has {offered}")
+        raise NotInJobs(f"a job cannot use `xos {command.name}`", table.IN_CONSOLE.get(command.name, f"it has {offered}"))
     if dispatch.wanted_grid(hello) is not None:
         raise UsageError("a job starts jobs in its own grid", "leave --grid and XOS_GRID away")

@@ -16,8 +16,9 @@ import msgspec
 
 from xtreemos.aem import options
 from xtreemos.aem.agent.api import JobsApi, Submitted, Warn
-from xtreemos.aem.agent.commands import notebook, reserve, stat, sub
-from xtreemos.aem.agent.ghost.ports import Hello
+from xtreemos.aem.agent.commands import flow, notebook, reserve, stat, sub
+from xtreemos.aem.agent.commands.invocation import Invocation
+from xtreemos.aem.agent.ghost.ports import Hello, Output, RunEvent
 from xtreemos.aem.agent.runs.control.named import mark_arrays
 from xtreemos.aem.definition import legacy, outputs
 from xtreemos.aem.discovery.attendance import Attendance
@@ -59,7 +60,7 @@ def handlers(api: JobsApi) -> dict[str, Handler]:
         return serve
 
     looking = (_list, _get, _stat, _flow, _logs, _nodes, _would, _preview, _definition, _outputs)
-    acting = (_submit, _stop, _migrate, _checkpoint)
+    acting = (_submit, _submit_flow, _stop, _migrate, _checkpoint)
     apps = (_services, _forward, _notebook)
     machines = (_guests, _reservations, _withdrawals, _reserve, _end_reservation)
     return {f"jobs.{method.__name__.lstrip('_')}": served(method) for method in (*looking, *acting, *apps, *machines)}
@@ -197,6 +198,18 @@ async def _submit(api: JobsApi, params: Params, _call: ServerCall) -> Any:
     if done.errors and not done.jobs:
         raise done.errors[0]
     return {"jobs": done.jobs, "warnings": warnings + [error.line() for error in done.errors[:1]]}
+
+
+async def _submit_flow(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """`{flow, warnings}`. `caller` has the arguments of `xos flow`, and `stdin` the content of its file."""
+    from xtreemos.aem.flow.command import FlowCommand  # this import would delay every log-in
+
+    events = asyncio.Queue[RunEvent]()
+    command = FlowCommand(api, Invocation(events, params.caller), params.stdin)
+    await command.run(flow.parser().parse_args(["--detach", *params.caller.words]))
+    written = (events.get_nowait() for _ in range(events.qsize()))
+    lines = (bytes(one.data).decode(errors="replace") for one in written if isinstance(one, Output) and one.stream == 2)
+    return {"flow": command.key, "warnings": [line.removeprefix("xos: ").strip() for line in lines]}
 
 
 async def _stop(api: JobsApi, params: Params, _call: ServerCall) -> Any:

@@ -24,7 +24,7 @@ from xtreemos.aem.agent.commands import stat
 from xtreemos.aem.agent.commands.invocation import Invocation
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.course import Course, FlowStep, When
-from xtreemos.aem.flow import disk, file, picture, plan, released, script, survey
+from xtreemos.aem.flow import confined, disk, file, picture, plan, released, script, survey
 from xtreemos.aem.flow.copy import FlowCopy
 from xtreemos.aem.jobspec import JobSpec, is_everywhere
 from xtreemos.aem.status import JobStatus
@@ -58,16 +58,25 @@ def repetitions(flow: file.Flow, tasks: plan.Tasks) -> list[str]:
 
 
 class FlowCommand:
-    """One invocation of `xos flow`."""
+    """One invocation of `xos flow`. The console passes the file's real path and its content as `document`; see `confined`."""
 
-    def __init__(self, api: JobsApi, call: Invocation) -> None:
-        self._api, self._call = api, call
+    def __init__(self, api: JobsApi, call: Invocation, document: bytes | None = None) -> None:
+        self._api, self._call, self._document = api, call, document
+        self._source: disk.Source = os if document is None else confined.Volumes(api.user, api.vo)
         self._name = self._key = ""
         self._caller = call.hello
         self._as_read = self._flow = file.Flow((), ())
         self._copy: FlowCopy | None = None
         self._settings: dict[str, survey.Setting] = {}
         self._home = f"/home/{unix_name(api.user, api.vo)}"
+
+    @property
+    def key(self) -> str:
+        """The flow's name at the manager, after `run`."""
+        return self._key
+
+    def _read(self, path: bytes) -> file.Flow:
+        return file.read(documents.read(path, self._name) if self._document is None else self._document, self._name)
 
     async def _with_image(self, step: file.Step) -> file.Step:
         """Resolve a step's image before its digest is made: a step runs again when its image has changed."""
@@ -78,7 +87,9 @@ class FlowCommand:
         """Move a step to the flow's copy if it runs in a copied folder. `cwd` is the default of the command line."""
         step = dataclasses.replace(step, chosen=dataclasses.replace(step.chosen, cwd=step.chosen.cwd or cwd))
         with self._blaming(step):
-            if (copier := self._api.copier) and (
+            if self._document is not None:
+                confined.check(step.chosen)
+            elif (copier := self._api.copier) and (
                 found := await copier.plan(step.chosen, self._caller, detached=True, flow=self._key)
             ):
                 self._copy = self._copy or FlowCopy(copier, found, self._call, self._name)
@@ -92,12 +103,14 @@ class FlowCommand:
         """Carry it out; the exit code is 1 if it was waited for and not all steps are done."""
         hello = self._call.hello
         self._name = readable(chosen.file)
-        path = await asyncio.to_thread(os.path.realpath, os.path.join(hello.cwd or b"/nonexistent", bytes_of(chosen.file)))
+        path = os.path.join(hello.cwd or b"/nonexistent", bytes_of(chosen.file))
+        if self._document is None:
+            path = await asyncio.to_thread(os.path.realpath, path)
         self._key = hashlib.sha256(path).hexdigest()[:24]
         if chosen.stop:  # whatever the file says by now
             return await self._stop()
         self._caller = dataclasses.replace(hello, cwd=os.path.dirname(path))  # steps run there, wherever the command was typed
-        self._as_read = await asyncio.to_thread(lambda: file.read(documents.read(path, self._name), self._name))
+        self._as_read = await asyncio.to_thread(self._read, path)
         self._as_read = dataclasses.replace(
             self._as_read, steps=tuple([await self._with_image(await self._placed(one, chosen.cwd)) for one in self._as_read.steps])
         )
@@ -142,7 +155,7 @@ class FlowCommand:
 
     async def _with_files(self, work: Callable[[disk.Source], _T]) -> _T:
         """Call a function in a thread, with the files as the steps see them."""
-        return await (self._copy.look(work) if self._copy else asyncio.to_thread(work, os))
+        return await (self._copy.look(work) if self._copy else asyncio.to_thread(work, self._source))
 
     def _survey(self, tasks: plan.Tasks, unsent: Mapping[str, str], source: disk.Source) -> survey.Survey:
         """Look at the flow's files. Blocks."""
@@ -170,7 +183,8 @@ class FlowCommand:
     ) -> None:
         """Refuse a step whose tasks `indexes` are due and cannot be submitted; `rows`: its latest jobs."""
         if missing := next((name for index in indexes for one in files.of_task(index) for name in one.missing), ""):
-            raise BadDocument(f"{step.place}step {step.name} reads {missing}, which is not there and which no step makes")
+            absent = "not there" if self._document is None else "in no volume"
+            raise BadDocument(f"{step.place}step {step.name} reads {missing}, which is {absent} and which no step makes")
         if not all(rows[index].has_ended for index in indexes if index in rows):
             raise TryLater(
                 f"step {step.name} has to run anew, and has not ended",

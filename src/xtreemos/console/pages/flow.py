@@ -1,17 +1,24 @@
-"""A flow as a live graph of its steps."""
+"""The submission of a flow, and the live graph of its steps."""
 
 from __future__ import annotations
 
+import dataclasses
+import os
 import signal
+from functools import partial
 from urllib.parse import quote
 
 from aiohttp import web
 
 from xtreemos.aem.status import JobStatus
 from xtreemos.console import drawing, jobrows
+from xtreemos.console.files import reading
+from xtreemos.console.files.mount import Mount
+from xtreemos.console.pages.files import MOUNT, place_of
 from xtreemos.console.session import SESSION, Session
-from xtreemos.console.views import View, done, page, paged
-from xtreemos.errors import NotFound
+from xtreemos.console.views import View, done, form_of, page, paged
+from xtreemos.errors import NotFound, UsageError
+from xtreemos.foundation.filescope import home_of
 
 routes = web.RouteTableDef()
 
@@ -41,6 +48,22 @@ async def _flow(request: web.Request, session: Session) -> View:
         shown=shown,
         rows=[jobrows.Row([task]) for task in shown.rows],
     )
+
+
+@routes.post("/files/flow")
+async def _submit(request: web.Request) -> web.Response:
+    session, place, mount, form = request.app[SESSION], place_of(request), request.app[MOUNT], await form_of(request)
+    if not isinstance(mount, Mount):
+        raise UsageError("the volumes are not mounted for this console, so it cannot tell which steps are due", "use `xos flow`")
+    head = await mount.run(partial(reading.head_of, place))
+    if len(head.data) > reading.TEXT_BYTES_MAX:
+        raise UsageError("the flow is too long for the console", "use `xos flow`")
+    folder = place.parent.path
+    if place.volume == home_of(session.who.user):  # a flow is known by its path, so take the one that a shell has
+        folder = os.path.join(session.who.home.encode(), *place.parent.names[1:])
+    caller = dataclasses.replace(session.caller(), cwd=folder, argv=(*[b"--all"] * bool(form["all"]), b"--", place.names[-1]))
+    answer = await session.agent.call("jobs.submit_flow", {"stdin": head.data, "caller": caller}, timeout_s=None)
+    return done(request, f"/flows/{answer['flow']}", warnings=answer["warnings"])
 
 
 @routes.post("/flows/{name}/stop")

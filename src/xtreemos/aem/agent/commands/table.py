@@ -86,7 +86,7 @@ _ROWS = (
     Command("wait", JOBS, "Wait until jobs have ended.", in_jobs=True),
     Command("logs", JOBS, "Print the output of detached jobs.", in_jobs=True),
     Command("stat", JOBS, "Show a job's resource usage, placement and events.", in_jobs=True),
-    Command("why", JOBS, "Explain where a job runs or would run, who refuses it, and what would help."),
+    Command("why", JOBS, "Explain where a job runs or would run, who refuses it, and what would help.", in_jobs=True),
     Command("top", JOBS, "Show your jobs and the nodes, refreshed every second.", in_jobs=True),
     Command("nodes", JOBS, "List the nodes of the VO.", in_jobs=True),
     Command("attr", JOBS, "Set, list or remove your own attributes of nodes.", in_jobs=True),
@@ -107,6 +107,15 @@ _ROWS = (
     Command("ssh-config", ACCOUNT, "Print the configuration for ssh, scp and sftp."),
 )
 COMMANDS: Final = {row.name: row for row in _ROWS}
+IN_CONSOLE: Final = {
+    "flow": "in the console, open the flow in Files and choose Run as a flow",
+    "fs": "in the console, use Files",
+    "vo": "in the console, use People, Machines, Rules, Usage, Audit or Account",
+    "reserve": "in the console, use Reservations",
+    **dict.fromkeys(("migrate", "checkpoint"), "in the console, open the job in Jobs"),
+    **dict.fromkeys(("services", "notebook", "open"), "in the console, use Apps"),
+}
+"""Hints for commands that need a log-in, which the console's terminal lacks."""
 ALIASES: Final = {"xsub": "sub", "xps": "ps", "xkill": "kill", "xwait": "wait"}
 
 
