@@ -1,6 +1,9 @@
 """Which jobs take a spare sandbox, and how their ends are recorded. Jobd is scripted."""
 
 import asyncio
+import math
+import signal
+import sqlite3
 import time
 
 import msgspec
@@ -143,4 +146,46 @@ def test_a_deferred_end_is_known_at_once_and_jobd_keeps_it_until_it_is_recorded(
     monkeypatch.setattr(local, "RETIRE_S", 0.001)
     monkeypatch.setattr(local, "ANSWER_FIRST_S", 0)
     kit.jobd.on_start = on_start
+    run(kit, work)
+
+
+@pytest.mark.parametrize(
+    ("record", "lease_ends_s", "is_reused"),
+    [
+        ({"code": 1}, math.inf, True),
+        ({"signal": signal.SIGPIPE}, math.inf, True),
+        ({"signal": signal.SIGTERM}, math.inf, False),
+        ({"code": 75, "reason": "data was lost"}, math.inf, False),
+        ({"code": 0}, 0.0, False),
+    ],
+)
+def test_a_spare_ends_with_a_job_that_may_have_left_data_in_the_mounts(kit, record, lease_ends_s, is_reused):
+    async def work():
+        running = await start(kit, "a")
+        running.lease.renew(lease_ends_s)
+        kit.jobd.tell(running.key, exit=record)
+        await running.reviewed.wait()
+        assert bool(kit.jobs.spares._all) == is_reused
+        await kit.jobs.commit.do(kit.store.live)
+
+    run(kit, work)
+
+
+@pytest.mark.log_warnings("could not be noted|connecting again")
+def test_jobd_keeps_an_answered_end_that_the_store_has_failed_to_record(kit, monkeypatch):
+    record_end = kit.store.ended
+
+    def fail_once(*_args):
+        monkeypatch.setattr(kit.store, "ended", record_end)
+        raise sqlite3.OperationalError("database or disk is full")
+
+    async def work():
+        running = await kit.jobs.run(SPEC, attempt=1, sid="s")
+        monkeypatch.setattr(kit.store, "ended", fail_once)
+        kit.jobd.tell(KEY, state="exited", exit={"code": 5})
+        await running.reviewed.wait()
+        kit.jobs.retire(running)
+        await until(lambda: not kit.store.live())
+        assert kit.jobs.former_exit(SPEC.job, VO, USER, 1) == {"code": 5}
+
     run(kit, work)

@@ -76,6 +76,12 @@ def begin(node, script, *, options="", session=""):
     return job
 
 
+def group_of(node, job):
+    """Return the control group of a running job. It has another name if the job has taken a spare sandbox."""
+    meta = json.loads(node.out(f"cat /var/lib/xtreemos/node/jobs/{job}.1/jobd.json"))["meta"]
+    return f"{JOBS}/vo={meta['vo']}/user={meta['user']}/{meta['spare'] or f'{job}.1'}"
+
+
 @pytest.fixture
 def dave(node):
     """The prefix of the commands of a second member, who is logged in."""
@@ -144,17 +150,17 @@ def test_the_page_cache_is_not_a_jobs_memory(node):
 
 def test_jobs_are_grouped_by_vo_and_user_and_yield_to_the_owner(node):
     job = begin(node, "echo ready; while :; do :; done")
-    user = f"{JOBS}/vo=physics/user=carol"
+    user, group = f"{JOBS}/vo=physics/user=carol", group_of(node, job)
     used_us = f"sed -n 's/^usage_usec //p' {user}/cpu.stat"
     spin = "python3 -c 'import time\nwhile time.process_time() < 1: pass'"
     try:
-        assert node.out(f"cat {user}/../cpu.weight {user}/cpu.weight {user}/{job}.1/cpu.weight").split() == ["100"] * 3
+        assert node.out(f"cat {user}/../cpu.weight {user}/cpu.weight {group}/cpu.weight").split() == ["100"] * 3
         node.out("python3 -c pass")  # the job would get the core while the owner's program is read from the disk
         before, after = map(int, node.out(f"{used_us}; {spin}; {used_us}").split())
     finally:
         node.out(f"xos kill -9 {job}")
     assert after - before < 50_000  # beside one second of the owner's, on the guest's only core
-    node.wait(f"! test -e {user}/{job}.1")
+    node.wait(f"! test -e {group}")
     assert int(node.out(used_us)) >= after
 
 
@@ -180,7 +186,7 @@ def test_when_memory_runs_out_the_user_above_his_booking_is_killed(node, dave):
         modest = begin(node, f"exec python3 <(cat <<\\E\n{grow}\nE\n)", options="--memory 128M")
         greedy = begin(node, hold, session=dave)
         node.wait(f"test $({dave} xos logs {greedy} | grep -c ready) = 4")
-        pids = f"$(cat {JOBS}/vo=physics/user=dave/{greedy}.1/cgroup.procs)"
+        pids = f"$(cat {group_of(node, greedy)}/cgroup.procs)"
         node.wait(f"! for pid in {pids}; do cat /proc/$pid/oom_score_adj; done | grep -vx 1000")
         node.out(f"xos kill -USR1 {modest}; xos wait {modest}")
         said = node.sh(f"{dave} xos kill -9 {greedy}; {dave} xos wait {greedy}").stdout

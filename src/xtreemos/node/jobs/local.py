@@ -29,6 +29,7 @@ from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.holds import Use
 from xtreemos.aem.scheduling.model import WITHHELD
 from xtreemos.aem.status import OF_NODE, JobStatus, has_lost_data, usage_of, with_lost_data
+from xtreemos.aem.verdict import SENT
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation import sandbox
@@ -278,6 +279,7 @@ class LocalJobs:
         except XosError as error:
             log.warning("the end of %s could not be noted: %s; asking jobd again", running.key, error)
             running.hears_of_end(None)
+            self._retiring.pop(running.key, None)  # jobd has the only record
             await self.tell_jobd_again()
         finally:
             self._deferred.pop(running.key, None)
@@ -288,6 +290,8 @@ class LocalJobs:
             record = await self.hooks.review(running, record)
         if record.get("code") == 0 and str(record.get("reason")).startswith(REASON_OUTPUT):
             record = with_lost_data(record, record["reason"])
+        if running.spare and _may_leave_data(running, record):
+            self.spares.discard(lambda spare: spare.name == running.spare)
         running.ends(record)
         cause = Cause.LOST if record.get("reason") == REASON_JOBD or has_lost_data(record) else Cause.EXITED
         if running.is_attempt and not running.detached:  # the end of a detached job is recorded by its hook
@@ -939,6 +943,11 @@ class LocalJobs:
 def _has_plain_end(running: Running) -> bool:
     """Tell whether a foreground attempt has ended in a spare sandbox, with no lease to settle and no further attempt to follow."""
     return bool(running.spare) and not (running.leased or running.has_moved) and running.lease.ends_s == math.inf
+
+
+def _may_leave_data(running: Running, record: dict[str, Any]) -> bool:
+    """Tell whether the mounts may still send or discard data under the name of an ended attempt's sandbox."""
+    return bool(record.get("reason")) or record.get("signal") in SENT or running.lease.has_expired or running.lease.is_revoked
 
 
 def _ran_s(restore: Restore) -> float:
