@@ -161,7 +161,6 @@ class Job:
         self._restorer: Restorer | None = None
         self._pipes: dict[int, int] = {}  # see `Saved`
         self._call_off: Callable[[], None] = lambda: None
-        self._oom_kills = 0  # at the last `is_ending`
         self._used_before_s = (0.0, 0.0)  # in its group, by the jobs of a spare sandbox
 
     # --- start -------------------------------------------------------------------------------------------------------------
@@ -342,9 +341,9 @@ class Job:
     def is_ending(self) -> bool:
         """As `JobMachine.is_ending`, for a frozen job. A process may have died that its parent has not noticed yet."""
         self._on_fifo(READ)
-        known_kills, self._oom_kills = self._oom_kills, self._cgroups.oom_kills(self.group)
+        self.machine.note_oom_kills(self._cgroups.oom_kills(self.group), time.time())
         has_died = not self.machine.program_is_over and self._program() not in (0, *self._pids())  # a zombie
-        return has_died or self._oom_kills > known_kills or self.machine.is_ending(time.time())
+        return has_died or self.machine.is_ending(time.time())
 
     def saved(self) -> Saved:
         """Return what is ours to know of the job, whose processes stand still. It gets no more input."""

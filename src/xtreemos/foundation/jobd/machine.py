@@ -63,7 +63,7 @@ REST_GRACE_S = 0.2  # as init gives it
 SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGTERM, SIGCONT, SIGSTOP = 1, 2, 3, 9, 15, 18, 19
 ENDING = frozenset({SIGINT, SIGQUIT, SIGTERM})
 CLEAN_UP_S = 60.0
-"""A program that still runs so long after one of these signals has ignored the signal."""
+"""A program that still runs so long after one of these signals, or after the loss of a process, has survived it."""
 STOPPING = frozenset({SIGSTOP, 20, 21, 22})
 
 
@@ -284,6 +284,9 @@ class JobMachine:
         self._out_of_time = False
         self._unwell = False
         self._told_to_end_s: float | None = None
+        self._oom_kills = 0
+        self._losing_since_s: float | None = None
+        """Since this time, each `note_oom_kills` has found new ones."""
         self._lost: str | None = None
         self._past = Past()
         self._put_off: list[Event] | None = None
@@ -318,10 +321,19 @@ class JobMachine:
         """It runs, is not being saved, has time left, and has not been killed."""
         return self.state in (State.RUNNING, State.STOPPED) and self._put_off is None and not (self._out_of_time or self._is_killed)
 
+    def note_oom_kills(self, count: int, now_s: float) -> None:
+        """Take the number of its processes that the kernel has killed so far, for `is_ending`."""
+        if count <= self._oom_kills:
+            self._losing_since_s = None
+        elif self._losing_since_s is None:
+            self._losing_since_s = now_s
+        self._oom_kills = count
+
     def is_ending(self, now_s: float) -> bool:
         """Tell whether the job is probably on its way to a failure, which a restore of its present state would only repeat."""
         has_failed = self._said is not None and self._said.code != 0 and not self.left
-        return has_failed or self._unwell or (self._told_to_end_s is not None and now_s - self._told_to_end_s < CLEAN_UP_S)
+        is_hit = any(at_s is not None and abs(now_s - at_s) < CLEAN_UP_S for at_s in (self._told_to_end_s, self._losing_since_s))
+        return has_failed or self._unwell or is_hit
 
     def past(self, now_s: float, user_s: float, system_s: float) -> Past:
         """Return all that it has behind it, if it has used so much of the processors here."""

@@ -30,6 +30,13 @@ def test_a_job_is_ending_for_a_while_after_a_request_to_end():
     assert not after(m.Started(), m.Ordered(10, Reach.TREE)).is_ending(101.0)
 
 
+def test_a_job_that_keeps_losing_workers_for_lack_of_memory_is_saved_after_a_while():
+    machine = after(m.Started())
+    for now_s, kills, is_ending in ((110, 1, True), (120, 1, False), (200, 2, True), (210, 3, True), (260, 9, False), (900, 99, False)):
+        machine.note_oom_kills(kills, now_s)
+        assert machine.is_ending(now_s) == is_ending, now_s
+
+
 def test_a_job_whose_program_has_failed_is_ending_unless_other_processes_keep_it_running():
     failed = SaidEnded(1, None, False, 0.0, 0.0, 0)
     assert after(m.Started(), failed).is_ending(101.0)
