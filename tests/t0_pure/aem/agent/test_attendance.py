@@ -86,3 +86,20 @@ def test_a_node_of_an_earlier_version_that_gives_no_name_is_never_called_silent(
     attendance.note_query(["n1", None], 3)
     attendance.note_failure("n1")
     assert attendance.absent(NODES).line("so") == "no answer from n1 and other nodes; so"
+
+
+def test_the_wait_for_a_slow_manager_does_not_add_to_that_for_the_nodes():
+    node_is_asked = asyncio.Event()
+
+    async def call(*_words, **_named):
+        node_is_asked.set()
+        return {"jobs": []}
+
+    async def slowly(**_named):
+        await asyncio.wait_for(node_is_asked.wait(), 10)
+        return []
+
+    pool = NodePool(None, None, functools.partial(gather, Fabric(NODES)))
+    pool.call = call
+    core = AgentCore(vo="demo", user="alice", grid=Path(), pool=pool)
+    assert asyncio.run(JobFinder(core, SimpleNamespace(statuses=slowly)).statuses(ended_since=0.0)) == []

@@ -28,6 +28,8 @@ LIST_S: Final = 5.0
 RETRY_S: Final = 0.2
 ENDS_MAX: Final = 2000
 """A node lists no more ended jobs than this."""
+ENDS_S: Final = 0.5
+"""The nodes are asked without the manager's ends after this time, so that a silent site and a silent node are awaited together."""
 T = TypeVar("T")
 
 
@@ -164,7 +166,7 @@ class JobFinder:
         attendance: Attendance,
         *,
         located: Awaitable[set[str] | None],
-        ends: Awaitable[Mapping[str, list[str]]],
+        ends: asyncio.Future[dict[str, list[str]]],
     ) -> list[JobStatus]:
         """Ask the nodes that may have jobs of the user. If these are many, ask only those on which the wanted jobs are `located`."""
         if (wanted := await located) is not None:
@@ -172,7 +174,9 @@ class JobFinder:
         nodes = await self.answering_nodes(where, attendance, need)
         if len(nodes) > SMALL_MAX and wanted is not None:
             nodes = [one for one in nodes if one.node in wanted]
-        known = await ends
+        if not ends.done():
+            await asyncio.wait([ends], timeout=ENDS_S)
+        known = ends.result() if ends.done() else {}
         calls = (
             self._core.pool.call(one.node, "job.list", asked | {"known": known.get(one.node, [])}, timeout_s=LIST_S)
             for one in nodes
