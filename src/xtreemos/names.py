@@ -16,7 +16,8 @@ FIRST_GRID_UID = 1879048192
 LAST_GRID_UID = 2147483647 - 1
 NOGROUP = 65534
 
-_NAME = re.compile(r"[a-z_][a-z0-9_-]{0,30}")
+NAME_PATTERN = r"[a-z_][a-z0-9_-]{0,30}"
+_NAME = re.compile(NAME_PATTERN)
 _NODE = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 _PERSONAL_NODE = re.compile(r"[a-z0-9][a-z0-9-]{0,30}_[a-z_][a-z0-9_-]{0,30}")
 _SID = re.compile(r"[0-9a-f]{32}")

@@ -22,12 +22,12 @@ from xtreemos.aem.jobspec import Ancestor, JobSpec
 from xtreemos.aem.scheduling.fairshare import SavedUse
 from xtreemos.aem.scheduling.holds import Book
 from xtreemos.aem.scheduling.model import ONE_SLOT, Resources
-from xtreemos.aem.scheduling.wire import DEPTHS, Amount, Count, Demand, ReportedLedger, is_one_job
+from xtreemos.aem.scheduling.wire import DEPTHS, Amount, Count, Demand, ReportedLedger, is_bounded, is_one_job
 from xtreemos.aem.status import is_success
 from xtreemos.errors import NotFound, TryLater, XosError
 from xtreemos.foundation import gpus
 from xtreemos.foundation.words import readable
-from xtreemos.names import JOB_PATTERN
+from xtreemos.names import JOB_PATTERN, NAME_PATTERN
 
 _NodeName = Annotated[str, msgspec.Meta(max_length=255)]
 
@@ -542,6 +542,9 @@ class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The attempts from which the node's foreground jobs and parts descend (`JobSpec.anchor`), at most ANCHORS_MAX."""
 
 
+_User = Annotated[str, msgspec.Meta(pattern=rf"\A{NAME_PATTERN}\Z")]
+
+
 class ReportReply(msgspec.Struct, frozen=True, array_like=True):
     """The manager's answer, sent after `acks` are safe in the log: the node may forget them.
 
@@ -569,12 +572,14 @@ class ReportReply(msgspec.Struct, frozen=True, array_like=True):
     """For each of `Report.anchors`, the seconds since its node's last report; None if that attempt is over."""
     preempt: list[tuple[str, int]] = []
     """The attempts that the node is to save and end. The request holds only as long as the replies repeat it."""
-    held: dict[str, Resources] = {}
+    held: Annotated[dict[_User, Resources], msgspec.Meta(max_length=1)] = {}
     """By user, the room that stays empty on the node for a waiting job. The node charges it like an unused reservation."""
 
     def __post_init__(self) -> None:
         if not all(is_one_job(one.resources) and one.jobs > 0 for one in self.wanted):
             raise ValueError("a wanted amount is not that of a job")
+        if self.held and not all(map(is_bounded, self.held.values())):  # the node would store a usage that it can never report
+            raise ValueError("a held amount is negative, too large or not finite")
 
 
 _JobId = Annotated[str, msgspec.Meta(pattern=rf"\A{JOB_PATTERN}\Z")]

@@ -4,6 +4,7 @@ import functools
 import random
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from kits.cluster import Cluster
@@ -423,6 +424,17 @@ def test_a_node_is_told_to_charge_the_empty_part_of_held_room(large, cpus):
     vo.sub("alice", HOUR, cpus=1, memory_bytes=G)
     vo.run(MINUTE)
     assert {(user, one.cpus) for held in vo.charged for user, one in held.items()} == {("bob", cpus)}
+
+
+@pytest.mark.parametrize("held", [{"bob": {"cpus": float("inf")}}, {"bob": {"gpus": -1}}, {"Bob!": {}}, {"bob": {}, "eve": {}}])
+def test_a_node_accepts_no_charge_that_would_spoil_its_reports_of_usage(held):
+    def received(value):
+        before = msgspec.to_builtins(model.ReportReply(1))[: model.ReportReply.__struct_fields__.index("held")]
+        return model.decode(msgspec.msgpack.encode([*before, value]), model.ReportReply)
+
+    assert received({"bob": {"cpus": 2.0}}).held == {"bob": Resources(2.0)}
+    with pytest.raises(model.BadMessage):
+        received(held)
 
 
 @pytest.mark.parametrize(("nodes", "blocker_s"), [(2, 100 * HOUR), (3, 100 * HOUR), (2, 1.9 * HOUR)])
