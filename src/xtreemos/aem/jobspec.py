@@ -550,7 +550,8 @@ def carried_limits(rlimits: tuple[tuple[int, int], ...]) -> dict[str, tuple[int,
         number = getattr(resource, f"RLIMIT_{name}")
         if number >= len(rlimits):
             continue
-        soft, hard = (-1 if value >= INFINITY else value for value in rlimits[number])
+        soft, hard = rlimits[number]
+        soft, hard = -1 if soft >= INFINITY else soft, -1 if hard >= INFINITY else hard
         if (soft, hard) != (-1, -1) or name in ("CORE", "STACK"):
             kept[name] = (soft, hard)
     return kept

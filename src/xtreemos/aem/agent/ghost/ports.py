@@ -58,12 +58,17 @@ class Hello:
     @property
     def words(self) -> list[str]:
         """The whole command line, `xos` first, as text (see `foundation.words`)."""
-        return [text_of(word) for word in self.argv]
+        return list(_words(self.argv))
 
     @property
     def environment(self) -> dict[str, str]:
         """The environment as a map of text; entries without `=` are left out, the first of a repeated name counts."""
         return dict(_variables(self.env))
+
+
+@functools.lru_cache(maxsize=1)
+def _words(argv: tuple[bytes, ...]) -> tuple[str, ...]:
+    return tuple(map(text_of, argv))
 
 
 @functools.lru_cache(maxsize=1)  # each start reads its environment many times

@@ -450,7 +450,8 @@ class NodeJobs:
             user, name, leased, ancestors = spec.user, short_name(spec.argv), spec.retry > 0, spec.ancestors
             task = _counted(_told(_task_of(judged.submission, start.job), start.ends), start.restarts)
             task = _resuming(task) if start.resumes else task
-            submission = replace(task, spec=keep.in_run(task.spec, start.run_from), arrives=start.arrives)
+            in_run = keep.in_run(task.spec, start.run_from)
+            submission = replace(task, spec=in_run, arrives=start.arrives) if start.arrives or in_run is not task.spec else task
             is_new = (start.job, start.attempt) not in self._held
             if is_new and start.arrives:
                 self._check_arrived(start)
