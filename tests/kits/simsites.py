@@ -25,6 +25,7 @@ from xtreemos.aem.manager.signed import sign_submission
 from xtreemos.aem.manager.sites import calls
 from xtreemos.aem.manager.sites.ports import Peers
 from xtreemos.aem.manager.sites.wire import Envelope, Found, Message
+from xtreemos.aem.scheduling.model import NodeState, Resources
 from xtreemos.errors import RemoteError, Unreachable, XosError
 
 DELAY_S = 0.025
@@ -54,7 +55,10 @@ class SimPeers(Peers):
             nodes = [node for node in site.nodes if node.task and where in ("", node.name)]
             if nodes and self.exists(name) and not self.grid.cut & {(name, self.site.name), (self.site.name, name)}:
                 free = sum(len(node.jobd) < node.slots for node in nodes)
-                found.append(Found(name, tuple(node.name for node in nodes), len(nodes), free))
+                states = tuple(
+                    NodeState(node.name, 8, Resources(8, 1 << 33, node.slots), Resources(slots=len(node.jobd))) for node in nodes
+                )
+                found.append(Found(name, tuple(node.name for node in nodes), len(nodes), free, states))
         return sorted(found, key=lambda one: -one.free)
 
     async def call(self, site: str, message: Message) -> Any:

@@ -9,7 +9,7 @@ import pytest
 
 from kits.simjobs import Plan, Violation, World, seeds, simulate
 from kits.simsites import LEASE_S, Grid
-from xtreemos.aem.course import Course
+from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.manager import cleaner, driver, retention
 from xtreemos.aem.manager.model import Outcome, State
 from xtreemos.aem.manager.ports import LOG_STREAM
@@ -124,6 +124,26 @@ def test_a_job_migrates_through_all_sites_and_gets_a_signal():
 
     [row] = played(story, job_s=60)
     assert (row.node, row.moves, row.attempt, row.exit["signal"]) == ("b0", 4, 5, 10)
+
+
+def test_a_parallel_job_that_no_site_can_hold_waits_for_room_at_all_of_them():
+    async def story(grid, a):
+        await grid.sites["b"].submit(count=2)
+        await asyncio.sleep(1)
+        [job] = await a.submit(course=Course(parts=Parts(3)))
+        await asyncio.sleep(3)
+        assert (await view_of(a, job))["reason"] == "waiting: the job wants 3 nodes at once, and 2 can take it now"
+
+    assert [(row.node, row.outcome) for row in played(story) if row.parts] == [("a0", Outcome.EXITED)]
+
+
+def test_a_parallel_job_spans_two_sites_of_which_none_is_its_origin():
+    async def story(_grid, a):
+        a.nodes[0].power_cut()
+        await asyncio.sleep(10)
+        await a.submit(course=Course(parts=Parts(2)))
+
+    assert [(row.node, row.outcome) for row in played(story)] == [("b0", Outcome.EXITED)]
 
 
 def cut_off(retry):

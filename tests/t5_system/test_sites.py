@@ -78,6 +78,12 @@ def test_a_detached_job_runs_at_another_site_with_its_home_and_is_followed_from_
     sites.out("rm ~/crossed")
 
 
+def test_a_detached_parallel_job_spans_sites(sites):
+    sub = "xos sub --nodes 2 --each --retry 1 --on 'node==n3 or node==n4' -- sh -c 'sleep 5; hostname >> spanned'"
+    job = patiently(sites, f"cd; {sub}", "n4")  # it outlasts the parts' first lease
+    assert len(patiently(sites, f"xos wait {job} && cat ~/spanned && rm ~/spanned", "n4").split()) == 2
+
+
 def test_a_volume_at_a_site_is_stored_there_and_shared_with_another_site(sites):
     file = "/xos/demo/of-s2/f"
     create = "xos fs mkvol of-s2 --site s2; xos fs quota of-s2"  # the head's metadata server may still be starting

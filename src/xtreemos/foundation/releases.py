@@ -60,6 +60,7 @@ class Feature(enum.Enum):
     PREEMPTION = Release(0, 4), "restores a preempted job, and never starts it anew"
     PROVIDER_OPTIONS = Release(0, 4), "knows the options for identity providers that differ from the usual behaviour"
     REPORTED_HOURS = Release(0, 4), "reports the hours in which its owner lends it"
+    SPANNING_JOBS = Release(0, 4), "passes the lease of a detached parallel job on to its parts at other sites"
     SCOPED_MEMORY = Release(0, 4), "shares memory between the programs of a job with both --spread and --files"
     SHARED_RESERVATIONS = Release(0, 4), "shares reservations with groups, charges them, and shows them to administrators"
     SHELL_LESS_IMAGES = Release(0, 4), "carries out -o and --check in an image without a shell"

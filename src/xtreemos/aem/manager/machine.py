@@ -1016,8 +1016,10 @@ class Machine:
         if reason := job.hours_reason:
             return Waiting(lambda: reason)
         held = self._holding.against(job, nodes)
-        if job.parts is not None and (waiting := parallel.too_few(job, job.parts, self._shortlist(job, job.part, nodes, held).nodes, held)) is not None:
-            return waiting
+        if job.parts is not None:
+            here, elsewhere = self._shortlist(job, job.part, nodes, held).nodes, self._sites.origin.slices.room_elsewhere(job)
+            if (waiting := parallel.too_few(job, job.parts, here, held, elsewhere=elsewhere)) is not None:
+                return waiting
         few = self._shortlist(job, job.request, nodes, held)
         found = choose(job, self._personal.beside(job, few.nodes), self._now_s, ahead=self._ahead.slots, held=held, full=few.full)
         if isinstance(found, Waiting) and self._patience.is_overdue(job):
@@ -1054,6 +1056,7 @@ class Machine:
             nodes = self._live_nodes()
             held = self._holding.against(job, nodes)
             self._starting.book(job, node, {**self._shortlist(job, job.part, nodes, held).nodes, node.name: node}, held, self._now_s)
+            self._sites.origin.slices.use_room(job)
         if job.is_foreground:
             self._turns.grant(job, node)
             self._holding.granted(job, node)

@@ -19,6 +19,7 @@ from xtreemos.aem.scheduling.model import Obstacle
 from xtreemos.aem.scheduling.queue import Waiting
 from xtreemos.aem.scheduling.rank import Verdict
 from xtreemos.aem.status import usage_of
+from xtreemos.foundation import releases
 
 BOOKING_S: Final = 3.0
 """The memory that a job's parts book shows in the reports of their nodes about so long after they have started."""
@@ -30,17 +31,31 @@ def part_verdicts(job: Job, nodes: Mapping[str, NodeView], held: Mapping[str, Jo
     return with_holds(request, [node.verdict(request) for name, node in nodes.items() if name not in refusing], nodes, held)
 
 
-def too_few(job: Job, parts: Parts, nodes: Mapping[str, NodeView], held: Mapping[str, Job]) -> Waiting | None:
-    """Return why a parallel job has to wait, or None if enough of the live `nodes` can start a part now. `held`: see `choose`."""
+def too_few(job: Job, parts: Parts, nodes: Mapping[str, NodeView], held: Mapping[str, Job], *, elsewhere: int) -> Waiting | None:
+    """Return why a parallel job has to wait, or None if enough of the live `nodes` can start a part now.
+
+    `held`: see `choose`. `elsewhere`: see `Slices.room_elsewhere`.
+    """
     verdicts = part_verdicts(job, nodes, held)
-    if (missing := parts.count - sum(one.refusal is None for one in verdicts)) <= 0:
-        return None
-    return Waiting(functools.partial(_why, parts.count, verdicts), functools.partial(_awaited, missing, verdicts))
+    if (missing := parts.count - elsewhere - sum(one.refusal is None for one in verdicts)) <= 0:
+        return _unfenced(job, nodes) if elsewhere and job.row.retry else None
+    return Waiting(functools.partial(_why, parts.count, elsewhere, verdicts), functools.partial(_awaited, missing, verdicts))
+
+
+def _unfenced(job: Job, nodes: Mapping[str, NodeView]) -> Waiting | None:
+    """Keep a job waiting if its driver might get a node that gives no subleases to parts: two attempts could run at once."""
+    feature = releases.Feature.SPANNING_JOBS
+    fitting = (node for node in nodes.values() if node.verdict(job.request).refusal is None)
+    if old := [node.name for node in fitting if not releases.can(releases.of_node(node.facts), feature)]:
+        return Waiting(
+            lambda: f"waiting: a job with --retry or --keep that spans sites needs release {feature.since} on {min(old)}"
+        )
+    return None
 
 
 def anchor_silence_s(job: Job | None, attempt: int, nodes: Mapping[str, NodeView], now_s: float) -> float | None:
     """Return an entry of `ReportReply.anchors`: for how long the node of an attempt has been silent, or None if the attempt is over."""
-    if job is None or job.row.state is State.HANDED:
+    if job is None or job.row.state is State.HANDED or (job.row.guest is not None and attempt > job.row.attempt):
         return 0.0  # another site's manager knows
     row = job.row
     if row.attempt != attempt or row.state is State.ENDED or (node := nodes.get(row.node or row.left_on)) is None:
@@ -57,10 +72,10 @@ def _awaited(missing: int, verdicts: list[Verdict]) -> frozenset[str]:
     return full if len(full) >= missing else frozenset()
 
 
-def _why(count: int, verdicts: list[Verdict]) -> str:
+def _why(count: int, elsewhere: int, verdicts: list[Verdict]) -> str:
     misfits = {one.node: one.refusal for one in verdicts if one.refusal is not None}
     reasons = explain((node, f"it {why.reason}") for node, why in misfits.items() if why.obstacle is not Obstacle.NOT_MATCHING)
-    line = f"waiting: the job wants {count} nodes at once, and {len(verdicts) - len(misfits)} can take it now"
+    line = f"waiting: the job wants {count} nodes at once, and {len(verdicts) - len(misfits) + elsewhere} can take it now"
     return f"{line} ({reasons})" if reasons else line
 
 

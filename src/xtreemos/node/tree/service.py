@@ -166,10 +166,10 @@ class Trees(Component):
         return msgspec.msgpack.encode(msgspec.structs.replace(parent, gives_subleases=self._gives_subleases(spec)))
 
     def _gives_subleases(self, spec: JobSpec) -> bool:
-        """The manager passes on the lease of a detached job, but only within its site, where the parts of such a job stay."""
+        """The manager passes on the lease of a detached job, but only within its site."""
         if not spec.detached:
             return spec.retry > 0 or spec.subleased
-        return spec.retry > 0 and bool(self._vos[spec.vo].sites) and not (spec.course and spec.course.parts)
+        return spec.retry > 0 and bool(self._vos[spec.vo].sites)
 
     def _account(self, running: Running) -> Account:
         return Account(running.user, running.vo, self._jobs.accounts.uid_for(running.user, running.vo))

@@ -11,6 +11,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
+from xtreemos.aem.discovery.nodes import candidate
 from xtreemos.aem.manager.fabricport import FabricPort
 from xtreemos.aem.manager.model import SYSTEM, BadMessage, NoManager, Query, QueryReply, decode, encode, is_shallow
 from xtreemos.aem.manager.sites.client import UNREACHABLE, SitePort
@@ -105,10 +106,11 @@ class Managers(Peers):
         return [] if self._directory is _no_directory else self._directory().silent_for(where)
 
     async def find(self, where: str, count: int, /) -> list[Found]:
-        return [
-            Found(self.key_of(one.site), tuple(str(row.get("node")) for row in one.candidates), one.matching, one.free)
-            for one in await self._directory().find_sites(where, count)
-        ]
+        found = []
+        for one in await self._directory().find_sites(where, count):
+            states = tuple(candidate(row).state() for row in one.candidates)
+            found.append(Found(self.key_of(one.site), tuple(state.name for state in states), one.matching, one.free, states))
+        return found
 
     async def call(self, site: str, message: Message, /) -> Any:
         params = {"from": self.key_of(self._runtime.site), "to": site, "message": encode(message)}

@@ -6,6 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kits.manager import Bench, accept, answer_of, job_name, orders_of
+from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.events import Fence, FindSites, SendSync, SiteAnswered, SiteAsked, SitesFound, Submitted, TellSite
@@ -13,6 +14,7 @@ from xtreemos.aem.manager.model import Cause, Ended, Outcome, State
 from xtreemos.aem.manager.sites import claims, origin, quotas, wire
 from xtreemos.aem.manager.sites.ports import Peers
 from xtreemos.aem.manager.sites.wire import Found, Order, Sync, SyncReply, Update
+from xtreemos.aem.scheduling.model import NodeState, Resources
 from xtreemos.foundation.placed import GRACE_S, Answer, Claim, Grant, Question
 
 JOB = job_name(1)
@@ -322,3 +324,25 @@ def test_a_ticket_counts_at_another_site_only_as_far_as_its_origin_agrees(host, 
 def test_a_job_of_the_core_keeps_its_files_when_its_node_enters_a_site():
     paths = [claims.paths_of(Claim("alice", "b1"), lambda node: node[0])]
     assert claims.combined(paths, {"core": Answer([None, DATA])}) == Answer([DATA])
+
+
+def search_for_two_parts(bench, *nodes, **fields):
+    line = only(FindSites, bench.submit(1, course=Course(parts=Parts(2)), **fields)).line
+    states = tuple(NodeState(node, 8, Resources(8, 1 << 33, 4)) for node in nodes)
+    return bench.on(SitesFound(line, [Found("b", nodes, len(nodes), 4 * len(nodes), states)])) + bench.wait(1)
+
+
+def test_a_parallel_job_does_not_span_sites_if_one_is_large_enough(bench):
+    assert only(SendSync, search_for_two_parts(bench, "b1", "b2")).site == "b"
+    assert bench.row(1).state is State.QUEUED
+
+
+def test_room_at_another_site_counts_for_one_parallel_job(bench):
+    search_for_two_parts(bench, "b1")
+    bench.submit(2, course=Course(parts=Parts(2)))
+    assert (bench.row(1).state, bench.row(2).state) == (State.PLACED, State.QUEUED)
+
+
+def test_a_job_with_retry_spans_no_sites_from_a_node_of_an_earlier_release(bench):
+    search_for_two_parts(bench, "b1", retry=1)
+    assert "needs release 0.4 on a1" in answer_of(bench.ask("status", jobs=[JOB])).result["jobs"][0]["reason"]

@@ -3,6 +3,9 @@
 The own site comes first: only lines for which the last pass found no node are considered. Each line has a *window* at some sites,
 the number of its jobs that may wait there. A window doubles whenever the site has placed all of them, so an array of short tasks
 flows quickly, and a full site holds few jobs. If only room is lacking here, jobs go only to sites that have room.
+
+A parallel job for which no single site has enough nodes *spans* sites. Its driver runs here, or at another site if no node here
+suits a part. The driver's manager counts the room that its searches find, but books none of it: the driver's agent places the parts.
 """
 
 from __future__ import annotations
@@ -16,9 +19,11 @@ from typing import Final
 from xtreemos.aem.jobspec import both
 from xtreemos.aem.manager.events import FindSites
 from xtreemos.aem.manager.model import Outcome
+from xtreemos.aem.manager.parallel import BOOKING_S
 from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.manager.sites.ports import Table
 from xtreemos.aem.manager.sites.wire import Found, Update, name_of
+from xtreemos.aem.scheduling.fit import fits
 
 FULL_S: Final = 1.0
 """A line waits this long for room at its own site."""
@@ -54,7 +59,10 @@ class _Line:
     """None until the first search has ended."""
     silent: Sequence[str] = ()
     """The sites that the query names, and that have not answered the last search."""
-    suits_here: bool = False
+    suitable_count: int = 0
+    """See `_suitable_count`; of this site."""
+    room_elsewhere: int = 0
+    """If its jobs span sites: how many nodes of other sites can start a part."""
     here: list[Sequence[Job]] = field(default_factory=list)
     """The queue's own blocked lines, which shrink as jobs leave them."""
     windows: dict[str, int] = field(default_factory=dict)
@@ -64,9 +72,13 @@ class _Line:
     declined: dict[Hashable, dict[str, tuple[float, Update]]] = field(default_factory=dict)
     """By `_kind` and site: until when, and what the site said."""
 
+    @property
+    def suits_here(self) -> bool:
+        return self.suitable_count == self.sample.width
+
 
 def _key(job: Job) -> Hashable:
-    return job.request._replace(wall_s=None, data=None, unable=(), may_overrun=None), job.parts
+    return job.request._replace(wall_s=None, data=None, unable=(), may_overrun=None), job.parts, job.row.guest is None
 
 
 def _kind(job: Job) -> Hashable:
@@ -81,11 +93,28 @@ def query_of(job: Job) -> str:
     return (both(where, f"memory>={size.memory_bytes}") if size.memory_bytes else where) or ""
 
 
-def _suits(job: Job, nodes: Mapping[str, NodeView]) -> bool:
-    """Tell whether enough of these nodes could run a job some day."""
+def _suitable_count(job: Job, nodes: Mapping[str, NodeView]) -> int:
+    """Return how many of these nodes could run a job or a part some day, up to the number that the job needs."""
     refusals = (node.verdict(job.part).refusal for name, node in nodes.items() if not job.is_refused_for_good(name))
     suitable = (None for refusal in refusals if refusal is None or not refusal.is_permanent)
-    return len(list(itertools.islice(suitable, job.width))) == job.width
+    return len(list(itertools.islice(suitable, job.width)))
+
+
+def _suitable_at(job: Job, site: Found) -> int:
+    """Return how many of the nodes that were found could run a part some day."""
+    return site.matching - sum(bool((refusal := fits(job.part, state)) and refusal.is_permanent) for state in site.states)
+
+
+def _for_parts(line: _Line, sites: list[Found]) -> tuple[list[Found], int]:
+    """Return the sites that may get a line's parallel jobs, and its `room_elsewhere`. A guest is never handed on."""
+    job, is_ours = line.sample, line.sample.row.guest is None
+    sizes = {one.site: _suitable_at(job, one) for one in sites}
+    large = [one for one in sites if is_ours and sizes[one.site] >= job.width]
+    if large or line.suits_here:
+        return large, 0
+    if is_ours and not line.suitable_count and sum(sizes.values()) >= job.width:
+        return sorted((one for one in sites if sizes[one.site]), key=lambda one: -sizes[one.site]), 0
+    return [], sum(fits(job.part, state) is None for one in sites for state in one.states)
 
 
 class Slices:
@@ -109,7 +138,7 @@ class Slices:
         for line in self._lines.values():
             line.here = []
         for jobs in table.queue.lines():
-            stays = jobs[0].is_foreground or jobs[0].row.guest is not None or jobs[0].row.preempted_on
+            stays = jobs[0].is_foreground or (jobs[0].row.guest is not None and jobs[0].width == 1) or jobs[0].row.preempted_on
             if not stays and table.queue.is_blocked(jobs[0]):
                 self._line(jobs[0]).here.append(jobs)
         recalled: list[Job] = []
@@ -128,8 +157,10 @@ class Slices:
 
     def _search(self, key: Hashable, line: _Line, nodes: Mapping[str, NodeView]) -> None:
         job = line.sample
-        line.suits_here = _suits(job, nodes)
-        if (node := job.request.node) is not None:
+        line.suitable_count = _suitable_count(job, nodes)
+        if job.row.guest is not None and line.suits_here:
+            self.found(key, [])
+        elif (node := job.request.node) is not None:
             site = self._table.site_of(node)
             self.found(key, [Found(site, (node,), 1, 0)] if site else [])
         else:
@@ -143,7 +174,9 @@ class Slices:
             return
         line.search_s, line.pause_s = self._table.now_s() + line.pause_s, min(2 * line.pause_s, SEARCH_S[1])
         job, width = line.sample, line.sample.width
-        line.found = {one.site: one for one in sites if one.matching >= width and self._may_see(one, job)}
+        allowed = [one for one in sites if self._may_see(one, job)]
+        hosts, line.room_elsewhere = (allowed, 0) if width == 1 else _for_parts(line, allowed)
+        line.found = {one.site: one for one in hosts}
         line.silent = self._table.peers.silent_for(job.request.where or "")
         willing = [one for one in line.found.values() if not self._has_declined(line, job, one.site)]
         chosen = [one for one in willing if one.free >= width]
@@ -151,6 +184,17 @@ class Slices:
         if not (chosen or busy or line.suits_here):
             chosen = willing[:1]
         line.windows = busy | {one.site: line.windows.get(one.site, WINDOW[0]) for one in chosen}
+
+    def room_elsewhere(self, job: Job) -> int:
+        """Return on how many nodes of other sites a detached parallel job may count."""
+        line = self._lines.get(_key(job)) if self._lines and not job.is_foreground else None
+        return 0 if line is None else line.room_elsewhere
+
+    def use_room(self, job: Job) -> None:
+        """A parallel job has left the queue. The next one of its line waits for a new search."""
+        if self.room_elsewhere(job):
+            line = self._line(job)
+            line.room_elsewhere, line.search_s, line.pause_s = 0, self._table.now_s() + BOOKING_S, SEARCH_S[0]
 
     def _may_see(self, found: Found, job: Job) -> bool:
         """Tell whether a site may get a submission, and with it the ticket for its user's files. Only the registry counts."""
@@ -230,7 +274,7 @@ class Slices:
             if (said := next(iter(self._unfit(line, job).values()), None)) is None:
                 continue
             if _kind(job) not in hopeless:
-                hopeless[_kind(job)] = self.is_exhausted(job) and not _suits(job, nodes)
+                hopeless[_kind(job)] = self.is_exhausted(job) and _suitable_count(job, nodes) < job.width
             if hopeless[_kind(job)]:
                 self._table.end(job, said.outcome or Outcome.REJECTED, said.reason, said.exit)
 

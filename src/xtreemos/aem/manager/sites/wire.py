@@ -11,6 +11,7 @@ import msgspec
 
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.model import MovedTo, Outcome, Row
+from xtreemos.aem.scheduling.model import NodeState
 from xtreemos.aem.verdict import plain
 from xtreemos.names import JOB_PATTERN, LOST_AFTER_S
 
@@ -194,3 +195,5 @@ class Found(msgspec.Struct, frozen=True):
     nodes: tuple[str, ...]
     matching: int
     free: int
+    states: tuple[NodeState, ...] = ()
+    """Of `nodes`, as they have just answered."""
