@@ -111,6 +111,12 @@ class Site(World):
                 self.own += tasks
                 return tasks
 
+    async def taken(self, jobs: list[str]) -> list[str]:
+        """Look jobs up, as an agent does before it names them to another site."""
+        while True:
+            with contextlib.suppress(XosError):
+                return [view["job"] for view in await self.client.known(jobs)]
+
     def batches(self) -> list[Batch]:
         return [decode(stored.data, Batch) for stored in self.fabric.streams[LOG_STREAM].history]
 
@@ -175,8 +181,11 @@ class Grid:
         rng = self.rng
         await asyncio.sleep(rng.uniform(0, self.plan.rough_s * 0.7))
         site = self.sites[rng.choice("aabc")]
-        known = [job for job in site.own if not self.checker.courses.get(job, Course()).always]
-        after = Course(after={job: rng.choice(["ok", "any"]) for job in known[-2:]}, told=True)
+        is_across = rng.random() < 0.5
+        own = [job for one in self.sites.values() for job in await one.taken(one.own[-1:])] if is_across else site.own
+        known = [job for job in own if not self.checker.courses.get(job, Course()).always]
+        origins = {names.array_of(job): self.origins[job].name for job in known[-2:] if self.origins[job] is not site}
+        after = Course(after={job: rng.choice(["ok", "any"]) for job in known[-2:]}, told=not is_across, origins=origins)
         course = rng.choice([None, None, None, None, Course(always=True), after])
         always, awaited = bool(course and course.always), course is after
         jobs = await site.submit(

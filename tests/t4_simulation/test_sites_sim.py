@@ -15,6 +15,7 @@ from xtreemos.aem.manager.model import Outcome, State
 from xtreemos.aem.manager.ports import LOG_STREAM
 from xtreemos.aem.manager.sites import host
 from xtreemos.fabric.subjects import SUBMIT_STREAM
+from xtreemos.names import array_of
 
 SEEDS = int(os.environ.get("XOS_SIM_SEEDS", "40")) // 8
 FIRST = int(os.environ.get("XOS_SIM_FIRST", "0"))
@@ -144,6 +145,21 @@ def test_a_parallel_job_spans_two_sites_of_which_none_is_its_origin():
         await a.submit(course=Course(parts=Parts(2)))
 
     assert [(row.node, row.outcome) for row in played(story)] == [("b0", Outcome.EXITED)]
+
+
+def test_a_job_outwaits_a_silent_origin_and_new_managers_at_both_sites():
+    async def story(grid, a):
+        [first], [second] = await grid.sites["b"].submit(), await a.submit()
+        grid.cut = {("b", "a")}
+        [job] = await a.submit(course=Course(after={first: "any", second: "any"}, origins={array_of(first): "b"}))
+        await asyncio.sleep(10)
+        for site in "ab":
+            next(one for one in grid.sites[site].managers if one.driver.leads).crash()
+        await asyncio.sleep(30)
+        assert (await view_of(a, job))["reason"] == f"waiting: for job {first}; site b does not answer"
+        grid.cut = set()
+
+    assert [row.outcome for row in played(story)] == [Outcome.EXITED] * 3
 
 
 def cut_off(retry):

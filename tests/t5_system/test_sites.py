@@ -84,6 +84,20 @@ def test_a_detached_parallel_job_spans_sites(sites):
     assert len(patiently(sites, f"xos wait {job} && cat ~/spanned && rm ~/spanned", "n4").split()) == 2
 
 
+def test_a_job_waits_for_jobs_of_two_origins_and_is_repeated_with_one_of_them(sites):
+    first, second = patiently(sites, "cd; xos sub -- rm mended"), patiently(sites, "cd; xos sub -- true", "n4")
+    last = patiently(sites, f"cd; xos sub --after {first},{second} -- true", "n4")
+    patiently(sites, f"xos wait {last}; xos ps --json {last} | grep '{first} did not end well'", "n4")
+    patiently(sites, f"cd; touch mended; xos sub --again {first} && xos wait {last}", "n4")
+
+
+def test_a_flow_is_continued_from_another_site(sites):
+    for name, node in (("one", "n1"), ("two", "n4"), ("three", "n1")):
+        sites.out("cat >> ~/across.toml", stdin=f'[{name}]\nrun = "echo {name} >> steps"\n'.encode())
+        patiently(sites, "cd; xos flow across.toml", node)
+    assert sites.out("cd; cat steps; rm steps across.toml").split() == ["one", "two", "three"]
+
+
 def test_a_volume_at_a_site_is_stored_there_and_shared_with_another_site(sites):
     file = "/xos/demo/of-s2/f"
     create = "xos fs mkvol of-s2 --site s2; xos fs quota of-s2"  # the head's metadata server may still be starting

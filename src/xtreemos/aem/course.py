@@ -82,8 +82,12 @@ class Course(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """It is the driver of a parallel job, see `manager.parallel`."""
     run_from: int = 0
     """With `always`: the checkpoints of attempts before this one are stale. The node copies it from the manager's `Start`."""
+    origins: dict[str, Annotated[str, msgspec.Meta(max_length=255)]] = {}
+    """By `array_of`: the sites of the awaited jobs that have another origin than this job."""
 
     def __post_init__(self) -> None:
+        if self.told and self.origins:
+            raise UsageError("one notification cannot cover jobs that were submitted at different sites")
         if len(self.paired) > PAIRED_MAX or (self.paired and len(self.after) > PAIRED_MAX):
             raise UsageError(f"beside --after ARRAY:each a job waits for at most {PAIRED_MAX} others")
         if not 0 <= self.at_once <= ARRAY_TASKS_MAX:

@@ -3,19 +3,22 @@
 A job waits only for jobs that were submitted before it, so there are no circles. The rows of those are kept as long as it lives (`needs`): a new
 manager then judges as the one before did. What it cannot find never counts as having ended well. The tasks of one submission share a gate,
 unless each waits for a task of its own (`Course.paired`).
+
+Jobs of other origins (`Course.origins`) have no row here. `sites.awaiting` asks for them as long as their followers live.
 """
 
 from __future__ import annotations
 
 import heapq
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from xtreemos.aem import verdict
 from xtreemos.aem.course import Condition, Course, When
 from xtreemos.aem.manager.model import Row, State, has_failed
 from xtreemos.aem.manager.placement import Job
+from xtreemos.aem.manager.sites.wire import Progress
 from xtreemos.aem.status import JobStatus
 from xtreemos.foundation.clocks import span
 from xtreemos.names import array_of, task_id, task_index
@@ -41,14 +44,25 @@ class _Gate:
     live: set[str] = field(default_factory=set)
     held: dict[str, Job] = field(default_factory=dict)
     broken: str = ""
+    origins: dict[str, str] = field(default_factory=dict)
+    """The sites of the awaited jobs of other origins."""
 
-    def hear(self, row: Row) -> None:
+    def hear(self, job: str, *, is_failure: bool) -> None:
         """An awaited job has ended."""
-        self.left.pop(row.job, None)
-        if self.after[row.job] == "ok" and has_failed(row) and not self.broken:
-            self.broken = f"{SKIPPED}job {row.job} did not end well"
-        if has_failed(row) and self.conditions.get(row.job) == "failed":
-            self.must_fail[array_of(row.job)].add(row.job)
+        self.left.pop(job, None)
+        if self.after[job] == "ok" and is_failure and not self.broken:
+            self.broken = f"{SKIPPED}job {job} did not end well"
+        if is_failure and self.conditions.get(job) == "failed":
+            self.must_fail[array_of(job)].add(job)
+
+    def reopen(self, job: str) -> None:
+        """Wait for a job's next end."""
+        self.left[job] = None
+        self.must_fail.get(array_of(job), set()).discard(job)
+
+    def awaits_start(self, job: str) -> bool:
+        """Tell whether the start of a job is enough."""
+        return self.conditions.get(job) == "started" and self.after[job] == "any"
 
     def verdict(self) -> str | None:
         """Return why its jobs never start, "" if they may start now, or None if they have to wait."""
@@ -57,6 +71,15 @@ class _Gate:
         if well := [name for name, failed in self.must_fail.items() if not failed]:
             return f"{SKIPPED}job {min(well)} did not fail"
         return None if self.begin_at else ""
+
+
+@dataclass(frozen=True, slots=True)
+class Awaited:
+    """A job of another origin. The answer counts only for these `gates`: a later one may follow an `--again` of the job."""
+
+    user: str
+    job: str
+    gates: list[_Gate]
 
 
 class Gates:
@@ -68,6 +91,7 @@ class Gates:
         self._timed: list[tuple[float, _Key]] = []  # a heap of start times
         self._awaiting: dict[str, dict[_Gate, None]] = {}
         self._due: dict[_Gate, None] = {}
+        self._across: dict[str, dict[_Gate, str]] = {}  # by other origin: the gates that name it, with their users
 
     def add(self, job: Job, course: Course) -> bool:
         """Take a job that has not ended; tell whether it waits here. One that was placed before has passed."""
@@ -93,13 +117,17 @@ class Gates:
         if course.begin_at:
             heapq.heappush(self._timed, (course.begin_at, key))
         for name in after:
+            if course.origins and (site := course.origins.get(array_of(name))):
+                gate.left[name], gate.origins[name] = None, site
+                self._across.setdefault(site, {})[gate] = own.user
+                continue
             row = self._row_of(name)
             if row is None or row.guest is not None or row.user != own.user or row.rank >= own.rank:
                 gate.broken = f"{SKIPPED}the VO knows no earlier job {name} of yours"
                 continue
             self._awaiting.setdefault(name, {})[gate] = None
             if row.state is State.ENDED:
-                gate.hear(row)
+                gate.hear(name, is_failure=has_failed(row))
             else:
                 gate.left[name] = None
         return gate
@@ -107,14 +135,14 @@ class Gates:
     def started(self, job: str) -> None:
         """A job runs. Its node says so with every report, so a new manager and a new gate hear of it, too."""
         for gate in self._awaiting.get(job, ()):
-            if gate.conditions.get(job) == "started" and gate.after[job] == "any" and job in gate.left:
+            if gate.awaits_start(job) and job in gate.left:
                 del gate.left[job]
                 self._due[gate] = None
 
     def ended(self, row: Row) -> None:
         """A job has ended: one that others wait for, one that waited, or any."""
         for gate in self._awaiting.get(row.job, ()):
-            gate.hear(row)
+            gate.hear(row.job, is_failure=has_failed(row))
             self._due[gate] = None
         own = self._gates.get(self._key(row))
         if own is None:
@@ -123,6 +151,10 @@ class Gates:
         own.held.pop(row.job, None)
         if not own.live:
             del self._gates[self._key(row)]
+            for site in set(own.origins.values()):
+                del self._across[site][own]
+                if not self._across[site]:
+                    del self._across[site]
             for name in own.after.keys() & self._awaiting.keys():
                 self._awaiting[name].pop(own, None)
                 if not self._awaiting[name]:
@@ -131,8 +163,34 @@ class Gates:
     def revived(self, row: Row) -> None:
         """An ended job runs once more: those that still wait for it now wait for its new end."""
         for gate in self._awaiting.get(row.job, ()):
-            gate.left[row.job] = None
-            gate.must_fail.get(array_of(row.job), set()).discard(row.job)
+            gate.reopen(row.job)
+
+    def origins(self) -> list[str]:
+        """Return the other sites whose jobs a live job has named."""
+        return list(self._across)
+
+    def awaited_at(self, site: str) -> list[Awaited]:
+        """Return those jobs of one site, the ended ones last."""
+        found: dict[tuple[str, str], list[_Gate]] = {}
+        for gate, user in self._across.get(site, {}).items():
+            for job in (job for job, origin in gate.origins.items() if origin == site):
+                found.setdefault((user, job), []).append(gate)
+        return sorted((Awaited(*key, gates) for key, gates in found.items()), key=lambda one: one.job not in one.gates[-1].left)
+
+    def hear_origin(self, awaited: Awaited, progress: Progress) -> None:
+        """Take what another origin says of its job."""
+        job = awaited.job
+        for gate in (gate for gate in awaited.gates if gate.held):
+            self._due[gate] = None
+            if progress == "unknown":
+                if job in gate.left and not gate.broken:
+                    gate.broken = f"{SKIPPED}site {verdict.plain(gate.origins[job])} was removed, or knows no job {job} of yours"
+            elif not gate.awaits_start(job):
+                gate.reopen(job)
+                if progress in ("ok", "failed"):
+                    gate.hear(job, is_failure=progress == "failed")
+            elif progress != "waiting":
+                gate.left.pop(job, None)
 
     def take(self) -> Iterator[tuple[Job, str]]:
         """Yield who waits no longer, with why it never starts, or "". Those that the taker ends meanwhile take their followers along, without recursion."""
@@ -155,14 +213,16 @@ class Gates:
         """Tell whether a job that lives has named this one."""
         return job in self._awaiting
 
-    def why(self, row: Row) -> str:
-        """Say what a job waits for, "" if for no other."""
+    def why(self, row: Row, silent: Collection[str]) -> str:
+        """Say what a job waits for, "" if for no other. `silent`: the origins that do not answer."""
         gate = self._gates.get(self._key(row))
         if gate is not None and gate.begin_at and not gate.left:
             return f"waiting: its start time is in {span(max(1.0, gate.begin_at - self._now_at()))}"
         if gate is None or not gate.left:
             return ""
-        return f"waiting: for job {next(iter(gate.left))}" + (f" and {len(gate.left) - 1} more" if len(gate.left) > 1 else "")
+        first, more = next(iter(gate.left)), f" and {len(gate.left) - 1} more" if len(gate.left) > 1 else ""
+        site = gate.origins.get(first)
+        return f"waiting: for job {first}{more}" + (f"; site {site} does not answer" if site in silent else "")
 
     def ends(self, row: Row) -> str:
         """Return what a job is told of those that it waited for, as JSON: how many there are, how many failed, and the first of these, or else the first of all."""

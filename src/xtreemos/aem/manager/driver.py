@@ -27,6 +27,7 @@ from xtreemos.aem.manager.events import (
     AnswerNode,
     AnswerUser,
     Asked,
+    AskOrigin,
     AuditEffect,
     AuditHold,
     AuditKill,
@@ -461,7 +462,7 @@ class _Leader:
             case AnswerUser():
                 reply = msgspec.structs.replace(effect.message, has_sites=self._owner.peers.has_others(), seq=self._seq)
                 return _answer(effect.reply, encode(reply))
-            case FindSites() | SendSync() | TellSite():
+            case FindSites() | SendSync() | TellSite() | AskOrigin():
                 return self._sites.carry_out(effect)
             case Fence():
                 return asyncio.sleep(0)  # `_turn` has appended
@@ -615,7 +616,7 @@ class ManagerDriver:
         return machine.directory.node_facts() if machine else []
 
     def submitters(self) -> list[str]:
-        """Return the users who have submitted jobs at this site; none while standing by."""
+        """See `Machine.submitters`; none while standing by."""
         return self._leader.machine.submitters() if self._leader and self._leader.machine else []
 
     def statistics(self) -> dict[str, int]:

@@ -8,7 +8,7 @@ from typing import Any
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Orders, OrdersReply, Query, QueryReply, Report, ReportReply, Row, Usage
-from xtreemos.aem.manager.sites.wire import Found, Message, Sync, SyncReply
+from xtreemos.aem.manager.sites.wire import Await, Found, Message, Progress, Sync, SyncReply
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,15 @@ class SitesFound:
     sites: Sequence[Found]
 
 
-Event = Submitted | Reported | Answered | Asked | LogEnded | Settle | SiteAsked | SiteAnswered | SitesFound
+@dataclass(frozen=True, slots=True)
+class OriginAnswered:
+    """The outcome of `AskOrigin`; None: there is no usable answer."""
+
+    site: str
+    progress: Sequence[Progress] | None
+
+
+Event = Submitted | Reported | Answered | Asked | LogEnded | Settle | SiteAsked | SiteAnswered | SitesFound | OriginAnswered
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,6 +176,14 @@ class FindSites:
 
 
 @dataclass(frozen=True, slots=True)
+class AskOrigin:
+    """Call the origin of awaited jobs; feed back `OriginAnswered`."""
+
+    site: str
+    message: Await
+
+
+@dataclass(frozen=True, slots=True)
 class SendSync:
     """Call a host; feed back `SiteAnswered`."""
 
@@ -190,7 +206,8 @@ class Fence:
     """Append to the log in this turn even if no row has changed, so that a deposed manager carries out none of its effects."""
 
 
-Effect = Fence | FindSites | SendSync | TellSite | SendOrders | SendSignal | AnswerNode | AnswerUser | ReadSubmission | AuditEffect
+SiteEffect = FindSites | SendSync | TellSite | AskOrigin
+Effect = Fence | SiteEffect | SendOrders | SendSignal | AnswerNode | AnswerUser | ReadSubmission | AuditEffect
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,6 +49,7 @@ from xtreemos.aem.manager.events import (
     Event,
     Fence,
     LogEnded,
+    OriginAnswered,
     ReadSubmission,
     Reported,
     SendOrders,
@@ -92,6 +93,7 @@ from xtreemos.aem.manager.silence import SAFE_S, Silence
 from xtreemos.aem.manager.sites.desk import Desk, ticket_of
 from xtreemos.aem.manager.sites.host import as_guest
 from xtreemos.aem.manager.sites.ports import NO_PEERS, Peers, Table
+from xtreemos.aem.manager.sites.wire import flows_of
 from xtreemos.aem.manager.spreading import Spreading
 from xtreemos.aem.manager.starting import Starting
 from xtreemos.aem.manager.steps import Steps
@@ -329,7 +331,7 @@ class Machine:
                 self._on_asked(event)
             case LogEnded():
                 self._on_log_ended(event)
-            case SiteAsked() | SiteAnswered() | SitesFound():
+            case SiteAsked() | SiteAnswered() | SitesFound() | OriginAnswered():
                 self._sites.on(event)
             case Settle():
                 self._on_settle()
@@ -360,8 +362,8 @@ class Machine:
         return self._sites.host.room.count(site)
 
     def submitters(self) -> list[str]:
-        """Return the users of whose jobs this site is the origin."""
-        return list(+self._submitters)
+        """Return the users of whose jobs this site is the origin, and `flows_of` those whose flows are under way."""
+        return [*+self._submitters, *map(flows_of, self._steps.users())]
 
     def statistics(self) -> dict[str, int]:
         """Return counts for the console and tests."""
@@ -989,7 +991,8 @@ class Machine:
         old = [self._spared.popleft() for _ in range(min(len(self._spared), SPARED_LOOKS))]
         old += self._ended.take_expired(self._now_s) + self._ended_steps.take_expired(self._now_s)
         for job in (job for job in old if self._jobs.get(job.row.job) is job):  # the others were revived, or are listed twice
-            if self._gates.needs(job.row.job) or (self._outboxes.needs(job.row) and job.row.user not in self._erased):
+            is_wanted = self._outboxes.needs(job.row) or self._sites.answering.needs(job.row.job)
+            if self._gates.needs(job.row.job) or (is_wanted and job.row.user not in self._erased):
                 self._spared.append(job)
             else:
                 self._drop(job)
@@ -1480,7 +1483,7 @@ class Machine:
             return f"waiting: {what} on {where}; it starts again in {left}"
         if job.row.state is State.QUEUED:
             in_queue = self._queue.why(job) + self._holding.why(job) + self._preemption.why(job) if job in self._queue else ""
-            return self._sites.origin.slices.why(job) or in_queue or self._gates.why(job.row) or self._throttle.why(job.row)
+            return self._sites.origin.slices.why(job) or in_queue or self._gates.why(job.row, self._sites.polling.silent) or self._throttle.why(job.row)
         if not self._is_away(job):
             return job.row.reason
         node = self._node(job.row.node)

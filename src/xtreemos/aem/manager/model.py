@@ -107,7 +107,11 @@ AGAIN_IN_PLACE = "--again in place"
 PARTS = "queued parallel jobs"
 OUTBOXES = "outboxes"
 KEPT_SERVICES = "--always with --keep"
-FEATURES = ("--begin", "--after JOB:started|failed|each", "--at-once", "--label", AGAIN_IN_PLACE, PARTS, OUTBOXES, KEPT_SERVICES)
+AFTER_ACROSS = "--after across sites"
+FEATURES = (
+    "--begin", "--after JOB:started|failed|each", "--at-once", "--label", AGAIN_IN_PLACE, PARTS, OUTBOXES, KEPT_SERVICES,
+    AFTER_ACROSS,
+)  # fmt: skip
 """What this manager obeys and managers of earlier releases would ignore. Agents ask before they submit (`features_needed`)."""
 
 SYSTEM = "system"

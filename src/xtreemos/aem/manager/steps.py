@@ -15,18 +15,28 @@ class Steps:
 
     def __init__(self) -> None:
         self._flows: dict[tuple[str, str], dict[tuple[str, int], Job]] = {}
+        self._live: dict[str, dict[Job, None]] = {}  # by user; `users` drops those that have ended
 
     def add(self, job: Job) -> None:
         """Take a job, in the order of submissions; one that is no step is passed over."""
         row = job.row
         if row.step is not None:
             self._flows.setdefault((row.user, row.step.flow), {})[row.step.name, task_index(row.job)] = job
+            self._live.setdefault(row.user, {})[job] = None
+
+    def users(self) -> list[str]:
+        """Return the users who have a step that has not ended."""
+        for jobs in self._live.values():
+            while jobs and next(reversed(jobs)).row.state is State.ENDED:
+                jobs.popitem()
+        return [user for user, jobs in self._live.items() if jobs]
 
     def forget(self, job: Job) -> None:
         """The manager knows this job no more."""
         row = job.row
         if row.step is None:
             return
+        self._live.get(row.user, {}).pop(job, None)
         tasks, key = self._flows.get((row.user, row.step.flow), {}), (row.step.name, task_index(row.job))
         if tasks.get(key) is job:
             del tasks[key]

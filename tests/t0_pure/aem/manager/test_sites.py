@@ -6,16 +6,28 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kits.manager import Bench, accept, answer_of, job_name, orders_of
-from xtreemos.aem.course import Course, Parts
+from xtreemos.aem.course import Course, FlowStep, Parts
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import model
-from xtreemos.aem.manager.events import Fence, FindSites, SendSync, SiteAnswered, SiteAsked, SitesFound, Submitted, TellSite
+from xtreemos.aem.manager.events import (
+    AskOrigin,
+    Fence,
+    FindSites,
+    OriginAnswered,
+    SendSync,
+    SiteAnswered,
+    SiteAsked,
+    SitesFound,
+    Submitted,
+    TellSite,
+)
 from xtreemos.aem.manager.model import Cause, Ended, Outcome, State
 from xtreemos.aem.manager.sites import claims, origin, quotas, wire
 from xtreemos.aem.manager.sites.ports import Peers
 from xtreemos.aem.manager.sites.wire import Found, Order, Sync, SyncReply, Update
 from xtreemos.aem.scheduling.model import NodeState, Resources
 from xtreemos.foundation.placed import GRACE_S, Answer, Claim, Grant, Question
+from xtreemos.names import array_of
 
 JOB = job_name(1)
 
@@ -346,3 +358,46 @@ def test_room_at_another_site_counts_for_one_parallel_job(bench):
 def test_a_job_with_retry_spans_no_sites_from_a_node_of_an_earlier_release(bench):
     search_for_two_parts(bench, "b1", retry=1)
     assert "needs release 0.4 on a1" in answer_of(bench.ask("status", jobs=[JOB])).result["jobs"][0]["reason"]
+
+
+def follow_b(bench, number, when="ok"):
+    conditions = {JOB: when} if when in ("started", "failed") else {}
+    course = Course(after={JOB: "any" if conditions else when}, conditions=conditions, origins={array_of(JOB): "b"})
+    return bench.submit(number, course=course)
+
+
+@pytest.mark.parametrize(("when", "fates"), [("ok", "qqqpee"), ("any", "qqqppe"), ("started", "qqpppe"), ("failed", "qqqepe")])
+def test_a_job_is_queued_placed_or_ended_by_the_answer_of_another_origin(when, fates):
+    for said, fate in zip((None, "waiting", "started", "ok", "failed", "unknown"), fates, strict=True):
+        bench = started()
+        assert only(AskOrigin, follow_b(bench, 2, when)).message.jobs == [("alice", JOB)]
+        bench.on(OriginAnswered("b", said and [said]))
+        assert bench.row(2).state[0] == fate, said
+
+
+def test_an_answer_does_not_count_for_a_later_job_and_a_removed_origin_skips_it(bench):
+    follow_b(bench, 2)
+    follow_b(bench, 3)
+    bench.on(OriginAnswered("b", ["failed"]))
+    assert (bench.row(2).skipped, bench.row(3).skipped) == (True, False)
+    bench.peers.sites.remove("b")
+    bench.wait(1)
+    assert "site b was removed" in bench.row(3).reason
+
+
+def test_an_origin_keeps_an_awaited_job_and_shows_it_only_under_its_users_name(bench):
+    asked = SiteAsked("b", wire.Await([("alice", JOB), ("bob", JOB)]), (), "head")
+    for number in (1, 2):
+        bench.submit(number, where="nowhere")
+        bench.ask("kill", job=job_name(number))
+    bench.wait(model.KEEP_ENDED_S - 10)
+    assert answer_of(bench.on(asked)).result == ["failed", "unknown"]
+    bench.wait(20)
+    assert list(bench.rows) == [JOB]
+
+
+def test_a_site_announces_a_users_flows_while_one_is_under_way(bench):
+    bench.submit(1, where="nowhere", course=Course(step=FlowStep("f", "one", "")))
+    assert bench.machine.submitters() == ["alice", "alice/flows"]
+    bench.ask("kill", job=JOB)
+    assert bench.machine.submitters() == ["alice"]

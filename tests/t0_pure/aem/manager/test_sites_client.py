@@ -8,13 +8,15 @@ import pytest
 from kits.manager import Bench, answer_of, job_name
 from kits.virtualtime import run_virtual
 from xtreemos.aem.agent.runs.submission.origins import Origins
-from xtreemos.aem.course import Course
+from xtreemos.aem.course import Course, FlowStep
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.manager.client import OldManager
 from xtreemos.aem.manager.model import BadSubmission, NoManager, Query, QueryReply, decode, encode
 from xtreemos.aem.manager.sites.client import UNREACHABLE, AllSitesClient
-from xtreemos.errors import PermissionRefused, UsageError
+from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.errors import Unreachable
 from xtreemos.foundation.attested import Attested
+from xtreemos.names import array_of
 
 
 def spec_of(number, **fields):
@@ -35,6 +37,8 @@ class Site:
         if self.is_away:
             raise Unreachable("no answer")
         fixed = {"origins": {"sites": {"b": {"b1": ""}, "c": {"c1": ""}}}, "submission": {"spec": None, "record": b""}}
+        if query.params.get("flows"):
+            del fixed["origins"]["sites"]["b"]
         result = fixed.get(query.method) or answer_of(self.bench.ask(query.method, **query.params)).result
         return encode(QueryReply(result | self.changes, has_sites=True))
 
@@ -42,7 +46,9 @@ class Site:
 def with_sites(work):
     sites = {"a": Site("a", 1), "b": Site("b", 1, 2, 4), "c": Site("c", 3, 4)}
     reach = SimpleNamespace(
-        port=lambda site, _heads: sites[site], origin_of=bytes.decode, verified=lambda _: spec_of(2, origin="b")
+        port=lambda site, _heads: sites[site],
+        origin_of=bytes.decode,
+        verified=lambda _: spec_of(2, origin="b", course=Course(step=FlowStep("f", "one", ""))),
     )
 
     async def main():
@@ -95,8 +101,44 @@ def test_a_job_is_submitted_where_the_jobs_are_that_it_waits_for():
     async def work(client, _sites):
         await nodes_of(client, 1, 2)
         assert [client.site_for(spec_of(9, course=Course(after={job_name(one): "ok"}))) for one in (1, 2)] == ["", "b"]
-        with pytest.raises(UsageError, match="different sites"):
-            client.site_for(spec_of(9, course=Course(after={job_name(1): "ok", job_name(2): "ok"})))
+
+    with_sites(work)
+
+
+def test_a_job_names_the_other_origins_that_it_waits_for_unless_one_is_too_old():
+    async def work(client, sites):
+        await nodes_of(client, 1, 2)
+        spec = spec_of(9, course=Course(after={job_name(1): "ok", job_name(2): "ok"}))
+        assert client.site_for(spec) == ""
+        assert (await client.with_origins(spec, "", "a")).course.origins == {array_of(job_name(2)): "b"}
+        assert (await client.with_origins(spec, "b", "a")).course.origins == {array_of(job_name(1)): "a"}
+        sites["b"].changes["features"] = []
+        with pytest.raises(OldManager, match="site b"):
+            await client.with_origins(spec, "", "a")
+
+    with_sites(work)
+
+
+def test_a_head_attracts_a_flow_only_with_a_signed_step_of_it():
+    async def work(client, sites):
+        for flow, site in (("another", ""), ("f", "b")):
+            sites["b"].bench, course = Bench(), Course(step=FlowStep(flow, "one", ""))
+            sites["b"].bench.submit(2, course=course)
+            assert (len(await client.flow(flow)), client.site_for(spec_of(9, course=course))) == (len(site), site)
+        sites["b"].is_away = True
+        with pytest.raises(NoManager, match="site b"):
+            await client.flow("f")
+
+    with_sites(work)
+
+
+def test_a_silent_site_holds_up_a_new_flow_only_if_it_has_announced_flows_of_the_user():
+    async def work(client, sites):
+        sites["b"].is_away = True
+        assert await client.flow("f") == []
+        sites["c"].is_away = True
+        with pytest.raises(NoManager, match="site c"):
+            await client.flow("f")
 
     with_sites(work)
 

@@ -10,7 +10,19 @@ from typing import Final
 import msgspec
 
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.manager.events import Event, FindSites, SendSync, SiteAnswered, SiteAsked, SitesFound, Submitted, TellSite
+from xtreemos.aem.manager.events import (
+    AskOrigin,
+    Event,
+    FindSites,
+    OriginAnswered,
+    SendSync,
+    SiteAnswered,
+    SiteAsked,
+    SiteEffect,
+    SitesFound,
+    Submitted,
+    TellSite,
+)
 from xtreemos.aem.manager.model import SYSTEM, Query, QueryReply, decode, encode
 from xtreemos.aem.manager.ports import Incoming
 from xtreemos.aem.manager.signed import reason_of
@@ -26,6 +38,8 @@ SUBJECT: Final = subjects.question(SYSTEM, "site")
 """Where a head passes an `Envelope` to its site's manager."""
 ORIGINS: Final = "origins"
 """A user's question for `Peers.origins`."""
+LOOKUPS_PER_ITEM: Final = 10
+"""So many awaited jobs count as one order against a site's rate."""
 DELAY_S_MAX: Final = 5.0
 """A message is refused if its site's rate would delay it for longer."""
 
@@ -33,6 +47,7 @@ DELAY_S_MAX: Final = 5.0
 class _OriginsParams(msgspec.Struct):
     all: bool = False
     also: tuple[str, ...] = ()
+    flows: bool = False
 
 
 class Calls:
@@ -65,7 +80,7 @@ class Calls:
                 return
             wish = decode(msgspec.msgpack.encode(decode(incoming.data, Query).params), _OriginsParams)
             user = SYSTEM if wish.all else subjects.part(incoming.subject, 2)
-            reply = QueryReply({"sites": await self._peers.origins(user, wish.also)})
+            reply = QueryReply({"sites": await self._peers.origins(wire.flows_of(user) if wish.flows else user, wish.also)})
         except XosError as error:
             reply = QueryReply(error=error.to_wire())
         await self._answer(incoming, encode(reply))
@@ -86,6 +101,8 @@ class Calls:
         items, guests = 0, 0
         if isinstance(message, wire.Sync):
             items, guests = len(message.records) + len(message.orders) + len(message.released), self._guests(site)
+        elif isinstance(message, wire.Await):
+            items = len(message.jobs) // LOOKUPS_PER_ITEM
         self._as_host.spend(site, self._clock_s(), items=items, size_bytes=size_bytes, guests=guests)
         if delay_s:
             await asyncio.sleep(delay_s)
@@ -97,13 +114,15 @@ class Calls:
             return Submitted(0, "", "", b"", None, reason_of(error))
         return Submitted(key_of(record), spec.user, spec.job, record, spec)
 
-    async def carry_out(self, effect: FindSites | SendSync | TellSite) -> None:
+    async def carry_out(self, effect: SiteEffect) -> None:
         """Call, and feed the outcome back."""
         match effect:
             case FindSites():
                 self._push(SitesFound(effect.line, await self._find(effect)))
             case SendSync():
                 self._push(SiteAnswered(effect.site, await self._sync(effect)))
+            case AskOrigin():
+                self._push(OriginAnswered(effect.site, await self._progress(effect)))
             case TellSite():
                 reply = QueryReply(effect.result or {})
                 try:
@@ -112,6 +131,14 @@ class Calls:
                     reply = QueryReply(error=error.to_wire())
                 if effect.reply is not None:
                     await self._answer(effect.reply, encode(reply))
+
+    async def _progress(self, effect: AskOrigin) -> list[wire.Progress] | None:
+        try:
+            progress = msgspec.convert(await self._peers.call(effect.site, effect.message), list[wire.Progress])
+        except (XosError, msgspec.ValidationError) as error:
+            log.debug("site %s does not answer about awaited jobs: %s", wire.name_of(effect.site), error)
+            return None
+        return progress if len(progress) == len(effect.message.jobs) else None
 
     async def _find(self, effect: FindSites) -> list[wire.Found]:
         try:

@@ -15,12 +15,21 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.manager.client import ClientPort, Hear, JobsClient
-from xtreemos.aem.manager.model import NESTING_MAX, NOTED_ROWS_MAX, BadMessage, BadSubmission, NoManager, checked_exit, is_shallow
+from xtreemos.aem.manager.client import ClientPort, Hear, JobsClient, OldManager
+from xtreemos.aem.manager.model import (
+    AFTER_ACROSS,
+    NESTING_MAX,
+    NOTED_ROWS_MAX,
+    BadMessage,
+    BadSubmission,
+    NoManager,
+    checked_exit,
+    is_shallow,
+)
 from xtreemos.aem.manager.sites.calls import ORIGINS
 from xtreemos.aem.status import JobStatus
 from xtreemos.aem.verdict import plain
-from xtreemos.errors import RemoteError, UsageError, XosError
+from xtreemos.errors import RemoteError, XosError
 from xtreemos.errors import Unreachable as AnyUnreachable
 from xtreemos.fabric.errors import StreamFull, Unreachable
 from xtreemos.foundation.cancelling import side_by_side
@@ -98,6 +107,10 @@ def _checked(view: View) -> View:
     return view
 
 
+def _is_live(views: list[View]) -> bool:
+    return any(view["state"] != "ended" for view in views)
+
+
 class AllSitesClient(JobsClient):
     """In a VO without sites, this sends exactly the messages of `JobsClient`."""
 
@@ -119,6 +132,8 @@ class AllSitesClient(JobsClient):
         self._failed: dict[str, tuple[float, list[str]]] = {}
         """By site: when it last failed to answer, and its heads."""
         self._heads: dict[str, list[str]] = {}
+        self._flows: dict[str, tuple[str, bool]] = {}
+        """The flows of other origins: the site, and whether the flow was under way at the last look."""
 
     def absent(self) -> dict[str, list[str]]:
         """Return the sites that have just failed to answer, with their heads."""
@@ -228,6 +243,9 @@ class AllSitesClient(JobsClient):
             return spec
         if not await self.known([job]) or not (site := self.origin_of(job)):
             return None
+        return await self._signed_at(site, job)
+
+    async def _signed_at(self, site: str, job: str) -> JobSpec | None:
         record = (await self._clients[site].ask("submission", {"job": job, "signed": True})).get("record")
         if not isinstance(record, bytes):
             return None
@@ -251,14 +269,80 @@ class AllSitesClient(JobsClient):
             async for view in wait(some, every=every, hear=hear):
                 yield view
 
+    async def flow(self, flow: str) -> list[View]:
+        """See `JobsClient.flow`. A flow has one origin, whose order of submissions tells which steps are out of date.
+
+        Raises:
+            NoManager: a site at which the flow may be under way does not answer.
+        """
+        found = {"": await super().flow(flow)}
+        if not flow or not self.has_sites:
+            return found[""]
+        last, was_live = self._flows.get(flow, ("", False))
+        sites = [last] if last and was_live else [] if _is_live(found[""]) else await self._origins(also={last} - {""})
+        found |= await self._gather(sites, lambda site: self._flow_at(site, flow))
+        if (silent := set(sites) - found.keys()) and not any(map(_is_live, found.values())):
+            if was_live and last and await self._refresh(silent):
+                self._flows.pop(flow, None)
+                return await self.flow(flow)
+            if busy := silent if was_live and last else silent & (await self.ask(ORIGINS, {"flows": True}))["sites"].keys():
+                raise NoManager(f"site {min(busy)} does not answer, and the flow may be under way there", "try again soon")
+        site = max(found, key=lambda one: (_is_live(found[one]), max((view["submitted_at"] for view in found[one]), default=-1)))
+        if site:
+            self._flows[flow] = site, _is_live(found[site])
+            self._places.update((array_of(view["job"]), site) for view in found[site])
+        else:
+            self._flows.pop(flow, None)
+        return found[site]
+
+    async def _flow_at(self, site: str, flow: str) -> list[View]:
+        """Return a flow's jobs at a site that shows one of its steps with the user's signature. Any other could attract the next steps."""
+        client = self._clients[site]
+        if not await asyncio.wait_for(self._is_current(site), SITE_S):
+            return []
+        views = await asyncio.wait_for(client.flow(flow), LIST_S)
+        if not views or self._flows.get(flow, ("",))[0] == site:
+            return views
+        spec = await self._signed_at(site, max(views, key=lambda view: (_is_live([view]), view["seq"]))["job"])
+        return views if spec and spec.course and spec.course.step and spec.course.step.flow == flow else []
+
+    async def _is_current(self, site: str) -> bool:
+        """Tell whether a site takes part in flows and `--after` across origins. A head of release 0.3 refuses the question."""
+        try:
+            return AFTER_ACROSS in await (self._clients[site] if site else self).features()
+        except RemoteError as error:
+            if error.code != "not-for-you":
+                raise
+            return False
+
     def site_for(self, spec: JobSpec) -> str:
-        """Return the other site that has the rows which a new job waits for or replaces; "" for the own site. Raises UsageError."""
-        if spec.course is None or not self._places:
+        """Return the origin of the job that a new one replaces, of its flow, or of all that it waits for; "" for the own site."""
+        if (course := spec.course) is None or not self._places:
             return ""
-        named = [*spec.course.after, *spec.course.paired, *([spec.job] if spec.course.replaces else [])]
-        if len(sites := {self.origin_of(job) for job in named}) > 1:
-            raise UsageError("--after names jobs that were submitted at different sites", "wait for some of them with `xos wait`")
-        return next(iter(sites), "")
+        if course.replaces:
+            return self.origin_of(spec.job)
+        if course.step and course.step.flow in self._flows:
+            return self._flows[course.step.flow][0]
+        sites = {self.origin_of(job) for job in (*course.after, *course.paired)}
+        return sites.pop() if len(sites) == 1 else ""
+
+    async def with_origins(self, spec: JobSpec, site: str, own_name: str) -> JobSpec:
+        """Return a job with the `Course.origins` for a submission at `site`. Raises NoManager, OldManager."""
+        if (course := spec.course) is None or not (self._places or course.origins):
+            return spec
+        named = {array_of(job): job for job in (*course.after, *course.paired)}
+        if not course.origins and all(self.origin_of(job) == site for job in named.values()):
+            return spec
+        known = [view["job"] for view in await self.known(named.values())]  # each origin has then read our submissions
+        if len(known) < len(named) and (silent := self.absent()):
+            raise NoManager(f"site {min(silent)} does not answer, and may have a job that --after names", "try again soon")
+        others = {array_of(job): self.origin_of(job) for job in known if self.origin_of(job) != site}
+        for one in sorted({site, *others.values()}) if others else ():
+            if not await self._is_current(one):
+                why = f"site {one or own_name} is of an older version, which knows no {AFTER_ACROSS}"
+                raise OldManager(why, "have its heads upgraded, or wait for the jobs with `xos wait`")
+        origins = {array: one or own_name for array, one in others.items()}
+        return msgspec.structs.replace(spec, course=msgspec.structs.replace(course, origins=origins))
 
     async def repeats_as_signed(self, spec: JobSpec) -> bool:
         """Tell whether a job replaces one that the user has signed for its origin with the same `--on`."""

@@ -7,11 +7,12 @@ from typing import Any
 
 import msgspec
 
-from xtreemos.aem.manager.events import AnswerUser, SiteAnswered, SiteAsked, SitesFound, Submitted, TellSite
+from xtreemos.aem.manager.events import AnswerUser, OriginAnswered, SiteAnswered, SiteAsked, SitesFound, Submitted, TellSite
 from xtreemos.aem.manager.model import BadSubmission, Guest, JobUnknown, Outcome, QueryReply, Row, State
 from xtreemos.aem.manager.placement import Job
 from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.aem.manager.sites import wire
+from xtreemos.aem.manager.sites.awaiting import Answering, Polling
 from xtreemos.aem.manager.sites.host import Host
 from xtreemos.aem.manager.sites.origin import Origin
 from xtreemos.aem.manager.sites.ports import Table
@@ -30,10 +31,11 @@ class Desk:
     def __init__(self, table: Table, epoch: int) -> None:
         self.table = table
         self.origin, self.host = Origin(table), Host(table, epoch)
+        self.polling, self.answering = Polling(table), Answering(table, self.origin)
         self._targets: dict[Job, str] = {}
         """The other sites to which jobs are about to migrate."""
 
-    def on(self, event: SiteAsked | SiteAnswered | SitesFound) -> None:
+    def on(self, event: SiteAsked | SiteAnswered | SitesFound | OriginAnswered) -> None:
         """Take one event."""
         match event:
             case SitesFound():
@@ -41,6 +43,8 @@ class Desk:
                 self.origin.wake_wanted()
             case SiteAnswered():
                 self.origin.on_reply(event.site, event.reply)
+            case OriginAnswered():
+                self.polling.on_answer(event.site, event.progress)
             case SiteAsked():
                 try:
                     if self._result(event) is not None:
@@ -52,6 +56,9 @@ class Desk:
         match event.message:
             case wire.Sync():
                 self.host.on_sync(event.site, event.message, event.records, event.reply)
+                return None
+            case wire.Await():
+                self.table.send(AnswerUser(event.reply, QueryReply(self.answering.answer(event.message))))
                 return None
             case wire.Signal():
                 return self.host.on_signal(event.site, event.message, event.reply)
@@ -123,6 +130,7 @@ class Desk:
     def look_at_clock(self) -> None:
         """Do what is due twice a second, before jobs are placed."""
         self.host.look_at_clock()
+        self.polling.look_at_clock()
         for name in self.origin.started():
             self.table.gates.started(name)
 

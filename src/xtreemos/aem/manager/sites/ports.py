@@ -23,6 +23,10 @@ class Peers:
         """Tell whether the VO has another site."""
         return False
 
+    def key_of(self, site: str, /) -> str:
+        """Return the current key of the site with this name."""
+        return site
+
     def exists(self, _site: str, /) -> bool:
         """Tell whether this is the current key of another site."""
         return False

@@ -46,6 +46,11 @@ def word_of(user: str) -> str:
     return f"queued={user}"
 
 
+def flows_of(user: str) -> str:
+    """Return the name for `word_of` that a site also announces while a flow of that user is under way there."""
+    return f"{user}/flows"
+
+
 class History(msgspec.Struct, frozen=True, array_like=True):
     """The fields of a `Row` that count on from one site to the next."""
 
@@ -161,7 +166,14 @@ class Nudge(msgspec.Struct, frozen=True, tag="nudge"):
     """From a host that has guests of a silent origin: please send a `Sync`."""
 
 
-Message = Sync | Signal | Moving | Expect | Nudge
+class Await(msgspec.Struct, frozen=True, tag="await"):
+    """To the origin of jobs for which the sender's jobs wait. Rows of (user, job); the answer has one `Progress` for each."""
+
+    jobs: Annotated[list[tuple[_Name, _Job]], _ITEMS]
+
+
+Progress = Literal["waiting", "started", "ok", "failed", "unknown"]
+Message = Sync | Signal | Moving | Expect | Nudge | Await
 
 
 class Envelope(msgspec.Struct, frozen=True):

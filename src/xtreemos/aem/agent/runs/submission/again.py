@@ -118,7 +118,7 @@ async def plan(detached: Detached, chosen: JobDefinition, vo: str, parent: str |
     submissions, changing, specs = _Submissions(detached), _Changes(chosen, resolved), dict[str, JobSpec]()
     for job in jobs:
         if job not in statuses:
-            raise NotFound(f"there is no detached job {job} of yours", "see `xos ps -a`")
+            raise detached.unless_absent(NotFound(f"there is no detached job {job} of yours", "see `xos ps -a`"))
         if statuses[job].has_failed:
             if (found := await submissions.of(statuses[job])) is None:
                 raise NotFound(f"what job {job} was is not known any more", "submit it anew: xos sub -- PROGRAM ARGUMENTS")
@@ -126,10 +126,10 @@ async def plan(detached: Detached, chosen: JobDefinition, vo: str, parent: str |
     failed, live = len(specs), sum(not statuses[job].has_ended for job in jobs)
     continued = set(successors.values()).intersection(jobs)
     in_place = bool(specs or continued) and AGAIN_IN_PLACE in await detached.features()
-    for status in await _skipped(detached, [one for one in listed if one.job not in successors]) if in_place else ():
-        found = None if status.job in specs else await submissions.of(status)
-        if found is None:
-            continue
+    skipped = await _skipped(detached, [one for one in listed if one.job not in successors]) if in_place else []
+    by_id = {one.job: one for one in skipped if one.job not in specs}
+    followers = {job: found for job, one in by_id.items() if (found := await submissions.of(one)) is not None}
+    for status, found in ((by_id[job], followers[job]) for job in _in_order(followers, by_id)):  # each site counts for itself
         moved = _replaced(found, successors).values()
         causes = (specs.keys() & {*_awaited(found), *moved}) | continued.intersection(moved)
         if any(_follows(status, statuses[job]) for job in causes):

@@ -27,7 +27,7 @@ from xtreemos.aem.manager.role import sign_role
 from xtreemos.aem.manager.signed import sign_submission
 from xtreemos.aem.manager.sites.client import AllSitesClient
 from xtreemos.aem.status import OF_LISTING, OF_MANAGER, ExitRecord, JobStatus
-from xtreemos.errors import NotFound, Unreachable, XosError
+from xtreemos.errors import NotFound, PermissionRefused, Unreachable, XosError
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.errors import FabricChanged
 from xtreemos.names import task_index
@@ -93,8 +93,9 @@ class Detached:
         is_notice = spec.course is not None and spec.course.told and spec.volumes == {}
         client = self._client  # it refuses the job if this machine changes its site meanwhile
         if elsewhere := client.site_for(spec):
-            is_repeat = bool(spec.where) and await client.repeats_as_signed(spec)  # then that site has the job already
-            await self._origins.check_allowed(elsewhere, await self._registry.standing_on() if is_repeat else spec.where)
+            elsewhere = await self._if_allowed(client, spec, elsewhere)
+        if spec.course is not None:
+            spec = await client.with_origins(spec, elsewhere, self._session.site)
         origin = elsewhere or self._session.site
         named = spec.job if origin == CORE_SITE else f"{spec.job}@{origin}"  # see `Ticket.origin`
         spec = msgspec.structs.replace(spec, origin=origin, files=b"" if is_notice else self._tickets.for_job(named, spec.volumes))
@@ -107,6 +108,17 @@ class Detached:
         if self._learner is not None:
             self._learner.submitted(spec)
         return job
+
+    async def _if_allowed(self, client: AllSitesClient, spec: JobSpec, site: str) -> str:
+        """Return `site`, or "" if the job's `--on` excludes it. Raises PermissionRefused if the job can have no other origin."""
+        is_repeat = bool(spec.where) and await client.repeats_as_signed(spec)  # then that site has the job already
+        try:
+            await self._origins.check_allowed(site, await self._registry.standing_on() if is_repeat else spec.where)
+        except PermissionRefused:
+            if spec.course and (spec.course.replaces or spec.course.step or spec.course.told):
+                raise
+            return ""
+        return site
 
     def _seen(self, views: Iterable[dict[str, Any]], reported: tuple[str, ...] = OF_MANAGER) -> list[JobStatus]:
         statuses = [JobStatus.from_manager(view, reported) for view in views]

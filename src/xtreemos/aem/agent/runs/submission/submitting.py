@@ -158,7 +158,7 @@ async def _awaited(words: Iterable[str], spec: JobSpec, detached: Detached) -> C
             if when in _CONDITIONS:
                 conditions[job] = _CONDITIONS[when]
     for job in sorted({*after, *paired} - {status.job for status in await detached.statuses_of([*after, *paired])}):
-        raise NotFound(f"there is no detached job {job} of yours", "see `xos ps -a`")
+        raise detached.unless_absent(NotFound(f"there is no detached job {job} of yours", "see `xos ps -a`"))
     return msgspec.structs.replace(spec.course or Course(), after=after, conditions=conditions, paired=paired)
 
 
