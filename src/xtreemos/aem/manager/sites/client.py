@@ -26,6 +26,7 @@ from xtreemos.aem.manager.model import (
     checked_exit,
     is_shallow,
 )
+from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.aem.manager.sites.calls import ORIGINS
 from xtreemos.aem.status import JobStatus
 from xtreemos.aem.verdict import plain
@@ -355,4 +356,6 @@ class AllSitesClient(JobsClient):
             return await self.submit(record)
         job = await self._clients[site].submit(record)
         self._places[array_of(job)] = site
+        if (course := peek_spec(record).course) and course.step:
+            self._flows[course.step.flow] = site, True
         return job
