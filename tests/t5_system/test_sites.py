@@ -9,6 +9,7 @@ import pytest
 
 from kits import direct, methods, site_callers
 from kits.grid import Shell, until
+from kits.rootless import Lender
 from kits.sites import SETTLE_S, core_cut_off, site_lab, vo_status, wait_on_fabric
 from xtreemos.lab import store
 
@@ -149,9 +150,19 @@ def test_a_head_is_trusted_for_its_site_only_and_its_tokens_end_with_the_session
 
 
 @pytest.mark.guard
-def test_a_login_at_a_site_is_refused_a_personal_node(sites):
+def test_a_login_at_a_site_is_refused_the_personal_node_of_another_member(sites):
     for verb in ("run", "sub"):
-        patiently(sites, f"xos {verb} --node box_alice -- true 2>&1 | grep 'no jobs from site s2'", "n4")
+        patiently(sites, f"xos {verb} --node box_bob -- true 2>&1 | grep 'personal node of bob'", "n4")
+
+
+def test_a_login_at_a_site_uses_a_personal_node(sites):
+    lender = Lender(sites, "n3", 61001)
+    with lender.joined("--no-sandbox"):
+        patiently(sites, f"xos nodes | grep {lender.node}", "n4")
+        for choice in (f"--node {lender.node}", "--on rootless"):
+            script = f"cd; xos run {choice} -- id -u && job=$(xos sub {choice} -- id -u) && xos wait $job && xos logs $job"
+            assert patiently(sites, script, "n4").split() == ["61001"] * 2
+    patiently(sites, "xos vo personal limit 0")
 
 
 def health_of(grid, node: str, **how) -> dict:

@@ -38,6 +38,7 @@ from xtreemos.aem.agent.login.vouching import vouch
 from xtreemos.aem.agent.outbox.box import Outbox
 from xtreemos.aem.agent.outbox.sender import Sender
 from xtreemos.aem.agent.outbox.store import Store, folder_of
+from xtreemos.aem.agent.personal_link import PersonalLink
 from xtreemos.aem.agent.replaying import node_facts, replay_jobs
 from xtreemos.aem.agent.runs.control.finding import JobFinder
 from xtreemos.aem.agent.runs.copies.copying import Copier
@@ -114,6 +115,7 @@ class Agent:
         self._resumed = resumed
         self.directory = directory
         self.fabric: Fabric
+        self._personal: PersonalLink | None = None
         self.presence: Presence | None = None
         self.registry = RegistryView(session.cda, keeps_connection=True, session=session, is_large=lambda: is_large(self.fabric))
         self.pool = NodePool(
@@ -175,7 +177,7 @@ class Agent:
     async def _serve(self) -> None:
         vo = self.session.entry.vo
         detached = Detached(self.fabric, self.session, self.tickets, self.registry, self.learner, self.locality)
-        self.core.queueing.use(detached.turn)
+        self.core.queueing.use(lambda wish: self._personal.turn(detached.turn, wish) if self._personal else detached.turn(wish))
         services = Services(
             self.pool, detached, self.session.cda.call, self.session.ask_head, self.local.name, read=self.session.read
         )
@@ -277,13 +279,14 @@ class Agent:
         return self.shells.choose(hello) if self.shells.is_mine(hello) else dispatch.choose(hello.words, self.core.vo)
 
     async def _serve_topics(self) -> None:
-        """Topics are on the core's fabric, so a session at another site has a second connection for them."""
+        """Topics and personal nodes are on the core's fabric, so a session at another site has a second connection for them."""
         while True:
             site = self.session.site
             async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
                 fabric = (
                     await stack.enter_async_context(await self.session.core_fabric()) if self.session.site_entry else self.fabric
                 )
+                self._personal = None if fabric is self.fabric else PersonalLink(fabric)
                 door = tasks.create_task(self._topics(fabric).run())
                 async for _state in self.fabric.states():
                     if self.session.site != site:
@@ -419,7 +422,10 @@ class Agent:
             raise PermissionRefused(
                 f"your session is not valid in VO {self.session.entry.vo} any more", "log in again: xos login USER@VO"
             )
-        return await gather_across(self.fabric, self.session.ask_head)(where, wanted, wait_s, attendance=attendance, need=need)
+        gather = gather_across(self.fabric, self.session.ask_head)
+        if self._personal is not None:
+            return await self._personal.gather(gather, where, wanted, wait_s, attendance=attendance or Attendance(), need=need)
+        return await gather(where, wanted, wait_s, attendance=attendance, need=need)
 
     async def _resume(self, token: str, hello: Hello) -> Run:
         return await self.api.resume(token, hello)

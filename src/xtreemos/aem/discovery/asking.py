@@ -85,6 +85,11 @@ def gather_on(fabric: Fabric) -> Gather:
     return ask
 
 
+async def ask_personal(fabric: Fabric, where: str, wanted: int, wait_s: float, *, attendance: Attendance, need: Need) -> Answers:
+    """Ask only the caller's personal nodes. Raises Unreachable."""
+    return await _Asking(fabric, where, wait_s, need, attendance).run_personal(wanted, need)
+
+
 def has_sites(fabric: Fabric) -> bool:
     """Tell whether the VO has nodes beyond this fabric, by the last answers."""
     return fabric in _KNOWN and _KNOWN[fabric].has_sites
@@ -137,6 +142,12 @@ class _Asking:
         if self._attendance.has_personal and need.limit != 0:
             found += await self._ask_own(wanted, replace(need, enough=max(0, enough - len(found))))
         return found
+
+    async def run_personal(self, wanted: int, need: Need) -> Answers:
+        """As `run`, without the full nodes."""
+        if (named := _named_node(self._asked)) is None:
+            return await self._ask_own(wanted, need)
+        return await self.run(wanted, need) if member_of(named) else []
 
     async def _ask_own(self, wanted: int, need: Need, named: str = "") -> Answers:
         return await self._known.own.ask(

@@ -36,6 +36,11 @@ def is_only_personal(part: query.Query) -> bool:
     return part.name in (LEVEL, TAKES_LIMITS, GRID_HOME) and part.op != "!="
 
 
+def wants_personal(node: str | None, where: str | None) -> bool:
+    """Tell whether only personal nodes can satisfy a `--node` and an `--on`."""
+    return bool(member_of(node or "") or (where and is_only_personal(query.parse(where))))
+
+
 def check_rootless(request: Request, node: NodeState) -> Refusal | None:
     """Refuse options that need root, limits that nothing would enforce, and jobs that count on the grid home where the node has another."""
     if LEVEL not in node.facts:

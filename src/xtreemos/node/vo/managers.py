@@ -17,9 +17,11 @@ from xtreemos.aem.manager.model import SYSTEM, BadMessage, NoManager, Query, Que
 from xtreemos.aem.manager.sites.client import UNREACHABLE, SitePort
 from xtreemos.aem.manager.sites.ports import Peers
 from xtreemos.aem.manager.sites.wire import Found, Message, Serving, Whereabouts, name_of, word_of
+from xtreemos.aem.scheduling.rootless import wants_personal
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric import subjects
 from xtreemos.foundation.cancelling import side_by_side
+from xtreemos.names import member_of
 from xtreemos.vo.client import Issued
 from xtreemos.vo.model import PublicNode
 from xtreemos.vo.revocation import RevocationSet
@@ -40,6 +42,7 @@ class Runtime(Protocol):
     site: str
     sites: dict[str, Site]
     nodes: dict[str, PublicNode]
+    personal: dict[str, PublicNode]
     port: FabricPort
     issued: Issued
     revoked: RevocationSet
@@ -97,6 +100,9 @@ class Managers(Peers):
 
     def is_node(self, node: str, /) -> bool:
         return node in self._runtime.nodes
+
+    def personal_nodes(self, user: str, where: str, /) -> tuple[str, ...]:
+        return tuple(node for node in self._runtime.personal if member_of(node) == user) if wants_personal(None, where) else ()
 
     def may_have(self, site: str, node: str, /) -> bool:
         """Nodes of earlier releases stay with the core nodes, whatever their site."""

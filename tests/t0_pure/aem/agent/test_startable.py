@@ -6,9 +6,10 @@ import asyncio
 
 import pytest
 
+from kits.manager import job_name
 from xtreemos.aem.agent.runs.submission import startable
 from xtreemos.aem.discovery.nodes import NoNode
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import Ancestor, JobSpec
 from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation.attested import Attested
 from xtreemos.xtreemfs.errors import VolumeUnknown
@@ -47,13 +48,15 @@ class Vo:
         return self.calls
 
 
-def test_a_login_at_a_site_is_told_that_it_reaches_no_personal_node():
+def test_at_a_site_only_a_foreground_child_is_refused_a_personal_node():
     vo = Vo()
     vo.check(node="box_alice")
     vo.site = "s2"
-    vo.check(node="n1")
-    with pytest.raises(NoNode, match="no jobs from site s2"):
-        vo.check(node="box_alice")
+    vo.check(node="box_alice")
+    line = (Ancestor(job_name(1), 1),)
+    child = JobSpec(job=job_name(2), vo="demo", user="alice", argv=["true"], node="box_alice", ancestors=line)
+    with pytest.raises(NoNode, match="children of jobs at site s2"):
+        startable.check_personal(child, vo)
 
 
 def test_an_ordinary_job_causes_no_call():

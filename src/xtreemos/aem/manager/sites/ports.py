@@ -39,6 +39,10 @@ class Peers:
         """Tell whether the registry has a node. `site_of` takes an unknown one for a node of the core's site."""
         return True
 
+    def personal_nodes(self, _user: str, _where: str, /) -> tuple[str, ...]:
+        """Return a member's personal nodes if no other nodes can match a query. They all belong to the core's site."""
+        return ()
+
     def may_have(self, site: str, node: str, /) -> bool:
         """Tell whether a site's manager may speak for a node."""
         return self.site_of(node) == site

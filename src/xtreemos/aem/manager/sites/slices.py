@@ -158,11 +158,12 @@ class Slices:
     def _search(self, key: Hashable, line: _Line, nodes: Mapping[str, NodeView]) -> None:
         job = line.sample
         line.suitable_count = _suitable_count(job, nodes)
+        named = (job.request.node,) if job.request.node else self._table.peers.personal_nodes(job.user, job.request.where or "")
         if job.row.guest is not None and line.suits_here:
             self.found(key, [])
-        elif (node := job.request.node) is not None:
-            site = self._table.site_of(node)
-            self.found(key, [Found(site, (node,), 1, 0)] if site else [])
+        elif named:  # the overlay knows no personal nodes
+            site = self._table.site_of(named[0])
+            self.found(key, [Found(site, named, 1, 0)] if site else [])
         else:
             self._searching.add(key)
             self._table.send(FindSites(key, query_of(job), max(NODES_WANTED, job.width)))

@@ -37,14 +37,14 @@ log = logging.getLogger(__name__)
 
 
 def check_personal(spec: JobSpec, registry: RegistryView | None) -> None:
-    """Raise NoNode if the job names a personal node that this login can never reach."""
+    """Raise NoNode if the job names a personal node that its submitter can never reach."""
     if not (member := member_of(spec.node or "")):
         return
     if member != spec.user:
         raise NoNode(f"node {spec.node} would be a personal node of {member}", "see `xos nodes`")
-    if registry is not None and registry.site != CORE_SITE:
-        why = f"personal nodes such as {spec.node} take no jobs from site {registry.site}"
-        raise NoNode(why, f"log in on a machine that is no full node, or on a node of site {CORE_SITE}")
+    if registry is not None and registry.site != CORE_SITE and spec.ancestors and not spec.detached:
+        why = f"personal nodes such as {spec.node} take no foreground children of jobs at site {registry.site}"
+        raise NoNode(why, "use `xos sub`")
 
 
 async def check_open(spec: JobSpec, registry: RegistryView | None) -> None:
