@@ -267,6 +267,7 @@ XOSD = (
     Row("rss.nodes",            "F + + + + + + + +", lambda s: {"where": "", "count": 1}),
     Row("attr.set",             "F + + + P + P F F", then="usage"),
     Row("service.find",         "F 0 + + F + F + +", lambda s: {"name": SERVICE}, shows=lambda s: "n1"),
+    Row("service.receipt",      "F F F F F F F F +", lambda s: {"name": SERVICE}),
     Row("service.proof",        "F F F F F F F + L", lambda s: {"name": SERVICE, **{key: s.asked_for_job[key] for key in ("job", "submission")}}),
     Row("service.connect",      "F N + P F P F + B", lambda s: {"name": SERVICE, **s.answers["service.proof"]}, then="try-later: has not opened port"),
     Row("service.proof",        "F F F F F F F + L", lambda s: {"name": "@ports", **{key: s.asked_for_job[key] for key in ("job", "submission")}}, variant="ports"),
@@ -652,6 +653,8 @@ AT_A_HEAD = (
     Row("rss.announce",         "F F F F + +", then="usage"),
     Row("rss.nodes",            "F + + + + +", then="usage"),
     Row("service.find",         "F + + + + +", lambda s: {"name": SERVICE}),
+    Row("service.receipt",      "F F F F + +", lambda s: {"name": SERVICE}),
+    Row("service.proof",        "F F N N N N"),  # while it reaches a core node
     Row("cda.issuing_keys",     "N N N N N N"),
 )
 AT_THE_CORE = (

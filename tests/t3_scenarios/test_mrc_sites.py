@@ -182,3 +182,16 @@ def test_a_head_takes_no_metadata_and_no_key_from_a_former_head(tmp_path, caplog
     with caplog.at_level("INFO"):
         asyncio.run(story())
     assert "former is no longer a head" in caplog.text
+
+
+def test_the_automatic_volumes_follow_the_home(tmp_path):
+    async def use(osds):
+        async with with_head(osds) as (core, site):
+            user, directory = site.volume.owner, core.server.core.directory
+            images = p.MakeVolume(core.client.who, f"images-{user}", "shared", 0o700, {"copies": 2, "nights": 0})
+            await directory.put(msgspec.structs.replace(site.volume, name=f"home-{user}", kind="home", id=site.volume.id ^ 1))
+            await until(lambda: f"home-{user}" in directory.state.volumes)
+            assert (await core.client.call("mrc.mkvol", images, VolumeRecord)).site == "a"
+            assert (await assign(core, "plain", site="")).site == ""
+
+    with_osds(tmp_path, use, *SITES)

@@ -74,6 +74,19 @@ def test_a_service_a_parallel_job_and_a_repeated_job_work_from_another_site(site
     at(sites, "n2", "cd; xos wait $(xos sub --on site==s3 --nodes 1 -- true)")
 
 
+def test_a_service_gets_first_connections_while_its_origin_is_down(sites):
+    serve = "xos sub --on site==s3 --always --name far --port 8080 -- python3 -m http.server 8080"
+    service = at(sites, "n2", f"cd; echo hello > page; {serve}")
+    wait_running(sites, service, "n2", on="n3")
+    sites.out("until grep -q 'has a receipt' /var/log/xtreemos/xosd.log; do sleep 0.5; done", node="n3", user=None)
+    sites.lab("cut", "n2")
+    try:
+        assert at(sites, "n4", "xos run --node n4 -- curl -sS far:8080/page") == "hello"
+    finally:
+        sites.lab("heal", "n2")
+    until(lambda: not sites.sh(f"xos kill {service}", node="n4").returncode, "the origin is back", 90)
+
+
 def test_three_sites_run_and_queue_jobs_for_each_other_without_the_core_and_usage_is_whole_afterwards(sites):
     bob = functools.partial(at, sites, user="bob")
     until(lambda: not sites.sh("cd /; xos fs home --site s2", user="bob").returncode, "the home is at s2", 90)

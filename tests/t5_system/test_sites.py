@@ -10,6 +10,7 @@ import pytest
 from kits import direct, methods, site_callers
 from kits.grid import Shell, until
 from kits.rootless import Lender
+from kits.site_work import SiteWork
 from kits.sites import SETTLE_S, core_cut_off, site_lab, vo_status, wait_on_fabric
 from xtreemos.lab import store
 
@@ -189,6 +190,8 @@ def test_health_covers_all_sites_and_shows_the_trouble_of_a_node_at_another_site
 def test_a_site_that_is_cut_off_runs_and_queues_jobs_also_after_its_daemons_restart(sites):
     create = "xos fs mkvol at-s2 --site s2; xos fs quota at-s2"  # the head's metadata server may still be starting
     until(lambda: not sites.sh(create, node="n4").returncode, "a volume at the site", SETTLE_S)
+    work = SiteWork(sites, site="s2", head="n2", node="n4")
+    work.prepare()
     shell = Shell(sites, node="n4")  # a later one would first wait for its home, which is at the core
 
     def typed(command: str) -> str:
@@ -212,7 +215,10 @@ def test_a_site_that_is_cut_off_runs_and_queues_jobs_also_after_its_daemons_rest
                 assert word in until(functools.partial(typed, command), command, SETTLE_S).split()
             seen = health_of(sites, "n4", user=None)
             assert (seen["core"], seen["queue"][0], seen["backups"][0]) == (("fail", "0 of 1 up"), "fail", "unknown")
+            work.run_every_kind()
+            work.restore_after_a_death()
     finally:
         shell.end()
     patiently(sites, "for n in n2 n3 n4; do xos run --node $n -- ls || exit; done")
+    work.finish()
     until(lambda: b"no volume" in sites.sh("xos fs rmvol --force --yes at-s2").stderr, "the volume is removed", SETTLE_S)

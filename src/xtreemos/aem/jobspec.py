@@ -242,6 +242,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     input: Input | None = None
     files: bytes = b""
     """A detached job's ticket for the user's files (`xtreemfs.ticket`)."""
+    mandate: bytes = b""
+    """It lets the heads of a detached job's origin certify the job while no core node answers (`vo.proxies`)."""
     volumes: filescope.Scope | None = None
     """The only volumes that it may use (`--files`); None: all that its user can reach. With a scope, `where` asks for `filescope.FACT`."""
     lost_after_s: float | None = None

@@ -12,7 +12,7 @@ from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo, Volume, ask
 from xtreemos.errors import RemoteError, UsageError, XosError
-from xtreemos.foundation.filescope import home_of
+from xtreemos.foundation.filescope import checkpoints_of, home_of
 from xtreemos.xtreemfs.errors import VolumeUnknown
 
 app = typer.Typer()
@@ -75,11 +75,14 @@ def home(
         row = await _row(of_vo, name)
         present = None if row is None else row.get("site", CORE)
         if site is not None and present not in (None, wanted):
+            shelf = await _row(of_vo, checkpoints_of(member, None))
             if not await _remove_if_empty(of_vo, name):
                 raise XosError(
                     f"the next home of {member} will be at site {wanted}, but the present one has files or snapshots and stays at site {present}",
                     f"copy the files to another volume, type `xos fs rmvol --force {name}`, and copy them back",
                 )
+            if shelf is not None and shelf["owner"] == member and shelf.get("site", CORE) != wanted:
+                await _remove_if_empty(of_vo, shelf["name"])
             present = None
         words = f"is at site {present}" if present else f"is created at site {wanted} when it is next used"
         later = "" if present in (None, wanted) else f"; the next one will be at site {wanted}"

@@ -16,6 +16,8 @@ JOB_ROLE = "job:"
 """Before a job's id, the role of credentials that are that job's (see `vo.children`)."""
 OUTLIVES = "outlives"
 """Role of credentials of the line that a log-out leaves."""
+PROXY_ROLE = "proxy:"
+"""Before a head's name, the role of credentials that this head has certified (see `vo.proxies`)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -59,6 +59,7 @@ class Feature(enum.Enum):
     PATIENT_PARTS = Release(0, 4), "keeps parts, children and jobs with retries while their agent is unreachable"
     PREEMPTION = Release(0, 4), "restores a preempted job, and never starts it anew"
     PROVIDER_OPTIONS = Release(0, 4), "knows the options for identity providers that differ from the usual behaviour"
+    PROXIES = Release(0, 4), "accepts the certificate that a head gives to a job while no core node answers"
     REPORTED_HOURS = Release(0, 4), "reports the hours in which its owner lends it"
     SPANNING_JOBS = Release(0, 4), "passes the lease of a detached parallel job on to its parts at other sites"
     SCOPED_MEMORY = Release(0, 4), "shares memory between the programs of a job with both --spread and --files"

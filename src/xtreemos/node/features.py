@@ -107,6 +107,7 @@ from xtreemos.node.services.exposing import Ingress
 from xtreemos.node.services.own_ports import OwnPorts
 from xtreemos.node.services.proving import Prover
 from xtreemos.node.services.reaching import Reaching
+from xtreemos.node.services.receipts import Receipts
 from xtreemos.node.services.serving import Serving
 from xtreemos.node.sites.service import Sites
 from xtreemos.node.tree.agents import Asked
@@ -251,6 +252,7 @@ class Features:
             Isolating(node, jobs=jobs, networks=self.networks, ssh=self.ssh, on_isolated=self.ingress.drop),
             self.own_ports,
             Authority(node.vos),
+            Receipts(jobs, node.vos),
             UsageService(node.vos),
             BudgetService(node.vos, node.spawn),
             RuleService(node.vos, self.policy, self.facts, self.spending.refusal, self.reservations.why_taken),

@@ -21,16 +21,18 @@ import msgspec
 
 from xtreemos.fabric.caller import JOB_ROLE, OUTLIVES, Caller
 from xtreemos.names import DEPTH_MAX, serves
+from xtreemos.vo import proxies
 from xtreemos.vo.client import Issued
 from xtreemos.vo.credentials import SessionKeys, check_proofs
 from xtreemos.vo.desk import Desk, add_issue
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadCredential, Revoked
+from xtreemos.vo.grid import SiteEntry
 from xtreemos.vo.limits import Limits, bounds_of
 from xtreemos.vo.model import AWAY_S_MAX, SKEW_S, Credentials, Issue, JobIssues, Proofs, PublicKeys, Session
-from xtreemos.vo.revocation import sid_key
-from xtreemos.vo.statement import check_signature, read_statement, sign_statement
-from xtreemos.vo.x509 import verify_user_x509
+from xtreemos.vo.revocation import RevocationSet, line_of, login_of, sid_key
+from xtreemos.vo.statement import Statement, check_signature, read_statement, sign_statement
+from xtreemos.vo.x509 import load_p256, verify_user_x509
 
 DOMAIN: Final = b"xos-children-v1|"
 LIFE_S: Final = 3600
@@ -38,7 +40,8 @@ TICKET_S: Final = 2 * SKEW_S
 """A ticket is made when it is needed."""
 RECORD_BYTES_MAX: Final = 16 * 1024
 _NO_SID: Final = "0" * 32
-_FOREGROUND, _DETACHED = 1, 2
+MANDATE_BYTES_MAX: Final = 2560
+"""A ticket has room for no more. A job with longer limits depends on the core nodes."""
 
 
 class Ticket(msgspec.Struct, frozen=True, array_like=True):
@@ -48,6 +51,7 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
     node: str
     issued_at: int
     limits: Limits | None = None
+    mandate: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +64,7 @@ class Word:
     node: str
     detached: bool
     limits: Limits | None = None
+    mandate: bytes = b""
 
 
 def sign_ticket(ticket: Ticket, issued: Issued) -> bytes:
@@ -67,20 +72,24 @@ def sign_ticket(ticket: Ticket, issued: Issued) -> bytes:
     return sign_statement(DOMAIN, msgspec.msgpack.encode(ticket), issued.credentials.x509, issued.keys.x509)
 
 
+def _read_ticket(record: bytes) -> tuple[Statement, Ticket]:
+    statement = read_statement(record, what="ticket", bytes_max=RECORD_BYTES_MAX, refuse=BadCredential)
+    try:
+        return statement, msgspec.msgpack.decode(statement.body, type=Ticket)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise BadCredential("the ticket cannot be read") from error
+
+
 def open_ticket(record: bytes, trust: Trust, *, job: str, node: str, now: int) -> Word:
     """Check that a user has just signed this for that job and node; raises BadCredential. Revocation is looked at by `issue`."""
-    statement = read_statement(record, what="ticket", bytes_max=RECORD_BYTES_MAX, refuse=BadCredential)
+    statement, ticket = _read_ticket(record)
     signer, issued_at = verify_user_x509(statement.chain, trust, now)
     check_signature(statement, DOMAIN, what="ticket", refuse=BadCredential)
-    try:
-        ticket = msgspec.msgpack.decode(statement.body, type=Ticket)
-    except msgspec.MsgspecError as error:
-        raise BadCredential("the ticket cannot be read") from error
     if (ticket.job, ticket.node) != (job, node):
         raise BadCredential("the ticket is for another job or node")
     if abs(now - ticket.issued_at) > TICKET_S:
         raise BadCredential("the ticket has expired")
-    return Word(signer, issued_at, job, node, detached=False, limits=ticket.limits)
+    return Word(signer, issued_at, job, node, detached=False, limits=ticket.limits, mandate=ticket.mandate)
 
 
 def prove(keys: SessionKeys, *, vo: str, job: str, node: str) -> Proofs:
@@ -88,13 +97,26 @@ def prove(keys: SessionKeys, *, vo: str, job: str, node: str) -> Proofs:
     return keys.prove(vo, _NO_SID, f"{job}@{node}")
 
 
-def _other(sid: str, line: int) -> str:
-    """Return a line's id by the log-in's, and the log-in's by a line's."""
-    return f"{int(sid, 16) ^ line:032x}"
+def mandate_for(job: str, limits: Limits, issued: Issued, site: SiteEntry | None) -> bytes:
+    """Return the mandate by which the heads of `site` may certify a job. The holder of a proxy certificate passes its own on."""
+    leaf = issued.credentials.x509[0]
+    if issued.is_proxy:
+        return proxies.claims_in(leaf).mandate
+    if site is None:
+        return b""
+    record = proxies.sign_mandate(proxies.Mandate(job, limits, site.name, tuple(site.heads)), leaf, issued.keys.x509)
+    return record if len(record) <= MANDATE_BYTES_MAX else b""
 
 
-def _login_of(signer: Caller) -> str:
-    return _other(signer.sid, _DETACHED if signer.has_role(OUTLIVES) else _FOREGROUND) if signer.job else signer.sid
+def mandate_in(ticket: bytes) -> bytes:
+    """Return the mandate in a ticket, *without* checking either. Raises BadCredential."""
+    return _read_ticket(ticket)[1].mandate
+
+
+def _check_request(vo: str, word: Word, keys: PublicKeys, proofs: Proofs) -> None:
+    check_proofs(keys, proofs, vo=vo, sid=_NO_SID, challenge=f"{word.job}@{word.node}")
+    if not serves(word.node, word.signer.name):
+        raise BadCredential("personal node", f"it does not serve {word.signer.name}", hint="")
 
 
 def _limits(word: Word, now: int, paused_s: float) -> Limits:
@@ -119,12 +141,10 @@ async def issue(desk: Desk, word: Word, keys: PublicKeys, proofs: Proofs, *, pau
         BadCredential: the keys are not proven, the job exceeds its parent, or its time is over.
         Revoked: the user, or what the job descends from. TooManyAttempts: its node asks in a loop.
     """
-    check_proofs(keys, proofs, vo=desk.vo, sid=_NO_SID, challenge=f"{word.job}@{word.node}")
-    if not serves(word.node, word.signer.name):
-        raise BadCredential("personal node", f"it does not serve {word.signer.name}", hint="")
-    user, login, registry = word.signer.name, _login_of(word.signer), desk.registry
+    _check_request(desk.vo, word, keys, proofs)
+    user, login, registry = word.signer.name, login_of(word.signer), desk.registry
     outlives = word.detached or word.signer.has_role(OUTLIVES)
-    line = _other(login, _DETACHED if outlives else _FOREGROUND)
+    line = line_of(login, outlives=outlives)
     now, serial = await registry.first_valid("user", user, desk.now()), desk.serial()
     limits = _limits(word, now, paused_s)
     made = Issue(serial=serial, nats_key=keys.nats, expires_at=int(min(now + LIFE_S, limits.ends_at or math.inf)))
@@ -147,13 +167,44 @@ async def issue(desk: Desk, word: Word, keys: PublicKeys, proofs: Proofs, *, pau
     return msgspec.structs.replace(own, ssh="", x509=desk.issuer.issue_user(session, keys, serial=serial, now=now).x509)
 
 
+def issue_proxy(
+    head: Issued, word: Word, keys: PublicKeys, proofs: Proofs, *, revoked: RevocationSet, now: int, paused_s: float = 0.0
+) -> Credentials:
+    """As `issue`, on a head, by the job's mandate. The credentials open no connection to the core's fabric."""
+    _check_request(head.trust.vo, word, keys, proofs)
+    limits, chain = _limits(word, now, paused_s), head.credentials.x509
+    until = int(min(now + proxies.LIFE_S, limits.ends_at or math.inf, proxies.end_of(word.mandate)))
+    if until <= now:
+        raise BadCredential(f"the time or the mandate of job {word.job} is over", hint="")
+    line = line_of(login_of(word.signer), outlives=word.detached or word.signer.has_role(OUTLIVES))
+    claims = proxies.Claims(word.signer.name, line, limits, word.mandate, chain[0])
+    leaf = proxies.certify(claims, load_p256(keys.x509), head.keys.x509, now=now, until=until)
+    job, signed_at = verify_user_x509([leaf], head.trust, now)
+    if revoked.covers(job, signed_at):
+        raise Revoked(f"the session that job {word.job} comes from is over")
+    return Credentials(
+        vo=job.vo,
+        name=job.name,
+        sid=line,
+        serial=job.serial,
+        issued_at=now,
+        expires_at=until,
+        ends_at=until,
+        roles=tuple(sorted(job.roles)),
+        ssh="",
+        nats="",
+        x509=(leaf, *chain),
+    )
+
+
 async def end(desk: Desk, user: str, login: str, who: str, *, jobs: bool) -> None:
     """A log-in was revoked: so is what its foreground jobs have; with `jobs` both its lines, and what they have signed."""
     known = await desk.registry.job_issues(user).all()
-    for line in (_other(login, kind) for kind in ((_FOREGROUND, _DETACHED) if jobs else (_FOREGROUND,))):
+    has_heads = bool(await desk.registry.sites.names())  # their certificates are not noted, and last as long as the log-in's
+    for line in (line_of(login, outlives=outlives) for outlives in ((False, True) if jobs else (False,))):
         issues = tuple(issue for one in known if one.line == line for issue in one.issues)
-        if issues or jobs:
-            await desk.revoke(sid_key(line), issues, who, jobs=jobs)
+        if issues or jobs or has_heads:
+            await desk.revoke(sid_key(line), issues, who, jobs=jobs, tickets=has_heads)
 
 
 async def end_all(desk: Desk, user: str, who: str) -> None:

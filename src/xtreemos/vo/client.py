@@ -28,7 +28,7 @@ from xtreemos.vo.grid import VoEntry, split_endpoint
 from xtreemos.vo.model import Consent, Credentials
 from xtreemos.vo.tls import Identity, chain_pem, client_context, identify_node
 from xtreemos.vo.tokens import Token
-from xtreemos.vo.x509 import attested_in, cda_dns
+from xtreemos.vo.x509 import attested_in, cda_dns, is_proxy
 
 CALL_S = 30.0
 CONNECT_S = 4.0
@@ -55,9 +55,15 @@ class Issued:
         """The site, owner and labels in a node's certificate."""
         return attested_in(self.credentials.x509[0]) if self.credentials.x509 else Attested()
 
+    @cached_property
+    def is_proxy(self) -> bool:
+        """Whether a head has certified the keys (`vo.proxies`). Its certificate is then the second of the chain."""
+        return bool(self.credentials.x509) and is_proxy(self.credentials.x509[0])
+
     def is_void(self, now: float) -> bool:
         """Tell whether the credentials prove nothing (any more): they have ended, or the VO's document has other keys than theirs."""
-        return now >= self.credentials.expires_at or not self.trust.chain_der.issuperset(self.credentials.x509[1:])
+        issuing = self.credentials.x509[2 if self.is_proxy else 1 :]
+        return now >= self.credentials.expires_at or not self.trust.chain_der.issuperset(issuing)
 
     def due_s(self, now: float) -> float:
         """Return in how many seconds it is time to renew the credentials; none are left if that is past."""

@@ -13,7 +13,7 @@ from typing import Literal
 
 import msgspec
 
-from xtreemos.fabric.caller import Caller
+from xtreemos.fabric.caller import OUTLIVES, PROXY_ROLE, Caller
 from xtreemos.vo.model import Revocation
 
 SubjectKind = Literal["user", "node"]
@@ -28,6 +28,16 @@ def is_revocation(key: str) -> bool:
 def sid_key(sid: str) -> str:
     """Registry key of a revoked session."""
     return f"{_PREFIX}sid.{sid}"
+
+
+def line_of(login: str, *, outlives: bool) -> str:
+    """Return the session id of the jobs below a log-in (see `vo.children`). The function is its own inverse."""
+    return f"{int(login, 16) ^ (2 if outlives else 1):032x}"
+
+
+def login_of(caller: Caller) -> str:
+    """Return the session id of the log-in that a caller is, or descends from."""
+    return line_of(caller.sid, outlives=caller.has_role(OUTLIVES)) if caller.job else caller.sid
 
 
 def subject_key(kind: SubjectKind, name: str) -> str:
@@ -79,6 +89,11 @@ class RevocationSet:
         """Tell whether the credential by which `caller` was admitted has been withdrawn."""
         if caller.kind == "personal" and self.is_revoked("", caller.member, issued_at):
             return True
+        for role in caller.roles:  # no core node has noted a proxy certificate, so no record names it
+            if role.startswith(PROXY_ROLE):
+                login = "" if caller.has_role(OUTLIVES) else login_of(caller)
+                if self.is_revoked(login, role.removeprefix(PROXY_ROLE), issued_at, "node"):
+                    return True
         kind: SubjectKind = "node" if caller.kind in ("node", "personal") else "user"
         return caller.serial in self._serials or self.is_revoked(caller.sid, caller.name, issued_at, kind)
 

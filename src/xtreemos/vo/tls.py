@@ -120,6 +120,7 @@ class Gate:
         self.context.minimum_version = ssl.TLSVersion.TLSv1_3
         # OpenSSL takes the certificate and the trust store from the chosen context, but this mode from the first one.
         self.context.verify_mode = ssl.CERT_OPTIONAL
+        self.context.verify_flags |= ssl.VERIFY_ALLOW_PROXY_CERTS  # `identify` judges them
         self.context.sni_callback = self._choose
         self.context.sslobject_class = _Greeted
 

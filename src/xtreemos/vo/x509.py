@@ -24,6 +24,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID, NameOID
 from xtreemos import names
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.attested import Attested
+from xtreemos.vo import proxies
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadCredential
 from xtreemos.vo.model import CREDENTIAL_S_MAX, NODE_CREDENTIAL_S, SKEW_S
@@ -36,6 +37,8 @@ ROLES_OID: Final = x509.ObjectIdentifier("2.25.243168745012864912357812093475612
 ATTESTED_OID: Final = x509.ObjectIdentifier("2.25.243168745012864912357812093475612384572")
 """A node's site, owner and labels as a JSON object. Not critical: earlier versions ignore it."""
 CERTIFICATE_BYTES_MAX: Final = 8192
+_PROXY_MARK: Final = bytes.fromhex("06082b0601050507010e")
+"""The identifier of the extension that every proxy certificate has, as DER."""
 _USER_URI = re.compile(r"spiffe://([a-z_][a-z0-9_-]{0,30})/user/([a-z_][a-z0-9_-]{0,30})/session/([0-9a-f]{32})")
 _NODE_URI = re.compile(r"spiffe://([a-z_][a-z0-9_-]{0,30})/node/([a-z0-9][a-z0-9-]{0,62})")
 _UNREADABLE: Final = (
@@ -208,8 +211,13 @@ def der(certificate: x509.Certificate) -> bytes:
     return certificate.public_bytes(serialization.Encoding.DER)
 
 
+def is_proxy(leaf_der: bytes) -> bool:
+    """Tell whether a certificate is to be read and judged by `vo.proxies`."""
+    return _PROXY_MARK in leaf_der
+
+
 def verify_user_x509(chain: Sequence[bytes], trust: Trust, now: int) -> tuple[Caller, int]:
-    """Check a session's certificate.
+    """Check a session's certificate, or a job's proxy certificate.
 
     Args:
         chain: DER, leaf first; further ones, if any, must be issuing certificates of the VO.
@@ -222,6 +230,14 @@ def verify_user_x509(chain: Sequence[bytes], trust: Trust, now: int) -> tuple[Ca
     Raises:
         BadCredential: with the reason. Revocation is not looked at here; see `revocation`.
     """
+    if chain and is_proxy(chain[0]):
+        return proxies.verify(
+            chain[0], now, user=lambda own: _verify_session(own, trust, now), node=lambda own: verify_node_x509(own, trust, now)
+        )
+    return _verify_session(chain, trust, now)
+
+
+def _verify_session(chain: Sequence[bytes], trust: Trust, now: int) -> tuple[Caller, int]:
     leaf, uri = _verify_leaf(chain, trust, now, usages={ExtendedKeyUsageOID.CLIENT_AUTH}, life_s_max=CREDENTIAL_S_MAX)
     match = _USER_URI.fullmatch(uri)
     if not match:
@@ -273,7 +289,10 @@ def verify_personal_x509(chain: Sequence[bytes], trust: Trust, now: int) -> tupl
 
 def user_in(chain_pem: bytes) -> str:
     """Return the user whom our own certificate names, without checking it; "" if it is a node's."""
-    match = _USER_URI.fullmatch(_alternatives(x509.load_pem_x509_certificate(chain_pem))[0].value)
+    leaf = x509.load_pem_x509_certificate(chain_pem)
+    if is_proxy(der(leaf)):
+        return proxies.claims_in(der(leaf)).user
+    match = _USER_URI.fullmatch(_alternatives(leaf)[0].value)
     return match[2] if match else ""
 
 

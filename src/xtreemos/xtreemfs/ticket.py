@@ -22,6 +22,7 @@ from xtreemos.foundation import filescope
 from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.placed import Claim
 from xtreemos.names import serves
+from xtreemos.vo import proxies
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadCredential, Revoked
 from xtreemos.vo.lapsed import last_valid_at
@@ -30,7 +31,7 @@ from xtreemos.vo.model import AWAY_TICKET_S, JOB_S_MAX, SKEW_S
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.sites import CORE_SITE
 from xtreemos.vo.statement import Statement, check_signature, read_statement, sign_statement
-from xtreemos.vo.x509 import roles_in, verify_user_x509
+from xtreemos.vo.x509 import is_proxy, roles_in, verify_user_x509
 from xtreemos.xtreemfs.errors import TicketRefused
 
 DOMAIN = b"xos-files-v1|"
@@ -136,6 +137,8 @@ def is_for_children(ticket: Ticket, record: bytes) -> bool:
 @lru_cache(SESSIONS_KEPT)
 def _job_of(der: bytes) -> str:
     try:
+        if is_proxy(der):
+            return proxies.claims_in(der).job
         return Caller("user", roles=roles_in(x509.load_der_x509_certificate(der))).job
     except (ValueError, BadCredential) as error:
         raise TicketRefused("the ticket's certificate cannot be read") from error
@@ -146,9 +149,13 @@ def _session_of(der: bytes) -> tuple[str, int, int]:
     """Read a certificate; all tickets that one credential signed share it, and whoever holds them asks about all at once."""
     try:
         leaf = x509.load_der_x509_certificate(der)
+        if is_proxy(der):
+            claims = proxies.claims_in(der)
+            signer = x509.load_der_x509_certificate(proxies.read_mandate(claims.mandate)[0].chain[0])
+            return claims.sid, leaf.serial_number, int(signer.not_valid_before_utc.timestamp()) + SKEW_S
         names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         uri = names.get_values_for_type(x509.UniformResourceIdentifier)[0]
-    except (ValueError, x509.ExtensionNotFound, IndexError) as error:
+    except (ValueError, x509.ExtensionNotFound, IndexError, BadCredential) as error:
         raise TicketRefused("the ticket's certificate cannot be read") from error
     return uri.rpartition("/")[2], leaf.serial_number, int(leaf.not_valid_before_utc.timestamp()) + SKEW_S
 

@@ -20,6 +20,7 @@ from xtreemos.node.services.proving import Party
 from xtreemos.vo.errors import BadCredential
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.serviceproof import OWN_PORTS, Origin, ServiceProof, sign_proof
+from xtreemos.xtreemfs.errors import TicketRefused
 from xtreemos.xtreemfs.ticket import Ticket, sign_ticket
 
 CORE = issued_to_node("n1", core=True)
@@ -29,6 +30,7 @@ VOS = {
         issued=CORE,
         revoked=RevocationSet(),
         nodes=["n1", "n2"],
+        is_cut_from=lambda _site: False,
         require_core=lambda: None,
         admission=SimpleNamespace(refuse=lambda *_: None),
     )
@@ -101,3 +103,16 @@ def test_a_ticket_with_a_file_scope_gets_no_proof_for_ports():
     assert ask(None)["proof"]
     with pytest.raises(PermissionRefused, match="--files"):
         ask({})
+
+
+def test_a_ticket_opens_ports_only_from_its_node_and_without_a_file_scope():
+    def connect(node, volumes):
+        alice = issued_to("alice")
+        ticket = sign_ticket(
+            Ticket("demo", "alice", node, START, START + 60, volumes=volumes), alice.credentials.x509, alice.keys.x509
+        )
+        asyncio.run(on_n1().methods()["port.connect"](call_of("n2", address=ON_N2, port=80, ticket=ticket)))
+
+    for node, volumes, error in (("n2", None, PortClosed), ("n3", None, TicketRefused), ("n2", {}, PermissionRefused)):
+        with pytest.raises(error):
+            connect(node, volumes)

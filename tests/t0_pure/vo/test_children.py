@@ -20,7 +20,7 @@ from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.errors import BadCredential, NotAllowed, Revoked, TooManyAttempts
 from xtreemos.vo.limits import Limits, limits_of
 from xtreemos.vo.model import ISSUES_MAX, Revocation
-from xtreemos.vo.revocation import RevocationSet
+from xtreemos.vo.revocation import RevocationSet, line_of, sid_key
 from xtreemos.vo.statement import sign_statement
 from xtreemos.vo.x509 import verify_x509
 from xtreemos.xtreemfs import ticket
@@ -88,6 +88,13 @@ def test_a_log_out_ends_foreground_jobs_at_any_depth_and_nothing_below_a_detache
     for signer in (login, below_near):
         with pytest.raises(Revoked):
             of_job(world, signer, B)
+
+
+def test_with_sites_a_log_out_ends_foreground_jobs_that_no_core_node_has_certified(world, login, monkeypatch):
+    monkeypatch.setattr(world.cda.desk.registry.sites, "names", lambda: asyncio.sleep(0, ["s2"]))
+    run(world.cda.call("logout", world.caller(login.credentials), {}))
+    record = Revocation.from_bytes(world.pub.items[sid_key(line_of(login.credentials.sid, outlives=False))].value)
+    assert record.until >= login.credentials.expires_at
 
 
 @pytest.mark.parametrize("how", ["revoke_session", "suspend"])

@@ -259,7 +259,7 @@ def test_a_service_of_an_isolated_temporary_vo_takes_only_its_members_and_their_
     admission, public = SimpleNamespace(refuse=lambda *_line: None), {"service.wiki": record.to_bytes()}
     runtime = SimpleNamespace(temporary=view, users=users, admission=admission, public=public)
     serving, node = Serving(None, {"demo": runtime}), Caller("node", name="n2", vo="demo")
-    monkeypatch.setattr(serving, "_proven_user", lambda call, *_rest: asyncio.sleep(0, call.params["proof"]))
+    monkeypatch.setattr(serving._checker, "user_of", lambda _runtime, shown, *_rest: asyncio.sleep(0, shown["proof"]))
 
     def admit(caller, **params):
         run(serving._admit(SimpleNamespace(caller=caller, params=params), runtime, record))

@@ -69,6 +69,7 @@ log = logging.getLogger(__name__)
 OWN_MAX: Final = 10_000
 LOOK_S: Final = 0.2
 LEFT_OVER_S: Final = 30.0
+PROXY_RETRY_S: Final = 30.0
 DETACHED_POLL_S: Final = 15.0
 
 
@@ -90,9 +91,20 @@ class JobSession(Session):
 
     async def _renew(self, password: str = "") -> Issued:  # noqa: ARG002  # a job has none
         try:
-            return await self._ask()
+            issued = await self._ask()
         except RemoteError as error:  # whatever it is: a job whose rights have ended is killed, any other may wait for days
             raise TryLater(error.message) from error
+        if issued.is_proxy and issued.credentials.expires_at <= self.credentials.expires_at:
+            await asyncio.sleep(PROXY_RETRY_S)
+            raise TryLater("no core node answers, and the present credentials outlast those of a head")
+        return issued
+
+
+def _accepted(child: JobSpec, session: Session) -> JobSpec:
+    """Keep a child to the nodes that accept its parent's credentials."""
+    if not session.issued.is_proxy:
+        return child
+    return msgspec.structs.replace(child, where=both(child.where, releases.query_for(releases.Feature.PROXIES)))
 
 
 class Kin:
@@ -185,7 +197,8 @@ class _Core(AgentCore):
     def own(self, wish: JobSpec) -> JobSpec:
         if self.driver is not None:  # not on the driver's command line, where an earlier release would refuse it
             wish = msgspec.structs.replace(wish, repeatable_children=self._kin.parent.spec.repeatable_children)
-        return self._kin.child(charged(wish, of_driver=self.driver is not None), self._session.limits.where)
+        wish = _accepted(charged(wish, of_driver=self.driver is not None), self._session)
+        return self._kin.child(wish, self._session.limits.where)
 
     async def prepare(self, chosen: JobDefinition, hello: Hello) -> JobSpec:
         """The parts of a driver that `xos restart` has submitted go on from its checkpoint.
@@ -248,7 +261,7 @@ class _Detached(Detached):
     async def submit(self, spec: JobSpec) -> str:
         self._kin.has_submitted.set()
         await self._kin.announce()
-        return await super().submit(self._kin.child(spec, self._session.limits.where))
+        return await super().submit(self._kin.child(_accepted(spec, self._session), self._session.limits.where))
 
     async def statuses_of(self, jobs: Iterable[str]) -> list[JobStatus]:
         return self._kin.among(await super().statuses_of(jobs))

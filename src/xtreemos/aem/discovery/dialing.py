@@ -73,8 +73,14 @@ class Dialer:
         """Return the nodes that claim a service and on which it is placed. With core nodes of an earlier version the claims are all there is."""
         claimed = {one.node for one in await self.pool.candidates(f"services=='{name}'", None)}
 
+        async def find() -> Any:
+            answer = await self._ask_core("service.find", {"name": name, "claimed": sorted(claimed)})
+            if answer.get("silent") and claimed.isdisjoint(answer["nodes"]):  # an error leaves the last answer in force
+                raise TryLater(f"site {answer['silent'][0]} does not say where service {name} runs", "see `xos health`")
+            return answer
+
         async def confirmed(fresh_s: float) -> set[str]:
-            answer = await self._placed.get(name, functools.partial(self._ask_core, "service.find", {"name": name}), fresh_s)
+            answer = await self._placed.get(name, find, fresh_s)
             return claimed.intersection(answer.get("nodes", claimed))
 
         nodes = await confirmed(PLACED_S)

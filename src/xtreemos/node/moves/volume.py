@@ -112,7 +112,7 @@ async def _find(paths: NodePaths, whose: Whose, name: str) -> Path | None:
             f"volume {name}, in which {name.partition('-')[0]} of {whose.user} would lie, belongs to {row['owner']}",
             "its owner or an administrator of the VO can remove it",
         )
-    return None if row is None else Path(row["path"])
+    return None if row is None or row.get("pending") else Path(row["path"])
 
 
 @contextlib.contextmanager

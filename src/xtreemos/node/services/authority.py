@@ -17,13 +17,25 @@ from xtreemos.names import check_service
 from xtreemos.node.component import Component
 from xtreemos.node.files.placed import ask_manager
 from xtreemos.node.jobs.service import guarded
+from xtreemos.node.services import receipts
 from xtreemos.node.services.serving import record_of
 from xtreemos.node.services.tickets import holder_of
+from xtreemos.node.sites.standing_in import stands_in
 from xtreemos.node.tree.rights import placed_here
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.serviceproof import OWN_PORTS, Origin, ServiceProof, sign_proof
 from xtreemos.xtreemfs.errors import TicketRefused
 from xtreemos.xtreemfs.ticket import session_behind
+
+RECEIPTS_MAX = 32
+
+
+class Sought(msgspec.Struct, frozen=True):
+    """Parameters of `service.find`."""
+
+    name: str
+    claimed: tuple[str, ...] = ()
+    receipt: bool = False
 
 
 class Asked(msgspec.Struct, frozen=True):
@@ -49,28 +61,36 @@ class Authority(Component):
             "service.proof": guarded(frozenset({"node"}), self._proof),
         }
 
-    def _core(self, call: ServerCall) -> VoRuntime:
-        runtime = self._vos[call.caller.vo]
-        runtime.require_core()
-        return runtime
-
     async def _find(self, call: ServerCall) -> Any:
-        """`service.find {name}` of a user or node: `{nodes}`, where the manager has placed the service; `{}` if the manager is too old to say. Heads only."""
-        runtime, name = self._vos[call.caller.vo], check_service(str(call.params.get("name")))
+        """`service.find {name, claimed?, receipt?}` of a user or node: `{nodes, silent?}`, where the managers have placed the service, and which origins have not answered; `{}` if the manager is too old to say. Those of the `claimed` nodes that show a receipt count, too. With `receipt`, a node of the service gets its own. Heads only."""
+        runtime, asked = self._vos[call.caller.vo], params_as(call, Sought)
+        name = check_service(asked.name)
         if not runtime.is_head:
             runtime.require_core()
         record = record_of(runtime, name)
         if record is None:
             return {"nodes": []}
-        nodes = await JobsClient(runtime.port, record.user, clock_s=time.monotonic).service(name)
-        return {} if nodes is None else {"nodes": sorted({*nodes, *await runtime.managers.serving_elsewhere(record.user, name)})}
+        if asked.receipt and call.caller.kind == "node":
+            return await receipts.sign_for(runtime, record, call.caller.name)
+        own = await JobsClient(runtime.port, record.user, clock_s=time.monotonic).service(name)
+        if own is None:
+            return {}
+        if not runtime.sites or (asked.claimed and set(asked.claimed) <= set(own)):
+            return {"nodes": sorted(set(own))}
+        found = {runtime.site: own, **await runtime.managers.serving_elsewhere(record.user, name)}
+        answered = {site: nodes for site, nodes in found.items() if nodes is not None}
+        placed = {node for nodes in answered.values() for node in nodes}
+        doubtful = sorted(set(asked.claimed) - placed)[:RECEIPTS_MAX]
+        placed.update(await receipts.confirmed(runtime, record, doubtful, answered))
+        return {"nodes": sorted(placed), "silent": sorted(found.keys() - answered.keys())}
 
     async def _proof(self, call: ServerCall) -> Any:
-        """`service.proof {name, job?, submission?, ticket?, node?}` of a node: `{proof}`, by which a node that runs a user's program calls that service for 10 minutes; with the name `@ports`, the ports of that user. Core nodes only.
+        """`service.proof {name, job?, submission?, ticket?, node?}` of a node: `{proof}`, by which a node that runs a user's program calls that service for 10 minutes; with the name `@ports`, the ports of that user. Core nodes only; a head that is cut off from them makes the same checks and answers `{}`, after which the node shows its ticket.
 
-        The proof is for the caller, or for `node`: a service's node asks so about an older node that has shown it a ticket.
+        The proof is for the caller, or for `node`: a service's node asks so about a node that has shown it a ticket.
         """
-        runtime = self._core(call)
+        runtime = self._vos[call.caller.vo]
+        signs = not stands_in(runtime)
         asked = params_as(call, Asked)
         node, name = asked.node or call.caller.name, asked.name if asked.name == OWN_PORTS else check_service(asked.name)
         try:
@@ -81,7 +101,7 @@ class Authority(Component):
             if not error.retry:
                 runtime.admission.refuse(str(call.caller), call.method, error.message, call.caller.address)
             raise
-        return {"proof": sign_proof(ServiceProof(origin, name, node, int(time.time())), runtime.issued)}
+        return {"proof": sign_proof(ServiceProof(origin, name, node, int(time.time())), runtime.issued)} if signs else {}
 
 
 async def _origin(runtime: VoRuntime, asked: Asked, node: str) -> tuple[Origin, Scope | None]:
@@ -93,6 +113,10 @@ async def _origin(runtime: VoRuntime, asked: Asked, node: str) -> tuple[Origin, 
         word = await placed_here(runtime, asked.submission, asked.job, node)
         return Origin(word.signer.name, word.signer.sid, word.at, outlives_logout=True), word.limits.volumes if word.limits else {}
     holder = holder_of(runtime, asked.ticket, node)
-    if holder.claim is not None and (await ask_manager(runtime, Question([holder.claim]))).grants == [None]:
-        raise TicketRefused(f"no job of {holder.user} is placed on node {node[:64]}")
-    return Origin(holder.user, holder.sid, session_behind(asked.ticket)[2], outlives_logout=bool(holder.job)), holder.volumes
+    scope = holder.volumes
+    if holder.claim is not None:
+        (grant,) = (await ask_manager(runtime, Question([holder.claim]))).grants
+        if grant is None:
+            raise TicketRefused(f"no job of {holder.user} is placed on node {node[:64]}")
+        scope = grant.volumes if scope is None else scope
+    return Origin(holder.user, holder.sid, session_behind(asked.ticket)[2], outlives_logout=bool(holder.job)), scope

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import time
 from collections.abc import Callable, Iterable, Mapping
 from ipaddress import IPv4Address
 from typing import Annotated, Any
@@ -27,8 +26,9 @@ from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.people.sshd import Connection
 from xtreemos.node.services.proving import Party, Prover
 from xtreemos.node.services.serving import Serving
+from xtreemos.node.services.tickets import ProofChecker
 from xtreemos.node.vo.runtime import VoRuntime
-from xtreemos.vo.serviceproof import OWN_PORTS, verify_proof
+from xtreemos.vo.serviceproof import OWN_PORTS
 
 ANSWER_S = 15.0
 
@@ -64,6 +64,7 @@ class OwnPorts(Component):
         self._prover = prover
         self._serving = serving
         self._ssh = ssh
+        self._checker = ProofChecker()
 
     def methods(self) -> dict[str, Handler]:
         """Return the table for the TLS listener."""
@@ -90,7 +91,7 @@ class OwnPorts(Component):
         nodes = [self._jobs.node]  # for an address of the machine itself
         if ranges.has_job_address(address):
             nodes = [node for node in self._vos[party.vo].nodes if ranges.may_have(node, address)]
-        params = {"address": address, "port": port, **await self._prover.proof(party, OWN_PORTS)}
+        params = {"address": address, "port": port, **await self._proof(party)}
         calls: dict[str, ClientCall] = {}
         try:
             errors = await asyncio.gather(*(self._dial(pool, node, party, params, calls) for node in nodes))
@@ -115,8 +116,8 @@ class OwnPorts(Component):
             async with asyncio.timeout(ANSWER_S):
                 calls[node] = await pool.open(node, "port.connect", params)
                 answer = (await calls[node].receive()).body
-            proof = answer.get("proof") if isinstance(answer, dict) else None
-            if self._user_of(party.vo, proof if isinstance(proof, bytes) else b"", node) != party.user:
+            shown = answer if isinstance(answer, dict) else {}
+            if await self._checker.user_of(self._vos[party.vo], shown, OWN_PORTS, node) != party.user:
                 return PermissionRefused(f"node {node} has answered for another user")
         except TimeoutError:
             return Unreachable(f"node {node} does not answer", "see `xos nodes`")
@@ -126,14 +127,13 @@ class OwnPorts(Component):
             return error
         return None
 
-    def _user_of(self, vo: str, proof: bytes, node: str) -> str:
-        runtime = self._vos[vo]
-        return verify_proof(proof, runtime.issued.trust, runtime.revoked, service=OWN_PORTS, node=node, now=int(time.time()))
+    async def _proof(self, party: Party) -> dict[str, Any]:
+        return await self._prover.proof(party, OWN_PORTS) or {"ticket": self._prover.ticket(party)}
 
     # -- the target's node -------------------------------------------------------------------------------------------------
 
     async def _connect(self, call: ServerCall) -> Any:
-        """`port.connect {address, port, proof}` of a node: EVENT `connected` with this node's own `proof`, then bytes both ways as stream 0. It reaches only a job or login of the user whom the proof names, and an address of the machine only for the node itself."""
+        """`port.connect {address, port, proof | ticket}` of a node: EVENT `connected` with this node's own `proof` or `ticket`, then bytes both ways as stream 0. It reaches only a job or login of the user whom the proof names, and an address of the machine only for the node itself."""
         try:
             asked = msgspec.convert(call.params, Asked)
             to = str(IPv4Address(asked.address)), asked.port
@@ -141,14 +141,14 @@ class OwnPorts(Component):
             raise UsageError(f"bad parameters: {str(error)[:200]}") from error
         vo = call.caller.vo
         try:
-            user = self._user_of(vo, asked.proof, call.caller.name)
+            user = await self._checker.user_of(self._vos[vo], call.params, OWN_PORTS, call.caller.name)
         except XosError as error:
             self._vos[vo].admission.refuse(str(call.caller), call.method, error.message, call.caller.address)
             raise
         if (target := await self._target(call, user, to)) is None:
             raise _closed(to)
         party, netns = target
-        greeting = await self._prover.proof(party, OWN_PORTS)
+        greeting = await self._proof(party)
 
         async def is_unchanged() -> bool:
             """A network or a port may have gone to another user while this node waited."""

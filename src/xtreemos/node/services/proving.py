@@ -15,6 +15,7 @@ from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import SANDBOX, Running
 from xtreemos.node.services.tickets import holder_of
+from xtreemos.node.sites.standing_in import CoreOrHead
 from xtreemos.node.tree.rights import submission_of
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import serviceproof
@@ -49,6 +50,7 @@ class Prover:
     def __init__(self, jobs: LocalJobs, vos: Mapping[str, VoRuntime]) -> None:
         self._jobs = jobs
         self._vos = vos
+        self._authority = CoreOrHead()
         self._tickets: dict[tuple[str, str], dict[str, bytes]] = {}
         """By VO and user, then by session, the newest last: each ends with its session."""
         self._proofs = Answers(serviceproof.LIFE_S - SKEW_S)
@@ -66,7 +68,7 @@ class Prover:
         return keep
 
     async def proof(self, party: Party, name: str) -> dict[str, Any]:
-        """Return `{proof}` for calls to the service `name`, or {} if the core nodes are too old to sign one. Raises XosError."""
+        """Return `{proof}` for calls to the service `name`, or {} if the core nodes are too old, or a head stands in. Raises XosError."""
         party = self._acting(party)
         return await self._proofs.get(_key(party, name), functools.partial(self._ask, party, name), serviceproof.LIFE_S / 2)
 
@@ -113,7 +115,8 @@ class Prover:
         word = (
             {"submission": submission_of(self._jobs, running)} if running and running.detached else {"ticket": self.ticket(party)}
         )
-        return await self._vos[party.vo].ask_core("service.proof", {"name": name, "job": running.job if running else "", **word})
+        runtime, params = self._vos[party.vo], {"name": name, "job": running.job if running else "", **word}
+        return await self._authority.ask(runtime, runtime.site, "service.proof", params)
 
 
 def _key(party: Party, name: str) -> tuple[object, ...]:

@@ -202,7 +202,7 @@ class Reaching(JobHook, Component):
             return ()
         answer = await self._prover.proof(party, record.name)
         if record.within:
-            return [answer | {"within": record.within}]
+            return [(answer or {"ticket": self._prover.ticket(party)}) | {"within": record.within}]
         return [*([answer] if answer else []), {"ticket": self._prover.ticket(party)}]
 
 

@@ -5,28 +5,23 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
-import functools
 import socket
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any
 
-from xtreemos.aem.discovery.answers import Answers
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import NotFound, PermissionRefused, TryLater, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.fabric.tunnel import Tunnel
 from xtreemos.foundation.netsockets import tcp_socket_in
-from xtreemos.foundation.placed import GRACE_S
 from xtreemos.names import array_of
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import after, guarded
-from xtreemos.node.services.tickets import holder_of
+from xtreemos.node.services.tickets import ProofChecker
 from xtreemos.node.vo.runtime import VoRuntime
-from xtreemos.vo import serviceproof
 from xtreemos.vo.model import Service
 
 CONNECT_S = 2.0
@@ -54,7 +49,7 @@ class Serving(JobHook, Component):
         self._jobs = jobs
         self._vos = vos
         self._open = collections.Counter[str]()
-        self._confirmed = Answers(serviceproof.LIFE_S)
+        self._checker = ProofChecker()
         self._quiet: set[str] = set()
         self._closed = asyncio.Condition()
 
@@ -104,25 +99,13 @@ class Serving(JobHook, Component):
         finally:
             self._quiet.discard(running.key)
 
-    async def _proven_user(self, call: ServerCall, runtime: VoRuntime, record: Service) -> str:
-        """Return the user for whom a node calls. A job's ticket names no node, so a core node has to confirm that the job is placed there."""
-        node, proof, ticket = call.caller.name, call.params.get("proof"), call.params.get("ticket")
-        if not isinstance(ticket, bytes):
-            proof = proof if isinstance(proof, bytes) else b""
-            return serviceproof.verify_proof(proof, runtime.issued.trust, runtime.revoked, service=record.name, node=node, now=int(time.time()))
-        holder = holder_of(runtime, ticket, node)
-        if holder.claim is not None:
-            ask = functools.partial(runtime.ask_core, "service.proof", {"name": record.name, "ticket": ticket, "node": node})
-            await self._confirmed.get((runtime.vo, holder.claim), ask, GRACE_S)
-        return holder.user
-
     async def _admit(self, call: ServerCall, runtime: VoRuntime, record: Service) -> None:
         user = call.caller.name
         if call.caller.kind == "node":
             if record.is_public:
                 return
             try:
-                user = await self._proven_user(call, runtime, record)
+                user = await self._checker.user_of(runtime, call.params, record.name, call.caller.name)
             except XosError as error:
                 if not error.retry:
                     runtime.admission.refuse(str(call.caller), "service.connect", error.message, call.caller.address)
@@ -138,7 +121,7 @@ class Serving(JobHook, Component):
                 raise refusal
 
     async def _connect(self, call: ServerCall) -> Any:
-        """`service.connect {name, proof?, ticket?, within?}` of a user or node: EVENT `connected`, then bytes both ways as stream 0. Unless the service is shared with the VO, a node shows a `proof`; one of an earlier version shows a `ticket`. `within`: the isolated temporary VO of the calling job."""
+        """`service.connect {name, proof?, ticket?, within?}` of a user or node: EVENT `connected`, then bytes both ways as stream 0. Unless the service is shared with the VO, a node shows a `proof`; one of an earlier version, or without core nodes, shows a `ticket`. `within`: the isolated temporary VO of the calling job."""
         runtime, name = self._vos[call.caller.vo], str(call.params.get("name"))
         record = record_of(runtime, name)
         if record is None:

@@ -1,6 +1,7 @@
 """Who gets credentials for a job, and what a node lets these do.
 
 A core node gives them only to the node that runs the job now: the manager says so of a detached job, its own agent of a foreground one.
+A head that is cut off from the core nodes does the same by the job's mandate (`vo.proxies`).
 """
 
 from __future__ import annotations
@@ -22,11 +23,13 @@ from xtreemos.foundation.accounts import Account
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import NotForYou, job_of_agent
+from xtreemos.node.sites.standing_in import CoreOrHead, stands_in
 from xtreemos.node.vo.runtime import VoRuntime
-from xtreemos.vo import children
+from xtreemos.vo import children, proxies
 from xtreemos.vo.audit import AuditRecord
 from xtreemos.vo.limits import bounds_of
 from xtreemos.vo.model import Proofs, PublicKeys
+from xtreemos.vo.sites import CORE_SITE
 
 VOUCH_S: Final = 15.0
 OPEN: Final = frozenset({"ping", "grid.facts", "job.list", "job.sublease", "reserve.list", "relay.open", "run.carry", "files.delegate", "cda.trust", "cda.node_list", "cda.standing_on", "cda.images", "cda.temporary_vo", "policy.ask", "site.ask", "site.submit", "rss.nodes", "attr.set", "site.token", "site.registry"})
@@ -69,6 +72,7 @@ class Rights:
         self._of_session = of_session
         self._jobs = jobs
         self._vos = vos
+        self._issuers = CoreOrHead()
         self._tickets: dict[str, asyncio.Future[bytes]] = {}
         """By attempt: what its agent is being asked for."""
 
@@ -82,9 +86,14 @@ class Rights:
         params = {"job": running.job, "keys": call.params.get("keys"), "proofs": call.params.get("proofs"), **word}
         paused = {"paused_s": running.suspension.here_s(time.time())}
         runtime = self._vos[running.vo]
+        site = CORE_SITE
+        if runtime.site != CORE_SITE:  # the core's fabric takes no proxy certificate
+            mandate = self._jobs.spec_of(running).mandate if running.detached else children.mandate_in(word["ticket"])
+            site = proxies.read_mandate(mandate)[1].site if mandate else CORE_SITE
         for _ in range(TRIES_EACH * len(runtime.entry.endpoints)):  # a grid is upgraded machine by machine
             try:
-                return {**await runtime.ask_core("job.credentials", params | paused), "root": runtime.issued.trust.root_sha256}
+                answer = await self._issuers.ask(runtime, site, "job.credentials", params | paused)
+                return {"document": runtime.issued.trust.signed, **answer, "root": runtime.issued.trust.root_sha256}
             except RemoteError as error:
                 if error.code != NoSuchMethod.code:
                     raise
@@ -127,27 +136,32 @@ class Rights:
     # -- on a core node --------------------------------------------------------------------------------------------------
 
     async def issue(self, call: ServerCall) -> Any:
-        """`job.credentials {job, keys, proofs, submission?, ticket?, paused_s?}` of a node: `{credentials, document}` by which a job that runs there starts jobs. Core nodes only."""
+        """`job.credentials {job, keys, proofs, submission?, ticket?, paused_s?}` of a node: `{credentials, document}` by which a job that runs there starts jobs. Core nodes, and heads that are cut off from them."""
         runtime = self._vos[call.caller.vo]
-        runtime.require_core()
+        is_proxy = stands_in(runtime)
         try:
             asked = msgspec.convert(call.params, Asked)
             keys, proofs = PublicKeys.from_bytes(asked.keys), Proofs.from_bytes(asked.proofs)
         except msgspec.MsgspecError as error:
             raise UsageError(f"bad parameters: {error}") from error
-        desk = (await runtime.served_cda()).desk
+        desk = None if is_proxy else (await runtime.served_cda()).desk
         try:
             word = await _word(runtime, asked, call.caller.name)
-            made = await children.issue(desk, word, keys, proofs, paused_s=asked.paused_s)
+            if desk is None:
+                made = children.issue_proxy(
+                    runtime.issued, word, keys, proofs, revoked=runtime.revoked, now=int(time.time()), paused_s=asked.paused_s
+                )
+            else:
+                made = await children.issue(desk, word, keys, proofs, paused_s=asked.paused_s)
         except XosError as error:
             if not error.retry:
                 runtime.admission.refuse(str(call.caller), call.method, error.message, call.caller.address)
             raise
         detail: dict[str, str | int | bool] = {"subject": word.signer.name, "job": word.job}
         await runtime.audit.write(
-            AuditRecord(at=desk.now(), vo=runtime.vo, who=str(call.caller), what=call.method, allowed=True, detail=detail)
+            AuditRecord(at=int(time.time()), vo=runtime.vo, who=str(call.caller), what=call.method, allowed=True, detail=detail)
         )
-        return {"credentials": made.to_bytes(), "document": desk.keys.secrets.document}
+        return {"credentials": made.to_bytes()} | ({"document": desk.keys.secrets.document} if desk else {})
 
     # -- on every node ---------------------------------------------------------------------------------------------------
 
@@ -196,7 +210,7 @@ async def _word(runtime: VoRuntime, asked: Asked, node: str) -> children.Word:
 
 
 async def placed_here(runtime: VoRuntime, record: bytes, job: str, node: str) -> children.Word:
-    """On a core node: check that `record` is the submission of `job`, and that the manager has placed that job on `node`."""
+    """On a core node or head: check that `record` is the submission of `job`, and that the manager has placed that job on `node`."""
     submission = runtime.verify_submission(record)
     spec = submission.spec.task(job)
     if runtime.sites:
@@ -209,4 +223,4 @@ async def placed_here(runtime: VoRuntime, record: bytes, job: str, node: str) ->
     if not views[0].get("has_rights", True):  # an older manager does not say
         raise NoChildren(f"job {spec.job} was killed, is past its time, or is a notice")
     limits = family.limits_for(spec, views[0]["started_at"] or time.time(), bounds_of(submission.caller).where)
-    return children.Word(submission.caller, int(spec.submitted_at), spec.job, node, detached=True, limits=limits)
+    return children.Word(submission.caller, int(spec.submitted_at), spec.job, node, detached=True, limits=limits, mandate=spec.mandate)

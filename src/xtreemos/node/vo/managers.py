@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Protocol, TypeVar
@@ -176,15 +175,22 @@ class Managers(Peers):
         answers = await self._ask_origins(user, "whereabouts", {"job": job}, Whereabouts)
         return any(one is None or one.is_live for one in answers.values()) or None
 
-    async def serving_elsewhere(self, user: str, service: str) -> list[str]:
-        """Return the nodes of a service's jobs of other origins. Each origin proves by a ticket that the user has submitted there."""
-        trust, nodes = self._runtime.issued.trust, list[str]()
-        proven = functools.partial(
-            proven_origin, vo=trust.vo, user=user, verify_chain=chain_judge(lambda: trust, self._runtime.revoked)
-        )
+    def origin_by(self, user: str, ticket: bytes) -> str:
+        """Return the site at which a user has submitted a job, by its ticket. Raises XosError."""
+        trust = self._runtime.issued.trust
+        return proven_origin(ticket, vo=trust.vo, user=user, verify_chain=chain_judge(lambda: trust, self._runtime.revoked))
+
+    async def serving_elsewhere(self, user: str, service: str) -> dict[str, list[str] | None]:
+        """Return the nodes of a service's jobs for each other origin; None for a silent one.
+
+        Each origin proves by a ticket that the user has submitted there.
+        """
+        found: dict[str, list[str] | None] = {}
         for site, answer in (await self._ask_origins(user, "serving", {"name": service}, Serving)).items():
+            found[site] = None if answer is None else []
             try:
-                nodes += answer.nodes if answer and answer.nodes and proven(answer.ticket) == site else []
+                if answer and answer.nodes and self.origin_by(user, answer.ticket) == site:
+                    found[site] = answer.nodes
             except XosError as error:
                 log.warning("site %s names nodes of service %s without a valid ticket: %s", site, service, error)
-        return nodes
+        return found

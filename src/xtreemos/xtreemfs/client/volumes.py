@@ -321,6 +321,7 @@ class VolumeService:
                 "account": msgspec.to_builtins(record.account), "disks": disks.query_of(record, self._client.directory.state),
                 "temporary": record.is_of_temporary_vo, "site": record.site or CORE_SITE,
                 "site_replicas": record.policy.site_replicas, "readers": sorted(record.readers),
+                **({"pending": True} if record.pending else {}),
             }
             for record in found if not record.removed
         ]  # fmt: skip

@@ -13,7 +13,7 @@ from xtreemos.foundation import filescope
 from xtreemos.xtreemfs.fuse.acl import ACCESS
 from xtreemos.xtreemfs.model import make_ino, volume_of
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.protocol import MakeVolume
+from xtreemos.xtreemfs.protocol import MakeVolume, Who
 
 EACH_KIND_MAX: Final = 16
 _POLICIES: Final = {
@@ -35,6 +35,11 @@ def is_automatic(request: MakeVolume, user: str, owned: Iterable[str]) -> bool:
     if not kind or request.group or request.site or request.mode != 0o700 or request.policy != _POLICIES[kind]:
         return False
     return sum(_kind(name, user) == kind for name in owned) < EACH_KIND_MAX
+
+
+def for_checkpoints(who: Who, user: str) -> MakeVolume:
+    """Return the request for the volume of a member's checkpoints."""
+    return MakeVolume(who, filescope.checkpoints_of(user, None), "shared", 0o700, dict(_POLICIES["checkpoints"]))
 
 
 def opens_volume(command: do.Command) -> bool:

@@ -44,6 +44,21 @@ def test_a_node_that_claims_a_service_gets_no_connection_unless_the_manager_has_
         dial(["n9"], ["n2"])
 
 
+def test_a_silent_origin_does_not_void_the_last_answer():
+    async def use():
+        now, replies = [0.0], [{"nodes": ["n2"]}, *[{"nodes": [], "silent": ["s2"]}] * 2]
+        pool = SimpleNamespace(candidates=lambda *_: asyncio.sleep(0, [Candidate("n2", "", 0)]))
+        dialer = Dialer(pool, "n9", lambda *_: asyncio.sleep(0, replies.pop(0)))
+        dialer._placed = Answers(100.0, lambda: now[0])
+        for now[0] in (0, 50):
+            assert await dialer._nodes("wiki") == ["n2"]
+        now[0] = 101
+        with pytest.raises(TryLater, match="site s2 does not say"):
+            await dialer._nodes("wiki")
+
+    asyncio.run(use())
+
+
 def test_under_core_nodes_of_an_earlier_version_the_claim_counts():
     assert dial(["n2"], None) == [("n2", {"name": "wiki"})]
 

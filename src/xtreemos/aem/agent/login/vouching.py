@@ -11,7 +11,7 @@ from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.family import limits_for
 from xtreemos.errors import XosError
-from xtreemos.vo.children import Ticket, sign_ticket
+from xtreemos.vo.children import Ticket, mandate_for, sign_ticket
 
 log = logging.getLogger(__name__)
 
@@ -19,9 +19,9 @@ log = logging.getLogger(__name__)
 async def vouch(session: Session, pool: NodePool, spec: JobSpec, placement: Placement) -> None:
     """Tell the node on which we follow a job that this is so, and which limits we gave the job."""
     job, node = spec.job, placement.node
-    ticket = sign_ticket(
-        Ticket(job, node, int(time.time()), limits_for(spec, placement.placed_at, session.limits.where)), session.issued
-    )
+    limits = limits_for(spec, placement.placed_at, session.limits.where)
+    mandate = mandate_for(job, limits, session.issued, session.site_entry)
+    ticket = sign_ticket(Ticket(job, node, int(time.time()), limits, mandate), session.issued)
     try:
         await pool.call(node, "job.vouch", {"job": job, "ticket": ticket})
     except XosError as error:  # the node asks again

@@ -22,7 +22,7 @@ from xtreemos.errors import XosError
 from xtreemos.fabric.rpc import NoSuchMethod
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.files import write_atomically
-from xtreemos.vo.children import Ticket, sign_ticket
+from xtreemos.vo.children import Ticket, mandate_for, sign_ticket
 from xtreemos.vo.limits import Limits
 from xtreemos.vo.model import AWAY_S_MAX
 
@@ -135,5 +135,8 @@ class SshSessions:
         if host.cluster:
             await self._pool.verify(host.node, where)
         job, now = cluster_login.job_of(self._session.credentials.sid, host.node, seed), int(time.time())
-        ticket = sign_ticket(Ticket(job, host.node, now, Limits(where=where or None, started_at=now)), self._session.issued)
+        limits, issued = Limits(where=where or None, started_at=now), self._session.issued
+        ticket = sign_ticket(
+            Ticket(job, host.node, now, limits, mandate_for(job, limits, issued, self._session.site_entry)), issued
+        )
         await self._pool.call(host.node, "cluster.vouch", {"job": job, "ticket": ticket})

@@ -25,7 +25,7 @@ from xtreemos.xtreemfs.errors import FsError, Untold, VolumeLost, VolumeUnknown
 from xtreemos.xtreemfs.model import COPIES_OF_NEW, Account, Principal, Share, TopFolder, VolumePolicy, VolumeRecord
 from xtreemos.xtreemfs.mrc import allowances, volatile
 from xtreemos.xtreemfs.mrc.actors import Actor, Audit
-from xtreemos.xtreemfs.mrc.automatic import is_automatic
+from xtreemos.xtreemfs.mrc.automatic import for_checkpoints, is_automatic
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.model import HOME_PREFIX, VOLUME_ID_MAX, VOLUME_NAME, Usage, Volume, new_volume_record
 from xtreemos.xtreemfs.mrc.methods.core import Core
@@ -106,6 +106,8 @@ class Admin:
             return await self.telling.make(row)  # DIR has not heard of it yet
         gid = self._group(call, actor, m.group) if m.group else actor.cred.gid
         if site := self._site_for(m, actor.user):
+            if m.kind == "home":
+                await self._assign_checkpoints(call, actor, for_checkpoints(m.who, actor.user), site)
             return await self._assign(record, site, TopFolder(m.mode & 0o7777, m.group))
         row = self._core.execute(do.MakeVolume(record, m.mode & 0o7777, actor.cred.uid, gid, time.time_ns(), bool(m.group)))
         await self._core.leasing.ordered(None)
@@ -122,6 +124,10 @@ class Admin:
         if m.kind == "home":
             chosen = state.home_sites.get(user, "")
             return chosen if state.mrcs_at(chosen) else ""  # the site may have been removed, and nobody can work without a home
+        if is_automatic(m, user, ()) and not m.temporary:  # a temporary VO depends on the core nodes anyway
+            home = state.volumes.get(f"{HOME_PREFIX}{user}")
+            chosen = state.home_sites.get(user, "") if home is None or home.removed else home.site
+            return chosen if state.mrcs_at(chosen) else ""
         if m.site and m.site not in state.heads:
             raise NotFound(f"VO {self._core.vo} has no site {m.site[:64]} with heads", "see `xos site list`")
         if m.site and not state.mrcs_at(m.site):
@@ -134,6 +140,19 @@ class Admin:
         record = msgspec.structs.replace(record, site=site, mrc=servers[record.id % len(servers)], pending=top)
         await self._core.directory.put(record)
         return record
+
+    async def _assign_checkpoints(self, call: ServerCall, actor: Actor, m: p.MakeVolume, site: str) -> None:
+        """Create the volume of checkpoints together with a home at a site: no core node may be there when it is first needed."""
+        state = self._core.directory.state
+        if state.closed_at or (m.name in state.volumes and not state.volumes[m.name].removed):
+            return
+        try:
+            record = self.new_record(m.name, actor.user, m.kind, m.policy)
+            await self._assign(
+                msgspec.structs.replace(record, private=self._ask_rules(call, actor, m)), site, TopFolder(m.mode, "")
+            )
+        except XosError as error:
+            log.info("volume %s is created at its first use: %s", m.name, error)
 
     def _check_temporary(self, user: str, name: str, vo_id: str) -> None:
         if not filescope.is_checkpoints_of(user, name):

@@ -26,11 +26,13 @@ from xtreemos.aem.manager.model import LISTED_S, NoManager, PartsEnd, Turn, Turn
 from xtreemos.aem.manager.role import sign_role
 from xtreemos.aem.manager.signed import sign_submission
 from xtreemos.aem.manager.sites.client import AllSitesClient
+from xtreemos.aem.scheduling.family import limits_for
 from xtreemos.aem.status import OF_LISTING, OF_MANAGER, ExitRecord, JobStatus
 from xtreemos.errors import NotFound, PermissionRefused, Unreachable, XosError
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.errors import FabricChanged
 from xtreemos.names import task_index
+from xtreemos.vo.children import mandate_for
 from xtreemos.vo.sites import CORE_SITE
 
 FIND_AGAIN_S = 120.0
@@ -103,6 +105,10 @@ class Detached:
             spec = self._learner.with_needs(spec)
         if self._locality is not None:
             spec = await self._locality.with_data(spec, is_urgent=False)
+        site = None if elsewhere or is_notice else self._session.site_entry
+        if site is not None or spec.mandate:  # a repeated job has that of its former submission
+            limits = limits_for(spec, spec.submitted_at, self._session.limits.where)
+            spec = msgspec.structs.replace(spec, mandate=mandate_for(spec.job, limits, self._session.issued, site))
         record = sign_submission(spec, self._session.credentials.x509, self._session.issued.keys.x509)
         job = await client.submit_at(elsewhere, record)
         if self._learner is not None:
