@@ -35,6 +35,8 @@ AGAIN_S = 0.5
 PUT_S = 10.0
 CURRENT_S = 3.0
 CHANGE_S = 20.0  # xosd itself gives up before
+_LARGE_TABLES = {"osd": "osds", "nodesite": "node_sites"}
+"""The kinds of keys that exist for each node, and the one field of `State` that each changes."""
 
 
 class NodeDirectory:
@@ -115,27 +117,26 @@ class NodeDirectory:
         peer = await rpc.connect_unix(self.socket)
         try:
             call = peer.open("dir.watch", {"vo": self.vo, "heartbeats": True})
-            state: State | None = State()  # until "synced" what was known before stays in force
-            fresh = State()
+            first: dict[str, Any] | None = {}  # until "synced" what was known before stays in force
             while True:
                 frame = await call.receive()
                 if frame.kind is Kind.RESULT:
                     return
                 if frame.body == "synced":
-                    state = None
-                    self._set(fresh)
+                    self._set(state_of(first or {}))
+                    first = None
                     continue
                 key, value = frame.body
                 if key == CLOCK_KEY:
                     self._clock.adopt(float(value))
                     continue
-                if key == heartbeat.EVENT_KEY:
-                    self._has_heartbeats = True
-                    fresh = heartbeat.applied(fresh, heartbeat.decode(value))
+                self._has_heartbeats |= key == heartbeat.EVENT_KEY
+                if first is not None:
+                    first[str(key)] = value  # these records include their last heartbeats
+                elif key == heartbeat.EVENT_KEY:
+                    self._set(heartbeat.applied(self.state, heartbeat.decode(value)))
                 else:
-                    fresh = applied(fresh, str(key), value)
-                if state is None:
-                    self._set(fresh)
+                    self._set(applied(self.state, str(key), value))
         except RemoteError as error:
             raise Unreachable(f"xosd does not serve the directory of VO {self.vo}: {error.message}") from error
         finally:
@@ -146,6 +147,18 @@ class NodeDirectory:
         self._synced.set()
         for call in self._calls:
             call(state)
+
+
+def state_of(records: Mapping[str, Any]) -> State:
+    """Return the state that has these records. `applied` copies a table for each record, so the large tables are filled apart."""
+    state = empty = State()
+    tables: dict[str, dict[str, Any]] = {field: {} for field in _LARGE_TABLES.values()}
+    for key, value in records.items():
+        if field := _LARGE_TABLES.get(key.partition(".")[0]):
+            tables[field].update(getattr(applied(empty, key, value), field))
+        else:
+            state = applied(state, key, value)
+    return msgspec.structs.replace(state, **tables)
 
 
 def applied(state: State, key: str, value: Any) -> State:

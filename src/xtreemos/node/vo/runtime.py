@@ -175,6 +175,7 @@ class VoRuntime:
         """On a node of another site it rests unless it is held: for topics, former jobs, and a head's copy of the registry."""
         self._site_access: SiteAccess | None = None
         self._site_nodes: frozenset[str] | None = None
+        self._core_nodes: dict[str, PublicNode] = {}
         self.port = FabricPort(fabric)
         """For a core node's questions to the manager. Each port subscribes for as long as the connection lives, so all share this one."""
         self.secrets = secrets
@@ -567,17 +568,30 @@ class VoRuntime:
         table = tables.get(kind)
         if table is None:
             return
-        if kind in ("node", "site"):
-            self._site_nodes = None
-        if isinstance(event, Deleted):
+        if value is None:
             table.pop(name, None)
-            return
-        try:
-            table[name] = _RECORDS[kind].from_bytes(event.value)
-        except msgspec.MsgspecError:
-            log.warning("VO %s: the record %s cannot be read", self.vo, event.key)
-        if event.key == f"node.{self.node}":
-            self._attested_changed.set()
+        else:
+            try:
+                table[name] = _RECORDS[kind].from_bytes(value)
+            except msgspec.MsgspecError:
+                log.warning("VO %s: the record %s cannot be read", self.vo, event.key)
+            if event.key == f"node.{self.node}":
+                self._attested_changed.set()
+        if kind == "node":
+            self._index_node(name)
+        elif kind == "site":
+            self._site_nodes = None
+
+    def _index_node(self, name: str) -> None:
+        """Update `site_nodes` and the core nodes after a change of one node's record, without reading the other records."""
+        record = self.nodes.get(name)
+        if record is not None and record.core:
+            self._core_nodes[name] = record
+        else:
+            self._core_nodes.pop(name, None)
+        is_here = record is not None and self.site_of(name) == self.site
+        if self._site_nodes is not None and is_here != (name in self._site_nodes):
+            self._site_nodes ^= {name}
 
     async def all_attested(self, nodes: Collection[str]) -> dict[str, Attested]:
         """Return the attested values of these nodes, for a `NodePool`."""
@@ -612,7 +626,7 @@ class VoRuntime:
 
     def heads_of(self, site: str) -> list[PublicNode]:
         """Return the heads of a site; none if there is no such site."""
-        return sites.heads_of(site, self.nodes, self.sites)
+        return sites.heads_of(site, self._core_nodes if site == CORE_SITE else self.nodes, self.sites)
 
     def head_addresses(self, site: str) -> dict[str, str]:
         """Return the addresses of a site's heads, by node name."""
