@@ -29,6 +29,8 @@ OUT = ROOT / "build" / "bench" / "selection"
 ROUNDS = 30
 """A head makes so many quick rounds after its start."""
 REPAIR_ROUNDS = 15
+HINT_ROUNDS = 12
+"""The worst case for hints: nearly all sites fill up at once. Room is sought so many rounds later."""
 ASKERS = 100
 SEAL_BYTES = 650
 """The certificate and the signature of an entry, which the simulation leaves out."""
@@ -98,8 +100,8 @@ def weak_cases(simulation: Simulation) -> Row:
     sites = list(simulation.sites.values())
     for site in simulation.rng.sample(sites, 8):
         site.machines[0][0]["os"] = "rare"
-    for site in sites:
-        site.has_room = simulation.rng.random() < 0.01
+    simulation.leave_room(0.01)
+    simulation.gossip(HINT_ROUNDS)
     found = {"unrouted": measure(simulation, "os==rare", 1, askers=20), "full": measure(simulation, "", 1)}
     for site in sites:
         site.has_room = True
@@ -134,6 +136,8 @@ def goals(result: Row) -> list[list[str]]:
     ]
     delivery = min(one["delivery"] for one in dead.values())
     rows.append(("full delivery with half of the sites dead", f"{delivery:.0%}", delivery == 1))
+    room = result["weak"]["full"]["room"]
+    rows.append(("95% of searches find room that 1% of the sites have", f"{room:.0%}", room >= 0.95))
     return [[goal, str(worst), "met" if is_met else "MISSED"] for goal, worst, is_met in rows]
 
 

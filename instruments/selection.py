@@ -6,19 +6,20 @@ The machines are invented. A call is a function call, a wave counts as one round
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
 from xtreemos.foundation.query import Query, parse
+from xtreemos.rss.hints import hint_of, size_of
 from xtreemos.rss.keys import kinds_of
-from xtreemos.rss.model import SPACES, Entry, Space
+from xtreemos.rss.model import SPACES, Entry, Hint, Space
 from xtreemos.rss.peer import OverlayPeer
 from xtreemos.rss.search import Demand, Search
 from xtreemos.rss.words import words_of
 
 SEEDS = 3
 ALL = 1 << 62
+ONE_CORE = size_of(1, 0, 0)
 
 
 @dataclass(slots=True)
@@ -28,6 +29,10 @@ class Site:
     peer: OverlayPeer
     machines: list[tuple[dict[str, Any], int]]
     has_room: bool = True
+
+    def hint(self) -> Hint:
+        """A site with room has a free core on each model of machine."""
+        return hint_of(((facts, ONE_CORE) for facts, _count in self.machines if self.has_room), self.peer.own.kinds)
 
     def matching(self, asked: Query) -> int:
         """Count the nodes that match."""
@@ -79,6 +84,12 @@ class Simulation:
         for name in self.rng.sample(list(self.sites), int(len(self.sites) * share)):
             del self.sites[name]
 
+    def leave_room(self, share: float) -> None:
+        """Fill all sites but a random share. Only gossip spreads the news."""
+        chosen = set(self.rng.sample(list(self.sites), round(len(self.sites) * share)))
+        for name, site in self.sites.items():
+            site.has_room = name in chosen
+
     def gossip(self, rounds: int) -> None:
         """In each round, let every head make one exchange in each space."""
         names = list(self.sites)
@@ -86,7 +97,7 @@ class Simulation:
             for name in self.rng.sample(names, len(names)):
                 peer = self.sites[name].peer
                 self._now_ms += 1
-                peer.renew(Entry(name, peer.own.kinds, self._now_ms))
+                peer.renew(Entry(name, peer.own.kinds, self._now_ms, hint=self.sites[name].hint()))
                 for space in SPACES:
                     partner = peer.tables[space].partner(self.rng.getrandbits(32))
                     for other in [partner] if partner else names[:SEEDS]:
@@ -108,7 +119,7 @@ class Simulation:
         facts["tags"].append(tag)
         for word in words_of(facts):
             lookup = site.peer.lookup(word, 0)
-            self._drive(lookup, Demand(ALL), lambda _site: 0)
+            self._drive(lookup, Demand(ALL), None)
             for other in lookup.nearest():
                 self.sites[other].peer.store.put(lookup.word, (name, site.peer.own.kinds), 0)
 
@@ -118,22 +129,27 @@ class Simulation:
 
     def find(self, asker: str, where: str, count: int = ALL) -> Outcome:
         """Search the other sites for `count` nodes."""
-        asked = parse(where)
-        return self._drive(self.sites[asker].peer.search(asked, 0), Demand(count), lambda site: site.matching(asked))
+        asked, peer = parse(where), self.sites[asker].peer
+        search = peer.search(asked, 0)
+        if count < ALL:
+            search.note_hinted(peer.hinted(asked, ONE_CORE))
+        return self._drive(search, Demand(count), asked, wants_room=count < ALL)
 
     def truth(self, where: str) -> dict[str, int]:
         """Return the matching nodes of all live sites, as a central table would."""
         asked = parse(where)
         return {name: count for name, site in self.sites.items() if (count := site.matching(asked))}
 
-    def _drive(self, search: Search, demand: Demand, matching: Callable[[Site], int]) -> Outcome:
+    def _drive(self, search: Search, demand: Demand, asked: Query | None, *, wants_room: bool = False) -> Outcome:
         waves, calls, nodes = 0, 0, {}
-        while not (demand.is_met or demand.is_given_up) and (wave := search.wave()):
+        while not (demand.is_met or demand.gives_up(search)) and (wave := search.wave()):
             waves, calls = waves + 1, calls + len(wave)
             for name in filter(self.sites.__contains__, wave):
                 site = self.sites[name]
                 search.hear(name, *site.peer.step(search.space, search.word, 0))
-                if count := matching(site):
+                if asked is not None and wants_room:
+                    search.note_hinted(site.peer.hinted(asked, ONE_CORE))
+                if asked is not None and (count := site.matching(asked)):
                     nodes[name] = count
                     demand.note_offer(count, count * site.has_room)
             demand.note_wave()

@@ -15,12 +15,13 @@ from xtreemos.aem.discovery import sites as across
 from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, WANTED, NodesSilent
+from xtreemos.aem.scheduling.model import ONE_SLOT
 from xtreemos.errors import TryLater, Unreachable
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.query import parse
 from xtreemos.node.rss import announcing, directory, gossip, searching, service, signing
-from xtreemos.rss import wire
+from xtreemos.rss import search, wire
 from xtreemos.vo import sites
 from xtreemos.vo.model import PublicNode
 from xtreemos.vo.revocation import RevocationSet
@@ -61,6 +62,11 @@ class World:
             live = [head for head in self.heads if head[:-1] == other]
             return await self.call(Caller("node", "demo", name), max(live, default=""), method, params, timeout_s)
 
+        manager = SimpleNamespace(
+            leads=leads,
+            node_facts=lambda: [one["facts"] for one in self.answers[site] if leads],
+            free_capacity=lambda: [(one["facts"], ONE_SLOT) for one in self.answers[site] if leads and one["free"]],
+        )
         by_registry = {
             one.__name__: functools.partial(one, nodes=self.nodes, sites=self.sites)
             for one in (sites.site_of, sites.heads_of, sites.headed_by)
@@ -68,7 +74,7 @@ class World:
         return SimpleNamespace(
             vo="demo", node=name, site=site, fabric=site, is_head=True, is_out=False, synced=synced, watchers=set(), issued=issued,
             nodes=self.nodes, sites=self.sites, site_nodes=self.sites[site].heads, revoked=RevocationSet(), ask_site=ask_site,
-            manager=SimpleNamespace(leads=leads, node_facts=lambda: [one["facts"] for one in self.answers[site] if leads]),
+            manager=manager,
             attested=lambda node: self.nodes[node].attested, **by_registry,
         )  # fmt: skip
 
@@ -159,6 +165,26 @@ async def test_words_are_found_among_more_sites_than_a_lookup_asks(world):
     assert holders == [[site] for site in "bcdefghijklmn"]
     found = await asyncio.gather(*(world.ask("a1", f"tag=={site}") for site in "klmn"))
     assert found == [["k1"], ["l1"], ["m1"], ["n1"]]
+
+
+@virtual
+async def test_every_head_of_a_site_spreads_its_hint_and_searches_follow_it(world):
+    for site in "abcde":
+        world.add(site, free=0)
+    world.add("z", heads=3)
+    await world.start(settle_s=9)
+    assert world.at("z3").gossip.peer.own.hint == world.at("z1").gossip.peer.own.hint != ()
+    step = wire.Step("rss", question=wire.Question("", 1))
+    assert (await world.at("a1").step(step)).hinted == ["z"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(search, "WIDTH", 2)
+        for site in "abcde":
+            offers = await world.at(f"{site}1").find_sites("", 1)
+            assert (offers[0].site, len(offers)) == ("z", 2)
+    for one in world.answers["z"]:
+        one["free"] = 0
+    await asyncio.sleep(12)
+    assert (await world.at("a1").step(step)).hinted == []
 
 
 @virtual

@@ -6,6 +6,7 @@ import pytest
 
 from instruments.selection import Simulation
 from xtreemos.rss import search
+from xtreemos.rss.peer import OverlayPeer
 
 QUERIES = ("gpus>=4", "cpus>=64 and memory>=512G", "arch==aarch64 and cpus<8", "cpus==2 or disk>8T", "tag==rare")
 
@@ -70,4 +71,19 @@ def test_a_new_site_is_found_by_all_and_nobody_searches_long_for_room():
     assert all(simulation.find(asker, "arch==s390x").nodes == {"new": 3} for asker in askers)
     for site in simulation.sites.values():
         site.has_room = False
+    assert simulation.find("new", "", 1).waves == 2 * search.PATIENCE, "all hints are wrong"
+    simulation.gossip(12)
     assert simulation.find("new", "", 1).waves == search.PATIENCE
+
+
+def test_searches_find_the_one_site_in_a_hundred_that_has_room(formed, monkeypatch):
+    def successes():
+        askers = [name for name, site in simulation.sites.items() if not site.has_room][:100]
+        return sum(any(simulation.sites[name].has_room for name in simulation.find(one, "", 1).nodes) for one in askers)
+
+    simulation = copy.deepcopy(formed)
+    simulation.leave_room(0.01)
+    simulation.gossip(6)
+    assert successes() >= 95
+    monkeypatch.setattr(OverlayPeer, "hinted", lambda *_asked: [])
+    assert successes() < 50

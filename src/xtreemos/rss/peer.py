@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from xtreemos.foundation.query import Query
+from xtreemos.rss.hints import suggests_room
 from xtreemos.rss.keys import hashed, region_of
-from xtreemos.rss.model import SPACES, Entry, Link, Space
+from xtreemos.rss.model import SPACES, Entry, Link, Size, Space
 from xtreemos.rss.search import RangeSearch, Search, WordSearch
 from xtreemos.rss.table import Table
 from xtreemos.rss.words import WordStore, word_for
@@ -37,6 +38,11 @@ class OverlayPeer:
         if (word := word_for(asked)) is None:
             return RangeSearch(self.tables["rss"], region_of(asked))
         return WordSearch(self.tables["ads"], hashed(word), self.store.holders(hashed(word), now_s), region_of(asked))
+
+    def hinted(self, asked: Query, size: Size) -> list[str]:
+        """Return the other sites whose hints suggest room for a job within a query's ranges."""
+        region = region_of(asked)
+        return [one.site for one in self.tables["rss"].entries()[1:] if suggests_room(one.hint, region, size)]
 
     def lookup(self, word: str, now_s: float) -> WordSearch:
         """Begin a search for the sites that store a word."""

@@ -24,7 +24,9 @@ GUIDES: Final = 4
 HELPERS: Final = 16
 """So many of the nearest live sites are asked for other links into a cell whose known sites are all dead."""
 PATIENCE: Final = 2
-"""The waves in which a search that has matches looks for room. The overlay does not know where room is."""
+"""The waves in which a search that has matches looks for room. Twice as many if it follows hints."""
+HINTED: Final = WIDTH // 2
+"""So many calls of a wave follow hints. With twice the patience, wrong hints take no calls from the other sites."""
 
 
 class Search:
@@ -38,10 +40,23 @@ class Search:
         self._wanted = dict.fromkeys(sites)
         self.asked: set[str] = set()
         self.answered: set[str] = set()
+        self._hinted: set[str] = set()
+        self._has_followed = False
+
+    def note_hinted(self, sites: Iterable[str]) -> None:
+        """Ask these sites early, if the search finds that they may match."""
+        self._hinted.update(sites)
+
+    @property
+    def patience(self) -> int:
+        """The waves for which to look for room."""
+        follows_hints = self._has_followed or not self._hinted.isdisjoint(self._wanted)
+        return 2 * PATIENCE if follows_hints and self._wanted else PATIENCE
 
     def wave(self) -> list[str]:
         """Return the sites to ask now."""
-        chosen = []
+        chosen = [site for site in self._wanted if site in self._hinted][:HINTED]
+        self._has_followed |= bool(chosen)
         for site in self._choices():
             if site not in self.asked and site not in chosen:
                 chosen.append(site)
@@ -183,7 +198,6 @@ class Demand:
         """Whether no further site need be asked or waited for."""
         return (self._matching if self._is_listing else self._with_room) >= self._count
 
-    @property
-    def is_given_up(self) -> bool:
-        """Whether enough nodes match, and the search for room among further ones has lasted long enough."""
-        return self._waves >= PATIENCE
+    def gives_up(self, search: Search) -> bool:
+        """Tell whether enough nodes match, and the search for room among further ones has lasted long enough."""
+        return self._waves >= search.patience

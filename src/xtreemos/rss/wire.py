@@ -11,7 +11,7 @@ from msgspec import Meta
 
 from xtreemos.errors import UsageError
 from xtreemos.rss.keys import HASH_BITS
-from xtreemos.rss.model import Entry, Kinds, Link, Space
+from xtreemos.rss.model import Entry, Hint, Kinds, Link, SiteName, Space
 from xtreemos.rss.table import ENTRIES_MAX
 from xtreemos.rss.words import HOLDERS_MAX
 
@@ -66,12 +66,15 @@ class Step(msgspec.Struct, frozen=True):
 
 
 class Stepped(msgspec.Struct, frozen=True):
-    """The answer to a Step. `kinds` comes from the head that runs the site's manager. Without `found` no node could be asked."""
+    """The answer to a Step. `kinds` and `hint` come from the manager's head. Without `found` no node could be asked."""
 
     links: Annotated[list[Link], Meta(max_length=ENTRIES_MAX)] = []
     holders: Annotated[list[Link], Meta(max_length=HOLDERS_MAX + 1)] = []
     found: Found | None = None
     kinds: Kinds | None = None
+    hint: Hint = ()
+    hinted: Annotated[list[SiteName], Meta(max_length=ENTRIES_MAX)] = []
+    """The sites in the head's table whose hints suggest room for the question."""
 
 
 class Announcement(msgspec.Struct, frozen=True):

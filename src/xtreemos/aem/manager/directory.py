@@ -6,6 +6,7 @@ that it does not match.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 from collections.abc import Callable, Collection, Iterable
@@ -17,7 +18,8 @@ from xtreemos.aem.discovery.need import ANSWER, ANYBODY, LATE_S, PROGRAM_SET, SM
 from xtreemos.aem.manager.model import AWAY_S, BEAT_S, IDLE_BEAT_S
 from xtreemos.aem.manager.placement import NodeView
 from xtreemos.aem.manager.table import VISITORS, NodeTable, level_of
-from xtreemos.aem.scheduling.model import Request
+from xtreemos.aem.scheduling.fit import unbooked
+from xtreemos.aem.scheduling.model import ONE_SLOT, Request, Resources
 from xtreemos.foundation import attested, query
 from xtreemos.foundation.attributes import tests
 
@@ -37,6 +39,11 @@ def _once_each(names: Iterable[str]) -> Iterable[str]:
         if name not in seen:
             seen.add(name)
             yield name
+
+
+def _has_room(request: Request, node: NodeView) -> bool:
+    is_usable = node.facts.get("reachable", True) or node.facts.get("relayed")
+    return bool(is_usable) and not node.facts.get("clock_off") and node.verdict(request).refusal is None
 
 
 class Directory:
@@ -70,6 +77,12 @@ class Directory:
             for name, facts in table.expected.items()
             if name in members and table.nodes[name].facts
         ]
+
+    def free_capacity(self) -> list[tuple[dict[str, Any], Resources]]:
+        """Return the facts and the free capacity of the fabric's nodes that would start a job without limits now."""
+        members, request = self._read_members() or self._table.nodes, Request(ONE_SLOT)
+        nodes = (node for name, node in self._table.live.items() if name in members and node.facts and _has_room(request, node))
+        return [(node.facts, unbooked(node.state())) for node in nodes]
 
     def answer(self, question: Question, now_s: float) -> Page:
         """Answer a question. Raises BadQuery."""
@@ -138,11 +151,7 @@ class Directory:
         """Return matching nodes: those with room, then those that will have some, then the others, which can say why they refuse."""
         table, need = self._table, question.need
         request = Request(need.resources, question.where or None, depth=need.depth, gpu_query=need.gpu_query)
-
-        def has_room(node: NodeView) -> bool:
-            is_usable = node.facts.get("reachable", True) or node.facts.get("relayed")
-            return bool(is_usable) and not node.facts.get("clock_off") and node.verdict(request).refusal is None
-
+        has_room = functools.partial(_has_room, request)
         found, sieve = table.search(request, limit, has_room)
         preferred = [table.live[name] for name in need.prefer if name in table.live]
         names = dict.fromkeys(node.name for node in sorted([*filter(has_room, preferred), *found], key=level_of))

@@ -66,6 +66,7 @@ from xtreemos.aem.manager.sites.calls import Calls
 from xtreemos.aem.manager.sites.ports import NO_PEERS, Peers
 from xtreemos.aem.pace import Pace
 from xtreemos.aem.scheduling.fairshare import Share
+from xtreemos.aem.scheduling.model import Resources
 from xtreemos.errors import RemoteError, TryLater, XosError, errors_in
 from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import RevisionMismatch, TooLarge, Unreachable
@@ -614,6 +615,10 @@ class ManagerDriver:
         """Return what the nodes have reported about themselves; nothing while standing by."""
         machine = self._leader.machine if self._leader else None
         return machine.directory.node_facts() if machine else []
+
+    def free_capacity(self) -> list[tuple[dict[str, Any], Resources]]:
+        """Return the facts and the free capacity of the nodes that would start a job; nothing while standing by."""
+        return self._leader.machine.directory.free_capacity() if self._leader and self._leader.machine else []
 
     def submitters(self) -> list[str]:
         """See `Machine.submitters`; none while standing by."""

@@ -25,7 +25,7 @@ from xtreemos.aem.scheduling.model import (
 )
 from xtreemos.aem.scheduling.pilots import check_login_node, check_pilots_suit, check_time
 from xtreemos.aem.scheduling.rootless import check_rootless
-from xtreemos.foundation import releases
+from xtreemos.foundation import gpus, releases
 from xtreemos.foundation.namelists import first_names
 from xtreemos.names import login_node_of
 
@@ -63,6 +63,14 @@ def memory_remark(node: str, wanted_bytes: int | None, usable_bytes: int) -> str
 def _machine_bytes(node: NodeState) -> int:
     """Return a node's memory including the owner's reserve, which `capacity` leaves out."""
     return max(node.capacity.memory_bytes, int(node.facts.get("memory", 0)))
+
+
+def unbooked(node: NodeState) -> Resources:
+    """Return the largest limits that a node's ledger has room for, without what jobs lend and without regard to reservations."""
+    used = node.used - node.expected
+    free = node.capacity - used
+    memory_bytes = free.memory_bytes if used.memory_bytes else _machine_bytes(node)
+    return Resources(min(free.cpus, node.cores), memory_bytes, free.slots, len(gpus.reported(node.facts)) - used.gpus)
 
 
 def _check_size(request: Request, node: NodeState) -> Refusal | None:

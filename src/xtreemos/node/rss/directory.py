@@ -16,6 +16,7 @@ from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.need import ANYBODY, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S
 from xtreemos.aem.discovery.sites import has_room
+from xtreemos.aem.scheduling.model import Resources
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.query import Group, Query, Test, parse
@@ -24,8 +25,9 @@ from xtreemos.node.rss.gossip import CALL_S, Gossip
 from xtreemos.node.rss.searching import Searching, SiteOffer
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.rss import wire
+from xtreemos.rss.hints import hint_of, size_of
 from xtreemos.rss.keys import hashed, kinds_of
-from xtreemos.rss.model import Kinds
+from xtreemos.rss.model import Kinds, Size
 from xtreemos.rss.search import Search
 from xtreemos.rss.words import named_values, words_of
 from xtreemos.vo.site_calls import SiteCalls
@@ -36,6 +38,7 @@ log = logging.getLogger(__name__)
 TICK_S: Final = 1.0
 JOIN_S: Final = 1.5
 FOLLOW_S: Final = 3.0
+HINT_S: Final = 5.0
 SITE_LATE_S: Final = 3.0
 """The wait for late nodes on behalf of another head, which takes the whole site for silent after CALL_S."""
 
@@ -47,6 +50,10 @@ def route(asked: Query, need: Need) -> Query:
     if need.visitor:
         tests.append(Test("visitors", "truthy" if need.visitor == ANYBODY else "==", need.visitor))
     return Group(True, (asked, *tests))
+
+
+def _size(amount: Resources) -> Size:
+    return size_of(amount.cpus, amount.memory_bytes, amount.gpus)
 
 
 class SiteDirectory:
@@ -61,6 +68,7 @@ class SiteDirectory:
         self._joined = asyncio.Event()
         """Set when the first exchanges have had their time. A search with empty tables would say that nothing matches."""
         self._of_nodes: set[str] = set()
+        self._hint_due_s = 0.0
         self._sources: list[Callable[[], Iterable[str]]] = []
 
     # -- for other components --------------------------------------------------------------------------------------------
@@ -121,7 +129,14 @@ class SiteDirectory:
         if word is not None and step.question is None and word in map(hashed, self._words()):  # it may not be sent yet
             holders.append((peer.own.site, peer.own.kinds))
         found = None if step.question is None else await self._own_nodes(step.question)
-        return wire.Stepped(links, holders, found, peer.own.kinds if self._leads else None)
+        kinds, hint = (peer.own.kinds, peer.own.hint) if self._leads else (None, ())
+        return wire.Stepped(links, holders, found, kinds, hint, self._hinted(step.question) if step.space and step.question else [])
+
+    def _hinted(self, question: wire.Question) -> list[str]:
+        if question.count == wire.NODES_MAX:
+            return []
+        need = wire.read(question.need, Need)
+        return self.gossip.peer.hinted(route(parse(question.where), need), _size(need.resources))
 
     async def _own_nodes(self, question: wire.Question) -> wire.Found | None:
         runtime, attendance = self._runtime, Attendance()
@@ -138,7 +153,9 @@ class SiteDirectory:
         asked = parse(question.where)
         if (named := self._named_sites(asked)) is not None:
             return Search(sorted(named - {self._runtime.site}))
-        return self.gossip.peer.search(route(asked, wire.read(question.need, Need)), time.monotonic())
+        search = self.gossip.peer.search(route(asked, wire.read(question.need, Need)), time.monotonic())
+        search.note_hinted(self._hinted(question))
+        return search
 
     def _named_sites(self, asked: Query) -> set[str] | None:
         """Return the sites to which a query is bound by the names of nodes or sites, which need no search."""
@@ -189,8 +206,11 @@ class SiteDirectory:
         manager = self._runtime.manager
         nodes = manager.node_facts() if manager is not None else []
         self._of_nodes = {word for facts in nodes for word in words_of(facts)}
-        if nodes:
-            self._advertise(kinds_of(nodes))
+        if manager is not None and nodes:
+            self._advertise(kinds := kinds_of(nodes))
+            if (now_s := time.monotonic()) >= self._hint_due_s:
+                self._hint_due_s = now_s + HINT_S
+                self.gossip.note_hint(hint_of(((facts, _size(free)) for facts, free in manager.free_capacity()), kinds))
 
     def _advertise(self, kinds: Kinds) -> None:
         if kinds != self.gossip.peer.own.kinds:
@@ -206,8 +226,10 @@ class SiteDirectory:
 
     async def _ask_kinds(self, head: str) -> None:
         try:
-            if kinds := wire.read(await self._heads.ask(head, "rss.step", {}, CALL_S), wire.Stepped).kinds:
-                self._advertise(kinds)
+            answer = wire.read(await self._heads.ask(head, "rss.step", {}, CALL_S), wire.Stepped)
+            if answer.kinds:
+                self._advertise(answer.kinds)
+                self.gossip.note_hint(answer.hint)
         except XosError as error:
             log.debug("head %s: %s", head, error)
 

@@ -11,13 +11,15 @@ import random
 import time
 from typing import Final
 
+from msgspec.structs import replace
+
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.node.rss.signing import is_genuine, signed_entry
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.rss import wire
 from xtreemos.rss.keys import MIXED
-from xtreemos.rss.model import SPACES, Entry, Kinds, Space
+from xtreemos.rss.model import SPACES, Entry, Hint, Kinds, Space
 from xtreemos.rss.peer import OverlayPeer
 from xtreemos.rss.search import WIDTH
 from xtreemos.vo.sites import CORE_SITE
@@ -62,6 +64,10 @@ class Gossip:
         for site, _kinds in self.peer.tables["rss"].links()[1 : WIDTH + 1]:
             self._start(site, "rss")
 
+    def note_hint(self, hint: Hint) -> None:
+        """Change the site's hint. It changes with every job, so it waits for the next exchange."""
+        self.peer.renew(replace(self.peer.own, hint=hint))
+
     def tick(self) -> None:
         """Start the exchanges that are due."""
         now_s = time.monotonic()
@@ -99,7 +105,7 @@ class Gossip:
             table.note_alive(site)
 
     def _renew(self, kinds: Kinds) -> None:
-        self.peer.renew(signed_entry(self._runtime, kinds, _now_ms()))
+        self.peer.renew(replace(signed_entry(self._runtime, kinds, _now_ms()), hint=self.peer.own.hint))
 
     def _ours(self, space: Space) -> wire.Exchange:
         self._renew(self.peer.own.kinds)

@@ -72,7 +72,7 @@ class Searching:
         """
         end_s, demand = time.monotonic() + SEARCH_S, self._demand
         due_s: dict[asyncio.Task[None], float] = {}
-        while not demand.is_met and not demand.is_given_up and (now_s := time.monotonic()) < end_s:
+        while not demand.is_met and not demand.gives_up(self._search) and (now_s := time.monotonic()) < end_s:
             wave = {site: tasks.start(self._ask(site), f"ask site {site}") for site in self._search.wave()}
             suspects = self._gossip.suspects if self._search.space else ()  # a site that the query names gets its full time
             due_s |= {task: now_s + SUSPECT_WAIT_S if site in suspects else end_s for site, task in wave.items()}
@@ -98,6 +98,7 @@ class Searching:
             [one for one in dict(some).items() if self._gossip.is_registered(one[0])] for some in (answer.links, answer.holders)
         )
         self._search.hear(site, links, holders)
+        self._search.note_hinted(filter(self._gossip.is_registered, answer.hinted))
         if step.question is not None and answer.found is not None:
             found = believed(self._runtime, site, step.question, answer.found)
             self.judged.add(site)

@@ -60,7 +60,7 @@ class Selection(Component):
         return wire.written(self.of(call.caller.vo).gossip.answer(site, wire.read(call.params, wire.Exchange)))
 
     async def _step(self, call: ServerCall) -> Any:
-        """`rss.step {space?, word?, question?}` of a head: `{links, holders, found, kinds}`, one step of a search. Heads only."""
+        """`rss.step {space?, word?, question?}` of a head: `{links, holders, found, kinds, hint, hinted}`, one step of a search. Heads only."""
         self._admit_head(call)
         return wire.written(await self.of(call.caller.vo).step(wire.read(call.params, wire.Step)))
 

@@ -242,3 +242,15 @@ def test_a_long_query_is_left_to_the_nodes_and_a_job_with_one_costs_one_look_at_
     assert grid.find(where).ask_all
     assert grid.find(gpu_query=" or ".join("a" * 40), limit=1).ask_all
     assert grid.cost(lambda: grid.submit(1, where=where))[0] <= 2 * 20
+
+
+def test_free_capacity_leaves_out_full_and_silent_nodes_and_what_jobs_have_booked():
+    grid = Grid(3)
+    grid.slots["n0"] = 0
+    for _ in range(int(model.AWAY_S) + 1):
+        grid.second(without=["n1"])
+    [(said, before)] = grid.machine.directory.free_capacity()
+    assert (said["node"], before.cpus) == ("n2", 8)
+    grid.submit(1, memory_bytes=1 << 30)
+    [(_said, after)] = grid.machine.directory.free_capacity()
+    assert before - after == Resources(memory_bytes=1 << 30, slots=1)
