@@ -62,6 +62,7 @@ bench: dev  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/run.py
 	@$(PYTHON) bench/fs.py
 	@$(PYTHON) bench/fs_home.py
+	@$(PYTHON) bench/fs_far.py
 	@$(PYTHON) bench/released.py
 	@$(PYTHON) bench/moves.py
 	@$(PYTHON) bench/images.py

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from instruments.fsgrid import ask
 from kits.grid import USER, until
 from kits.sites import site_lab
 from xtreemos.names import array_of
@@ -46,6 +47,12 @@ def row_of(grid, job, node):
 
 def wait_running(grid, job, node, on):
     until(lambda: (row := row_of(grid, job, node)) and (row["state"], row["node"]) == ("running", on), f"it runs on {on}", 90)
+
+
+def test_a_mount_measures_the_round_trip_to_its_metadata_server(sites):
+    at(sites, "n2", "ls ~")
+    status = ask(sites.file("n2", "/run/xtreemos/fs/demo/mount.sock"), "fs.status")
+    assert 50 <= status["mrcs"]["n1"]["round_trip_ms"] < 100
 
 
 def test_jobs_of_two_origins_keep_their_files_on_one_node_and_one_migrates_through_three_sites(sites):

@@ -396,6 +396,11 @@ class Peer:
         self._fatal_codes = codes
 
     @property
+    def trip_s(self) -> float:
+        """The network's round trip, which busy processes do not lengthen; 0 on a Unix socket. Linux only."""
+        return self._link.trip_s if isinstance(self._link, StreamLink) else 0.0
+
+    @property
     def next_channel(self) -> int:
         """That of the call which is opened next."""
         return self._next_channel

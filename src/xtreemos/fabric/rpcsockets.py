@@ -31,6 +31,7 @@ TLS_WRITE_BYTES = 64 * 1024
 """Of a tail encrypted at a time: the other end decrypts the last while we encrypt the next (measured: twice the speed of all at once)."""
 _TCP_KEEPIDLE: int = getattr(socket, "TCP_KEEPIDLE", 0) or getattr(socket, "TCP_KEEPALIVE", 0)  # the latter is its name on macOS
 _CLOSE_ON_EXEC: int = getattr(socket, "MSG_CMSG_CLOEXEC", 0)
+_MIN_RTT = struct.Struct("148xI")  # tcpi_min_rtt of linux/tcp.h, in microseconds; all ones before the first sample
 SO_SNDBUFFORCE = 32  # asm-generic/socket.h; Python has no name for it
 SOCKET_BYTES = 1024 * 1024
 """Room of a Unix socket: with the kernel's 208 KiB both ends wake each other five times for one MiB."""
@@ -64,6 +65,15 @@ def bear_stalls(sock: socket.socket) -> None:
     """Keep a connection while its other end reads nothing, in spite of `keep_alive`. The caller must notice a dead peer otherwise."""
     with contextlib.suppress(OSError):  # it has ended, or is no TCP
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * STALL_S_MAX)
+
+
+def shortest_trip_s(sock: socket.socket) -> float:
+    """Return the shortest round trip that Linux has measured on a connection in the last five minutes; 0 if it is unknown."""
+    try:
+        microseconds: int = _MIN_RTT.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.size))[0]
+    except (OSError, struct.error):  # it has ended, is no TCP, or the kernel lacks the field
+        return 0.0
+    return 0.0 if microseconds == 0xFFFFFFFF else microseconds / 1e6
 
 
 async def first_byte(sock: socket.socket) -> bytes:
@@ -147,6 +157,13 @@ class StreamLink(asyncio.BufferedProtocol, Link, Generic[P]):
     def probe_seldom(self, seldom: bool) -> None:
         if self._transport is not None and (sock := self._transport.get_extra_info("socket")) is not None:
             keep_alive(sock, seldom=seldom)
+
+    @property
+    def trip_s(self) -> float:
+        """See `rpc.Peer.trip_s`."""
+        transport = self._transport
+        sock = transport.get_extra_info("socket") if transport is not None and not transport.is_closing() else None
+        return shortest_trip_s(sock) if sock is not None else 0.0
 
     def get_buffer(self, _sizehint: int) -> memoryview:
         return self._peer._space() if self._peer is not None else memoryview(bytearray(SOCKET_BYTES))

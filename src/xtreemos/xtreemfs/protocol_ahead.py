@@ -180,6 +180,7 @@ class SetAhead(Message, frozen=True, array_like=True):
 
 SMALL_FILE_BYTES = 128 << 10
 """Files up to this length are leased, read and written many at a time."""
+FAR_FILE_BYTES = 512 << 10  # a distant client reads files up to this size in batches
 BATCH_FILES_MAX = 64
 BATCH_BYTES_MAX = 2 << 20
 """Of one `mrc.smallfiles`, and of one `osd.reads`."""
@@ -194,10 +195,12 @@ class AskSmallFiles(Message, frozen=True, array_like=True):
     who: Who
     dir: int
     name: bytes
+    file_bytes: int = SMALL_FILE_BYTES
+    """Larger files are left out. Servers up to release 0.3 always use 128 KiB."""
 
 
 class SmallFiles(Message, frozen=True, array_like=True):
-    """A page of the directory with attributes, and READ leases with capabilities: for at most 64 files of up to 128 KiB, 2 MiB together.
+    """A page of the directory with attributes, and READ leases with capabilities: for at most 64 files of up to `file_bytes`, 2 MiB together.
 
     Left out are files that the asker may not read, that another client writes, and that this client has opened before.
     """

@@ -77,6 +77,10 @@ class OsdConnections:
         self._peers: dict[str, Peer] = {}
         self._making: dict[str, asyncio.Task[Peer]] = {}
 
+    def trip_s(self, node: str) -> float:
+        """Return the network's round trip to a node's OSD; 0 without a connection."""
+        return self._peers[node].trip_s if node in self._peers else 0.0
+
     async def peer(self, node: str) -> Peer:
         """Return the connection to a node's OSD. Raises FsError or Unreachable: the OSD is unknown, or does not answer."""
         peer = self._peers.get(node)

@@ -95,6 +95,7 @@ class Control:
             "unsent_bytes": sum(data.dirty.total_bytes for data in client.limits.dirty_files),
             "unsent_changes": sum(len(session.outbox.ahead) for session in client.sessions.values()),
             "ahead_bytes": client.limits.ahead_bytes,
+            "listed_ahead": self._operations.prefetch.guesses,
             "read_bytes": client.osds.read_bytes,
             "written_bytes": client.osds.written_bytes,
             "locks": len(client.locks),
@@ -220,6 +221,7 @@ def _has_lost(inode: Inode) -> bool:
 def _session_row(session: Any) -> dict[str, Any]:
     return {
         "up": session.link.peer is not None,
+        "round_trip_ms": round(session.link.trip_s * 1000, 1),
         "valid_ms": session.valid_ns() // 10**6,
         "calls": session.link.calls.total(),
         "methods": dict(session.link.calls),

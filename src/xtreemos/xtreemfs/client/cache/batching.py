@@ -23,9 +23,9 @@ class Batching:
         self._reader = -1
         """The thread that last opened a file which a batch had brought."""
 
-    def note_miss(self, thread: int, folder: int) -> bool:
-        """Note an open that has to ask the MRC; return whether to ask for a batch. A single open is no reason for one."""
-        goes_on = thread == self._thread or folder == self._folder
+    def note_miss(self, thread: int, folder: int, *, is_far: bool = False) -> bool:
+        """Note an open that has to ask the MRC; return whether to ask for a batch. Nearby, a single open is no reason for one."""
+        goes_on = is_far or thread == self._thread or folder == self._folder
         self._thread, self._folder = thread, folder
         self._credit = min(self._credit + MISS, CREDIT_MAX)
         return goes_on and self._credit > 0

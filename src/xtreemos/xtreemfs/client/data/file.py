@@ -37,6 +37,12 @@ from xtreemos.xtreemfs.striping import StripedFile
 
 BLOCK_BYTES = 1 << 20
 WINDOW_BYTES_MAX = 8 << 20
+FAR_WINDOW_BYTES_MAX = 32 << 20  # half of `limits.AHEAD_BYTES_MAX`
+LINK_BYTES_PER_S = 500 << 20  # at a distance, the window grows until it fills such a link
+AROUND_BYTES_PER_S = 80 << 20  # a scattered read also fetches what a modest link carries in one round trip,
+AROUND_BLOCKS_MAX = 4
+AROUND_FILE_BYTES = 32 << 20  # in a file up to this size, such as a mapped library
+FAULT_BYTES = 256 << 10  # a page fault reads more than this, a query of a database less
 NEAR_BYTES = 2 << 20  # how far out of order requests of one stream may come
 STREAM_READS = 2  # so many reads that go on make a stream
 
@@ -58,6 +64,14 @@ RENEWED_S: Final = 10.0  # rights that were renewed so long ago may have expired
 NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
+def widest_window(trip_s: float, ahead_bytes: int) -> int:
+    """Return the bound of a read window, when the mount holds `ahead_bytes` that nobody has read yet.
+
+    Those bytes show that readers are slower than the network. Wide windows would then only evict each other's blocks.
+    """
+    return max(WINDOW_BYTES_MAX, min(int(trip_s * LINK_BYTES_PER_S), FAR_WINDOW_BYTES_MAX - ahead_bytes // 2))
+
+
 class Planner:
     """Tells when to fetch more of a file than was asked for, from the reads of one open file. Pure.
 
@@ -66,15 +80,31 @@ class Planner:
     is fetched is a few large pieces over the stripe at the same time.
     """
 
-    __slots__ = ("_furthest", "_planned", "_streak", "window_bytes")
+    __slots__ = ("_furthest", "_groups", "_planned", "_streak", "around_blocks", "window_bytes")
 
     def __init__(self) -> None:
         self._furthest = 0
         self._planned = 0
         self._streak = 1  # a read at the very beginning is taken for the first of a stream
         self.window_bytes = 0
+        self.around_blocks: int | None = None
+        """The size of the aligned groups in which scattered reads fetch blocks; 0 near the OSDs, None before the first large one."""
+        self._groups = 0
+        """One bit for each group that was fetched."""
 
-    def on_read(self, offset: int, length: int, size: int) -> range:
+    def around(self, offset: int, length: int, size: int, trip_s: Callable[[], float]) -> Sequence[int]:
+        """After `on_read`, return the blocks to fetch around a scattered read, its own first. Each is returned once."""
+        if self.around_blocks is None and not self._streak and length >= FAULT_BYTES:
+            self.around_blocks = min(int(trip_s() * AROUND_BYTES_PER_S) // BLOCK_BYTES, AROUND_BLOCKS_MAX)
+        count = self.around_blocks
+        if not count or size > AROUND_FILE_BYTES:
+            return ()
+        own = range(offset // BLOCK_BYTES, (offset + length - 1) // BLOCK_BYTES + 1)
+        groups = {index // count for index in own if not self._groups >> index // count & 1}
+        self._groups |= sum(1 << group for group in groups)
+        return sorted((index for index in range(-(-size // BLOCK_BYTES)) if index // count in groups), key=lambda index: index not in own)
+
+    def on_read(self, offset: int, length: int, size: int, window_bytes_max: int = WINDOW_BYTES_MAX) -> range:
         """Note a read of `length` bytes at `offset` in a file of `size` bytes; return the blocks (numbers) to fetch now beyond it.
 
         A block is returned once for each stream.
@@ -89,7 +119,7 @@ class Planner:
             self._furthest = self._planned = end
         if self._streak < STREAM_READS:
             return range(0)
-        self.window_bytes = min(max(self.window_bytes * 2, BLOCK_BYTES), WINDOW_BYTES_MAX)
+        self.window_bytes = min(max(self.window_bytes * 2, BLOCK_BYTES), window_bytes_max)
         begin = max(self._planned, end) // BLOCK_BYTES * BLOCK_BYTES
         if begin < self._planned:
             begin += BLOCK_BYTES
@@ -112,6 +142,8 @@ class FileReader:
         self._blocks: dict[int, Buffer | asyncio.Task[int]] = {}
         self._truncating = asyncio.Lock()  # nothing is sent nor fetched meanwhile
         self.truncations = 0
+        self._is_scattered = False
+        """Blocks are kept after their end was read: their beginning may be wanted later, and is far away."""
 
     @property
     def striped(self) -> StripedFile | CopiedFile:
@@ -145,7 +177,7 @@ class FileReader:
         if begin + length > len(block):
             return None
         view = memoryview(block)[begin : begin + length]
-        if begin + length == len(block):
+        if begin + length == len(block) and not self._is_scattered:
             self.forget_block(index)  # the kernel keeps what it was told
         if planner is not None:
             self._fetch_ahead(planner, offset, length)
@@ -225,14 +257,25 @@ class FileReader:
         if block is None or isinstance(block, asyncio.Task) or begin + length > len(block):
             return await self._read_osds(offset, length)
         data = memoryview(block)[begin : begin + length]
-        if begin + length == len(block):
+        if begin + length == len(block) and not self._is_scattered:
             self.forget_block(index)
         return data
+
+    def _trip_s(self) -> float:
+        """Return the longest round trip to the replicas that are read first."""
+        store, columns = self._store, self.inode.layout.columns() if self.inode.layout is not None else ()
+        return max((store.osds.trip_s(min(osds, key=store.distance)) for osds in columns), default=0.0)
 
     def _fetch_ahead(self, planner: Planner, offset: int, length: int) -> None:
         if self._kernel.backing is not None:  # programs may store into the OSD's file by a mapping, and nobody tells us
             return
-        for index in planner.on_read(offset, length, self.inode.size):
+        size, widest = self.inode.size, WINDOW_BYTES_MAX
+        if planner.window_bytes >= WINDOW_BYTES_MAX:
+            widest = widest_window(self._trip_s(), self._store.ahead_bytes)
+        ahead = planner.on_read(offset, length, size, widest)
+        around = planner.around(offset, length, size, self._trip_s)
+        self._is_scattered = bool(planner.around_blocks) and size <= AROUND_FILE_BYTES
+        for index in (*around, *ahead):
             if index not in self._blocks:
                 self._blocks[index] = asyncio.ensure_future(self._fetch(index))
 

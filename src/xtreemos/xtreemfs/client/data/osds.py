@@ -305,6 +305,10 @@ class Osds(OsdConnections):
         """Return `Link.stalled_s` of an OSD; 0 if it was never called."""
         return self._links[node].stalled_s if node in self._links else 0.0
 
+    def trip_s(self, node: str) -> float:
+        """See `OsdConnections`."""
+        return self._links[node].trip_s if node in self._links else 0.0
+
     def links(self) -> dict[str, Link]:
         """All links by node."""
         return dict(self._links)

@@ -16,6 +16,7 @@ from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.cache.names import ListedNames
 from xtreemos.xtreemfs.client.data.copies import LATE_S
 from xtreemos.xtreemfs.client.operations.handles import Handles
+from xtreemos.xtreemfs.client.operations.prefetch import Prefetch
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.fuse import model as m
@@ -24,6 +25,7 @@ from xtreemos.xtreemfs.model import Level
 from xtreemos.xtreemfs.osd.blocks import sums_of
 
 log = logging.getLogger(__name__)
+LATE_TRIPS = 10  # for a new connection and TCP's slow start
 
 
 class Wanted(NamedTuple):
@@ -38,15 +40,24 @@ class Wanted(NamedTuple):
 class Batches:
     """Of one mount."""
 
-    def __init__(self, handles: Handles) -> None:
+    def __init__(self, handles: Handles, prefetch: Prefetch) -> None:
+        self._prefetch = prefetch
         self.client, self.handles = handles.client, handles
 
     def is_due(self, inode: Inode, q: m.Open) -> bool:
         """Note an open for reading that has to ask the MRC; return whether a batch is worth it."""
         place = inode.kernel.known_as
-        if place is None or inode.size > pa.SMALL_FILE_BYTES or "mrc.smallfiles" in self.client.session_of(inode.ino).link.unknown:
+        if (
+            place is None
+            or inode.size > self._file_bytes(place[0])
+            or "mrc.smallfiles" in self.client.session_of(inode.ino).link.unknown
+        ):
             return False
-        return self.client.session_of(inode.ino).is_fresh(inode) and self.handles.batching.note_miss(q.pid, place[0])
+        is_far = place[0] in self._prefetch.folders  # its files are leased already, and the unused ones go back
+        return self.client.session_of(inode.ino).is_fresh(inode) and self.handles.batching.note_miss(q.pid, place[0], is_far=is_far)
+
+    def _file_bytes(self, folder: int) -> int:
+        return pa.FAR_FILE_BYTES if folder in self._prefetch.folders else pa.SMALL_FILE_BYTES
 
     async def fetch(self, session: Session, inode: Inode, q: m.Open) -> None:
         """Get leases and bytes of a file and of those beside it."""
@@ -56,9 +67,15 @@ class Batches:
         if folder is None or inode.kernel.known_as is None or not session.can(folder.ino, Level.READ):
             return
         name, asked_at, changes = inode.kernel.known_as[1], client.grants.count, folder.names.changes
+        most = self._file_bytes(folder.ino)
         try:
             answer = await session.call(
-                q, folder.ino, "mrc.smallfiles", lambda who: pa.AskSmallFiles(who, folder.ino, name), pa.SmallFiles, again=True
+                q,
+                folder.ino,
+                "mrc.smallfiles",
+                lambda who: pa.AskSmallFiles(who, folder.ino, name, most),
+                pa.SmallFiles,
+                again=True,
             )
         except FuseError:
             self.handles.batching.note_batch(1)
@@ -72,7 +89,7 @@ class Batches:
         if is_same and page.dir_cache and page.end and not answer.after and not folder.names.complete:
             folder.names.take_page(ListedNames(page.entries, page.parent), whole=True)
         if reading:
-            _done, late = await asyncio.wait(reading, timeout=LATE_S)
+            _done, late = await asyncio.wait(reading, timeout=LATE_S + LATE_TRIPS * session.link.trip_s)
             client.limits.pulses.doubt({reading[task] for task in late})  # the read then begins with another copy
 
     def _take(self, session: Session, grant: p.Grant, q: m.Open, asked_at: int) -> Inode | None:

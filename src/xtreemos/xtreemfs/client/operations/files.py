@@ -78,7 +78,7 @@ class Opening:
     def __init__(self, handles: Handles, leases: Leases, names: Names) -> None:
         self.client, self.handles = handles.client, handles
         self.leases, self.names = leases, names
-        self._batches = Batches(handles)
+        self._batches = Batches(handles, names.folders.prefetch)
 
     def handlers(self) -> dict[str, Handler]:
         """Return operation -> method."""

@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import errno
 import stat
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
 
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.cache.names import AHEAD_COUNT, LISTING_MAX, ListedNames
 from xtreemos.xtreemfs.client.operations.handles import Handler, Handles
+from xtreemos.xtreemfs.client.operations.prefetch import Prefetch
 from xtreemos.xtreemfs.client.session.ahead_rules import is_shared
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.fuse import model as m
@@ -121,6 +122,7 @@ class Folders:
         self.client, self.handles = handles.client, handles
         self.dirs: dict[int, DirHandle] = {}
         self.sweeps = Sweeps(handles)
+        self.prefetch = Prefetch(self.client, self._list_page)
 
     def handlers(self) -> dict[str, Handler]:
         """Return operation -> method."""
@@ -174,31 +176,54 @@ class Folders:
             folder = self.client.inodes.get(ino)
             if folder is not None and q.offset == 0:
                 self.sweeps.note_listing(folder, q.pid)
-            listing = folder.names.whole_listing() if folder is not None and session.can(ino, Level.READ) else None
+                self.prefetch.note_use(ino, q)
+            listing = _cached_listing(session, folder)
             if listing is None:
                 return self._read_dir_later(session, ino, q, handle, after, plus=plus)
             handle.turn_to(listing, 0, end=True)
         return self._fill(session, ino, q, handle, after, plus=plus)
 
     async def _read_dir_later(self, session: Session, ino: int, q: m.Read, handle: DirHandle, after: int, *, plus: bool) -> Listing:
-        await self._fetch(session, ino, q, handle, after, attrs=plus)
+        folder = self.client.inodes.get(ino)
+        is_read = folder is not None and not after and folder.names.remover != q.pid
+        listing = _cached_listing(session, folder) if is_read and await self.prefetch.list_now(session, ino, q) else None
+        if listing is None:
+            await self._fetch(session, ino, q, handle, after, attrs=plus)
+        else:
+            handle.turn_to(listing, 0, end=True)
         return self._fill(session, ino, q, handle, after, plus=plus)
 
+    async def _list_page(self, session: Session, ino: int, q: m.Request, count: int) -> Sequence[p.ListedEntry]:
+        handle = DirHandle()
+        await self._fetch(session, ino, q, handle, 0, early=count)
+        assert handle.page is not None
+        return handle.page.entries
+
     async def _fetch(
-        self, session: Session, ino: int, q: m.Request, handle: DirHandle, after: int, *, attrs: bool = True, settle: bool = False
+        self,
+        session: Session,
+        ino: int,
+        q: m.Request,
+        handle: DirHandle,
+        after: int,
+        *,
+        attrs: bool = True,
+        settle: bool = False,
+        early: int = 0,
     ) -> None:
+        """Fetch a page for a reader; or `early` entries for the cache alone."""
         client = self.client
         folder = client.inodes.get(ino)
         if after == 0:
             handle.whole, handle.begun_at = True, client.grants.count
             handle.changes = folder.names.changes if folder is not None else 0
-        is_doomed = folder is not None and after == 0 and folder.names.remover == q.pid
+        is_doomed = folder is not None and after == 0 and folder.names.remover == q.pid and not early
         page = await self.sweeps.sweep(session, ino, q) if is_doomed else None
-        page = page or await self.handles.fetch_names(session, ino, q, after, PAGE_ENTRIES, attrs=attrs, settle=settle)
+        page = page or await self.handles.fetch_names(session, ino, q, after, early or PAGE_ENTRIES, attrs=attrs, settle=settle)
         handle.add(page, after)
         handle.last = handle.last or page.last
         folder = client.inodes.get(ino)
-        if folder is None:
+        if folder is None or (early and not page.end):  # such a part would keep `look_ahead` from listing more
             return
         same = folder.invalidated <= handle.begun_at and folder.names.changes == handle.changes
         handle.whole = handle.whole and same and page.dir_cache and session.can(ino, Level.READ)
@@ -270,6 +295,10 @@ class Folders:
             if cookie > q.offset and not _add(listing, name, ino, stat.S_IFDIR, cookie, plus=plus):
                 break
         return listing
+
+
+def _cached_listing(session: Session, folder: Inode | None) -> ListedNames | None:
+    return folder.names.whole_listing() if folder is not None and session.can(folder.ino, Level.READ) else None
 
 
 def _add(listing: Listing, name: bytes, ino: int, mode: int, cookie: int, *, plus: bool) -> bool:

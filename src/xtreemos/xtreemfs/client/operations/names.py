@@ -110,6 +110,8 @@ class Names:
             return self._lookup_snapshot(session, ino, q)
         folder = client.inodes.get(ino)
         if folder is not None and (folder.names.known or folder.names.complete) and session.can(ino, Level.READ):
+            if self.folders.prefetch.folders:
+                self.folders.prefetch.note_use(ino, q)
             found = folder.names.find(q.name)
             if found == 0:
                 return self._absent(session, folder, q.name)
@@ -130,7 +132,9 @@ class Names:
             inode = await self.handles.fresh_inode(session, ino, q)
             return client.answers.entry(session, inode)
         before = client.inodes.get(ino)
-        if before is not None and await self.folders.look_ahead(session, before, q):
+        if before is not None and (
+            await self.folders.prefetch.list_now(session, ino, q) or await self.folders.look_ahead(session, before, q)
+        ):
             answer = self._find(q)
             return answer if isinstance(answer, m.Entry) else await answer
         asked_at = client.grants.count

@@ -24,7 +24,7 @@ class Operations(Handlers):
         leases, moves, folders = Leases(handles), Moves(handles), Folders(handles)
         names = Names(handles, moves, folders)
         files, attributes = Files(handles, leases), Attrs(handles, leases)
-        self.files = files
+        self.files, self.prefetch = files, folders.prefetch
         self.opening, self.locks = Opening(handles, leases, names), Locks(handles, attributes)
         groups = (
             folders, names, Renames(handles, leases, names, moves), self.opening, files, Holes(handles, leases),

@@ -258,6 +258,11 @@ class Link:
         return answer
 
     @property
+    def trip_s(self) -> float:
+        """The network's round trip to the server; 0 without a connection."""
+        return self._peer.trip_s if self._peer is not None else 0.0
+
+    @property
     def away_s(self) -> float:
         """For how long attempts to connect have failed; 0 unless the last one did."""
         return asyncio.get_running_loop().time() - self._away_since if self._away else 0.0

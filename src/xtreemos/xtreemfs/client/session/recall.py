@@ -38,6 +38,11 @@ class Recall:
         self._core, self._names, self._pages = core, names, pages
         self._parking = Parking(core, self._give_up)
         self._follow: Callable[[Inode, int, bytes], None] = lambda _inode, _folder, _name: None
+        self._give_way: Callable[[Inode], None] = lambda _inode: None
+
+    def on_wanted(self, give_way: Callable[[Inode], None]) -> None:
+        """Name the function that hears of each inode that another node is about to change (see `operations.prefetch`)."""
+        self._give_way = give_way
 
     def on_moved(self, follow: Callable[[Inode, int, bytes], None]) -> None:
         """Name the function that hears of a directory that another node has moved, with its new folder and name (see `operations.moves`)."""
@@ -99,6 +104,8 @@ class Recall:
         session = self._session_or_none(ino)
         if inode.names.tree is not None and session is not None and session.holder.is_recalled(ino):
             inode.names.tree.end()
+        if names or level < Level.READ:
+            self._give_way(inode)
         self._core.grants.outdate(inode)
         inode.begin_recall()
         inode.drop(level, names)

@@ -156,14 +156,16 @@ class Files(Changing):
         opened = core.rights.get(client, {})
         rows = [row for row in listing.entries if row.cookie == cookie or row.ino not in opened]
         rows.sort(key=lambda row: row.cookie < cookie)
-        files = tuple(itertools.islice(self._open_small(call, client, cred, rows), pa.BATCH_FILES_MAX))
+        files = tuple(itertools.islice(self._open_small(call, client, cred, rows, m.file_bytes), pa.BATCH_FILES_MAX))
         return await core.leasing.ordered(pa.SmallFiles(listing, after, files), call)
 
-    def _open_small(self, call: ServerCall, client: str, cred: Cred, rows: list[p.ListedEntry]) -> Iterator[p.Grant]:
+    def _open_small(
+        self, call: ServerCall, client: str, cred: Cred, rows: list[p.ListedEntry], file_bytes: int
+    ) -> Iterator[p.Grant]:
         """Open those small files that the client holds and the asker may read, as long as their bytes fit into one batch."""
         core, room = self._core, pa.BATCH_BYTES_MAX
         for attr in {row.ino: row.attr for row in rows if row.attr is not None}.values():
-            if not attr.is_file or attr.size > min(pa.SMALL_FILE_BYTES, room) or attr.ino in core.leasing.unfenced:
+            if not attr.is_file or attr.size > min(file_bytes, room) or attr.ino in core.leasing.unfenced:
                 continue
             inode, given = core.state.inode(attr.ino), core.leasing.table.held(client, attr.ino)
             if given.level == Level.READ and machine_rights.may(inode, cred, READ):
