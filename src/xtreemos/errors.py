@@ -121,6 +121,12 @@ class NoMail(UsageError):
     code = "no-mail"
 
 
+class NoMailNow(TryLater):
+    """A service that `--notify me` needs does not answer. Nothing was submitted; try again, or leave the option out."""
+
+    code = "no-mail-now"
+
+
 class NotFound(XosError):
     """The named thing does not exist (or the caller may not know of it)."""
 

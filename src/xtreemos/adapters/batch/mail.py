@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from xtreemos.adapters.batch.options import Chosen
 from xtreemos.adapters.batch.words import Order
-from xtreemos.errors import EXIT_USAGE, NoMail, XosError
+from xtreemos.errors import EXIT_USAGE, NoMail, NoMailNow, XosError
 
 
 def options_of(chosen: Chosen) -> dict[str, object]:
@@ -24,7 +24,7 @@ def options_of(chosen: Chosen) -> dict[str, object]:
 def dropped(order: Order, error: XosError) -> Order | None:
     """If only its mail made a submission fail, return the order without mail, with a warning as its only note."""
     is_old_agent = error.exit_code == EXIT_USAGE and error.message.startswith("--notify takes")  # it has no code for that
-    if error.code != NoMail.code and not is_old_agent:
+    if error.code not in (NoMail.code, NoMailNow.code) and not is_old_agent:
         return None
     why = "your session is of an earlier release; log in again" if is_old_agent else error.message
     options = {key: value for key, value in order.wanted.options.items() if key != "notify"}

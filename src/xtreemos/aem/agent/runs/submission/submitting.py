@@ -29,7 +29,7 @@ from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.jobspec import DRIVER_VARIABLE, Input, JobSpec, both, is_everywhere
 from xtreemos.aem.manager.client import SUBMIT_S_MAX
 from xtreemos.aem.manager.model import PARTS, NoManager
-from xtreemos.errors import NoMail, NotFound, Unreachable, UsageError
+from xtreemos.errors import NoMail, NoMailNow, NotFound, Unreachable, UsageError
 from xtreemos.foundation import documents, filescope, releases
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.words import bytes_of
@@ -69,7 +69,7 @@ async def job_of(chosen: JobDefinition, hello: Hello, core: AgentCore, detached:
     spec = describe(chosen, hello, core.vo, core.user, detached=True, queues_parts=queues_parts)
     spec = await entered(core.registry, spec, keeps_folder=chosen.cwd is not None)
     if chosen.notify:
-        await detached.check_manager()  # before the job is submitted, not only before its notice
+        await _check_manager(detached, chosen.notify)  # before the job is submitted, not only before its notice
     return msgspec.structs.replace(
         spec,
         stated_in=stated_in,
@@ -77,6 +77,15 @@ async def job_of(chosen: JobDefinition, hello: Hello, core: AgentCore, detached:
         env=spec.env | {DRIVER_VARIABLE: spec.job} if chosen.nodes else spec.env,
         course=await _awaited(chosen.after, spec, detached) if chosen.after else spec.course,
     )
+
+
+async def _check_manager(detached: Detached, targets: Sequence[str]) -> None:
+    try:
+        await detached.check_manager()
+    except NoManager as error:
+        if not is_by_vo(targets):
+            raise
+        raise NoMailNow(f"the notification cannot be arranged: {error.message}") from error
 
 
 async def submit(detached: Detached, spec: JobSpec, warn: Callable[[str], Awaitable[None]]) -> None:
@@ -211,7 +220,10 @@ async def needs_webhook(registry: RegistryView | None, user: str, targets: Seque
     """Tell whether the VO posts `--notify me` in place of mailing it. Raises NoMail if it can do neither. A job passes no `registry`."""
     if registry is None:
         raise NoMail("a job cannot use --notify me", "give the option to that job itself")
-    channel = await registry.notification_channel(user)
+    try:
+        channel = await registry.notification_channel(user)
+    except Unreachable as error:
+        raise NoMailNow(f"the notification cannot be arranged: {error.message}", error.hint) from error
     posts = channel == "webhook" and all(one in wrappers.POSTS_BY_VO for one in targets if is_by_vo([one]))
     if channel != "mail" and not posts:
         hint = f"an administrator sets them: xos vo mail set, and xos vo person {user} --mail ADDRESS"
