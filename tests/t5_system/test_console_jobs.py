@@ -204,6 +204,7 @@ def test_a_flow_of_the_console_sees_only_the_volumes(grid, page):
         'reads = "link"': "in no volume",
         f'image = "sif:{outside}"': "stored under a name",
         'cwd = "copy"': "copies no folder",
+        "# padding\n" * 27_000: "larger than 256 KiB",
     }.items():
         grid.out(f"cat >{folder}/flow.toml", stdin=f'[one]\nrun = "true"\n{line}\n'.encode())
         submit_flow(page, folder)

@@ -13,8 +13,9 @@ from xtreemos.aem.agent.commands import flow as flow_command
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.course import FlowStep
-from xtreemos.aem.flow import command, file, released, script, wrapper
+from xtreemos.aem.flow import command, confined, disk, file, released, script, wrapper
 from xtreemos.aem.status import JobStatus
+from xtreemos.errors import UsageError
 from xtreemos.foundation.documents import BadDocument
 from xtreemos.names import task_id, task_index
 
@@ -254,15 +255,46 @@ def test_the_digests_of_the_release_are_known(tmp_path):
     (tmp_path / "given").write_text("1")
     os.utime(tmp_path / "given", ns=(5, 5))
     flow = file.read(RELEASED.encode(), "f")
-    digests = [released.digest(step, step.chosen.count, released.outputs(flow), str(tmp_path)) for step in flow.steps]
+    digests = [
+        released.digest(step, step.chosen.count, released.outputs(flow), str(tmp_path), disk.Disk({})) for step in flow.steps
+    ]
     assert digests == ["29afb92b8dfc9f64", "358bbd44450b3a37"]
+
+
+def show_in_console(bench, monkeypatch, text):
+    monkeypatch.setattr(confined, "is_everywhere", command.is_everywhere)
+    flow = command.FlowCommand(bench, bench, f'cwd = "{bench.home}"\n[a]\nrun = "true"\n{text}'.encode())
+    asyncio.run(flow.run(flow_command.parser().parse_args(["--show", "f.toml"])))
+
+
+def test_the_console_looks_at_no_outside_file_for_a_flow_of_the_release(bench, monkeypatch):
+    digests, digest = [], released.digest
+    monkeypatch.setattr(released, "digest", lambda *given: digests.append(digest(*given)))
+    bench.rows["a", 0] = JobStatus(job=task_id("j" + "a" * 12, 0), state="queued", step=FlowStep("f", "a", "0" * 16))
+    for change in ("true", "touch ../outside"):
+        bench.sh(change)
+        show_in_console(bench, monkeypatch, 'reads = "../outside"')
+    assert digests[0] == digests[1] is not None
+
+
+@pytest.mark.parametrize(
+    "pattern", ["?/../" * 10, "?/../" * 4 + "x/" * 200, f"{'x' * 200}/../" * 19 + "?/../" * 6], ids=["wide", "deep", "long"]
+)
+def test_the_console_bounds_the_work_for_a_pattern(bench, monkeypatch, pattern):
+    monkeypatch.setattr(confined, "ENTRIES_MAX", 100)
+    bench.sh("mkdir a b")
+    show_in_console(bench, monkeypatch, 'reads = "*/../*"')
+    with pytest.raises(UsageError, match="more than 100 files"):
+        show_in_console(bench, monkeypatch, f'reads = "{pattern}"')
 
 
 def test_a_flow_of_the_release_goes_on_and_notices_changes(bench):
     bench.sh("touch given 'x 0' 'x 1'")
     flow = file.read(f'cwd = "{bench.home}"\n{RELEASED}'.encode(), "f")
     for step in flow.steps:
-        told = FlowStep("f", step.name, released.digest(step, step.chosen.count, released.outputs(flow), str(bench.home)))
+        told = FlowStep(
+            "f", step.name, released.digest(step, step.chosen.count, released.outputs(flow), str(bench.home), disk.Disk({}))
+        )
         for index in range(step.chosen.count):
             times = {"started_at": time.time(), "exit": {"code": 0, "ended_at": time.time()}}
             bench.rows[step.name, index] = JobStatus(job=task_id("j" + "a" * 12, index), state="ended", step=told, **times)

@@ -161,17 +161,18 @@ class FlowCommand:
         """Look at the flow's files. Blocks."""
         user, vo = self._api.user, self._api.vo
         same = {f"{GRID_FILES}/{vo}/{filescope.home_of(user)}": self._home}
-        site = survey.Site(self._key, self._home, lambda path: is_everywhere(path, user, vo), same, source, unsent)
+        entries_max = disk.ENTRIES_MAX if self._document is None else confined.ENTRIES_MAX
+        site = survey.Site(self._key, self._home, lambda path: is_everywhere(path, user, vo), same, source, entries_max, unsent)
         seen = survey.look(self._as_read, self._settings, site)
         if self._copy and tasks:  # its files cannot be looked at later
             seen = dataclasses.replace(seen, argv={name: argv().copy for name, argv in seen.argv.items()})
         counts = {name: count for name, rows in tasks.items() if (count := plan.released_count(rows))}
         if not counts:
             return seen
-        files, makers = dict(seen.files), released.outputs(seen.flow)
+        files, makers, on_disk = dict(seen.files), released.outputs(seen.flow), disk.Disk(same, source)
         for step in (step for step in seen.flow.steps if step.name in counts):
             folder = self._settings[step.name].folder
-            digests = (released.digest(step, count, makers, folder) for count in {counts[step.name], step.chosen.count})
+            digests = (released.digest(step, count, makers, folder, on_disk) for count in {counts[step.name], step.chosen.count})
             files[step.name] = dataclasses.replace(files[step.name], released=frozenset(filter(None, digests)))
         return dataclasses.replace(seen, files=files)
 

@@ -13,6 +13,9 @@ from xtreemos.foundation.words import text_of
 from xtreemos.images.sources import source_of
 from xtreemos.xtreemfs.copying.entry import Entry, Folder
 
+ENTRIES_MAX = 50_000
+"""In place of `disk.ENTRIES_MAX`, with which a short pattern can take gigabytes of this machine's memory."""
+
 
 def check(step: JobDefinition) -> None:
     """Refuse a step for which the agent would open a file or an address."""

@@ -18,8 +18,8 @@ from xtreemos.foundation.words import bytes_of, readable, text_of
 LINKS_MAX = 40  # as in Linux
 ENTRIES_MAX = 1_000_000
 """In all folders that are listed."""
-VISITS_MAX = 10 * ENTRIES_MAX
-"""The same, with each folder counted for each step that reads it."""
+VISITS_PER_ENTRY = 10
+"""A file is visited for each step and each part of a pattern that leads to it. A long path counts as several visits."""
 LOOKUPS_MAX = 1_000_000
 CACHED_MAX = 20_000
 MARKS = ".xos-flow"
@@ -71,12 +71,13 @@ class Source(Protocol):
 class Disk:
     """One look at the files. `same` maps the second mount point of a volume to its first."""
 
-    def __init__(self, same: Mapping[str, str], source: Source = os) -> None:
+    def __init__(self, same: Mapping[str, str], source: Source = os, entries_max: int = ENTRIES_MAX) -> None:
         self._source = source
         self._same = same
         self._statuses: dict[str, os.stat_result | None] = {}
         self._listings: dict[str, list[str]] = {}
-        self._entries_left, self._visits_left, self._lookups_left = ENTRIES_MAX, VISITS_MAX, LOOKUPS_MAX
+        self._entries_max = self._entries_left = entries_max
+        self._visits_left, self._lookups_left = VISITS_PER_ENTRY * entries_max, LOOKUPS_MAX
 
     def status(self, path: str) -> os.stat_result | None:
         """Return the status of a path itself, or None if it is absent. Raises TryLater."""
@@ -97,7 +98,9 @@ class Disk:
         """Resolve a name without wildcards, relative to the folder `start`. The file need not exist."""
         links = list(start.links if start and not name.startswith("/") else ())
         path = self._follow(start.path if start else "/", name, links)
-        return Entry(posixpath.join(start.name, name) if start else name, path, tuple(links), self.status(path))
+        spelt = posixpath.join(start.name, name) if start else name
+        self._visit((len(spelt) + len(path)) // 512)
+        return Entry(spelt, path, tuple(links), self.status(path))
 
     def _follow(self, path: str, name: str, links: list[str]) -> str:
         path = "/" if name.startswith("/") else path
@@ -130,6 +133,7 @@ class Disk:
         found = [start]
         for at, part in enumerate(rest):
             if isinstance(part, str):
+                self._visit(len(found))
                 found = [self.entry(part, one) for one in found]
             elif part.text == "**":
                 if at and rest[at - 1] == part:
@@ -159,7 +163,12 @@ class Disk:
                     raise TryLater(f"{readable(folder.path)} cannot be looked at: {error.strerror}") from error
                 return []
             self._entries_left -= len(self._listings[folder.path])
-        self._visits_left -= len(self._listings[folder.path])
-        if min(self._entries_left, self._visits_left) < 0:
-            raise UsageError(f"the folders and patterns of the flow cover more than {ENTRIES_MAX} files", "name fewer in reads")
+        self._visit(len(self._listings[folder.path]))
         return self._listings[folder.path]
+
+    def _visit(self, count: int) -> None:
+        self._visits_left -= count
+        if min(self._entries_left, self._visits_left) < 0:
+            raise UsageError(
+                f"the folders and patterns of the flow cover more than {self._entries_max} files", "name fewer in reads"
+            )

@@ -9,9 +9,9 @@ import posixpath
 import shlex
 from collections.abc import Iterable
 
+from xtreemos.aem.flow.disk import Disk
 from xtreemos.aem.flow.file import Flow, Step, of_task
 from xtreemos.aem.flow.script import INDEX
-from xtreemos.foundation.words import bytes_of
 
 _CHECK = '[ -e "$_f" ] || { printf "xos: the step did not make %s\\n" "${_f#./}" >&2; exit 1; }; find -H "$_f" \\( -type f -o -type d \\) -exec sync {} +'
 
@@ -21,14 +21,15 @@ def outputs(flow: Flow) -> dict[str, str]:
     return {name: step.name for step in flow.steps for name in _names(step.makes, step.chosen.count)}
 
 
-def digest(step: Step, count: int, makers: dict[str, str], folder: str | None) -> str | None:
+def digest(step: Step, count: int, makers: dict[str, str], folder: str | None, files: Disk) -> str | None:
     """Return the digest of a step with `count` tasks; None if that release would have run it differently or in a wrong order."""
     reads = _names(step.reads, count)
     needs = {*step.named, *(makers[name] for name in reads if name in makers)}
     if step.shell or step.chosen.nodes or not needs >= step.needs.keys():
         return None
     sources = [name for name in reads if name not in makers]
-    seen = [_size_and_time(os.path.join(folder, name)) for name in sources] if folder and os.path.isdir(bytes_of(folder)) else []
+    start = files.entry(folder) if folder else None
+    seen = [_size_and_time(files.entry(name, start).status) for name in sources] if start and start.is_folder else []
     does = [_argv(step), step.chosen.env, step.chosen.cwd, count, sorted(needs), sources, seen]
     return hashlib.sha256(json.dumps(does).encode()).hexdigest()[:16]
 
@@ -37,10 +38,8 @@ def _names(names: Iterable[str], count: int) -> list[str]:
     return [posixpath.normpath(of_task(name, index)) for name in names for index in range(count if INDEX.search(name) else 1)]
 
 
-def _size_and_time(path: str) -> tuple[int, int] | None:
-    try:
-        status = os.stat(bytes_of(path))
-    except OSError:
+def _size_and_time(status: os.stat_result | None) -> tuple[int, int] | None:
+    if status is None:
         return None  # no job was submitted with a missing source, so the digest differs
     return status.st_size, status.st_mtime_ns
 

@@ -26,13 +26,14 @@ _PER_SESSION = ("PATH", "PWD", "SHLVL", "TERM", "DISPLAY", "HOSTNAME", "COLUMNS"
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """Where a user's flow runs. `key` names the flow, and `same` and `source` are those of `Disk`."""
+    """Where a user's flow runs. `key` names the flow, and `same`, `source` and `entries_max` are those of `Disk`."""
 
     key: str
     home: str
     is_shared: Callable[[str], bool]
     same: Mapping[str, str] = field(default_factory=dict)
     source: disk.Source = os
+    entries_max: int = disk.ENTRIES_MAX
     unsent: Mapping[str, str] = field(default_factory=dict)
     """The names of the user's files that are newer than the flow's copy, by their paths in the copy."""
 
@@ -56,7 +57,7 @@ class Survey:
 
 def look(flow: Flow, settings: Mapping[str, Setting], site: Site) -> Survey:
     """Look at the files of a flow as it was read. Raises BadDocument, UsageError, TryLater."""
-    files, makers = Disk(site.same, site.source), Makers(flow.steps[0].place)
+    files, makers = Disk(site.same, site.source, site.entries_max), Makers(flow.steps[0].place)
     declared: dict[tuple[Name, ...], str] = {}
     steps = [_StepFiles(step, settings[step.name], site, files, makers) for step in flow.steps]
     for one in steps:

@@ -18,6 +18,7 @@ from xtreemos.console.pages.files import MOUNT, place_of
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import View, done, form_of, page, paged
 from xtreemos.errors import NotFound, UsageError
+from xtreemos.foundation import documents
 from xtreemos.foundation.filescope import home_of
 
 routes = web.RouteTableDef()
@@ -56,8 +57,8 @@ async def _submit(request: web.Request) -> web.Response:
     if not isinstance(mount, Mount):
         raise UsageError("the volumes are not mounted for this console, so it cannot tell which steps are due", "use `xos flow`")
     head = await mount.run(partial(reading.head_of, place))
-    if len(head.data) > reading.TEXT_BYTES_MAX:
-        raise UsageError("the flow is too long for the console", "use `xos flow`")
+    if len(head.data) > documents.BYTES_MAX:
+        raise UsageError(f"the flow is larger than {documents.BYTES_MAX >> 10} KiB")
     folder = place.parent.path
     if place.volume == home_of(session.who.user):  # a flow is known by its path, so take the one that a shell has
         folder = os.path.join(session.who.home.encode(), *place.parent.names[1:])
