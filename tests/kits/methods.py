@@ -509,6 +509,8 @@ MRC = (
     Row("mrc.marklocks",        "P E + E + E E E E", lambda s: p.MarkLocks(s.who, s.file, ())),
     Row("mrc.checklocks",       "P E + E + E E E E", lambda s: p.CheckLocks(s.who, p.MarkedLocks(s.file, 1, ()), "")),
     Row("mrc.uses",             "P E + E + E E E E", lambda s: p.FindUses(s.who, (s.file,), "")),
+    Row("mrc.delegatelocks",    "P E + E + E E E E", lambda s: p.DelegateLocks(s.who, s.file, "p", ())),
+    Row("mrc.returnlocks",      "P + + + + + + + +", lambda s: p.ReturnLocks(s.file, "p", (_lock(s),))),
     Row("mrc.pausedlocks",      "P + + + + + + + +", lambda s: p.PausedLocks((p.LockPause(_lock(s), 1.0, 0),))),
     Row("mrc.offerlocks",       "P + + + + + + + +", lambda s: p.OfferLocks((_lock(s),))),
     Row("mrc.unlock",           "P + + + + + + + +", lambda s: p.Unlock(s.who, s.file, "p", 1, all_of_owner=True)),

@@ -181,6 +181,29 @@ def test_a_checkpoints_lock_is_denied_once_another_program_has_held_it_also_afte
     assert program(groups, nodes[0])(take) is None
 
 
+def test_a_lock_that_the_mount_has_granted_is_handed_on_and_marked_like_any_other(nodes, groups, tmp_path):
+    def lock_often(do, name):
+        before, fd = server_locks(), do(f"opened('{name}')")
+        do(f"[{TAKES['bsd'].format(fd)} for _ in range(20)]")
+        assert server_locks() < before + 20
+
+    def server_locks():
+        return sum(link["methods"].get("mrc.lock", 0) for link in nodes[0].mount.ask("fs.status")["mrcs"].values())
+
+    here, there, job = (Locks(nodes[0].paths), Locks(nodes[1].paths), program(groups, nodes[0], "often.1"))
+    heir = program(groups, nodes[1], "often.2")
+    lock_often(job, "handed")
+    asyncio.run(there.inherit(ALICE, lend(nodes[0], groups, "often.1", tmp_path), "often", 2))
+    assert heir(TAKES["bsd"].format("opened('handed')")) is None
+    lock_often(job, "often")
+    locked = asyncio.run(here.mark(ALICE, groups.pids("often.1")))
+    groups.kill("often.1")
+    asyncio.run(there.check_marked(ALICE, locked, "line"))
+    groups.sh(nodes[0].home, "flock often true")
+    with pytest.raises(FilesCannotGoBack, match=r"held a lock on .*/home-alice/often"):
+        asyncio.run(there.check_marked(ALICE, locked, "line"))
+
+
 @pytest.mark.parametrize("mode", ["delete", "wal"])
 def test_the_locks_of_sqlite_are_not_marked(nodes, groups, tmp_path, mode):
     script = f"pragma journal_mode={mode}; create table t(x); begin exclusive"

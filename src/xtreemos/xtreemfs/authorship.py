@@ -16,6 +16,8 @@ from typing import Final
 
 import msgspec
 
+from xtreemos.xtreemfs.filetimes import interim
+
 FOREVER_NS: Final = (1 << 63) - 1
 CLAIM_NS: Final = 3 * 10**9
 IDLE_NS: Final = 5 * 10**8
@@ -88,8 +90,10 @@ class Tracker:
         run = self._latest.get(ino)
         if run is not None and not is_set and found_ns == run.last_ns <= left_ns:
             run = Run(ino, run.found_ns, run.first_ns, left_ns)
-        else:
+        elif is_set or not found_ns:
             run = Run(ino, found_ns, left_ns, left_ns)
+        else:  # a crash in `fdatasync` may leave the file with the interim time
+            run = Run(ino, found_ns, interim(found_ns, left_ns) or left_ns, left_ns)
         if len(self._latest) >= REMEMBERED_MAX:
             self._latest.clear()
         self._unrecorded[ino, run.first_ns] = run

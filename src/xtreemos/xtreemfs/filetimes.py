@@ -22,6 +22,11 @@ def after(last_ns: int, now_ns: int, skew_ns: int = CLOCK_SKEW_NS) -> int:
     return last_ns + 1 if now_ns <= last_ns <= now_ns + skew_ns else now_ns
 
 
+def interim(before_ns: int, mtime_ns: int) -> int:
+    """Return the time that stands for a write while its bytes are under way: neither the one before nor its own. 0 if there is none."""
+    return mtime_ns - 1 if before_ns < mtime_ns - 1 else 0
+
+
 class MrcClock:
     """An MRC's clock, as a client of it knows it.
 

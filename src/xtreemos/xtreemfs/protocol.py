@@ -593,6 +593,34 @@ class Unlock(Message, frozen=True, array_like=True):
     all_of_owner: bool = False
 
 
+DELEGATED_RANGES_MAX = 64
+DELEGATED_LOCKS_MAX = 4_096
+"""A client that has so many locks grants none itself."""
+
+
+class DelegateLocks(Message, frozen=True, array_like=True):
+    """`mrc.delegatelocks`, a call that stays open: after its EVENT the client grants the locks in `ranges` itself.
+
+    The RESULT refuses or recalls the delegation. The client then sends `mrc.returnlocks`. Closing the call returns nothing.
+    """
+
+    who: Who
+    ino: int
+    kind: Literal["p", "b"]
+    ranges: Annotated[tuple[tuple[int, int, bool], ...], msgspec.Meta(max_length=DELEGATED_RANGES_MAX)]
+    """Rows of (first byte, last byte, whether for writing too)."""
+    line: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    """As in `SetLock`, for all locks that the client grants."""
+
+
+class ReturnLocks(Message, frozen=True, array_like=True):
+    """`mrc.returnlocks` -> None: ends the client's delegation, if it has one. `rows`: all its locks of this kind in the file."""
+
+    ino: int
+    kind: Literal["p", "b"]
+    rows: Annotated[tuple[LockRow, ...], msgspec.Meta(max_length=2 * DELEGATED_LOCKS_MAX)]
+
+
 class OfferLocks(Message, frozen=True, array_like=True):
     """`mrc.offerlocks` -> [LockRow]: offers the locks of frozen jobs; returns a row for each owner whose lock another client wants.
 

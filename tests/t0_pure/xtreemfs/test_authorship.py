@@ -31,6 +31,11 @@ def test_a_file_is_shared_if_another_program_wrote_before_between_or_after_the_j
     assert of(writes("a", (100, 110), (115, 120))).is_shared(FILE, 120, [AT_MOMENT])
 
 
+def test_the_interim_time_of_a_jobs_write_is_the_jobs_but_never_covers_another_programs_write():
+    assert not of(writes("a", (100, 110))).is_shared(FILE, 109, [AT_MOMENT])
+    assert of(writes("a", (109, 110))).is_shared(FILE, 110, [AT_MOMENT])
+
+
 def test_the_parts_of_one_job_are_no_strangers_to_each_other():
     both = of(writes("p0", (100, 110), (120, 130)), writes("p1", (110, 120), (130, 140)))
     assert not both.is_shared(FILE, 140, [AT_MOMENT])

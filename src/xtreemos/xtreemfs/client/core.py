@@ -25,6 +25,7 @@ from xtreemos.xtreemfs.client.data.osds import Dialer, Osds
 from xtreemos.xtreemfs.client.identity import Identities
 from xtreemos.xtreemfs.client.ledger import Ledger
 from xtreemos.xtreemfs.client.session.confinement import Confinement
+from xtreemos.xtreemfs.client.session.delegations import Delegations
 from xtreemos.xtreemfs.client.session.grants import Grants
 from xtreemos.xtreemfs.client.session.locks import LockBook
 from xtreemos.xtreemfs.client.session.session import Caches, Session
@@ -78,13 +79,13 @@ class Core:
             ledger: for the next process; if it was taken over, sessions are told so, and none is opened before `admit`.
             inodes_max: how many inodes are remembered in case they are wanted again.
         """
-        self.directory = directory
-        self.identities = identities
+        self.directory, self.identities = directory, identities
         self.volume = volume
         self.near = directory.node if near is None else near
         self.ledger = Ledger() if ledger is None else ledger
         self.inodes = Inodes(inodes_max)
         self.locks = LockBook(self.ledger)
+        self.delegations = Delegations(self.locks, self.start)
         self.sessions: dict[str, Session] = {}  # by the MRC's node
         self.kernel: Kernel | None = None
         """Its connection, once the mount is there."""

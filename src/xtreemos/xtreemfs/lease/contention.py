@@ -64,6 +64,10 @@ class Contention:
         requested = {key for key, offer in before.items() if offer.is_requested}
         return tuple(row for key, row in held.items() if key in requested or self._locks.is_awaited(client, row))
 
+    def is_offering(self, client: str, ino: int, now_s: float) -> bool:
+        """Tell whether a client offers a lock of a file."""
+        return any(key[0] == ino and now_s < offer.ends_s for key, offer in self._offers.get(client, {}).items())
+
     def exchange_pauses(self, client: str, held: Iterable[LockPause], now_s: float) -> tuple[LockPause, ...]:
         """Replace a client's report of paused holders; return its requests that wait for a paused holder."""
         by_owner: dict[tuple[int, str, int], LockPause] = {

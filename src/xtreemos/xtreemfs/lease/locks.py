@@ -7,6 +7,7 @@ If a BSD lock cannot be converted at once, the old one is given up first: so two
 A circle of POSIX owners is EDEADLK for the request that would close it.
 
 Owners are (client, the kernel's lock owner). What a session that expired had goes to others at once (`ClientGone`).
+A delegation is a set of locks of the owner DELEGATE. It stands for whatever locks its client grants in those ranges.
 Source: fcntl(2), flock(2); the rules of splitting and merging as in fs/locks.c of Linux.
 """
 
@@ -15,16 +16,18 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
 from xtreemos.xtreemfs.lease.locks_model import (
+    DELEGATE,
     END,
     Cancel,
     ClientGone,
     Contested,
     Deadlock,
+    Delegate,
     Effect,
     Event,
     Got,
@@ -33,6 +36,7 @@ from xtreemos.xtreemfs.lease.locks_model import (
     NoLocks,
     Reclaim,
     Reclaimed,
+    Return,
     Unlock,
 )
 from xtreemos.xtreemfs.lease.spans import Change, Owner, Span, Spans
@@ -43,6 +47,8 @@ ROWS_PER_CLIENT_MAX = 16_384
 WAITING_PER_FILE_MAX = 4_096
 LOOKS_MAX = 16_384
 """Locks looked at for a circle of owners before a request that would wait is refused."""
+DELEGATED_SPANS_MAX = 256
+"""Of one delegation, with the locks that it replaces, and with the pieces into which others cut it after its session has expired."""
 LOCKED_FILES_MAX = 100_000
 """Files of which it is remembered that they were locked since a restart. Beyond that, clients that are still absent lose their locks."""
 
@@ -129,7 +135,7 @@ class Locks:
         self._out: list[Effect] = []
         self._handlers: dict[type[Event], Callable[[Any], None]] = {
             Lock: self._on_lock, Cancel: self._on_cancel, Unlock: self._on_unlock, ClientGone: self._on_client_gone, Reclaim: self._on_reclaim,
-            GraceOver: self._on_grace_over,
+            GraceOver: self._on_grace_over, Delegate: self._on_delegate, Return: self._on_return,
         }  # fmt: skip
 
     def on(self, event: Event) -> list[Effect]:
@@ -223,7 +229,7 @@ class Locks:
             self._out.append(NoLocks(event.request))
             return False
         for span, other in list(file.gone.blockers(row.start, row.end, write=row.write)):
-            file.gone.apply(file.gone.removing(other, span[0], span[1]))
+            file.gone.apply(_contesting(file.gone, other, span, row))
             self._out.append(Contested(other[0], row.ino))
         if self._late:
             self._note_locked(row)
@@ -344,6 +350,49 @@ class Locks:
         if not file.held.by_owner and not file.waiting and not file.gone.by_owner:
             self._files.pop((ino, kind), None)
 
+    # ------------------------------------------------------------------------------------------------------ delegations
+
+    def delegable(self, client: str, ino: int, kind: Literal["p", "b"], ranges: Iterable[tuple[int, int, bool]]) -> tuple[LockRow, ...]:
+        """Return a delegation of these ranges and of the client's locks in the file; nothing if another client would lose by it."""
+        file, owner, wanted = self._files.get((ino, kind)) or _File(), (client, DELEGATE), Spans()
+        own = [span[:3] for other, spans in file.held.by_owner.items() if other[0] == client for span in spans]
+        if self._early is not None or file.waits or owner in file.held.by_owner or len(own) > DELEGATED_SPANS_MAX // 4:
+            return ()
+        for start, end, write in (*ranges, *own):
+            wanted.widen(owner, start, end, write=write)
+        rows = tuple(LockRow(ino, kind, DELEGATE, *span) for span in wanted.by_owner.get(owner, ()))
+        has_room = self._clients.get(client, _Client()).rows + len(rows) <= ROWS_PER_CLIENT_MAX // 2
+        return rows if has_room and all(self._is_uncontested(client, row) for row in rows) else ()
+
+    def _is_uncontested(self, client: str, row: LockRow) -> bool:
+        """Tell whether no other client has a conflicting lock, or could bring one back."""
+        was_written = self._locked.get((row.ino, row.kind))
+        if self._late and (was_written is None or was_written < row.write):
+            return False
+        return not self.absent_holders(row) and all(owner[0] == client for owner in self.holders(client, row))
+
+    def _on_delegate(self, event: Delegate) -> None:
+        ino, kind = event.rows[0].ino, event.rows[0].kind
+        file = self._files.setdefault((ino, kind), _File())
+        self._replace(file, event.client, ino, kind, event.rows)
+
+    def _on_return(self, event: Return) -> None:
+        file, owner = self._files.get((event.ino, event.kind)), (event.client, DELEGATE)
+        if file is None or owner not in file.held.by_owner:
+            return
+        rows = [row for row in event.rows if file.held.covers(owner, row.start, row.end, write=row.write)]
+        self._replace(file, event.client, event.ino, event.kind, rows)
+
+    def _replace(self, file: _File, client: str, ino: int, kind: str, rows: Iterable[LockRow]) -> None:
+        """Replace all locks of a client in a file. The rows may overlap, as those of a lender and its heir do."""
+        before = [owner for owner in file.held.by_owner if owner[0] == client]
+        for owner in before:
+            self._change(file, ino, kind, file.held.removing(owner, 0, END))
+        for row in rows:
+            self._change(file, ino, kind, file.held.adding((client, row.owner), (row.start, row.end, row.write, row.pid)))
+        self._wake(file, before)
+        self._clean(ino, kind, file)
+
     # ---------------------------------------------------------------------------------------------------------- clients
 
     def _cancel_all(self, client: str) -> None:
@@ -403,7 +452,10 @@ class Locks:
             was_written = self._locked.get((row.ino, row.kind))
             return row.ino not in self._late[client] and (was_written is None or not (was_written or row.write))
         file, owner = self._files.get((row.ino, row.kind)), (client, row.owner)
-        return file is not None and (owner in file.held.by_owner or file.gone.covers(owner, row.start, row.end))
+        if file is None:
+            return False
+        is_delegated = any(spans.covers((client, DELEGATE), row.start, row.end, write=row.write) for spans in (file.held, file.gone))
+        return is_delegated or owner in file.held.by_owner or file.gone.covers(owner, row.start, row.end)
 
     def _restore_some(self, client: str, row: LockRow) -> bool:
         """Give a lock back. If others read what it says it writes, the answer to its own downgrade was lost: so does it."""
@@ -431,6 +483,14 @@ def _blockers(file: _File, client: str, row: LockRow) -> Iterator[tuple[Span, Ow
     return file.held.blockers(row.start, row.end, write=row.write, owner=(client, row.owner))
 
 
+def _contesting(gone: Spans, owner: Owner, span: Span, row: LockRow) -> Change:
+    """Return what an absent owner loses of a span to a grant: all of a lock, but of a delegation only what conflicts."""
+    if owner[1] != DELEGATE or len(gone.by_owner[owner]) >= DELEGATED_SPANS_MAX:
+        return gone.removing(owner, span[0], span[1])
+    start, end = max(span[0], row.start), min(span[1], row.end)
+    return gone.removing(owner, start, end) if row.write else gone.adding(owner, (start, end, False, 0))
+
+
 def _count(counts: dict[Any, int], key: object, growth: int) -> None:
     counts[key] = counts.get(key, 0) + growth
     if not counts[key]:
@@ -446,6 +506,7 @@ __all__ = [
     "ClientGone",
     "Contested",
     "Deadlock",
+    "Delegate",
     "Effect",
     "Event",
     "Got",
@@ -455,5 +516,6 @@ __all__ = [
     "NoLocks",
     "Reclaim",
     "Reclaimed",
+    "Return",
     "Unlock",
 ]

@@ -10,6 +10,8 @@ from xtreemos.xtreemfs.protocol import LockRow, MarkedLocks
 
 END = (1 << 63) - 1
 """Last byte of a range that has no end."""
+DELEGATE: Final = -1
+"""The owner that holds a client's delegated ranges. The kernel's owners are not negative."""
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -59,6 +61,22 @@ class Unlock(Event, frozen=True):
     end: int = END
     all_of_owner: bool = False
     request: int = 0
+
+
+class Delegate(Event, frozen=True):
+    """A client's locks in one file are replaced by the `rows` that `Locks.delegable` has just returned."""
+
+    client: str
+    rows: tuple[LockRow, ...]
+
+
+class Return(Event, frozen=True):
+    """A client's delegation is replaced by those of the `rows` that it covers."""
+
+    client: str
+    ino: int
+    kind: str
+    rows: tuple[LockRow, ...]
 
 
 class ClientGone(Event, frozen=True):

@@ -131,11 +131,19 @@ class Spans:
             self.apply(Change(owner, 0, len(spans), []))
         return taken
 
-    def covers(self, owner: Owner, start: int, end: int) -> bool:
-        """Tell whether an owner has every byte of a range."""
-        for first, last, _write, _pid in self.by_owner.get(owner, ()):
-            start = last + 1 if first <= start <= last else start
+    def covers(self, owner: Owner, start: int, end: int, *, write: bool = False) -> bool:
+        """Tell whether an owner has every byte of a range, and with `write` for writing."""
+        for first, last, writes, _pid in self.by_owner.get(owner, ()):
+            start = last + 1 if first <= start <= last and writes >= write else start
         return start > end
+
+    def widen(self, owner: Owner, start: int, end: int, *, write: bool) -> None:
+        """Add a range without a pid, and downgrade nothing."""
+        change = self.adding(owner, (start, end, write, 0))
+        written = [span for span in self.by_owner.get(owner, [])[change.start : change.end] if span[2]]
+        self.apply(change)
+        for span in written:
+            self.apply(self.adding(owner, span))
 
 
 def _without(spans: list[Span], start: int, end: int) -> Iterator[Span]:

@@ -18,6 +18,7 @@ from xtreemos.xtreemfs.client.cache.kernel import WHOLE, KernelView
 from xtreemos.xtreemfs.client.cache.names import FolderNames
 from xtreemos.xtreemfs.client.data.file import FileData
 from xtreemos.xtreemfs.client.data.limits import Limits
+from xtreemos.xtreemfs.filetimes import interim
 from xtreemos.xtreemfs.fuse.constants import PAGE_BYTES
 from xtreemos.xtreemfs.model import DEPTH_MAX, FILE_BYTES_MAX, Attr, Level
 from xtreemos.xtreemfs.protocol import Grant, Update
@@ -100,7 +101,7 @@ NO_NAMES: Final = FolderNames()
 class Inode(Attributes):
     """One inode: its attributes, and the records beside them."""
 
-    __slots__ = ("data", "kernel", "names", "opened")
+    __slots__ = ("data", "interim_ns", "kernel", "names", "opened")
 
     def __init__(self, ino: int, attr: Attr) -> None:
         Attributes.__init__(self, ino, attr)  # faster than `super`: a listing makes many
@@ -108,6 +109,7 @@ class Inode(Attributes):
         self.kernel = KernelView()
         self.opened = Opened()
         self.data: FileData | None = None
+        self.interim_ns = 0  # `filetimes.interim` of the last write
 
     def data_in(self, store: Limits) -> FileData:
         """Return the bytes of a file, which has a layout."""
@@ -149,6 +151,7 @@ class Inode(Attributes):
         if end > self.size:
             self.size = end
             self.changed |= Changed.SIZE
+        self.interim_ns = interim(max(self.mtime_ns, self.ctime_ns), now_ns)
         self.mtime_ns = self.ctime_ns = now_ns
         if self.mode & lost_bits:
             self.mode &= ~lost_bits

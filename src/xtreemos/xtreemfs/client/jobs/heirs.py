@@ -118,17 +118,21 @@ class Heirs:
     async def _mark(self, call: ServerCall) -> p.MarkedLocks | None:
         rows = msgspec.convert(call.params["rows"], tuple[p.LockRow, ...])
         ino = rows[0].ino
-        return await self._ask(call, ino, "mrc.marklocks", lambda who: p.MarkLocks(who, ino, rows), p.MarkedLocks)
+        return await self._ask(call, ino, "mrc.marklocks", lambda who: p.MarkLocks(who, ino, rows), p.MarkedLocks, *rows)
 
     async def _check_marked(self, call: ServerCall) -> bool | None:
         marked, line = msgspec.convert(call.params["marked"], p.MarkedLocks), call.params["line"]
         return await self._ask(call, marked.ino, "mrc.checklocks", lambda who: p.CheckLocks(who, marked, line), bool)
 
-    async def _ask(self, call: ServerCall, ino: int, method: str, make: Callable[[p.Who], p.Message], kind: type[T]) -> T | None:
+    async def _ask(
+        self, call: ServerCall, ino: int, method: str, make: Callable[[p.Who], p.Message], kind: type[T], *held: p.LockRow
+    ) -> T | None:
         """Call a file's MRC as the job's user. Return None if the file is gone, or the MRC is of an earlier release."""
         asker = Within(self._operations, call.params["uid"]).asker
         try:
-            return await self._client.session_of(ino).call(asker, ino, method, make, kind, again=True)
+            session = self._client.session_of(ino)
+            with self._client.delegations.holding(session, held):
+                return await session.call(asker, ino, method, make, kind, again=True)
         except FuseError as error:
             if error.errno == errno.ESTALE or getattr(error.__cause__, "code", "") == NoSuchMethod.code:
                 return None

@@ -83,7 +83,8 @@ class LockHolders:
 
         async def offer_at(session: Session) -> set[str]:
             rows = {row: names[key] for row in book.rows(session.mrc) if (key := book.holder_of(row)) in names}
-            return {rows[row] for row in await _requested(session, tuple(rows)) if row in rows} if rows else set()
+            with self._client.delegations.holding(session, rows):
+                return {rows[row] for row in await _requested(session, tuple(rows)) if row in rows} if rows else set()
 
         return set[str]().union(*await asyncio.gather(*map(offer_at, sessions)))
 

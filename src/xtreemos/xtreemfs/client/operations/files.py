@@ -642,23 +642,23 @@ class Files:
         ):
             session = self.client.session_of(inode.ino)
             return self.handles.keeps_locks(session, handle) if handle.lock_owners and not session.valid_ns() else None
-        return self._fsync_later(handle, inode, data, q.pid)
+        return self._fsync_later(handle, inode, data, q.pid, is_datasync=q.datasync)
 
     async def _fsync_stored(self, handle: FileHandle, inode: Inode, data: FileData, thread: int) -> None:
         await self.client.passthrough.tell_stored(self.client.session_of(inode.ino), inode)
         await self._fsync_later(handle, inode, data, thread)
 
-    async def _fsync_later(self, handle: FileHandle, inode: Inode, data: FileData, thread: int) -> None:
+    async def _fsync_later(
+        self, handle: FileHandle, inode: Inode, data: FileData, thread: int, *, is_datasync: bool = False
+    ) -> None:
         if inode.unborn is not None:
             inode.unborn.prepare_sync(inode.ino)
         try:
-            await data.write_back(sync=True)
-            if inode.unborn is not None:
-                inode.unborn.hurry()  # beside the sync of the OSDs, if their write has not included it
-            await data.sync()
-            if inode.unborn is not None:
-                await inode.unborn.settled()
-            await self.client.updates.surely(inode)
+            if is_datasync and data.is_unsynced:
+                await self.client.updates.sync_beside(inode, lambda: _sync_bytes(inode, data))
+            else:
+                await _sync_bytes(inode, data)
+                await self.client.updates.surely(inode)
         except asyncio.CancelledError:
             if handle.errors_synced == data.errors or (thread and is_ending(thread)):
                 raise  # otherwise the call has timed out, and reports the earlier loss instead
@@ -680,6 +680,15 @@ class Files:
     async def _show_true(self, inode: Inode) -> None:
         """Bytes were lost: programs that are told must not go on seeing them in the kernel's pages."""
         await self.client.recall.invalidate(inode.ino, Level.NONE, (), again=False)
+
+
+async def _sync_bytes(inode: Inode, data: FileData) -> None:
+    await data.write_back(sync=True)
+    if inode.unborn is not None:
+        inode.unborn.hurry()  # beside the sync of the OSDs, if their write has not included it
+    await data.sync()
+    if inode.unborn is not None:
+        await inode.unborn.settled()
 
 
 async def _write_inherited(inode: Inode, write: Callable[[h.Go], Awaitable[int]], go: h.Go) -> int:

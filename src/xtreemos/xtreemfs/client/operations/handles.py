@@ -25,6 +25,7 @@ from xtreemos.xtreemfs.client.data.dirty import Span
 from xtreemos.xtreemfs.client.data.file import Planner, truncate_all_or_none
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.session.connection import NONE
+from xtreemos.xtreemfs.client.session.delegations import Place
 from xtreemos.xtreemfs.client.session.locks import Kind
 from xtreemos.xtreemfs.client.session.session import Op, Session, asked_as
 from xtreemos.xtreemfs.errors import LOST
@@ -152,11 +153,13 @@ class Handles:
         for kind, owner in gone:
             if book.has(session.mrc, inode.ino, kind, owner):
                 book.remove(session.mrc, inode.ino, kind, owner)
-                unlocking.append(partial(_unlock, inode.ino, kind, owner))
+                if not self.client.delegations.held(place := Place(session, inode.ino, kind)):
+                    unlocking.append((place, partial(_unlock, inode.ino, kind, owner)))
 
         async def unlock() -> None:
-            for message in unlocking:
-                await session.call(None, inode.ino, "mrc.unlock", message, NONE, again=True)
+            with self.client.delegations.at_server(*(place for place, _message in unlocking)):
+                for _place, message in unlocking:
+                    await session.call(None, inode.ino, "mrc.unlock", message, NONE, again=True)
 
         try:
             await unlock()

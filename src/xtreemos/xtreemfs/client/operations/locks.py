@@ -1,4 +1,4 @@
-"""Operations on file locks: POSIX and OFD locks by range, BSD locks by file; the MRC decides, waits there can be interrupted."""
+"""Operations on file locks: POSIX and OFD locks by range, BSD locks by file. The MRC decides, except under a delegation."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from xtreemos.xtreemfs.client.data.dirty import without
 from xtreemos.xtreemfs.client.operations.attributes import Attrs
 from xtreemos.xtreemfs.client.operations.handles import FileHandle, Handler, Handles
 from xtreemos.xtreemfs.client.session.connection import AGAIN_S, NONE, is_busy, is_session_over
+from xtreemos.xtreemfs.client.session.delegations import Locker, Place
 from xtreemos.xtreemfs.client.session.session import Session, asker
 from xtreemos.xtreemfs.errors import ActorUnknown, errno_of
 from xtreemos.xtreemfs.fuse import model as m
@@ -69,10 +70,17 @@ class Locks:
         handle = self.handles.files.get(q.fh)
         return asker(handle.inode.opened.openers, q, Level.READ) if handle is not None else q
 
+    def _locker(self, q: m.Lock) -> Locker:
+        return q.uid, self._line_of(q)
+
     async def _getlk(self, session: Session, ino: int, q: m.Lock) -> m.LockReply:
-        row = await session.call(
-            self._asker(q), ino, "mrc.testlock", lambda who: p.TestLock(who, _row(ino, q)), _BLOCKER, again=True
-        )
+        wanted = _row(ino, q)
+        place = Place(session, ino, wanted.kind)
+        if self.client.delegations.covering(place, wanted, self._locker(q)):
+            row = self.client.locks.blocker(session.mrc, wanted)
+        else:
+            with self.client.delegations.at_server(place):
+                row = await session.call(self._asker(q), ino, "mrc.testlock", lambda who: p.TestLock(who, wanted), _BLOCKER, again=True)
         if row is None:
             return m.LockReply(fcntl.F_UNLCK)
         return m.LockReply(fcntl.F_WRLCK if row.write else fcntl.F_RDLCK, row.start, row.end, row.pid)
@@ -86,13 +94,49 @@ class Locks:
         ino = handle.inode.ino
         session = self.client.session_of(ino)
         row = _row(ino, q)
+        place = Place(session, ino, row.kind)
         if q.type == fcntl.F_UNLCK:
-            await self._give_back(session, row, q.fh)
+            await self._give_back(place, row, q.fh)
             return
         self._requested(q)
         if self.client.ledger.locker(q.fh) is None:
             self.client.ledger.note_locker(q.fh, self.client.stakes.task_of(q.pid))
         handle.lock_owners.add((row.kind, q.owner))
+        locker = self._locker(q)
+        if self._lenders_of(q.pid) is None and await self._take_here(place, handle, q, locker):
+            return
+        with self.client.delegations.at_server(place):
+            await self._take_at_server(session, handle, q, row)
+            self.client.delegations.note_grant(place, row, locker)
+
+    async def _take_here(self, place: Place, handle: FileHandle, q: m.Lock, locker: Locker) -> bool:
+        """Take a lock under a delegation; False if the MRC has to be asked. FuseError(EAGAIN): another owner here has it."""
+        book, delegations, mrc, row = self.client.locks, self.client.delegations, place.session.mrc, _row(place.ino, q)
+        delegations.request_if_due(place, row, locker, self._asker(q))
+        await delegations.wait_answered(place)
+        if (delegation := delegations.covering(place, row, locker)) is None:
+            return False
+        if book.blocker(mrc, row) is None:
+            await self._catch_up(place.session, handle, q)  # first, so that nothing has to be undone: no other node gets in between
+        is_blocked = book.blocker(mrc, row) is not None
+        if delegations.held(place) is not delegation or not handle.counts or (is_blocked and q.wait):
+            return False
+        book.ask(mrc, row, q.fh)
+        if is_blocked:
+            raise FuseError(errno.EAGAIN)
+        book.add(mrc, row, q.fh)
+        return True
+
+    async def _catch_up(self, session: Session, handle: FileHandle, q: m.Lock) -> None:
+        """Wait until a new holder sees the file as the earlier ones have left it."""
+        await self.client.recall.caught_up(handle.inode)
+        if handle.append:
+            await self.attributes.show_size(session, handle.inode, q)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(HEARD_S):
+                await self.client.locks.all_heard(handle.inode.ino)
+
+    async def _take_at_server(self, session: Session, handle: FileHandle, q: m.Lock, row: p.LockRow) -> None:
         if not await self._ask(session, q, row):
             raise FuseError(errno.EAGAIN)
         had = self.client.locks.within(session.mrc, row)
@@ -101,14 +145,9 @@ class Locks:
             await self.lose_locks(q.fh, handle)
             raise FuseError(errno.EACCES)
         try:
-            await self.client.recall.caught_up(handle.inode)
-            if handle.append:
-                await self.attributes.show_size(session, handle.inode, q)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(HEARD_S):
-                    await self.client.locks.all_heard(ino)
+            await self._catch_up(session, handle, q)
         except (FuseError, asyncio.CancelledError):
-            self.client.locks.remove(session.mrc, ino, row.kind, row.owner, row.start, row.end)
+            self.client.locks.remove(session.mrc, row.ino, row.kind, row.owner, row.start, row.end)
             for one in had:
                 self.client.locks.add(session.mrc, one, q.fh)
             await self._undo(session, q, row)
@@ -165,17 +204,21 @@ class Locks:
         place = row.ino, row.kind, row.owner, row.start, row.end
         await session.call(None, row.ino, "mrc.unlock", lambda who: p.Unlock(who, *place), NONE, again=True)
 
-    async def _give_back(self, session: Session, row: p.LockRow, fh: int) -> None:
+    async def _give_back(self, place: Place, row: p.LockRow, fh: int) -> None:
         """End what an owner has locked in the range of a row. It is not claimed any more from now on: the answer may be lost, and others have it."""
-        book = self.client.locks
-        had = book.within(session.mrc, row)
-        book.remove(session.mrc, row.ino, row.kind, row.owner, row.start, row.end)
-        try:
-            await self._unlock(session, row)
-        except (FuseError, asyncio.CancelledError):
-            for one in had:
-                book.add(session.mrc, one, fh)
-            raise
+        book, delegations, session = self.client.locks, self.client.delegations, place.session
+        if delegations.held(place):
+            book.remove(session.mrc, row.ino, row.kind, row.owner, row.start, row.end)
+            return
+        with delegations.at_server(place):
+            had = book.within(session.mrc, row)
+            book.remove(session.mrc, row.ino, row.kind, row.owner, row.start, row.end)
+            try:
+                await self._unlock(session, row)
+            except (FuseError, asyncio.CancelledError):
+                for one in had:
+                    book.add(session.mrc, one, fh)
+                raise
 
     async def _wait_for(self, session: Session, q: m.Lock, row: p.LockRow) -> bool:
         """Wait for a lock as long as it takes; a signal gives up. A connection that breaks is no reason to give up."""

@@ -18,6 +18,7 @@ class LockBook:
     def __init__(self, ledger: Ledger) -> None:
         """Make it empty; what changes is noted in the ledger, too."""
         self._ledger = ledger
+        self._count = 0
         self._through: dict[tuple[int, Kind, int], int] = {}
         """(inode, kind, owner) -> the handle by which it last asked for a lock, if it has any: closing that one ends what it has."""
         self._files: dict[tuple[str, int, Kind], Spans] = {}
@@ -126,6 +127,7 @@ class LockBook:
         owner = change.owner[1]
         before = file.by_owner.get(change.owner, [])[change.start : change.end]
         file.apply(change)
+        self._count += change.growth
         old, new = ([LockRow(ino, kind, owner, *span) for span in spans] for spans in (before, change.spans))
         self._ledger.change_locks(self._through[ino, kind, owner], old, new)
 
@@ -139,5 +141,16 @@ class LockBook:
             if at == mrc
         )
 
+    def rows_in(self, mrc: str, ino: int, kind: Kind) -> tuple[LockRow, ...]:
+        """Return the locks of one kind in one file."""
+        file = self._files.get((mrc, ino, kind)) or Spans()
+        return tuple(LockRow(ino, kind, owner, *span) for (_mrc, owner), spans in file.by_owner.items() for span in spans)
+
+    def blocker(self, mrc: str, row: LockRow) -> LockRow | None:
+        """Return the first lock of another owner on this mount that is in the way of a request."""
+        file = self._files.get((mrc, row.ino, row.kind)) or Spans()
+        found = next(file.blockers(row.start, row.end, write=row.write, owner=(mrc, row.owner)), None)
+        return LockRow(row.ino, row.kind, found[1][1], *found[0]) if found else None
+
     def __len__(self) -> int:
-        return sum(len(spans) for file in self._files.values() for spans in file.by_owner.values())
+        return self._count

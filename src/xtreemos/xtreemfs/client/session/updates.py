@@ -6,12 +6,14 @@ import asyncio
 import errno
 import itertools
 import logging
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 import msgspec
 
 from xtreemos.fabric.rpc import Peer
+from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.xtreemfs import protocol
 from xtreemos.xtreemfs.client.cache.attributes import Changed
 from xtreemos.xtreemfs.client.cache.inodes import Inode, Inodes
@@ -28,6 +30,11 @@ TELL_S: Final = 4.0
 LOOK_S: Final = 1.0
 """Sizes and times of closed files are told after so long, and so much later at most: or with an fsync, or with the lease, which mostly goes back before."""
 
+FAR_S: Final = 0.005
+SAMPLES: Final = 8
+"""If each of the last so many updates took FAR_S, a round trip costs more than a second update does."""
+TIMES: Final = Changed.MTIME | Changed.CTIME
+
 GIVE_S: Final = 0.2
 TOGETHER_S: Final = 0.05
 """Some wait so much longer, to be given back with others."""
@@ -43,6 +50,8 @@ class Updates:
     def __init__(self, session_of: Callable[[int], Session], start: Callable[[Awaitable[None]], None]) -> None:
         """`start` does something on the side."""
         self._session_of, self._start = session_of, start
+        self._took_s: defaultdict[str, deque[float]] = defaultdict(lambda: deque(maxlen=SAMPLES))
+        """By MRC."""
         self.untold: dict[int, tuple[Inode, float]] = {}
         """Inodes whose changes wait to be told, and when they are, the next one first."""
         self._handle: asyncio.TimerHandle | None = None
@@ -133,21 +142,57 @@ class Updates:
         if inode.voided != voided:
             raise FuseError(errno.ESTALE)
 
-    @staticmethod
-    async def _is_taken(session: Session, inode: Inode, update: Update) -> bool:
+    async def sync_beside(self, inode: Inode, sync: Callable[[], Awaitable[None]]) -> None:
+        """For fdatasync: await `sync` of a file's bytes, and in the same round trip make a new mtime durable. Raises as `surely`.
+
+        Backups and rollbacks take equal times for equal bytes. So the old time must not outlast this call, and the final time must
+        not arrive before the bytes: a snapshot might show it without them. The MRC therefore gets an interim time first.
+        """
+        session, time_ns = self._session_of(inode.ino), inode.interim_ns
+        before = _standing(session, inode)
+        is_far = min(self._took_s[session.mrc], default=0.0) >= FAR_S
+        is_overwritten = _has_only_new_times(inode) and inode.mtime_ns == inode.ctime_ns == time_ns + 1
+        if not (is_far and is_overwritten and session.can(inode.ino, Level.WRITE)):
+            await sync()
+            await self.surely(inode)
+            return
+        update = Update(inode.ino, session.holder.epoch(inode.ino), mtime_ns=time_ns, ctime_ns=time_ns)
+        early = asyncio.create_task(self._is_taken(session, inode, update))
+        try:
+            await sync()
+            is_taken = await early
+        finally:
+            await cancel_all([early])
+        if is_taken and _has_only_new_times(inode) and session.can(inode.ino, Level.WRITE) and _standing(session, inode) == before:
+            self._start(self.now([inode]))
+        else:  # others may have seen the interim time with the old bytes
+            await self.surely(inode)
+
+    async def _is_taken(self, session: Session, inode: Inode, update: Update) -> bool:
         """Send an update; tell whether it came under the lease."""
         inode.give_back_room()
 
         async def message(_peer: Peer) -> Update:
             return inode.as_sent(update)
 
+        began_s = asyncio.get_running_loop().time()
         try:
             await session.tell("mrc.update", message, Attr)
         except FuseError as error:
             if error.errno != errno.ESTALE:
                 raise
             return False
+        self._took_s[session.mrc].append(asyncio.get_running_loop().time() - began_s)
         return True
+
+
+def _has_only_new_times(inode: Inode) -> bool:
+    return inode.unborn is None and inode.changed & ~Changed.ATIME == TIMES
+
+
+def _standing(session: Session, inode: Inode) -> tuple[object, ...]:
+    """Return a value that changes when the connection or the inode's lease is interrupted."""
+    return (session.link.peer, session.suspensions, session.holder.epoch(inode.ino), inode.voided)
 
 
 def _update_of(inode: Inode, epoch: int) -> Update | None:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import itertools
 import time
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 from xtreemos.fabric.rpc import Handler, ServerCall
@@ -14,13 +16,26 @@ from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.errors import FsError, HostileRequest
 from xtreemos.xtreemfs.lease import locks
 from xtreemos.xtreemfs.lease.contention import Contention
-from xtreemos.xtreemfs.lease.locks_model import NO_LENDERS, Lenders
+from xtreemos.xtreemfs.lease.locks_model import DELEGATE, NO_LENDERS, Lenders
+from xtreemos.xtreemfs.lease.model import RECALL_ANSWER_S
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import lockmarks, rights
 from xtreemos.xtreemfs.mrc.machine.model import READ, WRITE, Inode
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.protocol import Inherit
+
+
+@dataclass(frozen=True, slots=True)
+class _Delegation:
+    """The events of one delegation's recall."""
+
+    recalled: asyncio.Event = field(default_factory=asyncio.Event)
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def end(self) -> None:
+        self.recalled.set()
+        self.ended.set()
 
 
 class Locking:
@@ -34,6 +49,8 @@ class Locking:
         self._contention = Contention(self.locks)
         self._requests = itertools.count(1)
         self._waiting: dict[int, asyncio.Future[bool]] = {}
+        self._delegations: dict[tuple[int, str], dict[str, _Delegation]] = {}
+        """By (inode, kind), then by client."""
         self._grace_over = asyncio.Event()
         if not grace:
             self._grace_over.set()
@@ -45,6 +62,8 @@ class Locking:
             "mrc.inherit": self.inherit,
             "mrc.unlock": self.unlock,
             "mrc.testlock": self.testlock,
+            "mrc.delegatelocks": self.delegate,
+            "mrc.returnlocks": self.take_back,
             "mrc.offerlocks": self.offer,
             "mrc.pausedlocks": self.exchange_pauses,
             "mrc.marklocks": self.mark,
@@ -60,6 +79,9 @@ class Locking:
             self._contention.note_gone(event.client, time.monotonic(), forever=event.forever)
         elif isinstance(event, locks.Reclaim):
             self._contention.note_back(event.client, time.monotonic())
+        if isinstance(event, locks.ClientGone | locks.Reclaim):
+            for place in list(self._delegations):
+                self._end_delegation(event.client, place)
         for effect in self.locks.on(event):
             match effect:
                 case locks.Got(request, got):
@@ -93,7 +115,7 @@ class Locking:
     def _check(self, call: ServerCall, client: str, row: p.LockRow, who: p.Who) -> None:
         if self._lockable(call, client, row.ino, who).is_dir and row.kind == "p":
             raise FsError(errno.EINVAL)
-        _check_range(row.start, row.end)
+        _check_row(row)
 
     async def lock(self, call: ServerCall) -> bool:
         """Whether it was got; with `wait` it stays open until it was. Closing the call gives up waiting."""
@@ -109,6 +131,7 @@ class Locking:
     async def _lock(self, call: ServerCall, client: str, m: p.SetLock, lenders: Lenders = NO_LENDERS) -> bool:
         self._core.leasing.require_live(client)
         self._check(call, client, m.row, m.who)
+        await self._recall(call, client, m.row)
         self._check_turn(client, m.row)
         request = next(self._requests)
         future = self._waiting[request] = asyncio.get_running_loop().create_future()
@@ -130,6 +153,54 @@ class Locking:
         elif m.line or not lenders.owners:  # a node of an earlier release restores a job without naming its line
             self._note_grant(m)
         return await self._core.leasing.ordered(got, call)
+
+    async def delegate(self, call: ServerCall) -> None:
+        """Any user who may lock the file may ask. Refused if a grant of these ranges would have to be recorded."""
+        m, client = self._core.opened(call, p.DelegateLocks)
+        self._core.leasing.require_live(client)
+        inode, marks = self._lockable(call, client, m.ino, m.who), self._marks_of(m.ino)
+        for start, end, _write in m.ranges:
+            _check_range(start, end)
+        rows = self.locks.delegable(client, m.ino, m.kind, m.ranges) if inode.is_file else ()
+        is_marked = any(lockmarks.after_grant(marks, row, m.line) != marks for row in rows)
+        if not rows or is_marked or self._contention.is_offering(client, m.ino, time.monotonic()):
+            return
+        self.feed(locks.Delegate(client, rows))
+        delegation = self._delegations.setdefault((m.ino, m.kind), {})[client] = _Delegation()
+        call.send_event(await self._core.leasing.ordered(None, call))
+        await delegation.recalled.wait()
+
+    async def take_back(self, call: ServerCall) -> None:
+        """A client returns only its own delegation, and gets no lock outside it."""
+        m, client = self._core.opened(call, p.ReturnLocks)
+        self._core.leasing.require_live(client)
+        for row in m.rows:
+            _check_row(row)
+        self.feed(locks.Return(client, m.ino, m.kind, m.rows))
+        self._end_delegation(client, (m.ino, m.kind))
+
+    def _end_delegation(self, client: str, place: tuple[int, str]) -> None:
+        if client in (by_client := self._delegations.get(place, {})):
+            by_client.pop(client).end()
+            if not by_client:
+                del self._delegations[place]
+
+    def _delegations_against(self, client: str, row: p.LockRow) -> list[_Delegation]:
+        by_client = self._delegations.get((row.ino, row.kind), {})
+        holders = set(self.locks.holders(client, row)) if by_client else set()
+        return [delegation for other, delegation in by_client.items() if (other, DELEGATE) in holders]
+
+    async def _recall(self, call: ServerCall, client: str, row: p.LockRow) -> None:
+        """Wait for the delegations that are in the way of a request. One that a live client does not return counts as a lock."""
+        if not self._delegations_against(client, row):
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RECALL_ANSWER_S):
+                while delegations := self._delegations_against(client, row):
+                    for delegation in delegations:
+                        delegation.recalled.set()
+                    await delegations[0].ended.wait()
+        self._core.leasing.require_live(self._core.leasing.client_of(call.peer))  # the requester may have gone meanwhile
 
     def _marks_of(self, ino: int) -> lockmarks.Marks:
         return lockmarks.read(self._core.journal.store.kv, ino)
@@ -182,7 +253,7 @@ class Locking:
     async def unlock(self, call: ServerCall) -> None:
         """Give back a range, or all of an owner."""
         m, client = self._core.opened(call, p.Unlock)
-        _check_range(m.start, m.end)
+        _check_row(p.LockRow(m.ino, m.kind, m.owner, m.start, m.end, write=False, pid=0))
         request = next(self._requests)
         done = self._waiting[request] = asyncio.get_running_loop().create_future()
         self.feed(locks.Unlock(client, m.ino, m.kind, m.owner, m.start, m.end, m.all_of_owner, request))
@@ -195,9 +266,16 @@ class Locking:
         m, client = self._core.opened(call, p.TestLock)
         self._check(call, client, m.row, m.who)
         await self._grace_over.wait()
+        await self._recall(call, client, m.row)
         self._check_turn(client, m.row)
         self._check_offers(client, m.row)
         return await self._core.leasing.ordered(self.locks.blocker(client, m.row), call)
+
+
+def _check_row(row: p.LockRow) -> None:
+    if row.owner == DELEGATE:
+        raise HostileRequest("no lock can have such an owner")
+    _check_range(row.start, row.end)
 
 
 def _check_range(start: int, end: int) -> None:
