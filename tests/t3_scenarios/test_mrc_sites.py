@@ -22,10 +22,11 @@ from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.directory import FolderDirectory
 from xtreemos.xtreemfs.errors import CapabilityRefused
-from xtreemos.xtreemfs.model import MrcRecord, Standby, VolumeRecord, make_ino
+from xtreemos.xtreemfs.model import MrcRecord, Standby, VolumePolicy, VolumeRecord, make_ino
 from xtreemos.xtreemfs.mrc.group.member import serve
 from xtreemos.xtreemfs.mrc.server import Options, Server
 from xtreemos.xtreemfs.osd import server as osd_server
+from xtreemos.xtreemfs.protocol_backup import Manifest, Recreate, Recreated
 from xtreemos.xtreemfs.protocol_copies import SetSiteReplicas
 from xtreemos.xtreemfs.protocol_repair import OsdDrain, OsdEmpty, OsdHeal, OsdPull
 from xtreemos.xtreemfs.protocol_standby import Follow
@@ -112,6 +113,21 @@ def test_a_volume_stays_at_its_site_until_it_keeps_replicas_for_readers(tmp_path
             assert not site.traces("n4"), "site b has never read the volume"
 
     with_osds(tmp_path, use, *SITES)
+
+
+def test_a_recovered_volume_is_confined_to_its_site_again(tmp_path):
+    async def use(osds):
+        async with with_head(osds) as (core, site):
+            manifest = Manifest(name="back", owner=site.volume.owner, kind="shared", policy=VolumePolicy(copies=2), site="a")
+            with pytest.raises(RemoteError, match="has no site gone"):
+                await core.client.call("mrc.recreate", Recreate(msgspec.structs.replace(manifest, site="gone")), Recreated)
+            assigned = (await core.client.call("mrc.recreate", Recreate(manifest), Recreated)).record
+            await until(lambda: assigned.id in site.server.core.volumes)
+            made = (await site.client.call("mrc.recreate", Recreate(manifest), Recreated)).record
+            assert (made.id, made.site, made.pending) == (assigned.id, "a", None)
+            assert core.server.core.state.volume_id("back") is None
+
+    with_osds(tmp_path, use, "n2")
 
 
 def test_an_object_server_believes_a_head_only_about_the_volumes_of_its_site(tmp_path):

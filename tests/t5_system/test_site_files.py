@@ -56,6 +56,15 @@ def test_a_sites_volumes_are_backed_up_erased_and_given_up():
         assert volume(grid, "home-bob", "n1")["site"] == "s2"
         grid.out("umask 77; echo RESTIC_PASSWORD=of-this-test > /tmp/secrets", user=None)
         grid.out("xos fs backup data --to /tmp/vault --secrets /tmp/secrets", user=None)
+        recover = "xos fs recover --from /tmp/vault --secrets /tmp/secrets"
+        grid.out("xos fs backup home-bob --to /tmp/vault --secrets /tmp/secrets", user=None)
+        grid.out("xos fs rmvol --force --yes data && xos fs rmvol --force --yes home-bob")
+        grid.out(f"{recover} --all", user=None)
+        assert [volume(grid, name, "n1")["site"] for name in ("data", "home-bob")] == ["s2", "s2"]
+        assert json.loads(grid.out("xos fs disks data --json"))["nodes"] == ["n2"]
+        assert grid.out(f"test -O {DATA}/f && cat {DATA}/f") == "one\n"
+        assert grid.out("test -O ~/f && cat ~/f", user="bob") == "words-of-bob\n"
+        assert "exists at site s2" in grid.out(f"! {recover} data --site core 2>&1", user=None)
         grid.out("xos fs fsck --repair", node="n2", user=None)
         grid.out("xos fs fsck", user=None)
         assert "home-bob" in grid.out("xos vo erase bob --yes")
@@ -63,7 +72,8 @@ def test_a_sites_volumes_are_backed_up_erased_and_given_up():
         grid.out("xos site remove s2 --force")
         eventually(grid, "xos fs quota data 2>&1 | grep 'give the volume up'")
         grid.out("xos fs rmvol --force --yes data")
-        grid.out("xos fs recover data --from /tmp/vault --secrets /tmp/secrets", user=None)
+        assert "no such site" in grid.out(f"! {recover} data 2>&1", user=None)
+        grid.out(f"{recover} data --site core", user=None)
         eventually(grid, f"grep one {DATA}/f")
 
 

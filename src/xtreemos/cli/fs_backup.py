@@ -119,6 +119,9 @@ def recover(
         typer.Option(metavar="PATH", help="Leave out this file or folder, named from the volume's top. Repeatable."),
     ] = None,
     force: Annotated[bool, typer.Option("--force", help="Begin even if the files are longer than the free space.")] = False,
+    site: Annotated[
+        str, typer.Option("--site", metavar="SITE", help="Recover the volume at this site, or at `core`, instead of its own.")
+    ] = "",
     former_vo: FormerVo = "",
     secrets: Secrets = SECRETS,
     as_json: Json = False,
@@ -130,13 +133,15 @@ def recover(
         from xtreemos.node.backup import recovering, repository
 
         of_vo, name = _chosen(vo, volume, everything=everything)
-        if (wanted or without) and everything:
-            raise UsageError("--backup and --without are for one volume", "name that volume instead of --all")
+        if (wanted or without or site) and everything:
+            raise UsageError("--site, --backup and --without are for one volume", "name that volume instead of --all")
         paths = tuple(os.path.normpath(path) for path in without or ())
         if any(path.split("/")[0] in {"", ".", ".."} for path in paths):
             raise UsageError("--without takes a path from the top of the volume", "write for example --without images/disk.img")
         target = repository.load(source, secrets)
-        request = recovering.Request(former_vo or of_vo, name, wanted, partial=partial, removed=removed, without=paths, force=force)
+        request = recovering.Request(
+            former_vo or of_vo, name, wanted, partial=partial, removed=removed, without=paths, force=force, site=site
+        )
         found = recovering.recover(context.node_paths(), of_vo, target, request)
         _exit(_report(found, lambda row: _recovered_line(row, of_vo), as_json=as_json))
 

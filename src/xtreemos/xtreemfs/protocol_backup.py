@@ -42,6 +42,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The names behind the numeric owners, groups and ACL entries of the files."""
     home_disks: str = ""
     """The VO's default for homes, if the volume followed it."""
+    site: str = ""
+    """The site at which the volume lived. Empty for the core nodes, and in backups of releases up to 0.3."""
 
 
 class Describe(Message, frozen=True, array_like=True):
@@ -54,6 +56,7 @@ class Recreate(Message, frozen=True, array_like=True):
     """`mrc.recreate` -> Recreated: make the volume of a manifest, without its quotas, unless it exists. For core nodes.
 
     The manifest's users and groups get numbers, also those who are not members yet. EEXIST: the name belongs to another owner.
+    A site's volume is only assigned: the answer has a pending record and no principals, and the call is repeated at that site.
     """
 
     manifest: Manifest

@@ -50,6 +50,8 @@ class Request(NamedTuple):
     """Paths within the volume that are left out."""
     force: bool = False
     """Begin even if the files' lengths exceed the free space."""
+    site: str = ""
+    """The site of the volume, in place of the one in its backup."""
 
 
 class Recovered(msgspec.Struct, frozen=True):
@@ -126,7 +128,7 @@ class Recovery:
 
     def _recover(self, backup: Backup) -> staging.Plan:
         manifest, request = self._manifest(backup), self._request
-        self._mount.ask("backup.recreate", manifest=manifest)
+        self._mount.ask("backup.recreate", manifest=manifest, site=request.site)
         with staging.opened(self._mount.top / manifest.name) as top, staging.entered(top) as folder:
             plan = staging.plan_of(folder)
             if (

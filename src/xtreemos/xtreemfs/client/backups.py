@@ -12,19 +12,36 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from xtreemos.errors import PermissionRefused, TryLater, Unreachable
+from xtreemos.errors import NotFound, PermissionRefused, TryLater, Unreachable, UsageError
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.vo.sites import CORE_SITE
 from xtreemos.xtreemfs import calls, protocol
 from xtreemos.xtreemfs import protocol_backup as pb
 from xtreemos.xtreemfs import protocol_snapshots as ps
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.volumes import mrcs_for
+from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.errors import VolumeUnknown
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import NOBODY, Principal, VolumeRecord
 
 CALL_S: Final = 30.0
 KNOWN_S: Final = 15.0
+
+
+def check_site(state: State, name: str, site: str) -> None:
+    """Refuse a recovery that would put a volume's files elsewhere than at `site`; "" allows any. Raises UsageError, NotFound."""
+    record = state.volumes.get(name)
+    if record is not None and not record.removed and site not in ("", present := record.site or CORE_SITE):
+        raise UsageError(
+            f"volume {name} is to be recovered at site {site[:64]}, but exists at site {present}",
+            f"remove that volume first, or name it and add --site {present}",
+        )
+    if site not in ("", CORE_SITE) and site not in state.heads:
+        raise NotFound(
+            f"volume {name} is to be recovered at site {site[:64]}, but the VO has no such site with heads",
+            f"create the site first, or name the volume and add --site SITE or --site {CORE_SITE}",
+        )
 
 
 class ManifestIdentities:
@@ -118,7 +135,7 @@ class BackupService:
         ):  # a recovery would believe it
             raise PermissionRefused(f"the metadata server on {record.mrc} describes another volume than {record.name}")
         self._map(record.mrc, manifest.principals, manifest.principals)
-        return manifest
+        return msgspec.structs.replace(manifest, site=record.site)  # a head has no say in that
 
     async def _done(self, call: ServerCall) -> None:
         """Note that a volume {name} is backed up as it was {at} a time."""
@@ -126,24 +143,33 @@ class BackupService:
         await self._ask(record.mrc, "mrc.backedup", lambda _who: pb.BackedUp(record.name, int(call.params["at"])))
 
     async def _recreate(self, call: ServerCall) -> None:
-        """Have the volume of a {manifest}, and show owners by the manifest's numbers."""
+        """Have the volume of a {manifest}, at its own or another {site}, and show owners by the manifest's numbers."""
         manifest = msgspec.convert(call.params["manifest"], pb.Manifest)
+        site = str(call.params["site"]) or manifest.site
+        manifest = msgspec.structs.replace(manifest, site="" if site == CORE_SITE else site)
         await self._synced()
-        state = self._client.directory.state
-        known = state.volumes.get(manifest.name)
+        directory = self._client.directory
+        check_site(directory.state, manifest.name, site)
+        if (known := directory.state.volumes.get(manifest.name)) is None or known.removed:
+            known = await self._create(manifest)
+        await self._wait(manifest.name, lambda now: now.id == known.id and now.pending is None)
+        check_site(directory.state, manifest.name, site)  # a log-in may have been faster, and an older server ignores the site
+        made = await self._recreate_at(known.mrc, manifest)
+        if made.record.id != known.id:
+            raise TryLater(f"volume {manifest.name} was removed in the same moment", "repeat the command")
+        self._map(known.mrc, manifest.principals, made.principals)
+
+    async def _create(self, manifest: pb.Manifest) -> VolumeRecord:
         failure = Unreachable("this VO has no metadata server", "see `xos status`")
-        for mrc in [known.mrc] if known is not None and not known.removed else mrcs_for(state, manifest.name):
+        for mrc in mrcs_for(self._client.directory.state, manifest.name):
             try:
-                made = calls.answer_of(await self._ask(mrc, "mrc.recreate", lambda _who: pb.Recreate(manifest)), pb.Recreated)
+                return (await self._recreate_at(mrc, manifest)).record
             except Unreachable as error:
                 failure = error
-                continue
-            if made.record.mrc != mrc:
-                raise TryLater(f"volume {manifest.name} was made by a log-in in the same moment", "repeat the command")
-            await self._wait(manifest.name, lambda now: now.id == made.record.id)  # noqa: B023  # the loop ends here
-            self._map(mrc, manifest.principals, made.principals)
-            return
         raise failure
+
+    async def _recreate_at(self, mrc: str, manifest: pb.Manifest) -> pb.Recreated:
+        return calls.answer_of(await self._ask(mrc, "mrc.recreate", lambda _who: pb.Recreate(manifest)), pb.Recreated)
 
     async def _limit(self, call: ServerCall) -> None:
         """Set the quota of a volume {name}, or of a {user} in it: {bytes_max, files_max}."""

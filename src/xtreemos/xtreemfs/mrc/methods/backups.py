@@ -14,7 +14,7 @@ from xtreemos.xtreemfs import disks
 from xtreemos.xtreemfs import protocol_backup as pb
 from xtreemos.xtreemfs.calls import message_of
 from xtreemos.xtreemfs.errors import FsError, Untold, VolumeUnknown
-from xtreemos.xtreemfs.model import Principal, VolumeRecord
+from xtreemos.xtreemfs.model import Principal, TopFolder, VolumeRecord
 from xtreemos.xtreemfs.mrc.actors import Audit, is_core
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import schema
@@ -92,6 +92,8 @@ class Backups:
                 f"this VO lets homes be stored on any machine, but volume {record.name} was kept on {manifest.home_disks!r}",
                 f"first set a default with `xos fs disks --homes QUERY`, or type `xos fs disks {record.name} any`",
             )
+        if record.pending is not None:
+            return pb.Recreated(record, ())
         numbers = self._admin.numbers(tuple((row.kind, row.name) for row in manifest.principals))
         principals = tuple(Principal(row.kind, number, row.name) for row, number in zip(manifest.principals, numbers, strict=True))
         return await self._core.leasing.ordered(pb.Recreated(record, principals))
@@ -110,6 +112,8 @@ class Backups:
                 now_s=int(time.time()),
                 policy=msgspec.structs.replace(manifest.policy, quota_bytes=0, quota_files=0),
             )
+            if manifest.site:
+                return await self._admin.assign(record, manifest.site, TopFolder(PRIVATE_MODE, ""))
             (owner,) = self._admin.numbers((("u", manifest.owner),))
             row = core.execute(do.MakeVolume(record, PRIVATE_MODE, owner, owner, time.time_ns()))
             await core.leasing.ordered(None)

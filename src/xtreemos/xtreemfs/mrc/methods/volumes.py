@@ -108,7 +108,7 @@ class Admin:
         if site := self._site_for(m, actor.user):
             if m.kind == "home":
                 await self._assign_checkpoints(call, actor, for_checkpoints(m.who, actor.user), site)
-            return await self._assign(record, site, TopFolder(m.mode & 0o7777, m.group))
+            return await self.assign(record, site, TopFolder(m.mode & 0o7777, m.group))
         row = self._core.execute(do.MakeVolume(record, m.mode & 0o7777, actor.cred.uid, gid, time.time_ns(), bool(m.group)))
         await self._core.leasing.ordered(None)
         return await self.telling.make(row)
@@ -128,15 +128,15 @@ class Admin:
             home = state.volumes.get(f"{HOME_PREFIX}{user}")
             chosen = state.home_sites.get(user, "") if home is None or home.removed else home.site
             return chosen if state.mrcs_at(chosen) else ""
-        if m.site and m.site not in state.heads:
-            raise NotFound(f"VO {self._core.vo} has no site {m.site[:64]} with heads", "see `xos site list`")
-        if m.site and not state.mrcs_at(m.site):
-            raise TryLater(f"no head of site {m.site} runs a metadata server yet", "see `xos status` on a head")
         return m.site
 
-    async def _assign(self, record: VolumeRecord, site: str, top: TopFolder) -> VolumeRecord:
+    async def assign(self, record: VolumeRecord, site: str, top: TopFolder) -> VolumeRecord:
         """Publish a volume for one of a site's metadata servers to create (`mrc.assigned`). Nothing of it is stored here."""
-        servers = sorted(self._core.directory.state.mrcs_at(site))
+        state = self._core.directory.state
+        if site not in state.heads:
+            raise NotFound(f"VO {self._core.vo} has no site {site[:64]} with heads", "see `xos site list`")
+        if not (servers := sorted(state.mrcs_at(site))):
+            raise TryLater(f"no head of site {site} runs a metadata server yet", "see `xos status` on a head")
         record = msgspec.structs.replace(record, site=site, mrc=servers[record.id % len(servers)], pending=top)
         await self._core.directory.put(record)
         return record
@@ -148,7 +148,7 @@ class Admin:
             return
         try:
             record = self.new_record(m.name, actor.user, m.kind, m.policy)
-            await self._assign(
+            await self.assign(
                 msgspec.structs.replace(record, private=self._ask_rules(call, actor, m)), site, TopFolder(m.mode, "")
             )
         except XosError as error:
