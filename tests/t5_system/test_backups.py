@@ -15,6 +15,8 @@ from kits.grid import own_lab, until
 from kits.nats import NatsGrid
 from xtreemos.errors import NotFound, TryLater
 from xtreemos.fabric.kv import Entry, ensure_bucket, open_bucket
+from xtreemos.fabric.stream import api
+from xtreemos.node.sites.backups import COPIED
 from xtreemos.node.vo import backups
 
 STATE = "/var/lib/xtreemos/node"
@@ -72,6 +74,21 @@ def test_a_watcher_that_was_away_sees_a_restored_bucket_that_has_passed_its_revi
                 async with asyncio.timeout(30):
                     alice = await anext(one async for one in events if isinstance(one, Entry) and one.key == "alice")
                 assert alice.value == b"suspended"
+
+    asyncio.run(claim())
+
+
+def test_a_fabric_that_has_lost_its_streams_replaces_no_backup(tmp_path):
+    async def claim():
+        async with NatsGrid(tmp_path / "nats") as grid:
+            fabric = await grid.connect()
+            for name in ("vo", "pub"):
+                await ensure_bucket(fabric, name)
+            made = await backups.back_up(fabric, tmp_path / "backups", "2026-02-01", COPIED)
+            await api(fabric, "STREAM.DELETE.KV_vo")
+            with pytest.raises(NotFound, match="nothing to back up"):
+                await backups.back_up(fabric, tmp_path / "backups", "2026-02-01", COPIED)
+            assert {path.stem for path in made.iterdir()} == {"KV_vo"}
 
     asyncio.run(claim())
 

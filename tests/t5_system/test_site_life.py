@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -78,6 +79,65 @@ def test_a_lost_single_head_is_replaced_and_a_removed_site_returns_to_the_core()
             assert not grid.file(node, SITE_FOLDER).exists()
             assert not grid.pid(node, "nats-server")
         grid.out(f"xos wait {submit(grid, 'n3', '--node n2 -- true')}", node="n3")
+
+
+@pytest.mark.parametrize("heads", [("n3",), ("n3", "n4", "n5")], ids=["one", "three"])
+def test_a_sites_queue_returns_from_its_backup_and_no_suspension_is_undone(heads):
+    with plain_lab(f"queue{len(heads)}", 2 + len(heads)) as grid:
+        create(grid, *heads)
+        wait_on_fabric(grid, "n2", "s1")
+        running, away = (submit(grid, "n2", f"--node {node} -- sleep 1000") for node in ("n2", "n1"))
+        guest, queued = submit(grid, "n1", "--node n2 -- sleep 1000"), submit(grid, "n2", f"--after {running}:any -- true")
+        for node, job in (("n2", running), ("n2", away), ("n1", guest)):
+            wait_running(grid, node, job)
+        as_bob = "cd /; xos run --files none --node n2 -- true"
+        grid.out(as_bob, node="n2", user="bob")
+        assert b"no head of a site" in grid.sh("xos vo backup demo", node="n2", user=None).stderr
+        assert "queue of site s1" in grid.out("xos vo backup demo", node="n3", user=None)
+
+        later = submit(grid, "n1", "--node n2 -- sleep 2000")
+        wait_running(grid, "n1", later)
+        grid.out("xos vo suspend bob && xos fs mkvol new --site s1 && echo kept > /xos/demo/new/f && sync /xos/demo/new/f")
+        for command in (f"xos down && rm -rf {SITE_FOLDER}/alone {SITE_FOLDER}/cluster*", "xos up"):
+            with ThreadPoolExecutor() as pool:
+                for done in [pool.submit(grid.out, command, node=head, user=None, timeout_s=120) for head in heads]:
+                    done.result()
+        until(lambda: "stream not found" in vo_status(grid, "n3").get("site_trouble", ""), "the head names its loss", SETTLE_S)
+        assert b"does not serve" in grid.sh("xos vo backup demo", node="n3", user=None).stderr
+        grid.out("xos vo recover demo", node="n3", user=None, timeout_s=150)
+
+        until(lambda: manager_of(grid), "the site has a manager", SETTLE_S)
+        for node, job in (("n2", running), ("n2", away), ("n1", guest)):
+            wait_running(grid, node, job)
+            assert grid.sh(f"xos kill {job}; xos wait {job}", node=node).returncode == 143
+        grid.out(f"xos wait {queued} {submit(grid, 'n2', '--node n2 -- true')}", node="n2")
+        assert b"has forgotten it" in grid.sh(f"xos wait {later}; xos stat {later}").stdout
+        until(lambda: grid.sh("pgrep -xf 'sleep 2000'", node="n2", user=None).returncode, "the forgotten job is killed", SETTLE_S)
+        assert grid.sh(as_bob, node="n2", user="bob").returncode
+        assert grid.out("cd /xos/demo/new && echo more >> f && sync f && cat f", node="n2") == "kept\nmore\n"
+
+
+def test_a_single_head_returns_from_a_copy_of_its_directory():
+    state = "/var/lib/xtreemos/node"
+    with plain_lab("copy", 3) as grid:
+        create(grid, "n2")
+        wait_on_fabric(grid, "n3", "s1")
+        until(
+            lambda: not grid.sh("xos fs mkvol gen --site s1; cd /xos/demo/gen && echo g > g && sync g").returncode,
+            "a volume",
+            SETTLE_S,
+        )
+        job = submit(grid, "n3", "--node n3 -- sleep 1000")
+        wait_running(grid, "n3", job)
+        grid.out(f"set -e; xos vo backup demo; xos down; cp -a {state} {state}.copy; xos up", node="n2", user=None, timeout_s=120)
+        until(lambda: manager_of(grid), "the site has a manager", SETTLE_S)
+        assert grid.sh(f"xos kill {job}; xos wait {job}", node="n3").returncode == 143
+        put_back = f"set -e; xos down; rm -r {state}; mv {state}.copy {state}; rm -r {SITE_FOLDER}/alone"
+        grid.out(f"{put_back}; xos up; xos vo recover demo", node="n2", user=None, timeout_s=150)
+        until(lambda: manager_of(grid), "the site has a manager again", SETTLE_S)
+        assert grid.sh(f"xos wait {job}", node="n3").returncode == 143
+        grid.out(f"xos wait {submit(grid, 'n3', '--node n3 -- true')}", node="n3")
+        assert grid.out("cat /xos/demo/gen/g", node="n3") == "g\n"
 
 
 def test_a_head_relays_for_its_nodes_and_a_node_that_leaves_the_site_finishes_its_jobs():

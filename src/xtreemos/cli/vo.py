@@ -305,10 +305,11 @@ def revoke(
 
 @app.command()
 def backup(name: Annotated[str, typer.Argument(metavar="VO", help="The VO to back up.")], as_json: Json = False) -> None:
-    """Back up now what a VO has in the fabric (root of a core node); it is also done every night."""
+    """Back up now what a VO has in the fabric (root of a core node), or a site's queue (root of a head); it is also done every night."""
     context.guarded(context.need_root)
     answer = context.run(context.admin_call("vo.backup", {"vo": name}))
-    _print(answer, as_json, f"VO {name} is backed up in {answer['folder']}")
+    what = f"the queue of site {answer['site']}" if "site" in answer else f"VO {name}"
+    _print(answer, as_json, f"{what} is backed up in {answer['folder']}")
 
 
 @app.command()
@@ -317,10 +318,11 @@ def recover(
     day: Annotated[str | None, typer.Option(metavar="YYYY-MM-DD", help="Which backup of this node; the last one by default.")] = None,
     as_json: Json = False,
 ) -> None:
-    """Bring back what the fabric lost of a VO (root of a core node); what it still has stays as it is."""
+    """Bring back what the fabric lost of a VO (root of a core node or a head); what it still has stays as it is."""
     context.guarded(context.need_root)
     answer = context.run(context.admin_call("vo.recover", {"vo": name, "day": day}, timeout_s=None))
-    _print(answer, as_json, f"what the fabric lacked of VO {name} is back, as it was on {answer['day']}")
+    then = f"; site {answer['site']} serves once a head has copied the registry from a core node" if "site" in answer else ""
+    _print(answer, as_json, f"what the fabric lacked of VO {name} is back, as it was on {answer['day']}{then}")
 
 
 @app.command()

@@ -14,7 +14,7 @@ import json
 import logging
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -31,13 +31,13 @@ HEARD_S = 1.0
 logger = logging.getLogger(__name__)
 
 
-async def backup(fabric: Fabric, folder: Path) -> list[str]:
-    """Write every stream of the account to `folder` (NAME.json, NAME.snapshot); returns their names.
+async def backup(fabric: Fabric, folder: Path, without: Collection[str] = ()) -> list[str]:
+    """Write the account's streams, except `without`, to `folder` (NAME.json, NAME.snapshot); returns their names.
 
     Each stream is whole by itself; nobody should write meanwhile if they must fit together. For the service role.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    names = await stream_names(fabric)
+    names = [name for name in await stream_names(fabric) if name not in without]
     for name in names:
         await _backup_one(fabric, name, folder)
     return names

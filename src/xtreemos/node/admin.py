@@ -58,6 +58,7 @@ from xtreemos.node.people.oversight import Oversight
 from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.people.sshd import SshDoors
 from xtreemos.node.services.exposing import Ingress
+from xtreemos.node.sites import backups as site_backups
 from xtreemos.node.sites.service import Sites
 from xtreemos.node.supervisor.last_words import last_error
 from xtreemos.node.supervisor.supervise import read_pids
@@ -313,10 +314,18 @@ class Admin(Component):
             raise UsageError(f"this is no core node of VO {runtime.vo}", "say it on one: see `xos vo resource list`")
         return runtime
 
+    def _head_runtime(self, call: ServerCall) -> VoRuntime:
+        runtime = self._runtime(call)
+        if not runtime.is_head:
+            raise UsageError(f"this is no core node of VO {runtime.vo}, and no head of a site", "`xos site list` names them")
+        return runtime
+
     async def _vo_backup(self, call: ServerCall) -> Any:
-        """`vo.backup {vo}` of root: backs up at once what a VO has in the fabric."""
-        runtime = self._core_runtime(call)
-        folder = await backups.back_up(runtime.fabric, self.node.paths.backups(runtime.vo), time.strftime("%Y-%m-%d"))
+        """`vo.backup {vo}` of root: backs up at once what a VO has in the fabric of this core node or head."""
+        runtime, day = self._head_runtime(call), time.strftime("%Y-%m-%d")
+        if runtime.secrets is None:
+            return {"vo": runtime.vo, "site": runtime.site, "folder": str(await site_backups.back_up(runtime, day))}
+        folder = await backups.back_up(runtime.fabric, self.node.paths.backups(runtime.vo), day)
         return {"vo": runtime.vo, "folder": str(folder)}
 
     def _schedule(self, call: ServerCall) -> Schedule:
@@ -345,7 +354,9 @@ class Admin(Component):
 
     async def _vo_recover(self, call: ServerCall) -> Any:
         """`vo.recover {vo, day?}` of root: brings back what the fabric lost of a VO, from this node's backup of `day` (nil: the last one)."""
-        runtime = self._core_runtime(call)
+        runtime = self._head_runtime(call)
+        if runtime.secrets is None:
+            return {"vo": runtime.vo, "site": runtime.site, "day": await site_backups.recover(runtime, call.params.get("day"))}
         folder = self.node.paths.backups(runtime.vo)
         return {"vo": runtime.vo, "day": await backups.recover(runtime.fabric, folder, call.params.get("day"))}
 

@@ -66,6 +66,10 @@ CASES = {
     "xos fs osds": (report(files=files.report(State(), {"c1": Health(files=FileCounts(unreachable=1))}, 0)), {"files": "fail"}),
     "xos vo renew demo": (report(authority_left_s=DAY_S, is_authority_ending=True), {"certificates": "warn"}),
     "xos vo backup demo": (report(core({"c2": HeadReport(backup_age_s=3 * DAY_S)})), {"backups": "warn"}),
+    "h1 has not backed up the queue of site far": (
+        report(head=HeadReport(site=SiteState(up={"h1": []}), backup_age_s=3 * DAY_S)),
+        {"backups": "warn"},
+    ),
     "xos fs backups": (report(core(backups=[NightlyBackup(has_failed=True)])), {"backups": "warn"}),
     "xos fs rmbackups": (report(core(backups=[NightlyBackup(disk_percent=85)])), {"backups": "warn"}),
     "--every night": (report(files=msgspec.structs.replace(FILES, oldest_backup_s=3 * DAY_S)), {"backups": "warn"}),

@@ -15,7 +15,7 @@ DAYS = [f"2026-01-0{day}" for day in range(1, 8)]
 
 @pytest.mark.parametrize(("error", "left"), [(Unreachable("away"), DAYS), (OSError(errno.ENOSPC, "full"), DAYS[1:])])
 def test_failures_free_their_space_and_a_full_disk_costs_only_the_oldest_backup(tmp_path, monkeypatch, error, left):
-    async def fail(_fabric, half):
+    async def fail(_fabric, half, _without):
         half.mkdir()
         raise error
 

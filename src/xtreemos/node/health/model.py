@@ -41,7 +41,7 @@ class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
 
     troubles: list[str] = []
     backup_age_s: Count | None = None
-    """On a core node: the age of its newest backup of members and jobs, or without one the time since it joined."""
+    """The age of this node's newest backup of its fabric, or without one the time since it became a core node or a head."""
     site: SiteState | None = None
     """None unless the node runs the job manager and can read the queue."""
 

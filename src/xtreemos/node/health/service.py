@@ -28,6 +28,7 @@ from xtreemos.node.files.directory import names_of
 from xtreemos.node.health import local, troubles, verdict
 from xtreemos.node.health.model import HeadReport, NightlyBackup, Report, SiteState
 from xtreemos.node.jobs.service import guarded
+from xtreemos.node.sites import backups as site_backups
 from xtreemos.node.vo import authority, backups
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.model import PublicNode
@@ -107,6 +108,8 @@ class Health(Component):
         if runtime.secrets is not None and runtime.node in runtime.nodes:
             since_at = backups.newest_at(self._node.paths.backups(runtime.vo)) or runtime.nodes[runtime.node].joined_at
             age_s = max(0, int(time.time() - since_at))
+        elif runtime.secrets is None and runtime.is_head:
+            age_s = max(0, int(time.time() - site_backups.newest_at(runtime)))
         try:
             site = await asyncio.wait_for(_site_state(runtime), MANAGER_S)
         except (XosError, TimeoutError) as error:

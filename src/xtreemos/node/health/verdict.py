@@ -259,13 +259,16 @@ class _Verdict:
         return summary
 
     def _registry_backups(self) -> str:
+        for name, site in self._facts.sites.items():
+            what = "members and jobs" if name == CORE_SITE else f"the queue of site {name}"
+            for node, one in site.reports.items():
+                if one.backup_age_s is not None and one.backup_age_s > BACKUP_LATE_S:
+                    text = f"{node} has not backed up {what} for {span(one.backup_age_s)}"
+                    self._add("backups", "warn", text, f"run `xos vo backup {self._facts.vo}` there")
         reports = self._facts.sites[CORE_SITE].reports
         ages = {node: one.backup_age_s for node, one in reports.items() if one.backup_age_s is not None}
         for node, age_s in ages.items():
             self._figure("core_backup_age_seconds", age_s, core=node)
-            if age_s > BACKUP_LATE_S:
-                text = f"{node} has not backed up members and jobs for {span(age_s)}"
-                self._add("backups", "warn", text, f"run `xos vo backup {self._facts.vo}` there")
         return f"{span(min(ages.values()))} without a backup" if ages else "unknown"
 
     def _file_backups(self) -> str:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import AsyncGenerator, Collection
 from typing import Final
 
-from xtreemos.fabric.kv import Deleted, Entry, Store
+from xtreemos.fabric.kv import Deleted, Entry, Store, WatchEvent
 
 LOCAL: Final = "local."
 """Keys with this prefix belong to the site, and are neither copied nor deleted."""
@@ -49,3 +50,23 @@ async def wait_complete(bucket: Store) -> None:
             async for event in events:
                 if isinstance(event, Entry):
                     return
+
+
+async def across_copies(events: AsyncGenerator[WatchEvent, None], known: Collection[str]) -> AsyncGenerator[WatchEvent, None]:
+    """Pass on a watch of a site's bucket, but report a missing key as deleted only when the bucket is complete.
+
+    After a recovery the bucket is filled anew while nodes watch it. `known` are the keys that the reader has from an earlier watch.
+    """
+    missing, is_synced = set(known), False
+    async with contextlib.aclosing(events):
+        async for event in events:
+            if isinstance(event, Deleted) and not event.revision:  # a resync has not found it; `Synced` follows
+                missing.add(event.key)
+                continue
+            if isinstance(event, Entry | Deleted):
+                missing.discard(event.key)
+            else:
+                is_synced = True
+            while missing and is_synced and COMPLETE_KEY not in missing:
+                yield Deleted(missing.pop(), 0)
+            yield event

@@ -41,6 +41,8 @@ class HeadFiles:
         self._consent = vo_folder / "head-consent.json"
         self.folder = vo_folder / "site"
         self._record = self.folder / "head.secret"
+        self.backups = self.folder / "backups"
+        """They are deleted with the keys, so no queue is restored into a later fabric of the site."""
         self.server_config = self.folder / "nats.conf"
         """The supervisor runs the server while this file exists."""
 
@@ -76,6 +78,13 @@ class HeadFiles:
         """Store the head's record."""
         self.folder.mkdir(mode=0o700, exist_ok=True)
         write_atomically(self._record, formats.to_json(record))
+
+    def saved_at(self) -> float:
+        """Return when the head's record was stored; 0 if there is none."""
+        try:
+            return self._record.stat().st_mtime
+        except FileNotFoundError:
+            return 0
 
     def delete(self) -> None:
         """Delete the keys and everything that the stopped server has stored."""

@@ -31,7 +31,7 @@ from xtreemos.node.context import Node
 from xtreemos.node.core import certificate, replacing
 from xtreemos.node.core.disk import FabricDisk
 from xtreemos.node.files.servers import replace_signing_keys
-from xtreemos.node.sites import copying, server
+from xtreemos.node.sites import backups, copying, server
 from xtreemos.node.sites.connecting import connect_as_head
 from xtreemos.node.sites.files import HeadFiles, HeadRecord
 from xtreemos.node.vo.runtime import VoRuntime, connect_system
@@ -106,6 +106,7 @@ class Head:
                 await fabric.subscribe(subjects.AILMENT_FILTER, self._answer_ailment, queue=subjects.CDA_QUEUE)
                 await runtime.synced.wait()
                 tasks.create_task(runtime.serve_manager(vo).run())
+                tasks.create_task(backups.back_up_for_ever(runtime))
                 await self._push_for_ever(system, record.keys)
 
     async def _patiently(self, step: str, work: Callable[[], Awaitable[T]]) -> T:

@@ -1,4 +1,5 @@
-"""Nightly backups of what a VO has in the fabric: members, sessions, revocations, detached jobs. Each core node keeps its own.
+"""Nightly backups of what a VO has in the fabric: members, sessions, revocations, detached jobs. Each core node keeps its own,
+and each head keeps those of its site's fabric.
 
 A damaged or cut file of JetStream can cost a whole stream, on all servers, whatever is acknowledged (notes on Jepsen's report on
 2.12.1); so there is a copy that no server writes to. Bringing it back is `recover`, by the operator's word only: what was decided
@@ -14,6 +15,7 @@ import errno
 import logging
 import shutil
 import time
+from collections.abc import Collection
 from pathlib import Path
 from typing import Never
 
@@ -48,20 +50,21 @@ def _remove(folder: Path, *, keep: int) -> None:
         shutil.rmtree(path, ignore_errors=True)  # what a broken disk keeps goes at the next try
 
 
-async def back_up(fabric: Fabric, folder: Path, day: str) -> Path:
+async def back_up(fabric: Fabric, folder: Path, day: str, without: Collection[str] = ()) -> Path:
     """Make the backup of a day, in place of one that is there, and drop those beyond KEPT.
 
     A failure leaves all others, except that a full disk costs the one that this backup would have replaced: the next try has its room.
 
     Raises:
-        TryLater: the disk does not take it. Unreachable, ApiError: the fabric does not give it.
+        TryLater: the disk does not take it. Unreachable, ApiError: the fabric does not give it. NotFound: it is empty.
     """
     half, done = folder / f"{day}{HALF}", folder / day
     async with _writing:
         keep = KEPT
         try:
             _remove(folder, keep=keep)
-            await backup(fabric, half)
+            if not await backup(fabric, half, without):  # an empty backup would replace the one that is needed now
+                raise NotFound("the fabric has lost its data, so there is nothing to back up", "see `xos vo recover`")
             if done.exists():
                 shutil.rmtree(done)
             half.rename(done)
@@ -74,7 +77,7 @@ async def back_up(fabric: Fabric, folder: Path, day: str) -> Path:
     return done
 
 
-async def back_up_for_ever(fabric: Fabric, folder: Path) -> Never:
+async def back_up_for_ever(fabric: Fabric, folder: Path, without: Collection[str] = ()) -> Never:
     """See to it that there is a backup of each day."""
     while True:
         await asyncio.sleep(LOOK_S)
@@ -82,12 +85,12 @@ async def back_up_for_ever(fabric: Fabric, folder: Path) -> Never:
         if day in _names(folder):
             continue
         try:
-            await back_up(fabric, folder, day)
+            await back_up(fabric, folder, day, without)
         except XosError as error:
-            log.warning("no backup of %s yet: %s", folder.name, error.line())
+            log.warning("no backup in %s yet: %s", folder, error.line())
 
 
-async def recover(fabric: Fabric, folder: Path, day: str | None) -> str:
+async def recover(fabric: Fabric, folder: Path, day: str | None, copies: int | None = None) -> str:
     """Bring back the streams that the fabric does not have, as they were on `day` (None: the last one); return the day.
 
     Raises:
@@ -95,9 +98,9 @@ async def recover(fabric: Fabric, folder: Path, day: str | None) -> str:
     """
     names = _names(folder)
     if not names:
-        raise NotFound(f"there is no backup in {folder}", "look on the other core nodes")
+        raise NotFound(f"there is no backup in {folder}", "look on the other core nodes, or on the other heads of a site")
     if day is not None and day not in names:
         raise NotFound(f"this node has no backup of {day[:40]!r}", f"it has {', '.join(names)}")
     chosen = day or names[-1]
-    await restore_grown([(fabric, folder / chosen)], copies=copies_possible(fabric))
+    await restore_grown([(fabric, folder / chosen)], copies=copies or copies_possible(fabric))
     return chosen

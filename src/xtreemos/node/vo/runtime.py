@@ -505,6 +505,7 @@ class VoRuntime:
         pub = await open_bucket(self.fabric, subjects.PUBLIC_BUCKET, follow=not self.is_head)
         if self.site != CORE_SITE:
             await copying.wait_complete(pub)
+            return copying.across_copies(pub.watch_and_serve(), self.public)
         return pub.watch_and_serve()
 
     async def _was_revoked(self, key: str, record: Revocation) -> None:

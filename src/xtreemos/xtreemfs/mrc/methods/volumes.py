@@ -148,9 +148,7 @@ class Admin:
             return
         try:
             record = self.new_record(m.name, actor.user, m.kind, m.policy)
-            await self.assign(
-                msgspec.structs.replace(record, private=self._ask_rules(call, actor, m)), site, TopFolder(m.mode, "")
-            )
+            await self.assign(msgspec.structs.replace(record, private=self._ask_rules(call, actor, m)), site, TopFolder(m.mode, ""))
         except XosError as error:
             log.info("volume %s is created at its first use: %s", m.name, error)
 
