@@ -103,7 +103,7 @@ def test_a_file_that_is_written_during_an_early_listing_is_read_whole(grid):
         assert (grid.paths[FAR] / "busy/out/log").read_bytes() == b"lineline"
 
 
-def test_one_recall_of_an_unused_lease_frees_the_others(grid):
+def test_one_recall_of_an_unused_lease_frees_the_others_but_not_the_root(grid):
     names = [f"shared/d{n // 20}/f{n % 20}" for n in range(60)]
     write(grid, dict.fromkeys(names, b"old"))
     settle(grid, "shared")
@@ -116,8 +116,11 @@ def test_one_recall_of_an_unused_lease_frees_the_others(grid):
     for folder in range(3):
         assert not (grid.paths[FAR] / f"shared/d{folder}/missing").exists()
     assert leases() > 60
+    assert not (grid.paths[FAR] / "late").exists()
     write(grid, {names[0]: b"newer"})
     wait_for(lambda: leases() <= 5, "the release of the unused leases")
+    write(grid, {"late": b""})
+    assert (grid.paths[FAR] / "late").exists()
     before = counts(grid)
     assert not (grid.paths[FAR] / "shared/d0/other").exists()
     assert (grid.paths[FAR] / names[0]).stat().st_size == 5

@@ -397,7 +397,7 @@ class Peer:
 
     @property
     def trip_s(self) -> float:
-        """The network's round trip, which busy processes do not lengthen; 0 on a Unix socket. Linux only."""
+        """The network's round trip, which busy processes do not lengthen; 0 on a Unix socket and on macOS."""
         return self._link.trip_s if isinstance(self._link, StreamLink) else 0.0
 
     @property

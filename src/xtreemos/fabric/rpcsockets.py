@@ -69,6 +69,8 @@ def bear_stalls(sock: socket.socket) -> None:
 
 def shortest_trip_s(sock: socket.socket) -> float:
     """Return the shortest round trip that Linux has measured on a connection in the last five minutes; 0 if it is unknown."""
+    if not hasattr(socket, "TCP_INFO"):  # macOS
+        return 0.0
     try:
         microseconds: int = _MIN_RTT.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.size))[0]
     except (OSError, struct.error):  # it has ended, is no TCP, or the kernel lacks the field

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from xtreemos.xtreemfs.protocol_ahead import SMALL_FILE_BYTES
+
 CREDIT_MAX: Final = 256.0
 """So many files may be fetched for nothing before the batches pause."""
 HIT: Final = 4.0
@@ -30,9 +32,9 @@ class Batching:
         self._credit = min(self._credit + MISS, CREDIT_MAX)
         return goes_on and self._credit > 0
 
-    def note_batch(self, count: int) -> None:
-        """Note that so many files came beside the wanted one."""
-        self._credit -= count
+    def note_batch(self, count: int, total_bytes: int = 0) -> None:
+        """Note that so many files came beside the wanted one. The larger files of a distant batch count by their size."""
+        self._credit -= max(count, total_bytes / SMALL_FILE_BYTES)
 
     def note_hit(self, thread: int) -> None:
         """Note the open of a file that a batch has brought."""

@@ -119,7 +119,9 @@ class Planner:
             self._furthest = self._planned = end
         if self._streak < STREAM_READS:
             return range(0)
-        self.window_bytes = min(max(self.window_bytes * 2, BLOCK_BYTES), window_bytes_max)
+        doubled = min(max(self.window_bytes * 2, BLOCK_BYTES), WINDOW_BYTES_MAX)
+        earned = self.window_bytes + length if self.window_bytes >= WINDOW_BYTES_MAX else 0  # bounds the waste of an early close
+        self.window_bytes = min(max(doubled, earned), window_bytes_max)
         begin = max(self._planned, end) // BLOCK_BYTES * BLOCK_BYTES
         if begin < self._planned:
             begin += BLOCK_BYTES

@@ -81,7 +81,8 @@ class Batches:
             self.handles.batching.note_batch(1)
             return
         files = [file for grant in answer.files if (file := self._take(session, grant, q, asked_at)) is not None]
-        self.handles.batching.note_batch(sum(file is not inode for file in files))
+        sizes = [file.size for file in files if file is not inode]
+        self.handles.batching.note_batch(len(sizes), sum(sizes))
         reading = self._begin_reading(session, files)
         page = answer.listing
         await self.handles.take_names(session, folder.ino, page, asked_at, changes)

@@ -21,9 +21,10 @@ from xtreemos.xtreemfs.client.cache.frontier import FAR_S, Frontier, Guess, page
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.session.ahead_rules import is_shared
-from xtreemos.xtreemfs.client.session.connection import patient
+from xtreemos.xtreemfs.client.session.connection import patient, unless
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.fuse import model as m
+from xtreemos.xtreemfs.fuse.constants import ROOT_ID
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import Level
 from xtreemos.xtreemfs.protocol import ListedEntry
@@ -31,6 +32,7 @@ from xtreemos.xtreemfs.protocol import ListedEntry
 log = logging.getLogger(__name__)
 KEEP_S: Final = 10.0
 AVOID_S: Final = 30.0
+WAIT_S: Final = 30.0  # a listing is not cancelled with the program that caused it
 ListPage = Callable[[Session, int, m.Request, int], Awaitable[Sequence[ListedEntry]]]
 """Fetches and caches at most so many entries of a folder."""
 
@@ -41,6 +43,7 @@ class Early:
 
     session: Session
     ino: int
+    uid: int
     task: asyncio.Task[None] | None = None
     """Set until the answer has come."""
     leased: Sequence[int] = ()
@@ -67,7 +70,8 @@ class Prefetch:
         early = self.folders.get(ino)
         if early is None and self._may_list(session, ino):
             early = self._begin(session, ino, q, None)
-        if early is None or (task := early.task) is None:
+        # Another user's listing may be waiting for that user's ticket.
+        if early is None or early.uid != q.uid or (task := early.task) is None:
             return False
         await patient(lambda: asyncio.wait({task}))
         self.note_use(ino, q)
@@ -112,7 +116,7 @@ class Prefetch:
                 self._begin(session, guess.ino, q, guess)
 
     def _begin(self, session: Session, ino: int, q: m.Request, guess: Guess | None) -> Early:
-        early = self.folders[ino] = Early(session, ino)
+        early = self.folders[ino] = Early(session, ino, q.uid)
         early.task = asyncio.create_task(self._list(early, q, guess, page_entries(session.link.trip_s)))
         self._client.start(early.task)
         return early
@@ -121,7 +125,7 @@ class Prefetch:
         frontier = self._frontiers[early.session, q.uid]
         rows: Sequence[ListedEntry] = ()
         try:
-            rows = await self._list_page(early.session, early.ino, q, count)
+            rows = await unless(lambda age_s: age_s > WAIT_S, self._list_page(early.session, early.ino, q, count))
         except FuseError as error:  # a program that needs the folder asks again, and gets the error
             log.debug("folder %x is not listed early: %s", early.ino, error)
         finally:
@@ -145,6 +149,8 @@ class Prefetch:
             if self._above.get(ino) is early:
                 del self._above[ino]
         for ino in (early.ino, *early.leased):
+            if self._client.node_of(ino) == ROOT_ID:  # it only seems idle: the kernel has the root without a look-up
+                continue
             inode = self._client.inodes.get(ino) if ino not in self.folders and ino not in self._above else None
             if inode is not None and inode.is_idle and early.session.holder.level(ino) == Level.READ:
                 self._client.releases.give_later(inode)
