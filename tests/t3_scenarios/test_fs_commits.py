@@ -46,7 +46,8 @@ print(commits)
 def grid():
     """The first mount is far from the servers."""
     one = FsGrid(osds=1, mounts=2, policy=VolumePolicy(ahead=True))
-    one.mounts[0].words[0] = "kits.late_mount"
+    one.mounts[0].words[0] = "kits.far_mount"
+    one.paths[0].with_suffix(".trips").touch()
     with one:
         one.mounts[0].begin_keeping()
         yield one

@@ -15,7 +15,7 @@ from kits.mrc import run, until
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.operations.table import Operations
-from xtreemos.xtreemfs.client.session import delegations
+from xtreemos.xtreemfs.client.session import delegations, updates
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.lease.locks_model import DELEGATE
@@ -109,6 +109,52 @@ def test_a_lock_that_a_mount_has_granted_keeps_other_nodes_out(tmp_path, monkeyp
         await a.close(1)
         assert await b.lock(1, WRITE)
         assert not await a.lock(1, READ)
+
+    with_nodes(tmp_path, work)
+
+
+def test_a_lock_wakes_a_dormant_session_whoever_grants_it(tmp_path):
+    async def work(_grid, a, _b):
+        dormancy = a.ops.client.session_of(a.ino).dormancy
+        for _turn in range(delegations.REPEATS + 3):
+            dormancy.is_dormant = True
+            assert await a.lock(1, WRITE)
+            assert not dormancy.is_dormant
+
+    with_nodes(tmp_path, work)
+
+
+def test_a_late_interim_time_does_not_replace_the_final_one(tmp_path, monkeypatch):
+    monkeypatch.setattr(updates, "FAR_S", 0)
+
+    async def work(grid, ops, root):
+        made = await ops.create(m.Create(1, root, ALICE, ALICE, 0, os.O_RDWR, 0o666, 0, 0, b"f"))
+        client, inode = ops.client, ops.client.inodes.get(made.entry.nodeid)
+        inode.note_write(0, inode.mtime_ns + 1000)
+        await asyncio.gather(client.updates.surely(inode), client.updates.sync_beside(inode, lambda: asyncio.sleep(0)))
+        assert grid.server.core.state.inode(inode.ino).mtime_ns == inode.mtime_ns
+
+    run(tmp_path, lambda grid: with_mount(grid, lambda ops, root: work(grid, ops, root)))
+
+
+@pytest.mark.log_warnings("does not answer|was given to others")
+@pytest.mark.parametrize(("mine", "theirs"), [(READ, [READ]), (WRITE, [READ]), (READ, [READ, WRITE])])
+def test_an_absent_delegate_loses_only_conflicting_locks_across_a_restart(tmp_path, mine, theirs):
+    async def work(grid, a, b):
+        await a.get_delegation()
+        await a.lock(1, mine)
+        back, session = asyncio.Event(), a.ops.client.session_of(a.ino)
+        a.ops.client.gate_sessions(lambda _mrc, _peer: back.wait())
+        a.link.drop()
+        grid.server.worker.lapsed(session.client)
+        for kind in (*theirs, UNLOCK):
+            assert await b.lock(1, kind)
+        await grid.stop()
+        await grid.start()
+        await grid.again(grid._clients[0])
+        back.set()
+        await a.link.wait_up()
+        assert a.ops.client.locks.is_lost(a.ino, {("p", 1)}) == (WRITE in {mine, *theirs})
 
     with_nodes(tmp_path, work)
 

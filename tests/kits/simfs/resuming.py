@@ -70,7 +70,7 @@ class ResumingMrc(SimMrc):
         for command in (do.Begin(0), *self.absences.carry_over()):
             self.journal.execute(command)
         table = Table(self.now_s(), sessions=self.store.sessions, lapsed=self.absences.absent_s(0), writers=writers)
-        return table, lk.Locks(grace=self.store.sessions, lapsed=self.absences.lockers())
+        return table, lk.Locks(grace=self.store.sessions, lapsed=self.absences.lockers(), kept=self.absences.kept())
 
     def _opened(self, effect: tm.Opened) -> None:
         if effect.new:
@@ -83,7 +83,7 @@ class ResumingMrc(SimMrc):
         super()._lapsed(effect)
 
     def _contested(self, effect: lk.Contested) -> None:
-        if (command := self.absences.contest(effect.client, effect.ino)) is not None:
+        if (command := self.absences.contest(effect.client, effect.ino, effect.kept)) is not None:
             self.journal.execute(command)
 
     def _request(self, link: Any, message: Any) -> None:

@@ -51,6 +51,7 @@ DELEGATED_SPANS_MAX = 256
 """Of one delegation, with the locks that it replaces, and with the pieces into which others cut it after its session has expired."""
 LOCKED_FILES_MAX = 100_000
 """Files of which it is remembered that they were locked since a restart. Beyond that, clients that are still absent lose their locks."""
+_KINDS: tuple[Literal["p", "b"], ...] = ("b", "p")
 
 
 @dataclass(slots=True, eq=False)
@@ -115,9 +116,13 @@ class Locks:
     """See the module. `grace`: clients from before a restart. If there are any, requests wait until GraceOver; reclaims and unlocks do not.
 
     `lapsed`: clients that had expired with locks before the restart, each with the inodes that were `Contested` since.
+    `kept`: what they can still claim in those inodes.
     """
 
-    def __init__(self, *, grace: Iterable[str] = (), lapsed: Mapping[str, Collection[int]] | None = None) -> None:
+    def __init__(self, *, grace: Iterable[str] = (), lapsed: Mapping[str, Collection[int]] | None = None, kept: Iterable[tuple[str, LockRow]] = ()) -> None:
+        self._kept: dict[tuple[int, str], Spans] = {}
+        for client, row in kept:
+            self._kept.setdefault((row.ino, row.kind), Spans()).widen((client, row.owner), row.start, row.end, write=row.write)
         self._believed = set(grace)
         """They have not said yet what they have, and nobody else can have had it since."""
         self._late: dict[str, Collection[int]] = {**dict.fromkeys(sorted(self._believed), ()), **(lapsed or {})}
@@ -228,13 +233,23 @@ class Locks:
         if not self._change(file, row.ino, row.kind, file.held.adding(owner, (row.start, row.end, row.write, row.pid))):
             self._out.append(NoLocks(event.request))
             return False
-        for span, other in list(file.gone.blockers(row.start, row.end, write=row.write)):
+        contested = list(file.gone.blockers(row.start, row.end, write=row.write))
+        for span, other in contested:
             file.gone.apply(_contesting(file.gone, other, span, row))
-            self._out.append(Contested(other[0], row.ino))
+        for client in dict.fromkeys(other[0] for _span, other in contested):
+            kept = tuple(itertools.islice(self._claimable(client, row.ino), DELEGATED_SPANS_MAX))
+            self._out.append(Contested(client, row.ino, kept))
         if self._late:
             self._note_locked(row)
         self._out.append(Got(event.request, got=True))
         return had and not row.write
+
+    def _claimable(self, client: str, ino: int) -> Iterator[LockRow]:
+        """Yield what a client with an expired session can still get back in a file."""
+        for kind in _KINDS:
+            for owner, spans in self._files.get((ino, kind), _File()).gone.by_owner.items():
+                if owner[0] == client:
+                    yield from (LockRow(ino, kind, owner[1], *span) for span in spans)
 
     def _note_locked(self, row: LockRow) -> None:
         place = row.ino, row.kind
@@ -450,7 +465,9 @@ class Locks:
             return True
         if client in self._late:
             was_written = self._locked.get((row.ino, row.kind))
-            return row.ino not in self._late[client] and (was_written is None or not (was_written or row.write))
+            kept = self._kept.get((row.ino, row.kind), Spans())
+            is_kept = any(kept.covers((client, one), row.start, row.end, write=row.write) for one in (row.owner, DELEGATE))
+            return (is_kept or row.ino not in self._late[client]) and (was_written is None or not (was_written or row.write))
         file, owner = self._files.get((row.ino, row.kind)), (client, row.owner)
         if file is None:
             return False

@@ -125,6 +125,8 @@ class Contested(Effect, frozen=True):
 
     client: str
     ino: int
+    kept: tuple[LockRow, ...] = ()
+    """The locks and delegated ranges in the file that the client can still claim, if they are known."""
 
 
 class Reclaimed(Effect, frozen=True):

@@ -6,7 +6,7 @@ report can be believed, and whether unlinked files have to wait for it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -15,9 +15,11 @@ from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import schema
 from xtreemos.xtreemfs.mrc.machine.model import Absence
 from xtreemos.xtreemfs.mrc.machine.state import State
+from xtreemos.xtreemfs.protocol import LockRow
 
 CONTESTED_MAX: Final = 64
 """A session with more contested files loses all its locks at the next restart."""
+KEPT_MAX: Final = 512
 
 
 class Absences:
@@ -32,7 +34,9 @@ class Absences:
         for session in (row for row in sessions if row.lapsed):
             row = session.absence or Absence(now_s, 0, has_open=False, contested=None)
             is_current = bool(eras) and row.seq >= eras[-1].first
-            self._rows[session.client] = Absence(row.since_s, self._seq, row.has_open, row.contested if is_current else None)
+            self._rows[session.client] = msgspec.structs.replace(
+                row, seq=self._seq, contested=row.contested if is_current else None
+            )
             if session.absence is None or row.contested is not None:
                 self._outdated.append(session.client)
         self._awaited = {row.client for row in sessions if not row.lapsed or self._rows[row.client].has_open}
@@ -48,6 +52,10 @@ class Absences:
         """Return the sessions whose locks are believed, each with the inodes that are excepted."""
         return {client: row.contested for client, row in self._rows.items() if row.contested is not None}
 
+    def kept(self) -> list[tuple[str, LockRow]]:
+        """Return what the `lockers` can still claim in the excepted inodes."""
+        return [(client, LockRow(*one, 0)) for client in self.lockers() for one in self._rows[client].kept]
+
     def carry_over(self) -> list[do.CloseSession]:
         """Return the commands that renew the records for this server's era."""
         return [self._put(client, self._rows[client]) for client in self._outdated]
@@ -56,13 +64,16 @@ class Absences:
         """A session has expired."""
         return self._put(client, Absence(now_s, self._seq, has_open or client in self._awaited, () if has_locks else None))
 
-    def contest(self, client: str, ino: int) -> do.CloseSession | None:
-        """Another client gets a lock in a file. Returns None if the store need not change."""
+    def contest(self, client: str, ino: int, kept: Iterable[LockRow]) -> do.CloseSession | None:
+        """Another client gets a lock in a file, and leaves this one `kept` there. Returns None if the store need not change."""
         row = self._rows.get(client)
-        if row is None or row.contested is None or ino in row.contested:
+        if row is None or row.contested is None:
             return None
-        contested = (*row.contested, ino) if len(row.contested) < CONTESTED_MAX else None
-        return self._put(client, msgspec.structs.replace(row, contested=contested))
+        inos = row.contested if ino in row.contested else (*row.contested, ino)
+        ranges = [one for one in row.kept if one[0] != ino]
+        ranges += [(ino, one.kind, one.owner, one.start, one.end, one.write) for one in kept]
+        new = msgspec.structs.replace(row, contested=inos if len(inos) <= CONTESTED_MAX else None, kept=tuple(ranges[:KEPT_MAX]))
+        return self._put(client, new) if new != row else None
 
     def end(self, client: str, has_open: Callable[[int], bool]) -> list[int]:
         """A client is back, or forgotten. Returns the files that are no longer `unclaimed`."""

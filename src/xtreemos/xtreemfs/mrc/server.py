@@ -195,7 +195,7 @@ class Server:
             journal=self.journal, leasing=self.leasing, actors=self.actors, signer=self.signer, directory=directory, note=self.events.note,
             group=self._options.group, here="" if self._doors.has_identity else self._options.group, site=self._options.site,
         )  # fmt: skip
-        self.locking = Locking(self.core, grace=sessions, lapsed=absences.lockers(), on_contested=self.worker.contested)
+        self.locking = Locking(self.core, grace=sessions, absences=absences, on_contested=self.worker.contested)
         self.opening = Opening(self.core, self._refuse, self._reclaim, self.neighbours.wait_known)
         self.files, self.attrs = Files(self.core), Attrs(self.core)
         self.making = Making(self.core, self.files.layout, self.opening, self._note)

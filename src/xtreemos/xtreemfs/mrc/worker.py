@@ -89,9 +89,9 @@ class Worker:
             if not leasing.table.in_grace:  # else `grace_over` follows
                 leasing.feed(table.Orphan(ino))
 
-    def contested(self, client: str, ino: int) -> None:
+    def contested(self, effect: locks.Contested) -> None:
         """See `locks.Contested`."""
-        if (command := self._absences.contest(client, ino)) is not None:
+        if (command := self._absences.contest(effect.client, effect.ino, effect.kept)) is not None:
             self._close_session(command)
 
     def fence(self, effect: table.Fence) -> None:

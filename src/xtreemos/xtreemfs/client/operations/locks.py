@@ -129,6 +129,7 @@ class Locks:
 
     async def _catch_up(self, session: Session, handle: FileHandle, q: m.Lock) -> None:
         """Wait until a new holder sees the file as the earlier ones have left it."""
+        session.note_use()  # a lock lasts only while its session is renewed
         await self.client.recall.caught_up(handle.inode)
         if handle.append:
             await self.attributes.show_size(session, handle.inode, q)

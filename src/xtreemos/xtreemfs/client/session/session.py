@@ -230,7 +230,7 @@ class Session:
         self.client = client
         self.principals = Principals(identities)
         self.actors = Actors(identities, gridtime.now, self.principals, is_on_head)
-        self.link = Link(f"the MRC on {mrc}", dial, greet=self._greet, ungreeted=is_session_over, forget_actors=self.actors.forget, check=check, on_use=self._use)
+        self.link = Link(f"the MRC on {mrc}", dial, greet=self._greet, ungreeted=is_session_over, forget_actors=self.actors.forget, check=check, on_use=self.note_use)
         self.dormancy = Dormancy(osd_count)
         self.clock = MrcClock(time.time_ns, now_s)
         self.holder = Holder(now_s())
@@ -265,10 +265,11 @@ class Session:
 
     def can(self, ino: int, level: Level) -> bool:
         """Whether a cached answer may be given in this very step."""
-        self._use()
+        self.note_use()
         return self.holder.can(ino, level, now_s())
 
-    def _use(self) -> None:
+    def note_use(self) -> None:
+        """Keep the session from lapsing as an unused one."""
         if self.dormancy.use():
             if self.valid_ns():
                 self._start(self.renew())
@@ -301,7 +302,7 @@ class Session:
 
     async def stand(self) -> None:
         """Wait until it is certain again what is ours: leases and locks."""
-        self._use()
+        self.note_use()
         while not self.valid_ns():
             await patient(self.heard.wait)
 
@@ -326,7 +327,7 @@ class Session:
         cuts: bool = False,
     ) -> Op:
         """Begin an operation that relies on a lease: may be served if `go` is set already, else await `ready`. Always `end` it."""
-        self._use()
+        self.note_use()
         self._numbers += 1
         op = self.ops[self._numbers] = Op(self._numbers, ino, level, request, span)
         self.waiting.setdefault(ino, {})[op.number] = op

@@ -6,7 +6,6 @@ import asyncio
 import errno
 import itertools
 import logging
-from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
@@ -31,8 +30,7 @@ LOOK_S: Final = 1.0
 """Sizes and times of closed files are told after so long, and so much later at most: or with an fsync, or with the lease, which mostly goes back before."""
 
 FAR_S: Final = 0.005
-SAMPLES: Final = 8
-"""If each of the last so many updates took FAR_S, a round trip costs more than a second update does."""
+"""A round trip of this length costs more than a second update does."""
 TIMES: Final = Changed.MTIME | Changed.CTIME
 
 GIVE_S: Final = 0.2
@@ -50,8 +48,6 @@ class Updates:
     def __init__(self, session_of: Callable[[int], Session], start: Callable[[Awaitable[None]], None]) -> None:
         """`start` does something on the side."""
         self._session_of, self._start = session_of, start
-        self._took_s: defaultdict[str, deque[float]] = defaultdict(lambda: deque(maxlen=SAMPLES))
-        """By MRC."""
         self.untold: dict[int, tuple[Inode, float]] = {}
         """Inodes whose changes wait to be told, and when they are, the next one first."""
         self._handle: asyncio.TimerHandle | None = None
@@ -150,7 +146,7 @@ class Updates:
         """
         session, time_ns = self._session_of(inode.ino), inode.interim_ns
         before = _standing(session, inode)
-        is_far = min(self._took_s[session.mrc], default=0.0) >= FAR_S
+        is_far = session.link.trip_s >= FAR_S
         is_overwritten = _has_only_new_times(inode) and inode.mtime_ns == inode.ctime_ns == time_ns + 1
         if not (is_far and is_overwritten and session.can(inode.ino, Level.WRITE)):
             await sync()
@@ -168,21 +164,20 @@ class Updates:
         else:  # others may have seen the interim time with the old bytes
             await self.surely(inode)
 
-    async def _is_taken(self, session: Session, inode: Inode, update: Update) -> bool:
+    @staticmethod
+    async def _is_taken(session: Session, inode: Inode, update: Update) -> bool:
         """Send an update; tell whether it came under the lease."""
         inode.give_back_room()
 
         async def message(_peer: Peer) -> Update:
             return inode.as_sent(update)
 
-        began_s = asyncio.get_running_loop().time()
         try:
             await session.tell("mrc.update", message, Attr)
         except FuseError as error:
             if error.errno != errno.ESTALE:
                 raise
             return False
-        self._took_s[session.mrc].append(asyncio.get_running_loop().time() - began_s)
         return True
 
 

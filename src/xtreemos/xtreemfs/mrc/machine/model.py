@@ -216,6 +216,8 @@ class Absence(msgspec.Struct, frozen=True, array_like=True):
     """The client may have unlinked files open."""
     contested: tuple[int, ...] | None
     """Inodes in which its locks went to others. None: none of its locks is believed."""
+    kept: tuple[tuple[int, Literal["p", "b"], int, int, int, bool], ...] = ()
+    """Rows of (inode, kind, owner, first byte, last byte, write) that are believed although their inode is contested."""
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True):

@@ -7,7 +7,7 @@ import contextlib
 import errno
 import itertools
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -19,6 +19,7 @@ from xtreemos.xtreemfs.lease.contention import Contention
 from xtreemos.xtreemfs.lease.locks_model import DELEGATE, NO_LENDERS, Lenders
 from xtreemos.xtreemfs.lease.model import RECALL_ANSWER_S
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX
+from xtreemos.xtreemfs.mrc.absences import Absences
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import lockmarks, rights
 from xtreemos.xtreemfs.mrc.machine.model import READ, WRITE, Inode
@@ -42,10 +43,10 @@ class Locking:
     """The methods; `handlers` is their table. Locks are memory: after a restart clients bring theirs back."""
 
     def __init__(
-        self, core: Core, *, grace: Collection[str], lapsed: Mapping[str, Collection[int]], on_contested: Callable[[str, int], None]
+        self, core: Core, *, grace: Collection[str], absences: Absences, on_contested: Callable[[locks.Contested], None]
     ) -> None:
         self._core, self._on_contested = core, on_contested
-        self.locks = locks.Locks(grace=grace, lapsed=lapsed)
+        self.locks = locks.Locks(grace=grace, lapsed=absences.lockers(), kept=absences.kept())
         self._contention = Contention(self.locks)
         self._requests = itertools.count(1)
         self._waiting: dict[int, asyncio.Future[bool]] = {}
@@ -90,8 +91,8 @@ class Locking:
                     self._answer(request, FsError(errno.EDEADLK))
                 case locks.NoLocks(request):
                     self._answer(request, FsError(errno.ENOLCK))
-                case locks.Contested(client, ino):
-                    self._on_contested(client, ino)
+                case locks.Contested():
+                    self._on_contested(effect)
                 case locks.Reclaimed(_client, rows):
                     lost = rows
                 case _:
