@@ -12,7 +12,7 @@ SCRIPTS = {
     "tree": "j=$(xos sub --count 2 -- xos run -- sh -c 'echo leaf >> leaves') && xos wait $j >&2 && cat leaves",
     "listen": "hostname -I > address; exec python3 -m http.server 8000",
     "kept": "life=$(date +%N); echo $life > life; sync life; until test -e stop; do sleep 0.5; done; echo $life",
-    "later": "touch waiting; until test -e back; do sleep 0.5; done; until xos run --node n1 -- cat page; do sleep 1; done",
+    "later": "touch waiting; until test -e back; do sleep 0.5; done; until xos run -- cat page; do sleep 1; done",
     "page": "hello",
 }
 
@@ -78,6 +78,6 @@ class SiteWork:
         wait_on_fabric(self.grid, self.node, self.site)
 
     def finish(self) -> None:
-        """With the core node back, a child from the outage gets its credentials there."""
+        """With the core node back, a child from the outage still gets its credentials from the head."""
         self._out(f"xos kill {self._service}; touch back")
         assert "hello" in self._output_of(self._later)

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.fabric.kv import Entry
+from xtreemos.foundation.attested import Attested
 from xtreemos.vo import founding, tokens
 from xtreemos.vo.audit import Audit
 from xtreemos.vo.cda import Cda
@@ -42,10 +43,20 @@ def issued_to(user: str, roles: tuple[str, ...] = ("member",), sid: str = "a" * 
     return Issued(keys, Issuer(issuing).issue_user(session, keys.public(), serial=2, now=START), issuing.trust)
 
 
-def issued_to_node(name: str, *, core: bool) -> Issued:
+def issued_to_node(name: str, *, core: bool, site: str = "") -> Issued:
     """Return credentials of a node of the founded VO, good for an hour from START."""
     issuing, keys = founding.IssuingKeys(founded().secrets), SessionKeys.fresh()
-    record = Node(name=name, sid="b" * 32, addresses=(), core=core, owner="", consent=b"", joined_at=START, expires_at=START + 3600)
+    record = Node(
+        name=name,
+        sid="b" * 32,
+        addresses=(),
+        core=core,
+        owner="",
+        consent=b"",
+        joined_at=START,
+        expires_at=START + 3600,
+        attested=Attested(site=site),
+    )
     return Issued(keys, Issuer(issuing).issue_node(record, keys.public(), serial=1, now=START), issuing.trust)
 
 

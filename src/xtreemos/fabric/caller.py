@@ -17,7 +17,7 @@ JOB_ROLE = "job:"
 OUTLIVES = "outlives"
 """Role of credentials of the line that a log-out leaves."""
 PROXY_ROLE = "proxy:"
-"""Before a head's name, the role of credentials that this head has certified (see `vo.proxies`)."""
+"""Before `HEAD:TIME`, the role of credentials that a head has signed, with its certificate of that time (see `vo.proxies`)."""
 
 
 @dataclass(frozen=True, slots=True)

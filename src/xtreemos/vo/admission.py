@@ -34,6 +34,8 @@ class Admission:
     clock: Callable[[], float]
     member: str = ""
     """On a personal node: the only user who is admitted. No node is."""
+    site: str = ""
+    """The site whose proxy certificates are admitted."""
     refuse: Refusals = field(init=False)
     """Audits what a listener refuses for reasons of its own."""
 
@@ -51,7 +53,7 @@ class Admission:
         Raises:
             BadCredential: refused, with the reason; audited.
         """
-        return self._admit("x509", lambda now: verify_x509(chain, self.trust, now), address)
+        return self._admit("x509", lambda now: verify_x509(chain, self.trust, now, self.site), address)
 
     def ssh(self, line: str, unix_user: str, address: str = "") -> Caller:
         """Admit an SSH log-in of Unix user `unix_user` by a certificate (OpenSSH line).

@@ -29,7 +29,8 @@ class _Good:
 class ChainCache:
     """`verify_user_x509` with a memory, for one VO. A new trust document forgets everything."""
 
-    def __init__(self) -> None:
+    def __init__(self, site: str = "") -> None:
+        self._site = site
         self._trust: Trust | None = None
         self._known: OrderedDict[tuple[bytes, ...], _Good] = OrderedDict()
 
@@ -41,7 +42,7 @@ class ChainCache:
         key = tuple(chain)
         good = self._known.get(key)
         if good is None or not good.first <= now <= good.last:
-            caller, issued_at = verify_user_x509(chain, trust, now)
+            caller, issued_at = verify_user_x509(chain, trust, now, self._site)
             good = _Good(caller, issued_at, min(now, good.first if good else now), max(now, good.last if good else now))
             self._known[key] = good
         self._known.move_to_end(key)

@@ -80,10 +80,10 @@ def _read_ticket(record: bytes) -> tuple[Statement, Ticket]:
         raise BadCredential("the ticket cannot be read") from error
 
 
-def open_ticket(record: bytes, trust: Trust, *, job: str, node: str, now: int) -> Word:
+def open_ticket(record: bytes, trust: Trust, *, job: str, node: str, now: int, site: str = "") -> Word:
     """Check that a user has just signed this for that job and node; raises BadCredential. Revocation is looked at by `issue`."""
     statement, ticket = _read_ticket(record)
-    signer, issued_at = verify_user_x509(statement.chain, trust, now)
+    signer, issued_at = verify_user_x509(statement.chain, trust, now, site)
     check_signature(statement, DOMAIN, what="ticket", refuse=BadCredential)
     if (ticket.job, ticket.node) != (job, node):
         raise BadCredential("the ticket is for another job or node")
@@ -179,8 +179,8 @@ def issue_proxy(
     line = line_of(login_of(word.signer), outlives=word.detached or word.signer.has_role(OUTLIVES))
     claims = proxies.Claims(word.signer.name, line, limits, word.mandate, chain[0])
     leaf = proxies.certify(claims, load_p256(keys.x509), head.keys.x509, now=now, until=until)
-    job, signed_at = verify_user_x509([leaf], head.trust, now)
-    if revoked.covers(job, signed_at):
+    job, signed_at = verify_user_x509([leaf], head.trust, now, head.attested.site)
+    if revoked.covers(job, signed_at) or (not word.detached and revoked.covers(word.signer, word.at)):
         raise Revoked(f"the session that job {word.job} comes from is over")
     return Credentials(
         vo=job.vo,

@@ -3,6 +3,7 @@
 The head signs with its ordinary node key, which alone proves nothing about a user. The authority is the *mandate* inside the
 certificate: the user's signed statement that these heads may certify this job and its descendants, within these limits.
 Every verifier checks it, and it ends with the certificate that has signed it. Descendants reuse it, so certificates do not grow.
+The certificate, and all that it signs, counts only at the head's own site.
 
 Source: RFC 3820, so that OpenSSL accepts the chain. It forbids alternative names, and a TLS server sees only the leaf.
 The session id and the head's certificate are therefore in our own extension.
@@ -31,6 +32,7 @@ from xtreemos.vo.errors import BadCredential
 from xtreemos.vo.limits import Limits, bounds_of
 from xtreemos.vo.model import SKEW_S
 from xtreemos.vo.revocation import line_of, login_of
+from xtreemos.vo.sites import CORE_SITE
 from xtreemos.vo.statement import Statement, check_signature, read_statement, sign_statement
 
 DOMAIN: Final = b"xos-mandate-v1|"
@@ -45,6 +47,7 @@ _PROXY_INFO: Final = x509.UnrecognizedExtension(
 _UNREADABLE: Final = (
     ValueError,
     TypeError,
+    RecursionError,
     UnsupportedAlgorithm,
     msgspec.MsgspecError,
     x509.InvalidVersion,
@@ -136,17 +139,25 @@ def certify(claims: Claims, public: ec.EllipticCurvePublicKey, key: ec.EllipticC
     return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.DER)
 
 
-def verify(der: bytes, now: int, *, user: Verify, node: Verify) -> tuple[Caller, int]:
-    """Check a proxy certificate. Return the job, and when the mandate's signer was certified. Raises BadCredential."""
+def verify(der: bytes, now: int, *, site: str, user: Verify, node: Verify) -> tuple[Caller, int]:
+    """Check a proxy certificate at `site`. Return the job, and when the mandate's signer was certified. Raises BadCredential."""
     if len(der) > BYTES_MAX:
         raise BadCredential("the job's limits do not fit into a certificate", hint="shorten its --on or --files")
     claims = claims_in(der)
     statement, mandate = read_mandate(claims.mandate)
-    (signer, issued_at), (head, _) = user(statement.chain), node([claims.issuer])
+    (signer, issued_at), (head, head_issued_at) = user(statement.chain), node([claims.issuer])
     check_signature(statement, DOMAIN, what="mandate", refuse=BadCredential)
     serial = _check_leaf(der, claims, now)
     if head.name not in mandate.heads:
         raise BadCredential("beyond the mandate", f"it does not name {head}")
+    if head.attested.site != mandate.site or mandate.site in ("", CORE_SITE):
+        raise BadCredential("beyond the mandate", f"{head} is not of its site")
+    if site != mandate.site:
+        raise BadCredential(
+            "another site",
+            f"a head has certified the job or its parent, which counts only at site {mandate.site}",
+            hint="start the job again while a core node answers",
+        )
     outlives = signer.has_role(OUTLIVES) or claims.sid != line_of(login_of(signer), outlives=False)
     if (claims.user, claims.sid) != (signer.name, line_of(login_of(signer), outlives=outlives)):
         raise BadCredential("beyond the mandate", "another session")
@@ -156,7 +167,8 @@ def verify(der: bytes, now: int, *, user: Verify, node: Verify) -> tuple[Caller,
         raise BadCredential("bad certificate", "limits") from error
     if excess:
         raise BadCredential("beyond the mandate", excess)
-    roles = ["member", JOB_ROLE + claims.job, claims.limits.as_role(), PROXY_ROLE + head.name, *([OUTLIVES] if outlives else [])]
+    by = f"{PROXY_ROLE}{head.name}:{head_issued_at}"
+    roles = ["member", JOB_ROLE + claims.job, claims.limits.as_role(), by, *([OUTLIVES] if outlives else [])]
     return Caller("user", vo=signer.vo, name=signer.name, sid=claims.sid, serial=serial, roles=frozenset(roles)), issued_at
 
 

@@ -92,7 +92,8 @@ class RevocationSet:
         for role in caller.roles:  # no core node has noted a proxy certificate, so no record names it
             if role.startswith(PROXY_ROLE):
                 login = "" if caller.has_role(OUTLIVES) else login_of(caller)
-                if self.is_revoked(login, role.removeprefix(PROXY_ROLE), issued_at, "node"):
+                head, _, head_issued_at = role.removeprefix(PROXY_ROLE).partition(":")
+                if self.is_revoked(login, head, int(head_issued_at), "node"):
                     return True
         kind: SubjectKind = "node" if caller.kind in ("node", "personal") else "user"
         return caller.serial in self._serials or self.is_revoked(caller.sid, caller.name, issued_at, kind)

@@ -12,6 +12,7 @@ import json
 import re
 import secrets
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 import msgspec
@@ -216,13 +217,14 @@ def is_proxy(leaf_der: bytes) -> bool:
     return _PROXY_MARK in leaf_der
 
 
-def verify_user_x509(chain: Sequence[bytes], trust: Trust, now: int) -> tuple[Caller, int]:
+def verify_user_x509(chain: Sequence[bytes], trust: Trust, now: int, site: str = "") -> tuple[Caller, int]:
     """Check a session's certificate, or a job's proxy certificate.
 
     Args:
         chain: DER, leaf first; further ones, if any, must be issuing certificates of the VO.
         trust: the one VO for which the peer was admitted (by SNI or listener).
         now: seconds since 1970.
+        site: the verifier's own. Without it, no proxy certificate passes.
 
     Returns:
         The caller and when the certificate was issued (for revocation by time).
@@ -232,9 +234,18 @@ def verify_user_x509(chain: Sequence[bytes], trust: Trust, now: int) -> tuple[Ca
     """
     if chain and is_proxy(chain[0]):
         return proxies.verify(
-            chain[0], now, user=lambda own: _verify_session(own, trust, now), node=lambda own: verify_node_x509(own, trust, now)
+            chain[0],
+            now,
+            site=site,
+            user=lambda own: _verify_session(own, trust, now),
+            node=lambda own: _verify_head(own, trust, now),
         )
     return _verify_session(chain, trust, now)
+
+
+def _verify_head(chain: Sequence[bytes], trust: Trust, now: int) -> tuple[Caller, int]:
+    head, issued_at = verify_node_x509(chain, trust, now)
+    return replace(head, attested=attested_in(chain[0])), issued_at
 
 
 def _verify_session(chain: Sequence[bytes], trust: Trust, now: int) -> tuple[Caller, int]:
@@ -296,7 +307,7 @@ def user_in(chain_pem: bytes) -> str:
     return match[2] if match else ""
 
 
-def verify_x509(chain: Sequence[bytes], trust: Trust, now: int) -> tuple[Caller, int]:
+def verify_x509(chain: Sequence[bytes], trust: Trust, now: int, site: str = "") -> tuple[Caller, int]:
     """Check a certificate of any kind; which one is told by its URI."""
     if not chain:
         raise BadCredential("no certificate")
@@ -304,7 +315,7 @@ def verify_x509(chain: Sequence[bytes], trust: Trust, now: int) -> tuple[Caller,
         return verify_personal_x509(chain, trust, now)
     if b"/node/" in chain[0] and b"/session/" not in chain[0]:
         return verify_node_x509(chain, trust, now)
-    return verify_user_x509(chain, trust, now)
+    return verify_user_x509(chain, trust, now, site)
 
 
 def _verify_leaf(

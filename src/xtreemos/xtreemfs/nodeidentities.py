@@ -25,7 +25,7 @@ from xtreemos.names import check_user, check_vo
 from xtreemos.vo.model import AWAY_S_MAX, SKEW_S
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.xtreemfs.model import NOBODY
-from xtreemos.xtreemfs.ticket import Ticket, is_for_children, peek_ticket, session_behind
+from xtreemos.xtreemfs.ticket import Ticket, is_confined, is_for_children, peek_ticket, session_behind
 
 log = logging.getLogger(__name__)
 
@@ -314,7 +314,7 @@ def _least_needed(rows: list[tuple[Ticket, bytes]], now: float) -> int:
     if rows[0][0].expires_at <= now:
         return 0
     sorts = [
-        (bool(ticket.job), is_for_children(ticket, record), ticket.origin and (ticket.origin, ticket.purpose))
+        (bool(ticket.job), is_for_children(ticket, record), ticket.origin and (ticket.origin, ticket.purpose, is_confined(record)))
         for ticket, record in rows
     ]
     return sorts.index(Counter(sorts).most_common(1)[0][0])
@@ -324,7 +324,9 @@ def _origin(ticket: Ticket, record: bytes) -> tuple[str, str, str]:
     """Return the job, or the session, and the purpose that a ticket is for. Raises TicketRefused if that cannot be read."""
     if is_for_children(ticket, record):
         return ticket.job, "", f"children {ticket.purpose}"
-    return (ticket.job, "", "") if ticket.job else ("", session_behind(record)[0], ticket.purpose)
+    if ticket.job:
+        return ticket.job, "", ""
+    return "", session_behind(record)[0], f"confined {ticket.purpose}" if is_confined(record) else ticket.purpose
 
 
 def _is_revoked(ticket: Ticket, record: bytes, revoked: RevocationSet) -> bool:

@@ -54,11 +54,11 @@ VerifyChain = Callable[[Sequence[bytes], int, bool], tuple[Caller, int]]
 """(DER chain, leaf first; when it must have been valid; whether a log-out counts) -> who, and the leaf's end, seconds since 1970."""
 
 
-def chain_judge(trust: Callable[[], Trust], revoked: RevocationSet) -> VerifyChain:
-    """Return the judge of one VO: the strict verifier and the revocations known now."""
+def chain_judge(trust: Callable[[], Trust], revoked: RevocationSet, site: str = "") -> VerifyChain:
+    """Return the judge of one VO: the strict verifier and the revocations known now. Proxy certificates count only at their `site`."""
 
     def judge(chain: Sequence[bytes], at_s: int, session: bool) -> tuple[Caller, int]:  # VerifyChain's shape
-        caller, issued_at = verify_user_x509(chain, trust(), at_s)
+        caller, issued_at = verify_user_x509(chain, trust(), at_s, site)
         if revoked.covers(caller, issued_at) if session else revoked.is_job_revoked(caller, issued_at):
             raise Revoked(f"the session of {caller} was revoked")
         return caller, int(x509.load_der_x509_certificate(chain[0]).not_valid_after_utc.timestamp())
@@ -127,6 +127,11 @@ def session_behind(record: bytes) -> tuple[str, int, int]:
 def job_behind(record: bytes) -> str:
     """Read *without* checking which job's credentials signed a ticket; "" for a log-in's. Raises TicketRefused."""
     return _job_of(_open(record)[0].chain[0])
+
+
+def is_confined(record: bytes) -> bool:
+    """Tell *without* checking whether a proxy certificate has signed a ticket. It counts at one site only, so it replaces no other."""
+    return is_proxy(_open(record)[0].chain[0])
 
 
 def is_for_children(ticket: Ticket, record: bytes) -> bool:

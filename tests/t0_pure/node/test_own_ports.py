@@ -29,6 +29,7 @@ VOS = {
         vo="demo",
         issued=CORE,
         revoked=RevocationSet(),
+        site="core",
         nodes=["n1", "n2"],
         is_cut_from=lambda _site: False,
         require_core=lambda: None,

@@ -5,10 +5,23 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
-from xtreemos.errors import NotFound, PermissionRefused, Unreachable
-from xtreemos.node.sites.standing_in import CoreOrHead
+from xtreemos.errors import NotFound, PermissionRefused, TryLater, Unreachable
+from xtreemos.node.sites.standing_in import CoreOrHead, check_volumes
+from xtreemos.xtreemfs.model import VolumeRecord
+
+
+def test_a_job_whose_volumes_are_at_another_site_waits_for_a_core_node():
+    public = {
+        f"volume.{name}": msgspec.json.encode(VolumeRecord(id=1, name=name, owner="bob", mrc="n1", site=site))
+        for name, site in (("home-bob", ""), ("near", "s2"))
+    }
+    check_volumes(public, "s2", "bob", {"near": "rw"})
+    for scope in (None, {"near": "rw", "home-bob": "ro"}):
+        with pytest.raises(TryLater, match="home-bob"):
+            check_volumes(public, "s2", "bob", scope)
 
 
 def test_a_head_is_asked_only_during_an_outage_and_its_refusal_is_not_final():

@@ -17,7 +17,7 @@ SESSION = Session(sid="a" * 32, user="alice", created_at=START, ends_at=START + 
 def judged(monkeypatch):
     moments = []
 
-    def verify(chain, trust, now):
+    def verify(chain, trust, now, _site):
         moments.append(now)
         return verify_user_x509(chain, trust, now)
 

@@ -7,7 +7,9 @@ from msgspec.structs import replace
 
 from kits.vo import START, issued_to, issued_to_node
 from xtreemos.fabric.caller import OUTLIVES
+from xtreemos.node.sites.standing_in import is_of_proxy
 from xtreemos.vo import children, proxies
+from xtreemos.vo.chaincache import ChainCache
 from xtreemos.vo.client import Issued
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.errors import BadCredential, Revoked
@@ -16,19 +18,20 @@ from xtreemos.vo.model import Revocation
 from xtreemos.vo.revocation import RevocationSet, line_of, sid_key, subject_key
 from xtreemos.vo.x509 import user_in, verify_node_x509, verify_x509
 from xtreemos.xtreemfs import ticket
+from xtreemos.xtreemfs.client.identity import _kind_of
 
 A, B, C = (f"j{letter * 12}" for letter in "abc")
-ALICE, HEAD, OTHER = issued_to("alice"), issued_to_node("n2", core=False), issued_to_node("n3", core=False)
+ALICE, HEAD, OTHER = issued_to("alice"), issued_to_node("n2", core=False, site="s2"), issued_to_node("n3", core=False, site="s2")
 SID = ALICE.credentials.sid
 LIMITS = Limits(where="site==s2", volumes={"data": "ro"}, cpus=2.0)
 
 
-def mandate(by=ALICE, *, key=None, job=A):
-    return proxies.sign_mandate(proxies.Mandate(job, LIMITS, "s2", ("n2",)), by.credentials.x509[0], key or by.keys.x509)
+def mandate(by=ALICE, *, key=None, job=A, site="s2"):
+    return proxies.sign_mandate(proxies.Mandate(job, LIMITS, site, ("n2",)), by.credentials.x509[0], key or by.keys.x509)
 
 
 def caller_of(issued):
-    return verify_x509(issued.credentials.x509, ALICE.trust, START)[0]
+    return verify_x509(issued.credentials.x509, ALICE.trust, START, "s2")[0]
 
 
 def of_job(signer=ALICE, job=A, *, detached=False, revoked=None):
@@ -39,10 +42,10 @@ def of_job(signer=ALICE, job=A, *, detached=False, revoked=None):
     return Issued(keys, made, ALICE.trust)
 
 
-def judged(*, signer=HEAD, now=START, life_s=60, **changes):
+def judged(*, signer=HEAD, now=START, life_s=60, at="s2", **changes):
     claims = replace(proxies.claims_in(of_job().credentials.x509[0]), **changes)
     leaf = proxies.certify(claims, SessionKeys.fresh().x509.public_key(), signer.keys.x509, now=now, until=now + life_s)
-    return verify_x509([leaf], ALICE.trust, now)[0]
+    return verify_x509([leaf], ALICE.trust, now, at)[0]
 
 
 def test_all_generations_share_one_mandate_and_sign_tickets():
@@ -51,11 +54,46 @@ def test_all_generations_share_one_mandate_and_sign_tickets():
     assert (job.name, job.job, bounds_of(job).line, job.has_role(OUTLIVES)) == ("alice", C, (A, B, C), True)
     assert (deep.is_void(START), user_in(deep.identity.chain_pem)) == (False, "alice")
     record = ticket.sign_ticket(ticket.Ticket("demo", "alice", "n4", START, START + 60, volumes={}), made.x509, deep.keys.x509)
-    judge = ticket.chain_judge(lambda: ALICE.trust, RevocationSet())
+    judge = ticket.chain_judge(lambda: ALICE.trust, RevocationSet(), "s2")
     assert ticket.verify_ticket(record, vo="demo", node="n4", now_s=START, verify_chain=judge).user == "alice"
     assert (ticket.job_behind(record), ticket.session_behind(record)[:2]) == (C, (job.sid, job.serial))
     with pytest.raises(BadCredential):
         verify_node_x509(made.x509, ALICE.trust, START)
+
+
+def files_of(signer):
+    return ticket.sign_ticket(
+        ticket.Ticket("demo", "alice", "*", START, START + 60, f"{B}@s2", {}), signer.credentials.x509, signer.keys.x509
+    )
+
+
+@pytest.mark.parametrize("site", ["", "core", "s3"])
+def test_a_proxy_certificate_and_what_it_signs_count_at_no_other_site(site):
+    job, trust = of_job(), ALICE.trust
+    word = children.sign_ticket(children.Ticket(B, "n2", START, LIMITS), job)
+    for check in (
+        lambda at: verify_x509(job.credentials.x509, trust, START, at),
+        lambda at: ChainCache(at).verify(job.credentials.x509, trust, START),
+        lambda at: children.open_ticket(word, trust, job=B, node="n2", now=START, site=at),
+        lambda at: ticket.proven_origin(
+            files_of(job), vo="demo", user="alice", verify_chain=ticket.chain_judge(lambda: trust, RevocationSet(), at)
+        ),
+    ):
+        assert check("s2")
+        with pytest.raises(BadCredential, match="only at site s2"):
+            check(site)
+
+
+def test_a_ticket_of_a_proxy_goes_to_the_head_and_hides_no_other_ticket():
+    confined, plain = files_of(of_job()), files_of(ALICE)
+    assert [is_of_proxy({"ticket": one}) for one in (confined, plain, b"?", 7)] == [True, False, False, False]
+    assert _kind_of(confined) != _kind_of(plain)
+
+
+def test_a_later_login_does_not_revive_a_revoked_certificate_of_a_head():
+    revoked = RevocationSet()
+    revoked.apply(subject_key("node", "n2"), Revocation(at=START, until=START + 9999, who="root"))
+    assert revoked.covers(caller_of(of_job()), START + 60)
 
 
 def test_a_head_certifies_nothing_beyond_the_users_mandate():
@@ -71,6 +109,7 @@ def test_a_head_certifies_nothing_beyond_the_users_mandate():
         {"mandate": mandate(HEAD)},
         {"mandate": mandate(key=HEAD.keys.x509)},
         {"mandate": mandate(of_job(), job=B), "limits": replace(own, line=(A, B))},
+        {"mandate": mandate(site="s3"), "at": "s3"},
         {"signer": OTHER},
         {"signer": OTHER, "issuer": OTHER.credentials.x509[0]},
         {"life_s": proxies.LIFE_S + 1},

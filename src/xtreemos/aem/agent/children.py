@@ -104,7 +104,8 @@ def _accepted(child: JobSpec, session: Session) -> JobSpec:
     """Keep a child to the nodes that accept its parent's credentials."""
     if not session.issued.is_proxy:
         return child
-    return msgspec.structs.replace(child, where=both(child.where, releases.query_for(releases.Feature.PROXIES)))
+    accepting = f"site=='{session.site}' and {releases.query_for(releases.Feature.PROXIES)}"
+    return msgspec.structs.replace(child, where=both(child.where, accepting))
 
 
 class Kin:

@@ -90,7 +90,7 @@ class Authority(Component):
         The proof is for the caller, or for `node`: a service's node asks so about a node that has shown it a ticket.
         """
         runtime = self._vos[call.caller.vo]
-        signs = not stands_in(runtime)
+        signs = not stands_in(runtime, call.params)
         asked = params_as(call, Asked)
         node, name = asked.node or call.caller.name, asked.name if asked.name == OWN_PORTS else check_service(asked.name)
         try:

@@ -133,7 +133,7 @@ class OwnPorts(Component):
     # -- the target's node -------------------------------------------------------------------------------------------------
 
     async def _connect(self, call: ServerCall) -> Any:
-        """`port.connect {address, port, proof | ticket}` of a node: EVENT `connected` with this node's own `proof` or `ticket`, then bytes both ways as stream 0. It reaches only a job or login of the user whom the proof names, and an address of the machine only for the node itself."""
+        """`port.connect {address, port, proof?, ticket?}` of a node: EVENT `connected` with this node's own `proof` or `ticket`, then bytes both ways as stream 0. It reaches only a job or login of the user whom the proof names, and an address of the machine only for the node itself."""
         try:
             asked = msgspec.convert(call.params, Asked)
             to = str(IPv4Address(asked.address)), asked.port

@@ -23,7 +23,7 @@ from xtreemos.foundation.accounts import Account
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import NotForYou, job_of_agent
-from xtreemos.node.sites.standing_in import CoreOrHead, stands_in
+from xtreemos.node.sites.standing_in import CoreOrHead, check_volumes, stands_in
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import children, proxies
 from xtreemos.vo.audit import AuditRecord
@@ -89,7 +89,7 @@ class Rights:
         site = CORE_SITE
         if runtime.site != CORE_SITE:  # the core's fabric takes no proxy certificate
             mandate = self._jobs.spec_of(running).mandate if running.detached else children.mandate_in(word["ticket"])
-            site = proxies.read_mandate(mandate)[1].site if mandate else CORE_SITE
+            site = runtime.site if mandate and proxies.read_mandate(mandate)[1].site == runtime.site else CORE_SITE
         for _ in range(TRIES_EACH * len(runtime.entry.endpoints)):  # a grid is upgraded machine by machine
             try:
                 answer = await self._issuers.ask(runtime, site, "job.credentials", params | paused)
@@ -136,9 +136,9 @@ class Rights:
     # -- on a core node --------------------------------------------------------------------------------------------------
 
     async def issue(self, call: ServerCall) -> Any:
-        """`job.credentials {job, keys, proofs, submission?, ticket?, paused_s?}` of a node: `{credentials, document}` by which a job that runs there starts jobs. Core nodes, and heads that are cut off from them."""
+        """`job.credentials {job, keys, proofs, submission?, ticket?, paused_s?}` of a node: `{credentials, document}` by which a job that runs there starts jobs. Core nodes, and heads that are cut off from them or have certified the job's parent."""
         runtime = self._vos[call.caller.vo]
-        is_proxy = stands_in(runtime)
+        is_proxy = stands_in(runtime, call.params)
         try:
             asked = msgspec.convert(call.params, Asked)
             keys, proofs = PublicKeys.from_bytes(asked.keys), Proofs.from_bytes(asked.proofs)
@@ -148,6 +148,7 @@ class Rights:
         try:
             word = await _word(runtime, asked, call.caller.name)
             if desk is None:
+                check_volumes(runtime.public, runtime.site, word.signer.name, (word.limits or bounds_of(word.signer)).volumes)
                 made = children.issue_proxy(
                     runtime.issued, word, keys, proofs, revoked=runtime.revoked, now=int(time.time()), paused_s=asked.paused_s
                 )
@@ -205,7 +206,7 @@ def submission_of(jobs: LocalJobs, running: Running) -> bytes:
 async def _word(runtime: VoRuntime, asked: Asked, node: str) -> children.Word:
     """Check that a job's user has started it, and that it runs on `node` now."""
     if not asked.submission:
-        return children.open_ticket(asked.ticket, runtime.issued.trust, job=asked.job, node=node, now=int(time.time()))
+        return children.open_ticket(asked.ticket, runtime.issued.trust, job=asked.job, node=node, now=int(time.time()), site=runtime.site)
     return await placed_here(runtime, asked.submission, asked.job, node)
 
 

@@ -247,6 +247,7 @@ class VoRuntime:
             access = self._site_access = SiteAccess(site, lambda: self.issued)
             self.fabric = await Fabric.connect(access.settings, access.credentials, wait_s=None)
         self.site, self.port = site.name, FabricPort(self.fabric)
+        self.admission.site, self._chains = site.name, ChainCache(site.name)
 
     def note_site(self, site: SiteEntry | None) -> None:
         """Take what the grid file says of this node's site. Other heads count at once, another fabric after a restart."""

@@ -26,7 +26,7 @@ from xtreemos.xtreemfs.errors import FsError, TicketRefused
 from xtreemos.xtreemfs.fuse import acl
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import FIRST_PRINCIPAL, NOBODY, Principal, volume_of
-from xtreemos.xtreemfs.ticket import is_for_children, peek_ticket
+from xtreemos.xtreemfs.ticket import is_confined, is_for_children, peek_ticket
 
 log = logging.getLogger(__name__)
 
@@ -272,6 +272,8 @@ def _kind_of(record: bytes) -> str:
             return f"{_CHILDREN} {ticket.purpose}"
     except TicketRefused:
         return ""
+    if is_confined(record):
+        return f"{_OF_SITE} {ticket.origin} confined {ticket.purpose}"
     if ticket.origin:  # each site has its own manager, and is believed only within a ticket's volumes
         return f"{_OF_SITE} {ticket.origin} {ticket.purpose}"
     return "jobs" if ticket.job else ticket.purpose

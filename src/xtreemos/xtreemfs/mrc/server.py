@@ -319,7 +319,7 @@ class Server:
     def _verify(self, ticket: bytes, node: str) -> Holder:
         if peek_ticket(ticket).vo != self._directory.vo and not member_of(node):  # a guest may be a namesake
             return self.neighbours.verify(ticket, node)
-        judge = chain_judge(lambda: self._doors.identity().trust, self._doors.revoked)
+        judge = chain_judge(lambda: self._doors.identity().trust, self._doors.revoked, self._options.site)
         return verify_ticket(ticket, vo=self._directory.vo, node=node, now_s=self._directory.now(), verify_chain=judge)
 
     def _neighbour(self, vo: str) -> Neighbour | None:

@@ -34,12 +34,14 @@ class Origins:
 
     def origin_of(self, ticket: bytes) -> str:
         issued = self._session.issued
-        judge = chain_judge(lambda: issued.trust, RevocationSet())
+        judge = chain_judge(lambda: issued.trust, RevocationSet(), self._session.site)
         return proven_origin(ticket, vo=issued.trust.vo, user=issued.credentials.name, verify_chain=judge)
 
     def verified(self, record: bytes) -> JobSpec:
         issued = self._session.issued
-        spec = verify_submission(record, lambda chain, at: verify_user_x509(chain, issued.trust, int(at))[0]).spec
+        spec = verify_submission(
+            record, lambda chain, at: verify_user_x509(chain, issued.trust, int(at), self._session.site)[0]
+        ).spec
         if spec.user != issued.credentials.name:
             raise BadSubmission(f"job {spec.job} is not yours")
         return spec
