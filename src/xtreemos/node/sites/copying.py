@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import AsyncGenerator, Collection
 from typing import Final
 
+from xtreemos.errors import TryLater
 from xtreemos.fabric.kv import Deleted, Entry, Store, WatchEvent
 
 LOCAL: Final = "local."
@@ -53,20 +54,26 @@ async def wait_complete(bucket: Store) -> None:
 
 
 async def across_copies(events: AsyncGenerator[WatchEvent, None], known: Collection[str]) -> AsyncGenerator[WatchEvent, None]:
-    """Pass on a watch of a site's bucket, but report a missing key as deleted only when the bucket is complete.
+    """Pass on a watch of one complete copy. Those of the `known` keys, from an earlier watch, that it lacks are reported as deleted.
 
-    After a recovery the bucket is filled anew while nodes watch it. `known` are the keys that the reader has from an earlier watch.
+    Raises:
+        TryLater: a recovery has replaced the bucket; `wait_complete`, and watch again. This watch would take keys that are not
+            copied yet for deleted, and would miss a new value that has the revision of the old one.
     """
-    missing, is_synced = set(known), False
+    missing, is_marked = {*known, COMPLETE_KEY}, False
     async with contextlib.aclosing(events):
         async for event in events:
             if isinstance(event, Deleted) and not event.revision:  # a resync has not found it; `Synced` follows
                 missing.add(event.key)
                 continue
             if isinstance(event, Entry | Deleted):
+                if event.key == COMPLETE_KEY and is_marked:  # it is written once in each bucket
+                    raise TryLater("the site's copy of the registry was replaced")
+                is_marked |= event.key == COMPLETE_KEY
                 missing.discard(event.key)
+            elif COMPLETE_KEY in missing:
+                raise TryLater("the site's copy of the registry is incomplete")
             else:
-                is_synced = True
-            while missing and is_synced and COMPLETE_KEY not in missing:
-                yield Deleted(missing.pop(), 0)
+                while missing:
+                    yield Deleted(missing.pop(), 0)
             yield event

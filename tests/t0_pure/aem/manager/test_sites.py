@@ -22,7 +22,7 @@ from xtreemos.aem.manager.events import (
     TellSite,
 )
 from xtreemos.aem.manager.model import Cause, Ended, Outcome, State
-from xtreemos.aem.manager.sites import claims, origin, quotas, wire
+from xtreemos.aem.manager.sites import claims, host, origin, quotas, wire
 from xtreemos.aem.manager.sites.ports import Peers
 from xtreemos.aem.manager.sites.wire import Found, Order, Sync, SyncReply, Update
 from xtreemos.aem.scheduling.model import NodeState, Resources
@@ -238,6 +238,25 @@ def test_the_guests_of_all_sites_have_one_quota_of_which_each_site_leaves_half(b
     bench.beat("a1", ended=[Ended(job_name(one), 1, Cause.KILLED, "") for one in range(1, 5)])
     bench.wait(1)
     assert offer(bench, "b", range(20, 30), **each) == 3
+
+
+@pytest.mark.parametrize("was", ["unknown", "queued", "killed"])
+def test_a_guest_is_killed_when_its_origin_is_restored_to_before_the_handover(bench, was):
+    sync(bench, record=0)
+    accept(bench, "a1", 1)
+    assert TellSite("b", wire.Nudge()) in bench.wait(host.NUDGE_S)
+    bench.beat("a1", live=[(JOB, 1)])
+
+    restored = started()
+    if was != "unknown":
+        search(restored)
+    if was == "killed":
+        restored.ask("kill", job=JOB)
+    sent = restored.on(SiteAsked("b", wire.Nudge(), (), "head"))
+    for _ in range(2):
+        reply = answer_of(bench.on(SiteAsked("b", only(SendSync, sent).message, (), "head"))).result
+        sent = restored.on(SiteAnswered("b", reply)) + restored.wait(1)
+    assert bench.row(1).cancelled
 
 
 def test_a_sync_that_was_overtaken_starts_nothing(bench):
