@@ -95,6 +95,8 @@ def test_a_job_waits_for_jobs_of_two_origins_and_is_repeated_with_one_of_them(si
 
 def test_a_flow_is_continued_from_another_site(sites):
     for name, node in (("one", "n1"), ("two", "n4"), ("three", "n1")):
+        if node == "n4":  # a login that has never seen the flow would start it anew during a stall of its origin
+            patiently(sites, 'cd; xos flow --json across.toml | grep \'"state": *"done"\'', node)
         sites.out("cat >> ~/across.toml", stdin=f'[{name}]\nrun = "echo {name} >> steps"\n'.encode())
         patiently(sites, "cd; xos flow across.toml", node)
     assert sites.out("cd; cat steps; rm steps across.toml").split() == ["one", "two", "three"]
@@ -222,3 +224,18 @@ def test_a_site_that_is_cut_off_runs_and_queues_jobs_also_after_its_daemons_rest
     patiently(sites, "for n in n2 n3 n4; do xos run --node $n -- ls || exit; done")
     work.finish()
     until(lambda: b"no volume" in sites.sh("xos fs rmvol --force --yes at-s2").stderr, "the volume is removed", SETTLE_S)
+
+
+@pytest.mark.soak
+def test_a_kept_parallel_job_that_spans_sites_is_saved_and_restored(sites):
+    script = r"""
+        set -e; mkdir ~/spanning; cd ~/spanning
+        program='echo begins >>log$XOS_PART; until [ -e go ]; do sleep 0.1; done; sleep 15; echo ends >>log$XOS_PART'
+        job=$(xos sub --keep 1h --nodes 2 --each --on 'node==n3 or node==n4' -- sh -c "$program")
+        until [ -s log0 ] && [ -s log1 ]; do sleep 0.2; done
+        for _ in $(seq 5); do saved=$(xos checkpoint $job) && break; done
+        touch go; xos wait $job
+        restored=$(xos restart $saved --detach); xos wait $restored
+        cat log0 log1; cd; rm -r spanning; xos checkpoint --remove $saved >&2
+    """  # the parts outlast a lease
+    assert sites.out(script, node="n4", timeout_s=300).split() == ["begins", "ends"] * 2

@@ -76,7 +76,7 @@ class Bench:
             self.waiting += [(self.seq, spec.task(job)) for job in spec.tasks()]
         return Submitted([])
 
-    async def flow(self, _key, patient=False):
+    async def flow(self, _key, **_how):
         while self.waiting:
             live = {spec.job for _, spec in self.waiting}
             self._run(*self.waiting.pop(max(at for at, (_, spec) in enumerate(self.waiting) if live.isdisjoint(spec.course.after))))

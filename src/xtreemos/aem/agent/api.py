@@ -261,9 +261,13 @@ class JobsApi:
         """Submit finished specifications. A job may depend on earlier ones of the same call."""
         return Submitted(*await again.submit_all(self._detached, specs))
 
-    async def flow(self, key: str, *, patient: bool = False) -> Sequence[JobStatus]:
-        """Return the latest job of each task of a flow. With `patient`, wait for a manager if there is none."""
-        return await (until_manager_answers(lambda: self._detached.flow(key)) if patient else self._detached.flow(key))
+    async def flow(self, key: str, *, patient: bool = False, may_start_anew: bool = False) -> Sequence[JobStatus]:
+        """Return the latest job of each task of a flow. With `patient`, wait for a manager if there is none.
+
+        With `may_start_anew`, ignore an unreachable site unless the flow is known to be under way there.
+        """
+        ask = functools.partial(self._detached.flow, key, may_start_anew=may_start_anew)
+        return await (until_manager_answers(ask) if patient else ask())
 
     # -- looking at jobs -------------------------------------------------------------------------------------------------
 

@@ -118,7 +118,8 @@ class FlowCommand:
             with self._blaming(step):
                 spec = self._api.describe(step.chosen, self._caller_of(step))
             self._settings[step.name] = survey.Setting(None if spec.own_folder else spec.cwd or self._home, spec.env)
-        rows = await self._api.flow(self._key)  # before the files: what a job that has ended made is there then
+        # Before the files: the outputs of an ended job then exist.
+        rows = await self._api.flow(self._key, may_start_anew=chosen.all)
         tasks = plan.by_step(self._as_read, rows)
         once = chosen.show or chosen.svg or chosen.json
         if self._copy:

@@ -127,7 +127,7 @@ def test_a_head_attracts_a_flow_only_with_a_signed_step_of_it():
             assert (len(await client.flow(flow)), client.site_for(spec_of(9, course=course))) == (len(site), site)
         sites["b"].is_away = True
         with pytest.raises(NoManager, match="site b"):
-            await client.flow("f")
+            await client.flow("f", may_start_anew=True)
 
     with_sites(work)
 
@@ -139,6 +139,51 @@ def test_a_silent_site_holds_up_a_new_flow_only_if_it_has_announced_flows_of_the
         sites["c"].is_away = True
         with pytest.raises(NoManager, match="site c"):
             await client.flow("f")
+        assert await client.flow("f", may_start_anew=True) == []
+
+    with_sites(work)
+
+
+STEP = Course(step=FlowStep("f", "one", ""))
+
+
+def end_flow_at(site):
+    site.bench = Bench()
+    site.bench.submit(2, course=STEP)
+    site.bench.ask("kill", job=job_name(2))
+
+
+@pytest.mark.parametrize("origin", ["a", "b"])
+def test_the_end_of_a_flow_is_seen_while_a_site_with_other_flows_is_silent(origin):
+    async def work(client, sites):
+        end_flow_at(sites[origin])
+        sites["c"].is_away = True
+        assert [view["state"] for view in await client.flow("f")] == ["ended"]
+
+    with_sites(work)
+
+
+def test_an_ended_flow_whose_origin_is_silent_starts_anew_only_on_request():
+    async def work(client, sites):
+        end_flow_at(sites["b"])
+        assert await client.flow("f")
+        sites["b"].is_away = True
+        with pytest.raises(NoManager, match="site b"):
+            await client.flow("f")
+        assert await client.flow("f", may_start_anew=True) == []
+        assert client.site_for(spec_of(9, course=STEP)) == ""
+
+    with_sites(work)
+
+
+def test_the_origin_of_a_flow_cannot_claim_another_sites_job_as_a_step():
+    async def work(client, sites):
+        await nodes_of(client, 3)
+        end_flow_at(sites["b"])
+        await client.flow("f")
+        sites["b"].bench.submit(3, course=Course(step=FlowStep("f", "two", "")))
+        assert len(await client.flow("f")) == 2
+        assert client.origin_of(job_name(3)) == "c"
 
     with_sites(work)
 

@@ -46,6 +46,7 @@ UNREACHABLE: Final = "unreachable"
 """In an answer to ORIGINS, this stands for the address of a head from which the own site is cut off."""
 LIST_S: Final = 30.0
 PLACES_MAX: Final = 50_000
+ANEW_HINT: Final = "try again soon; if the flow is not running there, `xos flow --all` runs all its steps from here"
 View = dict[str, Any]
 Call = Callable[[str, Mapping[str, Any], float], Awaitable[Any]]
 """Calls a method of a site's head, with a timeout."""
@@ -270,11 +271,12 @@ class AllSitesClient(JobsClient):
             async for view in wait(some, every=every, hear=hear):
                 yield view
 
-    async def flow(self, flow: str) -> list[View]:
+    async def flow(self, flow: str, *, may_start_anew: bool = False) -> list[View]:
         """See `JobsClient.flow`. A flow has one origin, whose order of submissions tells which steps are out of date.
 
         Raises:
-            NoManager: a site at which the flow may be under way does not answer.
+            NoManager: a site that may be the origin does not answer. Any head can pose as such a site, so `may_start_anew`
+                ignores it, unless this session has seen the flow under way there.
         """
         found = {"": await super().flow(flow)}
         if not flow or not self.has_sites:
@@ -282,18 +284,23 @@ class AllSitesClient(JobsClient):
         last, was_live = self._flows.get(flow, ("", False))
         sites = [last] if last and was_live else [] if _is_live(found[""]) else await self._origins(also={last} - {""})
         found |= await self._gather(sites, lambda site: self._flow_at(site, flow))
-        if (silent := set(sites) - found.keys()) and not any(map(_is_live, found.values())):
-            if was_live and last and await self._refresh(silent):
+        silent = set(sites) - found.keys()
+        if last in silent and not any(map(_is_live, found.values())):
+            if await self._refresh({last}):
                 self._flows.pop(flow, None)
-                return await self.flow(flow)
-            if busy := silent if was_live and last else silent & (await self.ask(ORIGINS, {"flows": True}))["sites"].keys():
-                raise NoManager(f"site {min(busy)} does not answer, and the flow may be under way there", "try again soon")
+                return await self.flow(flow, may_start_anew=may_start_anew)
+            if was_live or not may_start_anew:
+                raise NoManager(f"site {last} has this flow, and does not answer", "try again soon" if was_live else ANEW_HINT)
+        elif silent and not any(found.values()) and not may_start_anew:
+            with_flows = (await self.ask(ORIGINS, {"flows": True}))["sites"]
+            if busy := silent.intersection(with_flows):
+                raise NoManager(f"site {min(busy)} does not answer, and the flow may be under way there", ANEW_HINT)
         site = max(found, key=lambda one: (_is_live(found[one]), max((view["submitted_at"] for view in found[one]), default=-1)))
         if site:
             self._flows[flow] = site, _is_live(found[site])
-            self._places.update((array_of(view["job"]), site) for view in found[site])
         else:
             self._flows.pop(flow, None)
+        self._merged(found[""], {site: found[site]} if site else {})  # notes the origins of the steps
         return found[site]
 
     async def _flow_at(self, site: str, flow: str) -> list[View]:

@@ -187,9 +187,9 @@ class Detached:
         """Tell the manager how the parts of a detached parallel job have ended."""
         await self._client.report_parts(end)
 
-    async def flow(self, flow: str) -> list[JobStatus]:
+    async def flow(self, flow: str, *, may_start_anew: bool = False) -> list[JobStatus]:
         """Return the latest job of each task of a flow."""
-        return self._seen(await self._client.flow(flow))
+        return self._seen(await self._client.flow(flow, may_start_anew=may_start_anew))
 
     async def tasks(self, array: str) -> list[str]:
         """Return the job ids of an array's tasks in order; [] if the manager knows none that are the user's."""
