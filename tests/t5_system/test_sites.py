@@ -102,6 +102,23 @@ def test_a_flow_is_continued_from_another_site(sites):
     assert sites.out("cd; cat steps; rm steps across.toml").split() == ["one", "two", "three"]
 
 
+def test_a_flow_moves_when_a_step_excludes_its_origin(sites):
+    def add(name, on):
+        step = f'[{name}]\non = "{on}"\nrun = "until [ -e go ]; do sleep 0.2; done; echo {name} >> steps"\n'
+        sites.out("mkdir -p ~/moves; cat >> ~/moves/f.toml", stdin=step.encode())
+
+    add("one", "site==s2")
+    patiently(sites, "cd ~/moves; xos flow --detach f.toml")
+    patiently(sites, "cd ~/moves; xos flow --json f.toml | grep running", "n4")
+    add("two", "site==s2")
+    patiently(sites, "cd ~/moves; xos flow f.toml 2>&1 | { grep -q 'jobs there to end' && touch go; cat; }; [ -e go ]", "n4")
+    patiently(sites, "cd ~/moves; xos flow f.toml", "n4")
+    patiently(sites, "cd ~/moves; xos flow --watch f.toml")
+    add("three", "node==n3")
+    patiently(sites, "cd ~/moves; xos flow f.toml")
+    assert sites.out("cd; sort moves/steps; rm -r moves").split() == ["one", "one", "three", "two", "two"]
+
+
 def test_a_volume_at_a_site_is_stored_there_and_shared_with_another_site(sites):
     file = "/xos/demo/of-s2/f"
     create = "xos fs mkvol of-s2 --site s2; xos fs quota of-s2"  # the head's metadata server may still be starting

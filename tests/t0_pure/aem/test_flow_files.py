@@ -67,6 +67,9 @@ class Bench:
     async def check(self, _spec):
         return
 
+    async def excluded_origin(self, _key, _spec):
+        return ""
+
     async def notices(self, *_words, warn):
         return []
 

@@ -15,11 +15,13 @@ STEP = FlowStep("flow", "fit", "2:old")
 
 
 @pytest.mark.parametrize("told", [STEP, FlowStep("flow", "other", "2:old"), FlowStep("flow", "fit", "2:new")])
-def test_a_restarted_job_takes_the_place_of_its_own_step_only(told):
+@pytest.mark.parametrize("excluded", ["", "b"])
+def test_a_restarted_job_takes_the_place_of_its_own_step_only(told, excluded):
     saved, new = (
         JobSpec(job=array_id(seed), vo="demo", user="alice", argv=["true"], detached=True, course=course)
         for seed, course in ((b"12345678", Course(step=told)), (b"87654321", None))
     )
     rows = [JobStatus(job=saved.job, state="ended", exit={"code": 1}, step=STEP)]
     moving = SimpleNamespace(_detached=SimpleNamespace(flow=lambda _flow: asyncio.sleep(0, rows)))
-    assert asyncio.run(Moving._in_flow(moving, new, saved)).course == (Course(step=STEP) if told == STEP else None)
+    moving._detached.excluded_origin = lambda _flow, _spec: asyncio.sleep(0, excluded)
+    assert asyncio.run(Moving._in_flow(moving, new, saved)).course == (Course(step=STEP) if told == STEP and not excluded else None)

@@ -14,6 +14,7 @@ import contextlib
 import dataclasses
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, Final, TypedDict
 
@@ -268,6 +269,14 @@ class JobsApi:
         """
         ask = functools.partial(self._detached.flow, key, may_start_anew=may_start_anew)
         return await (until_manager_answers(ask) if patient else ask())
+
+    async def excluded_origin(self, key: str, spec: JobSpec) -> str:
+        """Return the origin that `flow` has found, if it is another site and must not see this step; otherwise ""."""
+        return await self._detached.excluded_origin(key, spec)
+
+    def moving_flow(self, key: str) -> AbstractContextManager[None]:
+        """Return a context in which a flow is read and submitted only at the own site."""
+        return self._detached.moving_flow(key)
 
     # -- looking at jobs -------------------------------------------------------------------------------------------------
 

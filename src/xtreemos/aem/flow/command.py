@@ -68,6 +68,7 @@ class FlowCommand:
         self._as_read = self._flow = file.Flow((), ())
         self._copy: FlowCopy | None = None
         self._settings: dict[str, survey.Setting] = {}
+        self._described: dict[str, JobSpec] = {}
         self._home = f"/home/{unix_name(api.user, api.vo)}"
 
     @property
@@ -116,7 +117,7 @@ class FlowCommand:
         )
         for step in self._as_read.steps:
             with self._blaming(step):
-                spec = self._api.describe(step.chosen, self._caller_of(step))
+                spec = self._described[step.name] = self._api.describe(step.chosen, self._caller_of(step))
             self._settings[step.name] = survey.Setting(None if spec.own_folder else spec.cwd or self._home, spec.env)
         # Before the files: the outputs of an ended job then exist.
         rows = await self._api.flow(self._key, may_start_anew=chosen.all)
@@ -133,7 +134,15 @@ class FlowCommand:
             )
         stale = await asyncio.to_thread(planned.due, failed=not (once or chosen.watch), everything=chosen.all)
         if not (once or chosen.watch):
-            await self._submit(seen, planned, tasks, stale)
+            if not (why := await self._why_move(stale)):
+                await self._submit(seen, planned, tasks, stale)
+            elif all(row.has_ended for row in rows):
+                await self._call.warn(f"{why}: the flow moves to this site, and repeats the steps that were submitted only there")
+                await self._move(stale)
+            else:
+                await self._call.warn(f"{why}: waiting for the flow's jobs there to end")
+                await self._wait_ended()
+                return await FlowCommand(self._api, self._call).run(chosen)
             tasks, stale = await self._look(), {}
         if not once and not chosen.detach:
             return await self._watch(tasks, stale, seen.files, colour=self._call.terminal and not hello.environment.get("NO_COLOR"))
@@ -179,6 +188,29 @@ class FlowCommand:
 
     async def _look(self) -> plan.Tasks:
         return plan.by_step(self._flow, await self._api.flow(self._key, patient=True))
+
+    async def _why_move(self, due: Mapping[str, list[int]]) -> str:
+        """Return why the tasks that are due cannot be submitted at the flow's origin; "" if they can."""
+        for step in (step for step in self._flow.steps if due[step.name]):
+            with self._blaming(step):
+                if site := await self._api.excluded_origin(self._key, self._described[step.name]):
+                    return f"step {step.name} excludes site {site}, where the flow was submitted"
+        return ""
+
+    async def _wait_ended(self) -> None:
+        while True:
+            rows = await self._api.flow(self._key, patient=True)
+            if all(row.has_ended for row in rows):
+                return
+            await asyncio.sleep(LOOK_S[1] + len(rows) / 1000)
+
+    async def _move(self, due: Mapping[str, list[int]]) -> None:
+        """Make the own site the flow's origin. Its earlier jobs count, except for the tasks that are `due` at the former origin."""
+        with self._api.moving_flow(self._key):
+            tasks = {name: {at: rows[at] for at in rows.keys() - due[name]} for name, rows in (await self._look()).items()}
+            seen = await self._with_files(functools.partial(self._survey, tasks, {}))
+            self._flow, planned = seen.flow, plan.Plan(seen.flow, tasks, seen.files)
+            await self._submit(seen, planned, tasks, await asyncio.to_thread(planned.due, failed=True))
 
     async def _check(
         self, step: file.Step, spec: JobSpec, files: plan.Files, indexes: list[int], rows: Mapping[int, JobStatus]

@@ -176,6 +176,17 @@ def test_an_ended_flow_whose_origin_is_silent_starts_anew_only_on_request():
     with_sites(work)
 
 
+def test_a_flow_keeps_its_origin_if_a_move_submits_nothing():
+    async def work(client, sites):
+        end_flow_at(sites["b"])
+        await client.flow("f")
+        with client.moving_flow("f"):
+            assert (await client.flow("f"), client.site_for(spec_of(9, course=STEP))) == ([], "")
+        assert (len(await client.flow("f")), client.site_for(spec_of(9, course=STEP))) == (1, "b")
+
+    with_sites(work)
+
+
 def test_the_origin_of_a_flow_cannot_claim_another_sites_job_as_a_step():
     async def work(client, sites):
         await nodes_of(client, 3)

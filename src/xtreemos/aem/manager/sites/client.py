@@ -7,9 +7,10 @@ signed for it, and about a submission only with the user's signature.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -136,6 +137,8 @@ class AllSitesClient(JobsClient):
         self._heads: dict[str, list[str]] = {}
         self._flows: dict[str, tuple[str, bool]] = {}
         """The flows of other origins: the site, and whether the flow was under way at the last look."""
+        self._moving: list[str] = []
+        """See `moving_flow`."""
 
     def absent(self) -> dict[str, list[str]]:
         """Return the sites that have just failed to answer, with their heads."""
@@ -279,7 +282,7 @@ class AllSitesClient(JobsClient):
                 ignores it, unless this session has seen the flow under way there.
         """
         found = {"": await super().flow(flow)}
-        if not flow or not self.has_sites:
+        if not flow or not self.has_sites or flow in self._moving:
             return found[""]
         last, was_live = self._flows.get(flow, ("", False))
         sites = [last] if last and was_live else [] if _is_live(found[""]) else await self._origins(also={last} - {""})
@@ -302,6 +305,19 @@ class AllSitesClient(JobsClient):
             self._flows.pop(flow, None)
         self._merged(found[""], {site: found[site]} if site else {})  # notes the origins of the steps
         return found[site]
+
+    def origin_of_flow(self, flow: str) -> str:
+        """Return the other site that had a flow at the last look; "" if none."""
+        return self._flows[flow][0] if flow in self._flows and flow not in self._moving else ""
+
+    @contextlib.contextmanager
+    def moving_flow(self, flow: str) -> Iterator[None]:
+        """Read and submit a flow only at the own site. Once that has the latest step, it is the flow's origin."""
+        self._moving.append(flow)
+        try:
+            yield
+        finally:
+            self._moving.remove(flow)
 
     async def _flow_at(self, site: str, flow: str) -> list[View]:
         """Return a flow's jobs at a site that shows one of its steps with the user's signature. Any other could attract the next steps."""
@@ -329,8 +345,8 @@ class AllSitesClient(JobsClient):
             return ""
         if course.replaces:
             return self.origin_of(spec.job)
-        if course.step and course.step.flow in self._flows:
-            return self._flows[course.step.flow][0]
+        if course.step and (site := self.origin_of_flow(course.step.flow)):
+            return site
         sites = {self.origin_of(job) for job in (*course.after, *course.paired)}
         return sites.pop() if len(sites) == 1 else ""
 

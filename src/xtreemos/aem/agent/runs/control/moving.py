@@ -323,6 +323,8 @@ class Moving:
         rows = await self._detached.flow(step.flow) if step else []
         if not any((row.job, row.step) == (saved.job, step) and row.has_failed for row in rows):  # a node wrote `saved`
             return spec
+        if step and await self._detached.excluded_origin(step.flow, spec):
+            return spec
         course = msgspec.structs.replace(spec.course or Course(), step=step)
         return msgspec.structs.replace(spec, job=task_id(spec.job, task_index(saved.job)), course=course)
 

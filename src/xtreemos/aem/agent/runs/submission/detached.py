@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractContextManager
 from typing import Any
 
 import msgspec
@@ -190,6 +191,17 @@ class Detached:
     async def flow(self, flow: str, *, may_start_anew: bool = False) -> list[JobStatus]:
         """Return the latest job of each task of a flow."""
         return self._seen(await self._client.flow(flow, may_start_anew=may_start_anew))
+
+    async def excluded_origin(self, flow: str, spec: JobSpec) -> str:
+        """Return the origin that `flow` has found, if it is another site and must not see this step; otherwise ""."""
+        if not (site := self._client.origin_of_flow(flow)):
+            return ""
+        spec = await within_standing(self._registry, await entered(self._registry, spec))
+        return "" if await self._origins.allows(site, spec.where) else site
+
+    def moving_flow(self, flow: str) -> AbstractContextManager[None]:
+        """See `AllSitesClient.moving_flow`."""
+        return self._client.moving_flow(flow)
 
     async def tasks(self, array: str) -> list[str]:
         """Return the job ids of an array's tasks in order; [] if the manager knows none that are the user's."""

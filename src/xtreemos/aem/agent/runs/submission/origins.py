@@ -46,13 +46,17 @@ class Origins:
             raise BadSubmission(f"job {spec.job} is not yours")
         return spec
 
-    async def check_allowed(self, site: str, where: str | None) -> None:
-        """Raise PermissionRefused if a job's `--on` excludes every node of a site. Its heads must not get the job's ticket then."""
+    async def allows(self, site: str, where: str | None) -> bool:
+        """Tell whether a job's `--on` allows a node of a site. Otherwise its heads must not get the job's ticket."""
         if not where:
-            return
+            return True
         nodes, asked = await self._registry.attested(), query.parse(where)
         labels = {nodes[head].site for head in self._heads[site] if head in nodes}
-        if not any(values.site in labels and attested.allows(asked, name, values) for name, values in nodes.items()):
+        return any(values.site in labels and attested.allows(asked, name, values) for name, values in nodes.items())
+
+    async def check_allowed(self, site: str, where: str | None) -> None:
+        """Raise PermissionRefused if a job's `--on` excludes every node of a site."""
+        if not await self.allows(site, where):
             raise PermissionRefused(
                 f"the job belongs with jobs that were submitted at site {site}, which its --on excludes",
                 f"submit it on a node of site {site}, or as a job of its own after `xos wait`",
