@@ -14,7 +14,7 @@ from typing import Any, Final
 from xtreemos.aem.course import Parts
 from xtreemos.aem.manager.model import NAME_CHARS_MAX, PartsEnd, State
 from xtreemos.aem.manager.placement import Job, NodeView, full_nodes, with_holds
-from xtreemos.aem.scheduling.fit import explain
+from xtreemos.aem.scheduling.fit import explain, has_subleases
 from xtreemos.aem.scheduling.model import Obstacle
 from xtreemos.aem.scheduling.queue import Waiting
 from xtreemos.aem.scheduling.rank import Verdict
@@ -44,13 +44,15 @@ def too_few(job: Job, parts: Parts, nodes: Mapping[str, NodeView], held: Mapping
 
 def _unfenced(job: Job, nodes: Mapping[str, NodeView]) -> Waiting | None:
     """Keep a job waiting if its driver might get a node that gives no subleases to parts: two attempts could run at once."""
-    feature = releases.Feature.SPANNING_JOBS
     fitting = (node for node in nodes.values() if node.verdict(job.request).refusal is None)
-    if old := [node.name for node in fitting if not releases.can(releases.of_node(node.facts), feature)]:
-        return Waiting(
-            lambda: f"waiting: a job with --retry or --keep that spans sites needs release {feature.since} on {min(old)}"
-        )
+    if old := [node.name for node in fitting if not has_subleases(node.facts)]:
+        return Waiting(functools.partial(why_too_old, min(old)))
     return None
+
+
+def why_too_old(node: str) -> str:
+    """Return the reason of a job that waits because a node has no subleases."""
+    return f"waiting: a job with --retry or --keep that spans sites needs release {releases.Feature.SPANNING_JOBS.since} on {node}"
 
 
 def anchor_silence_s(job: Job | None, attempt: int, nodes: Mapping[str, NodeView], now_s: float) -> float | None:

@@ -6,7 +6,7 @@ Model: Nomad, scheduler/feasible.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from xtreemos.aem.scheduling.attributes import ATTRIBUTES
@@ -91,9 +91,17 @@ def _check_program(request: Request, node: NodeState) -> Refusal | None:
     return next((Refusal(Obstacle.UNSUITABLE, reason) for name, reason in request.unable if name == node.name), None)
 
 
-def _check_preempted(request: Request, node: NodeState) -> Refusal | None:
+def has_subleases(facts: Mapping[str, object]) -> bool:
+    """Tell whether a node gives subleases to the parts of detached jobs, and obeys them."""
+    return releases.can(releases.of_node(facts), releases.Feature.SPANNING_JOBS)
+
+
+def _check_release(request: Request, node: NodeState) -> Refusal | None:
     if request.is_preempted and not releases.can(releases.of_node(node.facts), releases.Feature.PREEMPTION):
         return Refusal(Obstacle.UNSUITABLE, "is of an earlier release, which takes no preempted jobs")
+    if request.needs_sublease and node.is_remote and not has_subleases(node.facts):
+        since = releases.Feature.SPANNING_JOBS.since
+        return Refusal(Obstacle.UNSUITABLE, f"needs release {since} for a job with --retry or --keep that spans sites")
     return None
 
 
@@ -166,7 +174,7 @@ CHECKS: Final[tuple[Check, ...]] = (
     _check_size,
     check_has_cards,
     _check_program,
-    _check_preempted,
+    _check_release,
     check_rootless,
     *(attribute.check for attribute in ATTRIBUTES if attribute.check is not None),
     check_time,

@@ -149,6 +149,8 @@ class Request(NamedTuple):
 
     It is set for detached parallel jobs and their parts (`manager/hours.py`).
     """
+    needs_sublease: bool = False
+    """It is a part of a detached job with retries. At another site, only its driver's sublease stops it before the next attempt."""
 
     @classmethod
     def of(cls, spec: JobSpec) -> Request:
@@ -169,6 +171,7 @@ class Request(NamedTuple):
             needs_root=needs_root(spec),
             is_pinned=spec.wall_s is not None and _is_pinned(spec),
             may_overrun=True if (spec.course and spec.course.parts) or (spec.part and spec.part.has_pinned_driver) else None,
+            needs_sublease=spec.subleased and spec.part is not None and not spec.part.is_charged,
         )
 
     def of_part(self) -> Request:

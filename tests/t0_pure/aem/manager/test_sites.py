@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from kits.manager import Bench, accept, answer_of, job_name, orders_of
 from xtreemos.aem.course import Course, FlowStep, Parts
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import JobSpec, Part
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.events import (
     AskOrigin,
@@ -25,7 +25,8 @@ from xtreemos.aem.manager.model import Cause, Ended, Outcome, State
 from xtreemos.aem.manager.sites import claims, host, origin, quotas, wire
 from xtreemos.aem.manager.sites.ports import Peers
 from xtreemos.aem.manager.sites.wire import Found, Order, Sync, SyncReply, Update
-from xtreemos.aem.scheduling.model import NodeState, Resources
+from xtreemos.aem.scheduling.fit import fits
+from xtreemos.aem.scheduling.model import NodeState, Request, Resources
 from xtreemos.foundation.placed import GRACE_S, Answer, Claim, Grant, Question
 from xtreemos.names import array_of
 
@@ -357,9 +358,9 @@ def test_a_job_of_the_core_keeps_its_files_when_its_node_enters_a_site():
     assert claims.combined(paths, {"core": Answer([None, DATA])}) == Answer([DATA])
 
 
-def search_for_two_parts(bench, *nodes, **fields):
+def search_for_two_parts(bench, *nodes, release="0.4", **fields):
     line = only(FindSites, bench.submit(1, course=Course(parts=Parts(2)), **fields)).line
-    states = tuple(NodeState(node, 8, Resources(8, 1 << 33, 4)) for node in nodes)
+    states = tuple(NodeState(node, 8, Resources(8, 1 << 33, 4), facts={"release": release}) for node in nodes)
     return bench.on(SitesFound(line, [Found("b", nodes, len(nodes), 4 * len(nodes), states)])) + bench.wait(1)
 
 
@@ -372,6 +373,27 @@ def test_room_at_another_site_counts_for_one_parallel_job(bench):
     search_for_two_parts(bench, "b1")
     bench.submit(2, course=Course(parts=Parts(2)))
     assert (bench.row(1).state, bench.row(2).state) == (State.PLACED, State.QUEUED)
+
+
+@pytest.mark.parametrize(("release", "retry", "waits"), [("0.3", 1, True), ("0.3", 0, False), ("0.4", 1, False)])
+def test_a_job_with_retry_counts_on_no_earlier_release_at_another_site(bench, release, retry, waits):
+    bench.beat("a1", facts={"release": "0.4"})
+    bench.now_s += 1
+    search_for_two_parts(bench, "b1", release=release, retry=retry)
+    assert bench.row(1).state is (State.QUEUED if waits else State.PLACED)
+    assert ("needs release 0.4 on b1" in answer_of(bench.ask("status", jobs=[JOB])).result["jobs"][0]["reason"]) == waits
+
+
+def test_a_job_with_retry_still_goes_whole_to_a_site_of_an_earlier_release(bench):
+    assert only(SendSync, search_for_two_parts(bench, "b1", "b2", release="0.3", retry=1)).site == "b"
+
+
+def test_a_part_with_a_sublease_fits_an_earlier_release_only_at_its_own_site():
+    request = Request.of(JobSpec(job=JOB, vo="demo", user="alice", argv=["true"], part=Part(JOB, 0, 2), subleased=True))
+    old = NodeState("b1", 8, Resources(8, 1 << 33, 4), facts={"file_scopes": True})
+    assert fits(request, old) is None
+    assert fits(request, old._replace(is_remote=True, facts={"release": "0.4"})) is None
+    assert "needs release 0.4" in fits(request, old._replace(is_remote=True)).reason
 
 
 def test_a_job_with_retry_spans_no_sites_from_a_node_of_an_earlier_release(bench):

@@ -19,11 +19,11 @@ from typing import Final
 from xtreemos.aem.jobspec import both
 from xtreemos.aem.manager.events import FindSites
 from xtreemos.aem.manager.model import Outcome
-from xtreemos.aem.manager.parallel import BOOKING_S
+from xtreemos.aem.manager.parallel import BOOKING_S, why_too_old
 from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.manager.sites.ports import Table
 from xtreemos.aem.manager.sites.wire import Found, Update, name_of
-from xtreemos.aem.scheduling.fit import fits
+from xtreemos.aem.scheduling.fit import fits, has_subleases
 
 FULL_S: Final = 1.0
 """A line waits this long for room at its own site."""
@@ -63,6 +63,8 @@ class _Line:
     """See `_suitable_count`; of this site."""
     room_elsewhere: int = 0
     """If its jobs span sites: how many nodes of other sites can start a part."""
+    too_old: str = ""
+    """If its jobs cannot span sites until nodes of other sites are upgraded: one of these."""
     here: list[Sequence[Job]] = field(default_factory=list)
     """The queue's own blocked lines, which shrink as jobs leave them."""
     windows: dict[str, int] = field(default_factory=dict)
@@ -78,7 +80,8 @@ class _Line:
 
 
 def _key(job: Job) -> Hashable:
-    return job.request._replace(wall_s=None, data=None, unable=(), may_overrun=None), job.parts, job.row.guest is None
+    request = job.request._replace(wall_s=None, data=None, unable=(), may_overrun=None)
+    return request, job.parts, job.row.guest is None, job.parts is not None and job.row.retry > 0
 
 
 def _kind(job: Job) -> Hashable:
@@ -105,16 +108,28 @@ def _suitable_at(job: Job, site: Found) -> int:
     return site.matching - sum(bool((refusal := fits(job.part, state)) and refusal.is_permanent) for state in site.states)
 
 
-def _for_parts(line: _Line, sites: list[Found]) -> tuple[list[Found], int]:
-    """Return the sites that may get a line's parallel jobs, and its `room_elsewhere`. A guest is never handed on."""
+def _with_subleases(site: Found) -> Found:
+    """Return a site without the nodes that would keep running a part beside its job's next attempt."""
+    states = tuple(state for state in site.states if has_subleases(state.facts))
+    return Found(site.site, site.nodes, site.matching - len(site.states) + len(states), site.free, states)
+
+
+def _for_parts(line: _Line, sites: list[Found]) -> tuple[list[Found], int, str]:
+    """Return the sites that may get a line's parallel jobs, its `room_elsewhere` and its `too_old`. A guest is never handed on."""
     job, is_ours = line.sample, line.sample.row.guest is None
     sizes = {one.site: _suitable_at(job, one) for one in sites}
     large = [one for one in sites if is_ours and sizes[one.site] >= job.width]
     if large or line.suits_here:
-        return large, 0
+        return large, 0, ""
+    if job.row.retry:
+        old = [state.name for one in sites for state in one.states if not has_subleases(state.facts)]
+        sites, total = [_with_subleases(one) for one in sites], sum(sizes.values())
+        sizes = {one.site: _suitable_at(job, one) for one in sites}
+        if sum(sizes.values()) < job.width - line.suitable_count <= total:
+            return [], 0, min(old)
     if is_ours and not line.suitable_count and sum(sizes.values()) >= job.width:
-        return sorted((one for one in sites if sizes[one.site]), key=lambda one: -sizes[one.site]), 0
-    return [], sum(fits(job.part, state) is None for one in sites for state in one.states)
+        return sorted((one for one in sites if sizes[one.site]), key=lambda one: -sizes[one.site]), 0, ""
+    return [], sum(fits(job.part, state) is None for one in sites for state in one.states), ""
 
 
 class Slices:
@@ -176,7 +191,7 @@ class Slices:
         line.search_s, line.pause_s = self._table.now_s() + line.pause_s, min(2 * line.pause_s, SEARCH_S[1])
         job, width = line.sample, line.sample.width
         allowed = [one for one in sites if self._may_see(one, job)]
-        hosts, line.room_elsewhere = (allowed, 0) if width == 1 else _for_parts(line, allowed)
+        hosts, line.room_elsewhere, line.too_old = (allowed, 0, "") if width == 1 else _for_parts(line, allowed)
         line.found = {one.site: one for one in hosts}
         line.silent = self._table.peers.silent_for(job.request.where or "")
         willing = [one for one in line.found.values() if not self._has_declined(line, job, one.site)]
@@ -284,6 +299,8 @@ class Slices:
         line = self._lines.get(_key(job)) if self._lines and job.row.guest is None and job in self._table.queue else None
         if line is None or line.suits_here:
             return ""
+        if line.too_old:
+            return why_too_old(line.too_old)
         if not line.found:
             return f"waiting: site {line.silent[0]} does not answer" if line.silent else ""
         if sites := [name_of(site) for site in line.windows or line.found if not self._has_declined(line, job, site)]:

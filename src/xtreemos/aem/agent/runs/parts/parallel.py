@@ -535,7 +535,7 @@ class ParallelRun:
         return True
 
     async def _find(self, request: Request, refused: Mapping[str, str], full_count: int) -> list[Candidate]:
-        """Return enough nodes for the parts, and some to spare; all nodes if their addresses or hours do not suit. Raises Unreachable."""
+        """Return enough nodes for the parts, and some to spare; all nodes if their addresses, hours or releases do not suit. Raises Unreachable."""
 
         def suffices(found: list[Candidate]) -> bool:
             free = [one for one in full_nodes(found) if one.node not in refused and fits(request, one.state()) is None]
@@ -545,7 +545,8 @@ class ParallelRun:
         limit = len(self._specs) + len(self._specs) // PARTS_PER_SPARE + SOME + len(refused) + full_count
         wait_s = GATHER_S + (limit / ANSWERS_PER_S if self._is_wide else 0)
         found = full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, Need.of(request, limit), suffices))
-        if limit <= len(found) and (len(of_one_range(found)) < limit or (request.is_pinned and not suffices(found))):
+        is_selective = request.is_pinned or request.needs_sublease
+        if limit <= len(found) and (len(of_one_range(found)) < limit or (is_selective and not suffices(found))):
             return full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, Need(), suffices))
         return found
 
@@ -587,6 +588,8 @@ class ParallelRun:
     async def _start_part(self, wish: JobSpec, offer: Candidate) -> XosError | None:
         """Start one part, or return its node's refusal."""
         spec = self._own(msgspec.structs.replace(wish, node=offer.node))
+        if offer.is_remote and Request.of(spec).needs_sublease:  # it must not migrate to an older node of that site either
+            spec = msgspec.structs.replace(spec, where=both(spec.where, releases.query_for(releases.Feature.SPANNING_JOBS)))
         try:
             placed = await self._place(spec, 1, frozenset(), self.say, offer)
         except XosError as error:
