@@ -156,8 +156,9 @@ def test_a_detached_parallel_job_is_restarted_detached_with_its_input_and_its_ou
         until xos stat $new | grep -q 'goes on as it was\|failed'; do sleep 0.2; done
         xos restart $job 2>&1 | grep -o "$new still runs" | cut -d' ' -f2-
         touch go; xos wait $new; cat out; xos logs $new 2>&1 | grep -c 'goes on as it was'
+        xos logs $new 2>&1 | grep -c "job $job has the earlier output"
     """
-    assert run(grid, script).splitlines() == ["still runs", "still runs", "begins", "whole", "1"]
+    assert run(grid, script).splitlines() == ["still runs", "still runs", "begins", "whole", "1", "1"]
 
 
 @pytest.mark.integrity

@@ -66,6 +66,7 @@ class Submitted:
 
     jobs: Sequence[str]
     errors: Sequence[XosError] = ()
+    warnings: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -520,8 +521,9 @@ class JobsApi:
     ) -> Run | Submitted:
         """Restore a checkpoint as a new job, which is detached if the original job was. For parallel jobs see `Moving.restore`."""
         restored = await self._moving.restore(checkpoint, node, caller, force=force, detach=detach)
-        if isinstance(restored, str):
-            return Submitted([restored])
+        if isinstance(restored, tuple):
+            job, warnings = restored
+            return Submitted([job], warnings=warnings)
         return await self.copier.rejoined(restored, caller) if self.copier else restored
 
     # -- reservations ----------------------------------------------------------------------------------------------------

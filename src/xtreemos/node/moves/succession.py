@@ -39,7 +39,7 @@ def claim(line: int, job: str, generation: int) -> None:
     if holder != job:
         raise FilesCannotGoBack(
             f"job {holder} was restored meanwhile, and its files would go back under it",
-            "use `xos restart` when that job has ended",
+            f"wait for that job with `xos wait {holder}`; another restart would roll back its results",
         )
     for earlier in (one for one in _generations(line) if one < now):
         with _unless_removed():

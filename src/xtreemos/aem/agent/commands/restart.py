@@ -48,4 +48,6 @@ def checkpoint_of(text: str) -> str:
 async def start(api: JobsApi, args: Namespace, hello: Hello) -> Run | Done:
     """Restore the job; print its id if it is detached."""
     restored = await api.restore(checkpoint_of(args.id), hello, node=args.node, force=args.force, detach=args.detach)
-    return Done(0, f"{restored.jobs[0]}\n".encode()) if isinstance(restored, Submitted) else restored
+    if not isinstance(restored, Submitted):
+        return restored
+    return Done(0, f"{restored.jobs[0]}\n".encode(), "".join(f"{line}\n" for line in restored.warnings).encode())

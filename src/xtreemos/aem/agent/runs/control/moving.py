@@ -18,7 +18,9 @@ from xtreemos.aem.agent.runs.control.finding import JobFinder
 from xtreemos.aem.agent.runs.control.locating import undisputed
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.foreground.outage import LOST_S
-from xtreemos.aem.agent.runs.parts.parallel import named, parts_running
+from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
+from xtreemos.aem.agent.runs.parts.keptparts import KeptParallelRun
+from xtreemos.aem.agent.runs.parts.parallel import ParallelRun, named, parts_running
 from xtreemos.aem.agent.runs.parts.together import save_parts, settled
 from xtreemos.aem.agent.runs.submission.again import notes_of_successor
 from xtreemos.aem.agent.runs.submission.detached import Detached
@@ -46,6 +48,7 @@ ASK_S = 60.0  # the volume's server may be changing its node
 OUTCOME_S = 5.0  # a cancelled migration waits so long to learn where its job is
 NOTE_CHARS_MAX = 1000
 NOT_HERE = "job-not-here"
+REPEATED = "xos: warning: the job was already restored as job {job}; this restart also rolls back that job's results"
 
 T = TypeVar("T")
 
@@ -246,8 +249,8 @@ class Moving:
 
     async def restore(
         self, checkpoint: str, node: str | None, hello: Hello, *, force: bool = False, detach: bool = False
-    ) -> Run | str:
-        """Restore a checkpoint; return the run of a foreground job, or the id of a detached one.
+    ) -> Run | tuple[str, list[str]]:
+        """Restore a checkpoint; return the run of a foreground job, or the id of a detached one and the warnings for its user.
 
         Scripts rely on a parallel job's checkpoint running in the foreground, so only `detach` or the job's id submits a driver.
         """
@@ -264,6 +267,7 @@ class Moving:
             await self._check_over(job, is_parallel=saved.part is not None, may_drive=bool(saved.parent) and job != own)
         spec = await within_standing(self._core.registry, _restarted(saved, checkpoint, node, hello, force=force))
         spec = msgspec.structs.replace(spec, generation=generation + 1)
+        warnings = [] if restored in ("", own, saved.whole_job) else [REPEATED.format(job=restored)]
         if saved.part is not None:
             if node:
                 raise UsageError(f"checkpoint {checkpoint} is of a parallel job, which takes no --node")
@@ -276,7 +280,7 @@ class Moving:
             parts = await side_by_side(read_part, roster.living[1:], READS_MAX)
             await self._check_children(checkpoint, [spec, *parts])
             if not detach:
-                return self._core.follow_parts(named([spec, *parts], spec.job), len(roster.nodes))
+                return _warned(self._core.follow_parts(named([spec, *parts], spec.job), len(roster.nodes)), warnings)
         else:
             await self._check_children(checkpoint, [spec])
         if detach and not saved.detached:
@@ -285,8 +289,8 @@ class Moving:
         if spec.detached:
             spec = msgspec.structs.replace(await self._in_flow(spec, saved), notes=notes_of_successor(saved))
             await self._detached.submit(spec)
-            return spec.job
-        return self._core.follow(spec, None)
+            return spec.job, warnings
+        return _warned(self._core.follow(spec, None), warnings)
 
     async def _last_of(self, job: str) -> str:
         """Return the last checkpoint of a detached job's parts, or else the one that it was restarted from; "" if there is none."""
@@ -343,10 +347,21 @@ class Moving:
         else:
             with contextlib.suppress(NotFound):
                 parts.append(await self._finder.find_one(job))
+        if away := next((status for status in parts if status.state == "away"), None):
+            raise UsageError(
+                f"job {job} may still run, and its files would go back under it: {away.reason or 'its node is unreachable'}",
+                f"run `xos kill {away.job}` unless you have done so, then `xos wait {away.job}`",
+            )
         if left := [status.job for status in parts if not status.has_ended]:
             raise UsageError(
                 f"job {job} still runs, and its files would go back under it", f"end it first: xos kill {' '.join(left)}"
             )
+
+
+def _warned(run: RemoteRun | ParallelRun | KeptParallelRun, warnings: list[str]) -> Run:
+    for line in warnings:
+        run.say(line)
+    return run
 
 
 def _restarted(saved: JobSpec, checkpoint: str, node: str | None, hello: Hello, *, force: bool = False) -> JobSpec:

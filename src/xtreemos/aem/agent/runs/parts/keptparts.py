@@ -241,7 +241,9 @@ class KeptParallelRun:
                 self._specs = restarted(self._specs, earlier) if first.resume else self._specs
                 return restored(self._specs, self._saved, first.job)
         if first.resume:
-            self._specs = restarted(self._specs, await self._read(first.resume))
+            parts = await self._read(first.resume)
+            self._specs = restarted(self._specs, parts)
+            await self._warn(f"the output begins at the checkpoint; job {parts[min(parts)].parent} has the earlier output")
         elif driver.attempt > 1 and self._lacks_checkpoint() and driver.was_lost is not None and await driver.was_lost():
             raise LostUnsaved
         return self._specs
