@@ -91,6 +91,7 @@ class Scene:
             p.Create: {"name": b"new", "mode": FILE},
             p.Link: {"name": b"new"},
             p.Follow: {"after": 0},
+            p.DelegateLocks: {"kind": "p", "ranges": ()},
         }
         return msgspec.structs.replace(made, **more.get(kind, {}))
 
