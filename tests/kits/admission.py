@@ -41,6 +41,7 @@ class Admission(LocalJobs):
         config = NodeConfig(name="n1", address="192.0.2.1", site=site, core=core)
         node = SimpleNamespace(vos={"demo": vo}, config=config, paths=NodePaths(folder))
         self.node, self.slots, self.live, self.facts = "n1", slots, {}, lambda _vo: facts
+        self._retiring = {}
         self.ledger = Ledger("n1", slots, self.facts, self.live, transfers_max=transfers)
         self.availability = Availability(node, None, None, SimpleNamespace(withheld=str))
         self.use_hooks([self.availability, NodePolicy(folder, lambda: config, self.facts, node.vos), Spending(node.vos, self)])
