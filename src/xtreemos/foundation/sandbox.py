@@ -406,8 +406,8 @@ def write_bundle(folder: Path, spec: SandboxSpec) -> Path:
     for point in mount_points(config):  # crun would make them, but fails if another job of the user's makes one at that moment
         if spec.system.source and any(f"{point}/".startswith(f"{link}/") for link, _target in spec.system.links):
             raise BadSandbox(f"a link of the image is on the way to {point}")  # root would follow it
-        is_file = point in spec.system.files or (resolver is not None and point == resolver.place)
-        make_mount_point(Path((spec.root or f"{bundle}/rootfs") + point), file=is_file)
+        if not os.access(path := (spec.root or f"{bundle}/rootfs") + point, os.F_OK):  # the user's earlier jobs have made most
+            make_mount_point(Path(path), file=point in spec.system.files or (resolver is not None and point == resolver.place))
     (bundle / "config.json").write_bytes(msgspec.json.encode(config))  # ten times as fast as the json module
     return bundle
 

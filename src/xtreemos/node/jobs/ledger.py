@@ -223,12 +223,17 @@ class Ledger:
         """Return what a job books here beyond its limits. The node refuses no job for that amount."""
         if spec.expected is None:
             return NOTHING
-        facts = self._facts(spec.vo)
-        return Request.of(spec).expected_on(float(facts["cpus"]), int(facts["memory"]) - self._reserve_bytes)
+        return Request.of(spec).expected_on(*self._cores_and_memory(spec.vo))
 
     def memory_bytes(self, vo: str) -> int:
         """Return how much memory all jobs together can use."""
-        return int(self._facts(vo)["memory"]) - self._reserve_bytes
+        return self._cores_and_memory(vo)[1]
+
+    def _cores_and_memory(self, vo: str) -> tuple[float, int]:
+        if self._size is None:
+            facts = self._facts(vo)
+            self._size = float(facts["cpus"]), int(facts["memory"]) - self._reserve_bytes
+        return self._size
 
     def is_driver(self, running: Running) -> bool:
         """Tell whether a job has run a command of xos, and so may have children."""
@@ -260,10 +265,7 @@ class Ledger:
         return found
 
     def _summary(self, vo: str, entries: Sequence[Running], lenders_max: int | None = LENDERS_MAX) -> ReportedLedger:
-        if self._size is None:
-            facts = self._facts(vo)
-            self._size = float(facts["cpus"]), int(facts["memory"]) - self._reserve_bytes
-        cores, memory_bytes = self._size
+        cores, memory_bytes = self._cores_and_memory(vo)
         capacity = Resources(cores * self._overbooking(), memory_bytes, self._slots, len(self._cards()))
         used = self._with_freeing(_total(entries)) if self._freeing else _total(entries)
         if not self._drivers:
