@@ -285,6 +285,7 @@ class JobsApi:
         self,
         *,
         ended_since: float | None = None,
+        live: bool = False,
         all_users: bool = False,
         movability: bool = False,
         label: str | None = None,
@@ -294,6 +295,7 @@ class JobsApi:
 
         Args:
             ended_since: also ask the nodes for jobs that ended since this time, foreground jobs included.
+            live: the caller needs no ended jobs, except the tasks of live arrays.
             all_users: list the jobs of all users, if the session is an administrator's.
             movability: fill in `movable` and `stays`, which costs the nodes a look at each job.
             label: list only the jobs with this label, and their descendants.
@@ -301,7 +303,7 @@ class JobsApi:
         """
         all_users = all_users and self._is_admin()
         found = await self._finder.statuses(
-            all_users=all_users, ended_since=ended_since, movability=movability, attendance=attendance
+            all_users=all_users, ended_since=ended_since, live=live, movability=movability, attendance=attendance
         )
         return found if label is None else finding.subtrees(found, (one.job for one in found if one.label == label))
 

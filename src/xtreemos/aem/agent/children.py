@@ -279,10 +279,11 @@ class _Finder(JobFinder):
         all_users: bool = False,
         jobs: Sequence[str] | None = None,
         ended_since: float | None = None,
+        live: bool = False,
         movability: bool = False,
         attendance: Attendance | None = None,
     ) -> list[JobStatus]:
-        del all_users  # no job is an administrator
+        del all_users, live  # no job is an administrator, and an ended job may have live descendants
         found = await super().statuses(jobs=jobs, ended_since=ended_since, movability=movability, attendance=attendance)
         return mark_parents(self._kin.among(found), [self._kin.parent.spec.job])
 

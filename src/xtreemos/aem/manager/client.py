@@ -174,17 +174,18 @@ class JobsClient:
                 return job
 
     async def list_jobs(
-        self, *, everybody: bool = False, ended: bool = False, array: str = "", since_at: float | None = None
+        self, *, everybody: bool = False, ended: bool = False, array: str = "", since_at: float | None = None, live: bool = False
     ) -> list[dict[str, Any]]:
         """Return brief views (see Machine.view) of one's own jobs, oldest first; `everybody` works for administrators of the VO; with `array` of its tasks.
 
-        `ended` adds the jobs that ended within a day or since `since_at`, and all other tasks of their arrays.
+        `ended` adds the jobs that ended within a day or since `since_at`, and all other tasks of their arrays. With `live`, it adds
+        only the tasks of arrays that have not ended; a manager of release 0.3 ignores that.
         """
         jobs: list[dict[str, Any]] = []
         more = True
         while more:
             behind = {"after": jobs[-1]["seq"], "after_job": jobs[-1]["job"]} if jobs else {}
-            asked = {"all": everybody, "ended": ended, "array": array, "since_at": since_at, "brief": True}
+            asked = {"all": everybody, "ended": ended, "array": array, "since_at": since_at, "live": live, "brief": True}
             page = await self._ask("list", asked | behind)
             jobs += page["jobs"]
             more = page["more"]

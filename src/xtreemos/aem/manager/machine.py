@@ -1283,8 +1283,12 @@ class Machine:
         array = params.get("array")
         views: list[dict[str, Any]] = []
         room = model.MESSAGE_BYTES_MAX
-        since_at = params.get("since_at")
-        recent: set[str] | None = None  # the arrays with a recent task: a pass over all jobs, which most pages do not need
+        since_at, only_live = params.get("since_at"), params.get("live")
+
+        def is_wanted(job: Job) -> bool:
+            return job.row.state is not State.ENDED if only_live else self._is_recent(job, since_at)
+
+        wanted: set[str] | None = None  # the arrays with a wanted task: a pass over all jobs, which most pages do not need
         view_of = self._brief_view if params.get("brief") else self.view
         for job in self._jobs.values():
             row = job.row
@@ -1296,10 +1300,10 @@ class Machine:
                 continue
             if row.state is State.ENDED and not params.get("ended"):
                 continue
-            if not (array or self._is_recent(job, since_at)):
-                if recent is None:
-                    recent = {array_of(name) for name, one in self._jobs.items() if self._is_recent(one, since_at)}
-                if array_of(row.job) not in recent:
+            if not (array or is_wanted(job)):
+                if wanted is None:
+                    wanted = {array_of(name) for name, one in self._jobs.items() if is_wanted(one)}
+                if array_of(row.job) not in wanted:
                     continue
             room -= len(msgspec.msgpack.encode(view := view_of(job)))
             if len(views) >= limit or (views and room < 0):

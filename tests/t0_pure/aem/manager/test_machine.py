@@ -732,6 +732,21 @@ def submit_array(bench, seq, spec):
     return bench.on(Submitted(seq, spec.user, spec.job, b"record", spec))
 
 
+def test_a_listing_of_live_jobs_has_ended_tasks_only_while_their_array_lives():
+    bench, spec = Bench(), array_spec(2)
+    bench.submit(1)
+    submit_array(bench, 2, spec)
+
+    def listed(**params):
+        return [view["job"] for view in answer_of(bench.ask("list", ended=True, **params)).result["jobs"]]
+
+    for job in (job_name(1), spec.tasks()[0]):
+        bench.ask("kill", job=job)
+    assert listed(live=True) == list(spec.tasks())
+    bench.ask("kill", job=spec.tasks()[1])
+    assert (listed(live=True), len(listed())) == ([], 3)
+
+
 def test_the_tasks_of_an_array_have_consecutive_ids_that_tell_their_number():
     spec = array_spec(10_000)
     tasks = spec.tasks()

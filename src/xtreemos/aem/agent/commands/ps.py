@@ -123,7 +123,10 @@ async def _named(api: JobsApi, names: Sequence[str], call: Invocation) -> Sequen
 async def _listing(api: JobsApi, args: Namespace, call: Invocation) -> Sequence[JobStatus]:
     ended_since = time.time() - DAY_S if args.all and args.since is None else args.since
     attendance = Attendance()
-    found = await api.list(ended_since=ended_since, all_users=args.all, movability=True, label=args.label, attendance=attendance)
+    live = ended_since is None and not (args.jobs or args.label)  # a named or labelled job may have ended before its descendants
+    found = await api.list(
+        ended_since=ended_since, live=live, all_users=args.all, movability=True, label=args.label, attendance=attendance
+    )
     if absent := await api.absent(attendance):
         await call.warn(absent.line(listings.INCOMPLETE))
     if args.since is not None:

@@ -202,9 +202,9 @@ class AllSitesClient(JobsClient):
         return self._places.get(array_of(job), "")
 
     async def list_jobs(
-        self, *, everybody: bool = False, ended: bool = False, array: str = "", since_at: float | None = None
+        self, *, everybody: bool = False, ended: bool = False, array: str = "", since_at: float | None = None, live: bool = False
     ) -> list[View]:
-        own = await super().list_jobs(everybody=everybody, ended=ended, array=array, since_at=since_at)
+        own = await super().list_jobs(everybody=everybody, ended=ended, array=array, since_at=since_at, live=live)
         if not self.has_sites or (array and own):
             return own
 
@@ -212,7 +212,7 @@ class AllSitesClient(JobsClient):
             client = self._clients[site]
             await asyncio.wait_for(client.ask("status", {"jobs": []}), SITE_S)  # a dead site fails sooner than a long list ends
             return await asyncio.wait_for(
-                client.list_jobs(everybody=everybody, ended=ended, array=array, since_at=since_at), LIST_S
+                client.list_jobs(everybody=everybody, ended=ended, array=array, since_at=since_at, live=live), LIST_S
             )
 
         return self._merged(own, await self._gather(await self._origins(everybody=everybody), ask))

@@ -121,6 +121,7 @@ class JobFinder:
         all_users: bool = False,
         jobs: Sequence[str] | None = None,
         ended_since: float | None = None,
+        live: bool = False,
         movability: bool = False,
         attendance: Attendance | None = None,
     ) -> list[JobStatus]:
@@ -137,7 +138,7 @@ class JobFinder:
         of_nodes = asyncio.ensure_future(self._claims(where, need, asked, attendance or Attendance(), located=located, ends=ends))
         try:
             managed = await (
-                self._detached.statuses(everybody=all_users, ended_since=ended_since, attendance=attendance)
+                self._detached.statuses(everybody=all_users, ended_since=ended_since, live=live, attendance=attendance)
                 if jobs is None
                 else self._detached.statuses_of(jobs)
             )
