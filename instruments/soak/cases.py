@@ -109,6 +109,7 @@ CASES = (
     Case("carrier-kills", f"XOS_CARRIER_KILLS=<1000|40> {T5}/test_jobd_carrier.py", 60, 15),
     Case("many-daemons", f"XOS_DAEMONS=${{XOS_DAEMONS:-<60|6>}} {T5}/test_many_daemons.py", 90, 20),
     Case("many-standins", f"{PYTHON} bench/fabric_size.py 20 <1000|200>", 30, 10),
+    Case("large-registry", f"{PYTHON} bench/registry_size.py 1000 <100000|10000>", 30, 10),
     Case("dormant-mounts", f"{T3}/test_fs_dormant.py", 5),
     Case("demos", f"{T5}/test_demos.py", 45),
     Case("vo-life", f"{T5}/test_vo_life.py", 30),

@@ -458,6 +458,7 @@ SUBJECTS = (
     _sent("node.n2.jobs",         "X P P P P P P P +"),
     _sent("jobs.log",             "X P P P P P P P +"),
     _sent("logask.x.open.x",      "X P P P P P P P +"),
+    _sent("kv.pub.local.x",       "X P P P P P P P +"),
     _sent("$KV.pub.x",            "X P P P P P P P +"),
     _sent("$KV.vo.x",             "X P P P P P P P +"),
     _sent("$JS.API.STREAM.INFO.KV_pub",    "X P P P P P P + +"),

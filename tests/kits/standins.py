@@ -29,6 +29,7 @@ from unittest import mock
 
 import msgspec
 
+from kits import far_nodes
 from kits.fences import KillingFence
 from kits.nats import NatsGrid
 from xtreemos.aem.manager.fabricport import FabricPort
@@ -329,6 +330,7 @@ class StandIns:
         self.counts = Counts()
         self.nodes: dict[str, StandIn] = {}
         self.growing = asyncio.Lock()
+        self.far_count = 0
         self.secrets = founding.found_vo(VO, int(time.time()) - 60).secrets
         self.keys = founding.IssuingKeys(self.secrets)
         trust = self.keys.trust
@@ -338,6 +340,10 @@ class StandIns:
     @property
     def core(self) -> StandIn:
         return self.nodes[CORE]
+
+    @property
+    def ordinary(self) -> list[StandIn]:
+        return [node for name, node in self.nodes.items() if name != CORE]
 
     def issue(self, name: str) -> Issued:
         keys, now = SessionKeys.fresh(), int(time.time())
@@ -357,6 +363,13 @@ class StandIns:
         if has_run:
             await self.pub.put(f"heartbeats.{name}", b"1")
             await self.pub.put(f"osd.{name}", msgspec.json.encode(disk_of(name)))
+
+    async def register_far(self, count: int, site_count: int) -> None:
+        """Register nodes of other sites until there are `count`, which must be many, and wait until the running nodes hold the excerpt."""
+        await far_nodes.register(self.pub, range(self.far_count, count), site_count)
+        self.far_count = count
+        await until(lambda: all(f"far{index}" in self.core.runtime.nodes for index in range(count)[-100:]))
+        await until(lambda: all(f"far{count - 1}" not in one.runtime.nodes and one.runtime.has_excerpt for one in self.ordinary))
 
     async def _connect(self, name: str, round_trip_s: float | None = None) -> StandIn:
         role, line = "service" if name == CORE else "node", None

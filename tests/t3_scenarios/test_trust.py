@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -14,6 +15,7 @@ from kits.nodejobs import NodeKit
 from kits.vo import NOBODY, ROOT, Clock, World
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
+from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.node.moves import shelf, trust
 from xtreemos.node.moves.trust import NotTrusted
@@ -116,7 +118,7 @@ class Node:
             moment=b"",
         )
         record = sign_statement(shelf.DOMAIN, msgspec.msgpack.encode(label), own.x509, issued.keys.x509)
-        return self.moves.checkpoints._verify(record, Whose("alice", own.vo, 5000, ())).node
+        return asyncio.run(self.moves.checkpoints._verify(record, Whose("alice", own.vo, 5000, ()))).node
 
 
 @pytest.fixture
@@ -279,3 +281,11 @@ def test_damaged_bindings_trust_no_name_until_the_list_is_typed_again(n1):
     assert not n1.takes("n2")
     n1.wish("n2")
     assert n1.takes("n2")
+
+
+def test_a_restore_waits_while_the_signer_of_its_checkpoint_cannot_be_looked_up(n1):
+    issued = n1.demo.join("n2")
+    n1.demo.runtime.look_up = AsyncMock(side_effect=[NoConnection("no head answers"), {}])
+    with pytest.raises(shelf.ShelfAway):
+        n1.verify(issued)
+    assert n1.verify(issued) == "n2"

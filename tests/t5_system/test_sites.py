@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from kits import direct, methods, site_callers
+from kits import direct, far_nodes, methods, site_callers
 from kits.grid import Shell, until
 from kits.rootless import Lender
 from kits.site_work import SiteWork
@@ -191,6 +191,22 @@ def health_of(grid, node: str, **how) -> dict:
     assert done.returncode == (0 if report["healthy"] else 1)
     print(report["problems"])
     return {area: (row["state"], row["summary"]) for area, row in report["areas"].items()}
+
+
+def test_the_nodes_of_a_large_vo_look_up_those_of_other_sites(sites):
+    def holds(node):
+        row = vo_status(sites, node)
+        return row.get("nodes"), row.get("nodes_held")
+
+    direct.run_in(sites, "n1", "kits.far_nodes", far_nodes.Wanted(310, present=True), SETTLE_S)
+    try:
+        until(lambda: [holds(node) for node in ("n2", "n3", "n4")] == [(314, 314), (314, 2), (314, 3)], "the excerpts", SETTLE_S)
+        assert patiently(sites, "cd; xos run --node n3 -- sh -c 'hostname >far' && cat far && rm far", "n4") == "n3"
+        until(lambda: health_of(sites, "n3")["nodes"][1] == "4 known to be up, 310 not checked", "a listing", SETTLE_S)
+        assert holds("n3") == (314, 3)  # it has used the head n2
+    finally:
+        direct.run_in(sites, "n1", "kits.far_nodes", far_nodes.Wanted(310, present=False), SETTLE_S)
+    until(lambda: all(holds(node) == (4, 4) for node in ("n2", "n3", "n4")), "the whole registry", SETTLE_S)
 
 
 def test_health_covers_all_sites_and_shows_the_trouble_of_a_node_at_another_site(sites):

@@ -14,7 +14,7 @@ import logging
 import math
 import random
 import time
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -166,6 +166,19 @@ class WatchState:
         return self.on(event)
 
 
+async def with_deletions(events: AsyncGenerator[WatchEvent, None], known: Collection[str]) -> AsyncGenerator[WatchEvent, None]:
+    """Pass on a watch. Those of the `known` keys, from an earlier watch, that it lacks are reported as deleted."""
+    missing = set(known)
+    async with contextlib.aclosing(events):
+        async for event in events:
+            if isinstance(event, Synced):
+                while missing:
+                    yield Deleted(missing.pop(), 0)
+            else:
+                missing.discard(event.key)
+            yield event
+
+
 def ttl_headers(ttl_s: float | None) -> dict[str, str]:
     """Header for a life of `ttl_s` seconds, rounded up to whole ones (the servers know no other)."""
     return {} if ttl_s is None else {"Nats-TTL": f"{max(1, math.ceil(ttl_s))}s"}
@@ -207,15 +220,17 @@ async def open_bucket(fabric: Fabric, name: str, *, follow: bool = False) -> Buc
     `follow`: watch by what the servers repeat on `kv.<bucket>.>` instead of consumers. For roles that must not make consumers:
     whoever may make one chooses any subject to deliver to, and would speak for others.
     """
-    await streams.check_leader_reads(fabric, kv_stream(name))
-    return Bucket(fabric, name, follow=follow)
+    info = await streams.check_leader_reads(fabric, kv_stream(name))
+    return Bucket(fabric, name, follow=follow, key_count=int(info["state"]["messages"]))
 
 
 class Bucket:
     """A bucket of the fabric; see Store. Made by `ensure_bucket` or `open_bucket`."""
 
-    def __init__(self, fabric: Fabric, name: str, *, follow: bool = False, timeout_s: float = 10) -> None:
+    def __init__(self, fabric: Fabric, name: str, *, follow: bool = False, timeout_s: float = 10, key_count: int = 0) -> None:
         self.name = name
+        self.key_count = key_count
+        """The number of keys when the bucket was opened, recently deleted ones included."""
         self._fabric = fabric
         self._stream = kv_stream(name)
         self._prefix = kv_subject(name, "")
@@ -321,9 +336,16 @@ class Bucket:
 
     async def _answer_page(self, message: Message) -> bytes:
         await asyncio.sleep(0)  # thousands of requests may be queued, and the daemon has other work
+        return self._current_mirror().answer(message.data)
+
+    def mirrored_revision(self) -> int:
+        """Return the revision up to which `watch_and_serve` has read. Raises TryLater unless that watch is current."""
+        return self._current_mirror().revision
+
+    def _current_mirror(self) -> snapshot.Mirror:
         if self._mirrored is None or not self._mirrored[0].is_current:
             raise TryLater(f"this node is still reading the bucket {self.name}")
-        return self._mirrored[1].answer(message.data)
+        return self._mirrored[1]
 
     async def _watch_feed(self, pattern: str, *, mirrors: bool = False) -> AsyncGenerator[WatchEvent, None]:
         state, newest, target = WatchState(), 0, 0

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Annotated, Final
 
 import msgspec
@@ -62,21 +62,35 @@ def read_page(data: bytes) -> Page:
 
 
 class Mirror:
-    """A bucket in memory. Rows must be added in the order of their revisions."""
+    """A bucket in memory. Rows must be added in the order of their revisions. `hash_of` gives a row's part of the digest."""
 
-    def __init__(self) -> None:
+    def __init__(self, hash_of: Callable[[Row], int] = lambda row: _hash(row[0], row[1])) -> None:
+        self._hash_of = hash_of
         self._rows: dict[str, Row] = {}
         self._deleted: dict[str, None] = {}
         self._revision = self._digest = 0
+
+    @property
+    def revision(self) -> int:
+        """The revision up to which the mirror has all changes."""
+        return self._revision
+
+    def value(self, key: str) -> bytes | None:
+        """Return the value of a key; None if it has none."""
+        return self._rows[key][2] if key in self._rows else None
+
+    def advance(self, revision: int) -> None:
+        """Note that no change up to this revision is missing."""
+        self._revision = max(self._revision, revision)
 
     def add(self, key: str, revision: int, value: bytes | None) -> None:
         """Apply a change."""
         self._deleted.pop(key, None)
         if (old := self._rows.pop(key, None)) is not None and old[2] is not None:
-            self._digest ^= _hash(key, old[1])
+            self._digest ^= self._hash_of(old)
         self._rows[key], self._revision = (key, revision, value), revision
         if value is not None:
-            self._digest ^= _hash(key, revision)
+            self._digest ^= self._hash_of(self._rows[key])
             return
         self._deleted[key] = None
         if len(self._deleted) > DELETIONS_MAX:
@@ -93,7 +107,7 @@ class Mirror:
                 break
             newer.append(row)
         rows, size = list[Row](), 0
-        while newer and size < PAGE_BYTES:
+        while newer and (size < PAGE_BYTES or newer[-1][1] == rows[-1][1]):  # the cursor cannot point between rows of one revision
             rows.append(row := newer.pop())
             size += ROW_BYTES + len(row[0]) + len(row[2] or b"")
         return Page(rows, rows[-1][1]) if newer else Page(rows, self._revision, self._digest)

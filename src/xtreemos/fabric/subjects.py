@@ -139,6 +139,16 @@ SNAPSHOT = "snapshot"
 SNAPSHOT_FILTER = f"cda.node.*.{SNAPSHOT}"
 
 
+EXCERPT = "excerpt"
+"""The method by which a node of a large VO fetches its site's excerpt of `pub`, and the records of further nodes."""
+EXCERPT_FILTER = f"cda.node.*.{EXCERPT}"
+EXCERPT_CHANGES = f"kv.{PUBLIC_BUCKET}.local.{EXCERPT}"
+"""Where heads announce the excerpt's changes. Nodes of all releases may listen there and not publish, and no key has this name."""
+NODE_SEARCH = "nodes"
+"""The method by which such a node has the nodes of the whole VO searched."""
+NODE_SEARCH_FILTER = f"cda.node.*.{NODE_SEARCH}"
+
+
 def snapshot(inbox: str) -> str:
     """Where the node with this inbox asks for a page."""
     return cda("node", part(inbox, 2), SNAPSHOT)

@@ -65,7 +65,12 @@ class Ranges(msgspec.Struct, frozen=True, kw_only=True):
 
     def may_have(self, node: str, address: str) -> bool:
         """Tell whether an address is among those that `node` prefers. The blocks of two nodes can overlap."""
-        return (self.job_number(address) - self.number_for(node, 0)) % (self.last_job_number - FIRST_NUMBER + 1) < OWN_NUMBERS
+        return bool(self.preferring([node], address))
+
+    def preferring(self, nodes: Iterable[str], address: str) -> list[str]:
+        """Return those of the nodes that `may_have` an address."""
+        index, count = self.job_number(address) - FIRST_NUMBER, self.last_job_number - FIRST_NUMBER + 1
+        return [node for node in nodes if (index - _offset(node)) % count < OWN_NUMBERS]
 
     def part_address(self, index: int) -> str:
         """Return the address of a part of a parallel job."""

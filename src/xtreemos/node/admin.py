@@ -193,7 +193,7 @@ class Admin(Component):
             state = runtime.fabric.state
             rows.append({
                 "vo": vo, "connected": state.connected, "server": state.server, "reason": state.reason, "cut_s": round(runtime.fabric.cut_s(), 1),
-                "members": len(runtime.users), "nodes": len(runtime.nodes), "cda": runtime.cda is not None,
+                "members": len(runtime.users), "nodes": runtime.node_count, "nodes_held": len(runtime.nodes), "cda": runtime.cda is not None,
                 "manager": runtime.manager.leads if runtime.manager else False, **reaching.standing(runtime, features.reachability.calling[vo]),
                 "relayed": features.relay.statistics(vo), "share": features.jobs.ledger.share(vo), "waiting": features.jobs.ledger.is_wanted(vo),
                 "clock_off_s": round(runtime.clock_off_s), "closing_until": runtime.closing.until if runtime.closing else 0,
@@ -462,8 +462,11 @@ class Admin(Component):
 
     async def _trust(self, call: ServerCall) -> Any:
         """`trust {check?}` of root: the machines that `xos trust` has named, as rows `{node, vo, state}`. Refused if a name in `check` is ambiguous."""
-        self._features.moves.trust.check_unambiguous(str(word) for word in call.params.get("check") or ())
-        return self._features.moves.trust.rows()
+        trust, words = self._features.moves.trust, [str(word) for word in call.params.get("check") or ()]
+        for vo in list(self.node.vos):
+            await trust.look_up(vo, words)
+        trust.check_unambiguous(words)
+        return trust.rows()
 
     async def _move_away(self, call: ServerCall) -> Any:
         """`move_away {vo}` of root: tries once to move each job of a VO to another node. Answers as `pause`."""

@@ -142,7 +142,7 @@ async def _vo_samples(node: Node, vo: str, health: Health) -> list[Sample]:
     labels, runtime = {"node": node.config.name, "vo": vo}, node.vos.get(vo)
     if runtime is None:
         return [("xos_fs_up", labels, 0), ("xos_health_ok", labels, 0)]
-    facts = await health.collect(runtime, max(FRESH_S, len(runtime.nodes) / HEAD_CALLS_PER_S))
+    facts = await health.collect(runtime, max(FRESH_S, runtime.node_count / HEAD_CALLS_PER_S))
     figures = [(one.name, labels | one.labels, one.value) for one in verdict.judge(facts).figures]
     return [*file_samples(facts.node, vo, facts.files), *figures]
 

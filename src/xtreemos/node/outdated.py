@@ -45,9 +45,19 @@ class Outdated:
         async with self._asking:
             asked_s, rows = self._known.get(runtime.vo, (-math.inf, []))
             if time.monotonic() - asked_s > FRESH_S:
-                rows = outdated_among(await _answers(runtime), runtime.nodes)
+                answers = await _answers(runtime)
+                rows = outdated_among(answers, await _records(runtime, answers))
                 self._known[runtime.vo] = (time.monotonic(), rows)
             return rows
+
+
+async def _records(runtime: VoRuntime, answers: Iterable[Mapping[str, Any]]) -> Mapping[str, PublicNode]:
+    """A node of an earlier release stays on the core's fabric, whatever its site."""
+    try:
+        return await runtime.look_up({str(one.get("node")) for one in answers})
+    except XosError as error:
+        log.info("VO %s: the outdated nodes of other sites are not known: %s", runtime.vo, error)
+        return runtime.nodes
 
 
 async def _answers(runtime: VoRuntime) -> list[dict[str, Any]]:

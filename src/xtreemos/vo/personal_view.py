@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, Mapping
 from typing import Final
 
 import msgspec
@@ -49,7 +49,7 @@ def has_ended(node: PublicNode | None, revoked: RevocationSet, now: float) -> bo
     return revoked.covers(Caller("personal", name=node.name), node.joined_at)
 
 
-async def watch(core: CdaClient, known: Mapping[str, bytes]) -> AsyncIterator[WatchEvent]:
+async def watch(core: CdaClient, known: Mapping[str, bytes]) -> AsyncGenerator[WatchEvent, None]:
     """Yield the events that a watch of the bucket would, for a node that has the `known` records. It ends by raising XosError."""
     stale = set(known)
     with contextlib.closing(await core.connect()) as peer:

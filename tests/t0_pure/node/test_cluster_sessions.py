@@ -32,7 +32,8 @@ def test_only_a_clusters_machines_and_sessions_reach_its_processes(monkeypatch):
         jobs.live[job] = SimpleNamespace(
             job=job, vo="demo", user="alice", sid="sid", state="running", exit=None, detached=False, ancestors=()
         )
-    vos = {"demo": SimpleNamespace(attested=lambda node: Attested(cluster="hall" if node == "n3" else "other"))}
+    attested = {"n1": Attested(cluster="other"), "n3": Attested(cluster="hall")}
+    vos = {"demo": SimpleNamespace(all_attested=lambda _nodes: asyncio.sleep(0, attested))}
     signal = ClusterProcesses(jobs, vos, membership=membership, logins=sessions, pool=None).methods()["cluster.signal"]
     for kind, name, line, target, error in (
         ("user", "alice", (session.job,), "jnone", NoSuchJob),

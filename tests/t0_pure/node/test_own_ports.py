@@ -13,7 +13,7 @@ import pytest
 from kits.vo import START, issued_to, issued_to_node
 from xtreemos.errors import PermissionRefused, UsageError
 from xtreemos.fabric.caller import Caller
-from xtreemos.foundation.jobranges import DEFAULTS
+from xtreemos.foundation.jobranges import DEFAULTS, Ranges
 from xtreemos.node.services.authority import Authority
 from xtreemos.node.services.own_ports import OwnPorts, PortClosed
 from xtreemos.node.services.proving import Party
@@ -30,7 +30,7 @@ VOS = {
         issued=CORE,
         revoked=RevocationSet(),
         site="core",
-        nodes=["n1", "n2"],
+        search=lambda asked: asyncio.sleep(0, Ranges(jobs=asked.jobs).preferring(["n1", "n2"], asked.job_address)),
         is_cut_from=lambda _site: False,
         require_core=lambda: None,
         admission=SimpleNamespace(refuse=lambda *_: None),

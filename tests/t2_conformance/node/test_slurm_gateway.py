@@ -15,7 +15,7 @@ HOST, KEY = "127.0.0.1", b"k" * 32
 async def through(key, allowed):
     with socket.create_server((HOST, 0)) as target:
         listener = socket.create_server((HOST, 0))
-        forwarder = Forwarder(listener, KEY, allowed.__contains__)
+        forwarder = Forwarder(listener, KEY, lambda host: asyncio.sleep(0, host in allowed))
         try:
             with await reached_by(gateway.Gateway(*listener.getsockname(), key), *target.getsockname(), 60) as near:
                 with target.accept()[0] as far:

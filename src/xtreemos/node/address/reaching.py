@@ -61,7 +61,7 @@ async def look_for_ever(runtime: VoRuntime, calling: Calling) -> None:
             )
             note(runtime)
             calling.look()
-        await asyncio.sleep(reach.pause_s(len(runtime.nodes), is_relayed=bool(calling.relays)) * random.uniform(0.8, 1.2))  # no secret
+        await asyncio.sleep(reach.pause_s(runtime.node_count, is_relayed=bool(calling.relays)) * random.uniform(0.8, 1.2))  # no secret
 
 
 async def ask(runtime: VoRuntime) -> bool | None:

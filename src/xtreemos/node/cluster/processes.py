@@ -46,7 +46,7 @@ class ClusterProcesses(Component):
     def methods(self) -> dict[str, Handler]:
         return {"cluster.processes": self._list, "cluster.signal": self._signal}
 
-    def _user(self, call: ServerCall) -> str:
+    async def _user(self, call: ServerCall) -> str:
         """Return in whose name a call is made. Raises NotForYou, NotFound."""
         caller = call.caller
         if caller.kind not in ("user", "node"):
@@ -55,7 +55,7 @@ class ClusterProcesses(Component):
             raise NotFound(f"node {self._jobs.node} is in no cluster")
         if caller.kind == "user" and (not caller.job or self._logins.is_session(caller)):
             return caller.name
-        if caller.kind == "node" and self._vos[caller.vo].attested(caller.name).cluster == cluster:
+        if caller.kind == "node" and (await self._vos[caller.vo].all_attested([caller.name]))[caller.name].cluster == cluster:
             return str(call.params.get("user"))
         raise NotForYou(f"{caller} is neither a machine of this node's cluster nor a session of ssh to it")
 
@@ -78,7 +78,7 @@ class ClusterProcesses(Component):
 
         `users` has the user of each job, and for a session `uids` has their numbers on its machine.
         """
-        user, vo = self._user(call), call.caller.vo
+        user, vo = await self._user(call), call.caller.vo
         if self._is_for_other(call):
             answer = await self._pass_on(call, user)
         else:
@@ -89,7 +89,7 @@ class ClusterProcesses(Component):
 
     async def _signal(self, call: ServerCall) -> Any:
         """`cluster.signal {node | user, job, pid, signal}` of the same callers: as `job.signal_one`. An owner's signal to another member's job is audited."""
-        user, vo, job = self._user(call), call.caller.vo, str(call.params.get("job"))
+        user, vo, job = await self._user(call), call.caller.vo, str(call.params.get("job"))
         if self._is_for_other(call):
             return await self._pass_on(call, user)
         running = next((one for one in self._visible(vo, user) if one.job == job), None)

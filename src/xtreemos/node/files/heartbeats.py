@@ -187,7 +187,7 @@ class Heartbeats:
     @property
     def replace_writes(self) -> bool:
         """Whether nobody needs the periodic writes of records."""
-        count, joined_before = len(self._runtime.nodes), time.time() - JOINING_S
+        count, joined_before = self._runtime.node_count, time.time() - JOINING_S
         needy = self._unmarked if count <= MIXED_NODES_MAX else self._unmarked_cores
         return count > SMALL_NODES and not any(at < joined_before for at in needy.values())
 
@@ -206,7 +206,7 @@ class Heartbeats:
             self._unmarked[node] = record.joined_at
             if record.core:
                 self._unmarked_cores[node] = record.joined_at
-        if runtime.node in self._unmarked and len(runtime.nodes) > SMALL_NODES:
+        if runtime.node in self._unmarked and runtime.node_count > SMALL_NODES:
             self._must_mark.set()
         else:
             self._must_mark.clear()

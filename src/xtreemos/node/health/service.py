@@ -29,10 +29,11 @@ from xtreemos.node.health import local, troubles, verdict
 from xtreemos.node.health.model import HeadReport, NightlyBackup, Report, SiteState
 from xtreemos.node.jobs.service import guarded
 from xtreemos.node.sites import backups as site_backups
+from xtreemos.node.sites.excerpt import Search
 from xtreemos.node.vo import authority, backups
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.model import PublicNode
-from xtreemos.vo.sites import CORE_SITE
+from xtreemos.vo.sites import CORE_SITE, heads_of
 from xtreemos.xtreemfs import health as files
 from xtreemos.xtreemfs.standing import CORES
 
@@ -134,6 +135,7 @@ class Health(Component):
             node=runtime.node,
             troubles=self._troubles(runtime),
             sites=sites,
+            has_excerpt=runtime.has_excerpt,
             files=of_files,
             has_files=self._node.config.files == "grid" or any(key.startswith("mrc.") for key in runtime.public),
             failovers=names_of(runtime.public),
@@ -147,16 +149,14 @@ class Health(Component):
         async with self._turns[runtime.vo]:
             answered_s, sites = self._sites.get(runtime.vo, (-math.inf, {}))
             if time.monotonic() - answered_s > fresh_s:
-                nodes: dict[str, list[str]] = {site: [] for site in (CORE_SITE, *sorted(runtime.sites))}
-                for name in runtime.nodes:
-                    nodes[runtime.site_of(name)].append(name)
-                answers = await asyncio.gather(*(self._ask_site(runtime, *row) for row in nodes.items()))
-                sites = dict(zip(nodes, answers, strict=True))
+                layout = await _layout(runtime)
+                answers = await asyncio.gather(*(self._ask_site(runtime, site, *row) for site, row in layout.items()))
+                sites = dict(zip(layout, answers, strict=True))
                 self._sites[runtime.vo] = time.monotonic(), sites
             return sites
 
-    async def _ask_site(self, runtime: VoRuntime, site: str, nodes: list[str]) -> verdict.SiteFacts:
-        heads = {one.name: one for one in runtime.heads_of(site)}
+    async def _ask_site(self, runtime: VoRuntime, site: str, nodes: list[str], records: list[PublicNode]) -> verdict.SiteFacts:
+        heads = {one.name: one for one in records}
         size = runtime.sites[site].size if site in runtime.sites else max(len(heads), CORES if len(heads) > 1 else 1)
         answers = await asyncio.gather(*(self._ask_head(runtime, head) for head in heads.values()))
         return verdict.SiteFacts(size=size, heads=dict(zip(heads, answers, strict=True)), nodes=nodes)
@@ -178,6 +178,22 @@ class Health(Component):
         except (XosError, TimeoutError) as error:
             log.debug("the mount of VO %s gives no figures: %r", vo, error)
             return None
+
+
+async def _layout(runtime: VoRuntime) -> dict[str, tuple[list[str], list[PublicNode]]]:
+    """Return the nodes and the heads of each site; nothing if this node cannot look them up."""
+    try:
+        found = await runtime.search(Search())
+        heads = await runtime.look_up([head for site in runtime.sites.values() for head in site.heads])
+    except XosError as error:
+        log.info("VO %s: its sites are not checked: %s", runtime.vo, error)
+        return {}
+    layout = {CORE_SITE: (list[str](), runtime.heads_of(CORE_SITE))}
+    layout |= {site: ([], heads_of(site, heads, runtime.sites)) for site in sorted(runtime.sites)}
+    for name, site in found.items():
+        if site in layout:  # else it has just been created or removed
+            layout[site][0].append(name)
+    return layout
 
 
 async def _site_state(runtime: VoRuntime) -> SiteState | None:

@@ -59,6 +59,8 @@ class Facts:
     failovers: Sequence[str] = ()
     authority_left_s: int
     is_authority_ending: bool = False
+    has_excerpt: bool = False
+    """Whether this node has to ask its heads for the list of nodes."""
 
 
 def judge(facts: Facts) -> Report:
@@ -119,8 +121,9 @@ class _Verdict:
         }
 
     def _without_registry(self) -> dict[Area, str]:
+        why = "gets no list of the VO's nodes" if self._facts.has_excerpt else "has not read the VO's registry since its start"
         for area in AREAS:
-            text = f"{self._facts.node} has not read the VO's registry since its start"
+            text = f"{self._facts.node} {why}"
             self._add(area, "unknown", text, "start the core nodes or this site's heads, or ask on another node")
         return {"certificates": self._certificates()}
 

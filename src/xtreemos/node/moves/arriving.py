@@ -79,6 +79,7 @@ class Arriving:
         With `captures` the caller offers to store its software, and OtherSoftware asks for that.
         With `precopy` it offers to send memory before the image, and `precopy` in `ready` accepts that.
         """
+        await self._trust.look_up(call.caller.vo)
         self._trust.check_sender(call.caller)
         about = read_image(bytes(call.params.get("image") or b""))
         attempt, word = int(call.params.get("attempt") or 0), str(call.params.get("arrives") or "")

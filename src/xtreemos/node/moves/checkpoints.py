@@ -307,7 +307,7 @@ class Checkpoints:
         with self._giving_up(spec):
             whose = self._saver.whose_job(spec)
             found = await self._locate(whose, running, spec)
-            if found is None or (label := self._verify(found[1], whose)).software is None or not label.size_bytes:
+            if found is None or (label := await self._verify(found[1], whose)).software is None or not label.size_bytes:
                 return
             if label.software.fingerprint == await self._saver.captures.refresh() or not label.software.digest:
                 return
@@ -369,7 +369,7 @@ class Checkpoints:
                 self._begins(running, "")
                 yield None
                 return
-            label = self._verify(found[1], whose)
+            label = await self._verify(found[1], whose)
             if not label.size_bytes and label.id != spec.job:  # its description would simply start, and any node may sign such a label
                 raise NoCheckpoint(f"{label.id} is no checkpoint: its job had not been saved", "see `xos checkpoint`")
             self._saver.book_restore(running, label.size_bytes - label.layers_bytes, label.memory_bytes)
@@ -432,8 +432,8 @@ class Checkpoints:
         if running.keep_s is not None:
             progress.write(self._saver.folder(running).parent, progress.Progress(time.time(), checkpoint))
 
-    def _verify(self, record: bytes, whose: Whose) -> Label:
-        """Return a label if a node has signed it for this user whose word counts here. Raises BadImage, NotTrusted."""
+    async def _verify(self, record: bytes, whose: Whose) -> Label:
+        """Return a label if a node has signed it for this user whose word counts here. Raises BadImage, NotTrusted, ShelfAway."""
         label, statement = shelf.label_of(record)
         runtime = self._vos[whose.vo]
         try:
@@ -444,6 +444,10 @@ class Checkpoints:
         if (label.user, label.vo) != (whose.user, whose.vo):
             raise BadImage(f"checkpoint {label.id} is not yours")
         if label.size_bytes:  # else nothing of it reaches CRIU: an image of no bytes has no members
+            try:
+                await self._trust.look_up(signer.vo, [signer.name])
+            except XosError as error:  # a parallel job waits for its restore only after this error
+                raise shelf.ShelfAway(f"checkpoint {label.id} cannot be verified now: {error.message}", error.hint) from error
             self._trust.check_signer(signer, statement.chain[0], issued_at)
         return label
 

@@ -99,7 +99,7 @@ class Leaving:
 
     def is_large(self, vo: str) -> bool:
         """Tell whether a VO has so many nodes that their searches add up."""
-        return vo in self._vos and len(self._vos[vo].nodes) > SMALL_MAX
+        return vo in self._vos and self._vos[vo].node_count > SMALL_MAX
 
     async def others(self, pool: NodePool, where: str | None = None, need: Need | None = None) -> list[Candidate]:
         """Return the nodes that match and take running programs from this one, the least loaded first; in a large fabric, some of them."""

@@ -10,13 +10,13 @@ from __future__ import annotations
 import logging
 import re
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from xtreemos.errors import PermissionRefused, UsageError
+from xtreemos.errors import PermissionRefused, TryLater, UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import documents, formats
 from xtreemos.foundation.criu.wire import BadImage
@@ -144,11 +144,21 @@ def bind(
     return result
 
 
-def _members(vos: Mapping[str, VoRuntime]) -> list[Member]:
+def _names(words: Collection[str]) -> set[str]:
+    """Return the names of the nodes that these words need."""
+    return set() if ALL in words else {word.partition("@")[0] for word in words}
+
+
+def _knows(runtime: VoRuntime, words: Collection[str]) -> bool:
+    return runtime.synced.is_set() and all(map(runtime.knows, _names(words)))
+
+
+def _members(vos: Mapping[str, VoRuntime], words: Collection[str]) -> list[Member]:
+    """Return at least the machines that these words name, of the VOs that know about all of them."""
     return [
         Member(name=node.name, vo=vo, root=runtime.issued.trust.root_sha256.hex(), key=node.owner_key, joined_at=node.joined_at)
         for vo, runtime in vos.items()
-        if runtime.synced.is_set()
+        if _knows(runtime, words)
         for node in runtime.nodes.values()
     ]
 
@@ -170,8 +180,8 @@ class Trust:
         try:
             kept = formats.from_json(self._file, self._file.read_bytes(), Bindings) if self._file.exists() else None
             before = kept.machines if kept is not None and kept.stamp == wish.stamp else {}
-            complete = all(runtime.synced.is_set() for runtime in self._vos.values())
-            bound = bind(wish, before, _members(self._vos), own=self._own, complete=complete)
+            complete = all(_knows(runtime, wish.words) for runtime in self._vos.values())
+            bound = bind(wish, before, _members(self._vos, wish.words), own=self._own, complete=complete)
             if bound != before:
                 write_atomically(self._file, formats.to_json(Bindings(wish.stamp, bound)))
         except (OSError, msgspec.DecodeError, formats.NewerFormat) as error:
@@ -183,7 +193,17 @@ class Trust:
 
     def look(self) -> None:
         """Bind the names whose machines have appeared, before another machine can take such a name."""
-        self._bound(read_wish(self._paths))
+        wish = read_wish(self._paths)
+        for runtime in self._vos.values():
+            runtime.keep(_names(wish.words))
+        self._bound(wish)
+
+    async def look_up(self, vo: str, words: Collection[str] = ()) -> None:
+        """Fetch the records that a check needs: of the wish's machines, and of these. Raises NoConnection."""
+        runtime, wish = self._vos[vo], read_wish(self._paths)
+        runtime.keep(_names(wish.words))
+        unknown = [] if _knows(runtime, wish.words) else sorted(_names(wish.words))
+        await runtime.look_up([*unknown, *(word.partition("@")[0] for word in words)])
 
     def accepted(self, vo: str) -> list[str]:
         """Return the names of the machines of a VO whose programs this one accepts now, or ALL."""
@@ -191,12 +211,14 @@ class Trust:
         if ALL in wish.words:
             return [ALL]
         named = [one for machines in self._bound(wish).values() for one in machines if one.vo == vo]
-        return sorted({one.name for one in _members(self._vos) if any(one.is_same(old) for old in named)}) if named else []
+        return (
+            sorted({one.name for one in _members(self._vos, wish.words) if any(one.is_same(old) for old in named)}) if named else []
+        )
 
     def rows(self) -> list[dict[str, str]]:
         """Return `{node, vo, state}` for each name of the wish. `state` is `member`, `gone`, or `awaited`: no machine has had the name yet."""
-        wish, members = read_wish(self._paths), _members(self._vos)
-        bound = self._bound(wish)
+        wish = read_wish(self._paths)
+        members, bound = _members(self._vos, wish.words), self._bound(wish)
         rows = []
         for word in wish.words:
             machines = bound.get(word, [])
@@ -207,9 +229,9 @@ class Trust:
             rows += [] if machines else [{"node": word, "vo": "", "state": "awaited"}]
         return rows
 
-    def check_unambiguous(self, words: Iterable[str]) -> None:
+    def check_unambiguous(self, words: Collection[str]) -> None:
         """Raise UsageError if different machines in this node's VOs have one of these names."""
-        members = _members(self._vos)
+        members = _members(self._vos, words)
         for word in words:
             found = [one for one in members if one.is_named(word)]
             if len({one.key or one.vo for one in found}) > 1:
@@ -250,6 +272,8 @@ class Trust:
             NotTrusted: another node may accept the checkpoint.
         """
         runtime = self._vos[signer.vo]
+        if runtime.synced.is_set() and not runtime.knows(signer.name):
+            raise TryLater(f"node {self._own} has not looked up node {signer.name}", "try again")
         node = runtime.nodes.get(signer.name)
         is_member = node is not None and issued_at >= node.joined_at
         is_revoked = runtime.revoked.is_revoked("", signer.name, issued_at, "node")

@@ -27,6 +27,7 @@ from xtreemos.node.people.sshd import Connection
 from xtreemos.node.services.proving import Party, Prover
 from xtreemos.node.services.serving import Serving
 from xtreemos.node.services.tickets import ProofChecker
+from xtreemos.node.sites.excerpt import Search
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.serviceproof import OWN_PORTS
 
@@ -90,7 +91,7 @@ class OwnPorts(Component):
             raise PortClosed(f"a job with --files cannot connect to {address}:{port}")
         nodes = [self._jobs.node]  # for an address of the machine itself
         if ranges.has_job_address(address):
-            nodes = [node for node in self._vos[party.vo].nodes if ranges.may_have(node, address)]
+            nodes = list(await self._vos[party.vo].search(Search(jobs=ranges.jobs, job_address=address)))
         params = {"address": address, "port": port, **await self._proof(party)}
         calls: dict[str, ClientCall] = {}
         try:

@@ -52,8 +52,10 @@ class Follower:
     def hear(self, key: str, _value: bytes | None) -> None:
         """Note a change of the registry that may concern this node."""
         runtime, (kind, _dot, name) = self._runtime, key.partition(".")
-        is_near = name == runtime.node or (self.wanted is not None and name in self.wanted.heads)
-        if (kind == "node" and is_near) or (kind == "site" and name == runtime.attested(runtime.node).site):
+        own = runtime.attested(runtime.node).site
+        is_named = own in runtime.sites and name in runtime.sites[own].heads  # in an excerpt, its record may follow the site's
+        is_near = name == runtime.node or is_named or (self.wanted is not None and name in self.wanted.heads)
+        if (kind == "node" and is_near) or (kind == "site" and name == own):
             self._is_stale = True
             self._changed.set()
 

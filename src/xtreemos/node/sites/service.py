@@ -113,6 +113,7 @@ class Sites(Component):
 
     async def _state(self, call: ServerCall) -> Any:
         """`site.state {site, id}` of a core node or a head: `{agrees, serves, jobs, trouble}` of this machine as a head of that site."""
+        await self._node.vos[call.caller.vo].look_up([call.caller.name])
         if not call.caller.has_role("core") and self._node.vos[call.caller.vo].headed_by(call.caller) is None:
             raise self._refusal(call, "it is no core node and no head")
         follower, head, manager = self._followers.get(call.caller.vo), self._head(call), self._node.vos[call.caller.vo].manager

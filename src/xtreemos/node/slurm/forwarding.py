@@ -10,9 +10,10 @@ import logging
 import math
 import secrets
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from xtreemos.errors import XosError
 from xtreemos.fabric import gateway
 from xtreemos.fabric.gateway import Gateway
 from xtreemos.fabric.rpcsockets import keep_alive, reached_by
@@ -34,7 +35,7 @@ DIRECT_S: Final = 1.0
 class Forwarder:
     """Serves a listening socket until `close`."""
 
-    def __init__(self, listener: socket.socket, key: bytes, is_allowed: Callable[[str], bool]) -> None:
+    def __init__(self, listener: socket.socket, key: bytes, is_allowed: Callable[[str], Awaitable[bool]]) -> None:
         self._key, self._is_allowed = key, is_allowed
         self._tasks = Tasks()
         self._greeting: dict[socket.socket, asyncio.Task[None]] = {}
@@ -54,7 +55,7 @@ class Forwarder:
             async with asyncio.timeout(HANDSHAKE_S):
                 await loop.sock_sendall(sock, nonce)
                 target = gateway.target_of(self._key, nonce, await gateway.receive(sock, gateway.REQUEST_BYTES))
-            if target is None or not self._is_allowed(target[0]):
+            if target is None or not await self._is_allowed(target[0]):
                 return
             del self._greeting[sock]
             with await reached_by(None, *target, HANDSHAKE_S) as far:
@@ -62,7 +63,7 @@ class Forwarder:
                 keep_alive(far)
                 await loop.sock_sendall(sock, gateway.CONNECTED)
                 await carry(sock, far, Allowance(math.inf))
-        except OSError as error:
+        except (OSError, XosError) as error:
             log.debug("the gateway has not connected a caller: %r", error)
 
     async def close(self) -> None:

@@ -16,6 +16,7 @@ from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.folders import store as folders
 from xtreemos.node.jobs.detached.launcher import Launcher
+from xtreemos.node.sites.excerpt import Search
 from xtreemos.node.slurm import machine
 from xtreemos.node.slurm.commands import Slurm
 from xtreemos.node.slurm.exchange import Exchange
@@ -29,9 +30,12 @@ log = logging.getLogger(__name__)
 LOOK_S: Final = 1.0
 
 
-def _is_of_vo(runtime: VoRuntime, host: str) -> bool:
+async def _is_of_vo(runtime: VoRuntime, host: str) -> bool:
+    """Raises XosError."""
     cores = (split_endpoint(one)[0] for one in runtime.entry.endpoints)
-    return host in cores or any(host in node.addresses for node in (*runtime.nodes.values(), *runtime.personal.values()))
+    if host in cores or any(host in node.addresses for node in (*runtime.nodes.values(), *runtime.personal.values())):
+        return True
+    return bool(host and await runtime.search(Search(address=host)))
 
 
 class LoginNode(Component):

@@ -11,10 +11,11 @@ import dataclasses
 import functools
 import hashlib
 import logging
+import math
 import random
 import ssl
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Mapping
 from pathlib import Path
 from typing import Any
 from weakref import WeakSet
@@ -23,6 +24,7 @@ import msgspec
 
 from xtreemos.aem.agent.login.session import fabric_settings, pack, unpack
 from xtreemos.aem.discovery.nodes import NodePool
+from xtreemos.aem.discovery.registry import FRESH_S
 from xtreemos.aem.manager.client import JobsClient
 from xtreemos.aem.manager.driver import ManagerDriver
 from xtreemos.aem.manager.events import AuditEffect, AuditKill
@@ -36,7 +38,7 @@ from xtreemos.errors import NotFound, RemoteError, TryLater, XosError, errors_in
 from xtreemos.fabric import guard, jwt, subjects
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.connection import Fabric, Settings
-from xtreemos.fabric.kv import Bucket, Deleted, Entry, WatchEvent, ensure_bucket, open_bucket
+from xtreemos.fabric.kv import KEYS_PER_RETRY, Bucket, Deleted, Entry, WatchEvent, ensure_bucket, open_bucket, with_deletions
 from xtreemos.fabric.lease import Lease
 from xtreemos.fabric.link import Credentials as FabricCredentials
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
@@ -45,6 +47,7 @@ from xtreemos.fabric.stream import Synced, copies_possible, stream_info
 from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.foundation import attested, query
 from xtreemos.foundation.attested import Attested
+from xtreemos.foundation.cancelling import until_one_ends
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.files import write_atomically
@@ -53,8 +56,10 @@ from xtreemos.names import member_of, serves
 from xtreemos.node.address.reach import Reach
 from xtreemos.node.backup.schedule import Schedule, run_in_process
 from xtreemos.node.config import NodeConfig
-from xtreemos.node.sites import copying
+from xtreemos.node.sites import copying, excerpt
 from xtreemos.node.sites.connecting import connect_as_head
+from xtreemos.node.sites.excerpt_reader import USED_MAX, ExcerptReader
+from xtreemos.node.sites.excerpt_server import ExcerptServer
 from xtreemos.node.sites.files import HeadFiles
 from xtreemos.node.vo.account import VoAccount
 from xtreemos.node.vo.applications import serve_applications
@@ -115,6 +120,8 @@ CORE_IDLE_S = 10.0
 CORE_DOWN_S = 3.0  # a change to another core node's server takes less
 RETRY_VOID_S = 5.0  # nobody can use the node meanwhile
 SERVED_S = 15.0  # who calls a core node that is just starting waits so long
+OFFER_S = 1.0  # the first pause before a node asks for the excerpt: all nodes see the VO grow at once
+NAME_CHARS_MAX = 64  # no node has a longer name, so none is looked up
 _CREDENTIAL_FILE = "node.secret"
 _ISOLATED_FILE = "isolated"
 _FORMER_FILE = "former-certificates"
@@ -190,6 +197,10 @@ class VoRuntime:
         self.clock = DayClock()
         self.users: dict[str, PublicUser] = {}
         self.nodes: dict[str, PublicNode] = {}
+        """All nodes on a head or core node. Elsewhere those of other sites may be missing: see `look_up` and `search`."""
+        self._excerpt = ExcerptReader(node)
+        self._excerpt_server: ExcerptServer | None = None
+        self._has_outgrown = asyncio.Event()
         self.personal: dict[str, PublicNode] = {}
         """The personal nodes, which are not among `nodes`. A personal node knows only those of its member."""
         self.sites: dict[str, Site] = {}
@@ -213,7 +224,7 @@ class VoRuntime:
         self._on_revoked: Callable[[str, Revocation], Awaitable[None]] | None = None
         self._on_renewed: Callable[[], None] | None = None
         self.public: dict[str, bytes] = {}
-        """The whole public bucket, for the directory service of XtreemFS."""
+        """The public bucket, without the keys of the nodes that `nodes` lacks."""
         self.temporary = TemporaryView(time.monotonic)
         self.watchers: set[Callable[[str, bytes | None], None]] = {self.temporary.hear}
         self.synced = asyncio.Event()
@@ -482,6 +493,10 @@ class VoRuntime:
     async def run(self, spawn: Callable[[Coroutine[Any, Any, Any], str], Any]) -> None:
         """Follow the VO's public bucket and renew credentials, for ever."""
         if self.is_head:
+            server = self._excerpt_server = ExcerptServer(
+                self.fabric, self.site, public=self.public, nodes=self.nodes, sites=self.sites, is_large=self._has_many_far_nodes
+            )
+            await server.listen()
             await guard.serve(self.fabric)
         spawn(self._renew_for_ever(), f"renew {self.vo}")
         if not self.member:
@@ -489,46 +504,83 @@ class VoRuntime:
         spawn(self.programs.write_for_ever(), f"programs {self.vo}")
         while not (self.member and self.is_out):
             try:
-                events = await self._watch_public()
                 async with asyncio.TaskGroup() as tasks:
                     revocations: asyncio.Queue[WatchEvent] = asyncio.Queue(REVOCATIONS_MAX)
                     tasks.create_task(follow(revocations.get, self.revoked, self._was_revoked))
-                    tasks.create_task(self._follow_public(events, revocations))
+                    if self._excerpt_server is not None:
+                        tasks.create_task(self._excerpt_server.announce_for_ever())
+                    while True:
+                        await self._watch_public(revocations)
             except* XosError as group:
                 log.warning("VO %s: %s; again", self.vo, group.exceptions[0])
                 if self.member and any(isinstance(one, XosError) and one.code == Revoked.code for one in errors_in(group)):
                     await self.turned_away()
                 await asyncio.sleep(random.uniform(0.5, 1.5))
 
-    async def _watch_public(self) -> AsyncIterator[WatchEvent]:
+    async def _watch_public(self, revocations: asyncio.Queue[WatchEvent]) -> None:
+        """Follow the whole bucket or its excerpt, until this node is to hold the other one."""
         if self.member:
-            return personal_view.watch(self.core(), self.public)
+            return await self._follow_public(personal_view.watch(self.core(), self.public), revocations)
         pub = await open_bucket(self.fabric, subjects.PUBLIC_BUCKET, follow=not self.is_head)
         if self.site != CORE_SITE:
             await copying.wait_complete(pub)
-            return copying.across_copies(pub.watch_and_serve(), self.public)
-        return pub.watch_and_serve()
+        may_be_large = not self.is_head and pub.key_count > excerpt.FAR_NODES_MAX
+        if may_be_large and await self._excerpt.is_offered(self.fabric, retries=pub.key_count // KEYS_PER_RETRY):
+            return await self._follow_public(self._excerpt.watch(self.fabric, self.public), revocations, is_whole=False)
+        events = pub.watch_and_serve()
+        if self.site != CORE_SITE:
+            events = copying.across_copies(events, self.public)
+        elif self.has_excerpt:
+            events = with_deletions(events, self.public)
+        if self._excerpt_server is not None:
+            self._excerpt_server.begin(pub)
+            return await self._follow_public(events, revocations)
+        return await until_one_ends(self._follow_public(events, revocations), self._wait_for_excerpt())
+
+    def _has_many_far_nodes(self) -> bool:
+        return len(self.nodes) - self.site_size > excerpt.FAR_NODES_MAX
+
+    async def _wait_for_excerpt(self) -> None:
+        """Return when the VO has grown so large that the heads offer the excerpt, or when they were upgraded and do."""
+        self._has_outgrown.clear()
+        pause_s = OFFER_S
+        while await self._has_outgrown.wait():
+            await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))
+            if not self._has_many_far_nodes():
+                self._has_outgrown.clear()
+            elif await self._excerpt.is_offered(self.fabric):
+                return
+            pause_s = min(RETRY_S, 2 * pause_s)
 
     async def _was_revoked(self, key: str, record: Revocation) -> None:
         if self._on_revoked is not None:
             await self._on_revoked(key, record)
 
-    async def _follow_public(self, events: AsyncIterator[WatchEvent], revocations: asyncio.Queue[WatchEvent]) -> None:
+    async def _follow_public(
+        self, events: AsyncGenerator[WatchEvent, None], revocations: asyncio.Queue[WatchEvent], *, is_whole: bool = True
+    ) -> None:
         """Keep users and nodes in memory; told on when the whole state was seen and after each change. Revocations are handed on.
 
         One watch for both: an idle one costs its server a message a second.
         """
         synced = False
-        async for event in events:
-            if isinstance(event, Synced) or is_revocation(event.key):
-                await revocations.put(event)
-            if isinstance(event, Synced):
-                synced = True
-                self.synced.set()
-            elif isinstance(event, (Entry, Deleted)):
-                self._apply(event)
-            if synced and self._on_users is not None:
-                self._on_users(None if isinstance(event, Synced) else event.key)
+        async with contextlib.aclosing(events):
+            async for event in events:
+                if isinstance(event, Synced) or is_revocation(event.key):
+                    await revocations.put(event)
+                if isinstance(event, Synced):
+                    synced = True
+                    self.synced.set()
+                    if is_whole:
+                        self._excerpt.deactivate()
+                else:
+                    self._apply(event)
+                if self._excerpt_server is not None:
+                    self._excerpt_server.note(event)
+                elif synced and self._has_many_far_nodes():
+                    self._has_outgrown.set()
+                if synced and self._on_users is not None:
+                    self._on_users(None if isinstance(event, Synced) else event.key)
 
     def hear_time(self, now_at: float, boot_s: float) -> None:
         """Take what time it is by the clocks of most nodes; the file system's processes here go by it."""
@@ -595,13 +647,56 @@ class VoRuntime:
         if self._site_nodes is not None and is_here != (name in self._site_nodes):
             self._site_nodes ^= {name}
 
+    @property
+    def has_excerpt(self) -> bool:
+        """Whether `nodes` lacks nodes of other sites. It always has the core nodes, this site and this node's cluster."""
+        return self._excerpt.is_active
+
+    @property
+    def node_count(self) -> int:
+        """The number of the VO's nodes."""
+        return self._excerpt.node_count if self.has_excerpt else len(self.nodes)
+
+    def knows(self, node: str) -> bool:
+        """Tell whether `nodes` and `public` are right about a node, also if they lack it."""
+        return self.synced.is_set() and self._excerpt.knows(node)
+
+    def keep(self, names: Collection[str]) -> None:
+        """Make `knows` true for these nodes soon, and until the next call."""
+        self._excerpt.keep(names)
+
+    async def look_up(self, names: Collection[str], *, age_s_max: float = math.inf) -> dict[str, PublicNode]:
+        """Return those of these nodes that the VO has. Up to USED_MAX of them stay in `nodes` while they are used.
+
+        Raises:
+            NoConnection: a record is not held or too old, and nobody answers.
+        """
+        asked, found = [name for name in names if len(name) <= NAME_CHARS_MAX and not member_of(name)], {}
+        for at in range(0, len(asked), USED_MAX):
+            await self._excerpt.look_up(some := asked[at : at + USED_MAX], age_s_max)
+            found.update({name: self.nodes[name] for name in some if name in self.nodes})
+        return found
+
+    async def look_up_heads(self, site: str) -> None:
+        """Make `heads_of` right about a site. Raises NoConnection."""
+        await self.look_up(self.sites[site].heads if site in self.sites else ())
+
+    async def search(self, search: excerpt.Search) -> dict[str, str]:
+        """Return the sites of the selected nodes of the whole VO, by name. Raises NoConnection."""
+        if self.has_excerpt:
+            return await self._excerpt.search(self.fabric, search)
+        return dict(excerpt.found_by(search, self.nodes, self.sites))
+
     async def all_attested(self, nodes: Collection[str]) -> dict[str, Attested]:
-        """Return the attested values of these nodes, for a `NodePool`."""
-        return {name: self.attested(name) for name in nodes}
+        """Return the attested values of these nodes, for a `NodePool`. Raises NoConnection."""
+        found = await self.look_up(nodes, age_s_max=FRESH_S)
+        return {name: found[name].attested if name in found else Attested() for name in nodes}
 
     def attested(self, node: str) -> Attested:
-        """Return a node's site, owner and labels as the registry has them now."""
-        return self.nodes[node].attested if node in self.nodes else Attested()
+        """Return the site, owner and labels as the registry has them now, of a node that this one `knows` or that has an OSD."""
+        if node in self.nodes:
+            return self.nodes[node].attested
+        return excerpt.attested_by_disk(self.public, node) if self.has_excerpt else Attested()
 
     def site_of(self, node: str) -> str:
         """Return the name of a node's site by the registry."""
@@ -635,7 +730,9 @@ class VoRuntime:
         return {one.name: one.addresses[0] for one in self.heads_of(site)}
 
     def headed_by(self, caller: Caller) -> str | None:
-        """Return the site of which a TLS caller is a head, or None."""
+        """Return the site of which a TLS caller is a head, or None. Raises TryLater if its record has to be looked up first."""
+        if not self._excerpt.knows(caller.name) and any(caller.name in site.heads for site in self.sites.values()):
+            raise TryLater(f"node {self.node} is no head, and does not hold the record of head {caller.name}", "try again")
         return sites.headed_by(caller, self.nodes, self.sites) if caller.vo == self.vo else None
 
     def is_cut_from(self, site: str) -> bool:
@@ -646,6 +743,7 @@ class VoRuntime:
         """Call any head of a site once, as this node. Raises Unreachable, which is definite if nothing was sent, or the head's error."""
         if self.is_cut_from(site):
             raise NoConnection(f"site {self.site} is cut off from the core nodes", "see `xos status` on a head")
+        await self.look_up_heads(site)
         return await self._site_calls.ask(site, method, params, timeout_s)
 
     @property

@@ -129,7 +129,7 @@ def test_file_servers_hear_of_changed_attested_values_although_the_disk_writes_n
 @pytest.mark.parametrize("state", ["online", "away"])
 def test_new_files_do_not_wait_for_a_node_that_has_stopped_giving_storage(state):
     before = OsdRecord(node="n2", address="", total_bytes=1 << 40, free_bytes=1 << 40, state=state)
-    runtime = Mock(vo="demo", secrets=None, nodes={}, sites={}, public={"osd.n2": msgspec.json.encode(before)})
+    runtime = Mock(vo="demo", secrets=None, nodes={}, node_count=0, sites={}, public={"osd.n2": msgspec.json.encode(before)})
     runtime.ask_core = AsyncMock(side_effect=[Unreachable("the core nodes are down"), {}])
     service = directory.DirService({"demo": runtime}, "n2")
     service.add_vo(runtime)

@@ -30,8 +30,8 @@ QUIET_LOOKS: Final = 8
 """An order that was on its way while xosd restarted is repeated by then (`driver.ORDERS_S_MAX`)."""
 
 
-def _site(runtime: VoRuntime, manager: str) -> SiteEntry | None:
-    return next((sites.described(one, runtime.nodes) for one in runtime.sites.values() if one.id == manager), None)
+def _site(runtime: VoRuntime, manager: str) -> sites.Site | None:
+    return next((one for one in runtime.sites.values() if one.id == manager), None)
 
 
 async def fabric_of(runtime: VoRuntime, manager: str) -> Fabric:
@@ -42,8 +42,9 @@ async def fabric_of(runtime: VoRuntime, manager: str) -> Fabric:
 
     async def prepare() -> None:
         await runtime.synced.wait()
-        if (site := _site(runtime, manager)) is None:
+        if (record := _site(runtime, manager)) is None:
             raise TryLater("the site was removed", "")
+        site = sites.described(record, await runtime.look_up(record.heads))
         access.go_by(site)
         fabric.set_servers(site.servers)
         await access.fetch()
