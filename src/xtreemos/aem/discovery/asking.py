@@ -96,8 +96,8 @@ def has_sites(fabric: Fabric) -> bool:
 
 
 def is_large(fabric: Fabric) -> bool:
-    """Tell whether a fabric has more than SMALL_MAX nodes, as far as earlier queries have shown."""
-    return fabric in _KNOWN and (_KNOWN[fabric].members or 0) > SMALL_MAX
+    """Tell whether the VO may have more than SMALL_MAX nodes, on this fabric or at other sites, as far as earlier queries have shown."""
+    return fabric in _KNOWN and ((_KNOWN[fabric].members or 0) > SMALL_MAX or _KNOWN[fabric].has_sites)
 
 
 async def ask_up(fabric: Fabric, only: tuple[str, ...] | None = None) -> list[str] | None:

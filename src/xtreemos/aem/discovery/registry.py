@@ -50,6 +50,7 @@ CHANGING_METHODS: Final = frozenset(
 COPY_S: Final = 5.0
 """For this time after a change of its own, a login at a site asks the core nodes: the site's copy may lag."""
 EXCERPTS_MAX: Final = 32
+KEPT_NODES_MAX: Final = 1000
 
 T = TypeVar("T")
 
@@ -86,6 +87,11 @@ class Cached(Generic[T]):
     def forget(self) -> None:
         """Drop the answer, and disregard one that is on its way."""
         self.last, self._task = None, None
+
+    def forget_older(self, age_s: float) -> None:
+        """Drop an answer that was asked for so long ago."""
+        if self._task is not None and self._task.done() and self._clock_s() - self._asked_s >= age_s:
+            self.forget()
 
     def _asking(self) -> asyncio.Task[T]:
         task = self._task
@@ -145,7 +151,7 @@ class RegistryView:
     ) -> None:
         """Only a log-in `keeps_connection`: a core node allows all jobs of a user few connections together.
 
-        `is_large` tells whether the fabric is known to have many nodes.
+        `is_large` tells whether the fabric is known to have many nodes, or the VO to have sites.
         """
         self._is_fabric_large, self._node_count = is_large, 0
         self._clock_s = clock_s
@@ -368,7 +374,9 @@ class RegistryView:
             self._line = None
 
     def close_unused(self, idle_s: float) -> None:
-        """End the connection if no question was asked for so long."""
+        """End the connection if no question was asked for so long. In a large VO, also drop a list of all nodes that is so old."""
+        if self._node_count > KEPT_NODES_MAX:
+            self._nodes.forget_older(idle_s)
         if not self._turn.locked() and time.monotonic() - self._used_s >= idle_s:
             self.close()
 
