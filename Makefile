@@ -78,6 +78,7 @@ bench: dev  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/fs_size.py
 	@$(PYTHON) bench/vo.py
 	@$(PYTHON) bench/fabric_size.py
+	@$(PYTHON) bench/osd_table.py
 	@$(PYTHON) bench/selection.py
 	@$(PYTHON) bench/laptop.py
 	@$(PYTHON) bench/console_pages.py

@@ -1,7 +1,7 @@
 """What the VO's size costs an ordinary node: `python bench/registry_size.py [SIZE ...]`, by default 1,000 and 100,000 registered nodes.
 
-Twenty stand-ins (`tests/kits/standins.py`) run on one fabric. The other nodes are registered at 100 further sites, and do not run. The
-exit code is 1 if a figure of the ordinary node has grown with the size.
+Twenty stand-ins (`tests/kits/standins.py`) run on one fabric. The other nodes are registered at 100 further sites, each with an object
+server, and do not run. The exit code is 1 if a figure of the ordinary node has grown with the size.
 """
 
 from __future__ import annotations
@@ -15,11 +15,9 @@ import time
 import tracemalloc
 from pathlib import Path
 
-import msgspec
-
 from fabric_size import Figures, show
 from kits import far_nodes
-from kits.standins import VO, StandIns, disk_of, standins, until
+from kits.standins import VO, StandIns, standins, until
 from xtreemos.fabric.caller import Caller
 from xtreemos.node.sites.excerpt import Search
 from xtreemos.vo.model import Revocation
@@ -79,6 +77,7 @@ async def events(grid: StandIns) -> Figures:
     async with grid.counting() as changing:
         for index in range(CHANGES):
             record = far_nodes.record_of(index, f"far{index % SITES}", owner=f"of-{grid.far_count}")
+            await grid.pub.put(f"osd.{record.name}", far_nodes.disk_of(index, boot=f"of-{grid.far_count}"))
             await grid.pub.put(f"node.{record.name}", record.to_bytes())
         await until(lambda: core.nodes[record.name] == record)
     async with grid.counting() as looking:
@@ -101,16 +100,6 @@ async def events(grid: StandIns) -> Figures:
     }
 
 
-async def bytes_per_disk(grid: StandIns) -> float:
-    """Give some far nodes an object server. Every node holds those records."""
-    runtime = grid.nodes[NODE].runtime
-    keys = {f"osd.far{index}": msgspec.json.encode(disk_of(f"far{index}")) for index in range(CHANGES)}
-    for key, value in keys.items():
-        await grid.pub.put(key, value)
-    await until(lambda: key in runtime.public)
-    return sum(len(key) + len(runtime.public[key]) for key in keys) / len(keys)
-
-
 async def measure(sizes: list[int]) -> list[Figures]:
     """Grow one VO through the sizes."""
     columns = []
@@ -121,7 +110,6 @@ async def measure(sizes: list[int]) -> list[Figures]:
                 print(f"{size} nodes are registered, after {time.process_time():.0f} s of CPU time", flush=True)
                 gc.freeze()  # a collection would walk the core node's records, and stall all nodes
                 columns.append(await start(grid) | await at_rest(grid) | await events(grid))
-            print(f"an ordinary node holds {await bytes_per_disk(grid):.0f} bytes for each object server of another site")
     return columns
 
 

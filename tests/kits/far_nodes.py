@@ -21,6 +21,7 @@ from xtreemos.vo.founding import load_vo
 from xtreemos.vo.grid import load_grid
 from xtreemos.vo.model import PublicNode
 from xtreemos.vo.sites import Site
+from xtreemos.xtreemfs.model import OsdRecord
 
 
 class Wanted(msgspec.Struct):
@@ -38,11 +39,17 @@ def record_of(index: int, site: str, **attested) -> PublicNode:
     )
 
 
+def disk_of(index: int, **fields) -> bytes:
+    """Return the record of an object server that gets no files, and that no metadata server calls."""
+    return msgspec.json.encode(OsdRecord(node=f"far{index}", address="", state="away", retracted=True, keeps=True, **fields))
+
+
 def rows(indexes: range, site_count: int) -> Iterator[tuple[str, bytes]]:
     """Yield the keys and values of the nodes `far0`, `far1` and so on, which go round the sites `far0`, `far1` and so on."""
     for index in indexes:
         yield f"node.far{index}", record_of(index, f"far{index % site_count}").to_bytes()
         yield f"heartbeats.far{index}", b"1"
+        yield f"osd.far{index}", disk_of(index)
 
 
 async def register(pub: Store, indexes: range, site_count: int) -> None:

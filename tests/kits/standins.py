@@ -58,7 +58,7 @@ from xtreemos.vo.grid import VoEntry
 from xtreemos.vo.model import Node, PublicNode
 from xtreemos.xtreemfs import nodedirectory
 from xtreemos.xtreemfs.model import OsdRecord
-from xtreemos.xtreemfs.nodedirectory import NodeDirectory
+from xtreemos.xtreemfs.nodedirectory import NodeDirectory, Scope
 
 Fake: Any = SimpleNamespace
 VO = "demo"
@@ -288,11 +288,11 @@ class StandIn:
         params = {"vo": VO, "key": f"osd.{self.name}", "value": msgspec.json.encode(self.disk)}
         await self.directory.local_methods()["dir.put"](Fake(params=params))
 
-    async def view(self) -> NodeDirectory:
+    async def view(self, scope: Scope = "all") -> NodeDirectory:
         """Return the directory as a metadata server or a mount on this node sees it, through a real socket."""
         path = Path(self._stack.enter_context(tempfile.TemporaryDirectory())) / "admin.sock"
         self._stack.push_async_callback((await rpc.serve_unix(path, self.directory.local_methods())).close)
-        view = NodeDirectory(path, vo=VO, node=self.name)
+        view = NodeDirectory(path, vo=VO, node=self.name, scope=scope)
         self.spawn(view.run(), "view")
         await view.wait_synced()
         return view

@@ -306,7 +306,7 @@ def test_a_server_that_lost_power_serves_its_replicas_although_not_all_its_files
 
 
 def test_a_drain_makes_one_good_replica_of_two_that_have_unnoticed_damage(tmp_path, monkeypatch):
-    monkeypatch.setattr(driver.Damaged, "is_due", lambda *_any: False)  # so that no source is healed first
+    monkeypatch.setattr(driver.Damaged, "due", lambda *_any: [])  # so that no source is healed first
 
     async def use(osds):
         async with World(osds).running(copies=2) as world:

@@ -4,11 +4,10 @@ import asyncio
 import contextlib
 import time
 
-import msgspec
 import pytest
 
 from kits import far_nodes
-from kits.standins import CORE, VO, be_patient, disk_of, standins, until
+from kits.standins import CORE, VO, be_patient, standins, until
 from xtreemos.errors import TryLater, XosError
 from xtreemos.fabric import kv, subjects
 from xtreemos.fabric.caller import Caller
@@ -117,18 +116,6 @@ def test_a_far_node_loses_its_attested_values_and_its_membership_although_its_re
             await until(lambda node=node: node.runtime.revoked.covers(Caller("node", vo=VO, name="far7"), 1))
         assert await runtime.all_attested(["far7"]) == {"far7": runtime.attested("nobody")}
         assert runtime.is_removed("far7")
-
-    run(claim)
-
-
-def test_the_file_system_has_the_attested_values_of_a_far_disk_without_its_nodes_record(run):
-    async def claim(grid, runtime):
-        await grid.pub.put("osd.far7", msgspec.json.encode(disk_of("far7")))
-        await attest(grid, 7, labels=("audited",))
-        await until(lambda: runtime.attested("far7").labels)
-        listed = await (await grid.nodes["s1"].view()).current()
-        assert (listed.osds["far7"].site, listed.osds["far7"].attested.labels) == ("far0", ("audited",))
-        assert "far7" not in runtime.nodes
 
     run(claim)
 

@@ -193,17 +193,34 @@ def health_of(grid, node: str, **how) -> dict:
     return {area: (row["state"], row["summary"]) for area, row in report["areas"].items()}
 
 
+def use_far_object_server(grid) -> None:
+    """A volume of site s2 has a replica at each site. The nodes look the other one up, and list all object servers."""
+
+    def listed():
+        rows = json.loads(patiently(grid, "xos fs top --once --json", "n4"))["osds"]
+        return len(rows), [row["node"] for row in rows if row["state"] == "online"]
+
+    patiently(grid, "xos fs mkvol both --site s2 --disks 'node==n3 or node==n4' || xos fs quota both")
+    patiently(grid, "cd /xos/demo/both && echo written > file && sync file", "n4")
+    assert patiently(grid, "cd /xos/demo/both && echo more >> file && sync file && cat file", "n3").split() == ["written", "more"]
+    assert sorted(grid.out("getfattr --only-values -n user.xtreemfs.copies /xos/demo/both/file").split()) == ["n3", "n4"]
+    until(lambda: listed() == (314, ["n1", "n2", "n3", "n4"]), "all object servers are listed", SETTLE_S)
+    patiently(grid, "xos fs rmvol --force --yes both")
+
+
 def test_the_nodes_of_a_large_vo_look_up_those_of_other_sites(sites):
     def holds(node):
         row = vo_status(sites, node)
         return row.get("nodes"), row.get("nodes_held")
 
+    few = {(314, count) for count in (2, 3, 4)}  # earlier tests have used the other site's object servers
     direct.run_in(sites, "n1", "kits.far_nodes", far_nodes.Wanted(310, present=True), SETTLE_S)
     try:
-        until(lambda: [holds(node) for node in ("n2", "n3", "n4")] == [(314, 314), (314, 2), (314, 3)], "the excerpts", SETTLE_S)
+        until(lambda: holds("n2") == (314, 314) and all(holds(node) in few for node in ("n3", "n4")), "the excerpts", SETTLE_S)
         assert patiently(sites, "cd; xos run --node n3 -- sh -c 'hostname >far' && cat far && rm far", "n4") == "n3"
         until(lambda: health_of(sites, "n3")["nodes"][1] == "4 known to be up, 310 not checked", "a listing", SETTLE_S)
-        assert holds("n3") == (314, 3)  # it has used the head n2
+        use_far_object_server(sites)
+        assert holds("n4") == (314, 4)
     finally:
         direct.run_in(sites, "n1", "kits.far_nodes", far_nodes.Wanted(310, present=False), SETTLE_S)
     until(lambda: all(holds(node) == (4, 4) for node in ("n2", "n3", "n4")), "the whole registry", SETTLE_S)

@@ -147,6 +147,9 @@ EXCERPT_CHANGES = f"kv.{PUBLIC_BUCKET}.local.{EXCERPT}"
 NODE_SEARCH = "nodes"
 """The method by which such a node has the nodes of the whole VO searched."""
 NODE_SEARCH_FILTER = f"cda.node.*.{NODE_SEARCH}"
+OSDS = "osds"
+"""The method by which such a node lists the records of object servers."""
+OSDS_FILTER = f"cda.node.*.{OSDS}"
 
 
 def snapshot(inbox: str) -> str:

@@ -11,7 +11,7 @@ import errno
 import fcntl
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Protocol
 
@@ -62,6 +62,15 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     retired: Mapping[int, str] = {}
     """Id of a site's removed volume whose name was given away -> that site, which may still have objects to delete."""
 
+    is_scoped: bool = False
+    """Only the object servers of this node's site and those of `Directory.use_osds` are followed. That is so in a large VO with sites."""
+    absent_osds: frozenset[str] | None = None
+    """None if `osds` is complete. Otherwise the nodes that were looked up and have no object server; see `knows_osd`."""
+
+    def knows_osd(self, node: str) -> bool:
+        """Tell whether `osds` is right about a node. If not, its object server is neither removed nor dead: it must be looked up."""
+        return self.absent_osds is None or node in self.osds or node in self.absent_osds
+
     def mrcs_at(self, site: str) -> dict[str, MrcRecord]:
         """Return the metadata servers of a site's heads; with "", those of the core nodes."""
         return {name: record for name, record in self.mrcs.items() if record.site == site}
@@ -88,6 +97,8 @@ class Directory(Protocol):
     node: str
     state: State
     """What was seen last; replaced as a whole at each change."""
+    changed_osds: Collection[str] | None
+    """The object servers whose records the last change has touched; None: any."""
 
     def now(self) -> float:
         """Return the time by which permissions are judged, seconds since 1970: that of most nodes, for this machine's clock may be wrong."""
@@ -99,7 +110,13 @@ class Directory(Protocol):
         """Wait until the whole directory was seen once: `run` runs."""
 
     async def current(self) -> State:
-        """Return `state` with the object servers' last heartbeats, for listings: in a large VO only core nodes and heads receive these."""
+        """Return `state` with all object servers and their last heartbeats, for listings. XosError: their records cannot be read now."""
+
+    def use_osds(self, nodes: Iterable[str]) -> None:
+        """Follow these nodes' object servers for at least the next ten minutes. Unknown ones are looked up meanwhile."""
+
+    async def wait_osds(self, nodes: Collection[str]) -> None:
+        """As `use_osds`, and wait until `state` knows them, however long that takes."""
 
     async def put(self, record: AnyRecord) -> None:
         """Write the record of the calling service. Returns when it is durable.
@@ -170,6 +187,7 @@ class FolderDirectory:
         folder.mkdir(parents=True, exist_ok=True)
         self._seen: tuple[tuple[str, int], ...] = ()
         self.state = State()
+        self.changed_osds: Collection[str] | None = None
         self.look()
 
     def now(self) -> float:
@@ -186,6 +204,12 @@ class FolderDirectory:
     async def current(self) -> State:
         """See `Directory`: each heartbeat is a write of the record."""
         return self.state
+
+    def use_osds(self, nodes: Iterable[str]) -> None:
+        """See `Directory`: the folder has all records."""
+
+    async def wait_osds(self, nodes: Collection[str]) -> None:
+        """See `Directory`: the folder has all records."""
 
     async def put(self, record: AnyRecord) -> None:
         """See `Directory`."""

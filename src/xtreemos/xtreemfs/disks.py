@@ -5,7 +5,7 @@ A volume's query is judged with attested values only, which the VO's registry gi
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from xtreemos.foundation import attested, query
@@ -37,6 +37,8 @@ class Zones(NamedTuple):
     """The allowed servers of each site that is to have a replica."""
     closed: frozenset[str] = frozenset()
     """`barred` and `remote` together."""
+    allowed: frozenset[str] | None = None
+    """All that are not `barred`; None stands for every server."""
 
 
 def rule_of(volume: VolumeRecord, state: State) -> Rule:
@@ -51,7 +53,29 @@ def zones_of(rule: Rule, osds: Mapping[str, OsdRecord]) -> Zones:
     elsewhere = {node for node, site in sites.items() if rule.site and (site != rule.site or osds[node].core)}
     remote = frozenset(node for node in elsewhere if sites[node] in rule.readers)
     readers = tuple(frozenset(node for node, site in sites.items() if site == reader) for reader in rule.readers)
-    return Zones(out | (elsewhere - remote), remote, readers, out | elsewhere)
+    return Zones(out | (elsewhere - remote), remote, readers, out | elsewhere, remote.union(sites.keys() - elsewhere))
+
+
+def updated(zones: Zones, rule: Rule, osds: Mapping[str, OsdRecord], changed: Collection[str]) -> Zones:
+    """Return `zones_of` after a change of some servers, without judging the others again."""
+    new = zones_of(rule, {node: osds[node] for node in changed if node in osds})
+
+    def merged(old: frozenset[str] | None, part: frozenset[str] | None) -> frozenset[str]:
+        old, part = old or frozenset(), part or frozenset()
+        return old if old.intersection(changed) == part else old.difference(changed) | part
+
+    return Zones(
+        barred=merged(zones.barred, new.barred),
+        remote=merged(zones.remote, new.remote),
+        readers=tuple(map(merged, zones.readers, new.readers)),
+        closed=merged(zones.closed, new.closed),
+        allowed=merged(zones.allowed, new.allowed),
+    )
+
+
+def allowed(names: Collection[str] | None, osds: Mapping[str, OsdRecord]) -> Iterator[OsdRecord]:
+    """Yield the records of a `Zones.allowed`."""
+    return iter(osds.values()) if names is None else (osds[node] for node in names if node in osds)
 
 
 def query_of(volume: VolumeRecord, state: State) -> str:

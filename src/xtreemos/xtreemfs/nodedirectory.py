@@ -2,6 +2,9 @@
 
 `dir.watch {vo}` sends EVENTs `[key, value or None]`, then `"synced"`, then each change; `dir.put {vo, key, value}` writes. xosd may be
 away at any time: what was seen last stays true until it is back, and then everything is told again.
+
+A process with a `Scope` names the object servers of other sites that it uses, by EVENTs `[added, dropped]` of its own. xosd answers each
+added name with the record or with None, as soon as it knows.
 """
 
 from __future__ import annotations
@@ -11,14 +14,15 @@ import contextlib
 import errno
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, Literal
 
 import msgspec
 
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric import rpc
+from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.frames import Kind
@@ -35,6 +39,18 @@ AGAIN_S = 0.5
 PUT_S = 10.0
 CURRENT_S = 3.0
 CHANGE_S = 20.0  # xosd itself gives up before
+LISTING_S = 20.0
+UNUSED_S = 600.0
+"""An object server of another site is dropped when it was not used for between one and two such periods."""
+Scope = Literal["all", "used", "heartbeats"]
+"""What a process gets in a large VO with sites: everything; only the records of its site's and of the used object servers; or all
+records, but only the heartbeats of those servers."""
+SCOPE_KEY: Final = "scope"
+"""No record of the bucket: xosd says that the watcher's scope is in force."""
+UNHELD_KEY: Final = "unheld"
+"""No record of the bucket: the value is a node whose object server is not followed any more."""
+EVICTED_KEY: Final = "evicted"
+"""As UNHELD_KEY, for a node that the watcher has not dropped. It names the node again at its next use."""
 _LARGE_TABLES = {"osd": "osds", "nodesite": "node_sites"}
 """The kinds of keys that exist for each node, and the one field of `State` that each changes."""
 
@@ -42,11 +58,19 @@ _LARGE_TABLES = {"osd": "osds", "nodesite": "node_sites"}
 class NodeDirectory:
     """A `Directory` (see `directory`). `run` must run for it to know anything; `wait_synced` waits for the first whole view."""
 
-    def __init__(self, socket: Path, *, vo: str, node: str) -> None:
+    def __init__(self, socket: Path, *, vo: str, node: str, scope: Scope = "all") -> None:
         self.vo = vo
         self.node = node
         self.state = State()
+        self.changed_osds: Collection[str] | None = None
         self.socket = socket
+        self._scope = scope
+        self._used: set[str] = set()
+        self._used_lately: set[str] = set()
+        """Since the last `drop_unused`."""
+        self._untold: set[str] = set()
+        """The names that were added to `_used` or dropped from it, and not sent to xosd yet."""
+        self._has_untold, self._news = asyncio.Event(), asyncio.Event()
         self._calls: list[Callable[[State], None]] = []
         self._synced = asyncio.Event()
         self._clock = DayClock()
@@ -67,6 +91,7 @@ class NodeDirectory:
 
     async def current(self) -> State:
         """See `Directory`. While this node is cut off, the records stay as old as they are."""
+        state = self.state if self.state.absent_osds is None else await self._whole()
         beats: list[heartbeat.Heartbeat] = []
         try:
             while self._has_heartbeats:
@@ -78,7 +103,49 @@ class NodeDirectory:
                     break
         except XosError as error:
             log.info("directory: the last heartbeats are not known: %s", error)
-        return heartbeat.applied(self.state, beats)
+        return heartbeat.applied(state, beats)
+
+    async def _whole(self) -> State:
+        """Read all records once. Raises XosError."""
+        records: dict[str, Any] = {}
+        try:
+            async with asyncio.timeout(LISTING_S):
+                with contextlib.closing(await rpc.connect_unix(self.socket)) as peer:
+                    async for event in peer.open("dir.watch", {"vo": self.vo, "heartbeats": True, "once": True}).events():
+                        if event == "synced":
+                            return state_of(records)
+                        records[event[0]] = event[1]
+        except TimeoutError:
+            log.info("directory: the records of all object servers have not arrived within %g s", LISTING_S)
+        raise Unreachable("the list of all object servers cannot be read now", "see `xos status`")
+
+    def use_osds(self, nodes: Iterable[str]) -> None:
+        """See `Directory`."""
+        for node in nodes:
+            self._used_lately.add(node)
+            if node not in self._used:
+                self._used.add(node)
+                self._untold.add(node)
+                self._has_untold.set()
+
+    async def wait_osds(self, nodes: Collection[str]) -> None:
+        """See `Directory`."""
+        while True:
+            self.use_osds(nodes)
+            if all(map(self.state.knows_osd, nodes)):
+                return
+            await self._news.wait()
+
+    def drop_unused(self) -> None:
+        """Stop following the object servers that were not used since the last call."""
+        self._untold |= self._used - self._used_lately
+        self._used, self._used_lately = self._used_lately, set()
+        self._has_untold.set()
+        self._wake()  # those who wait use theirs again
+
+    def _wake(self) -> None:
+        self._news.set()
+        self._news = asyncio.Event()
 
     async def put(self, record: AnyRecord) -> None:
         """See `Directory`."""
@@ -106,25 +173,37 @@ class NodeDirectory:
 
     async def run(self) -> None:
         """See `Directory`."""
+        dropping = asyncio.create_task(self._drop_for_ever(), name="dropping unused object servers")
+        try:
+            while True:
+                try:
+                    await self._follow()
+                except XosError as error:
+                    log.log(logging.INFO if isinstance(error, Unreachable) else logging.WARNING, "directory: %s; again", error)
+                await asyncio.sleep(AGAIN_S)
+        finally:
+            await cancel_all([dropping])
+
+    async def _drop_for_ever(self) -> None:
         while True:
-            try:
-                await self._follow()
-            except XosError as error:
-                log.log(logging.INFO if isinstance(error, Unreachable) else logging.WARNING, "directory: %s; again", error)
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(UNUSED_S)
+            self.drop_unused()
 
     async def _follow(self) -> None:
         peer = await rpc.connect_unix(self.socket)
+        telling: list[asyncio.Task[None]] = []
         try:
-            call = peer.open("dir.watch", {"vo": self.vo, "heartbeats": True})
+            call = peer.open("dir.watch", {"vo": self.vo, "heartbeats": True, "scope": self._scope})
             first: dict[str, Any] | None = {}  # until "synced" what was known before stays in force
             while True:
                 frame = await call.receive()
                 if frame.kind is Kind.RESULT:
                     return
                 if frame.body == "synced":
-                    self._set(state_of(first or {}))
+                    self._set(self._first_state(first or {}), None)
                     first = None
+                    if self.state.is_scoped:
+                        telling.append(asyncio.create_task(self._tell_used(call), name="naming the used object servers"))
                     continue
                 key, value = frame.body
                 if key == CLOCK_KEY:
@@ -133,20 +212,61 @@ class NodeDirectory:
                 self._has_heartbeats |= key == heartbeat.EVENT_KEY
                 if first is not None:
                     first[str(key)] = value  # these records include their last heartbeats
-                elif key == heartbeat.EVENT_KEY:
-                    self._set(heartbeat.applied(self.state, heartbeat.decode(value)))
                 else:
-                    self._set(applied(self.state, str(key), value))
+                    self._take(str(key), value)
         except RemoteError as error:
             raise Unreachable(f"xosd does not serve the directory of VO {self.vo}: {error.message}") from error
         finally:
             peer.close()
+            await cancel_all(telling)
 
-    def _set(self, state: State) -> None:
-        self.state = state
+    def _first_state(self, records: Mapping[str, Any]) -> State:
+        """Return the state at the start of a watch. The used records of other sites stay until xosd has looked them up again."""
+        state = msgspec.structs.replace(state_of(records), is_scoped=SCOPE_KEY in records)
+        if not state.is_scoped or self._scope != "used":
+            return state
+        kept = {node: self.state.osds[node] for node in self._used if node in self.state.osds}
+        return msgspec.structs.replace(state, osds={**kept, **state.osds}, absent_osds=frozenset())
+
+    async def _tell_used(self, call: rpc.ClientCall) -> None:
+        self._untold = self._used | (self._untold & self.state.osds.keys())
+        try:
+            while True:
+                while self._untold:
+                    names = {self._untold.pop() for _name in range(min(heartbeat.PAGE_ROWS, len(self._untold)))}
+                    call.send_event([sorted(names & self._used), sorted(names - self._used)])
+                    await call.peer.drain()
+                self._has_untold.clear()
+                await self._has_untold.wait()
+        except Unreachable as error:  # the watch ends too, and the next one names them again
+            log.debug("directory: the used object servers are not named: %s", error)
+
+    def _take(self, key: str, value: Any) -> None:
+        state, (kind, _dot, node) = self.state, key.partition(".")
+        if key == heartbeat.EVENT_KEY:
+            beats = heartbeat.decode(value)
+            self._set(heartbeat.applied(state, beats), [beat.node for beat in beats])
+        elif key in (UNHELD_KEY, EVICTED_KEY) and state.absent_osds is not None:
+            if key == EVICTED_KEY:
+                self._used.discard(value)
+                self._used_lately.discard(value)
+            state = msgspec.structs.replace(state, absent_osds=state.absent_osds - {value})
+            self._set(with_record(state, f"osd.{value}", None), [value])
+        elif kind == "osd":
+            state = applied(state, key, value)
+            if state.absent_osds is not None:
+                is_absent = node not in state.osds and node in self._used
+                state = msgspec.structs.replace(state, absent_osds=state.absent_osds - {node} | ({node} if is_absent else set()))
+            self._set(state, [node])
+        else:
+            self._set(applied(state, key, value), ())
+
+    def _set(self, state: State, changed_osds: Collection[str] | None) -> None:
+        self.state, self.changed_osds = state, changed_osds
         self._synced.set()
         for call in self._calls:
             call(state)
+        self._wake()
 
 
 def state_of(records: Mapping[str, Any]) -> State:
@@ -221,8 +341,8 @@ def _with_site_key(state: State, kind: str, name: str, value: bytes | None) -> S
     return None
 
 
-def open_directory(path: Path, *, vo: str, node: str) -> Directory:
+def open_directory(path: Path, *, vo: str, node: str, scope: Scope) -> Directory:
     """Return the directory behind `path`: xosd's socket (`*.sock`), or a folder of records where there is no grid."""
     if path.suffix == ".sock":
-        return NodeDirectory(path, vo=vo, node=node)
+        return NodeDirectory(path, vo=vo, node=node, scope=scope)
     return FolderDirectory(path, vo=vo, node=node)

@@ -14,7 +14,7 @@ import asyncio
 import errno
 import os
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeVar
 
@@ -81,6 +81,15 @@ class OsdConnections:
         """Return the network's round trip to a node's OSD; 0 without a connection."""
         return self._peers[node].trip_s if node in self._peers else 0.0
 
+    def knows(self, nodes: Collection[str]) -> bool:
+        """Tell whether the directory has answered about these OSDs. Until then they cannot be called, which is no fault of theirs."""
+        return all(map(self._directory.state.knows_osd, nodes))
+
+    async def look_up(self, nodes: Collection[str]) -> None:
+        """Wait until `knows`, however long that takes."""
+        if not self.knows(nodes):
+            await self._directory.wait_osds(nodes)
+
     async def peer(self, node: str) -> Peer:
         """Return the connection to a node's OSD. Raises FsError or Unreachable: the OSD is unknown, or does not answer."""
         peer = self._peers.get(node)
@@ -98,6 +107,7 @@ class OsdConnections:
             self._peers[node] = task.result()
 
     async def _make(self, node: str) -> Peer:
+        await self.look_up((node,))
         record = self._directory.state.osds.get(node)
         if record is None:
             raise FsError(errno.EHOSTUNREACH, f"the directory knows no OSD on {node}", "see `xos fs osds`")

@@ -2,7 +2,6 @@
 
 import random
 
-import msgspec
 import pytest
 
 from xtreemos.errors import UsageError
@@ -15,7 +14,6 @@ from xtreemos.node.sites import excerpt
 from xtreemos.node.sites.excerpt import Excerpt, Holding, Question, Search
 from xtreemos.vo.model import PublicNode
 from xtreemos.vo.sites import CORE_SITE, Site, site_of
-from xtreemos.xtreemfs.model import OsdRecord
 
 
 class Head:
@@ -111,15 +109,6 @@ def test_a_far_node_changes_the_excerpt_only_by_its_revocation(head):
         head.write(key, b"1")
     head.write("node.x", None)
     assert [row[0] for row in head.excerpt.page(before.revision, head.revision).rows] == ["revoked.node.x"]
-
-
-def test_a_far_disk_has_the_attested_values_of_its_node_although_it_writes_no_record(head):
-    reader = Reader()
-    head.write("osd.x", msgspec.json.encode(OsdRecord(node="x", address="", attested=Attested(labels=("audited",)))))
-    reader.poll(head, "x")
-    head.join("x", site="b", owner="uni")
-    reader.poll(head, "x")
-    assert msgspec.json.decode(reader.public["osd.x"], type=OsdRecord).attested == Attested(site="b", owner="uni")
 
 
 @pytest.mark.parametrize("site", ["a", CORE_SITE])

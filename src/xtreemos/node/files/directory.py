@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import errno
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -22,21 +22,21 @@ from xtreemos.fabric.kv import Bucket, Entry, open_bucket
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.node.files import site_directory
+from xtreemos.node.files.far_osds import attested
 from xtreemos.node.files.heartbeats import Heartbeats, record_of
+from xtreemos.node.files.watch import Watch
 from xtreemos.node.sites.copying import LOCAL
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.xtreemfs import heartbeat, standing
-from xtreemos.xtreemfs.directory import CLOCK_KEY, AnyRecord, State, key_of, with_record
+from xtreemos.xtreemfs.directory import AnyRecord, State, key_of, with_record
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import OSD_QUIET_S, MrcRecord, OsdRecord, VolumeRecord
 from xtreemos.xtreemfs.nodedirectory import applied
 
-KINDS = ("user", "revoked", "accepted", "rules", "storage", "isolation", "temporary", "closing", "mrc", "osd", "volume", "site", "home", "retired")
 READ_S = 3.0  # for the directory to say what is there: a caller that asks has something better to do than to wait
 ASK_S = 0.4  # between questions to a directory that has not answered
 FREE_STEP = 0.02  # part of an OSD's size: less is nothing new
 REMOVED_VOLATILE_S = 120.0  # then the record of a removed volatile volume expires: each job with --spread leaves one
-WAITING_MAX = 4096  # changes not yet taken by a watcher; one that lags so far behind is ended, and starts afresh
 
 
 class DirService:
@@ -76,62 +76,12 @@ class DirService:
 
         An OSD's record has the site, owner and labels that the registry gives its node now, even if the OSD is down. A watcher that is 4,096 changes behind is ended, and starts afresh.
         With `{heartbeats: true}`, heartbeats come in batches under the key `heartbeats`, and not as one record each. An empty batch means that records may be older than `dir.current`.
+        With `{scope}`, the caller follows only [some object servers](../protocols/files.md#object-servers-of-other-sites). With `{once: true}`, the call ends after `"synced"`.
         """
         runtime = self._runtime(str(call.params.get("vo")))
-        beats, takes_batches = self._heartbeats_of(runtime.vo), bool(call.params.get("heartbeats"))
+        beats = self._heartbeats_of(runtime.vo)
         await beats.loaded.wait()
-        table, is_announced = beats.collector.table, False
-        changes: asyncio.Queue[tuple[str, bytes | None]] = asyncio.Queue()
-
-        view = site_directory.SiteView(runtime)
-
-        def tell(key: str, value: bytes | None) -> None:
-            for row in view.after(key):
-                changes.put_nowait(row)
-            if key.partition(".")[0] in KINDS or key == CLOCK_KEY:
-                changes.put_nowait((key, value))
-            elif key.startswith("node.") and (osd := f"osd.{key.partition('.')[2]}") in runtime.public:
-                changes.put_nowait((osd, runtime.public[osd]))
-            elif key.startswith(("site.", "heartbeats.")) and takes_batches and not is_announced:
-                tell_beats(())
-
-        def tell_beats(nodes: Iterable[str]) -> None:
-            heard = [table[node] for node in nodes if node in table]
-            if takes_batches:
-                changes.put_nowait((heartbeat.EVENT_KEY, heartbeat.encode(heard)))
-            else:
-                for beat in heard:
-                    tell(f"osd.{beat.node}", runtime.public[f"osd.{beat.node}"])
-
-        def send(key: str, value: bytes | None) -> None:
-            nonlocal is_announced
-            if key.startswith("osd.") and value is not None:
-                node = key.partition(".")[2]
-                with contextlib.suppress(msgspec.MsgspecError):  # the watcher reports a record that cannot be read
-                    record = _attested(msgspec.json.decode(value, type=OsdRecord), runtime, node)
-                    value = msgspec.json.encode(table[node].applied_to(record) if node in table else record)
-            if takes_batches and not is_announced and beats.are_sent:
-                is_announced = True
-                call.send_event([heartbeat.EVENT_KEY, heartbeat.encode(())])
-            call.send_event([key, value])
-
-        runtime.watchers.add(tell)
-        beats.collector.watchers.add(tell_beats)
-        try:
-            for key, value in list(runtime.public.items()):
-                for row in view.after(key):
-                    send(*row)
-                if key.partition(".")[0] in KINDS:
-                    send(key, value)
-            if runtime.clock_record:
-                call.send_event([CLOCK_KEY, runtime.clock_record])
-            call.send_event("synced")
-            while changes.qsize() < WAITING_MAX:
-                send(*await changes.get())
-                await call.peer.drain()
-        finally:
-            runtime.watchers.discard(tell)
-            beats.collector.watchers.discard(tell_beats)
+        await Watch(call, runtime, beats).run()
         return {}
 
     async def _current(self, call: ServerCall) -> Any:
@@ -144,7 +94,7 @@ class DirService:
         return {}
 
     async def exchange(self, call: ServerCall) -> Any:
-        """`dir.heartbeats {beats, within_s, after}` of a node: takes its own heartbeat, or a head's for its site. A head gets `{beats}`, a page of the other sites' recent ones."""
+        """`dir.heartbeats {beats, within_s, after, nodes}` of a node: takes its own heartbeat, or a head's for its site. A head gets `{beats}`, a page of the other sites' recent ones; with `nodes`, only of those."""
         return {"beats": await self._heartbeats_of(call.caller.vo).answer_exchange(call.caller, call.params)}
 
     async def _put_local(self, call: ServerCall) -> Any:
@@ -213,7 +163,7 @@ class DirService:
         if self._heartbeats[vo].replace_writes:
             runtime = self._vos[vo]
             held = record_of(runtime, self._node)  # shows whether the last write has arrived
-            is_held = held is not None and not heartbeat.concerns_all(*(_attested(one, runtime, self._node) for one in (record, held)))
+            is_held = held is not None and not heartbeat.concerns_all(*(attested(one, runtime, self._node) for one in (record, held)))
             is_news = heartbeat.concerns_all(record, told) or (is_due and not is_held)
         else:
             is_news = is_due or _has_moved(record, told)
@@ -251,14 +201,8 @@ def without_new_files(value: bytes) -> bytes:
 
 
 def with_attested(value: bytes, runtime: VoRuntime, node: str) -> bytes:
-    """Return an OSD's record with its node's attested values. Where none was given, the owner's word stays as a hint for `--spread`."""
-    return msgspec.json.encode(_attested(msgspec.json.decode(value, type=OsdRecord), runtime, node))
-
-
-def _attested(record: OsdRecord, runtime: VoRuntime, node: str) -> OsdRecord:
-    attested, is_core = runtime.attested(node), node in runtime.nodes and runtime.nodes[node].core
-    site, owner = attested.site or record.site, attested.owner or record.owner
-    return msgspec.structs.replace(record, site=site, owner=owner, attested=attested, core=is_core)
+    """Return an OSD's record with its node's attested values."""
+    return msgspec.json.encode(attested(msgspec.json.decode(value, type=OsdRecord), runtime, node))
 
 
 def names_of(public: Mapping[str, bytes]) -> list[str]:

@@ -1,7 +1,8 @@
 """Carries object servers' heartbeats to the nodes that run metadata servers, and to no others.
 
 In a small VO without sites a heartbeat is a write of `osd.NODE` in `pub`, and this module is idle. Otherwise each node publishes it on
-its own fabric, where core nodes or heads *collect* it. Heads exchange their site's heartbeats for all others with a core node.
+its own fabric, where core nodes or heads *collect* it. Heads exchange their site's heartbeats for the others with a core node: in a
+large VO only for those that the file system's processes on that head have named.
 
 Earlier releases take an old record for a dead server. So a node of this release marks itself with `heartbeats.NODE` in `pub`, and the
 periodic writes stop only when no unmarked node needs them.
@@ -10,11 +11,12 @@ periodic writes stop only when no unmarked node needs them.
 from __future__ import annotations
 
 import asyncio
+import bisect
 import logging
 import random
 import time
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -23,6 +25,7 @@ from xtreemos.fabric import subjects
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.kv import Bucket
 from xtreemos.fabric.link import Message
+from xtreemos.node.files.far_osds import FarOsds, Lister
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.sites import CORE_SITE
 from xtreemos.xtreemfs import heartbeat
@@ -34,6 +37,8 @@ log = logging.getLogger(__name__)
 SMALL_NODES: Final = 16
 MIXED_NODES_MAX: Final = 300
 """In a larger VO, the periodic writes would cost too much to be kept for the listings on old nodes. Old core nodes always get them."""
+SELECTIVE_NODES: Final = 100
+"""In a larger VO with sites, the file system's processes follow only the object servers that they need."""
 JOINING_S: Final = 60  # for a new node to mark itself
 BATCH_S: Final = 1.0
 SAVE_S: Final = 20.0
@@ -41,6 +46,7 @@ EXCHANGE_S: Final = 5.0
 RELAYED_S_MAX: Final = 15.0
 """An older heartbeat is not passed on, because its receiver counts it as a sign of life now."""
 ASK_S: Final = 2.0
+LISTINGS: Final = 16  # at a time; a head asks the core nodes for each
 RETRY_S_MAX: Final = 60.0
 
 
@@ -50,6 +56,8 @@ class Exchange(msgspec.Struct, frozen=True):
     beats: bytes
     within_s: float = 0.0
     after: str = ""
+    nodes: Annotated[tuple[str, ...], msgspec.Meta(max_length=PAGE_ROWS)] | None = None
+    """Only of these nodes. Core nodes of release 0.3 ignore this."""
 
 
 def pages(beats: list[Heartbeat]) -> Iterator[bytes]:
@@ -94,10 +102,10 @@ class Collector:
             self._has_untold.set()
             self._has_unsaved.set()
 
-    def recent(self, within_s: float) -> list[str]:
+    def recent(self, within_s: float, among: Iterable[str] | None = None) -> list[str]:
         """Return the nodes whose heartbeats have arrived lately."""
-        since_s = time.monotonic() - min(within_s, RELAYED_S_MAX)
-        return [node for node, at_s in self._arrived_s.items() if at_s >= since_s]
+        since_s, arrived_s = time.monotonic() - min(within_s, RELAYED_S_MAX), self._arrived_s
+        return [node for node in (arrived_s if among is None else among) if node in arrived_s and arrived_s[node] >= since_s]
 
     def page(self, nodes: Iterable[str], after: str) -> bytes:
         """Return the heartbeats of the first PAGE_ROWS of these nodes whose names follow `after`."""
@@ -115,10 +123,6 @@ class Collector:
         elif kind == "node":
             self.take(beat for beat in heartbeat.decode(message.data)[:1] if beat.node == sender)
 
-    async def _list(self, message: Message) -> bytes:
-        await asyncio.sleep(0)  # many requests may be queued
-        return self.page(self.table, message.data.decode(errors="replace"))
-
     async def load(self) -> None:
         """Read the saved table. Raises XosError."""
         index = 0
@@ -134,8 +138,7 @@ class Collector:
             await self._store.put(f"heartbeats.1.{index}", page)
 
     async def run(self) -> None:
-        """Answer listings, notify watchers and save the table, for ever."""
-        await self._runtime.fabric.subscribe(subjects.HEARTBEATS_FILTER, self._list, queue=subjects.CDA_QUEUE)
+        """Notify watchers and save the table, for ever."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._save_for_ever())
             while True:
@@ -172,7 +175,11 @@ class Heartbeats:
         self._runtime = runtime
         self.collector = Collector(runtime)
         """Stays empty on a node that is neither a core node nor a head."""
+        self.far = FarOsds(runtime)
+        """Is idle on those."""
         self.loaded = asyncio.Event()
+        self.interests: dict[object, Collection[str] | None] = {}
+        """For each watcher of the directory, the nodes of other sites whose heartbeats it needs; None: all."""
         self._unmarked: dict[str, int] = {}
         """Node -> when it joined."""
         self._unmarked_cores: dict[str, int] = {}
@@ -183,6 +190,11 @@ class Heartbeats:
     def are_sent(self) -> bool:
         """Whether heartbeats travel apart from the records."""
         return len(self._runtime.nodes) > SMALL_NODES or bool(self._runtime.sites)
+
+    @property
+    def is_selective(self) -> bool:
+        """Whether the VO is so large that the object servers of other sites are followed only on demand."""
+        return bool(self._runtime.sites) and self._runtime.node_count > SELECTIVE_NODES
 
     @property
     def replace_writes(self) -> bool:
@@ -220,8 +232,13 @@ class Heartbeats:
         self.loaded.set()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._mark_for_ever())
+            tasks.create_task(self.far.run())
             if runtime.is_head:
+                await Lister(runtime).listen()
                 await self.collector.listen()
+                await runtime.fabric.subscribe(
+                    subjects.HEARTBEATS_FILTER, self._list, queue=subjects.CDA_QUEUE, concurrency=LISTINGS
+                )
                 tasks.create_task(self.collector.run())
                 if runtime.site != CORE_SITE:
                     tasks.create_task(self._exchange_for_ever())
@@ -270,11 +287,25 @@ class Heartbeats:
             log.debug("VO %s: a heartbeat is lost: %r", runtime.vo, error)
 
     async def current(self, after: str) -> bytes:
-        """Return a page of the collectors' table. Raises XosError."""
-        runtime = self._runtime
-        if runtime.is_head:
-            return self.collector.page(self.collector.table, after)
-        return await runtime.fabric.request(subjects.cda("node", runtime.node, subjects.HEARTBEATS), after.encode(), ASK_S)
+        """Return a page of the last heartbeats of all object servers. Raises XosError."""
+        runtime, collector = self._runtime, self.collector
+        subject = subjects.cda("node", runtime.node, subjects.HEARTBEATS)
+        if not runtime.is_head:
+            return await runtime.fabric.request(subject, after.encode(), ASK_S)
+        page = collector.page(collector.table, after)
+        if runtime.site == CORE_SITE or not self.is_selective or runtime.is_cut_from(CORE_SITE):
+            return page
+        try:
+            far = await runtime.core_fabric.request(subject, after.encode(), ASK_S / 2)
+        except XosError as error:  # the servers that this head does not follow are then listed as silent
+            log.info("VO %s: the core nodes do not list their heartbeats: %s", runtime.vo, error)
+            return page
+        beats = {beat.node: beat for beat in (*heartbeat.decode(far), *heartbeat.decode(page))}
+        return heartbeat.encode(beats[node] for node in sorted(beats)[:PAGE_ROWS])
+
+    async def _list(self, message: Message) -> bytes:
+        await asyncio.sleep(0)  # many requests may be queued
+        return await self.current(message.data.decode(errors="replace"))
 
     async def answer_exchange(self, caller: Caller, params: Any) -> bytes:
         """On a core node: pass heartbeats on to all core nodes. A node speaks for itself, and a head for its site."""
@@ -290,20 +321,38 @@ class Heartbeats:
             raise PermissionRefused(f"{caller} may not send the heartbeat of {foreign[0]}")
         for page in pages(beats):
             await runtime.fabric.publish(subjects.cda("core", runtime.node, subjects.HEARTBEAT), page, timeout_s=ASK_S)
-        recent = self.collector.recent(asked.within_s) if site is not None else []
+        recent = self.collector.recent(asked.within_s, asked.nodes) if site is not None else []
         return self.collector.page((node for node in recent if runtime.site_of(node) != site), asked.after)
 
     async def exchange(self, within_s: float) -> None:
-        """On a head: send the site's recent heartbeats to a core node, and take those of all other nodes. Raises XosError."""
-        runtime, collector = self._runtime, self.collector
+        """On a head: send the site's recent heartbeats to a core node, and take those of other sites that are needed here. Raises XosError."""
+        runtime, collector, wanted = self._runtime, self.collector, self._wanted()
+        if wanted is not None:
+            for node in [node for node in collector.table if node not in wanted and runtime.site_of(node) != runtime.site]:
+                collector.forget(node)
         own = [collector.table[node] for node in collector.recent(within_s) if runtime.site_of(node) == runtime.site]
-        params = {"beats": heartbeat.encode(own), "within_s": within_s}
+        params: dict[str, Any] = {"beats": heartbeat.encode(own), "within_s": within_s}
+        left = sorted(wanted or ())
         while True:
-            others = heartbeat.decode((await runtime.ask_site(CORE_SITE, "dir.heartbeats", params, timeout_s=EXCHANGE_S))["beats"])
-            collector.take(others)
-            if len(others) < PAGE_ROWS:
+            asked = {} if wanted is None else {"nodes": left[:PAGE_ROWS]}
+            others = heartbeat.decode(
+                (await runtime.ask_site(CORE_SITE, "dir.heartbeats", params | asked, timeout_s=EXCHANGE_S))["beats"]
+            )
+            collector.take(beat for beat in others if wanted is None or beat.node in wanted)
+            if len(others) < PAGE_ROWS and len(left) <= PAGE_ROWS:
                 return
-            params |= {"beats": heartbeat.encode(()), "after": others[-1].node}
+            after = others[-1].node if len(others) == PAGE_ROWS else left[PAGE_ROWS - 1]
+            left = left[bisect.bisect_right(left, after) :]
+            if wanted is not None and not left:
+                return
+            params |= {"beats": heartbeat.encode(()), "after": after}
+
+    def _wanted(self) -> set[str] | None:
+        """Return the nodes of other sites whose heartbeats this head needs; None: all."""
+        runtime = self._runtime
+        if not self.is_selective or None in self.interests.values():
+            return None
+        return {node for nodes in self.interests.values() for node in nodes or () if runtime.site_of(node) != runtime.site}
 
     async def _exchange_for_ever(self) -> None:
         done_s = time.monotonic() - RELAYED_S_MAX

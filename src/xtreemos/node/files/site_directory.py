@@ -73,8 +73,9 @@ def server_record(public: Public, name: str) -> bytes | None:
 class SiteView:
     """Derives the keys `sitemrc.NODE` and `nodesite.NODE` for one watcher of the directory."""
 
-    def __init__(self, runtime: VoRuntime) -> None:
-        self._runtime = runtime
+    def __init__(self, runtime: VoRuntime, *, has_all_nodes: bool = True) -> None:
+        """`has_all_nodes`: on a head, the watcher gets the sites of other nodes too."""
+        self._runtime, self._has_all_nodes = runtime, has_all_nodes
         self._sent: dict[str, bytes | None] = {}
         self._servers = defaultdict[str, set[str]](set)
         """By site."""
@@ -97,7 +98,11 @@ class SiteView:
                 yield f"{SERVER}{server}", server_record(runtime.public, server)
         elif kind == "node":
             node = _read(runtime.public.get(key), PublicNode)
-            is_needed = node is not None and bool(node.attested.site) and (runtime.is_head or name == runtime.node)
+            is_needed = (
+                node is not None
+                and bool(node.attested.site)
+                and (name == runtime.node or (self._has_all_nodes and runtime.is_head))
+            )
             yield f"nodesite.{name}", node.attested.site.encode() if node is not None and is_needed else None
 
 

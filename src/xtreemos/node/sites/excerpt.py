@@ -24,16 +24,14 @@ from xtreemos.fabric.snapshot import Mirror, Page, Row
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.jobranges import Ranges
 from xtreemos.vo import former
-from xtreemos.vo.model import PublicNode
 from xtreemos.vo.sites import CORE_SITE, Nodes, Sites, site_of
-from xtreemos.xtreemfs.model import OsdRecord
 
 FAR_NODES_MAX: Final = 300
 """With no more nodes at other sites, a node holds the whole bucket. `heartbeats.MIXED_NODES_MAX` must not be larger."""
 NAMES_MAX: Final = 8192
 FOUND_MAX: Final = 10_000
 UNPACKED_BYTES_MAX: Final = 8 << 20
-OF_A_NODE: Final = ("node", "heartbeats", former.KIND)
+OF_A_NODE: Final = ("node", "heartbeats", "osd", former.KIND)
 """The kinds of keys that the excerpt lacks for a far node."""
 T = TypeVar("T")
 
@@ -101,27 +99,6 @@ def found_by(search: Search, nodes: Nodes, sites: Sites) -> Iterator[tuple[str, 
     return ((name, site_of(name, nodes, sites)) for name in sorted(names))
 
 
-def _disk(value: bytes | None) -> OsdRecord | None:
-    try:
-        return None if value is None else msgspec.json.decode(value, type=OsdRecord)
-    except msgspec.MsgspecError:  # the file system's processes report it
-        return None
-
-
-def _disk_as_shown(value: bytes, node: PublicNode | None) -> bytes:
-    """The reader may lack the node's record, and the stored attested values are as old as the OSD's last write."""
-    record, attested = _disk(value), node.attested if node else Attested()
-    if record is None or record.attested == attested:
-        return value
-    return msgspec.json.encode(msgspec.structs.replace(record, attested=attested))
-
-
-def attested_by_disk(excerpt: Mapping[str, bytes], node: str) -> Attested:
-    """Return the current attested values of a far node from the record of its OSD; none if it has no OSD."""
-    record = _disk(excerpt.get(f"osd.{node}"))
-    return Attested() if record is None else record.attested
-
-
 class Excerpt:
     """A site's excerpt on a head or core node. It reads the caller's tables, and is built only when somebody asks."""
 
@@ -147,7 +124,7 @@ class Excerpt:
             return
         if kind == "node":
             self._index(name)
-        for key in [f"{one}.{name}" for one in (*OF_A_NODE, "osd")] if kind == "node" else [event.key]:
+        for key in [f"{one}.{name}" for one in OF_A_NODE] if kind == "node" else [event.key]:
             if (value := self._shown(key)) != mirror.value(key):
                 mirror.add(key, event.revision, value)
 
@@ -175,9 +152,7 @@ class Excerpt:
 
     def _shown(self, key: str) -> bytes | None:
         value, (kind, _dot, name) = self._public.get(key), key.partition(".")
-        if value is None or (kind in OF_A_NODE and not self._is_near(name)):
-            return None
-        return _disk_as_shown(value, self._nodes.get(name)) if kind == "osd" else value
+        return None if kind in OF_A_NODE and not self._is_near(name) else value
 
     def _index(self, name: str) -> None:
         if before := self._cluster_of.pop(name, ""):
@@ -191,7 +166,7 @@ class Excerpt:
         for key, written in self._revisions.items():
             if (value := self._shown(key)) is not None:
                 kind, _dot, name = key.partition(".")
-                of_node = self._revisions.get(f"node.{name}", 0) if kind in (*OF_A_NODE, "osd") else 0
+                of_node = self._revisions.get(f"node.{name}", 0) if kind in OF_A_NODE else 0
                 rows.append((key, min(revision, max(written, of_node)), value))
         mirror = Mirror(lambda row: _hash(row[0], row[2]))
         for row in sorted(rows, key=lambda row: row[1]):

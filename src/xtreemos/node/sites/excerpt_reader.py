@@ -55,7 +55,8 @@ class ExcerptReader:
         self._announced: Subscription | None = None
         self._used: dict[str, float] = {}
         """When each far node was used last, the oldest first."""
-        self._kept: frozenset[str] = frozenset()
+        self._kept: dict[str, frozenset[str]] = {}
+        """By purpose."""
         self._answered: frozenset[str] = frozenset()
         self._asked_s = -math.inf
         """When the question was asked that `_answered` these names."""
@@ -69,10 +70,10 @@ class ExcerptReader:
         """Tell whether the tables have the records of a node, or lack them because the registry does."""
         return not self.is_active or name == self._node or name in self._answered or f"node.{name}" in self._held
 
-    def keep(self, names: Collection[str]) -> None:
-        """Hold these nodes' records soon, and until the next call, whether they are used or not."""
-        before, self._kept = self._kept, frozenset(sorted(names)[: NAMES_MAX // 2])
-        if not self._kept <= before:
+    def keep(self, names: Collection[str], purpose: str = "") -> None:
+        """Hold these nodes' records soon, and until the next call for this purpose, whether they are used or not."""
+        before, self._kept[purpose] = self._kept.get(purpose, frozenset()), frozenset(sorted(names)[: NAMES_MAX // 2])
+        if not self._kept[purpose] <= before:
             self._ask_now()
 
     async def look_up(self, names: Collection[str], age_s_max: float = math.inf) -> None:
@@ -190,7 +191,7 @@ class ExcerptReader:
         while True:
             served, since_s = dict(self._waiting), time.monotonic() - USED_S
             self._used = {name: at_s for name, at_s in self._used.items() if at_s > since_s}
-            names = self._kept.union(self._used, *served.values())
+            names = frozenset(self._used).union(*self._kept.values(), *served.values())
             try:
                 events = await self._poll(fabric, names, kv.PAGE_S + 2 * (pause_s - RETRY_S))
                 return None if events is None else (events, list(served))

@@ -661,9 +661,9 @@ class VoRuntime:
         """Tell whether `nodes` and `public` are right about a node, also if they lack it."""
         return self.synced.is_set() and self._excerpt.knows(node)
 
-    def keep(self, names: Collection[str]) -> None:
-        """Make `knows` true for these nodes soon, and until the next call."""
-        self._excerpt.keep(names)
+    def keep(self, names: Collection[str], purpose: str = "") -> None:
+        """Make `knows` true for these nodes soon, and until the next call for this purpose."""
+        self._excerpt.keep(names, purpose)
 
     async def look_up(self, names: Collection[str], *, age_s_max: float = math.inf) -> dict[str, PublicNode]:
         """Return those of these nodes that the VO has. Up to USED_MAX of them stay in `nodes` while they are used.
@@ -693,10 +693,8 @@ class VoRuntime:
         return {name: found[name].attested if name in found else Attested() for name in nodes}
 
     def attested(self, node: str) -> Attested:
-        """Return the site, owner and labels as the registry has them now, of a node that this one `knows` or that has an OSD."""
-        if node in self.nodes:
-            return self.nodes[node].attested
-        return excerpt.attested_by_disk(self.public, node) if self.has_excerpt else Attested()
+        """Return the site, owner and labels of a node that this one `knows`, as the registry has them now."""
+        return self.nodes[node].attested if node in self.nodes else Attested()
 
     def site_of(self, node: str) -> str:
         """Return the name of a node's site by the registry."""

@@ -312,7 +312,7 @@ class NodeGuard(Guard):
         self._accepted[vo] = None
         ours = self._client.directory
         if isinstance(ours, NodeDirectory):
-            theirs = NodeDirectory(ours.socket, vo=vo, node=ours.node)
+            theirs = NodeDirectory(ours.socket, vo=vo, node=ours.node, scope="used")
             theirs.on_change(partial(self._on_accepted, vo))
             self._client.start(theirs.run())
 

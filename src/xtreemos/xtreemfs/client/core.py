@@ -26,6 +26,7 @@ from xtreemos.xtreemfs.client.identity import Identities
 from xtreemos.xtreemfs.client.ledger import Ledger
 from xtreemos.xtreemfs.client.session.confinement import Confinement
 from xtreemos.xtreemfs.client.session.delegations import Delegations
+from xtreemos.xtreemfs.client.session.dormancy import LARGE_OSDS
 from xtreemos.xtreemfs.client.session.grants import Grants
 from xtreemos.xtreemfs.client.session.locks import LockBook
 from xtreemos.xtreemfs.client.session.session import Caches, Session
@@ -201,11 +202,16 @@ class Core:
             session = self.sessions[mrc] = Session(
                 mrc, self.id, self._dial(mrc), self.identities, self.caches, self.inodes, self.ledger, self.start,
                 former=self._former, anew=bool(self.ledger.generation), check=confinement.check, is_on_head=confinement.is_on_head,
-                osd_count=lambda: len(self.directory.state.osds), is_patient=self._is_patient,
+                osd_count=self._osd_count, is_patient=self._is_patient,
             )  # fmt: skip
             session.outbox.report_to(self.stakes.changed, self.stakes.lost_change)
             self._session_tasks.append(asyncio.ensure_future(session.run()))
         return session
+
+    def _osd_count(self) -> int:
+        """Return the number of OSDs, as far as dormancy needs it: a mount that follows only some is in a large VO."""
+        state = self.directory.state
+        return LARGE_OSDS + 1 if state.is_scoped else len(state.osds)
 
     def _is_patient(self, thread: int) -> bool:
         return not thread or self.caller_of(thread) is Caller.PATIENT  # 0: the mount itself, as for the notes of a job

@@ -348,4 +348,5 @@ class Stakes:
             return 0.0
         if inode is None or inode.layout is None or inode.data is None or not inode.data.busy:
             return time.time()
+        self._directory.use_osds(inode.layout.osds)  # a reboot must be noticed, however long they are down
         return min((self._osds[node].beat_at for node in inode.layout.osds if node in self._osds), default=time.time()) - DURABLE_S

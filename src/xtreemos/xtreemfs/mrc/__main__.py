@@ -40,7 +40,7 @@ async def _main(found: argparse.Namespace) -> None:
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    directory = open_directory(found.directory, vo=found.vo, node=found.node)
+    directory = open_directory(found.directory, vo=found.vo, node=found.node, scope="heartbeats")
     options = Options(found.folder, found.socket, found.listen, found.address, found.credential, found.group, found.site)
     await serve(options, directory, stop)
 

@@ -41,7 +41,12 @@ class Losses:
 
     def __init__(self, osds: Osds) -> None:
         self._osds = osds
-        self._seen: object = None
+        self._unsettled: set[str] = set()
+        """The OSDs whose records have changed since they were judged, and those whose new boot is not noted yet."""
+        self._untold: set[str] = set()
+        """The OSDs that may not have been told of their present boot."""
+        self._rebooted: dict[str, str] = {}
+        """OSD -> its new boot, for those."""
         self._beats: dict[str, int] = {}
         self._told: dict[str, tuple[int, float]] = {}
         """OSD -> (number of the last command, when): to be on its disk `SYNCED_S` later."""
@@ -62,6 +67,9 @@ class Losses:
     def begin(self, core: Core) -> None:
         """Say what to work on."""
         self._core = core
+        core.roster.watchers.extend((self._unsettled.update, self._untold.update))
+        self._unsettled.update(core.roster.followed)
+        self._untold.update(core.roster.followed)
 
     async def close(self) -> None:
         """End all work; the next start begins again with it."""
@@ -71,29 +79,47 @@ class Losses:
     # -- which OSDs ------------------------------------------------------------------------------------------------------
 
     def look(self) -> None:
-        """Take what the directory says of the OSDs now."""
-        state = self._core.directory.state
+        """Take what the directory has said of the followed OSDs since the last call."""
         self._tell_judged()
-        if state is self._seen:
+        roster, now_s = self._core.roster, time.monotonic()
+        self._unsettled.difference_update([osd for osd in self._unsettled if osd not in roster.followed or not roster.records[osd].boot])
+        records = [roster.records[osd] for osd in self._unsettled]
+        if not (records := [one for one in records if self._may_judge(one, now_s)]):
             return
-        self._seen = state
         self._look_for_news()
         known = schema.to_synced(self._core.journal.store.kv.get(schema.SYNCED))
-        rows = [row for record in state.osds.values() if record.boot and (row := self._judge(record, known.get(record.node))) is not None]
+        rows = [row for record in records if (row := self._judge(record, known.get(record.node))) is not None]
         if rows:
             self._note(rows)
+        self._rebooted = {osd: boot for osd, boot in self._rebooted.items() if osd in self._unsettled}
+        for record in records:
+            if record.node in known and known[record.node].boot != record.boot:
+                self._rebooted[record.node] = record.boot
+            else:
+                self._rebooted.pop(record.node, None)
+                self._unsettled.remove(record.node)
+
+    def _may_judge(self, record: OsdRecord, now_s: float) -> bool:
+        """Tell whether an OSD is not waiting for the check of its reboot, or for the next attempt."""
+        osd = record.node
+        return self._rebooted.get(osd) != record.boot or (osd not in self._checks and self._patience.ready(osd, now_s))
 
     def _tell_judged(self) -> None:
         """Have the OSDs know for which of their boots it is settled what was lost: until then nobody reads their copies of files that others have."""
-        records = self._core.directory.state.osds.items()
-        untold = {osd: now for osd, one in records if one.boot and self._judged.get(osd) != (now := (one.boot, one.verdicts_since))}
+        roster, untold = self._core.roster, dict[str, tuple[str, int]]()
+        for osd in list(self._untold):
+            record = roster.records[osd] if osd in roster.followed else None
+            if record is None or not record.boot or self._judged.get(osd) == (record.boot, record.verdicts_since):
+                self._untold.remove(osd)
+            elif osd not in self._telling and self._patience.ready(osd, time.monotonic()):
+                untold[osd] = record.boot, record.verdicts_since
         if not untold:
             return
         known = schema.to_synced(self._core.journal.store.kv.get(schema.SYNCED))
         for osd, (boot, since) in untold.items():
             is_settled = osd in known and known[osd].boot == boot and osd not in self._checks
             is_settled |= self._unknown.get(osd, ("",))[0] == boot  # the files that are left have one replica, or nobody gets them
-            if is_settled and osd not in self._telling and self._patience.ready(osd, time.monotonic()):
+            if is_settled:
                 self._telling.add(osd)
                 self._tasks.start(self._tell(osd, boot, since), f"telling {osd} what is known")
 
@@ -126,7 +152,7 @@ class Losses:
         told, at_s = self._told.setdefault(osd, (seq, time.monotonic()))
         if not is_alive or time.monotonic() < at_s + SYNCED_S:
             return None
-        del self._told[osd]
+        self._told[osd] = seq, time.monotonic()
         return (osd, record.boot, told) if told > known.seq else None
 
     def _note(self, rows: Iterable[tuple[str, str, int]]) -> None:
@@ -219,7 +245,8 @@ class Losses:
             if may_wait and any(osd in records and records[osd].state == "failing" for osd in layout.osds):
                 raise Unreachable("a disk of an object server is failing or missing") from error  # it may come back
             return None  # damaged
-        since = {osd: record.since for osd, record in self._core.directory.state.osds.items()}
+        records = self._core.directory.state.osds
+        since = {osd: records[osd].since for osd in layout.osds if osd in records}
         if any(not columns[at].length for at in columns_before(layout, inode, since)):
             return None  # the power has not taken them: the server was made anew, and says EIO
         blocks = sum(column.blocks for column in columns)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import random
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 
 import msgspec
@@ -20,26 +22,40 @@ class Beats:
     """Which OSDs are silent while others are heard of. A minute without a word from any does not count: then it is the directory that is away, or we stood still."""
 
     def __init__(self) -> None:
-        self._heard: dict[str, tuple[int, float]] = {}
-        """Node -> (its last beat by others' clocks, when it came by `_listened_s`)."""
+        self._heard: OrderedDict[str, tuple[int, float]] = OrderedDict()
+        """Node -> (its last beat by others' clocks, when it came by `_listened_s`), the longest silent first."""
         self._listened_s = self._noted_s = 0.0
+        self._silent: dict[float, frozenset[str]] = {}
 
-    def note(self, osds: Collection[OsdRecord], now_s: float) -> None:
-        """Take what the directory says now; of an OSD that is new here, how far its last beat is behind the newest."""
+    def note(self, osds: Collection[OsdRecord], now_s: float, *, is_fresh: bool = False) -> None:
+        """Take the records that may have changed. An OSD that is new here counts as heard now if `is_fresh`, else as far back as its beat is behind the newest."""
         known = self._heard
-        if all(record.node in known and known[record.node][0] == record.beat_at for record in osds):
+        changed = [record for record in osds if record.node not in known or known[record.node][0] != record.beat_at]
+        if not changed:
             return
         gap_s, self._noted_s = now_s - self._noted_s, now_s
         self._listened_s += gap_s if gap_s <= OSD_SILENT_S else 0.0
-        newest = max(record.beat_at for record in osds)
-        self._heard = {}
-        for record in osds:
-            beat_at, heard_s = known.get(record.node, (record.beat_at, self._listened_s - (newest - record.beat_at)))
-            self._heard[record.node] = (record.beat_at, heard_s if beat_at == record.beat_at else self._listened_s)
+        self._silent = {}
+        new = [] if is_fresh else [record for record in changed if record.node not in known]
+        for record in changed:
+            known[record.node] = (record.beat_at, self._listened_s)
+            known.move_to_end(record.node)
+        if new:
+            newest = max(beat_at for beat_at, _heard_s in known.values())
+            known.update((record.node, (record.beat_at, self._listened_s - (newest - record.beat_at))) for record in new)
+            self._heard = OrderedDict(sorted(known.items(), key=lambda row: row[1][1]))
 
-    def silent(self, for_s: float = OSD_SILENT_S) -> set[str]:
+    def forget(self, nodes: Iterable[str]) -> None:
+        """Stop waiting for the heartbeats of these OSDs."""
+        self._silent = {}
+        for node in nodes:
+            self._heard.pop(node, None)
+
+    def silent(self, for_s: float = OSD_SILENT_S) -> frozenset[str]:
         """Return the nodes whose OSDs were not heard of lately, or for so long."""
-        return {node for node, (_beat_at, heard_s) in self._heard.items() if self._listened_s - heard_s > for_s}
+        if for_s not in self._silent:
+            self._silent[for_s] = frozenset(itertools.takewhile(lambda node: self._listened_s - self._heard[node][1] > for_s, self._heard))
+        return self._silent[for_s]
 
 
 def usable(record: OsdRecord) -> bool:

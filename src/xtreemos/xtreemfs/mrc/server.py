@@ -36,6 +36,7 @@ from xtreemos.xtreemfs.mrc.assigned import AssignedVolumes
 from xtreemos.xtreemfs.mrc.errors import Replaced
 from xtreemos.xtreemfs.mrc.group.post import Post, read_note, standbys_of
 from xtreemos.xtreemfs.mrc.group.shipping import Shipping
+from xtreemos.xtreemfs.mrc.interest import follow_for_ever
 from xtreemos.xtreemfs.mrc.leases import Leasing
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import schema
@@ -328,7 +329,7 @@ class Server:
             return None
         socket = directory.socket
         return open_neighbour(
-            vo, credential=credential, open_directory=lambda name: NodeDirectory(socket, vo=name, node=directory.node)
+            vo, credential=credential, open_directory=lambda name: NodeDirectory(socket, vo=name, node=directory.node, scope="used")
         )
 
     def _share(self, vo: str, volume: int) -> Share | None:
@@ -381,6 +382,7 @@ class Server:
         """Work, follow the credential; for ever, or until the disk fails."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.worker.run(), name="worker")
+            tasks.create_task(follow_for_ever(self.core), name="followed object servers")
             tasks.create_task(self.repairing.run(), name="repairing")
             tasks.create_task(self.snapshots.run(), name="snapshots")
             tasks.create_task(self.accounts.run(), name="accounts")

@@ -110,7 +110,7 @@ def test_file_servers_hear_of_changed_attested_values_although_the_disk_writes_n
         runtime.public, runtime.nodes = {"osd.n2": msgspec.json.encode(BOASTS)}, {"n2": SimpleNamespace(core=False)}
         runtime.synced.set()
         call = SimpleNamespace(params={"vo": "demo"}, send_event=events.put_nowait, peer=SimpleNamespace(drain=runtime.synced.wait))
-        runtime.vo, runtime.fabric = "demo", None
+        runtime.vo, runtime.fabric, runtime.sites, runtime.has_excerpt = "demo", None, {}, False
         service = directory.DirService({"demo": runtime}, "n1")
         service.add_vo(runtime).loaded.set()
         runtime.watchers.clear()

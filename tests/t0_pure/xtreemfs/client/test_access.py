@@ -364,8 +364,8 @@ def test_the_kernel_forgets_a_volume_that_is_shared_no_more(scene):
 class _Directory:
     """Of one VO, as this node's xosd shows it."""
 
-    def __init__(self, socket, *, vo, node):
-        self.socket, self.vo, self.node, self.state = socket, vo, node, State()
+    def __init__(self, socket, *, vo, node, scope="all"):
+        self.socket, self.vo, self.node, self.scope, self.state = socket, vo, node, scope, State()
         _Directory.last = self
 
     def on_change(self, call):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from random import Random
 from typing import Any
@@ -54,6 +54,10 @@ class Servers(OsdConnections):
 
     def __init__(self) -> None:
         self.nodes = {node: Server() for node in NODES}
+        self.unknown: set[str] = set()
+
+    def knows(self, nodes: Collection[str]) -> bool:
+        return self.unknown.isdisjoint(nodes)
 
     async def call(
         self,
@@ -66,6 +70,8 @@ class Servers(OsdConnections):
         shown: Sequence[Buffer] = (),
     ) -> Answer:
         server = self.nodes[node]
+        while node in self.unknown:
+            await asyncio.sleep(0.1)
         try:
             async with asyncio.timeout(CALL_S):
                 await server.answers.wait()
@@ -179,6 +185,19 @@ def test_a_silent_server_is_given_up_after_two_seconds_and_then_at_once():
         writer.servers.nodes["n3"].answers.set()
         await asyncio.sleep(1)
         assert not writer.pulses.are_silent({"n3"})
+        await writer.pulses.close()
+
+    run_virtual(scene())
+
+
+def test_a_server_is_not_given_up_while_its_record_is_looked_up():
+    async def scene() -> None:
+        writer = Writer()
+        writer.servers.unknown.add("n3")
+        asyncio.get_running_loop().call_later(60, writer.servers.unknown.clear)
+        await writer.file.write(0, b"data", partial(Rights, b"", b""))
+        assert [bytes(server.data) for server in writer.current] == [b"data"] * 3
+        assert not writer.pulses.silences
         await writer.pulses.close()
 
     run_virtual(scene())

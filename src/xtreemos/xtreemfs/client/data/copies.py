@@ -299,7 +299,7 @@ class CopiedFile:
                 self._pulses.doubt({osd for copy in late for osd in copy.osds})
                 are_silent = all(self._pulses.are_silent(copy.osds) for copy in late)
                 if is_done or any(map(_is_decisive, tasks.values())):
-                    ticks += 1
+                    ticks += all(self._pulses.are_known(copy.osds) for copy in late)
                     if are_silent or ticks > SLOW_TICKS:
                         break
                 elif are_silent:  # whichever returns first will do

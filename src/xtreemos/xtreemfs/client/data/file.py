@@ -25,7 +25,7 @@ from xtreemos.xtreemfs.client.data.copies import FAULTS, CopiedFile, follow
 from xtreemos.xtreemfs.client.data.dirty import BUCKET_BYTES, Buffer, DirtyFile, Extent
 from xtreemos.xtreemfs.client.data.limits import FileLeases, Limits
 from xtreemos.xtreemfs.client.data.osds import PARTS_MAX, SMALL_BYTES, Outcome, Parcel, Part
-from xtreemos.xtreemfs.client.session.connection import unless
+from xtreemos.xtreemfs.client.session.connection import unless, within
 from xtreemos.xtreemfs.errors import LOST, FsError
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.fuse.slow import OVERDUE
@@ -59,6 +59,7 @@ MOVED = frozenset({errno.ESTALE, errno.ETIMEDOUT, errno.EHOSTUNREACH})
 """What comes of asking where a file's copies are no more."""
 """What a sync says if bytes that an OSD had taken may be lost: its machine or a disk failed. After any other failure they are still there, to be synced later."""
 RELOCATE_S: Final = 10.0  # an empty file whose OSD leaves a call unanswered for so long is placed on others
+LOOKUP_S: Final = 1.0  # a write waits so long for the directory to say how much room its OSDs have
 MOVED_S: Final = 5.0  # a sync that waits asks so often whether the file has other replicas by now
 RENEWED_S: Final = 10.0  # rights that were renewed so long ago may have expired again during an outage
 NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
@@ -976,6 +977,11 @@ class FileData(FileReader):
         if self.has_room(offset, length):
             return length
         errors = self.errors
+        if not self._store.rooms.knows(self.striped.osds):
+            with contextlib.suppress(FuseError):  # then the OSDs are asked, which waits as for any server
+                await within(LOOKUP_S, self._store.osds.look_up(self.striped.osds))
+            if self.errors == errors and self.has_room(offset, length):
+                return length
         if not self._may_be_so_long(offset + length):
             length = await self._length_within(offset, length)
         await self._store.send_to(self.striped.osds)  # what was taken before comes first

@@ -124,9 +124,12 @@ class FreeSpace:
         self._little: dict[str, int] = {}
         """Node -> bytes, where it is little."""
         self._usable: set[str] = set()
+        self._partial: State | None = None
+        """The directory, if it holds only some OSDs."""
 
     def hear(self, state: State) -> None:
         """Take what the directory says, where that is less: it may be older than what the OSD has told us."""
+        self._partial = None if state.absent_osds is None else state
         self._usable = {record.node for record in state.osds.values() if record.state == "online" and record.has_room}
         for record in state.osds.values():
             room = 0 if record.state in {"full", "locked"} else record.free_bytes
@@ -134,8 +137,12 @@ class FreeSpace:
                 self._little[record.node] = room
 
     def has_others(self, osds: Collection[str]) -> bool:
-        """Whether an OSD that is none of these takes new files, as far as the directory knows."""
-        return bool(self._usable.difference(osds))
+        """Whether an OSD that is none of these may take new files, as far as the directory knows."""
+        return self._partial is not None or bool(self._usable.difference(osds))
+
+    def knows(self, osds: Collection[str]) -> bool:
+        """Whether the directory has said how much room these OSDs have."""
+        return self._partial is None or all(map(self._partial.knows_osd, osds))
 
     def told(self, file: StripedFile | CopiedFile) -> None:
         """The OSDs of a file have answered."""
@@ -152,6 +159,8 @@ class FreeSpace:
 
     def allow(self, file: StripedFile | CopiedFile, unwritten_bytes: int) -> bool:
         """Whether the OSDs of a file will take so many bytes, whatever others write meanwhile."""
+        if self._partial is not None and not self.knows(file.osds):
+            return False
         room = min(file.rooms.values(), default=FILE_BYTES_MAX)
         if self._little:
             room = min(room, *(self._little.get(osd, FILE_BYTES_MAX) for osd in file.osds))

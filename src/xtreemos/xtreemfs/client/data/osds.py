@@ -283,9 +283,11 @@ class Osds(OsdConnections):
 
     def link(self, node: str) -> Link:
         """Return the link to the OSD of a node, which need not be there."""
+        self._directory.use_osds((node,))
         if node not in self._links:
 
             async def dial() -> Peer:
+                await self.look_up((node,))
                 record = self._directory.state.osds.get(node)
                 if record is None:
                     self._missing_since.setdefault(node, asyncio.get_running_loop().time())
@@ -298,8 +300,8 @@ class Osds(OsdConnections):
 
     def _is_removed(self, node: str) -> bool:
         """Whether the directory has lacked an OSD for a while. A new OSD may be in a layout before its record has arrived."""
-        now_s = asyncio.get_running_loop().time()
-        return node not in self._directory.state.osds and now_s - self._missing_since.get(node, now_s) >= DEADLINE_S
+        now_s, state = asyncio.get_running_loop().time(), self._directory.state
+        return node not in state.osds and state.knows_osd(node) and now_s - self._missing_since.get(node, now_s) >= DEADLINE_S
 
     def stalled_s(self, node: str) -> float:
         """Return `Link.stalled_s` of an OSD; 0 if it was never called."""

@@ -51,6 +51,10 @@ class Pulses:
         """Whether one of these OSDs answers nothing."""
         return not self._silent.isdisjoint(nodes)
 
+    def are_known(self, nodes: Collection[str]) -> bool:
+        """Whether these OSDs can be asked at all: while their records are looked up, they are neither slow nor silent."""
+        return self._osds.knows(nodes)
+
     async def _feel(self, node: str) -> None:
         ticks, asked = 0, asyncio.ensure_future(self._is_there(node))
         try:
@@ -60,6 +64,8 @@ class Pulses:
                     await asyncio.sleep(TICK_S)
                 else:
                     await asyncio.wait({asked}, timeout=TICK_S)
+                if not self.are_known((node,)):
+                    continue
                 ticks += 1
                 if ticks == SILENT_TICKS:
                     log.warning(

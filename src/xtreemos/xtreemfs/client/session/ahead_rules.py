@@ -228,6 +228,7 @@ class Reserve:
         elif actor is not None and (answer.blocks or volume not in self._limited):
             self._limited[volume] = actor.uid
         if answer.blocks:
+            self._core.directory.use_osds(osd for block in answer.blocks for osd in block.layout.osds)
             self.numbers.renew(volume, [(block.first, block.count, _place(block)) for block in answer.blocks], until_s)
 
     def _wants_numbers(self, ino: int, q: m.Request) -> bool:

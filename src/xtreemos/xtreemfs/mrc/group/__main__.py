@@ -139,7 +139,7 @@ async def _main(found: argparse.Namespace) -> None:
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    directory = open_directory(found.directory, vo=found.vo, node=found.node)
+    directory = open_directory(found.directory, vo=found.vo, node=found.node, scope="heartbeats")
     await serve_until(stop, directory, Standbys(found, directory))
 
 

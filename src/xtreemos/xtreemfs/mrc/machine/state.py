@@ -131,6 +131,15 @@ class State:
         """Whether an OSD has a copy of a file that was struck out."""
         return self.kv.get(schema.struck_key(osd, ino)) is not None
 
+    def struck_osds(self) -> list[str]:
+        """Return the OSDs that have copies which were struck out."""
+        found: list[str] = []
+        start, end = schema.prefix_range(schema.STRUCK)
+        while rows := self.kv.scan(start, end, 1):
+            found.append(schema.struck_of(rows[0][0])[0])
+            start = max(rows[0][0] + b"\0", schema.prefix_range(rows[0][0][:-8])[1])
+        return found
+
     def struck_at(self, osd: str, after: int, limit: int) -> list[tuple[int, Struck]]:
         """Return at most `limit` rows (ino, `Struck`) of an OSD's copies that were struck out, with larger inode numbers than `after`."""
         end = schema.prefix_range(schema.STRUCK + osd.encode() + b"\0")[1]

@@ -61,7 +61,6 @@ class Making:
         self._core = core
         self._layout = layout
         self._opening = opening
-        self._checked_osds: object = None
         self._note = note
         self._promised: dict[tuple[str, int], tuple[float, Usage]] = {}
         """(client, volume) -> until when it may make so many files, of so many bytes altogether, under a quota."""
@@ -296,10 +295,8 @@ class Making:
         """Raise FsError(EOPNOTSUPP) if a fence might not be able to take a provisional size back."""
         if self._core.journal.has_outdated_copies:
             raise FsError(errno.EOPNOTSUPP, "a core node of an earlier version would take a provisional size for final")
-        osds = self._core.directory.state.osds
-        if osds is not self._checked_osds and not all(record.keeps for record in osds.values()):  # `keeps` and digests came in the same release
+        if self._core.roster.outdated:  # `keeps` and digests came in the same release
             raise FsError(errno.EOPNOTSUPP, "an object server of an earlier version cannot tell a missing column from a damaged one")
-        self._checked_osds = osds
 
     def _do(self, call: ServerCall, client: str, step: pa.Step, *, done: bool, is_last: bool) -> None:
         """Do one change, unless it was done and the answer was lost."""

@@ -114,7 +114,9 @@ class Copies:
         """How many copies each OSD has that were struck out, COUNTED at most: everybody may know that."""
         message_of(call.params, Struck)
         state = self._core.state
-        found = {osd: len(state.struck_at(osd, 0, COUNTED)) for osd in self._core.directory.state.osds}
+        found = {
+            osd: len(state.struck_at(osd, 0, COUNTED)) for osd in state.struck_osds() if osd in self._core.directory.state.osds
+        }
         return await self._core.leasing.ordered({osd: count for osd, count in found.items() if count})
 
     async def wish(self, call: ServerCall) -> int:

@@ -35,6 +35,7 @@ from xtreemos.xtreemfs.mrc.makers import Makers
 from xtreemos.xtreemfs.mrc.placing import columns_since, keeps_snapshots, then
 from xtreemos.xtreemfs.mrc.repair.rounds import Rounds
 from xtreemos.xtreemfs.mrc.repair.wanted import wished
+from xtreemos.xtreemfs.mrc.roster import Roster
 from xtreemos.xtreemfs.mrc.store.journal import Journal
 from xtreemos.xtreemfs.protocol import Grant, Once, Who
 
@@ -125,8 +126,9 @@ class Core:
         self.evictions = Evictions(journal)
         self._shunned: dict[str, float] = {}
         """OSDs that had copies struck out a moment ago, and until when new files are placed elsewhere if that can be."""
-        self._zones: tuple[object, dict[disks.Rule, disks.Zones]] = None, {}
-        """The directory's OSD records, and how each rule divides them."""
+        self.roster = Roster(site, time.monotonic)
+        self.roster.note(directory.state, None)
+        directory.on_change(lambda state: self.roster.note(state, directory.changed_osds))
         self._walks: dict[object, set[int]] = {}
         """For each `files_at` that is under way, the files whose placement has changed since it began."""
         self.makers = Makers()
@@ -283,6 +285,8 @@ class Core:
         capability = b""
         if layout is not None and inode.is_file and rights and level:
             mode, now_s = "w" if rights & WRITE and level == Level.WRITE else "r", int(self.directory.now())
+            if self.roster.is_scoped:
+                self.roster.follow(layout.osds)
             if checked and mode == "w":
                 self._writable_at.setdefault(client, {})[inode.ino] = now_s
             for note in self.on_read if mode == "r" else ():
@@ -350,13 +354,9 @@ class Core:
     def zones(self, volume: int) -> disks.Zones:
         """Return the OSDs as the policy of a volume divides them."""
         state, record = self.directory.state, self.record_of(volume)
-        if record is None or not any(rule := disks.rule_of(record, state)):
+        if record is None or not (any(rule := disks.rule_of(record, state)) or state.is_scoped):
             return _ANYWHERE
-        if self._zones[0] is not state.osds:
-            self._zones = state.osds, {}
-        if rule not in self._zones[1]:
-            self._zones[1][rule] = disks.zones_of(rule, state.osds)
-        return self._zones[1][rule]
+        return self.roster.zones(rule)
 
     def is_barred(self, volume: int, layout: Layout) -> bool:
         """Tell whether a layout has an OSD that may not store the files of a volume."""
@@ -387,6 +387,10 @@ class Core:
     def shun(self, osds: Iterable[str]) -> None:
         """These OSDs have just failed a writer."""
         self._shunned |= dict.fromkeys(osds, time.monotonic() + SHUN_S)
+
+    def shunned(self) -> set[str]:
+        """Return the OSDs for which `is_shunned` holds."""
+        return set(filter(self.is_shunned, self._shunned))
 
     def is_shunned(self, osd: str) -> bool:
         """Whether new files are better placed elsewhere."""

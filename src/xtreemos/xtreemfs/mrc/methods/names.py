@@ -15,11 +15,10 @@ from xtreemos.fabric.rpc import Method, Prompt, ServerCall
 from xtreemos.xtreemfs import calls, disks
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs import protocol_ahead as pa
-from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.lease.model import Give, Given, How, Need
-from xtreemos.xtreemfs.model import Layout, Level, OsdRecord, place_of, volume_of
+from xtreemos.xtreemfs.model import OSD_SILENT_S, Layout, Level, OsdRecord, place_of, volume_of
 from xtreemos.xtreemfs.mrc import placing
 from xtreemos.xtreemfs.mrc.answers import Allowed, Plan
 from xtreemos.xtreemfs.mrc.machine import commands as do
@@ -43,14 +42,9 @@ class Files(Changing):
     def __init__(self, core: Core) -> None:
         super().__init__(core)
         self._turns = itertools.count(int(time.time() * 1000))
-        self._beats = placing.Beats()
-        core.directory.on_change(self._note_beats)
-        self._note_beats(core.directory.state)
-        self._candidates: list[OsdRecord] = []
-        self._pools: dict[frozenset[str], placing.Pool] = {}
-        """By the servers that a volume excludes."""
-        self._seen: State | None = None
-        self._rooms: tuple[object, dict[tuple[frozenset[str], int], tuple[int, int]]] = None, {}
+        self._pools: tuple[object, dict[object, placing.Pool]] = None, {}
+        """The candidates for new files, and the standing of the servers from which they were chosen."""
+        self._rooms: tuple[object, dict[tuple[object, int], tuple[int, int]]] = None, {}
         """The answers of `placing.room`, and the records from which they were computed."""
 
     def handlers(self) -> dict[str, Method]:
@@ -61,17 +55,18 @@ class Files(Changing):
             "mrc.smallfiles": self.small_files,
         }  # fmt: skip
 
-    def _note_beats(self, state: State) -> None:
-        self._beats.note(state.osds.values(), time.monotonic())
+    def _open(self, zones: disks.Zones) -> list[OsdRecord]:
+        """Return the servers on which a volume places new files, whatever their state."""
+        return [record for record in disks.allowed(zones.allowed, self._core.roster.records) if record.node not in zones.remote]
 
-    def _room(self, barred: frozenset[str], copies: int) -> tuple[int, int]:
-        osds = self._core.directory.state.osds
-        if self._rooms[0] is not osds:
-            self._rooms = osds, {}
-        if (barred, copies) not in self._rooms[1]:
-            allowed = [record for osd, record in osds.items() if osd not in barred]
-            self._rooms[1][barred, copies] = placing.room(allowed, self._beats.silent(), copies)
-        return self._rooms[1][barred, copies]
+    def _room(self, allowed: frozenset[str] | None, copies: int) -> tuple[int, int]:
+        roster = self._core.roster
+        if self._rooms[0] is not roster.records:
+            self._rooms = roster.records, {}
+        if (allowed, copies) not in self._rooms[1]:
+            records = disks.allowed(allowed, roster.records)
+            self._rooms[1][allowed, copies] = placing.room(records, roster.beats.silent(OSD_SILENT_S), copies)
+        return self._rooms[1][allowed, copies]
 
     # -- reading ---------------------------------------------------------------------------------------------------------
 
@@ -182,7 +177,7 @@ class Files(Changing):
         cred = core.cred(call, m.who, m.ino)
         volume = volume_of(m.ino)
         state = core.state
-        total, free = self._room(core.barred(volume), core.volumes[volume].policy.copies)
+        total, free = self._room(core.zones(volume).allowed, core.volumes[volume].policy.copies)
         rows, files = [(free, total)], [(_FILES_TOTAL - state.usage(volume, None).files, _FILES_TOTAL)]
         for whose in (None, cred.uid):
             limit, used = state.limits(volume, whose), state.usage(volume, whose).grown(m.untold, whose)
@@ -286,29 +281,27 @@ class Files(Changing):
 
         FsError: ENOSPC; ETIMEDOUT if only absent OSDs have room, after which the client asks again.
         """
-        state = self._core.directory.state
-        if state is not self._seen:
-            self._seen, self._pools = state, {}
-            self._candidates = placing.candidates(state.osds.values(), self._beats.silent())
+        state, roster, zones = self._core.directory.state, self._core.roster, self._core.zones(volume)
+        silent = roster.beats.silent(OSD_SILENT_S)
+        standing = roster.version, silent
+        self._pools = standing, self._pools[1] if self._pools[0] == standing else {}
         policy = self._core.volumes[volume].policy
         copies = (wish or policy.copies) if self._core.takes_copies.get(client) else 1
         if copies != policy.copies:
             policy = msgspec.structs.replace(policy, copies=copies)
-        barred = self._core.zones(volume).closed
-        if (pool := self._pools.get(barred)) is None:
-            pool = self._pools[barred] = placing.Pool([record for record in self._candidates if record.node not in barred])
-        if not pool.records and (absent := set(placing.awaited(state.osds.values(), self._beats.silent())) - barred):
+        if (pool := self._pools[1].get((zones.allowed, zones.remote))) is None:
+            pool = self._pools[1][zones.allowed, zones.remote] = placing.Pool(placing.candidates(self._open(zones), silent))
+        if not pool.records and (absent := placing.awaited(self._open(zones), silent)):
             raise FsError(
                 errno.ETIMEDOUT, f"the object server on {min(absent)} is down, and no other has room", "see `xos fs osds`"
             )
-        if barred and not pool.records:
+        if zones.closed and not pool.records:
             record = self._core.volumes[volume]
             reason = f"no machine with room matches {disks.query_of(record, state)!r}, the disks of volume {record.name}"
             raise FsError(errno.ENOSPC, reason, f"see `xos fs disks {record.name}`")
         turn = next(self._turns)
-        return placing.choose(
-            policy, pool.sample(policy, near=near, turn=turn, is_shunned=self._core.is_shunned), near=near, turn=turn
-        )
+        sample = pool.sample(policy, near=near, turn=turn, is_shunned=self._core.is_shunned)
+        return placing.choose(policy, [roster.records[one.node] for one in sample], near=near, turn=turn)  # with today's free space
 
     def link(self, call: ServerCall) -> None:
         """One more name."""

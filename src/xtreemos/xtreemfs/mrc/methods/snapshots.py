@@ -206,8 +206,8 @@ class Snapshots:
 
         If no object server has room left, each volume loses its oldest with each look: else removing files would not help those who work.
         """
-        osds = [osd for osd in self._core.directory.state.osds.values() if osd.state != "away"]
-        is_full = bool(osds) and not any(osd.has_room for osd in osds)
+        osds = self._core.directory.state.osds.values()
+        is_full = any(osd.state != "away" for osd in osds) and not any(osd.has_room and osd.state != "away" for osd in osds)
         for record in list(self._core.volumes.values()):
             keep, rows = nights.nights_of(record), past.of_volume(self._core.journal.store.kv, record.id)
             made = {row.made_ns / 10**9: row.name for row in rows if row.nightly and not row.going}

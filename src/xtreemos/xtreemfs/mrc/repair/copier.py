@@ -84,7 +84,9 @@ class Copier:
     def lack(self, file: File, unfit: Collection[str] = ()) -> Lack | None:
         """Return what a file lacks, None if nothing. Replicas on `unfit` servers have to go."""
         fleet, record = self._fleet(file.inode.volume), self._core.volumes[file.inode.volume]
-        return lack_of(file.layout, wished(file.inode, record.policy), fleet._replace(barred={*fleet.barred, *unfit}))
+        return lack_of(
+            file.layout, wished(file.inode, record.policy), fleet._replace(barred={*fleet.barred, *unfit}) if unfit else fleet
+        )
 
     def partial(self, file: File) -> list[Replica]:
         """Return the replicas that lack the file as a snapshot shows it: they were made while that could not be read."""
@@ -322,9 +324,9 @@ class Copier:
         if (record := core.volumes.get(file.inode.volume)) is None:
             return None
         fleet, held = self._fleet(record.id), layout.osds
-        excluded = {*fleet.silent, *fleet.lost, *fleet.barred, *held, *tried, *core.state.garbage(ino)}
+        excluded = {*fleet.silent, *fleet.lost, *held, *tried, *core.state.garbage(ino)}
         excluded.update(osd for replica in self._returning.candidates(ino) for osd in replica.osds)  # they are compared, not copied
-        good = [one for one in placing.candidates(fleet.records.values(), excluded) if not core.is_shunned(one.node)]
+        good = [one for one in placing.candidates(fleet.permitted(), excluded) if not core.is_shunned(one.node)]
         if lack.sites:
             by_site = ([one for one in good if one.node in site] for site in lack.sites)
             good = next((some for some in by_site if len(some) >= len(layout.replicas[0].osds)), [])

@@ -6,7 +6,7 @@ import logging
 import math
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from xtreemos.errors import XosError
@@ -31,13 +31,25 @@ class Damaged:
         self._asked: dict[str, tuple[int, float]] = {}
         """OSD -> the damaged blocks in its record when it was asked, and when to ask it again."""
         self._asking: set[str] = set()
+        self._watched: set[str] = set()
+        """The OSDs that may have to be asked: their records have changed, or they have a time in `_asked`."""
         self._news: set[int] = set()
         self._missing: OrderedDict[int, set[str]] = OrderedDict()
 
-    def is_due(self, record: OsdRecord, now_s: float) -> bool:
-        """Tell whether an object server should be asked now."""
-        blocks, at_s = self._asked.get(record.node, (0, math.inf))
-        return record.node not in self._asking and (blocks != record.damaged_blocks or now_s >= at_s)
+    def watch(self, osds: Collection[str]) -> None:
+        """Note that the records of these servers have changed."""
+        self._watched.update(osds)
+
+    def due(self, records: Mapping[str, OsdRecord], now_s: float) -> list[OsdRecord]:
+        """Return the object servers that should be asked now."""
+        found = []
+        for osd in self._watched - self._asking:
+            blocks, at_s = self._asked.get(osd, (0, math.inf))
+            if osd in records and (blocks != records[osd].damaged_blocks or now_s >= at_s):
+                found.append(records[osd])
+            elif osd not in records or at_s == math.inf:
+                self._watched.remove(osd)
+        return found
 
     async def ask(self, record: OsdRecord) -> None:
         """Ask an object server for its damaged files."""
@@ -85,6 +97,7 @@ class Damaged:
             self._missing[ino] = left
         for osd in self._files.keys() & osds:
             self._files[osd].discard(ino)
+            self._watched.add(osd)
             blocks, at_s = self._asked[osd]
             self._asked[osd] = blocks, min(at_s, time.monotonic() + SOON_S)
 

@@ -16,14 +16,13 @@ from xtreemos.errors import XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.xtreemfs.calls import message_of
-from xtreemos.xtreemfs.directory import State
+from xtreemos.xtreemfs.disks import Zones
 from xtreemos.xtreemfs.model import OSD_SILENT_S, VolumeRecord, volume_of
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import placements
 from xtreemos.xtreemfs.mrc.machine.placements import File, Placement
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.osds import Osds, Patience
-from xtreemos.xtreemfs.mrc.placing import Beats
 from xtreemos.xtreemfs.mrc.repair.backlog import Backlog
 from xtreemos.xtreemfs.mrc.repair.balance import Balance, Move
 from xtreemos.xtreemfs.mrc.repair.copier import Busy, Copier
@@ -71,7 +70,7 @@ class Repairing:
 
     def __init__(self, core: Core, osds: Osds) -> None:
         self._core, self._osds = core, osds
-        self._beats = Beats()
+        self._beats = core.roster.beats
         self._missing, self._returning = Missing(osds), Returning(core, osds)
         self._copier = Copier(core, osds, self.fleet, self._missing, self._returning)
         self._partial: set[int] = set()
@@ -94,7 +93,9 @@ class Repairing:
         """The file that moves just now."""
         self._known: tuple[object, ...] = ()
         """The machines and policies at the last turn."""
-        self._barred: dict[int, frozenset[str]] = {}
+        self._seen: tuple[object, ...] = ()
+        """While this stays the same, so does `_known`."""
+        self._zones: dict[int, Zones] = {}
         self._snapshots: dict[int, set[int]] = {}
         self._look_at_s = 0.0
         self._looking = False
@@ -103,7 +104,8 @@ class Repairing:
         self._emptying: set[str] = set()
         self._done_bytes = self._done_files = 0
         self._began_s = 0.0
-        core.directory.on_change(self._note_beats)
+        core.roster.watchers.append(self.damaged.watch)
+        self.damaged.watch(core.roster.followed)
 
     def handlers(self) -> dict[str, Handler]:
         """Return method -> handler."""
@@ -111,14 +113,15 @@ class Repairing:
 
     # -- the object servers ----------------------------------------------------------------------------------------------
 
-    def _note_beats(self, state: State) -> None:
-        if state.osds:
-            self._beats.note(state.osds.values(), time.monotonic())
-
     def fleet(self, volume: int = 0, silent_s: float = OSD_SILENT_S) -> Fleet:
         """Return the object servers as they are now, with those that a volume does not allow."""
-        core = self._core
-        return Fleet(core.directory.state.osds, self._beats.silent(silent_s), self._beats.silent(LOST_S)).within(core.zones(volume))
+        core, zones = self._core, self._core.zones(volume)
+        return Fleet(core.roster.records, self._beats.silent(silent_s), self._beats.silent(LOST_S)).within(zones)
+
+    def _followed(self) -> Fleet:
+        """Return only the followed servers. That is not for judging replicas, where a missing record means a removed server."""
+        fleet = self.fleet()
+        return fleet._replace(records={osd: fleet.records[osd] for osd in self._core.roster.followed})
 
     def _is_at(self, ino: int, osd: str) -> bool:
         file = self._copier.find(ino)
@@ -137,7 +140,6 @@ class Repairing:
 
     async def run(self) -> None:
         """Work for ever."""
-        self._note_beats(self._core.directory.state)
         try:
             while True:
                 await asyncio.sleep(TICK_S)
@@ -151,8 +153,8 @@ class Repairing:
             await self._tasks.close()
 
     def _turn(self) -> None:
+        self._notice_changes()
         fleet, now_s = self.fleet(), time.monotonic()
-        self._notice_changes(fleet)
         self._notice_removed_snapshots()
         for osd in self._returning.take_returned(fleet):
             self._patience.answered(osd)
@@ -171,29 +173,37 @@ class Repairing:
         if self._moves and not self._is_moving:
             self._is_moving = True
             self._tasks.start(self._move_all(), "moves for balance")
-        for osd, record in fleet.records.items():
+        for osd in self._core.state.struck_osds():
             if fleet.is_heard(osd) and osd not in self._emptying and self._patience.ready(osd, now_s):
-                self._empty(osd)
-            if fleet.is_heard(osd) and self.damaged.is_due(record, now_s):
-                self._tasks.start(self.damaged.ask(record), f"damage on {osd}")
+                self._emptying.add(osd)
+                self._tasks.start(self._empty_all(osd), f"old copies on {osd}")
+        for record in self.damaged.due(fleet.records, now_s):
+            if fleet.is_heard(record.node):
+                self._tasks.start(self.damaged.ask(record), f"damage on {record.node}")
 
-    def _notice_changes(self, fleet: Fleet) -> None:
+    def _notice_changes(self) -> None:
         """Plan anew when the machines or a volume's policy have changed."""
         core = self._core
-        barred = {volume: core.barred(volume) for volume in core.volumes}
+        zones = {volume: core.zones(volume) for volume in core.volumes}
+        policies = tuple(
+            (volume, core.volumes[volume].policy.copies, one.allowed, one.remote, one.readers) for volume, one in zones.items()
+        )
+        seen = (self._beats.silent(OSD_SILENT_S), self._beats.silent(LOST_S), policies, core.roster.version)
+        if seen == self._seen:
+            return
+        self._seen, fleet = seen, self._followed()
         known = (
-            frozenset(fleet.silent),
-            frozenset(fleet.lost),
+            seen[:-1],
             frozenset((osd, record.since, record.state == "failing", fleet.counts(osd)) for osd, record in fleet.records.items()),
             frozenset(osd for osd, record in fleet.records.items() if fleet.is_heard(osd) and record.has_room),
-            tuple((volume.id, volume.policy.copies, core.zones(volume.id)) for volume in core.volumes.values()),
         )
         if known == self._known:
             return
-        for volume, osds in barred.items():
-            if volume in self._barred and osds - self._barred[volume]:
+        for volume, now in zones.items():
+            before = self._zones.get(volume, now)
+            if any(osd in now.barred and osd not in before.barred for osd in (*fleet.records, *(before.allowed or ()))):
                 self._tasks.start(core.recall_places(volume), f"recalling the places of volume {volume}")
-        self._known, self._barred, self._wanted = known, barred, Wanted()
+        self._known, self._zones, self._wanted = known, zones, Wanted()
         self._survey_at_s = self._look_at_s = 0.0
         self._patience = Patience()
         self.backlog.hurry()
@@ -223,10 +233,11 @@ class Repairing:
             if began_s < self._survey_good_until_s:
                 return self._survey
             self._survey_at_s = began_s + SURVEY_S
+            leaving = sorted(self._core.roster.leaving)
             found = await self.count(fleet)
             if found.lacking and not self._survey.lacking:
                 log.info("%d files lack copies, %d of them have one left", found.lacking, found.one_left)
-            self._survey, self._leaving = found, {osd: found.at[osd] for osd, record in fleet.records.items() if record.leaving}
+            self._survey, self._leaving = found, {osd: found.at[osd] for osd in leaving}
             if (took_s := time.monotonic() - began_s) > QUICK_SURVEY_S and found.files > WINDOW:
                 self._survey_good_until_s = time.monotonic() + SURVEY_REST * took_s
             return found
@@ -234,7 +245,7 @@ class Repairing:
     async def count(self, fleet: Fleet) -> Survey:
         """Judge all placements by these object servers."""
         core, found = self._core, Survey()
-        shunned = {osd for osd in fleet.records if core.is_shunned(osd)}
+        shunned = core.shunned()
         async for placement, record in self.placements():
             found.note(placement, placement.wish or record.policy.copies, fleet.within(core.zones(record.id)), shunned)
         return found
@@ -310,9 +321,9 @@ class Repairing:
     async def _look(self) -> None:
         try:
             self._moves = []
-            await self._look_for_missing(self.fleet())
+            await self._look_for_missing(self._followed())
             await self._look_for_partial()
-            self._moves = (await self._plan_balance(self.fleet()))[::-1]
+            self._moves = (await self._plan_balance(self._followed()))[::-1]
         finally:
             self._looking = False
 
@@ -401,13 +412,8 @@ class Repairing:
 
     # -- old copies ------------------------------------------------------------------------------------------------------
 
-    def _empty(self, osd: str) -> None:
-        """Have an OSD that is heard of give back the room of old copies that nobody needs."""
-        if self._core.state.struck_at(osd, 0, 1):
-            self._emptying.add(osd)
-            self._tasks.start(self._empty_all(osd), f"old copies on {osd}")
-
     async def _empty_all(self, osd: str) -> None:
+        """Have an OSD that is heard of give back the room of old copies that nobody needs."""
         after = 0
         try:
             while rows := self._core.state.struck_at(osd, after, EMPTY_BATCH):

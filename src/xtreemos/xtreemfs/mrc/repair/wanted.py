@@ -7,11 +7,12 @@ So a server that starts anew finds the same list by looking, and a machine that 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Collection, Mapping
+import itertools
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from xtreemos.xtreemfs.disks import Zones
+from xtreemos.xtreemfs.disks import Zones, allowed
 from xtreemos.xtreemfs.model import COPIES_MAX, Layout, OsdRecord, VolumePolicy
 from xtreemos.xtreemfs.mrc.machine.model import Inode
 from xtreemos.xtreemfs.mrc.placing import usable
@@ -33,11 +34,16 @@ class Fleet(NamedTuple):
     """Those that the volume in question does not allow."""
     remote: Collection[str] = ()
     readers: tuple[frozenset[str], ...] = ()
-    """Both as in `Zones`."""
+    allowed: frozenset[str] | None = None
+    """These three are as in `Zones`."""
 
     def within(self, zones: Zones) -> Fleet:
         """Return the same servers as a volume sees them."""
-        return self._replace(barred=zones.barred, remote=zones.remote, readers=zones.readers)
+        return self._replace(barred=zones.barred, remote=zones.remote, readers=zones.readers, allowed=zones.allowed)
+
+    def permitted(self) -> Iterator[OsdRecord]:
+        """Yield the servers that the volume allows, without a pass over the others."""
+        return (record for record in allowed(self.allowed, self.records) if record.node not in self.barred)
 
     def counts(self, osd: str) -> bool:
         """Whether a copy there is one: it is allowed, and it is there or may be again soon."""
@@ -49,12 +55,9 @@ class Fleet(NamedTuple):
         return osd in self.records and osd not in self.silent and osd not in self.lost
 
     def copies_max(self, width: int) -> int:
-        """Return how many copies a file of so many columns can have when all allowed machines are on that stay in the VO."""
-        return max(
-            1,
-            sum(not record.leaving and osd not in self.barred and osd not in self.remote for osd, record in self.records.items())
-            // width,
-        )
+        """Return how many copies a file of so many columns can have when all allowed machines are on that stay in the VO; COPIES_MAX at most."""
+        staying = (record for record in self.permitted() if not record.leaving and record.node not in self.remote)
+        return max(1, len(list(itertools.islice(staying, COPIES_MAX * width))) // width)
 
 
 class Lack(NamedTuple):
