@@ -106,6 +106,17 @@ def test_a_lookup_without_an_answer_waits_and_a_core_node_answers_for_heads_that
     run(claim)
 
 
+def test_a_fabric_without_a_quorum_still_names_a_far_server(run, monkeypatch):
+    monkeypatch.setattr(excerpt_reader, "LOOKUP_S", 0.2)
+
+    async def claim(grid, view):
+        grid.core.runtime._excerpt_server._is_synced = False
+        await asyncio.wait_for(view.wait_osds(["far5"]), 60)
+        assert "far5" in view.state.osds
+
+    run(claim)
+
+
 def test_listings_and_processes_of_an_earlier_release_have_all_servers(run, monkeypatch):
     monkeypatch.setattr(far_osds, "PAGE_ROWS", 150)
     monkeypatch.setattr(watch, "LISTED_S", 0.1)

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +14,7 @@ from xtreemos.fabric import kv, subjects
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.moves import trust
+from xtreemos.node.services.receipts import Receipts
 from xtreemos.node.sites import excerpt, excerpt_reader
 from xtreemos.node.sites.excerpt import Search
 from xtreemos.vo.model import Revocation
@@ -212,5 +214,30 @@ def test_a_lost_announcement_is_made_up_for(run, monkeypatch):
         monkeypatch.setattr(subjects, "EXCERPT_CHANGES", "nobody.listens")
         await remove(grid, "far1")
         await until(lambda: runtime.is_removed("far1"))
+
+    run(claim)
+
+
+def test_a_revocation_arrives_while_no_question_is_answered(run, monkeypatch):
+    async def claim(grid, runtime):
+        def refuse(*_question):
+            raise TryLater("this head is overloaded")
+
+        monkeypatch.setattr(grid.core.runtime._excerpt_server._excerpt, "answer", refuse)
+        monkeypatch.setattr(excerpt_reader, "LOOKUP_S", 0.1)
+        with pytest.raises(XosError):
+            await runtime.look_up(["far1"])
+        await remove(grid, "far2")
+        await until(lambda: runtime.revoked.covers(Caller("node", vo=VO, name="far2"), 1))
+
+    run(claim)
+
+
+def test_the_head_of_a_far_site_gets_the_receipt_of_a_service(run):
+    async def claim(grid, runtime):
+        await grid.pub.put("site.far0", Site(name="far0", heads=("far0",)).to_bytes())
+        await until(lambda: runtime.sites["far0"].heads)
+        show = Receipts(SimpleNamespace(live={}), {VO: runtime}).methods()["service.receipt"]
+        assert await show(SimpleNamespace(caller=Caller("node", vo=VO, name="far0"), params={"name": "wiki"})) == b""
 
     run(claim)

@@ -1,13 +1,14 @@
 """The records of far object servers on an ordinary node that holds only an excerpt of `pub`, and the service that lists them.
 
 The excerpt's lookups hold the records that the file system's processes use. A listing is read in pages from a head. While the site's
-heads are down, a core node serves both, so that running jobs still reach the files of other sites.
+heads do not answer, a core node serves both, so that running jobs still reach the files of other sites.
 """
 
 from __future__ import annotations
 
 import asyncio
 import bisect
+import contextlib
 import logging
 from typing import Annotated, Final, Protocol
 
@@ -16,6 +17,7 @@ import msgspec
 from xtreemos.errors import TryLater, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.link import Message
+from xtreemos.fabric.rpc import NoConnection
 from xtreemos.names import member_of
 from xtreemos.node.sites.excerpt import pack, unpack
 from xtreemos.node.vo.runtime import NAME_CHARS_MAX, VoRuntime
@@ -106,7 +108,7 @@ class FarOsds:
         self._pending: set[str] = set()
         """The nodes about which the excerpt has no answer yet."""
         self._borrowed: dict[str, bytes] = {}
-        """Records of pending nodes that a core node has given."""
+        """Records of pending nodes that a `Lister` has given."""
         self._changed = asyncio.Event()
 
     def knows(self, node: str) -> bool:
@@ -165,17 +167,19 @@ class FarOsds:
                 await asyncio.sleep(AGAIN_S)
 
     async def _look_up(self, nodes: list[str]) -> None:
-        runtime = self._runtime
+        if not self._are_heads_down:
+            with contextlib.suppress(NoConnection):  # a fabric without a quorum serves no excerpt, but still serves listings
+                await self._runtime.look_up(nodes[:1])  # its question has all kept names
+                return
         try:
-            if not self._are_heads_down:
-                await runtime.look_up(nodes[:1])  # its question has all kept names
-            elif lacking := tuple(node for node in nodes if node not in self._borrowed):
-                for node, value in (await self._ask(Listing(nodes=lacking))).items():
-                    if node in self._pending:
-                        self._borrowed[node] = value
-                        self._tell(node)
+            lacking = tuple(node for node in nodes if node not in self._borrowed)
+            found = await self._ask(Listing(nodes=lacking)) if lacking else {}
         except XosError as error:
-            log.debug("VO %s: the object server on %s is not looked up yet: %s", runtime.vo, nodes[0], error)
+            log.debug("VO %s: the object server on %s is not looked up yet: %s", self._runtime.vo, nodes[0], error)
+            return
+        for node in self._pending.intersection(found):
+            self._borrowed[node] = found[node]
+            self._tell(node)
 
     def _tell(self, node: str) -> None:
         for user in self._users[node]:
@@ -186,11 +190,14 @@ class FarOsds:
         return self._runtime.site != CORE_SITE and self._runtime.fabric.cut_s() > HEADS_DOWN_S
 
     async def _ask(self, listing: Listing) -> dict[str, bytes]:
-        runtime = self._runtime
-        fabric = runtime.core_fabric if self._are_heads_down else runtime.fabric
-        return unpack(
-            await fabric.request(subjects.cda("node", runtime.node, subjects.OSDS), pack(listing), ASK_S), dict[str, bytes]
-        )
+        runtime, data = self._runtime, pack(listing)
+        subject = subjects.cda("node", runtime.node, subjects.OSDS)
+        if runtime.site != CORE_SITE and not self._are_heads_down:
+            try:
+                return unpack(await runtime.fabric.request(subject, data, ASK_S), dict[str, bytes])
+            except XosError as error:
+                log.debug("VO %s: no head lists object servers, so a core node is asked: %s", runtime.vo, error)
+        return unpack(await runtime.core_fabric.request(subject, data, ASK_S), dict[str, bytes])
 
     async def all_records(self) -> dict[str, bytes]:
         """Return the records of all object servers, by node. Raises XosError."""

@@ -177,7 +177,7 @@ class Watch:
                 self._send_osd(name, is_named=False)
             elif kind in KINDS:
                 self._send(key, value)
-        for node in [node for node in self._listed if not self._beats.far.knows(node)]:
+        for node in [node for node in self._listed if f"osd.{node}" not in self._runtime.public]:
             self._send_osd(node, is_named=False)
         if self._runtime.clock_record:
             self._call.send_event([CLOCK_KEY, self._runtime.clock_record])

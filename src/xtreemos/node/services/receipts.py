@@ -109,7 +109,9 @@ class Receipts(Component):
 
     async def _show(self, call: ServerCall) -> Any:
         """`service.receipt {name}` of a head or core node: the statement of a service's origin that it is placed on this node; empty if there is none."""
-        if (runtime := self._vos[call.caller.vo]).headed_by(call.caller) is None:
+        runtime = self._vos[call.caller.vo]
+        await runtime.look_up([call.caller.name])
+        if runtime.headed_by(call.caller) is None:
             runtime.admission.refuse(str(call.caller), call.method, "it is no head", call.caller.address)
             raise NotForYou(f"{call.caller} is no head of a site")
         keys = (key for key, one in self._jobs.live.items() if (one.vo, one.service) == (call.caller.vo, call.params.get("name")))

@@ -10,7 +10,9 @@ and a revision is only a cursor.
 
 from __future__ import annotations
 
+import functools
 import hashlib
+import operator
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
@@ -109,6 +111,8 @@ class Excerpt:
         self._cluster_of: dict[str, str] = {}
         self._in_cluster = defaultdict[str, set[str]](set)
         """The far nodes, by cluster."""
+        self._digests: dict[str, int] = {}
+        """Of the records of the nodes that were asked for. Every node repeats its question every few seconds."""
 
     def note(self, event: Entry | Deleted) -> None:
         """Follow a change that the tables have already."""
@@ -117,6 +121,7 @@ class Excerpt:
             self._revisions[event.key] = event.revision
         else:
             self._revisions.pop(event.key, None)
+        self._digests.pop(name, None)
         if (mirror := self._mirror) is None:
             return
         if event.revision <= mirror.revision or (kind == "site" and self._site in (CORE_SITE, name)):
@@ -143,9 +148,19 @@ class Excerpt:
         own = self._nodes[asker].attested if asker in self._nodes else Attested()
         heads = self._sites[own.site].heads if own.site in self._sites else ()
         names = {asker, *heads, *self._in_cluster.get(own.cluster, ()), *question.names}
-        keys = (f"{kind}.{name}" for name in names if not self._is_near(name) for kind in OF_A_NODE)
-        far = {key: self._public[key] for key in keys if key in self._public}
-        return Answer(page, len(self._nodes), None if digest_of(far) == question.digest else far)
+        far = [name for name in names if not self._is_near(name)]
+        is_current = functools.reduce(operator.xor, map(self._digest_of, far), 0) == question.digest
+        return Answer(page, len(self._nodes), None if is_current else self._records_of(far))
+
+    def _records_of(self, names: Iterable[str]) -> dict[str, bytes]:
+        keys = (f"{kind}.{name}" for name in names for kind in OF_A_NODE)
+        return {key: self._public[key] for key in keys if key in self._public}
+
+    def _digest_of(self, name: str) -> int:
+        digest = self._digests.get(name) or digest_of(self._records_of([name]))
+        if digest:  # so that invented names take no memory
+            self._digests[name] = digest
+        return digest
 
     def _is_near(self, name: str) -> bool:
         return name in self._nodes and (self._nodes[name].core or site_of(name, self._nodes, self._sites) == self._site)

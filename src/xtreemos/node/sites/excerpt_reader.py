@@ -12,14 +12,15 @@ import logging
 import math
 import random
 import time
-from collections.abc import AsyncGenerator, Collection
+from collections.abc import AsyncGenerator, Collection, Iterable
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 
 from xtreemos.errors import TryLater, XosError
 from xtreemos.fabric import kv, stream, subjects
-from xtreemos.fabric.connection import Fabric, Subscription
+from xtreemos.fabric.connection import Fabric, Message, Subscription
 from xtreemos.fabric.errors import NoResponders
 from xtreemos.fabric.kv import Deleted, Entry, WatchEvent
 from xtreemos.fabric.roundtrip import UPLINK
@@ -41,6 +42,19 @@ UNSERVED_S: Final = 30.0
 """If the bucket can be read for so long while nobody serves the excerpt, all heads run an earlier release."""
 _END: Final = 1 << 62
 _STREAM: Final = subjects.kv_stream(subjects.PUBLIC_BUCKET)
+
+
+@dataclass(slots=True)
+class _Failures:
+    """The state of a series of failed questions."""
+
+    pause_s: float = RETRY_S
+    unserved_s: float = math.inf
+    """Since this time, nobody has listened to the questions."""
+
+    @property
+    def timeout_s(self) -> float:
+        return kv.PAGE_S + 2 * (self.pause_s - RETRY_S)
 
 
 class ExcerptReader:
@@ -136,14 +150,22 @@ class ExcerptReader:
     async def watch(self, fabric: Fabric, known: Collection[str]) -> AsyncGenerator[WatchEvent, None]:
         """Yield the events of a watch, for a node that has the `known` keys. It ends when the node is to hold the whole bucket."""
         announced = self._announced = await fabric.listen(subjects.EXCERPT_CHANGES)
-        self._held, self._answered, is_first = Holding(), frozenset(), True
+        self._held, self._answered, is_first, failures = Holding(), frozenset(), True, _Failures()
         try:
             while True:
-                while announced.has_waiting:  # the answer covers these
-                    await announced.next()
-                if (polled := await self._poll_patiently(fabric)) is None:
+                while announced.has_waiting:  # the answer covers these, but may never come
+                    for event in self._take(await announced.next()) or ():
+                        yield event
+                served = dict(self._waiting)
+                try:
+                    events = await self._poll(fabric, self._names(served.values()), failures.timeout_s)
+                except XosError as error:
+                    if await self._wait_to_retry(fabric, error, failures):
+                        continue
                     return
-                events, served = polled
+                if events is None:
+                    return
+                failures = _Failures()
                 self.is_active = True
                 for event in events:
                     yield event
@@ -167,42 +189,43 @@ class ExcerptReader:
                 message = await announced.next(left_s)
             except TimeoutError:
                 return
-            if message is None:
+            if (events := self._take(message)) is None:
                 return
-            if (page := unpack(message.data, Page)).revision < self._held.revision:
-                continue  # another head was faster
-            if any(map(self._may_change_far, page.rows)) or (events := self._held.take(page)) is None:
-                if page.revision == self._held.revision:
-                    continue
-                return
-            revoked = (event.key.removeprefix(subject_key("node", "")) for event in events)
-            self._doubted.update(self._answered.intersection(revoked))
             for event in events:
                 yield event
+
+    def _take(self, message: Message | None) -> list[Entry | Deleted] | None:
+        """Apply an announcement, and return its changes. None: only a question can bring the node up to date."""
+        if message is None or not self._held.revision:
+            return None
+        if (page := unpack(message.data, Page)).revision < self._held.revision:
+            return []  # another head was faster
+        if any(map(self._may_change_far, page.rows)) or (events := self._held.take(page)) is None:
+            return [] if page.revision == self._held.revision else None
+        self._doubted.update(self._answered.intersection(event.key.removeprefix(subject_key("node", "")) for event in events))
+        return events
 
     def _may_change_far(self, row: Row) -> bool:
         """A node that leaves the excerpt may have become a far one, and this node's own record decides about further ones."""
         key, _revision, value = row
         return key == f"node.{self._node}" or (value is None and key.startswith("node."))
 
-    async def _poll_patiently(self, fabric: Fabric) -> tuple[list[Entry | Deleted], list[asyncio.Future[None]]] | None:
-        """Return the changes, and the lookups that they serve; None if the node is to hold the whole bucket."""
-        pause_s, unserved_s = RETRY_S, math.inf
-        while True:
-            served, since_s = dict(self._waiting), time.monotonic() - USED_S
-            self._used = {name: at_s for name, at_s in self._used.items() if at_s > since_s}
-            names = frozenset(self._used).union(*self._kept.values(), *served.values())
-            try:
-                events = await self._poll(fabric, names, kv.PAGE_S + 2 * (pause_s - RETRY_S))
-                return None if events is None else (events, list(served))
-            except NoResponders:
-                unserved_s = min(unserved_s, time.monotonic())
-                if await self._has_only_old_heads(fabric, is_overdue=time.monotonic() - unserved_s > UNSERVED_S):
-                    return None
-            except XosError as error:
-                log.debug("the excerpt of the registry is not refreshed: %s", error)
-            await asyncio.sleep((RETRY_S if self._waiting else pause_s) * random.uniform(0.5, 1.0))
-            pause_s = min(RETRY_S_MAX, 1.5 * pause_s)
+    def _names(self, awaited: Iterable[Collection[str]]) -> frozenset[str]:
+        """Return the far nodes for the next question, and forget those that are no longer used."""
+        since_s = time.monotonic() - USED_S
+        self._used = {name: at_s for name, at_s in self._used.items() if at_s > since_s}
+        return frozenset(self._used).union(*self._kept.values(), *awaited)
+
+    async def _wait_to_retry(self, fabric: Fabric, error: XosError, failures: _Failures) -> bool:
+        """Pause after a failed question. Return False if the node is to hold the whole bucket instead."""
+        log.debug("the excerpt of the registry is not refreshed: %s", error)
+        if isinstance(error, NoResponders):
+            failures.unserved_s = min(failures.unserved_s, time.monotonic())
+            if await self._has_only_old_heads(fabric, is_overdue=time.monotonic() - failures.unserved_s > UNSERVED_S):
+                return False
+        await asyncio.sleep((RETRY_S if self._waiting else failures.pause_s) * random.uniform(0.5, 1.0))
+        failures.pause_s = min(RETRY_S_MAX, 1.5 * failures.pause_s)
+        return True
 
     async def _has_only_old_heads(self, fabric: Fabric, *, is_overdue: bool) -> bool:
         """While all heads merely restart, the bucket does not change. Otherwise this node might miss a revocation."""

@@ -530,7 +530,7 @@ class VoRuntime:
         events = pub.watch_and_serve()
         if self.site != CORE_SITE:
             events = copying.across_copies(events, self.public)
-        elif self.has_excerpt:
+        elif self.has_excerpt or self._has_outgrown.is_set():
             events = with_deletions(events, self.public)
         if self._excerpt_server is not None:
             self._excerpt_server.begin(pub)
