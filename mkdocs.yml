@@ -103,6 +103,7 @@ nav:
       - Finding nodes: protocols/finding.md
       - Files: protocols/files.md
       - Leases: protocols/leases.md
+      - Moves of volumes: protocols/volume-moves.md
       - Topics: protocols/topics.md
       - Groups: protocols/groups.md
       - Files that a machine keeps: protocols/formats.md

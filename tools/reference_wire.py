@@ -28,6 +28,7 @@ from xtreemos.xtreemfs import (
     protocol,
     protocol_ahead,
     protocol_copies,
+    protocol_moves,
     protocol_repair,
     protocol_snapshots,
     protocol_standby,
@@ -42,6 +43,7 @@ MESSAGES = {
     "Making copies": protocol_repair,
     "Snapshots": protocol_snapshots,
     "Copies of names": protocol_standby,
+    "Moves of volumes": protocol_moves,
 }
 PLAIN = {"int": "int", "str": "str", "bool": "bool", "bytes": "bin", "float": "float", "None": "nil", "Untold": "map"}
 INTERNAL = {"Message", "Piece"}  # never sent

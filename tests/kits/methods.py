@@ -41,12 +41,13 @@ from xtreemos.xtreemfs import (
     protocol_backup,
     protocol_copies,
     protocol_health,
+    protocol_moves,
     protocol_repair,
     protocol_snapshots,
     protocol_standby,
 )
 from xtreemos.xtreemfs import protocol as p
-from xtreemos.xtreemfs.model import OsdRecord, Standby, VolumePolicy
+from xtreemos.xtreemfs.model import OsdRecord, Standby, VolumePolicy, VolumeRecord, volume_of
 from xtreemos.xtreemfs.osd.blocks import sums_of
 
 CALLERS = ("nobody", "guest", "member", "other", "job", "admin", "adminjob", "node", "core")
@@ -538,6 +539,12 @@ MRC = (
     Row("mrc.setahead",         "P P + P + + P P P", lambda s: protocol_ahead.SetAhead(s.who, VOLUME, True)),
     Row("mrc.setcopies",        "P P + P + + P P P", lambda s: protocol_copies.SetCopies(s.who, VOLUME, 1)),
     Row("mrc.setsitereplicas",  "P P + P + + P P P", lambda s: protocol_copies.SetSiteReplicas(s.who, VOLUME, False)),
+    Row("mrc.movevol",          "P P + P P + P P P", lambda s: protocol_moves.MoveVolume(s.who, VOLUME, "")),
+    Row("mrc.movestate",        "P P + P + + P P P", lambda s: protocol_moves.AskMove(s.who, VOLUME)),
+    Row("mrc.canmove",          "P P P P P P P P +", lambda s: protocol_moves.CanMove("nothing", "")),
+    Row("mrc.movein",           "P P P P P P P P +", lambda s: protocol_moves.BeginTransfer(VOLUME, 0), then="volume-move-refused"),
+    Row("mrc.moverows",         "P P P P P P P P +", lambda s: protocol_moves.TransferRows(volume_of(s.file), ()), then="volume-move-refused"),
+    Row("mrc.moveend",          "P P P P P P P P +", lambda s: protocol_moves.EndTransfer(VolumeRecord(name=VOLUME, id=volume_of(s.file), mrc="", owner=""), 0, (), ()), then="volume-move-refused"),
     Row("mrc.setdisks",         "P P + P + + P P P", lambda s: protocol_copies.SetDisks(s.who, VOLUME, "")),
     Row("mrc.setverify",        "P P + P + + P P P", lambda s: p.SetVerify(s.who, VOLUME, False)),
     Row("mrc.setnights",        "P P + P + + P P P", lambda s: protocol_snapshots.SetNights(s.who, VOLUME, 0)),
@@ -611,7 +618,7 @@ XOSD_SOCKET = (
     Row("backup.unschedule",    "+ X X", lambda s: {"vo": "demo", "volume": "", "location": "/none"}, then="not-found"),
     Row("backup.schedules",     "+ X X", lambda s: {"vo": "demo"}),
     Row("vo.backup",            "+ X X", lambda s: {"vo": "demo"}),
-    *(Row(method, "+ X X", lambda s: {"vo": "nowhere"}, then="usage") for method in ("dir.watch", "dir.put", "dir.change", "dir.current")),
+    *(Row(method, "+ X X", lambda s: {"vo": "nowhere"}, then="usage") for method in ("dir.watch", "dir.put", "dir.change", "dir.current", "dir.move")),
     *(Row(method, "+ X X", lambda s: {"vo": "No name"}, then="bad-name") for method in ("vo.create", "vo.joined", "vo.recover", "vo.renew", "vo.dissolve", "vo.rescue", "leave")),
 )
 GUESTS_SOCKET = (

@@ -71,6 +71,7 @@ xos checkpoint --json
 xos fs mkvol data --quota 1G --json
 xos fs volumes --json
 xos fs home --json
+xos fs site data --json
 xos fs site-replicas data --json
 xos fs stat --json file
 xos fs copies --json /xos/demo/data

@@ -16,13 +16,14 @@ from xtreemos.errors import PermissionRefused, RemoteError, TryLater, XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
 from xtreemos.xtreemfs import calls
-from xtreemos.xtreemfs.model import Standby, make_ino
+from xtreemos.xtreemfs.model import Standby, VolumeRecord, make_ino
 from xtreemos.xtreemfs.mrc.errors import Replaced
 from xtreemos.xtreemfs.mrc.fsck.driver import run as repair
 from xtreemos.xtreemfs.mrc.group import following, machine, shipping
 from xtreemos.xtreemfs.mrc.group.trail import open_trail
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import schema
+from xtreemos.xtreemfs.mrc.machine.model import Transit, Volume
 from xtreemos.xtreemfs.mrc.store import database
 from xtreemos.xtreemfs.mrc.store.database import open_store
 from xtreemos.xtreemfs.protocol_standby import Alone, Follow
@@ -310,6 +311,27 @@ def test_the_newest_format_waits_until_no_older_server_follows(tmp_path, monkeyp
         peer = await rpc.connect_unix(tmp_path / f"{GROUP}.sock")
         with pytest.raises(RemoteError, match="different versions"):
             await peer.call("mrc.follow", calls.params(Follow(schema.SHARED.decode(), 0, 0, (), Standby(node="n3", address=""))))
+        peer.close()
+
+    run(tmp_path, work)
+
+
+def test_no_volume_moves_while_a_server_of_release_0_3_follows(tmp_path, monkeypatch):
+    monkeypatch.setattr(following, "Follow", lambda *fields: Follow(*(fields[:6] if fields[4].node == "n3" else fields)))
+
+    async def work(group):
+        await with_standbys(group)
+        server = group.running[GROUP].server
+        arriving = do.SetVolume(Volume(VolumeRecord(name="far", id=99, mrc="head", owner="alice"), "arriving", transit=Transit(1)))
+        with pytest.raises(TryLater, match=r"cannot move volumes keep this metadata: n3$"):
+            server.core.execute(arriving)
+        await group.running.pop("n3").stop()
+        await group.until(lambda: not server.shipping.without_moves())
+        server.core.execute(arriving)
+        older = Follow(schema.SHARED.decode(), 0, 0, (), Standby(node="n3", address=""), schema.FORMAT.decode())
+        peer = await rpc.connect_unix(tmp_path / f"{GROUP}.sock")
+        with pytest.raises(RemoteError, match="different versions"):
+            await peer.call("mrc.follow", calls.params(older))
         peer.close()
 
     run(tmp_path, work)

@@ -25,12 +25,7 @@ def test_a_sites_volumes_outlive_the_core_and_a_restart():
     with site_lab("site-files", nodes=3, sites=3) as grid:
         eventually(grid, "xos fs mkvol data --site s2 --site-replicas --quota 5M --mode 777; xos fs quota data", node="n2")
         grid.out(f"echo one > {DATA}/f; echo mine > ~/kept", node="n2")
-        assert "stays at site core" in grid.sh("xos fs home --site s2", node="n2").stderr.decode()
-        grid.out(
-            "cd / && xos fs mkvol moving && xos fs import ~ moving: --verify && xos fs rmvol --force --yes home-alice && "
-            "xos run -- true && xos fs import /xos/demo/moving home-alice: --verify && xos fs rmvol --force --yes moving",
-            node="n2",
-        )
+        assert "is at site s2" in grid.out("xos fs home --site s2", node="n2")
         assert grid.out(f"cat {DATA}/f", node="n3") == "one\n"
         eventually(grid, f"xos fs stat {DATA}/f | grep -w n3", node="n2")
         grid.out("true", node="n2", user="bob")

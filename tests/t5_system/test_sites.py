@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import functools
 import json
+from pathlib import Path
 
 import pytest
 
-from kits import direct, far_nodes, methods, site_callers
+from kits import direct, far_nodes, methods, site_callers, volume_work
 from kits.grid import Shell, until
 from kits.rootless import Lender
 from kits.site_work import SiteWork
@@ -131,6 +132,31 @@ def test_a_volume_at_a_site_is_stored_there_and_shared_with_another_site(sites):
     assert holders
     assert holders <= {"n2", "n4"}
     sites.out("xos fs rmvol --force --yes of-s2")
+
+
+def test_a_volume_moves_to_a_site_and_back_while_jobs_at_both_sites_work_in_it(sites):
+    top = "/xos/demo/roaming"
+    sites.home("n1", "volume_work.py").write_text(Path(volume_work.__file__).read_text())
+    sites.out(
+        f"xos fs mkvol roaming --disks 'node==n1' && head -c 3M /dev/urandom | tee {top}/big > big && xos fs disks roaming default"
+    )
+    jobs = {node: sites.out(f"xos sub --node {node} -- python3 volume_work.py {top} {node}").strip() for node in ("n3", "n4")}
+
+    def wait_progress():
+        lines = int(sites.out(f"cat {top}/log | wc -l"))
+        more = f"tail -n +{lines + 1} {top}/log"
+        until(lambda: all(node in sites.sh(more).stdout.decode() for node in jobs), "both jobs write", SETTLE_S)
+
+    wait_progress()
+    until(lambda: "is at site s2" in sites.sh("xos fs site roaming s2").stdout.decode(), "the head takes the volume", SETTLE_S)
+    wait_progress()
+    until(lambda: "n1" not in sites.out(f"xos fs stat {top}/big | grep -v MRC").split(), "the data follows", SETTLE_S)
+    assert json.loads(sites.out("xos fs site roaming core --json", node="n4"))["site"] == "core"
+    wait_progress()
+    sites.out(f"touch {top}/stop")
+    said = {node: json.loads(sites.out(f"xos wait {job} >&2 && xos logs {job}")) for node, job in jobs.items()}
+    rounds = json.dumps({node: row["rounds"] for node, row in said.items()})
+    sites.out(f"python3 volume_work.py {top} '{rounds}' && cmp big {top}/big && rm big && xos fs rmvol --force --yes roaming")
 
 
 def test_nodes_attributes_and_foreground_jobs_are_found_at_another_site(sites):

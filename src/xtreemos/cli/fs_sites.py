@@ -1,4 +1,4 @@
-"""`xos fs home` and `xos fs site-replicas`: the site that stores a home, and the sites that keep replicas of a volume."""
+"""`xos fs site`, `home` and `site-replicas`: the site that stores a volume or a home, and the sites that keep replicas of a volume."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Annotated, Any, Final, Literal
 
 import typer
 
-from xtreemos.cli import context
+from xtreemos.cli import context, fs_moves
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo, Volume, ask
 from xtreemos.errors import RemoteError, UsageError, XosError
-from xtreemos.foundation.filescope import checkpoints_of, home_of
+from xtreemos.foundation.filescope import checkpoints_of, follows_home, home_of
 from xtreemos.xtreemfs.errors import VolumeUnknown
 
 app = typer.Typer()
@@ -22,6 +22,9 @@ SITE_HELP: Final = (
     "Store its metadata on the heads of this site, and by default its data at that site. The heads can read and change all of it."
 )
 REPLICAS_HELP: Final = "Each site that reads a file of the volume gets a replica of all its files."
+Force = Annotated[
+    bool, typer.Option("--force", help="Move although unreachable nodes lose their unsent changes, locks and open files.")
+]
 
 
 def parameter(site: str | None) -> dict[str, str]:
@@ -57,36 +60,85 @@ async def _remove_if_empty(vo: str | None, name: str) -> bool:
     return True
 
 
+async def _choose_home(vo: str | None, member: str, site: str | None) -> tuple[str, str]:
+    """Record the site of a member's home if one is given; return the member's name and the site that is chosen."""
+    chosen = await context.agent_call("cda", {"method": "home_site", "params": {"user": member, **parameter(site)}}, vo=vo)
+    return chosen["user"], chosen["site"]
+
+
+async def _move_home(vo: str | None, member: str, site: str, *, is_own: bool, force: bool) -> str | None:
+    """Bring a member's home, checkpoints and images to the site that is chosen for them. Return that site; None if there is no home now.
+
+    An empty home can be removed instead, and is then created at the site together with its volume of checkpoints. That also works with
+    nodes of release 0.3, but a login is without a home for some seconds.
+    """
+    name = home_of(member)
+    rows = {row["name"]: row for row in await ask(vo, "volumes") if row["owner"] == member and follows_home(member, row["name"])}
+    away = [one for one, row in rows.items() if row.get("site", CORE) != site and not row.get("has_end")]
+    is_removed = name in away and not is_own and await _remove_if_empty(vo, name)
+    if name in away and not is_removed:
+        try:
+            await fs_moves.move(vo, name, site, force=force)
+        except XosError:
+            if not (is_removed := is_own and await _remove_if_empty(vo, name)):
+                raise
+    for other in away:
+        if other != name and not (is_removed and other == checkpoints_of(member, None) and await _remove_if_empty(vo, other)):
+            await fs_moves.move(vo, other, site, force=force)
+    return site if name in rows and not is_removed else None
+
+
 @app.command()
 def home(
     user: Annotated[str, typer.Argument(metavar="[USER]", help="Another member, or an invited one (administrators).")] = "",
     site: Annotated[str | None, typer.Option("--site", metavar="SITE", help=f"{SITE_HELP} `core` is the default.")] = None,
+    force: Force = False,
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Show or choose the site of your home. An empty home moves at once; for another one the choice applies when it is removed."""
+    """Show or choose the site of your home. The home moves there while it is in use, with your checkpoints and images."""
 
     async def work() -> None:
         from xtreemos.cli.vo_members import member_of
 
         member, of_vo = member_of(user, vo) if user else ("", vo)
-        chosen = await context.agent_call("cda", {"method": "home_site", "params": {"user": member, **parameter(site)}}, vo=of_vo)
-        member, wanted, name = chosen["user"], chosen["site"], home_of(chosen["user"])
-        row = await _row(of_vo, name)
+        member, wanted = await _choose_home(of_vo, member, site)
+        row = await _row(of_vo, home_of(member))
         present = None if row is None else row.get("site", CORE)
-        if site is not None and present not in (None, wanted):
-            shelf = await _row(of_vo, checkpoints_of(member, None))
-            if not await _remove_if_empty(of_vo, name):
-                raise XosError(
-                    f"the next home of {member} will be at site {wanted}, but the present one has files or snapshots and stays at site {present}",
-                    f"copy the files to another volume, type `xos fs rmvol --force {name}`, and copy them back",
-                )
-            if shelf is not None and shelf["owner"] == member and shelf.get("site", CORE) != wanted:
-                await _remove_if_empty(of_vo, shelf["name"])
-            present = None
+        if site is not None:
+            present = await _move_home(of_vo, member, wanted, is_own=not user, force=force)
         words = f"is at site {present}" if present else f"is created at site {wanted} when it is next used"
-        later = "" if present in (None, wanted) else f"; the next one will be at site {wanted}"
+        later = "" if present in (None, wanted) else f"; `xos fs home --site {wanted}` moves it to the site that is chosen"
         text.show({"user": member, "site": present, "chosen": wanted}, as_json, f"the home of {member} {words}{later}")
+
+    context.run(work())
+
+
+@app.command("site")
+def site_of_volume(
+    volume: Volume,
+    site: Annotated[str | None, typer.Argument(metavar="[SITE]", help=f"{SITE_HELP} `core` is a site, too.")] = None,
+    cancel: Annotated[bool, typer.Option("--cancel", help="Undo the move that is under way.")] = False,
+    force: Force = False,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Show the site of a volume, or move the volume to another one while it is in use (its owner or an administrator)."""
+
+    async def work() -> None:
+        if cancel and parameter(site):
+            raise UsageError("--cancel takes no site")
+        if (row := await _row(vo, volume)) is None:
+            raise VolumeUnknown(f"there is no volume {volume[:64]!r}", "`xos fs volumes` lists them")
+        if parameter(site) and row["kind"] == "home":
+            raise UsageError(
+                "a home moves together with its owner's checkpoints and images", f"type `xos fs home {row['owner']} --site {site}`"
+            )
+        if site is not None:
+            state = await fs_moves.move(vo, row["name"], site, force=force)
+        else:
+            state = await (fs_moves.cancel if cancel else fs_moves.state_of)(vo, row["name"])
+        text.show(state.fields(), as_json, state.line())
 
     context.run(work())
 

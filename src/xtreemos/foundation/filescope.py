@@ -131,6 +131,11 @@ def is_checkpoints_of(user: str, volume: str) -> bool:
     return volume.partition(".")[0] == checkpoints_of(user, None)
 
 
+def follows_home(user: str, volume: str) -> bool:
+    """Tell whether a volume is a user's home, or one that belongs at its site: those of the user's checkpoints and images."""
+    return volume in (home_of(user), f"images-{user}") or is_checkpoints_of(user, volume)
+
+
 def for_node(user: str, scope: Mapping[str, Mode] | None) -> Scope | None:
     """Return the volumes that a node needs to run a job with this scope: the job's, and those for checkpoints and shared memory."""
     return None if scope is None else {**scope, checkpoints_of(user, scope): "rw", _ANY_MEMORY + suffix_of(scope): "rw"}

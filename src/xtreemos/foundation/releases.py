@@ -65,6 +65,7 @@ class Feature(enum.Enum):
     SCOPED_MEMORY = Release(0, 4), "shares memory between the programs of a job with both --spread and --files"
     SHARED_RESERVATIONS = Release(0, 4), "shares reservations with groups, charges them, and shows them to administrators"
     SHELL_LESS_IMAGES = Release(0, 4), "carries out -o and --check in an image without a shell"
+    VOLUME_MOVES = Release(0, 4), "follows a volume that moves to another site"
 
     def __init__(self, since: Release, description: str) -> None:
         self.since = since

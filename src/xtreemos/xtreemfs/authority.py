@@ -62,7 +62,9 @@ class Authority:
         for ino in inos:
             if (found := self.site_of(ino)) is None:
                 raise SignerUnknown(f"file {ino:x} is in no known volume of site {site}", "try again soon")
-            if found != site:
+            record = self.record_of(volume_of(ino))
+            move = None if record is None else record.running_move  # its target may hear of the outcome before this process
+            if found != site and (move is None or move.site != site):
                 raise CapabilityRefused(f"file {ino:x} is not in a volume of site {site}")
 
 

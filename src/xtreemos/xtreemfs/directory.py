@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import fcntl
+import functools
 import os
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -20,6 +21,7 @@ import msgspec
 from xtreemos.errors import TryLater
 from xtreemos.foundation.files import write_atomically
 from xtreemos.vo.model import StorageSettings, TemporaryVo
+from xtreemos.xtreemfs import moves
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import MrcRecord, OsdRecord, VolumeRecord
 
@@ -132,6 +134,9 @@ class Directory(Protocol):
             XosError: `definite` tells whether it was certainly not written, and will not be.
         """
 
+    async def move(self, step: moves.Step) -> None:
+        """Begin, finish or undo the move of a volume; `state` shows the outcome. Raises as `moves.after`; Unreachable: it may have been done."""
+
     async def run(self) -> None:
         """Follow changes, for ever."""
 
@@ -176,6 +181,12 @@ async def _locked(descriptor: int) -> None:
     raise TryLater("another process changes the directory at this moment")
 
 
+def _written_over(record: VolumeRecord, held: VolumeRecord) -> VolumeRecord:
+    if held.id != record.id and not held.removed:
+        raise FsError(errno.EEXIST, f"a volume {record.name} exists already")
+    return moves.updated(record, held)
+
+
 class FolderDirectory:
     """A directory in a folder: `KEY.json` per record, `members.json`, `groups.json`, `accepted.json`, `heads.json`, `storage.json`. For one machine's processes of one user."""
 
@@ -215,10 +226,20 @@ class FolderDirectory:
         """See `Directory`."""
         path = self._folder / f"{key_of(record)}.json"
         if isinstance(record, VolumeRecord) and path.exists():
-            held = msgspec.json.decode(path.read_bytes(), type=VolumeRecord)
-            if held.id != record.id and not held.removed:
-                raise FsError(errno.EEXIST, f"a volume {record.name} exists already")
+            await self._rewrite(path, functools.partial(_written_over, record))
+            return
         write_atomically(path, msgspec.json.encode(record))
+        self.look()
+
+    async def move(self, step: moves.Step) -> None:
+        """See `Directory`."""
+        site = next((site for site, heads in self.state.heads.items() if self.node in heads), "")
+        await self._rewrite(self._folder / f"volume.{step.name}.json", lambda held: moves.after(step, held, site))
+
+    async def _rewrite(self, path: Path, decide: Callable[[VolumeRecord], VolumeRecord]) -> None:
+        with (self._folder / "volumes.lock").open("a") as lock:
+            await _locked(lock.fileno())
+            write_atomically(path, msgspec.json.encode(decide(msgspec.json.decode(path.read_bytes(), type=VolumeRecord))))
         self.look()
 
     async def change(self, was: MrcRecord | None, record: MrcRecord) -> MrcRecord | None:

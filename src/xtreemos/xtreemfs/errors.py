@@ -69,6 +69,22 @@ class VolumePending(TryLater):
         )
 
 
+class VolumeMoving(TryLater):
+    """A volume is paused because it moves to another site, or has just left this metadata server. Nothing was done; mounts ask again by themselves."""
+
+    code = "volume-moving"
+
+    def __init__(self) -> None:
+        super().__init__("the volume is moving to another site", "try again soon; `xos fs site VOLUME` shows the progress")
+
+
+class MoveRefused(XosError):
+    """A volume cannot move to that site as things are; the text gives the reason. It stays where it was, and works on."""
+
+    fault = "environment"
+    code = "volume-move-refused"
+
+
 class HomeCutOff(XosError):
     """The user's home is at another site, which this node does not reach. `--files none` runs a job without a home."""
 

@@ -360,6 +360,24 @@ class TopFolder(msgspec.Struct, frozen=True):
     group: str = ""
 
 
+class Move(msgspec.Struct, frozen=True):
+    """The latest move of a volume to the metadata server `mrc` of `site` ("": the core nodes)."""
+
+    step: int
+    """Grows by one when a move begins, and by one when it is finished or undone."""
+    site: str
+    mrc: str
+    force: bool = False
+    """The unsent changes, locks and open files of unreachable nodes are given up."""
+    failure: str = ""
+    """Why it was undone."""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it is neither finished nor undone."""
+        return self.step % 2 == 1
+
+
 class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """DIR: a volume, key `volume.NAME`. Its MRC writes it; a core node writes the first record of a site's volume."""
 
@@ -392,6 +410,23 @@ class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The sites that have read it since `policy.site_replicas` was set."""
     private: bool = False
     """It was created although the VO's rules refuse its owner a volume, so the owner cannot open it to others (`mrc.automatic`)."""
+    move: Move | None = None
+    """Only the directory changes this (`xtreemfs.moves`)."""
+
+    @property
+    def move_step(self) -> int:
+        """`Move.step`; 0 if no move has ever begun."""
+        return 0 if self.move is None else self.move.step
+
+    @property
+    def running_move(self) -> Move | None:
+        """The move that is under way."""
+        return self.move if self.move is not None and self.move.is_running and not self.removed else None
+
+    @property
+    def ids(self) -> frozenset[int]:
+        """Its id and those of its snapshots."""
+        return frozenset((self.id, *(place.id for place in self.snapshots)))
 
     @property
     def is_of_temporary_vo(self) -> bool:

@@ -28,7 +28,7 @@ from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.frames import Kind
 from xtreemos.vo.model import Accepted, Closing, HomeSite, Isolation, PublicUser, Rules, StorageSettings, TemporaryVo
 from xtreemos.vo.sites import Site
-from xtreemos.xtreemfs import heartbeat
+from xtreemos.xtreemfs import heartbeat, moves
 from xtreemos.xtreemfs.directory import CLOCK_KEY, AnyRecord, Directory, FolderDirectory, State, key_of, with_record
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import MrcRecord
@@ -170,6 +170,11 @@ class NodeDirectory:
         finally:
             peer.close()
         return None if held is None else msgspec.json.decode(held, type=MrcRecord)
+
+    async def move(self, step: moves.Step) -> None:
+        """See `Directory`."""
+        with contextlib.closing(await rpc.connect_unix(self.socket)) as peer:
+            await peer.call("dir.move", {"vo": self.vo, "step": msgspec.json.encode(step)}, timeout_s=PUT_S)
 
     async def run(self) -> None:
         """See `Directory`."""

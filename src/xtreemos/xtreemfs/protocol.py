@@ -61,6 +61,7 @@ class OpenSession(Message, frozen=True, array_like=True):
     life: int = 0  # `Welcome.life` of the last time that it was opened, as far as the client has heard; after a restart of the MRC only claims under the right one are believed
     since: bool = False  # the client takes capabilities with `since`; older ones refuse what they do not know
     copies: bool = False  # it writes to all copies of a file; older ones know the first only, and the others are struck out when they write
+    moves: tuple[tuple[int, int], ...] | None = None  # (id, `Move.step`) of the volumes that have moved here: their open files and locks are among those above. None: the client cannot follow a volume
 
 
 class Held(Message, frozen=True, array_like=True, gc=False):

@@ -22,6 +22,8 @@ class Follow(Message, frozen=True, array_like=True):
     """Where clients would reach it if it took the server's place."""
     newest: str = ""
     """A later format that the caller understands, too. Released servers compare `format` alone."""
+    later: tuple[str, ...] = ()
+    """Still later ones. Servers of release 0.3 compare `newest` with their own."""
 
 
 class Stored(Message, frozen=True, array_like=True, tag=1):

@@ -9,6 +9,8 @@ from xtreemos.fabric import rpc
 from xtreemos.xtreemfs.protocol_snapshots import SnapshotRow
 
 SNAPSHOT_S: Final = 15.0
+BACKUP_PREFIX: Final = "xos-backup-"
+"""Begins the name of the snapshot that a backup reads."""
 
 
 async def take_snapshot(users_socket: Path, volume: str, name: str = "", *, uid: int = 0) -> SnapshotRow:

@@ -18,8 +18,8 @@ from xtreemos.node.backup.restic import Restic, ResticFailed, Snapshot, TimeIsUp
 from xtreemos.xtreemfs.errors import VolumeUnknown
 from xtreemos.xtreemfs.protocol_backup import LiveVolume, Manifest
 from xtreemos.xtreemfs.protocol_snapshots import SnapshotRow
+from xtreemos.xtreemfs.snapshots import BACKUP_PREFIX
 
-SNAPSHOT_PREFIX: Final = "xos-backup-"
 ABANDONED_S: Final = 7 * 86_400
 """Another node's snapshot of this age was left by a run that did not end."""
 FIRST_TURN_S: Final = 900.0
@@ -132,9 +132,9 @@ class Saving:
         )
 
     def _make_snapshot(self, volume: str) -> SnapshotRow:
-        own = f"{SNAPSHOT_PREFIX}{self._mount.node}"[:64]
+        own = f"{BACKUP_PREFIX}{self._mount.node}"[:64]
         for name, made_ns in self._mount.ask("backup.snapshots", name=volume).items():
-            if name == own or (name.startswith(SNAPSHOT_PREFIX) and made_ns / 10**9 < time.time() - ABANDONED_S):
+            if name == own or (name.startswith(BACKUP_PREFIX) and made_ns / 10**9 < time.time() - ABANDONED_S):
                 self._mount.ask("backup.rmsnapshot", name=volume, snapshot=name)
         return msgspec.convert(self._mount.ask("backup.snapshot", name=volume, snapshot=own), SnapshotRow)
 

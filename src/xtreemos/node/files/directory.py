@@ -27,7 +27,7 @@ from xtreemos.node.files.heartbeats import Heartbeats, record_of
 from xtreemos.node.files.watch import Watch
 from xtreemos.node.sites.copying import LOCAL
 from xtreemos.node.vo.runtime import VoRuntime
-from xtreemos.xtreemfs import heartbeat, standing
+from xtreemos.xtreemfs import heartbeat, moves, standing
 from xtreemos.xtreemfs.directory import AnyRecord, State, key_of, with_record
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import OSD_QUIET_S, MrcRecord, OsdRecord, VolumeRecord
@@ -63,7 +63,7 @@ class DirService:
 
     def local_methods(self) -> dict[str, Handler]:
         """What root's processes of this machine may ask."""
-        return {"dir.watch": self._watch, "dir.put": self._put_local, "dir.change": self._change, "dir.current": self._current}
+        return {"dir.watch": self._watch, "dir.put": self._put_local, "dir.change": self._change, "dir.current": self._current, "dir.move": self._move}
 
     def _runtime(self, vo: str) -> VoRuntime:
         runtime = self._vos.get(vo)
@@ -109,6 +109,14 @@ class DirService:
         if key.startswith("volume.") and runtime.secrets is None:
             return await runtime.ask_core("dir.publish", {"volume": value})
         await self._put(runtime, key, value)
+        return {}
+
+    async def _move(self, call: ServerCall) -> Any:
+        """`dir.move {vo, step}` of root on a core node or a head: begins, finishes or undoes the move of a volume, by compare-and-set."""
+        runtime, step = self._runtime(str(call.params.get("vo"))), bytes(call.params.get("step") or b"")
+        if runtime.secrets is None:
+            return await runtime.ask_core("dir.publish", {"move": step})
+        await site_directory.move(runtime, site_directory.step_in(step), "")
         return {}
 
     async def retract_space(self, runtime: VoRuntime) -> None:
@@ -310,7 +318,8 @@ async def write(runtime: VoRuntime, key: str, value: bytes) -> None:
                 raise FsError(errno.EEXIST, f"a volume {record.name} exists already", "see `xos fs volumes`")
             if old.site and old.id != record.id:
                 await bucket.put(f"retired.{old.id}", old.site.encode())
-            await bucket.update(key, value, held.revision, ttl_s)
+            stored = value if old.move is None else msgspec.json.encode(moves.updated(record, old))
+            await bucket.update(key, stored, held.revision, ttl_s)
             return
         except (KeyExists, RevisionMismatch):
             continue  # somebody was faster: look again

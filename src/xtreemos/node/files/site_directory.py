@@ -4,7 +4,7 @@
 |---|---|---|
 | `local.sitemrc.NODE` | the site | its heads, by compare-and-set. It decides a failover, so that needs no core node |
 | `sitemrc.NODE` | the core | a core node, as a copy of the above for all other sites |
-| `volume.NAME` | the core | a core node: first for its own MRC, which assigns the volume, later for a head |
+| `volume.NAME` | the core | a core node: first for its own MRC, which assigns the volume, later for a head; also each step of a move |
 | `retired.ID` | the core | a core node, before it gives the name of a site's removed volume away |
 """
 
@@ -31,7 +31,7 @@ from xtreemos.node.sites.copying import LOCAL
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.model import PublicNode, Record
 from xtreemos.vo.sites import CORE_SITE, Site
-from xtreemos.xtreemfs import authority
+from xtreemos.xtreemfs import authority, moves
 from xtreemos.xtreemfs.model import MrcRecord, VolumeRecord
 
 log = logging.getLogger(__name__)
@@ -157,6 +157,7 @@ class PublishParams(msgspec.Struct, frozen=True):
 
     server: bytes = b""
     volume: bytes = b""
+    move: bytes = b""
 
 
 class Publishing:
@@ -166,7 +167,7 @@ class Publishing:
         self._vos = vos
 
     async def publish(self, call: ServerCall) -> Any:
-        """`dir.publish {server | volume}` of a site's head, on a core node: writes the record of one of that site's metadata servers, or updates that of a volume which is assigned to the site."""
+        """`dir.publish {server | volume | move}` of a site's head, on a core node: writes the record of one of that site's metadata servers, updates that of a volume which is assigned to the site, or finishes or undoes a move in which the site takes part."""
         runtime = self._vos[call.caller.vo]
         try:
             await runtime.synced.wait()
@@ -174,7 +175,9 @@ class Publishing:
                 raise PermissionRefused(f"{call.caller} is no head of a site")
             runtime.require_core()
             record = _record_in(call.params)
-            if isinstance(record, MrcRecord):
+            if isinstance(record, moves.Step):
+                await move(runtime, record, site)
+            elif isinstance(record, MrcRecord):
                 await _write(runtime, SERVER + check_node(record.name), functools.partial(_server, runtime, site, record))
             elif f"volume.{record.name}" in runtime.public:
                 await _write(runtime, f"volume.{record.name}", functools.partial(_volume, runtime, site, record))
@@ -186,11 +189,28 @@ class Publishing:
         return {}
 
 
-def _record_in(params: Mapping[str, Any]) -> MrcRecord | VolumeRecord:
+def step_in(value: bytes) -> moves.Step:
+    """Decode a step of a volume's move. UsageError."""
+    try:
+        return msgspec.json.decode(value, type=moves.Step)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise UsageError(f"the step of a move cannot be read: {error}") from error
+
+
+async def move(runtime: VoRuntime, step: moves.Step, site: str) -> None:
+    """Carry out a step of a volume's move for a head of `site`, or for this core node (""). Raises as `moves.after`."""
+    if (key := f"volume.{step.name}") not in runtime.public:
+        raise PermissionRefused(f"there is no volume {step.name[:64]!r} that could move")
+    await _write(runtime, key, lambda value: moves.after(step, _read(value, VolumeRecord), site))
+
+
+def _record_in(params: Mapping[str, Any]) -> MrcRecord | VolumeRecord | moves.Step:
     try:
         given = msgspec.convert(params, PublishParams)
-        if len(given.server) + len(given.volume) > RECORD_BYTES_MAX:
+        if len(given.server) + len(given.volume) + len(given.move) > RECORD_BYTES_MAX:
             raise UsageError(f"a record has at most {RECORD_BYTES_MAX} bytes")
+        if given.move:
+            return step_in(given.move)
         if given.server:
             return msgspec.json.decode(given.server, type=MrcRecord)
         return msgspec.json.decode(given.volume, type=VolumeRecord)
@@ -210,8 +230,9 @@ def _server(runtime: VoRuntime, site: str, record: MrcRecord, value: bytes | Non
 
 
 def _volume(runtime: VoRuntime, site: str, record: VolumeRecord, value: bytes | None) -> VolumeRecord:
-    authority.check_update(record, _read(value, VolumeRecord), site, _taken_ids(runtime.public, record.name))
-    return record
+    held = _read(value, VolumeRecord)
+    authority.check_update(record, held, site, _taken_ids(runtime.public, record.name))
+    return moves.updated(record, held)
 
 
 class _Ids(msgspec.Struct, frozen=True):

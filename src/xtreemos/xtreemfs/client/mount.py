@@ -28,6 +28,7 @@ from xtreemos.xtreemfs.client.identity import Identities
 from xtreemos.xtreemfs.client.outages import Outages
 from xtreemos.xtreemfs.client.session.ahead_rules import AheadRules
 from xtreemos.xtreemfs.client.session.connection import DEADLINE_S, within
+from xtreemos.xtreemfs.client.session.handover import Handover
 from xtreemos.xtreemfs.client.session.recall import Recall
 from xtreemos.xtreemfs.client.session.session import Session, part
 from xtreemos.xtreemfs.directory import Directory
@@ -73,6 +74,7 @@ class Client(Core):
         self.caller_of = partial(caller_of, control=control)
         self.outages = Outages(self)
         self._ahead: dict[Session, AheadRules] = {}
+        Handover(self, self.ahead_of)
 
     def ahead_of(self, session: Session) -> AheadRules:
         """Return what may be changed before the MRC of a session has heard of it."""

@@ -32,13 +32,14 @@ from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.session import updates
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.directory import State
-from xtreemos.xtreemfs.errors import ActorUnknown, HomeCutOff, Untold, VolumeLost, VolumePending, VolumeUnknown
+from xtreemos.xtreemfs.errors import ActorUnknown, HomeCutOff, Untold, VolumeLost, VolumeMoving, VolumePending, VolumeUnknown
 from xtreemos.xtreemfs.fuse.errors import FuseError
-from xtreemos.xtreemfs.model import VolumeRecord, make_ino, volume_of
+from xtreemos.xtreemfs.model import Move, VolumeRecord, make_ino, volume_of
 from xtreemos.xtreemfs.nodeidentities import NodeIdentities, OwnerRoot
 from xtreemos.xtreemfs.protocol_ahead import SetAhead
 from xtreemos.xtreemfs.protocol_copies import SetCopies, SetDisks, SetSiteReplicas, Struck
 from xtreemos.xtreemfs.protocol_health import AskHealth, Health
+from xtreemos.xtreemfs.protocol_moves import AskMove, MoveState, MoveVolume
 from xtreemos.xtreemfs.protocol_repair import NAMED_MAX, Lacking, Only, OnlyAt, Repairs, together
 from xtreemos.xtreemfs.standing import line_of
 from xtreemos.xtreemfs.ticket import peek_ticket
@@ -63,6 +64,18 @@ _ADMIN_TICKET: ContextVar[bytes] = ContextVar("admin_ticket", default=b"")
 def mrcs_for(state: State, name: str) -> list[str]:
     """Return where a new volume may be made, the best first: each name has its own order, so volumes spread and all nodes choose alike."""
     return sorted(state.mrcs_at(""), key=lambda node: hashlib.sha256(f"{name}\0{node}".encode()).digest(), reverse=True)
+
+
+async def _after_move(attempt: Callable[[], Awaitable[Any]]) -> Any:
+    """Repeat a request for a while if its volume is paused for a move."""
+    end_s = asyncio.get_running_loop().time() + CALL_S
+    while True:
+        try:
+            return await attempt()
+        except RemoteError as error:
+            if error.code != VolumeMoving.code or asyncio.get_running_loop().time() > end_s:
+                raise
+        await asyncio.sleep(AGAIN_S)
 
 
 class VolumeService:
@@ -105,6 +118,7 @@ class VolumeService:
             "setverify": self._setverify, "setsitereplicas": self._set_site_replicas,
             "setcopies": self._setcopies, "struck": self._struck, "repairs": self._repairs, "onlyat": self._only_at,
             "ownonlyat": self._own_only_at, "disks": self._disks, "health": self._health, "paths": self._paths,
+            "movevol": self._move_volume, "movestate": self._move_state,
         }  # fmt: skip
         bounded = {name: self._bounded(handler) for name, handler in table.items()}
         self._server = await rpc.serve_unix(path, bounded, mode=0o666, strangers=True)
@@ -117,7 +131,7 @@ class VolumeService:
             self._open[uid] += 1
             _ADMIN_TICKET.set(bytes(call.params.get("admin") or b""))
             try:
-                return await handler(call)
+                return await _after_move(partial(handler, call))
             finally:
                 self._open[uid] -= 1
 
@@ -321,7 +335,7 @@ class VolumeService:
                 "account": msgspec.to_builtins(record.account), "disks": disks.query_of(record, self._client.directory.state),
                 "temporary": record.is_of_temporary_vo, "site": record.site or CORE_SITE,
                 "site_replicas": record.policy.site_replicas, "readers": sorted(record.readers),
-                **({"pending": True} if record.pending else {}),
+                **({"pending": True} if record.pending else {}), **({"has_end": True} if record.temporary else {}),
             }
             for record in found if not record.removed
         ]  # fmt: skip
@@ -345,6 +359,39 @@ class VolumeService:
         mrc = record.mrc if is_served or not mrcs else mrcs[0]
         await self._ask(mrc, "mrc.rmvol", self._uid(call), lambda who: protocol.RemoveVolume(who, record.name, force))
         return {}
+
+    async def _move_volume(self, call: ServerCall) -> Any:
+        """Begin to move a volume {name} to {site}, with {force}; or {cancel} its move. Answers {step} of that move, or None if there is none."""
+        record, given = self._record(str(call.params.get("name")), may_be_lost=True), call.params
+        site, force, cancel = "" if given.get("site") in (None, CORE_SITE) else str(given["site"]), given.get("force"), given.get("cancel")
+        message = partial(MoveVolume, name=record.name, site=site, force=bool(force), cancel=bool(cancel))
+        for mrc in self._mrcs_for(record.name):
+            try:
+                move = msgspec.convert(await self._ask(mrc, "mrc.movevol", self._uid(call), message), Move | None)
+            except Unreachable as error:  # the directory takes only one of the same requests
+                log.info("the MRC on %s does not move %s, the next is asked: %s", mrc, record.name, error)
+            else:
+                return {"step": None if move is None else move.step}
+        raise TryLater("no core node answers, and only core nodes move volumes", "see `xos status` on a core node")
+
+    async def _move_state(self, call: ServerCall) -> Any:
+        """Say where a volume {name} is: {site, step, moving_to, failure}, and its server's `MoveState` as {stage, count}; "" if that is not known."""
+        record, uid = self._record(str(call.params.get("name")), may_be_lost=True), self._uid(call)
+        move, stage, count = record.running_move, "", 0
+        try:
+            async with asyncio.timeout(COUNT_S):
+                body = await self._ask(record.mrc, "mrc.movestate", uid, partial(AskMove, name=record.name))
+            stage, count = msgspec.structs.astuple(calls.answer_of(body, MoveState))
+        except (XosError, TimeoutError) as error:
+            log.debug("%s does not say how far volume %s has moved: %s", record.mrc, record.name, error)
+        return {
+            "site": record.site or CORE_SITE,
+            "step": record.move_step,
+            "moving_to": None if move is None else move.site or CORE_SITE,
+            "failure": "" if record.move is None else record.move.failure,
+            "stage": stage,
+            "count": count,
+        }
 
     async def _volstat(self, call: ServerCall) -> Any:
         """Use and limits of a volume {name, renews}: rows as protocol.QuotaRow, the volume's own first. UsageError: {user} is nobody who could be in it."""
@@ -582,6 +629,9 @@ class VolumeService:
                 log.info("the changes of volume %s are followed again: %s", name, error)
                 await asyncio.sleep(AGAIN_S)
             except RemoteError as error:
-                if error.code != ActorUnknown.code:
+                if error.code == VolumeMoving.code:
+                    after = -1  # each server has its own numbers
+                    await asyncio.sleep(AGAIN_S)
+                elif error.code != ActorUnknown.code:
                     raise
             await call.peer.drain()

@@ -1,7 +1,7 @@
 """Decides how long a program waits for a server: a job until the server is back, any other program until a timeout.
 
 The layers below have no deadlines. The FUSE driver shows each slow request to `Waiting.verdict`, and cancels the handler if that
-returns an errno. A handler is never started again, because an append or a rename would then be done twice.
+returns an errno. A cancelled handler is never started again, because an append or a rename would then be done twice.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from xtreemos.xtreemfs.fuse import device, replies, wire
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.constants import Op
 from xtreemos.xtreemfs.fuse.contained import Contained
-from xtreemos.xtreemfs.fuse.errors import FuseError, ProtocolError, SessionEnded
+from xtreemos.xtreemfs.fuse.errors import ELSEWHERE, FuseError, ProtocolError, SessionEnded
 from xtreemos.xtreemfs.fuse.inbox import Inbox
 from xtreemos.xtreemfs.fuse.notifications import Notifications
 from xtreemos.xtreemfs.fuse.notify import Notifier
@@ -391,12 +391,21 @@ class Session(Notifications):
                 log.error("%s (unique %d): its handler was cancelled by somebody else", operation_name(waiting.opcode), unique)  # noqa: TRY400  # no stack tells more
             self._send_error(unique, waiting.failure or errno.EIO, reply=waiting.encode is not None)
         except FuseError as error:
-            self._send_error(unique, error.errno, reply=waiting.encode is not None)
+            if error.errno != ELSEWHERE:
+                self._send_error(unique, error.errno, reply=waiting.encode is not None)
+            elif waiting.request is None or waiting.failure or self._ended.is_set():
+                self._send_error(unique, waiting.failure or errno.EIO, reply=waiting.encode is not None)
+            else:
+                self._spawn(waiting.opcode, waiting.request, self._repeat(waiting.opcode, waiting.request), waiting.encode)
         except BaseException:  # noqa: BLE001  # a file system's bug must not end the mount; _bug logs it
             self._bug(waiting.opcode, unique, reply=waiting.encode is not None)
         else:
             if body is not None:
                 self._send(unique, body)
+
+    async def _repeat(self, opcode: int, request: m.Request) -> Any:
+        answer = self._routes[opcode][0](request)
+        return await answer if hasattr(answer, "__await__") else answer
 
     # answering
 

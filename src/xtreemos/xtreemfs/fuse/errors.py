@@ -6,6 +6,9 @@ import errno as _errno
 
 from xtreemos.errors import XosError
 
+ELSEWHERE = 1000
+"""In place of an errno, which no program is told: the file is served elsewhere now, and nothing was done. The handler is called again."""
+
 
 class FuseError(XosError):
     """A file system operation failed with an errno, which the program that asked is told."""

@@ -9,17 +9,19 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from xtreemos.xtreemfs.lease.holder_model import (
     Ask,
     AskFailed,
     Begin,
+    Brought,
     Cancel,
     Cleaned,
     Connected,
     Cut,
+    Departed,
     Effect,
     End,
     Event,
@@ -53,12 +55,13 @@ from xtreemos.xtreemfs.lease.holder_model import (
     Through,
     Tick,
     Unparked,
+    Use,
     Vanished,
 )
 from xtreemos.xtreemfs.lease.holder_state import NONE, READ, WRITE, Held, Job, Releasing, Running, Stage
 from xtreemos.xtreemfs.lease.model import FORGET_MAX, LEASE_S, LEASES_PER_CLIENT_MAX, MARGIN_S, RENEW_S, Claim
 from xtreemos.xtreemfs.lease.resting import Resting
-from xtreemos.xtreemfs.model import Level
+from xtreemos.xtreemfs.model import Level, volume_of
 
 
 class Holder:
@@ -83,6 +86,7 @@ class Holder:
             Cleaned: self._on_cleaned, Pin: self._on_pin, Opening: self._on_opening, Through: self._on_through, Give: self._on_give, Stale: self._on_stale,
             Connected: self._on_connected, Rest: self._on_rest, Cut: self._on_cut, Opened: self._on_opened, RenewAnswered: self._on_renew_answered,
             SessionOver: self._on_session_over, Vanished: self._on_vanished, Tick: self._on_tick, Unparked: self._on_unparked,
+            Departed: self._on_departed, Brought: self._on_brought,
         }  # fmt: skip
 
     def on(self, event: Event, now_s: float) -> list[Effect]:
@@ -199,6 +203,11 @@ class Holder:
         """Tell whether nothing is open, under way or held for writing."""
         return all(held.idle and max(held.level, held.shared) < WRITE for held in self._held.values())
 
+    def uses(self, volumes: Collection[int]) -> tuple[Use, ...]:
+        """Tell what is known of the inodes of these volumes, for `Brought`."""
+        found = (held for held in self._held.values() if volume_of(held.ino) in volumes)
+        return tuple(Use(one.ino, one.pin, one.openings, one.through, bool(one.level or one.shared or one.job)) for one in found)
+
     def valid_s(self, now_s: float) -> float:
         """Tell for how many seconds the session will still stand if nothing is heard of the MRC."""
         return max(0.0, self._until_s - now_s) if self._standing else 0.0
@@ -277,6 +286,24 @@ class Holder:
         self._advance(held)
         self._resume(held)
         self._drop_idle(held)
+
+    def _on_departed(self, event: Departed) -> None:
+        for held in [held for held in self._held.values() if volume_of(held.ino) in event.volumes]:
+            for op in held.waiting:
+                del self._ops[op]
+                self._out.append(Fail(op))
+            # Operations under way still end, and must find nothing to go on with.
+            held.waiting, held.recalls, held.job, held.parked = {}, [], None, True
+            del self._held[held.ino]
+
+    def _on_brought(self, event: Brought) -> None:
+        for use in event.uses:
+            held = self._get(use.ino)
+            held.pin, held.openings, held.through = use.pin, use.openings, use.through
+            if use.is_leased:
+                self._lose(held)
+                self._advance(held)
+            self._drop_idle(held)
 
     def _lose(self, held: Held) -> None:
         """The MRC gave it to others. Caches are dropped as after a recall."""

@@ -141,6 +141,28 @@ class Vanished(Event, frozen=True):
     ino: int
 
 
+class Use(msgspec.Struct, frozen=True):
+    """What programs have of an inode, whatever its lease: see `Pin`, `Opening` and `Through`."""
+
+    ino: int
+    pin: bool
+    openings: int
+    through: Level
+    is_leased: bool
+
+
+class Departed(Event, frozen=True):
+    """These volumes have moved to another MRC. Their inodes are forgotten without a message, and operations that wait for them fail."""
+
+    volumes: frozenset[int]
+
+
+class Brought(Event, frozen=True):
+    """A volume has moved to this MRC, with these uses. Leases that were left at the former one are lost."""
+
+    uses: tuple[Use, ...]
+
+
 class Stale(Event, frozen=True):
     """An OSD refused a write of ours because it saw a larger epoch: the lease is lost, whatever we think."""
 

@@ -40,6 +40,7 @@ from xtreemos.xtreemfs.lease.locks_model import (
     Unlock,
 )
 from xtreemos.xtreemfs.lease.spans import Change, Owner, Span, Spans
+from xtreemos.xtreemfs.model import volume_of
 from xtreemos.xtreemfs.protocol import LockRow
 
 ROWS_PER_CLIENT_MAX = 16_384
@@ -188,6 +189,15 @@ class Locks:
             for span in spans
             if client is None or owner[0] == client
         ]
+
+    def users(self, volumes: Collection[int]) -> set[str]:
+        """Return the clients that hold locks in these volumes, or had some when their sessions expired."""
+        files = (file for (ino, _kind), file in self._files.items() if volume_of(ino) in volumes)
+        return {owner[0] for file in files for owner in (*file.held.by_owner, *file.gone.by_owner)}
+
+    def waiting_in(self, volumes: Collection[int]) -> list[int]:
+        """Return the requests that wait for locks in these volumes."""
+        return [request for request, wait in self._waits.items() if volume_of(wait.event.row.ino) in volumes]
 
     def may_hold(self, client: str) -> bool:
         """Tell whether a client holds locks, or could bring some back from before the restart."""
@@ -448,7 +458,7 @@ class Locks:
         """
         self._cancel_all(event.client)
         rows = sorted(event.rows, key=lambda row: (row.ino, row.kind, row.owner, row.start))
-        lost = [row for row in rows if not self._is_known(event.client, row)]
+        lost = [row for row in rows if volume_of(row.ino) not in event.brought and not self._is_known(event.client, row)]
         unknown = set(lost)
         self._end_lateness(event.client)
         had = self._strip(event.client)

@@ -91,6 +91,8 @@ class Reclaim(Event, frozen=True):
 
     client: str
     rows: tuple[LockRow, ...]
+    brought: frozenset[int] = frozenset()
+    """Volumes that have moved here and wait for this client: its locks in them are believed."""
 
 
 class GraceOver(Event, frozen=True):

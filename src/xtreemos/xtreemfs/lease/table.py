@@ -62,6 +62,7 @@ from xtreemos.xtreemfs.lease.table_model import (
     ThroughGone,
     Tick,
     Unused,
+    Vacate,
     Withdraw,
     Writer,
 )
@@ -146,7 +147,7 @@ class Table:
             Open: self._on_open, Cut: self._on_cut, Close: self._on_close, Renew: self._on_renew, Ask: self._on_ask, Again: self._on_again,
             Done: self._on_done, Drop: self._on_drop, Release: self._on_release, Forget: self._on_forget, Fenced: self._on_fenced,
             ThroughGone: self._on_through_gone, Orphan: self._on_orphan, Withdraw: self._on_withdraw,
-            Doubt: self._on_doubt, Moved: self._on_moved, Born: self._on_born, Tick: self._on_tick,
+            Doubt: self._on_doubt, Moved: self._on_moved, Born: self._on_born, Tick: self._on_tick, Vacate: self._on_vacate,
         }  # fmt: skip
 
     def on(self, event: Event, now_s: float) -> list[Effect]:
@@ -822,11 +823,38 @@ class Table:
         for ino in event.inos:
             inode = self._inodes.setdefault(ino, Inode())
             inode.unsized |= not inode.fencing  # else it is asked already
-            for client, holding in list(inode.holders.items()):
-                session = self._sessions[client]
-                if not session.live:
-                    self._evict(session, ino)
-                    self._settle(session, ino)
-                elif session.connected and (holding.level or holding.shared) and not is_asked(holding, NONE):
-                    self._recall(session, ino, holding, NONE, None)
+            self._take_all(ino, inode)
             self._ask_size(ino, inode)
+
+    def _on_vacate(self, event: Vacate) -> None:
+        for ino in event.inos:
+            if (inode := self._inodes.get(ino)) is not None:
+                self._take_all(ino, inode)
+
+    def _take_all(self, ino: int, inode: Inode) -> None:
+        for client, holding in list(inode.holders.items()):
+            session = self._sessions[client]
+            if not session.live:
+                self._evict(session, ino)
+                self._settle(session, ino)
+            elif session.connected and (holding.level or holding.shared) and not is_asked(holding, NONE):
+                self._recall(session, ino, holding, NONE, None)
+
+    def leased(self, volumes: Collection[int]) -> tuple[int, ...]:
+        """Return the inodes of these volumes that are leased, waited for, being fenced, or of unknown length."""
+        return tuple(
+            ino
+            for ino, inode in self._inodes.items()
+            if volume_of(ino) in volumes
+            and (inode.queue or inode.fencing or inode.unsized or any(one.level or one.shared for one in inode.holders.values()))
+        )
+
+    def users(self, volumes: Collection[int], *, leases_only: bool = False) -> set[str]:
+        """Return the clients that write files of these volumes or have some open; or else those with any lease there."""
+        return {
+            client
+            for ino, inode in self._inodes.items()
+            if volume_of(ino) in volumes
+            for client, one in inode.holders.items()
+            if ((one.level or one.shared) if leases_only else (one.writes or one.pin or one.through))
+        }

@@ -148,6 +148,12 @@ class Moved(Event, frozen=True):
     inos: tuple[int, ...]
 
 
+class Vacate(Event, frozen=True):
+    """The volume of these inodes is about to move: every lease of them is recalled, or evicted if its session has expired."""
+
+    inos: tuple[int, ...]
+
+
 class Born(Event, frozen=True):
     """A client has made this inode ahead, under its WRITE lease of the directory, and has had it since; nobody else has heard of it."""
 

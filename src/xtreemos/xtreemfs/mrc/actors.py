@@ -26,7 +26,7 @@ from xtreemos.xtreemfs.mrc.placements import Placements
 from xtreemos.xtreemfs.neighbours import home_of
 from xtreemos.xtreemfs.protocol import Act, Acting, Who
 from xtreemos.xtreemfs.protocol_backup import CORE_TICKET
-from xtreemos.xtreemfs.ticket import Holder
+from xtreemos.xtreemfs.ticket import Holder, job_behind, peek_ticket
 
 ACTORS_MAX: Final = 4096  # of one connection; the oldest goes
 LOCAL_PREFIX: Final = b"local:"
@@ -63,6 +63,12 @@ class Actor(msgspec.Struct, frozen=True):
     def is_admin(self) -> bool:
         """Whether it administers the VO."""
         return ADMIN_ROLE in self.roles and not self.guest_of
+
+    @property
+    def is_job(self) -> bool:
+        """Whether its ticket was made for a detached job, or by a job."""
+        is_signed = self.ticket not in (b"", CORE_TICKET) and not self.ticket.startswith(LOCAL_PREFIX)
+        return is_signed and bool(peek_ticket(self.ticket).job or job_behind(self.ticket))
 
     @property
     def guest_of(self) -> str:

@@ -11,6 +11,7 @@ import itertools
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
+from xtreemos.xtreemfs.model import volume_of
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import schema
 from xtreemos.xtreemfs.mrc.machine.state import State
@@ -88,6 +89,15 @@ class Evictions:
             self._inos[row.client].remove(ino)
             if not self._inos[row.client]:
                 del self._inos[row.client]
+
+    def writers_in(self, volume: int) -> set[str]:
+        """Return the clients that may resume writing files of a volume."""
+        return {row.client for ino, row in self._rows.items() if volume_of(ino) == volume}
+
+    def end_all(self, volume: int) -> None:
+        """Nobody may resume writing any file of this volume."""
+        for ino in [ino for ino in self._rows if volume_of(ino) == volume]:
+            self.end(ino)
 
     def keep_only(self, client: str, inos: Collection[int]) -> None:
         """A client will resume no other files than these."""

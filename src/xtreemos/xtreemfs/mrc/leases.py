@@ -19,14 +19,16 @@ from typing import Any, Final, Protocol, TypeVar
 from xtreemos.errors import InternalError, XosError
 from xtreemos.fabric.rpc import Peer, ServerCall
 from xtreemos.foundation.clocks import boot_clock_s
-from xtreemos.xtreemfs.errors import FsError
+from xtreemos.xtreemfs.errors import FsError, VolumeMoving
 from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.lease.model import LEASE_S, RETURN_S, Given, Need
 from xtreemos.xtreemfs.lease.table import Table
+from xtreemos.xtreemfs.model import volume_of
 from xtreemos.xtreemfs.mrc.answers import Allowed, Outbox, Pending, Plan
 from xtreemos.xtreemfs.mrc.errors import SessionOver
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.names import Moved
+from xtreemos.xtreemfs.mrc.moving.state import Moving
 from xtreemos.xtreemfs.mrc.store.journal import Journal
 from xtreemos.xtreemfs.protocol import Recall
 
@@ -104,6 +106,7 @@ class Leasing:
         self._given_back: asyncio.Future[None] | None = None
         self._lapses = 0
         self.recalls = 0
+        self.moving = Moving()
         self.unfenced: set[int] = set()
         """Files that lost a writer and have an OSD that has been away for long: nobody is kept waiting for them."""
 
@@ -324,6 +327,8 @@ class Leasing:
                 self._enter(op, client, pending)
 
     def _at_hand(self, needs: tuple[Need, ...]) -> tuple[Need, ...]:
+        if self.moving.closed and any(volume_of(need.ino) in self.moving.closed for need in needs):  # it has waited for something else until now
+            raise VolumeMoving
         if self.unfenced and (stuck := [need.ino for need in needs if need.ino in self.unfenced]):
             if any(map(self._hooks.has_lost_osds, stuck)):
                 raise FsError(errno.EIO, "an object server of this file has left the VO")
@@ -347,6 +352,12 @@ class Leasing:
             self._epoch_end = end
         self._epoch += 1
         return self._epoch
+
+    def skip_epochs(self, last: int) -> None:
+        """Give only epochs above `last` from now on, also after a restart."""
+        if last > self._epoch:
+            self.journal.execute(do.Epochs(last + EPOCH_STRIDE))
+            self._epoch, self._epoch_end = last, last + EPOCH_STRIDE
 
     # -- sessions --------------------------------------------------------------------------------------------------------
 

@@ -25,8 +25,7 @@ from xtreemos.xtreemfs.capability import Signer
 from xtreemos.xtreemfs.dialing import dial_tls
 from xtreemos.xtreemfs.directory import Directory, State
 from xtreemos.xtreemfs.doors import Doors
-from xtreemos.xtreemfs.errors import FsError, HostileRequest
-from xtreemos.xtreemfs.lease import locks
+from xtreemos.xtreemfs.errors import FsError, HostileRequest, MoveRefused
 from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.model import SEED_BYTES, Level, MrcRecord, Share, Standby
 from xtreemos.xtreemfs.mrc.absences import Absences
@@ -54,6 +53,7 @@ from xtreemos.xtreemfs.mrc.methods.sessions import Opening
 from xtreemos.xtreemfs.mrc.methods.snapshots import Snapshots
 from xtreemos.xtreemfs.mrc.methods.uses import Uses
 from xtreemos.xtreemfs.mrc.methods.volumes import Admin
+from xtreemos.xtreemfs.mrc.moving.driver import Moves
 from xtreemos.xtreemfs.mrc.osds import Osds
 from xtreemos.xtreemfs.mrc.placements import Placements, through_node
 from xtreemos.xtreemfs.mrc.repair.driver import Repairing
@@ -65,13 +65,12 @@ from xtreemos.xtreemfs.mrc.temporary import TemporaryVolumes
 from xtreemos.xtreemfs.mrc.worker import Worker
 from xtreemos.xtreemfs.neighbours import Neighbour, Neighbours, open_neighbour
 from xtreemos.xtreemfs.nodedirectory import NodeDirectory
-from xtreemos.xtreemfs.protocol import LockRow
 from xtreemos.xtreemfs.striping import OsdConnections
 from xtreemos.xtreemfs.ticket import Holder, chain_judge, peek_ticket, verify_ticket
 
 log = logging.getLogger(__name__)
 
-NOT_FOR_PERSONAL = frozenset({"mrc.follow", "mrc.struck", "mrc.repairs"})
+NOT_FOR_PERSONAL = frozenset({"mrc.follow", "mrc.struck", "mrc.repairs", "mrc.canmove", "mrc.movein", "mrc.moverows", "mrc.moveend"})
 """Methods that need no ticket, and that a mount does not need."""
 TELL_S: Final = 5.0  # between tries to tell the directory what it does not know yet
 KEYS_FILE: Final = "signing.key"
@@ -197,10 +196,11 @@ class Server:
             group=self._options.group, here="" if self._doors.has_identity else self._options.group, site=self._options.site,
         )  # fmt: skip
         self.locking = Locking(self.core, grace=sessions, absences=absences, on_contested=self.worker.contested)
-        self.opening = Opening(self.core, self._refuse, self._reclaim, self.neighbours.wait_known)
+        self.admin = Admin(self.core, self.events, self._refuse, self.status, self.neighbours)
+        self.moves = Moves(self.core, self.admin, self.locking, self._refuse, self._dial, self._opened_again)
+        self.opening = Opening(self.core, self._refuse, self.locking.feed, self.neighbours.wait_known, self.moves.arrivals)
         self.files, self.attrs = Files(self.core), Attrs(self.core)
         self.making = Making(self.core, self.files.layout, self.opening, self._note)
-        self.admin = Admin(self.core, self.events, self._refuse, self.status, self.neighbours)
         self.snapshots = Snapshots(self.core, self.admin)
         self.accounts = Accounts(self.core, osds)
         self.backups = Backups(self.core, self.admin, self._refuse)
@@ -241,14 +241,23 @@ class Server:
 
     def _owner_as_root(self, volume: int) -> str | None:
         """Return the member who may act as root of a volume. A private one or a temporary VO's has none, since its root could open it to others."""
+        self.core.refuse_moved(volume)
         record = self.core.record_of(volume)
         return None if record is None else "" if record.is_of_temporary_vo or record.private else record.owner
 
     def _numbers(self, names: tuple[tuple[str, str], ...]) -> list[int]:
         return self.admin.numbers(names)
 
-    def _reclaim(self, client: str, rows: tuple[LockRow, ...]) -> tuple[LockRow, ...]:
-        return self.locking.feed(locks.Reclaim(client, rows))
+    def _opened_again(self, volume: int) -> None:
+        self.snapshots.look_again(volume)
+        if not self.leasing.table.in_grace:  # else its end has that effect
+            self.worker.look_at_orphans()
+
+    async def _dial(self, mrc: str) -> Peer:
+        """Connect to another metadata server as a client would. Unreachable; MoveRefused: it has left the VO."""
+        if (record := self._directory.state.mrcs.get(mrc)) is None:
+            raise MoveRefused(f"the metadata server on {mrc} has left the VO")
+        return await self._reach(Standby(node=record.node, address=record.address, socket=record.socket))
 
     async def _reach(self, place: Standby) -> Peer:
         """Connect to a copy of ours as a client would."""
@@ -273,7 +282,7 @@ class Server:
             self.making.handlers(), self.copies.handlers(), self.repairing.handlers(), self.lost.handlers(), self.snapshots.handlers(),
             self.backups.handlers(), {"mrc.relocate": Relocating(self.core, self.files.layout).relocate},
             Reporting(self.core, self.repairing).handlers(), self.readers.handlers(), {"mrc.uses": Uses(self.core).find},
-            {"mrc.follow": self.shipping.follow, "mrc.alone": self.shipping.be_alone},
+            {"mrc.follow": self.shipping.follow, "mrc.alone": self.shipping.be_alone}, self.moves.handlers(),
         )  # fmt: skip
         return {method: self._guarded(handler) for handlers in tables for method, handler in handlers.items()}
 
@@ -390,6 +399,7 @@ class Server:
             tasks.create_task(self.admin.expire_volatile(), name="volatile volumes")
             if self._options.site:
                 tasks.create_task(AssignedVolumes(self.core, self.admin).run(), name="assigned volumes")
+            tasks.create_task(self.moves.run(), name="moves")
             tasks.create_task(self.readers.run(), name="readers")
             tasks.create_task(self.shipping.run(), name="shipping")
             tasks.create_task(self._telling(), name="telling")

@@ -13,6 +13,7 @@ from xtreemos.foundation.cancelling import Tasks
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.lease import locks
 from xtreemos.xtreemfs.lease import table_model as table
+from xtreemos.xtreemfs.model import volume_of
 from xtreemos.xtreemfs.mrc.absences import Absences
 from xtreemos.xtreemfs.mrc.errors import Replaced
 from xtreemos.xtreemfs.mrc.fencing import Fencing
@@ -77,10 +78,11 @@ class Worker:
             self._unnoted.add(client)
         if client in self._unnoted:
             node, is_same = self.opening.nodes.get(client, ""), self.opening.is_same_process(client)
-            self.core.execute(do.OpenSession(client, node, int(time.time()), keeps_answers=is_same))
+            self.core.execute(do.OpenSession(client, node, int(time.time()), is_same, self.core.moving.followers.get(client, False)))
             self._unnoted.discard(client)
             self._unclosed = [command for command in self._unclosed if command.client != client]
         self._end_absence(client)
+        self.core.moving.unreported.pop(client, None)
         self.opening.reclaim(client)
 
     def _end_absence(self, client: str) -> None:
@@ -96,9 +98,14 @@ class Worker:
 
     def fence(self, effect: table.Fence) -> None:
         """See `Hooks`."""
+        if volume_of(effect.ino) in self.core.moving.closed:  # it had no writer when it was sealed, and may have another server's by now
+            self.core.leasing.feed(table.Fenced(effect.ino))
+            return
         inode = self.core.state.find_inode(effect.ino) if effect.client in self.core.nodes else None
         if inode is not None and inode.is_file:
             self.core.evictions.note(effect.ino, effect.client, effect.epoch)
+        elif inode is not None:
+            self.core.moving.unreported.setdefault(effect.client, set()).add(inode.volume)
         self._fencing.fence(effect.ino)
 
     def has_lost_osds(self, ino: int) -> bool:
@@ -211,7 +218,7 @@ class Worker:
         self._after = rows[-1][0] if len(rows) == GARBAGE_ROWS else 0
         wanted: dict[str, list[int]] = {}
         for ino, osds in rows:
-            for osd in osds:
+            for osd in osds if volume_of(ino) not in self.core.moving.closed else ():
                 wanted.setdefault(osd, []).append(ino)
         now = time.monotonic()
         for osd, inos in wanted.items():

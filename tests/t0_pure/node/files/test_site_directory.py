@@ -13,17 +13,18 @@ from xtreemos.foundation.attested import Attested
 from xtreemos.node.files import directory, servers, site_directory
 from xtreemos.vo.model import StorageSettings
 from xtreemos.vo.sites import Site
-from xtreemos.xtreemfs import disks
+from xtreemos.xtreemfs import disks, moves
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.authority import Authority
 from xtreemos.xtreemfs.capability import Signer
 from xtreemos.xtreemfs.client.session.confinement import Confinement
 from xtreemos.xtreemfs.directory import State, key_of
-from xtreemos.xtreemfs.errors import FsError
+from xtreemos.xtreemfs.errors import CapabilityRefused, FsError
 from xtreemos.xtreemfs.model import (
     Account,
     Attr,
     Layout,
+    Move,
     MrcRecord,
     OsdRecord,
     Replica,
@@ -109,6 +110,38 @@ def test_a_head_publishes_its_servers_and_volumes_and_a_late_word_changes_nothin
         core.publish(record)
     assert (core.state.mrcs["a1"], core.state.volumes["own"], core.state.mrcs["a3"].site) == (taken, grown, "a")
     assert [key for key in core.public if key.startswith("mrc.")] == ["mrc.n1"], "earlier releases believe every key `mrc.*`"
+
+
+def test_a_head_neither_pulls_nor_pushes_a_volume_and_loses_one_that_has_left(core):
+    def ask(head, action, record, move):
+        core.publish({"move": encode(moves.Step(action, record.name, record.id, move))}, head)
+
+    def refused(*words):
+        before = dict(core.public)
+        with pytest.raises(PermissionRefused):
+            ask(*words)
+        assert core.public == before
+
+    away, here = Move(1, "b", "b1"), Move(1, "a", "a1")
+    for action in ("begin", "finish"):
+        refused("a1", action, OWN, away)
+        refused("a1", action, HOME, here)
+    refused("a1", "undo", HOME, here)
+    core.publish(replace(OWN, move=away))
+    assert core.state.volumes["own"].move is None
+    asyncio.run(site_directory.move(core, moves.Step("begin", OWN.name, OWN.id, away), ""))
+    refused("a1", "finish", OWN, away)
+    refused("a1", "finish", OWN, here)
+    view = SimpleNamespace(state=core.state)
+    Authority(view).check_files("a", [make_ino(OWN.id, 5)])
+    ask("b1", "finish", OWN, replace(away, mrc="n1"))
+    ask("a1", "undo", OWN, away)
+    view.state = core.state
+    assert view.state.volumes["own"] == replace(OWN, mrc="b1", site="b", move=replace(away, step=2))
+    with pytest.raises(PermissionRefused):
+        core.publish(replace(OWN, removed=True))
+    with pytest.raises(CapabilityRefused):
+        Authority(view).check_files("a", [make_ino(OWN.id, 5)])
 
 
 @pytest.mark.parametrize(

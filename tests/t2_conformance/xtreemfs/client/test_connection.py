@@ -115,7 +115,7 @@ def test_a_program_hears_nothing_of_a_server_where_too_much_of_its_mount_waits(t
         server = await rpc.serve_unix(tmp_path / "s", {"work": busy})
         link = Link("the server", lambda: rpc.connect_unix(tmp_path / "s"))
         assert await link.call("work", Forget(()), int) == 3
-        assert await asked(await link.wait_peer(), "work", Forget(())) == 6
+        assert await asked(link, await link.wait_peer(), 0, "work", Forget(())) == 6
         await link.close()
         await server.close()
 

@@ -26,6 +26,7 @@ from xtreemos.xtreemfs.calls import answer_of
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.cache.kernel import Backing
 from xtreemos.xtreemfs.client.core import Core
+from xtreemos.xtreemfs.client.session.connection import following_moves
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.fuse.constants import InitFlag
@@ -311,17 +312,21 @@ class Passthrough:
             self._core.updates.later(inode)
         session.end(op, dirty=is_later)
 
+    @following_moves
+    async def _tell_closed(self, ino: int, lent: Lent) -> None:
+        core = self._core
+        session = core.session_of(ino)
+        # Of a file that a process before us has lent we may know nothing yet.
+        inode = await core.grants.acquire(session, ino, lent.request, Level.WRITE, "")
+        descriptor = await core.data_of(inode).striped.descriptor(write=False)
+        changed_ns = os.fstat(descriptor).st_mtime_ns
+        os.close(descriptor)
+        await self._tell(session, inode, changed_ns, lent)
+
     async def _tell_last(self, inode: Inode, lent: Lent) -> None:
         """Have others know what was stored by mappings after the last close."""
-        core = self._core
         try:
-            session = core.session_of(inode.ino)
-            # Of a file that a process before us has lent we may know nothing yet.
-            inode = await core.grants.acquire(session, inode.ino, lent.request, Level.WRITE, "")
-            descriptor = await core.data_of(inode).striped.descriptor(write=False)
-            changed_ns = os.fstat(descriptor).st_mtime_ns
-            os.close(descriptor)
-            await self._tell(session, inode, changed_ns, lent)
+            await self._tell_closed(inode.ino, lent)
         except XosError as error:
             log.info("what mappings stored in inode %x others may not see yet, unless it was removed: %s", inode.ino, error)
 

@@ -20,7 +20,7 @@ from xtreemos.fabric.rpc import Handler, NoSuchMethod, ServerCall
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.client.jobs.roll import Roll, job_of
 from xtreemos.xtreemfs.client.jobs.within import Within
-from xtreemos.xtreemfs.client.session.connection import DEADLINE_S
+from xtreemos.xtreemfs.client.session.connection import DEADLINE_S, following_moves
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.lease.locks_model import Lenders
@@ -129,10 +129,15 @@ class Heirs:
     ) -> T | None:
         """Call a file's MRC as the job's user. Return None if the file is gone, or the MRC is of an earlier release."""
         asker = Within(self._operations, call.params["uid"]).asker
-        try:
+
+        @following_moves
+        async def ask() -> T:
             session = self._client.session_of(ino)
             with self._client.delegations.holding(session, held):
                 return await session.call(asker, ino, method, make, kind, again=True)
+
+        try:
+            return await ask()
         except FuseError as error:
             if error.errno == errno.ESTALE or getattr(error.__cause__, "code", "") == NoSuchMethod.code:
                 return None

@@ -23,7 +23,9 @@ from xtreemos.xtreemfs.client.jobs.programs import is_viewer
 from xtreemos.xtreemfs.client.jobs.roll import job_of
 from xtreemos.xtreemfs.client.jobs.within import Within
 from xtreemos.xtreemfs.client.operations.table import Operations
+from xtreemos.xtreemfs.client.session.connection import following_moves
 from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.fuse.model import Request
 from xtreemos.xtreemfs.model import Use, volume_of
 
 _UNREADABLE: Final = OSError  # a process has ended, or its directory is stale
@@ -65,13 +67,18 @@ class Uses:
         found: p.UseRows = ()
         try:
             while batch := tuple(itertools.islice(inos, p.USES_MAX)):
-                session, make = self._client.session_of(batch[0]), functools.partial(p.FindUses, inos=batch, line=line)
-                await session.outbox.settled()
-                found += await session.call(asker, batch[0], "mrc.uses", make, p.UseRows, again=True)
+                found += await self._find_batch(asker, batch, line)
         except FuseError as error:
             if getattr(error.__cause__, "code", "") != NoSuchMethod.code:
                 why = os.strerror(error.errno)
                 raise Unreachable(f"the metadata server does not report which files are in use: {why}") from error
+        return found
+
+    @following_moves
+    async def _find_batch(self, asker: Request, batch: tuple[int, ...], line: str) -> p.UseRows:
+        session, make = self._client.session_of(batch[0]), functools.partial(p.FindUses, inos=batch, line=line)
+        await session.outbox.settled()
+        found: p.UseRows = await session.call(asker, batch[0], "mrc.uses", make, p.UseRows, again=True)
         return found
 
     async def _answer(self, mrc: str, call: ServerCall) -> p.UseRows:

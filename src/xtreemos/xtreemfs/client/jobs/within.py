@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Awaitable
 from typing import TYPE_CHECKING, Final
 
 from xtreemos.xtreemfs import protocol as p
+from xtreemos.xtreemfs.client.session.connection import following_moves
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.lease import holder_model as h
@@ -40,10 +41,12 @@ class Within:
 
     # ------------------------------------------------------------------------------------------------------------- names
 
+    @following_moves
     async def inode(self, ino: int) -> Inode:
         """Return an inode as it is now."""
         return await self._handles.fresh_inode(self.client.session_of(ino), ino, self.asker)
 
+    @following_moves
     async def named(self, folder: int, name: bytes) -> int:
         """Return the inode that a name stands for, 0 if none."""
         session, known = self.client.session_of(folder), self.client.inodes.get(folder)
@@ -55,6 +58,7 @@ class Within:
             session.note_readable(folder)
         return self.client.grants.take(session, looked.entry, asked_at).ino if looked.entry is not None else 0
 
+    @following_moves
     async def link_of(self, inode: Inode) -> bytes:
         """Return the target of a symbolic link; b"" for all else."""
         if not stat.S_ISLNK(inode.mode):
@@ -82,6 +86,7 @@ class Within:
                 raise
             return None
 
+    @following_moves
     async def _search(self, folder: int) -> Name:
         """Find a folder's name in the one above."""
         above, after = await self.named(folder, b".."), 0
@@ -95,6 +100,7 @@ class Within:
                 raise FuseError(errno.ENOENT)
             after = page.entries[-1].cookie
 
+    @following_moves
     async def attribute(self, ino: int, name: bytes, default: bytes) -> bytes:
         """Return an extended attribute, after setting it to `default` if it is missing. Concurrent callers get the same value."""
         session = self.client.session_of(ino)
@@ -123,12 +129,14 @@ class Within:
         finally:
             await self._chmod(inode.ino, mode)
 
+    @following_moves
     async def _chmod(self, ino: int, mode: int) -> None:
         answer = self._setattr(m.SetAttr(0, ino, self.asker.uid, self.asker.gid, 0, mode=mode))
         if isinstance(answer, Awaitable):
             await answer
         await self.client.session_of(ino).outbox.settled()
 
+    @following_moves
     async def may_read(self, inode: Inode) -> bool:
         """Ask the MRC, whatever is known here: a capability may be another user's."""
         try:
@@ -139,6 +147,7 @@ class Within:
             return False
         return True
 
+    @following_moves
     async def read(self, inode: Inode, at: int, length: int) -> bytes:
         """Return bytes of a file that the user `may_read`; fewer at its end."""
 
@@ -148,6 +157,7 @@ class Within:
 
         return await self._leases.relying(self.client.session_of(inode.ino), inode, inode.read_level, self.asker, work)
 
+    @following_moves
     async def fetch_stored(self, inode: Inode) -> None:
         """Get what programs have stored into a file by mappings."""
         session = self.client.session_of(inode.ino)
@@ -161,6 +171,7 @@ class Within:
             await self.client.passthrough.tell_stored(session, inode)
         await self._leases.relying(session, inode, inode.read_level, self.asker, work)
 
+    @following_moves
     async def sync(self, inode: Inode) -> None:
         """Bring what programs have written to the disks, unless the file is gone, or out of the user's reach.
 
@@ -191,6 +202,7 @@ class Within:
         if not inode.opened.openers:
             inode.opened.count(fh, 0, writes=True, stores=False, maps=False, uid=self.asker.uid)
 
+    @following_moves
     async def to_write(self, ino: int) -> Inode:
         """Return a file that is to be written. ESTALE: it was removed."""
         session, inode = self.client.session_of(ino), self.client.inodes.get(ino)
@@ -201,6 +213,7 @@ class Within:
         self._ask_for(inode, 0)
         return inode
 
+    @following_moves
     async def append(self, inode: Inode, data: bytes) -> int:
         """Add bytes to a file, in one piece also if others do; return where they are."""
         self.step_count += 1

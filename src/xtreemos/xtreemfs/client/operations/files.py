@@ -25,6 +25,7 @@ from xtreemos.xtreemfs.client.data.file import KEPT_BYTES, NO_ROOM, FileData, Pl
 from xtreemos.xtreemfs.client.operations.batches import Batches
 from xtreemos.xtreemfs.client.operations.handles import FileHandle, Handler, Handles, Leases, of_bytes
 from xtreemos.xtreemfs.client.operations.names import Names
+from xtreemos.xtreemfs.client.session.connection import following_moves
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.fuse import constants as c
 from xtreemos.xtreemfs.fuse import model as m
@@ -254,7 +255,7 @@ class Opening:
         if anonymous:
             inode = client.grants.take(session, made.entry, asked_at)
             if not made.entry.capability:
-                inode = await self.client.grants.acquire(session, inode.ino, q, Level.WRITE, "")
+                inode = await self._lease_made(inode.ino, q)
             client.data_of(inode)
             inode.note_sole(asked_at)
             return m.Created(client.answers.entry(session, inode), self._opened(session, inode, q))
@@ -267,9 +268,14 @@ class Opening:
         if made.entry.capability:
             inode.note_sole(asked_at)
         else:  # the answer is one that was asked for again: the lease is for the present asker
-            inode = await self.client.grants.acquire(session, inode.ino, q, Level.WRITE, "")
+            inode = await self._lease_made(inode.ino, q)
         opened = self._open_as(session, inode, q)
         return m.Created(entry, opened if isinstance(opened, m.Opened) else await opened)
+
+    @following_moves
+    async def _lease_made(self, ino: int, q: m.Create) -> Inode:
+        """The file exists by now, so its handler must not be repeated."""
+        return await self.client.grants.acquire(self.client.session_of(ino), ino, q, Level.WRITE, "")
 
     def release(self, q: m.Release) -> Awaitable[None] | None:
         handle = self.handles.files.pop(q.fh, None)
@@ -432,10 +438,11 @@ class Files:
                 session.cancel(op)
         return self._write_or_note(session, handle, inode, q)
 
+    @following_moves
     async def _write_or_note(self, session: Session, handle: FileHandle, inode: Inode, q: m.Write) -> int:
         """Remember a lack of space for the end of the writer's job."""
         try:
-            return await self._write_later(session, handle, inode, q)
+            return await self._write_later(session.successor(inode.ino), handle, inode, q)
         except FuseError as error:
             if error.errno in NO_ROOM and not q.write_flags & c.WRITE_CACHE:
                 self.client.stakes.refused(q.pid, inode.ino, error.errno)
@@ -551,8 +558,10 @@ class Files:
             await client.limits.wait_room(client.data_of(inode))
         return written
 
+    @following_moves
     async def _write_late(self, session: Session, inode: Inode, write: Callable[[h.Go], Awaitable[int]]) -> int:
         """Write mapped pages under the next lease. FuseError(EIO): an outage came between, and they would undo the work of others."""
+        session = session.successor(inode.ino)
         life, mtime_ns = session.life, inode.mtime_ns
 
         async def work(go: h.Go) -> int:

@@ -24,13 +24,13 @@ from xtreemos.xtreemfs.client.cache.probe import LOOKS
 from xtreemos.xtreemfs.client.data.dirty import Span
 from xtreemos.xtreemfs.client.data.file import Planner, truncate_all_or_none
 from xtreemos.xtreemfs.client.mount import Client
-from xtreemos.xtreemfs.client.session.connection import NONE
+from xtreemos.xtreemfs.client.session.connection import NONE, following_moves
 from xtreemos.xtreemfs.client.session.delegations import Place
 from xtreemos.xtreemfs.client.session.locks import Kind
 from xtreemos.xtreemfs.client.session.session import Op, Session, asked_as
 from xtreemos.xtreemfs.errors import LOST
 from xtreemos.xtreemfs.fuse import model as m
-from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.fuse.errors import ELSEWHERE, FuseError
 from xtreemos.xtreemfs.lease import holder_model as h
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, Level
 
@@ -135,18 +135,20 @@ class Handles:
             self.client.locks.note_heard(handle.inode.ino, handle.lock_owners)
             raise FuseError(errno.EIO)
 
+    @following_moves
     async def keeps_locks(self, session: Session, handle: FileHandle) -> None:
         """Return when it is certain that a file has lost no lock so far: to be awaited before success is told of what may have taken longer than a lease.
 
         FuseError: EIO, it has.
         """
+        session = session.successor(handle.inode.ino)
         if any(self.client.locks.has(session.mrc, handle.inode.ino, kind, owner) for kind, owner in handle.lock_owners):
-            await session.stand()
+            await session.stand(handle.inode.ino)
         self.check_locks(handle)
 
     async def unlock_all(self, session: Session, inode: Inode, owners: Iterable[tuple[Kind, int]]) -> None:
         """Give back every lock that these owners have in a file."""
-        book = self.client.locks
+        book, session = self.client.locks, session.successor(inode.ino)
         gone = set(owners)
         book.forgive(inode.ino, gone)
         unlocking = []
@@ -163,6 +165,9 @@ class Handles:
 
         try:
             await unlock()
+        except FuseError as error:
+            if error.errno != ELSEWHERE:  # else these locks were not brought to the volume's new MRC
+                raise
         except asyncio.CancelledError:
             if session.link.peer is not None:  # else the next connection claims only the locks in the book
                 self.client.start(unlock())

@@ -148,6 +148,7 @@ class Locks:
         try:
             await self._catch_up(session, handle, q)
         except (FuseError, asyncio.CancelledError):
+            session = session.successor(row.ino)
             self.client.locks.remove(session.mrc, row.ino, row.kind, row.owner, row.start, row.end)
             for one in had:
                 self.client.locks.add(session.mrc, one, q.fh)
@@ -217,7 +218,7 @@ class Locks:
             try:
                 await self._unlock(session, row)
             except (FuseError, asyncio.CancelledError):
-                for one in had:
+                for one in had if not session.link.has_left(row.ino) else ():  # else the volume has moved without this lock
                     book.add(session.mrc, one, fh)
                 raise
 
@@ -226,7 +227,7 @@ class Locks:
         await session.outbox.wait_told((row.ino,))
         is_shown = False
         while True:
-            await session.link.wait_up()
+            await session.link.wait_up(row.ino)
             peer = session.link.peer
             if peer is None:
                 continue
@@ -239,7 +240,9 @@ class Locks:
                 await asyncio.sleep(AGAIN_S)
                 continue
             try:
-                return bool(calls.answer_of(await call.result(), bool))
+                got = bool(calls.answer_of(await call.result(), bool))
+                session.link.require_here(row.ino)
+                return got
             except RemoteError as error:
                 if error.code == ActorUnknown.code and not is_shown:  # the MRC may have lost contact with the job manager
                     is_shown = True

@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import functools
 import itertools
 import logging
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar
 
 import msgspec
 
@@ -25,13 +26,15 @@ from xtreemos.fabric.rpc import ClientCall, NoConnection, NoSuchMethod, Peer, To
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.repeats import Repeats
 from xtreemos.xtreemfs import calls
-from xtreemos.xtreemfs.errors import ActorUnknown, errno_of
-from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.errors import ActorUnknown, VolumeMoving, errno_of
+from xtreemos.xtreemfs.fuse.errors import ELSEWHERE, FuseError
 from xtreemos.xtreemfs.fuse.slow import OVERDUE
+from xtreemos.xtreemfs.model import volume_of
 from xtreemos.xtreemfs.protocol import Once
 
 log = logging.getLogger(__name__)
 M = TypeVar("M")
+P = ParamSpec("P")
 Make = Callable[[Peer], msgspec.Struct | Awaitable[msgspec.Struct]]
 """Makes a message for a connection, at once if nothing has to be asked for that."""
 NONE = type(None)
@@ -160,6 +163,19 @@ class Done(NamedTuple):
     fds: list[int]
 
 
+class _Terms(NamedTuple):
+    """Arguments of `Link.call`."""
+
+    deadline_s: float
+    again: bool
+    thread: int
+    is_change: bool
+    ino: int
+
+
+_RAW = _Terms(math.inf, True, 0, False, 0)
+
+
 class Link:
     """Calls to one server. `greet` runs on each new connection before any call may use it.
 
@@ -211,6 +227,9 @@ class Link:
         """By method."""
         self.unknown: set[str] = set()
         """Methods that the server on this connection does not have, because it is of an earlier version."""
+        self.moved: dict[int, str] = {}
+        """Id of a volume or snapshot that has moved -> the metadata server that has it now, unless that is this one."""
+        self._redirected: asyncio.Future[None] | None = None
         self.failures = 0
         self._said = Repeats(again_s=60.0, most=100)  # what failed, in words; many files may wait for one server
 
@@ -229,6 +248,7 @@ class Link:
         again: bool = True,
         change: Change | None = None,
         thread: int = 0,
+        ino: int = 0,
     ) -> M:
         """Make one call.
 
@@ -240,16 +260,39 @@ class Link:
             again: ask again if the connection breaks before the answer; only right for what may be done twice, or
             change: whose number lets the server do it once. If the server postpones a change, the caller repeats it.
             thread: the caller on whose behalf it is made; see `postponed`.
+            ino: the inode that it is about, if the call has to follow its volume.
 
         Raises:
-            FuseError: the server's errno; ETIMEDOUT, no answer in time; EIO, the connection broke and it is not known what happened.
+            FuseError: the server's errno; ELSEWHERE, the volume has moved and nothing was done; ETIMEDOUT, no answer in time; EIO, the connection broke and it is not known what happened.
         """
 
         def send(peer: Peer, message: msgspec.Struct, *, uncertain: bool) -> ClientCall:
             return peer.open(method, calls.params(message, change.once(uncertain=uncertain) if change is not None else None))
 
-        done = await self._made(method, message, send, deadline_s=deadline_s, again=again, thread=thread, is_change=bool(change))
+        done = await self._made(method, message, send, _Terms(deadline_s, again, thread, bool(change), ino))
+        if self.moved and self.has_left(ino):  # the answer is older than the move, and so is all that it grants
+            raise FuseError(ELSEWHERE if again and change is None else errno.EIO)
         return self.checked(calls.answer_of(done.body, kind))
+
+    def redirect(self, volumes: Iterable[int], mrc: str | None) -> None:
+        """These volumes have moved to another metadata server, or (None) to this one."""
+        for volume in volumes:
+            if mrc is None:
+                self.moved.pop(volume, None)
+            else:
+                self.moved[volume] = mrc
+        if self._redirected is not None:
+            self._redirected.set_result(None)
+            self._redirected = None
+
+    def has_left(self, ino: int) -> bool:
+        """Tell whether an inode's volume has moved to another metadata server."""
+        return volume_of(ino) in self.moved
+
+    def require_here(self, ino: int) -> None:
+        """Raise FuseError(ELSEWHERE) if it has."""
+        if volume_of(ino) in self.moved:
+            raise FuseError(ELSEWHERE)
 
     def checked(self, answer: M) -> M:
         """Return an answer or an event of this server. FsError: it may not say that."""
@@ -295,46 +338,30 @@ class Link:
                 params["tail"] = True
             return peer.open(method, params, tail=tail, shown=shown)
 
-        return await self._made(method, lambda _peer: message(), send, deadline_s=math.inf, again=True, thread=0, is_change=False)
+        return await self._made(method, lambda _peer: message(), send, _RAW)
 
-    async def _made(
-        self,
-        method: str,
-        message: msgspec.Struct | Make,
-        send: Send,
-        *,
-        deadline_s: float,
-        again: bool,
-        thread: int,
-        is_change: bool,
-    ) -> Done:
+    async def _made(self, method: str, message: msgspec.Struct | Make, send: Send, terms: _Terms) -> Done:
         self._on_use()
         loop, key = asyncio.get_running_loop(), object()
         self._under_way[key] = loop.time()
         if self._watching is None and self._probe is not None:
             self._watching = loop.call_later(DOUBT_S, self._watch, self._probe)
         try:
-            return await self._make(method, message, send, deadline_s=deadline_s, again=again, thread=thread, is_change=is_change)
+            return await self._make(method, message, send, terms)
         finally:
             del self._under_way[key]
 
-    async def _make(
-        self,
-        method: str,
-        message: msgspec.Struct | Make,
-        send: Send,
-        *,
-        deadline_s: float,
-        again: bool,
-        thread: int,
-        is_change: bool,
-    ) -> Done:
+    async def _make(self, method: str, message: msgspec.Struct | Make, send: Send, terms: _Terms) -> Done:
+        deadline_s, again, thread, is_change, ino = terms
         loop = asyncio.get_running_loop()
         end = loop.time() + deadline_s
         self.calls[method] += 1
         shown = uncertain = False
         while True:
-            peer = self.peer or await self._connected(end)
+            follows = 0 if uncertain and is_change else ino  # only this server knows whether it has done the change
+            if self.moved:
+                self.require_here(follows)
+            peer = self.peer or await self._connected(end, follows)
             call: ClientCall | None = None
             try:
                 made = message if isinstance(message, msgspec.Struct) else message(peer)
@@ -347,6 +374,7 @@ class Link:
                 return Done(result, call.tail, call.fds)
             except RemoteError as error:
                 self.heard()
+                uncertain &= error.code != VolumeMoving.code
                 if error.code == ActorUnknown.code and self._forget_actors is not None and not shown:
                     shown = True
                     self._forget_actors()
@@ -424,9 +452,9 @@ class Link:
         self._on_use()
         return self.peer or await self._connected(asyncio.get_running_loop().time() + DEADLINE_S)
 
-    async def wait_up(self) -> None:
-        """Wait, as long as it takes, until the server was reached and greeted."""
-        await self._connected(float("inf"))
+    async def wait_up(self, ino: int = 0) -> None:
+        """Wait, as long as it takes, until the server was reached and greeted. FuseError(ELSEWHERE): the inode's volume has moved."""
+        await self._connected(float("inf"), ino)
 
     def drop(self) -> None:
         """End the connection; the next call makes a new one."""
@@ -481,17 +509,19 @@ class Link:
         if self._watching is not None:
             self._watching.cancel()
 
-    async def _connected(self, end: float) -> Peer:
+    async def _connected(self, end: float, ino: int = 0) -> Peer:
         while True:
+            self.require_here(ino)
             if self.peer is not None:
                 return self.peer
             if self._away and end != float("inf"):
                 end = min(end, max(self._away_since + DEADLINE_S, asyncio.get_running_loop().time() + AWAY_S))
             if self._is_closed or self._is_removed():
                 raise FuseError(errno.EHOSTUNREACH)
-            settling = self._connect()
+            self._redirected = self._redirected or asyncio.get_running_loop().create_future()
+            news = {self._connect(), self._redirected}
             try:
-                await patient(lambda: asyncio.wait({settling}), end)  # noqa: B023  # called before the loop goes on
+                await patient(functools.partial(asyncio.wait, news, return_when=asyncio.FIRST_COMPLETED), end)
             except TimeoutError:
                 self._failed(f"{self.label} cannot be reached")
                 raise FuseError(errno.ETIMEDOUT) from None
@@ -536,8 +566,8 @@ class Link:
 
 
 def is_busy(error: RemoteError) -> bool:
-    """Tell whether a server has done nothing, for too many calls of this mount wait there: ask again after `AGAIN_S`."""
-    return error.code in {"EAGAIN", TooManyCalls.code}
+    """Tell whether a server has done nothing, for too many calls of this mount wait there or the volume moves: ask again after `AGAIN_S`."""
+    return error.code in {"EAGAIN", TooManyCalls.code, VolumeMoving.code}
 
 
 def is_postponed(error: RemoteError) -> bool:
@@ -550,15 +580,39 @@ def is_session_over(error: RemoteError) -> bool:
     return error.code == "fs-session-over"
 
 
-async def asked(peer: Peer, method: str, message: msgspec.Struct) -> Any:
-    """Make a call on this very connection, again while the server is busy; return the answer's body. RemoteError, Unreachable."""
-    while True:
+async def asked(link: Link, peer: Peer, ino: int, method: str, message: msgspec.Struct) -> Any:
+    """Make a call about an inode on this very connection, again while the server is busy; return the answer's body.
+
+    Raises:
+        RemoteError, Unreachable: as the call. FuseError(ELSEWHERE): the inode's volume has moved.
+    """
+    while not link.has_left(ino):
         try:
-            return await peer.call(method, calls.params(message))
+            body = await peer.call(method, calls.params(message))
         except RemoteError as error:
             if not is_busy(error):
                 raise
-        await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(AGAIN_S)
+        else:
+            link.require_here(ino)
+            return body
+    raise FuseError(ELSEWHERE)
+
+
+def following_moves(work: Callable[P, Awaitable[M]]) -> Callable[P, Coroutine[Any, Any, M]]:
+    """Repeat a function when it has met a volume that moved. It must look its sessions up anew, and may be repeated up to any call of an MRC."""
+
+    @functools.wraps(work)
+    async def repeated(*args: P.args, **more: P.kwargs) -> M:
+        while True:
+            try:
+                return await work(*args, **more)
+            except FuseError as error:
+                if error.errno != ELSEWHERE:
+                    raise
+            await asyncio.sleep(0)
+
+    return repeated
 
 
 def _timeout_at(end: float) -> asyncio.Timeout:

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter, OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -24,6 +24,7 @@ from xtreemos.xtreemfs.client.session.locks import Kind, LockBook
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.fuse.model import Request
 from xtreemos.xtreemfs.lease.spans import Spans
+from xtreemos.xtreemfs.model import volume_of
 
 log = logging.getLogger(__name__)
 
@@ -121,7 +122,7 @@ class Delegations:
         if history is None or place in self._current or place in self._at_server or link.peer is None or DELEGATE in link.unknown:
             return
         is_due = history.repeats >= REPEATS and boot_clock_s() >= history.not_before_s and history.covers(row, locker)
-        if is_due and len(self._current) < DELEGATIONS_MAX and not self._is_full():
+        if is_due and not link.has_left(place.ino) and len(self._current) < DELEGATIONS_MAX and not self._is_full():
             one = self._current[place] = Delegation(link.peer, history)
             self._start(self._run(place, one, asker))
 
@@ -144,6 +145,11 @@ class Delegations:
     def holding(self, session: Session, rows: Iterable[p.LockRow]) -> contextlib.AbstractContextManager[None]:
         """As `at_server`, for a call that names locks which the mount holds."""
         return self.at_server(*{Place(session, row.ino, row.kind) for row in rows})
+
+    def return_all(self, session: Session, volumes: Collection[int]) -> None:
+        """End the delegations in volumes that have moved away from a session's MRC."""
+        for place in [place for place in self._current if place.session is session and volume_of(place.ino) in volumes]:
+            self._return(place)
 
     async def _run(self, place: Place, one: Delegation, asker: Request | None) -> None:
         """Request a delegation, and keep it until it is recalled or returned, or its connection ends."""

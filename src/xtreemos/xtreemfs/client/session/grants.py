@@ -14,6 +14,7 @@ from xtreemos.xtreemfs import protocol
 from xtreemos.xtreemfs.client.cache.attributes import Attributes
 from xtreemos.xtreemfs.client.cache.inodes import Inode, Inodes
 from xtreemos.xtreemfs.client.ledger import Ledger
+from xtreemos.xtreemfs.client.session.connection import following_moves
 from xtreemos.xtreemfs.client.session.session import Session, asker, granted
 from xtreemos.xtreemfs.client.session.strikes import Strikes
 from xtreemos.xtreemfs.client.session.updates import Updates
@@ -113,11 +114,12 @@ class Grants:
         with contextlib.suppress(FuseError):  # its volume was removed, and with it all leases
             self._session_of(inode.ino).feed(event)
 
+    @following_moves
     async def stand(self, inode: Attributes, *, refused: bool = False) -> None:
         session = self._session_of(inode.ino)
         if refused:
             await session.renew()
-        await session.stand()
+        await session.stand(inode.ino)
         await session.wait_unparked(inode.ino)
         epoch = session.holder.epoch(inode.ino)
         if inode.layout is None or inode.capability("w" if epoch else "r", epoch) is None:
@@ -126,6 +128,7 @@ class Grants:
             with contextlib.suppress(FuseError):  # the OSD then judges the old capability once more
                 await self.ask_anew(inode)
 
+    @following_moves
     async def ask_anew(self, inode: Attributes) -> None:
         """Also while the lease is being recalled: what it covers the MRC answers at once."""
         session = self._session_of(inode.ino)

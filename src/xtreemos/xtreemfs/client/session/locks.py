@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from typing import Literal
 
 from xtreemos.xtreemfs.client.ledger import Ledger
 from xtreemos.xtreemfs.lease.spans import Change, Spans
+from xtreemos.xtreemfs.model import volume_of
 from xtreemos.xtreemfs.protocol import LockRow
 
 Kind = Literal["p", "b"]
@@ -140,6 +142,15 @@ class LockBook:
             for span in spans
             if at == mrc
         )
+
+    def move(self, old: str, new: str, volumes: Collection[int]) -> list[LockRow]:
+        """These volumes have moved to another MRC; return their locks. The ledger names no MRC."""
+        moved = [row for row in self.rows(old) if volume_of(row.ino) in volumes]
+        for row in moved:
+            self._files.pop((old, row.ino, row.kind), None)
+            file = self._files.setdefault((new, row.ino, row.kind), Spans())
+            file.apply(file.adding((new, row.owner), (row.start, row.end, row.write, row.pid)))
+        return moved
 
     def rows_in(self, mrc: str, ino: int, kind: Kind) -> tuple[LockRow, ...]:
         """Return the locks of one kind in one file."""

@@ -7,7 +7,7 @@ import enum
 import errno
 import functools
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -28,6 +28,7 @@ from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.fuse.model import Request
 from xtreemos.xtreemfs.lease import holder_model as h
 from xtreemos.xtreemfs.lease.holder import Holder
+from xtreemos.xtreemfs.model import volume_of
 from xtreemos.xtreemfs.protocol import UPDATES_MAX, Executing, Update
 
 log = logging.getLogger(__name__)
@@ -74,6 +75,13 @@ class Executed:
             del self._uids[ino]
             if ino in self._told:
                 self._start(self._tell(ino))
+
+    def hand_over(self, volumes: Collection[int], other: Executed) -> None:
+        """These volumes have moved to the MRC of `other`, whose session is opened again."""
+        for ino in [ino for ino in self._uids if volume_of(ino) in volumes]:
+            self._told.discard(ino)
+            for fh, uid in self._uids.pop(ino).items():
+                other.begin(ino, fh, uid)
 
     def say_all(self) -> tuple[int, ...]:
         """Return what is told by opening the session: the MRC forgets what it was told before."""

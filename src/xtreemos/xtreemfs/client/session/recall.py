@@ -73,7 +73,7 @@ class Recall:
             method, message = "mrc.acquire", protocol.Acquire(who, ino, level, proof=inode.proof if inode.opened.handles else b"")
         else:
             method, message = "mrc.getattr", protocol.GetAttr(who, ino)  # type: ignore[assignment]  # one of two
-        grant = session.link.checked(calls.answer_of(await asked(peer, method, message), protocol.Grant))
+        grant = session.link.checked(calls.answer_of(await asked(session.link, peer, ino, method, message), protocol.Grant))
         inode = core.grants.note(session, grant, asked_at)
         if grant.level and inode.attr.is_file:
             inode.believe(True)  # it is held as soon as the holder hears of it, in this same step
@@ -262,6 +262,15 @@ class Recall:
 
     def locks(self, session: Session) -> tuple[protocol.LockRow, ...]:
         return self._core.locks.rows(session.mrc)
+
+    def moved_here(self, session: Session) -> tuple[tuple[int, int], ...]:
+        volumes = self._core.directory.state.volumes.values()
+        return tuple(
+            (row.id, row.move.step) for row in volumes if row.move is not None and row.mrc == session.mrc and not row.removed
+        )
+
+    def session_at(self, mrc: str) -> Session:
+        return self._core.session_at(mrc)
 
     def park(self, session: Session, ino: int) -> bool:
         return self._parking.park(session, ino)

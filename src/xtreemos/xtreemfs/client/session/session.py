@@ -44,12 +44,12 @@ from xtreemos.xtreemfs.client.session.outbox import Executed, Outbox
 from xtreemos.xtreemfs.client.session.pacing import Paced
 from xtreemos.xtreemfs.errors import ActorUnknown
 from xtreemos.xtreemfs.filetimes import MrcClock
-from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.fuse.errors import ELSEWHERE, FuseError
 from xtreemos.xtreemfs.fuse.model import Request, Write
 from xtreemos.xtreemfs.lease import holder_model as h
 from xtreemos.xtreemfs.lease.holder import Holder
 from xtreemos.xtreemfs.lease.model import REOPEN_S, Claim
-from xtreemos.xtreemfs.model import Attr, Level
+from xtreemos.xtreemfs.model import Attr, Level, volume_of
 
 T = TypeVar("T")
 ANSWER_S = 5.0  # a connection on which a renewal is not answered for so long is given up
@@ -190,6 +190,12 @@ class Caches(Protocol):
     def locks(self, session: Session) -> tuple[protocol.LockRow, ...]:
         """Return all file locks held through this session."""
 
+    def moved_here(self, session: Session) -> tuple[tuple[int, int], ...]:
+        """Return `OpenSession.moves`."""
+
+    def session_at(self, mrc: str) -> Session:
+        """Return the mount's session with another MRC."""
+
     def forget_later(self, session: Session, seq: int) -> bool:
         """The MRC's last change was `seq`. If later ones are known here its store was put back from a copy: forget all of it, and return True."""
 
@@ -300,11 +306,27 @@ class Session:
         """Ask for the names of owners and groups that are not known yet."""
         await identity.learn(self, {number for attr in attrs for number in self.principals.missing(attr.uid, attr.gid)})
 
-    async def stand(self) -> None:
-        """Wait until it is certain again what is ours: leases and locks."""
+    async def stand(self, ino: int = 0) -> None:
+        """Wait until it is certain again what is ours: leases and locks. FuseError(ELSEWHERE): the inode's volume has moved."""
         self.note_use()
-        while not self.valid_ns():
+        while not (self.valid_ns() or self.link.has_left(ino)):
             await patient(self.heard.wait)
+        self.link.require_here(ino)
+
+    def successor(self, ino: int) -> Session:
+        """Return the session that has an inode now: another one if its volume has moved since the caller got this one."""
+        mrc = self.link.moved.get(volume_of(ino))
+        return self if mrc is None else self._caches.session_at(mrc)
+
+    def let_go(self, volumes: frozenset[int]) -> None:
+        """These volumes have moved: whoever waits for one of their inodes here has to ask the successor."""
+        self.feed(h.Departed(volumes))
+        self._tell_heard()
+
+    def reopen(self) -> None:
+        """Open the session on a new connection, which tells the MRC all that is held."""
+        self.link.begin_anew()
+        self.feed(h.Cut())
 
     async def wait_unparked(self, ino: int) -> None:
         """Wait until it is decided whether the evicted lease of an inode is resumed."""
@@ -329,6 +351,8 @@ class Session:
         """Begin an operation that relies on a lease: may be served if `go` is set already, else await `ready`. Always `end` it."""
         self.note_use()
         self._numbers += 1
+        if self.link.moved and self.link.has_left(ino):
+            return Op(self._numbers, ino, level, request, span, failed=ELSEWHERE)
         op = self.ops[self._numbers] = Op(self._numbers, ino, level, request, span)
         self.waiting.setdefault(ino, {})[op.number] = op
         self._paced.hurry(ino)
@@ -400,7 +424,7 @@ class Session:
         """
         if self.outbox.ahead.concerns(ino):
             await self.outbox.settled()
-        return await self.link.call(method, self._message(request, ino, make), kind, again=again, thread=_thread_of(request))
+        return await self.link.call(method, self._message(request, ino, make), kind, again=again, thread=_thread_of(request), ino=ino)
 
     async def tell(self, method: str, message: Make, kind: type[M]) -> M:
         """Make a call about files that this client writes; it may be made twice. Raises as `Link.call`."""
@@ -442,7 +466,7 @@ class Session:
             await asyncio.shield(self._change_over)
         change = self._changes.begin()
         try:
-            return await self.link.call(method, self._message(request, ino, make), kind, change=change, thread=_thread_of(request))
+            return await self.link.call(method, self._message(request, ino, make), kind, change=change, thread=_thread_of(request), ino=ino)
         finally:
             self._changes.end(change)
             if self._change_over is not None:
@@ -485,6 +509,10 @@ class Session:
 
     def feed(self, event: h.Event) -> None:
         """Tell the holder what happened and carry out what it says."""
+        if self.link.moved and isinstance(event, h.Granted | h.Pin | h.Opening | h.Through) and self.link.has_left(event.ino):
+            if not isinstance(event, h.Granted):  # from a handler that began before the volume moved
+                self.successor(event.ino).feed(event)
+            return
         self._events.append(event)
         if self._feeding:
             return
@@ -590,7 +618,7 @@ class Session:
         op = self.ops.get(fail.op)
         if op is None:
             return
-        op.failed = self._refused.get(op.ino, errno.EIO)
+        op.failed = ELSEWHERE if self.link.has_left(op.ino) else self._refused.get(op.ino, errno.EIO)
         self._leave_queue(op)
         if op.waiter is not None and not op.waiter.done():
             op.waiter.set_result(None)
@@ -636,6 +664,9 @@ class Session:
             self._refused.pop(effect.ino, None)
         except Unreachable:
             self._ask_again(peer, effect)
+        except FuseError as error:
+            if error.errno != ELSEWHERE:  # else its operations have failed already
+                raise
         else:
             self.feed(granted(grant, asked=True))
 
@@ -782,8 +813,9 @@ class Session:
         held = await send_ahead(peer, held_rows(opening.held, self._inodes), self.link.prolong_greeting)
         sent, locks, executed = now_s(), self._caches.locks(self), self.executed.say_all()
         message = protocol.OpenSession(
-            self.client, held, locks, self._former, self._anew, int(sent * 1000), executed, self._changes.life, since=True, copies=True
-        )
+            self.client, held, locks, self._former, self._anew, int(sent * 1000), executed, self._changes.life, since=True, copies=True,
+            moves=self._caches.moved_here(self),
+        )  # fmt: skip
         call = peer.open("mrc.session", calls.params(message))
         try:
             welcome = self.link.checked(await receive_welcome(call))

@@ -120,7 +120,7 @@ def _missing(seen: Picture, state: State, columns: Columns, volumes: Mapping[int
     held = columns.by_file("there", "lost") if seen.bare else {}
     for ino, inode in seen.inodes.items():
         row = seen.volumes.get(ino >> NUMBER_BITS)
-        if not inode.is_file or not (inode.size or ino in seen.bare) or (row is not None and row.state == "gone"):
+        if not inode.is_file or not (inode.size or ino in seen.bare) or (row is not None and not row.is_own):
             continue
         name = f"{path_of(ino, seen, volumes)} (inode {ino:x})"
         layout = state.cold(ino).layout
@@ -249,7 +249,7 @@ def _grown(seen: Picture, state: State, columns: Columns, volumes: Mapping[int, 
     for ino in sorted(_settled(seen, state) & {ino for _osd, ino, _column in lengths}):
         layout, size = state.cold(ino).layout, seen.inodes[ino].size
         row = seen.volumes.get(ino >> NUMBER_BITS)
-        if layout is None or (row is not None and row.state == "gone"):
+        if layout is None or (row is not None and not row.is_own):
             continue
         name = f"{path_of(ino, seen, volumes)} (inode {ino:x})"
         unsure = sorted(
@@ -302,7 +302,7 @@ def _strays(seen: Picture, state: State, columns: Columns, mrc: str, volumes: Ma
     for ino, held in files:
         osds = sorted({osd for rows in held.values() for osd, _row in rows})
         number, row = ino >> NUMBER_BITS, seen.volumes.get(ino >> NUMBER_BITS)
-        if ino in seen.inodes or ino in seen.past or not set(osds) - set(state.garbage(ino)) or (row is not None and row.state == "gone"):
+        if ino in seen.inodes or ino in seen.past or not set(osds) - set(state.garbage(ino)) or (row is not None and not row.is_own):
             continue  # (columns at places where the layout has none are passed over: a layout may have been changed)
         record = row.record if row is not None else volumes.get(number)
         if record is None:

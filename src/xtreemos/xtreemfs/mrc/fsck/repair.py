@@ -44,7 +44,7 @@ def find_volumes(seen: Picture, state: State, known: Mapping[int, VolumeRecord])
         yield Problem(f"volume {number} has no record here: it becomes {row.record.name}", put_volume(row))
     largest = _largest_numbers(seen.inodes, state)
     for number, row in seen.volumes.items():
-        if row.state == "gone":
+        if not row.is_own:
             continue
         name = row.record.name
         if state.volume_id(name) != number:
@@ -61,7 +61,7 @@ def find_volumes(seen: Picture, state: State, known: Mapping[int, VolumeRecord])
             yield Problem(
                 f"volume {name} would give inode numbers again", put(key, schema.pack64(min(used + NUMBERS_LEAP, _NUMBER - 1)))
             )
-    live = {row.record.name.encode() for row in seen.volumes.values() if row.state != "gone"}
+    live = {row.record.name.encode() for row in seen.volumes.values() if row.is_own or row.state == "sealed"}
     for key, _value in rows(state, schema.VOLUME_NAME):
         if key[1:] not in live:
             yield Problem(f"the name {key[1:]!r} stands for a volume that is not there", delete(key))
@@ -74,7 +74,7 @@ def find_volumes(seen: Picture, state: State, known: Mapping[int, VolumeRecord])
 def _free_name(seen: Picture, name: str) -> Iterator[Problem]:
     """Rename the volume that had a name when this store was copied: the directory has given it to another one since."""
     for number, row in seen.volumes.items():
-        if row.record.name == name and row.state != "gone":
+        if row.record.name == name and row.is_own:
             record = msgspec.structs.replace(row.record, name=f"recovered-{number}", kind="shared")
             seen.volumes[number] = msgspec.structs.replace(row, record=record, state="new")  # the directory is to be told
             yield Problem(

@@ -59,7 +59,7 @@ def check(kv: Kv, known: Mapping[int, VolumeRecord] = NOTHING_KNOWN) -> list[Pro
     kv, problems = sift(kv)
     seen, state = look(kv), State(kv, 0)
     problems += find_volumes(seen, state, known)
-    going = {number for number, row in seen.volumes.items() if row.state == "gone"}
+    going = {number for number, row in seen.volumes.items() if not row.is_own}
     for rule in (
         find_counts,
         find_principals,
@@ -76,9 +76,14 @@ def check(kv: Kv, known: Mapping[int, VolumeRecord] = NOTHING_KNOWN) -> list[Pro
         problems += rule(seen, state, going)
     if not problems:  # counters are derived from the rest: they are judged when that is sound
         problems = list(_usage(seen, state, going))
-    if not problems and placements.is_current(kv) and not placements.is_right(kv):
+    if not problems and not _partial(seen) and placements.is_current(kv) and not placements.is_right(kv):
         problems = [Problem("the index of files by machine is wrong: it is built again", lambda mended: placements.invalidate(mended.kv))]
     return problems
+
+
+def _partial(seen: Picture) -> set[int]:
+    """Return the volumes that are moving in or out: any of their rows may be missing."""
+    return {number for number, row in seen.volumes.items() if row.state in ("arriving", "left")}
 
 
 def repair(kv: Kv, tell: Callable[[str], None], known: Mapping[int, VolumeRecord] = NOTHING_KNOWN) -> int:
@@ -308,6 +313,7 @@ def _sessions(_seen: Picture, state: State, _going: set[int]) -> Iterator[Proble
 def _snapshots(seen: Picture, state: State, going: set[int]) -> Iterator[Problem]:
     """Each snapshot is found by the id as which it is shown, its volume's record tells of it, and what is kept is kept for one."""
     there: set[tuple[int, int]] = set()
+    partial = _partial(seen)
     shown = {schema.unpack32(key[1:]): schema.unpack32(value) for key, value in rows(state, schema.SHOWN)}
     for key, _value in rows(state, schema.SNAPSHOTS):
         number, row = schema.unpack32(key[1:]), seen.volumes.get(schema.unpack32(key[1:]))
@@ -316,7 +322,7 @@ def _snapshots(seen: Picture, state: State, going: set[int]) -> Iterator[Problem
             continue
         found = past.of_volume(state.kv, number)
         there |= {(number, one.number) for one in found}
-        live = [one for one in found if not one.going]
+        live = [one for one in found if not one.going and number not in partial]
         for one in live:
             if shown.pop(one.id, None) != number:
                 yield Problem(f"snapshot {one.name} of volume {number} is not found by its id", put(schema.SHOWN + schema.pack32(one.id), key[1:]))
@@ -328,7 +334,7 @@ def _snapshots(seen: Picture, state: State, going: set[int]) -> Iterator[Problem
     for number in sorted(shown):
         yield Problem(f"volume id {number} stands for a snapshot that is not there", delete(schema.SHOWN + schema.pack32(number)))
     for key, _value in rows(state, schema.OLD):
-        if (schema.unpack32(key[1:5]), schema.unpack32(key[5:9])) not in there:
+        if (schema.unpack32(key[1:5]), schema.unpack32(key[5:9])) not in there and schema.unpack32(key[1:5]) not in partial:
             yield Problem(f"something of volume {schema.unpack32(key[1:5])} is kept for a snapshot that is not there", delete(key))
 
 

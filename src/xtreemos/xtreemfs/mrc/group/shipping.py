@@ -115,6 +115,8 @@ class Shipping:
         self._places: dict[str, Standby] = {}
         self._upgraded: set[str] = set()
         """Nodes that have said that they understand `schema.FORMAT`."""
+        self._knowing_moves: set[str] = set()
+        """The same for `schema.MOVES`."""
         self._recent: list[bytes] = []
         self._first = store.seq + 1
         """Number of the first of the recent commands, or the next one."""
@@ -151,6 +153,10 @@ class Shipping:
         """See `journal.Copies`."""
         return sorted({*self._readers, *self._machine.standbys} - self._upgraded)
 
+    def without_moves(self) -> list[str]:
+        """See `journal.Copies`."""
+        return sorted({*self._readers, *self._machine.standbys} - self._knowing_moves)
+
     def status(self) -> dict[str, object]:
         """For `mrc.status`."""
         return {"copies": self._machine.copies, "standbys": sorted(self._machine.standbys)}
@@ -163,7 +169,9 @@ class Shipping:
         if call.caller.kind != "local" and not (self._may_follow(call.caller) and call.caller.name == m.place.node):
             raise PermissionRefused("only core nodes keep copies of names, or the heads of a site for its own volumes")
         is_upgraded = schema.FORMAT.decode() in (m.format, m.newest)
-        if not is_upgraded and (m.format != schema.SHARED.decode() or self._store.is_newest):
+        knows_moves = schema.MOVES.decode() in m.later
+        is_too_old = not is_upgraded and (m.format != schema.SHARED.decode() or self._store.is_newest)
+        if is_too_old or (self._store.has_moves and not knows_moves):
             raise TryLater("the two metadata servers are of different versions", "upgrade both machines")
         if self._is_alone:
             raise TryLater("this server is about to be stopped for a repair, or its disk was full when it began", "follow again later")
@@ -175,6 +183,7 @@ class Shipping:
         reader = self._readers[m.place.node] = _Reader(call, m.place.node)
         self._places[m.place.node] = m.place
         (self._upgraded.add if is_upgraded else self._upgraded.discard)(m.place.node)
+        (self._knowing_moves.add if knows_moves else self._knowing_moves.discard)(m.place.node)
         try:
             reader.next = await self._lead(reader, verdict) + 1
             self._send_older(reader)

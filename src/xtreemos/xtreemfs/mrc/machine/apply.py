@@ -9,7 +9,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from xtreemos.xtreemfs.mrc.machine import ahead, attributes, copies, names, placements, quota, repairs, replies, schema, volumes
+from xtreemos.xtreemfs.mrc.machine import (
+    ahead,
+    attributes,
+    copies,
+    names,
+    placements,
+    quota,
+    repairs,
+    replies,
+    schema,
+    transfer,
+    volumes,
+)
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.kv import Kv, Overlay
 from xtreemos.xtreemfs.mrc.machine.past import keep
@@ -18,6 +30,7 @@ from xtreemos.xtreemfs.mrc.machine.state import Change, State
 
 _HANDLERS: Final[dict[type[do.Command], Callable[[State, Any], Any]]] = {
     **SNAPSHOTS,
+    **transfer.HANDLERS,
     do.Create: names.create,
     do.Link: names.link,
     do.Unlink: names.unlink,
@@ -85,7 +98,12 @@ def apply(kv: Kv, seq: int, command: do.Command, *, again: bool = False) -> Outc
         result = _HANDLERS[type(command)](state, command)
     overlay.put(schema.SEQ, schema.pack64(seq))
     if do.needs_newest(command):
-        overlay.put(schema.FORMAT_KEY, schema.FORMAT)
+        if do.is_of_move(command):
+            overlay.put(schema.FORMAT_KEY, schema.MOVES)
+            placements.follow(kv, (), seq, overlay.flush)
+            return Outcome(result, [])
+        if kv.get(schema.FORMAT_KEY) != schema.MOVES:
+            overlay.put(schema.FORMAT_KEY, schema.FORMAT)
 
     def write() -> None:
         if not isinstance(command, do.Purge):  # it deletes files only after the last snapshot, which `kv` may still show

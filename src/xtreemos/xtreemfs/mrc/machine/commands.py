@@ -12,7 +12,7 @@ import msgspec
 
 from xtreemos.xtreemfs.model import Account, Layout, Share, VolumeRecord
 from xtreemos.xtreemfs.mrc.machine.lockmarks import Marks
-from xtreemos.xtreemfs.mrc.machine.model import Absence, Cred
+from xtreemos.xtreemfs.mrc.machine.model import Absence, Cred, Volume
 
 
 class Command(msgspec.Struct, frozen=True, array_like=True):
@@ -166,6 +166,7 @@ class OpenSession(Command, frozen=True, array_like=True, tag=12):
     now_s: int
     keeps_answers: bool = False
     """The same process is back after an expiry. Standbys of release 0.3 forget the answers all the same, so `Once` names the newest life."""
+    follows_moves: bool = False
 
 
 class CloseSession(Command, frozen=True, array_like=True, tag=13):
@@ -436,6 +437,31 @@ class SetReaders(Command, frozen=True, array_like=True, tag=53):
     readers: tuple[str, ...]
 
 
+class SetVolume(Command, frozen=True, array_like=True, tag=54):
+    """Write the row of a volume that moves. Its name and the ids of its snapshots are found only while it is live or sealed."""
+
+    row: Volume
+
+
+class PutRows(Command, frozen=True, array_like=True, tag=55):
+    """Store rows of an arriving volume; None deletes one."""
+
+    volume: int
+    rows: tuple[tuple[bytes, bytes | None], ...]
+
+
+class DropRows(Command, frozen=True, array_like=True, tag=56):
+    """Delete some rows of a volume that has left. Its objects stay."""
+
+    volume: int
+    keys: int
+
+
+def is_of_move(command: Command) -> bool:
+    """Tell whether a command needs the format `schema.MOVES`."""
+    return isinstance(command, SetVolume | PutRows | DropRows)
+
+
 SHARED_TAGS: Final = 38
 """Commands with tags up to this number belong to `schema.SHARED`."""
 
@@ -454,6 +480,7 @@ AnyCommand = (
     Create | Link | Unlink | Rename | SetAttr | Update | SetXattr | RemoveXattr | Free | Writer | WritersDone | OpenSession | CloseSession
     | Epochs | Principals | MakeVolume | VolumeTold | RemoveVolume | Purge | Deleted | SetQuota | Promise | Once | SetShare | Reserve | SetAhead | SetVerify | BackedUp | SetAccount | Ahead | Begin | Synced
     | Strike | SetCopies | Wish | Copied | Emptied | MakeSnapshot | DropSnapshot | Thin | SetNights | ReplaceKept | SetDisks | SetReaders
+    | SetVolume | PutRows | DropRows
 )  # fmt: skip
 
 encode = msgspec.msgpack.Encoder().encode

@@ -122,13 +122,35 @@ class Cred(msgspec.Struct, frozen=True, array_like=True):
         return gid == self.gid or gid in self.groups
 
 
+class Transit(msgspec.Struct, frozen=True, array_like=True):
+    """What a volume's row remembers of a move, until the volume is served again."""
+
+    step: int
+    """`Move.step` while the move runs."""
+    is_complete: bool = False
+    """This store has all rows of the volume."""
+    awaited: tuple[str, ...] = ()
+    """The sessions that have yet to bring their open files and locks."""
+    synced: tuple[tuple[str, str, int], ...] = ()
+    """As `commands.Synced.rows`, for this volume alone."""
+
+
 class Volume(msgspec.Struct, frozen=True, array_like=True):
-    """A volume of this MRC. `state`: new (DIR was not told yet), live, gone (its tree is being deleted)."""
+    """A volume of this MRC. `state`: new (DIR was not told yet), live, gone (its tree is being deleted).
+
+    During a move: sealed (it may be the target's by now), arriving (it may still be the source's), left (its rows are being dropped).
+    """
 
     record: VolumeRecord
-    state: Literal["new", "live", "gone"]
+    state: Literal["new", "live", "gone", "sealed", "arriving", "left"]
     quota_bytes: int = 0
     quota_files: int = 0
+    transit: Transit | None = None
+
+    @property
+    def is_own(self) -> bool:
+        """Whether it exists, and this server certainly answers for it and for its objects."""
+        return self.state in ("new", "live")
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -235,6 +257,8 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     first_life: int = 0
     """The answers of all lives from this one on are kept. 0: only those of `life`."""
     absence: Absence | None = None
+    follows_moves: bool = False
+    """Its client follows a volume to another server. Servers of release 0.3 drop this."""
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):

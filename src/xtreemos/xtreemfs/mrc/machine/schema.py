@@ -53,6 +53,8 @@ the log, and standbys of another format must not follow it."""
 SHARED: Final = b"xos-mrc-4"
 """The format of the last release. A store keeps it until its first command that needs `FORMAT` (`commands.needs_newest`), so that
 core nodes of both versions follow each other during an upgrade."""
+MOVES: Final = b"xos-mrc-6"
+"""Includes `FORMAT`. A store gets it with the first move of a volume (`commands.is_of_move`), which release 0.3 does not know."""
 OLDER: Final = {b"xos-mrc-1", b"xos-mrc-2", b"xos-mrc-3", SHARED}  # formats that we can go on with
 FORMATS: Final = b"xos-mrc-"  # of any version
 EVICTED: Final = "~"

@@ -76,7 +76,7 @@ def make_volume(state: State, c: do.MakeVolume) -> Volume:
 def live(state: State, volume: int) -> Volume:
     """Return a volume that is not withdrawn. FsError(ENOENT)."""
     row = state.find_volume(volume)
-    if row is None or row.state == "gone":
+    if row is None or not row.is_own:
         raise FsError(errno.ENOENT, "there is no such volume here")
     return row
 
@@ -254,7 +254,7 @@ def open_session(state: State, c: do.OpenSession) -> None:
     if before is None:
         state.end_session(c.client)
     first_life = 0 if before is None else before.first_life or before.life
-    state.put_session(Session(c.client, c.node, c.now_s, state.seq, first_life=first_life))
+    state.put_session(Session(c.client, c.node, c.now_s, state.seq, first_life=first_life, follows_moves=c.follows_moves))
 
 
 def close_session(state: State, c: do.CloseSession) -> None:

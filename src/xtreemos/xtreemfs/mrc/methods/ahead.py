@@ -278,11 +278,11 @@ class Making:
             step = msgspec.structs.replace(step, change=msgspec.structs.replace(step.change, written=None))
 
         def needs() -> tuple[Need, ...]:
-            return replay_needs(core.state, client, core.cred(call, step.who, top), step)
+            return replay_needs(core.state, client, core.cred_of_step(call, step.who, top), step)
 
         def execute(_allowed: Allowed) -> Plan:
             if needs():  # checked again, for other clients have reported their changes meanwhile
-                self._change(client, core.cred(call, step.who, top), step, done=False, is_last=True)
+                self._change(client, core.cred_of_step(call, step.who, top), step, done=False, is_last=True)
             return Plan((), lambda _given: None)
 
         core.leasing.require_live(core.leasing.client_of(call.peer))

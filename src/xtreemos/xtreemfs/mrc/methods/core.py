@@ -11,17 +11,20 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from struct import Struct
 from typing import Any, Final, TypeVar
 
+from msgspec.structs import replace
+
 from xtreemos.fabric.rpc import Peer, ServerCall
 from xtreemos.xtreemfs import calls, disks
 from xtreemos.xtreemfs.capability import Signer
 from xtreemos.xtreemfs.directory import Directory
-from xtreemos.xtreemfs.errors import FsError
+from xtreemos.xtreemfs.errors import FsError, VolumeMoving
 from xtreemos.xtreemfs.filetimes import CLOCK_SKEW_NS
 from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.lease.model import Given
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, NUMBER_BITS, Capability, Layout, Level, VolumeRecord, make_ino, volume_of
 from xtreemos.xtreemfs.mrc.actors import Actors
 from xtreemos.xtreemfs.mrc.automatic import opens_volume
+from xtreemos.xtreemfs.mrc.errors import ChangeUnknown
 from xtreemos.xtreemfs.mrc.evictions import Evictions
 from xtreemos.xtreemfs.mrc.executed import Executed
 from xtreemos.xtreemfs.mrc.leases import Leasing
@@ -104,6 +107,7 @@ class Core:
         self._note = note
         self.volumes: dict[int, VolumeRecord] = {}
         """Volumes that are served, by id."""
+        self.moving = leasing.moving
         self._shown = past.Shown(journal.store.kv)
         self._pauses: dict[int, asyncio.Event] = {}
         """Volumes of which a snapshot is being made -> is set when that is done."""
@@ -151,6 +155,11 @@ class Core:
         store = self.journal.store
         return State(self._shown if self._shown.has_any else store.kv, store.seq)
 
+    @property
+    def raw_state(self) -> State:
+        """The rows as they are stored, for reading."""
+        return State(self.journal.store.kv, self.journal.store.seq)
+
     def node_of(self, call: ServerCall) -> str:
         """Return the node that a call comes from: as TLS proved, or our own for local callers."""
         return call.caller.name if call.caller.kind in ("node", "personal") else self._here
@@ -165,6 +174,38 @@ class Core:
         Numbers of inodes can be guessed. A user who may not search a volume's root gets no further, whatever the modes below allow, unless his node has
         the file open: a program can have it from another one.
         """
+        if self.moving.closing or volume_of(ino) not in self.volumes:
+            self._check_moving(call, ino)
+        return self.cred_of_step(call, who, ino)
+
+    def _check_moving(self, call: ServerCall, ino: int) -> None:
+        """Raise VolumeMoving, which promises that a change was not done. The holder of a file's lease is served, so that it can give it back."""
+        record = self.record_of(volume_of(ino))
+        if not (record.id in self.moving.closing if record is not None else self.has_moved(volume_of(ino))):
+            return
+        client = self.leasing.client_of(call.peer)
+        if self.answered(client, calls.once_of(call.params)) is not None:
+            if record is None:
+                raise ChangeUnknown("the change was done, but its volume has moved since", "look what is there")
+            return
+        held, inode = self.leasing.table.held(client, ino), self.state.find_inode(ino)
+        if record is None or inode is None or inode.is_dir or not (held.level or held.shared):
+            raise VolumeMoving
+
+    def has_moved(self, volume: int) -> bool:
+        """Tell whether a volume or snapshot is not served here because of a move."""
+        if self.record_of(volume) is not None:
+            return False
+        told = self.directory.state.volume_by_id(volume)
+        return volume in self.moving.closed or (told is not None and told.move is not None and (told.id in self.moving.closed or told.mrc != self.group))
+
+    def refuse_moved(self, volume: int) -> None:
+        """Raise VolumeMoving if a volume or snapshot is not served here because of a move."""
+        if self.has_moved(volume):
+            raise VolumeMoving
+
+    def cred_of_step(self, call: ServerCall, who: Who, ino: int) -> Cred:
+        """As `cred`, for a change that was made asynchronously: a move does not postpone it, since it can be done nowhere else."""
         cred = self.actors.cred(call.peer, who, ino)
         self.live(volume_of(ino))
         if self._is_closed():
@@ -211,7 +252,7 @@ class Core:
         actor = self.actors.get(call.peer, who)
         known = self.makers.find(client, volume, actor)
         if known is None or self._is_closed() or not self.actors.may_write(call.peer, actor, volume):
-            return self.cred(call, who, make_ino(volume, 1))
+            return self.cred_of_step(call, who, make_ino(volume, 1))
         self.live(volume)
         return known
 
@@ -222,19 +263,24 @@ class Core:
 
     def note_volume(self, row: Volume) -> None:
         """A volume was made, changed or withdrawn."""
-        self._shown.note(row.record)
+        self._shown.note(replace(row.record, snapshots=()) if row.state == "left" else row.record)
+        self.moving.closed.discard(row.record.id)
+        if row.is_own and row.transit is None:
+            self.volumes[row.record.id] = row.record
+            return
+        self.volumes.pop(row.record.id, None)
         if row.state == "gone":
-            self.volumes.pop(row.record.id, None)
             self._gone[row.record.id] = row
         else:
-            self.volumes[row.record.id] = row.record
+            self.moving.closed.add(row.record.id)
 
     def gone_volumes(self) -> list[Volume]:
         """Return withdrawn volumes that are not deleted yet."""
         return list(self._gone.values())
 
     def forget_volume(self, volume: int) -> None:
-        """Nothing is left of a withdrawn volume."""
+        """Nothing is left of a volume that was withdrawn, or has moved away."""
+        self.moving.closed.discard(volume)
         self._gone.pop(volume, None)
 
     # -- changing --------------------------------------------------------------------------------------------------------
@@ -374,7 +420,7 @@ class Core:
         moved = self._walks[walk] = set()
         try:
             for placement in filter(wanted, placements.scan(kv)):
-                yield from placements.all_files(kv, placement)
+                yield from itertools.takewhile(lambda ino: volume_of(ino) not in self.moving.closed, placements.all_files(kv, placement))
         finally:
             del self._walks[walk]
         yield from moved
@@ -515,6 +561,7 @@ class Core:
 
     def free(self, inos: tuple[int, ...]) -> None:
         """Delete those of these inodes that have no name, and that nobody has open (by an answer that was asked for again)."""
+        inos = tuple(ino for ino in inos if volume_of(ino) not in self.moving.closed)  # they are looked at when it is served again
         used = [ino for ino in inos if self.leasing.table.in_use(ino)]
         self.execute(do.Free(tuple(ino for ino in inos if ino not in used)))
         for ino in used:
@@ -648,6 +695,8 @@ class Core:
         self.evictions.keep_only(client, ())
         self.rights.pop(client, None)
         self._writable_at.pop(client, None)
+        self.moving.followers.pop(client, None)
+        self.moving.unreported.pop(client, None)
         self.takes_since.pop(client, None)
         self.takes_copies.pop(client, None)
         self.executed.forget(client)

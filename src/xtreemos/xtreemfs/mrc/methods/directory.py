@@ -13,6 +13,8 @@ from collections.abc import AsyncIterator
 from typing import Final
 from weakref import WeakValueDictionary
 
+from msgspec.structs import replace
+
 from xtreemos.errors import EXIT_UNREACHABLE, TryLater, XosError
 from xtreemos.xtreemfs.errors import FsError, Untold
 from xtreemos.xtreemfs.model import VolumeRecord
@@ -90,7 +92,7 @@ class Telling:
         """Make known to DIR what a volume is now; one after the other, or an older record could arrive last. Raises what DIR does: told again later."""
         async with self._turns.setdefault(volume, asyncio.Lock()):
             row = self._core.state.find_volume(volume)
-            if row is not None and row.state != "new":
+            if row is not None and row.state in ("live", "gone"):
                 await self._core.directory.put(row.record)
 
     async def all(self) -> None:
@@ -101,6 +103,10 @@ class Telling:
         known = self._core.directory.state.volumes
         for row in self._core.state.volumes():
             told = known.get(row.record.name)
+            if row.record.id in self._core.moving.closed:
+                continue
+            if told is not None:
+                told = replace(told, move=row.record.move)  # that field is the directory's own
             try:
                 if row.state == "live" and told is not None and told.id == row.record.id:
                     row = self._without_removed(row, told)  # noqa: PLW2901  # the same volume

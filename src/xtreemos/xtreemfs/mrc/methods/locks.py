@@ -13,12 +13,12 @@ from typing import Any
 
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.xtreemfs import protocol as p
-from xtreemos.xtreemfs.errors import FsError, HostileRequest
+from xtreemos.xtreemfs.errors import FsError, HostileRequest, VolumeMoving
 from xtreemos.xtreemfs.lease import locks
 from xtreemos.xtreemfs.lease.contention import Contention
 from xtreemos.xtreemfs.lease.locks_model import DELEGATE, NO_LENDERS, Lenders
 from xtreemos.xtreemfs.lease.model import RECALL_ANSWER_S
-from xtreemos.xtreemfs.model import FILE_BYTES_MAX
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, volume_of
 from xtreemos.xtreemfs.mrc.absences import Absences
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import lockmarks, rights
@@ -99,10 +99,16 @@ class Locking:
                     raise AssertionError(f"unknown effect {effect}")
         return lost
 
-    def _answer(self, request: int, answer: bool | FsError) -> None:
+    def postpone(self, volumes: Collection[int]) -> None:
+        """Have the requests that wait for locks in these volumes repeated, wherever the volumes are served next."""
+        for request in self.locks.waiting_in(volumes):
+            self.feed(locks.Cancel(request))
+            self._answer(request, VolumeMoving())
+
+    def _answer(self, request: int, answer: bool | FsError | VolumeMoving) -> None:
         future = self._waiting.pop(request, None)
         if future is not None and not future.done():
-            if isinstance(answer, FsError):
+            if not isinstance(answer, bool):
                 future.set_exception(answer)
             else:
                 future.set_result(answer)
@@ -133,6 +139,7 @@ class Locking:
         self._core.leasing.require_live(client)
         self._check(call, client, m.row, m.who)
         await self._recall(call, client, m.row)
+        self._core.refuse_moved(volume_of(m.row.ino))
         self._check_turn(client, m.row)
         request = next(self._requests)
         future = self._waiting[request] = asyncio.get_running_loop().create_future()
@@ -218,8 +225,9 @@ class Locking:
         self._lockable(call, client, m.ino, m.who)
         if not all(row.ino == m.ino and self.locks.holds(client, row) for row in m.rows):
             raise FsError(errno.ENOLCK, "the client does not hold these locks")
-        seq = self._core.journal.store.seq + 1
-        marks, ranges = lockmarks.after_checkpoint(self._marks_of(m.ino), m.rows, seq)
+        before = self._marks_of(m.ino)
+        seq = 1 + max((self._core.journal.store.seq, *(mark.newest for mark in before)))  # these may be of another server's log
+        marks, ranges = lockmarks.after_checkpoint(before, m.rows, seq)
         if ranges and not self._core.is_past(m.ino):
             self._core.execute(do.WritersDone((), (m.ino, marks)))
         return await self._core.leasing.ordered(p.MarkedLocks(m.ino, seq, ranges), call)

@@ -31,6 +31,7 @@ from xtreemos.xtreemfs.mrc.machine import rights as machine_rights
 from xtreemos.xtreemfs.mrc.machine import schema, views
 from xtreemos.xtreemfs.mrc.machine.model import READ, SEARCH, WRITE, Cred, Inode
 from xtreemos.xtreemfs.mrc.methods.core import Core
+from xtreemos.xtreemfs.mrc.moving.arrival import Arrivals
 from xtreemos.xtreemfs.protocol import Executing
 
 T = TypeVar("T")
@@ -63,8 +64,9 @@ class Opening:
         self,
         core: Core,
         audit: Audit,
-        reclaim: Callable[[str, tuple[p.LockRow, ...]], tuple[p.LockRow, ...]],
+        reclaim: Callable[[locks.Reclaim], tuple[p.LockRow, ...]],
         wait_known: Callable[[bytes], Awaitable[None]],
+        arrivals: Arrivals,
     ) -> None:
         """`wait_known`: returns when it can be judged whose a ticket is."""
         self._began_s = self._flushed_s = time.monotonic()
@@ -72,6 +74,7 @@ class Opening:
         self._audit = audit
         self._reclaim = reclaim
         self._wait_known = wait_known
+        self._arrivals = arrivals
         self.nodes = core.nodes
         self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         """Node -> its sessions are opened one after the other: what a client claims takes up to 30 MiB here until that is done."""
@@ -148,6 +151,7 @@ class Opening:
         if m.client not in self.nodes:
             self._make_way(node)
         self.nodes[m.client], core.takes_since[m.client], core.takes_copies[m.client] = node, m.since, m.copies
+        core.moving.followers[m.client] = m.moves is not None
         in_pieces = call.peer in self._claimed
         claimed = self._claimed.pop(call.peer, None) or _Claimed(node)
         async for rows in _in_steps(m.held):
@@ -158,14 +162,14 @@ class Opening:
         if m.anew:
             self._note_interrupted(m.client, claims)
         core.evictions.keep_only(m.client, claimed.there)
-        rights = core.rights.get(m.client, {})
-        pins = frozenset(row.ino for row in claims if row.pin and (row.ino in rights or core.evictions.writer_of(row.ino) == m.client))
         try:
             heard = (before := core.state.session(m.client)) is None or before.life == m.life
-            ended, opened = await core.leasing.attach(call, table.Open(m.client, claims, m.anew, heard, pins), m.sent_ms)
+            opening = table.Open(m.client, claims, m.anew, heard, self._believed_pins(m, claims))
+            ended, opened = await core.leasing.attach(call, opening, m.sent_ms)
         finally:
             del self._said[m.client]
         try:
+            self._arrivals.note_arrived(m.client, m.moves or ())
             lost = (*opened.lost, *claimed.gone)
             if in_pieces:
                 for start in range(0, len(lost), p.CLAIMS_PIECE):
@@ -178,6 +182,15 @@ class Opening:
             core.leasing.detach(call, m.client)
             raise
         return m.client, ended, [row for row in claims if row.level == Level.READ and row.epoch]
+
+    def _brought(self, m: p.OpenSession) -> frozenset[int]:
+        """Return the ids of the volumes and snapshots that have moved here, and wait for this client."""
+        return frozenset(number for row in self._arrivals.awaiting(m.client, m.moves or ()) for number in row.record.ids)
+
+    def _believed_pins(self, m: p.OpenSession, claims: Sequence[Claim]) -> frozenset[int]:
+        core, brought = self._core, self._brought(m)
+        rights, pins = core.rights.get(m.client, {}), (row.ino for row in claims if row.pin)
+        return frozenset(ino for ino in pins if ino in rights or core.evictions.writer_of(ino) == m.client or volume_of(ino) in brought)
 
     async def _recall_moved(self, claims: list[Claim]) -> None:
         """Recall the files whose replicas have changed while their client was away, or whose server died before its recall.
@@ -220,7 +233,7 @@ class Opening:
         executed = m.executed[:FILES_MAX]
         if m.anew:  # the unsent bytes have died with the process
             self._core.evictions.keep_only(client, ())
-        rows[:] = self._reclaim(client, tuple(rows))
+        rows[:] = self._reclaim(locks.Reclaim(client, tuple(rows), self._brought(m)))
         inodes = (self._core.state.find_inode(ino) for ino in executed if self._core.leasing.table.has(client, ino))
         self._core.executed.opened(
             client, (inode.ino for inode in inodes if inode is not None and inode.is_file and inode.mode & 0o111)

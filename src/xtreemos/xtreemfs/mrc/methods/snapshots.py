@@ -192,12 +192,17 @@ class Snapshots:
             except Exception:  # a store that is broken ends the process all the same: see `Journal`
                 log.exception("looking after snapshots failed; it is tried again")
 
+    def look_again(self, volume: int) -> None:
+        """A volume is served again after a move, and may have rows of removed snapshots."""
+        self._going.add(volume)
+
     async def _thin(self) -> None:
         """Delete what removed snapshots leave, for a part of this turn."""
         until_s, kv = time.monotonic() + THIN_S, self._core.journal.store.kv
         while self._going and time.monotonic() < until_s:
             volume = next(iter(self._going))
-            if not any(row.going for row in past.of_volume(kv, volume)) or self._core.execute(do.Thin(volume, THIN_KEYS)):
+            is_due = volume not in self._core.moving.closed and any(row.going for row in past.of_volume(kv, volume))
+            if not is_due or self._core.execute(do.Thin(volume, THIN_KEYS)):
                 self._going.discard(volume)
             await asyncio.sleep(0)
 

@@ -92,7 +92,7 @@ class Admin:
             raise VoClosing.of(self._core.vo, "volumes")
         if known is not None and not known.removed:
             raise FsError(errno.EEXIST, f"a volume {name} exists already")
-        is_exempt = m.kind == "shared" and self._ask_rules(call, actor, m)
+        is_exempt = m.kind == "shared" and self.ask_rules(call, actor, m)
         if m.temporary:
             self._check_temporary(actor.user, name, m.temporary)
         record = msgspec.structs.replace(
@@ -107,7 +107,7 @@ class Admin:
         gid = self._group(call, actor, m.group) if m.group else actor.cred.gid
         if site := self._site_for(m, actor.user):
             if m.kind == "home":
-                await self._assign_checkpoints(call, actor, for_checkpoints(m.who, actor.user), site)
+                await self.assign_checkpoints(call, actor, for_checkpoints(m.who, actor.user), site)
             return await self.assign(record, site, TopFolder(m.mode & 0o7777, m.group))
         row = self._core.execute(do.MakeVolume(record, m.mode & 0o7777, actor.cred.uid, gid, time.time_ns(), bool(m.group)))
         await self._core.leasing.ordered(None)
@@ -141,14 +141,14 @@ class Admin:
         await self._core.directory.put(record)
         return record
 
-    async def _assign_checkpoints(self, call: ServerCall, actor: Actor, m: p.MakeVolume, site: str) -> None:
+    async def assign_checkpoints(self, call: ServerCall, actor: Actor, m: p.MakeVolume, site: str) -> None:
         """Create the volume of checkpoints together with a home at a site: no core node may be there when it is first needed."""
         state = self._core.directory.state
         if state.closed_at or (m.name in state.volumes and not state.volumes[m.name].removed):
             return
         try:
             record = self.new_record(m.name, actor.user, m.kind, m.policy)
-            await self.assign(msgspec.structs.replace(record, private=self._ask_rules(call, actor, m)), site, TopFolder(m.mode, ""))
+            await self.assign(msgspec.structs.replace(record, private=self.ask_rules(call, actor, m)), site, TopFolder(m.mode, ""))
         except XosError as error:
             log.info("volume %s is created at its first use: %s", m.name, error)
 
@@ -185,7 +185,7 @@ class Admin:
             raise PermissionRefused("that takes a user of the VO", "log in first, from an account other than root")
         return actor
 
-    def _ask_rules(self, call: ServerCall, actor: Actor, m: p.MakeVolume) -> bool:
+    def ask_rules(self, call: ServerCall, actor: Actor, m: p.MakeVolume) -> bool:
         """Refuse a volume that the VO's rules do not allow, unless it is automatic; tell whether it needs that exemption."""
         core = self._core
         rules = core.directory.state.rules
@@ -288,7 +288,7 @@ class Admin:
 
     async def _give_up(self, call: ServerCall, m: p.RemoveVolume, lost: VolumeRecord) -> None:
         """Take a lost volume out of the directory, so that its name (and a user's home) can be made anew. If its server comes back, that deletes it: see `Telling.all`."""
-        self._check_owner(call, m.who, lost)
+        self.check_owner(call, m.who, lost)
         async with told_or(not_removed(m.name)):
             await self._core.directory.put(lost)
         try:
@@ -298,7 +298,10 @@ class Admin:
                 f"it is not known whether volume {m.name} is given up", "see `xos fs volumes` when most core nodes are back"
             ) from error
 
-    def _volume(self, name: str) -> Volume:
+    def volume(self, name: str) -> Volume:
+        """Return a volume that is served here. VolumeUnknown, VolumeLost, VolumeMoving."""
+        if (told := self._core.directory.state.volumes.get(name)) is not None and told.move is not None and not told.removed:
+            self._core.refuse_moved(told.id)
         number = self._core.state.volume_id(name)
         row = self._core.state.find_volume(number) if number is not None else None
         if row is None and (lost := self._lost(name)) is not None:
@@ -312,11 +315,12 @@ class Admin:
 
         A ticket with `--files` opens the files of a volume and not its settings or snapshots, unless the request is one `for_jobs`.
         """
-        row = self._volume(name)
-        self._check_owner(call, who, row.record, for_jobs=for_jobs)
+        row = self.volume(name)
+        self.check_owner(call, who, row.record, for_jobs=for_jobs)
         return row
 
-    def _check_owner(self, call: ServerCall, who: p.Who, record: VolumeRecord, *, for_jobs: bool = False) -> None:
+    def check_owner(self, call: ServerCall, who: p.Who, record: VolumeRecord, *, for_jobs: bool = False) -> None:
+        """Raise PermissionRefused unless the actor may manage a volume; see `owned`."""
         actor, name = self._core.actors.get(call.peer, who), record.name
         self._core.actors.require(call.peer, actor, name, "rw")
         if not (for_jobs or actor.is_admin or self._core.actors.scope(call.peer, actor) is None):
@@ -336,7 +340,7 @@ class Admin:
     async def volstat(self, call: ServerCall) -> p.Quotas:
         """Use and limits of a volume and its owners; a user who does not own it sees the volume and itself."""
         m = calls.message_of(call.params, p.VolumeStat)
-        row = self._volume(m.name)
+        row = self.volume(m.name)
         actor = self._core.actors.get(call.peer, m.who)
         self._core.actors.require(call.peer, actor, m.name)
         state, volume = self._core.state, row.record.id
@@ -367,7 +371,7 @@ class Admin:
         if first:  # its writers, and clients that make names asynchronously, go on without bound until they ask anew
             self._core.limited_since[row.record.id] = self._core.leasing.last_epoch
             await self._core.withdraw_all(row.record.id)
-        self._core.note_volume(self._volume(m.name))
+        self._core.note_volume(self.volume(m.name))
         await self._core.leasing.ordered(None)
         if owner < 0:
             async with told_or(Untold(f"the quota of volume {m.name} is set")):
@@ -396,7 +400,7 @@ class Admin:
     async def share(self, call: ServerCall) -> None:
         """Share a volume with another VO, or end that at once: for administrators."""
         m = calls.message_of(call.params, p.ShareVolume)
-        row, actor = self._volume(m.name), self._core.actors.get(call.peer, m.who)
+        row, actor = self.volume(m.name), self._core.actors.get(call.peer, m.who)
         if not actor.is_admin:
             self._audit(str(call.caller), call.method, f"{actor.user or 'nobody'} is no administrator")
             raise PermissionRefused("volumes are shared between VOs by administrators", "ask one of the VO that owns it")
@@ -461,13 +465,18 @@ class Admin:
         while row.record.id in self._core.volumes:
             changes = feed.after(number, store.durable)
             if changes.rows or changes.lost:
-                self._check_owner(call, m.who, row.record)  # his ticket may have ended or been withdrawn since
+                self.check_owner(call, m.who, row.record)  # his ticket may have ended or been withdrawn since
                 call.send_event(changes)
                 number = changes.rows[-1].number if changes.rows else max(number, feed.floor)
                 await call.peer.drain()
             else:
                 await feed.wait_more(number)
                 await self._core.leasing.ordered(None)
+        self._core.refuse_moved(row.record.id)
+
+    def end_events(self, volume: int) -> None:
+        """End the calls that follow a volume which has moved away."""
+        self._events.drop(volume)
 
     async def status(self, call: ServerCall) -> dict[str, Any]:
         """Counts, rates and log position, for the node's root and administrators."""

@@ -342,7 +342,8 @@ class Copier:
     async def _copy(self, file: File, lack: Lack, target: Replica, tries: int) -> None:
         """Copy a file to one target, from each source in turn until that succeeds. XosError."""
         core, sources, throttle = self._core, self._readable(file), self._transfers.throttle
-        record = core.volumes[file.inode.volume]
+        if (record := core.volumes.get(file.inode.volume)) is None:
+            raise Busy
         may_lose_past = tries >= PAST_TRIES and bool(lack.more) and len(sources) < wished(file.inode, record.policy)
         estimate = min(file.inode.size, file.inode.blocks * 512, STEP_BYTES)
         if any(row.digests for osd, row in core.state.struck(file.inode.ino).items() if osd in target.osds):
@@ -372,6 +373,8 @@ class Copier:
     def _is_stray(self, copy: Copy) -> bool:
         """Tell whether nothing records the bytes on the target of a failed copy, so that nothing else would ever remove them."""
         ino = copy.file.inode.ino
+        if self._core.has_moved(volume_of(ino)):  # its new server may have made the same replica
+            return False
         file = self.find(ino)
         held = file.layout.osds if file is not None else set()
         return not any(osd in held or self._core.state.is_struck(osd, ino) for osd in copy.target.osds)

@@ -16,6 +16,7 @@ import fcntl
 import logging
 import os
 import time
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -31,7 +32,7 @@ from xtreemos.xtreemfs.mrc.errors import ChangeUnknown, FolderInUse, StoreBroken
 from xtreemos.xtreemfs.mrc.fsck.rows import UNREADABLE, damaged_counts
 from xtreemos.xtreemfs.mrc.machine import apply, placements, schema
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine.kv import Kv, Row
+from xtreemos.xtreemfs.mrc.machine.kv import Kv, Overlay, Row
 from xtreemos.xtreemfs.mrc.machine.names import Moved
 from xtreemos.xtreemfs.mrc.store import log as logs
 from xtreemos.xtreemfs.mrc.store.disk import Disk, FolderDisk
@@ -139,8 +140,12 @@ AHEAD_AGAIN_RESERVES: Final = 5  # until there are so many again: free space goe
 SPACE_CHECK_COMMANDS: Final = 256  # between looks at the free space; a command writes some KiB at most, xattrs aside
 SHORT_COMMIT_COMMANDS: Final = 128
 """Between commits when there is less than the reserve: one needs room for every page changed since the last, and LMDB's file has a little (`lmdbroom`)."""
-_GROWING: Final = (do.Create, do.Link, do.SetXattr, do.MakeVolume, do.Principals)
+_GROWING: Final = (do.Create, do.Link, do.SetXattr, do.MakeVolume, do.Principals, do.PutRows)
 """All else goes on to the last byte: removing makes room, and without noting who has what nobody could be taken anything, or be fenced."""
+
+
+Watch = Callable[[do.Command, Iterable[bytes]], None]
+"""Is called with a command and the keys that it changes; refuses the command by raising FsError."""
 
 
 class Base(Kv, Protocol):
@@ -257,6 +262,7 @@ class Store:
         self._base = base
         self._disk = disk
         self.reserve_bytes = reserve_bytes
+        self._watch: Watch | None = None
         self._node = node
         """The machine of the disk, for refusals."""
         self.has_plenty = True
@@ -313,7 +319,16 @@ class Store:
     @property
     def is_newest(self) -> bool:
         """Whether the store has commands that servers of the format `schema.SHARED` do not understand."""
-        return self.kv.get(schema.FORMAT_KEY) == schema.FORMAT
+        return self.kv.get(schema.FORMAT_KEY) in (schema.FORMAT, schema.MOVES)
+
+    @property
+    def has_moves(self) -> bool:
+        """Whether the store has commands that only servers of the format `schema.MOVES` understand."""
+        return self.kv.get(schema.FORMAT_KEY) == schema.MOVES
+
+    def watch_by(self, watch: Watch | None) -> None:
+        """Show each command to `watch` before it takes effect; None ends that."""
+        self._watch = watch
 
     def execute(self, command: do.Command) -> apply.Outcome:
         """Apply a command and append it to the log.
@@ -326,8 +341,14 @@ class Store:
         if len(payload) > logs.RECORD_BYTES_MAX:
             raise FsError(errno.E2BIG, "that is too much for one change")
         self._check_room(command, len(payload))
-        is_first = do.needs_newest(command) and not self.is_newest
-        outcome = apply.apply(self.kv, self.seq + 1, command)
+        is_first = do.needs_newest(command) and not (self.has_moves if do.is_of_move(command) else self.is_newest)
+        if self._watch is None:
+            outcome = apply.apply(self.kv, self.seq + 1, command)
+        else:
+            staged = Overlay(self.kv)
+            outcome = apply.apply(staged, self.seq + 1, command)
+            self._watch(command, staged.changed())
+            staged.flush()
         self.seq = self._log.append(payload)
         if is_first:  # an older program must learn of the format before it reads the log
             self.commit()
@@ -463,13 +484,13 @@ class Lock:
 
 def check_format(folder: Path, held: bytes | None) -> None:
     """Raise NewerFormat or StoreBroken unless we can go on with a store that has this format; None: it is new."""
-    if held is None or held == schema.FORMAT or held in schema.OLDER:
+    if held is None or held in (schema.FORMAT, schema.MOVES) or held in schema.OLDER:
         return
     number = held.removeprefix(schema.FORMATS)
     if number != held and number.isdigit():
-        formats.refuse_newer(folder / "db", int(number), int(schema.FORMAT.removeprefix(schema.FORMATS)))
+        formats.refuse_newer(folder / "db", int(number), int(schema.MOVES.removeprefix(schema.FORMATS)))
     raise StoreBroken(
-        f"the store in {folder} has format {held!r}, this program knows {schema.FORMAT!r}", "use the version that wrote it last"
+        f"the store in {folder} has format {held!r}, this program knows {schema.MOVES!r}", "use the version that wrote it last"
     )
 
 
@@ -477,7 +498,7 @@ def adopt_format(folder: Path, base: Base) -> None:
     """Give a new store, or one of an older format, the format `schema.SHARED`. Raises as `check_format`."""
     held = base.get(schema.FORMAT_KEY)
     check_format(folder, held)
-    if held not in (schema.SHARED, schema.FORMAT):
+    if held not in (schema.SHARED, schema.FORMAT, schema.MOVES):
         base.put(schema.FORMAT_KEY, schema.SHARED)
         base.commit()
 

@@ -43,6 +43,9 @@ class Copies(Protocol):
     def outdated(self) -> list[str]:
         """Return the nodes among them that are not known to understand `schema.FORMAT`."""
 
+    def without_moves(self) -> list[str]:
+        """Return the nodes among them that are not known to understand `schema.MOVES`."""
+
 
 class Journal:
     """See the module. `on_broken` is called once with the error when the disk fails: the process must end then."""
@@ -74,6 +77,8 @@ class Journal:
             raise self._broken
         if do.needs_newest(command):
             self.require_newest()
+            if do.is_of_move(command):
+                self.require_moves()
         try:
             outcome = self.store.execute(command)
         except XosError as error:
@@ -88,6 +93,11 @@ class Journal:
         """Raise TryLater while a server follows this log that would not understand the commands of `schema.FORMAT`."""
         if self.copies is not None and not self.store.is_newest and (nodes := self.copies.outdated()):
             raise TryLater(f"core nodes of an older version keep this metadata: {', '.join(nodes)}", "upgrade all core nodes first")
+
+    def require_moves(self) -> None:
+        """Raise TryLater while a server follows this log that would not understand the commands of `schema.MOVES`."""
+        if self.copies is not None and not self.store.has_moves and (nodes := self.copies.without_moves()):
+            raise TryLater(f"nodes that cannot move volumes keep this metadata: {', '.join(nodes)}", "upgrade or start them first")
 
     @property
     def has_outdated_copies(self) -> bool:

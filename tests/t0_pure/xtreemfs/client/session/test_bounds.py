@@ -52,7 +52,7 @@ def test_no_message_of_a_returning_session_has_more_than_one_piece_of_claims(mon
     monkeypatch.setattr(calls, "params", sent.append)
 
     async def run():
-        other = MagicMock()
+        other = MagicMock(moved={})
         session = Session("n1", "c", other, other, other, Inodes(), other, other)
         session.link = other
         for ino in range(2, 2 * CLAIMS_PIECE + 3):

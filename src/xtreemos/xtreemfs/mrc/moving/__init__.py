@@ -1,0 +1,1 @@
+"""Moves a volume to the metadata server of another site while it is in use (docs/protocols/volume-moves.md)."""

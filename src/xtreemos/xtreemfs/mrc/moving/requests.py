@@ -1,0 +1,163 @@
+"""`mrc.movevol`, `mrc.canmove` and `mrc.movestate`: who may move a volume, the checks before a move begins, and its progress."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from typing import Final
+
+from msgspec.structs import replace
+
+from xtreemos.errors import NotFound, PermissionRefused, RemoteError, TryLater, Unreachable
+from xtreemos.fabric.rpc import Handler, NoSuchMethod, ServerCall
+from xtreemos.foundation import filescope
+from xtreemos.foundation.releases import Feature
+from xtreemos.vo.errors import VoClosing
+from xtreemos.vo.sites import CORE_SITE
+from xtreemos.xtreemfs import calls, disks, moves
+from xtreemos.xtreemfs import protocol as p
+from xtreemos.xtreemfs import protocol_moves as pm
+from xtreemos.xtreemfs.errors import MoveRefused, VolumeLost, VolumePending, VolumeUnknown
+from xtreemos.xtreemfs.model import Move, VolumeRecord
+from xtreemos.xtreemfs.mrc.actors import Actor, Audit, is_core
+from xtreemos.xtreemfs.mrc.automatic import for_checkpoints
+from xtreemos.xtreemfs.mrc.methods.core import Core
+from xtreemos.xtreemfs.mrc.methods.volumes import Admin
+from xtreemos.xtreemfs.mrc.moving.departure import LOOK_S, Departures, Dial
+
+ASK_S: Final = 5.0
+CHOICE_S: Final = 2.0
+
+
+class Requests:
+    """The methods; `handlers` is their table."""
+
+    def __init__(self, core: Core, admin: Admin, audit: Audit, departures: Departures, dial: Dial) -> None:
+        self._core, self._admin, self._audit, self._departures, self._dial = core, admin, audit, departures, dial
+
+    def handlers(self) -> dict[str, Handler]:
+        """Return method -> handler."""
+        return {"mrc.movevol": self._move, "mrc.canmove": self._can_move, "mrc.movestate": self._state}
+
+    def _record(self, name: str) -> VolumeRecord:
+        record = self._core.directory.state.volumes.get(name)
+        if record is None or record.removed:
+            raise VolumeUnknown(f"there is no volume {name[:64]!r}", "`xos fs volumes` lists them")
+        return record
+
+    def _refusal(self, call: ServerCall, why: str, hint: str = "") -> PermissionRefused:
+        self._audit(str(call.caller), call.method, why)
+        return PermissionRefused(why, hint)
+
+    async def _move(self, call: ServerCall) -> Move | None:
+        """For the owner and administrators. A job's ticket does not count, or any head that runs a job could take its owner's volumes."""
+        core, m = self._core, calls.message_of(call.params, pm.MoveVolume)
+        actor, record = core.actors.get(call.peer, m.who), self._record(m.name)
+        if core.site:
+            raise self._refusal(call, "volumes are moved through a core node", "see `xos fs site`")
+        self._admin.check_owner(call, m.who, record)
+        if actor.is_job:
+            raise self._refusal(call, "a job cannot move a volume", "do that where you are logged in")
+        running = record.running_move
+        if m.cancel and running is not None:
+            failure = f"{actor.user or 'root'} has cancelled it"
+            await core.directory.move(moves.Step("undo", record.name, record.id, replace(running, failure=failure)))
+        if m.cancel or (running is not None and running.site == m.site):
+            return running
+        if running is not None:
+            raise TryLater(f"volume {m.name} is moving to site {running.site or CORE_SITE}", "wait, or end that with --cancel")
+        if record.site == m.site:
+            return None
+        if record.kind == "home":
+            await self._wait_chosen(record.owner, m.site)
+        self._check_allowed(call, actor, record, m)
+        move = Move(record.move_step + 1, m.site, self._target(record, m.site), m.force)
+        asked = {record.mrc, move.mrc, *core.directory.state.mrcs_at("")}
+        await asyncio.gather(*(self._ask(mrc, pm.CanMove(m.name, m.site, m.force)) for mrc in sorted(asked)))
+        await core.directory.move(moves.Step("begin", record.name, record.id, move))
+        if record.kind == "home" and m.site and actor.user == record.owner:
+            await self._admin.assign_checkpoints(call, actor, for_checkpoints(m.who, actor.user), m.site)
+        return move
+
+    async def _wait_chosen(self, user: str, site: str) -> None:
+        """Wait briefly for the member's choice of a site, which may have been recorded at another core node just now."""
+        end_s = time.monotonic() + CHOICE_S
+        while self._core.directory.state.home_sites.get(user, "") != site and time.monotonic() < end_s:
+            await asyncio.sleep(LOOK_S)
+
+    def _check_allowed(self, call: ServerCall, actor: Actor, record: VolumeRecord, m: pm.MoveVolume) -> None:
+        """Apply the rules for creating such a volume at that site. The node that asks has no say about a home."""
+        state = self._core.directory.state
+        if state.closed_at:
+            raise VoClosing.of(self._core.vo, "volumes")
+        if record.pending is not None:
+            raise VolumePending(record.name, record.site)
+        if not state.is_served(record):
+            raise VolumeLost(record.name, record.mrc, record.site)
+        if record.temporary or record.policy.volatile:
+            raise MoveRefused(f"volume {record.name} is temporary or volatile, and stays where it is")
+        if any(not share.is_over(time.time()) for share in record.shares):  # the new server may not know the other VO
+            raise MoveRefused(f"volume {record.name} is shared with another VO", "end the sharing first; see `xos fs shares`")
+        follows_home = m.site == state.home_sites.get(record.owner, "")
+        if record.kind == "home" and not follows_home:
+            raise self._refusal(call, f"{record.owner} has not chosen that site for the home", "type `xos fs home --site SITE`")
+        if not (follows_home and filescope.follows_home(record.owner, record.name)):
+            self._admin.ask_rules(call, actor, p.MakeVolume(m.who, record.name, "shared", 0, site=m.site))
+
+    def _target(self, record: VolumeRecord, site: str) -> str:
+        """Return the metadata server that is to have a volume at a site."""
+        state = self._core.directory.state
+        if site and site not in state.heads:
+            raise NotFound(f"VO {self._core.vo} has no site {site[:64]} with heads", "see `xos site list`")
+        if not (servers := sorted(state.mrcs_at(site))):
+            raise TryLater(f"no head of site {site} runs a metadata server yet", "see `xos status` on a head")
+        there = replace(record, site=site)
+        if not state.osds.keys() - disks.zones_of(disks.rule_of(there, state), state.osds).closed:
+            raise MoveRefused(
+                f"no machine could store the files of volume {record.name} at site {site or CORE_SITE}",
+                f"let a node there give space, or choose others with `xos fs disks {record.name} QUERY`",
+            )
+        return servers[record.id % len(servers)]
+
+    async def _ask(self, mrc: str, m: pm.CanMove) -> None:
+        """All core nodes are asked, too: one of an earlier release would drop the move from the volume's record."""
+        if mrc == self._core.group:
+            self._check_own(m)
+            return
+        try:
+            async with asyncio.timeout(ASK_S):
+                with contextlib.closing(await self._dial(mrc)) as peer:
+                    await peer.call("mrc.canmove", calls.params(m))
+        except RemoteError as error:
+            if error.code != NoSuchMethod.code:
+                raise
+            raise MoveRefused(f"moving a volume needs release {Feature.VOLUME_MOVES.since} on {mrc}", "upgrade it") from error
+        except (Unreachable, TimeoutError) as error:
+            raise TryLater(f"the metadata server on {mrc} does not answer", "nothing has changed; try again") from error
+
+    async def _can_move(self, call: ServerCall) -> None:
+        """For core nodes."""
+        m = calls.message_of(call.params, pm.CanMove)
+        if not is_core(call.caller):
+            raise self._refusal(call, "only a core node prepares the move of a volume")
+        self._check_own(m)
+
+    def _check_own(self, m: pm.CanMove) -> None:
+        self._core.journal.require_moves()
+        if self._core.state.volume_id(m.name) is not None:
+            self._departures.check(self._admin.volume(m.name).record, m.site, force=m.force)
+
+    async def _state(self, call: ServerCall) -> pm.MoveState:
+        """For the owner and administrators."""
+        core, m = self._core, calls.message_of(call.params, pm.AskMove)
+        record = self._record(m.name)
+        self._admin.check_owner(call, m.who, record)
+        row, sending = core.state.find_volume(record.id), self._departures.sending.get(record.id)
+        if row is None or row.state not in ("new", "live", "sealed"):
+            return pm.MoveState("elsewhere")
+        if row.state == "sealed" or record.id in core.moving.closing:
+            return pm.MoveState("paused", sending.rows if sending is not None else 0)
+        if row.transit is not None:
+            return pm.MoveState("awaiting", len(row.transit.awaited))
+        return pm.MoveState("serving") if sending is None else pm.MoveState("copying", sending.rows)

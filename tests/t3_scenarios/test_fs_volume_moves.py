@@ -1,0 +1,298 @@
+"""A volume moves between a core node's metadata server and a head's, under real mounts, while processes are killed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import itertools
+import json
+import os
+import random
+import subprocess
+import sys
+import time
+
+import msgspec
+import pytest
+
+from instruments.fsgrid import USER, VO, FsGrid, Process, wait_for
+from kits import volume_work
+from kits.fsgrid import on_mounts
+from xtreemos.errors import RemoteError
+from xtreemos.fabric import rpc
+from xtreemos.xtreemfs import calls
+from xtreemos.xtreemfs import protocol as p
+from xtreemos.xtreemfs import protocol_moves as pm
+from xtreemos.xtreemfs.lease.model import RENEW_S
+from xtreemos.xtreemfs.model import VolumePolicy, VolumeRecord
+from xtreemos.xtreemfs.mrc.fsck import rules
+from xtreemos.xtreemfs.mrc.machine.state import State
+from xtreemos.xtreemfs.mrc.store.database import open_store
+from xtreemos.xtreemfs.protocol_snapshots import MakeSnapshot, RemoveSnapshot
+
+pytestmark = on_mounts(timeout_s=300)
+
+MRCS = {"": "n1", "a": "head"}
+WAIT_S = 90
+_numbers = itertools.count()
+
+
+class Sites(FsGrid):
+    """The core node n1, and the head of site `a`."""
+
+    def __init__(self):
+        super().__init__(osds=2, mounts=2, volume="", policy=VolumePolicy(disks="any", ahead=True))
+        words = ["--vo", VO, "--node", "head", "--site", "a", "--folder", str(self.folder / "mrc-head")]
+        words += ["--directory", str(self.directory), "--socket", str(self.folder / "mrc-head.socket")]
+        self.copies.append(Process(["xtreemos.xtreemfs.mrc", *words], self.folder / "mrc-head.log"))
+        self.servers = {"": self.mrc, "a": self.copies[0]}
+
+    def start(self):
+        self.directory.mkdir()
+        (self.directory / "heads.json").write_text(json.dumps({"a": ["head"]}))
+        self.servers["a"].start()
+        super().start()
+        wait_for((self.directory / "sitemrc.head.json").exists, "the head")
+        return self
+
+    def ask(self, site, method, message, user=USER):
+        async def call():
+            with contextlib.closing(await rpc.connect_unix(self.folder / f"mrc-{MRCS[site]}.socket")) as peer:
+                actor, *_more = await peer.call("mrc.act", calls.params(p.Act(f"local:{user}".encode())))
+                return await peer.call(method, calls.params(message(p.Who(actor))), timeout_s=30)
+
+        return asyncio.run(call())
+
+    def record(self, name):
+        return msgspec.json.decode((self.directory / f"volume.{name}.json").read_bytes(), type=VolumeRecord)
+
+    def begin(self, name, site, **more):
+        def is_begun():
+            try:
+                self.ask("", "mrc.movevol", lambda who: pm.MoveVolume(who, name, site, **more))
+            except (RemoteError, rpc.Unreachable) as error:
+                if not error.retry:
+                    raise
+                return False
+            return True
+
+        wait_for(is_begun, "the move to begin", WAIT_S)
+
+    def stage(self, name, site):
+        with contextlib.suppress(rpc.Unreachable):
+            return self.ask(site, "mrc.movestate", lambda who: pm.AskMove(who, name))[0]
+
+    def settle(self, name):
+        """Wait until the volume is served by exactly one server, and return its record."""
+
+        def is_settled():
+            record = self.record(name)
+            stages = {site: self.stage(name, site) for site in MRCS}
+            return not record.running_move and stages == {site: "serving" if site == record.site else "elsewhere" for site in MRCS}
+
+        wait_for(is_settled, "the end of the move", WAIT_S)
+        return self.record(name)
+
+    def move(self, name, site, **more):
+        self.begin(name, site, **more)
+        record = self.settle(name)
+        assert (record.site, record.mrc, record.move.failure) == (site, MRCS[site], "")
+
+
+@pytest.fixture(scope="module")
+def grid():
+    with Sites() as made:
+        yield made
+        for process in (*made.mounts, *made.servers.values()):
+            assert "Traceback" not in process.text(), process.text()[-4000:]
+        for mounted in made.mounts:
+            mounted.stop()
+        for site, server in made.servers.items():
+            server.stop()
+            with contextlib.closing(open_store(made.folder / f"mrc-{MRCS[site]}")) as store:
+                assert [problem.text for problem in rules.check(store.kv)] == []
+                assert all(row.record.site == site for row in State(store.kv, 0).volumes())
+
+
+@pytest.fixture
+def name(grid):
+    made = grid.make_volume(f"v{next(_numbers)}").name
+    for path in grid.paths:
+        wait_for((path / made).exists, "the volume")
+    return made
+
+
+@contextlib.contextmanager
+def working(grid, name):
+    """Have a program work in the volume on each mount. Yields a function that waits for their progress."""
+    folders = {f"w{at}": path / name for at, path in enumerate(grid.paths)}
+    words = [sys.executable, volume_work.__file__]
+    programs = {who: subprocess.Popen([*words, folder, who], stdout=subprocess.PIPE) for who, folder in folders.items()}
+    log = grid.paths[0] / name / "log"
+
+    def wait_progress():
+        def counts():
+            assert all(one.poll() is None for one in programs.values())
+            text = log.read_text() if log.exists() else ""
+            return [text.count(who) for who in programs]
+
+        before = counts()
+        wait_for(lambda: all(now > then + 3 for now, then in zip(counts(), before, strict=True)), "progress", WAIT_S)
+        for who, other in zip(programs, reversed(grid.paths), strict=True):
+            with (other / name / who / "held").open() as held, pytest.raises(BlockingIOError):
+                fcntl.flock(held, fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+    try:
+        wait_progress()
+        yield wait_progress
+        (grid.paths[0] / name / "stop").touch()
+        said = {who: json.loads(one.communicate(timeout=WAIT_S)[0]) for who, one in programs.items()}
+        print(said)
+        volume_work.check(grid.paths[1] / name, {who: row["rounds"] for who, row in said.items()})
+    finally:
+        for one in programs.values():
+            one.kill()
+            one.communicate()
+
+
+def picture(top):
+    """Return all that programs see of a tree."""
+    found = {}
+    for path in sorted(top.rglob("*")):
+        row = path.lstat()
+        content = path.readlink() if path.is_symlink() else path.read_bytes() if path.is_file() else None
+        xattrs = {key: os.getxattr(path, key) for key in os.listxattr(path, follow_symlinks=False)}
+        found[path.relative_to(top)] = (row.st_ino, row.st_mode, row.st_uid, row.st_nlink, row.st_mtime_ns, content, xattrs)
+    return found
+
+
+@pytest.mark.story
+@pytest.mark.integrity
+def test_a_volume_moves_whole_there_and_back_while_programs_write_and_lock(grid, name):
+    first, second = (path / name for path in grid.paths)
+    (first / "tree/deep").mkdir(parents=True)
+    for number in range(600):
+        (first / f"tree/deep/{number}").write_text(str(number))
+    os.setxattr(first / "tree/deep/1", "user.note", b"kept")
+    os.link(first / "tree/deep/2", first / "tree/hard")
+    (first / "tree/soft").symlink_to("deep/3")
+    grid.ask("", "mrc.snapshot", lambda who: MakeSnapshot(who, name, "before"))
+    (first / "tree/deep/4").unlink()
+    (first / "tree/deep/5").write_text("changed")
+    grid.ask("", "mrc.setquota", lambda who: p.SetQuota(who, name, "", 1 << 30, 1 << 20))
+    tree = picture(first / "tree")
+    with working(grid, name) as wait_progress:
+        for site in ("a", "", "a"):
+            grid.move(name, site)
+            wait_progress()
+            (second / "tree").chmod(mode := 0o750 + len(site))
+            assert (first / "tree").stat().st_mode & 0o777 == mode, "a mount takes the versions of the new server"
+    assert picture(second / "tree") == tree
+    assert [(second / f".snapshots/before/tree/deep/{number}").read_text() for number in (4, 5)] == ["4", "5"]
+    assert grid.ask("a", "mrc.volstat", lambda who: p.VolumeStat(who, name))[0][0][3:] == [1 << 30, 1 << 20]
+
+
+def _kill_during_moves(grid, name, victims, delays_s):
+    with working(grid, name) as wait_progress:
+        for victim, delay_s in zip(victims, delays_s, strict=True):
+            source = grid.record(name).site
+            target = "" if source else "a"
+            grid.begin(name, target)
+            while delay_s is None and grid.stage(name, source) != "paused" and grid.record(name).running_move:
+                pass  # the pause lasts for some tenths of a second
+            time.sleep(delay_s or 0)  # chooses the moment of the fault
+            server = grid.servers[source if victim == "source" else target]
+            server.kill()
+            server.start()
+            record = grid.settle(name)
+            print(victim, delay_s, record.move)
+            wait_progress()
+            if record.site != target:
+                grid.move(name, target)
+                wait_progress()
+
+
+@pytest.mark.integrity
+def test_a_move_finishes_or_is_undone_when_either_server_is_killed(grid, name):
+    _kill_during_moves(grid, name, ("source", "target"), (None, None))
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1200)
+def test_moves_survive_kills_at_any_moment(grid, name):
+    chance = random.Random(seed := int(os.environ.get("SEED", time.time())))
+    print(f"SEED={seed}")
+    _kill_during_moves(
+        grid, name, ["source", "source", "target", "target"] * 6, [chance.choice((None, chance.uniform(0, 0.7))) for _ in range(24)]
+    )
+
+
+def test_a_move_is_refused_while_a_mount_of_an_earlier_release_has_a_session(grid, name):
+    async def with_older_mount():
+        with contextlib.closing(await rpc.connect_unix(grid.mrc_socket)) as peer:
+            await peer.open("mrc.session", calls.params(p.OpenSession("0" * 32))).receive()
+            with pytest.raises(RemoteError, match=r"needs release 0\.4 on these nodes: n1"):
+                await asyncio.to_thread(grid.begin, name, "a")
+            await peer.call("mrc.bye", calls.params(p.Bye("0" * 32)))
+
+    asyncio.run(with_older_mount())
+    assert grid.record(name).move is None
+
+
+def test_a_move_is_refused_during_a_backup_and_undone_when_it_is_cancelled(grid, name):
+    grid.ask("", "mrc.snapshot", lambda who: MakeSnapshot(who, name, "xos-backup-n1"))
+    with pytest.raises(RemoteError, match=f"a backup of volume {name} is under way"):
+        grid.begin(name, "a")
+    assert grid.record(name).move is None
+    grid.ask("", "mrc.rmsnapshot", lambda who: RemoveSnapshot(who, name, "xos-backup-n1"))
+    (grid.paths[0] / name / "f").write_text("unsent")
+    grid.mounts[0].pause()  # it cannot give its lease back
+    try:
+        grid.begin(name, "a")
+        wait_for(lambda: grid.stage(name, "") == "paused", "the pause")
+        grid.begin(name, "", cancel=True)
+    finally:
+        grid.mounts[0].resume()
+    record = grid.settle(name)
+    assert (record.site, record.move.failure) == ("", f"{USER} has cancelled it")
+    assert (grid.paths[1] / name / "f").read_text() == "unsent"
+
+
+@pytest.mark.soak
+def test_a_node_that_is_unreachable_keeps_its_locks_unless_the_move_is_forced(grid, name):
+    with (grid.paths[0] / name / "f").open("wb", buffering=0) as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        file.write(b"synced")
+        os.fsync(file.fileno())
+        opened_s = time.monotonic()
+        # Both mounts count as one node here, and a session that is opened just now would make the silent one seem dead.
+        wait_for(lambda: time.monotonic() > opened_s + 2 * RENEW_S + 1, "the sessions to age")
+        grid.mounts[0].pause()
+        try:
+            grid.begin(name, "a")
+            assert "are unreachable, and may have unsent changes" in grid.settle(name).move.failure
+            grid.move(name, "a", force=True)
+            with (grid.paths[1] / name / "f").open("a") as other:
+                fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                other.write(", later")
+        finally:
+            grid.mounts[0].resume()
+        wait_for(lambda: (grid.paths[0] / name / "f").read_text() == "synced, later", "the other's bytes")
+        with pytest.raises(OSError, match="Input/output"):
+            file.write(b"without the lock")
+        with contextlib.suppress(OSError):  # the close reports the lost lock, too
+            file.close()
+
+
+def test_only_the_owner_moves_a_volume_and_a_head_neither_begins_a_move_nor_takes_rows_without_one(grid, name):
+    for site, method, message, user in (
+        ("", "mrc.movevol", lambda who: pm.MoveVolume(who, name, "a"), "mallory"),
+        ("a", "mrc.movevol", lambda who: pm.MoveVolume(who, name, "a"), USER),
+        ("a", "mrc.movein", lambda _who: pm.BeginTransfer(name, 0), USER),
+        ("", "mrc.moverows", lambda _who: pm.TransferRows(grid.record(name).id, ()), USER),
+    ):
+        with pytest.raises(RemoteError) as refusal:
+            grid.ask(site, method, message, user)
+        assert refusal.value.code == ("refused" if method == "mrc.movevol" else "volume-move-refused")
+    assert grid.record(name).move is None
