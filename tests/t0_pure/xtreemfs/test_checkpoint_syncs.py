@@ -14,6 +14,7 @@ from xtreemos.node.moves import threads
 from xtreemos.xtreemfs.client.cache.inodes import Opened
 from xtreemos.xtreemfs.client.jobs.syncing import AT_ONCE_MAX, Syncing, unless_stalled
 from xtreemos.xtreemfs.client.jobs.within import Within
+from xtreemos.xtreemfs.client.session.outbox import Outbox
 from xtreemos.xtreemfs.fuse.errors import FuseError
 
 
@@ -26,7 +27,9 @@ class Files:
             sessions={},
             identities=Fake(name_of=lambda _kind, _uid: "alice"),
             directory=Fake(state=Fake(volume_by_id=lambda _id: home)),
-            inodes=[Fake(ino=ino, data=Fake(is_unsynced=True), attr=Fake(nlink=1), changed=0) for ino in range(count)],
+            inodes=[
+                Fake(ino=ino, data=Fake(is_unsynced=True), attr=Fake(nlink=1), changed=0, opened=Opened()) for ino in range(count)
+            ],
         )
         self.asker = Fake(uid=7001)
         self.step_count = self.under_way = self.most = 0
@@ -47,6 +50,21 @@ def test_the_checkpoints_of_a_user_sync_few_files_at_a_time_and_leave_none_for_t
         assert await syncing.sync(files) == 0
 
     asyncio.run(scene())
+
+
+def test_a_checkpoint_does_not_wait_for_the_changes_of_other_users(monkeypatch):
+    def session(*uids):
+        return Fake(outbox=Fake(ahead=[Fake(what=Fake(request=Fake(uid=uid))) for uid in uids]))
+
+    files = Files(4)
+    files.client.sessions = {"core": session(7002), "lyon": session(7002, 7001)}
+    for inode, writers in zip(files.client.inodes, [(7002,), (7001,), (7001, 7002), ()], strict=True):
+        for uid in writers:
+            inode.opened.count(uid, 1, writes=True, stores=True, maps=False, uid=uid)
+    monkeypatch.setattr(Outbox, "settled", settled := AsyncMock())
+    asyncio.run(Syncing().sync(files))
+    assert [inode.data.is_unsynced for inode in files.client.inodes] == [True, False, False, False]
+    settled.assert_awaited_once_with(files.client.sessions["lyon"].outbox)
 
 
 async def refused_sync(*, owner, age_s):

@@ -12,6 +12,7 @@ from xtreemos.foundation.cancelling import side_by_side, until_one_ends
 from xtreemos.xtreemfs.client.cache.attributes import Changed
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.jobs.within import Within
+from xtreemos.xtreemfs.client.session.outbox import Outbox
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import CHECKPOINTS_PREFIX, volume_of
 
@@ -33,9 +34,13 @@ class Syncing:
                 return
 
     async def sync(self, within: Within) -> int:
-        """Sync all files that a job of this user may have written; return their number."""
+        """Sync all files that a job of this user may have written; return their number.
+
+        The changes of other users are left alone, because they may be waiting for a server that this user does not need.
+        """
         client, uid = within.client, within.asker.uid
-        await side_by_side(lambda session: session.outbox.settled(), list(client.sessions.values()))
+        outboxes = [session.outbox for session in client.sessions.values()]
+        await side_by_side(Outbox.settled, [one for one in outboxes if any(made.what.request.uid == uid for made in one.ahead)])
         user = client.identities.name_of("u", uid) or ""
         inodes = [inode for inode in client.inodes if _needs_sync(within, inode, user)]
         left = iter(inodes)
@@ -52,6 +57,8 @@ class Syncing:
 def _needs_sync(within: Within, inode: Inode, user: str) -> bool:
     """Tell whether a file has changes that are not durable, and that a job of `user` may have made. The mount does not know which job did."""
     if inode.data is None or not inode.attr.nlink or not (inode.data.is_unsynced or inode.changed & ~Changed.ATIME):
+        return False
+    if not inode.opened.may_be_written_by(within.asker.uid):
         return False
     record = within.client.directory.state.volume_by_id(volume_of(inode.ino))
     return record is not None and not record.name.startswith(CHECKPOINTS_PREFIX) and (record.kind != "home" or record.owner == user)
