@@ -24,6 +24,8 @@ from xtreemos.vo.model import Revocation
 
 RUNNING, SITES, NODE = 20, 100, "s1"
 REST_S = 30
+STARTS = 4
+"""The least figure counts: the other nodes of this process allocate memory, too."""
 CHANGES = 500
 REGISTRY = ("cda.node.*.excerpt", "cda.node.*.snapshot", "$JS.API.>", "kv.>")
 SLACK = {
@@ -109,7 +111,9 @@ async def measure(sizes: list[int]) -> list[Figures]:
                 await grid.register_far(size - RUNNING, SITES)
                 print(f"{size} nodes are registered, after {time.process_time():.0f} s of CPU time", flush=True)
                 gc.freeze()  # a collection would walk the core node's records, and stall all nodes
-                columns.append(await start(grid) | await at_rest(grid) | await events(grid))
+                starts = [await start(grid) for _turn in range(STARTS)]
+                least = {name: min(one[name] for one in starts) for name in starts[0]}
+                columns.append(least | await at_rest(grid) | await events(grid))
     return columns
 
 
