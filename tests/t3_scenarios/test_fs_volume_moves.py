@@ -25,9 +25,10 @@ from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs import protocol_moves as pm
 from xtreemos.xtreemfs.lease.model import RENEW_S
-from xtreemos.xtreemfs.model import VolumePolicy, VolumeRecord
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, VolumePolicy, VolumeRecord
 from xtreemos.xtreemfs.mrc.fsck import rules
 from xtreemos.xtreemfs.mrc.machine.state import State
+from xtreemos.xtreemfs.mrc.moving.driver import ARRIVAL_S
 from xtreemos.xtreemfs.mrc.store.database import open_store
 from xtreemos.xtreemfs.protocol_snapshots import MakeSnapshot, RemoveSnapshot
 
@@ -80,8 +81,12 @@ class Sites(FsGrid):
         wait_for(is_begun, "the move to begin", WAIT_S)
 
     def stage(self, name, site):
-        with contextlib.suppress(rpc.Unreachable):
+        try:
             return self.ask(site, "mrc.movestate", lambda who: pm.AskMove(who, name))[0]
+        except (RemoteError, rpc.Unreachable) as error:
+            if isinstance(error, RemoteError) and error.code != "volume-unknown":
+                raise
+        return None
 
     def settle(self, name):
         """Wait until the volume is served by exactly one server, and return its record."""
@@ -120,6 +125,7 @@ def name(grid):
     made = grid.make_volume(f"v{next(_numbers)}").name
     for path in grid.paths:
         wait_for((path / made).exists, "the volume")
+    wait_for(lambda: grid.stage(made, "a"), "the head to hear of the volume")
     return made
 
 
@@ -193,6 +199,58 @@ def test_a_volume_moves_whole_there_and_back_while_programs_write_and_lock(grid,
     assert grid.ask("a", "mrc.volstat", lambda who: p.VolumeStat(who, name))[0][0][3:] == [1 << 30, 1 << 20]
 
 
+def test_the_new_server_reports_a_loss_for_a_number_of_the_old_servers_changes(grid, name):
+    async def changes(site, after):
+        with contextlib.closing(await rpc.connect_unix(grid.folder / f"mrc-{MRCS[site]}.socket")) as peer:
+            actor, *_more = await peer.call("mrc.act", calls.params(p.Act(f"local:{USER}".encode())))
+            call = peer.open("mrc.events", calls.params(p.Follow(p.Who(actor), name, after)))
+            async with asyncio.timeout(WAIT_S):
+                return calls.answer_of(await anext(call.events()), p.Changes)
+
+    grid.move(name, "a")
+    for file in "fg":
+        (grid.paths[0] / name / file).touch()
+    assert (grid.paths[1] / name / "g").exists()
+    first = asyncio.run(changes("a", 0)).rows[0].number
+    assert not asyncio.run(changes("a", first)).lost
+    assert asyncio.run(changes("a", first % (1 << 40))).lost, "the first server may have had this place in its log, too"
+
+
+@pytest.mark.parametrize("returns", [True, pytest.param(False, marks=pytest.mark.soak)])
+def test_a_lock_that_a_mount_has_not_taken_along_is_lost_when_the_volume_returns_or_in_time(grid, name, returns):
+    (grid.paths[0] / name / "f").touch()
+    lock = p.LockRow((grid.paths[1] / name / "f").stat().st_ino, "b", 1, 0, FILE_BYTES_MAX, write=True, pid=1)
+
+    async def opened(locks):
+        peer = await rpc.connect_unix(grid.mrc_socket)
+        call = peer.open("mrc.session", calls.params(p.OpenSession("1" * 32, locks=locks, moves=())))
+        return peer, calls.answer_of(await anext(call.events()), p.Welcome)
+
+    async def with_stale_mount():
+        grid.servers[""].kill()  # a restarted server believes the locks of a session
+        grid.servers[""].start()
+        await asyncio.to_thread(grid.settle, name)
+        peer, welcome = await opened((lock,))
+        assert welcome.lost_locks == ()
+        await asyncio.to_thread(grid.move if returns else grid.begin, name, "" if returns else "a")
+        with contextlib.suppress(rpc.Unreachable):
+            async with asyncio.timeout(5 if returns else ARRIVAL_S):
+                while not (await asyncio.wait({peer.lost}, timeout=RENEW_S))[0]:
+                    await peer.call("mrc.renew", calls.params(p.Renew("1" * 32)))
+        peer, welcome = await opened((lock,))
+        await peer.call("mrc.bye", calls.params(p.Bye("1" * 32)))
+        peer.close()
+        assert welcome.lost_locks == (lock,)
+
+    async def known():
+        (await opened(()))[0].close()
+
+    if returns:
+        grid.move(name, "a")
+    asyncio.run(known())
+    asyncio.run(with_stale_mount())
+
+
 def _kill_during_moves(grid, name, victims, delays_s):
     with working(grid, name) as wait_progress:
         for victim, delay_s in zip(victims, delays_s, strict=True):
@@ -251,6 +309,8 @@ def test_a_move_is_refused_during_a_backup_and_undone_when_it_is_cancelled(grid,
     try:
         grid.begin(name, "a")
         wait_for(lambda: grid.stage(name, "") == "paused", "the pause")
+        with pytest.raises(RemoteError, match="already moving to that site, without --force"):
+            grid.begin(name, "a", force=True)
         grid.begin(name, "", cancel=True)
     finally:
         grid.mounts[0].resume()

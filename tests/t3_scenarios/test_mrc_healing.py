@@ -10,16 +10,19 @@ import time
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from kits.mrc import until
 from kits.osd import path_of, raw, with_osds
 from kits.replicas import World, flip, hasten
+from xtreemos.errors import TryLater
 from xtreemos.xtreemfs import capability
 from xtreemos.xtreemfs.disks import Zones
 from xtreemos.xtreemfs.errors import LOST, FsError
 from xtreemos.xtreemfs.lease import table_model
 from xtreemos.xtreemfs.model import SUM_BYTES
 from xtreemos.xtreemfs.mrc import fencing
+from xtreemos.xtreemfs.mrc.machine.model import Transit
 from xtreemos.xtreemfs.mrc.repair import driver, missing, transfers
 from xtreemos.xtreemfs.osd import copying, fences, healing, past, space, store
 from xtreemos.xtreemfs.osd.blocks import sums_of
@@ -292,7 +295,7 @@ def test_an_empty_disk_does_not_win_over_a_silent_replica(tmp_path, monkeypatch)
 def test_a_server_that_lost_power_serves_its_replicas_although_not_all_its_files_can_be_judged(tmp_path, monkeypatch, state):
     async def use(osds):
         async with World(osds).running(width=2 if state == "striped" else 1) as world:
-            await until(lambda: "n1" in world.server.worker._losses._judged)
+            await until(lambda: "n1" in world.server.worker.losses._judged)
             await world.write("f", b"x")
             with no_repair(monkeypatch):
                 await raw(osds, "osd.drain", OsdDrain(on=state == "draining"))
@@ -301,6 +304,52 @@ def test_a_server_that_lost_power_serves_its_replicas_although_not_all_its_files
                 monkeypatch.setattr("xtreemos.xtreemfs.osd.server.BOOT_FILE", tmp_path / "boot")
                 await osds.begin("n1")
                 await until(lambda: not osds.servers["n1"].service._judged.may_lack("n1", 0, int(time.time())))
+
+    with_osds(tmp_path, use, "n1", "n2")
+
+
+@contextlib.contextmanager
+def arriving(world):
+    """The volume is not served meanwhile, and is then opened as after a move."""
+    core = world.server.core
+    row = core.state.find_volume(world.volume.id)
+    core.note_volume(replace(row, transit=Transit(1)))
+    yield
+    core.note_volume(row)
+    world.server._opened_again(world.volume.id)
+
+
+def test_a_volume_that_arrives_is_searched_for_replicas_that_went_with_a_disk(tmp_path):
+    async def use(osds):
+        async with World(osds).running() as world:
+            await world.write("f", b"x" * 100)
+            with arriving(world):
+                await lose_disk(world, "n1", "all")
+                since = world.server.core.directory.state.osds["n1"].since
+                await until(lambda: world.server.repairing._missing._sure.get("n1") == (since, False))
+            health = await world.wait_health(lambda files: files.failing)
+            assert health.paths == (("vol/f", "repair fails: the replica on n1 went with its disk"),)
+
+    with_osds(tmp_path, use, "n1")
+
+
+def test_a_volume_does_not_leave_during_the_search_after_a_power_cut_and_one_that_arrives_is_searched(tmp_path, monkeypatch):
+    async def use(osds):
+        async with World(osds).running(width=2) as world:
+            losses = world.server.worker.losses
+            await until(lambda: "n1" in losses._judged)
+            first, second = [await world.write(name, b"x") for name in "fg"]
+            await osds.end("n1", "n2")
+            (tmp_path / "boot").write_text("another boot")
+            monkeypatch.setattr("xtreemos.xtreemfs.osd.server.BOOT_FILE", tmp_path / "boot")
+            await osds.begin("n1")
+            await until(lambda: "n1" in losses._unknown)
+            world.server.core.moving.followers[world.client.id] = True
+            with pytest.raises(TryLater, match=r"lost with the power: n1$"):
+                world.server.moves._departures.check(world.volume, "", force=True)
+            with arriving(world):
+                losses._unknown["n1"][1].remove(second)  # the search has not seen this file
+            await until(lambda: losses._unknown.get("n1") == ("another boot", {first, second}))
 
     with_osds(tmp_path, use, "n1", "n2")
 

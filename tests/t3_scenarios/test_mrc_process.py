@@ -28,6 +28,7 @@ from xtreemos.xtreemfs.credential import load_identity
 from xtreemos.xtreemfs.directory import FolderDirectory
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import OsdRecord, make_ino
+from xtreemos.xtreemfs.protocol_moves import MoveVolume
 from xtreemos.xtreemfs.ticket import Ticket, peek_ticket, sign_ticket
 
 
@@ -264,6 +265,8 @@ def test_over_tls_a_node_acts_for_those_who_gave_it_a_ticket_and_for_nobody_else
         await admin.act(tls.ticket("carol", "n3", ("admin", "member"), volumes={"vol": "rw"}, admin=True), root_of=volume.id)
         with pytest.raises(RemoteError, match="another node"):
             await bob.call("mrc.session", protocol.OpenSession(good.id))
+        with pytest.raises(RemoteError, match="only a login can move a volume"):
+            await admin.call("mrc.movevol", MoveVolume(admin.who, "vol", "a"))
         refusals = mrc.audited()
         assert {"mrc.act", "mrc.session"} <= {row["what"] for row in refusals}
         assert all(row["who"] == "node n3@demo" and not row["allowed"] for row in refusals)

@@ -79,12 +79,16 @@ async def _move_home(vo: str | None, member: str, site: str, *, is_own: bool, fo
     if name in away and not is_removed:
         try:
             await fs_moves.move(vo, name, site, force=force)
-        except XosError:
+        except XosError as error:
             if not (is_removed := is_own and await _remove_if_empty(vo, name)):
-                raise
+                why = f"the next home of {member} will be at site {site}, but the present one has not moved there: {error.message}"
+                raise XosError(why, error.hint) from error
     for other in away:
-        if other != name and not (is_removed and other == checkpoints_of(member, None) and await _remove_if_empty(vo, other)):
-            await fs_moves.move(vo, other, site, force=force)
+        try:
+            if other != name and not (is_removed and other == checkpoints_of(member, None) and await _remove_if_empty(vo, other)):
+                await fs_moves.move(vo, other, site, force=force)
+        except XosError as error:
+            text.note(f"warning: volume {other} has not followed the home: {error.line()}")
     return site if name in rows and not is_removed else None
 
 

@@ -17,6 +17,8 @@ from xtreemos.xtreemfs.model import Move, VolumeRecord
 
 FAILURE_LETTERS: Final = 400
 STEPS_MAX: Final = 1 << 31
+FORGOTTEN_STEPS_MAX: Final = 1 << 20
+"""A move that the directory has forgotten is undone only below this step, so that a head cannot use up the steps."""
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -51,6 +53,8 @@ def after(step: Step, held: VolumeRecord | None, site: str) -> VolumeRecord:
         return replace(held, mrc=running.mrc, site=running.site, move=replace(running, step=running.step + 1))
     if site not in ("", held.site) and (running is None or (running.step, running.site) != (move.step, site)):
         raise PermissionRefused(f"site {site} has no part in a move of volume {held.name}")
+    if move.step != held.move_step and (running is not None or move.step >= FORGOTTEN_STEPS_MAX):
+        raise PermissionRefused(f"volume {held.name} has no move with step {move.step}")
     failure = "".join(filter(str.isprintable, move.failure))[:FAILURE_LETTERS] or "no reason was given"
     # A core node of release 0.3 drops the field when it writes a head's record, and the source must be able to go on all the same.
     return replace(held, move=replace(running or Move(0, held.site, held.mrc), step=move.step + 1, failure=failure))

@@ -19,6 +19,7 @@ class MoveVolume(Message, frozen=True, array_like=True):
     """`mrc.movevol` -> the `Move` that has begun or runs already, or None if the volume is at `site` ("": the core nodes).
 
     To a core node's MRC, from the volume's owner or an administrator, but from no job. With `cancel` it undoes a running move instead.
+    `order` is this very request, signed by that user's login.
     """
 
     who: Who
@@ -26,6 +27,7 @@ class MoveVolume(Message, frozen=True, array_like=True):
     site: str
     force: bool = False
     cancel: bool = False
+    order: bytes = b""
 
 
 class AskMove(Message, frozen=True, array_like=True):

@@ -7,13 +7,14 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from xtreemos.errors import XosError
-from xtreemos.fabric.caller import OUTLIVES, Caller
+from xtreemos.errors import PermissionRefused, XosError
+from xtreemos.fabric.caller import JOB_ROLE, OUTLIVES, Caller
 from xtreemos.foundation.placed import Claim
 from xtreemos.vo.errors import Revoked
 from xtreemos.vo.limits import Limits
 from xtreemos.vo.x509 import der, make_ca
 from xtreemos.xtreemfs.errors import TicketRefused
+from xtreemos.xtreemfs.move_orders import Order, check_order, sign_order
 from xtreemos.xtreemfs.ticket import (
     ADMIN_LIFE_S,
     FOREGROUND_TREE_S,
@@ -183,3 +184,23 @@ def test_what_is_no_ticket_is_refused(record):
 def test_no_bytes_break_the_verifier(data):
     with pytest.raises(XosError):
         verify(data)
+
+
+def test_an_order_counts_for_one_move_and_only_from_the_users_login():
+    order = Order("n2", "vol", "a", force=False, cancel=False)
+    signed = sign_order(order, NOW, CHAIN, KEY)
+
+    def check(record=signed, user="alice", now_s=NOW, by=judge, **other):
+        check_order(record, msgspec.structs.replace(order, **other), user=user, now_s=now_s, verify_chain=by)
+
+    check()
+    job = Caller("user", vo="demo", name="alice", roles=frozenset({"member", JOB_ROLE + JOB.job}))
+    for change in (
+        *({"record": record} for record in (b"", RECORD)),
+        *({field: "other"} for field in ("user", "node", "volume", "site")),
+        *({field: True} for field in ("force", "cancel")),
+        {"now_s": NOW + ADMIN_LIFE_S},
+        {"by": lambda *_any: (job, ENDS)},
+    ):
+        with pytest.raises(PermissionRefused):
+            check(**change)

@@ -85,6 +85,7 @@ from xtreemos.vo.errors import VoDissolved
 from xtreemos.vo.grid import VoEntry, load_grid, own_node
 from xtreemos.vo.topics import TopicTokens
 from xtreemos.xtreemfs.errors import NoFilesHere
+from xtreemos.xtreemfs.move_orders import order_in
 
 log = logging.getLogger("xtreemos.aem.agent")
 
@@ -496,12 +497,13 @@ class Agent:
         return {"vo": self.session.entry.vo, **await asking.ask_core(self.session.cda, "usage.summary", call.params)}
 
     async def _files(self, call: ServerCall) -> Any:
-        """Ask {method, params} of the mount process of this machine's node, else of a core node. An administrator's ticket for the volume `name` goes along."""
+        """Ask {method, params} of the mount process of this machine's node, else of a core node. An administrator's ticket for the volume `name` goes along, and with `movevol` the signed order."""
         params = dict(call.params.get("params") or {})
 
         async def ask(node: str) -> Any:
             admin = self.tickets.for_admin(node, str(params.get("name") or ""))
-            asked = {"method": call.params.get("method"), "params": {**params, "admin": admin}}
+            order = {"order": self.tickets.for_move(order_in(params, node))} if call.params.get("method") == "movevol" else {}
+            asked = {"method": call.params.get("method"), "params": {**params, "admin": admin, **order}}
             return await pass_on(call, await self.pool.peer(node), "files.ask", asked)
 
         return await self.tickets.ask_trusted(ask, lambda error: error.code == NoFilesHere.code)

@@ -35,6 +35,7 @@ from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.errors import ActorUnknown, HomeCutOff, Untold, VolumeLost, VolumeMoving, VolumePending, VolumeUnknown
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import Move, VolumeRecord, make_ino, volume_of
+from xtreemos.xtreemfs.move_orders import order_in
 from xtreemos.xtreemfs.nodeidentities import NodeIdentities, OwnerRoot
 from xtreemos.xtreemfs.protocol_ahead import SetAhead
 from xtreemos.xtreemfs.protocol_copies import SetCopies, SetDisks, SetSiteReplicas, Struck
@@ -361,10 +362,10 @@ class VolumeService:
         return {}
 
     async def _move_volume(self, call: ServerCall) -> Any:
-        """Begin to move a volume {name} to {site}, with {force}; or {cancel} its move. Answers {step} of that move, or None if there is none."""
-        record, given = self._record(str(call.params.get("name")), may_be_lost=True), call.params
-        site, force, cancel = "" if given.get("site") in (None, CORE_SITE) else str(given["site"]), given.get("force"), given.get("cancel")
-        message = partial(MoveVolume, name=record.name, site=site, force=bool(force), cancel=bool(cancel))
+        """Begin to move a volume {name} to {site}, with {force}; or {cancel} its move. The login has signed {order}. Answers {step} of that move, or None if there is none."""
+        asked, signed = order_in(call.params, self._client.directory.node), bytes(call.params.get("order") or b"")
+        record = self._record(asked.volume, may_be_lost=True)
+        message = partial(MoveVolume, name=record.name, site=asked.site, force=asked.force, cancel=asked.cancel, order=signed)
         for mrc in self._mrcs_for(record.name):
             try:
                 move = msgspec.convert(await self._ask(mrc, "mrc.movevol", self._uid(call), message), Move | None)
@@ -630,7 +631,6 @@ class VolumeService:
                 await asyncio.sleep(AGAIN_S)
             except RemoteError as error:
                 if error.code == VolumeMoving.code:
-                    after = -1  # each server has its own numbers
                     await asyncio.sleep(AGAIN_S)
                 elif error.code != ActorUnknown.code:
                     raise

@@ -23,7 +23,7 @@ from xtreemos.xtreemfs.fuse import device, replies, wire
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.constants import Op
 from xtreemos.xtreemfs.fuse.contained import Contained
-from xtreemos.xtreemfs.fuse.errors import ELSEWHERE, FuseError, ProtocolError, SessionEnded
+from xtreemos.xtreemfs.fuse.errors import ELSEWHERE, ELSEWHERE_S, FuseError, ProtocolError, SessionEnded
 from xtreemos.xtreemfs.fuse.inbox import Inbox
 from xtreemos.xtreemfs.fuse.notifications import Notifications
 from xtreemos.xtreemfs.fuse.notify import Notifier
@@ -404,6 +404,7 @@ class Session(Notifications):
                 self._send(unique, body)
 
     async def _repeat(self, opcode: int, request: m.Request) -> Any:
+        await asyncio.sleep(ELSEWHERE_S)
         answer = self._routes[opcode][0](request)
         return await answer if hasattr(answer, "__await__") else answer
 

@@ -8,6 +8,7 @@ from xtreemos.errors import XosError
 
 ELSEWHERE = 1000
 """In place of an errno, which no program is told: the file is served elsewhere now, and nothing was done. The handler is called again."""
+ELSEWHERE_S = 0.05  # before that repeat
 
 
 class FuseError(XosError):

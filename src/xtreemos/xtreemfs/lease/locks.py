@@ -38,9 +38,10 @@ from xtreemos.xtreemfs.lease.locks_model import (
     Reclaimed,
     Return,
     Unlock,
+    Void,
 )
 from xtreemos.xtreemfs.lease.spans import Change, Owner, Span, Spans
-from xtreemos.xtreemfs.model import volume_of
+from xtreemos.xtreemfs.model import NUMBER_BITS, make_ino, volume_of
 from xtreemos.xtreemfs.protocol import LockRow
 
 ROWS_PER_CLIENT_MAX = 16_384
@@ -97,6 +98,11 @@ class _File:
         return [wait for wait in waits if wait.event.row.start <= end and start <= wait.event.row.end]
 
 
+def all_of(volume: int) -> int:
+    """Return the number that stands for all files of a volume among contested inodes. No file has it."""
+    return make_ino(volume, (1 << NUMBER_BITS) - 1)
+
+
 def _place_in_line(wait: _Wait) -> int:
     """Sort by this, and whoever came first is the last."""
     return -wait.turn
@@ -141,7 +147,7 @@ class Locks:
         self._out: list[Effect] = []
         self._handlers: dict[type[Event], Callable[[Any], None]] = {
             Lock: self._on_lock, Cancel: self._on_cancel, Unlock: self._on_unlock, ClientGone: self._on_client_gone, Reclaim: self._on_reclaim,
-            GraceOver: self._on_grace_over, Delegate: self._on_delegate, Return: self._on_return,
+            GraceOver: self._on_grace_over, Delegate: self._on_delegate, Return: self._on_return, Void: self._on_void,
         }  # fmt: skip
 
     def on(self, event: Event) -> list[Effect]:
@@ -431,6 +437,7 @@ class Locks:
         self._cancel_all(event.client)
         if event.forever:
             self._end_lateness(event.client)
+        self._out += [Contested(event.client, ino) for ino in self._late.get(event.client, ()) if ino == all_of(volume_of(ino))]
         had = self._strip(event.client)
         for place, owned in had.items():
             file = self._files[place]
@@ -449,6 +456,19 @@ class Locks:
         for file in had.values():
             file.gone.take(client)
         return {place: file.held.take(client) for place, file in had.items()}
+
+    def _on_void(self, event: Void) -> None:
+        for client, contested in self._late.items():
+            self._late[client] = {*contested, all_of(event.volume)}
+        losers = {(client, event.volume) for client in self._late}
+        for place, file in [(place, file) for place, file in self._files.items() if volume_of(place[0]) in event.ids]:
+            for owner in list(file.held.by_owner):
+                self._change(file, *place, file.held.removing(owner, 0, END))
+            for name in {owner[0] for owner in file.gone.by_owner}:
+                file.gone.take(name)
+                losers.add((name, volume_of(place[0])))
+            self._clean(*place, file)
+        self._out += [Contested(client, all_of(volume)) for client, volume in sorted(losers)]
 
     def _on_reclaim(self, event: Reclaim) -> None:
         """Locks that it still has are kept, those that it did not mention go: their unlock was lost with the connection.
@@ -471,6 +491,8 @@ class Locks:
 
     def _is_known(self, client: str, row: LockRow) -> bool:
         """Tell whether nobody can have had the lock since the client got it; just after a restart it is believed, if its session stood until then."""
+        if all_of(volume_of(row.ino)) in self._late.get(client, ()):
+            return False
         if client in self._believed:
             return True
         if client in self._late:
@@ -545,4 +567,5 @@ __all__ = [
     "Reclaimed",
     "Return",
     "Unlock",
+    "Void",
 ]

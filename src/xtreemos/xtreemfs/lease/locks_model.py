@@ -95,6 +95,13 @@ class Reclaim(Event, frozen=True):
     """Volumes that have moved here and wait for this client: its locks in them are believed."""
 
 
+class Void(Event, frozen=True):
+    """Another server has had a volume, so all locks that were granted here in it and its snapshots (`ids`) are lost. Nobody may wait in it."""
+
+    volume: int
+    ids: frozenset[int]
+
+
 class GraceOver(Event, frozen=True):
     """After a restart: whoever had locks has reclaimed them, or will not."""
 
@@ -127,6 +134,7 @@ class Contested(Effect, frozen=True):
 
     client: str
     ino: int
+    """After a `Void` it is `locks.all_of` the volume."""
     kept: tuple[LockRow, ...] = ()
     """The locks and delegated ranges in the file that the client can still claim, if they are known."""
 

@@ -62,6 +62,8 @@ class Losses:
         self._tasks = Tasks()
         self._unknown: dict[str, tuple[str, set[int]]] = {}
         """OSD -> its boot, and the files that could not be judged since because another OSD or a disk is away; all others were."""
+        self._openings = 0
+        """Counts the volumes that were served again after a move. A search that began earlier has left them out."""
         self._core: Core
 
     def begin(self, core: Core) -> None:
@@ -104,6 +106,17 @@ class Losses:
         osd = record.node
         return self._rebooted.get(osd) != record.boot or (osd not in self._checks and self._patience.ready(osd, now_s))
 
+    def look_again(self) -> None:
+        """A volume is served after a move: unfinished searches begin again, with all files."""
+        self._unknown.clear()
+        self._unsettled.update(self._core.roster.followed)
+        self._openings += 1
+
+    def _is_search_postponed(self, osd: str, boot: str) -> bool:
+        """Tell whether a volume that is paused for a move has yet to be searched for the losses of an OSD."""
+        rows = map(self._core.state.find_volume, self._core.moving.closed)
+        return any(one[0] == osd and one[1] != boot for row in rows if row is not None and row.transit for one in row.transit.synced)
+
     def _tell_judged(self) -> None:
         """Have the OSDs know for which of their boots it is settled what was lost: until then nobody reads their copies of files that others have."""
         roster, untold = self._core.roster, dict[str, tuple[str, int]]()
@@ -119,7 +132,7 @@ class Losses:
         for osd, (boot, since) in untold.items():
             is_settled = osd in known and known[osd].boot == boot and osd not in self._checks
             is_settled |= self._unknown.get(osd, ("",))[0] == boot  # the files that are left have one replica, or nobody gets them
-            if is_settled:
+            if is_settled and not self._is_search_postponed(osd, boot):
                 self._telling.add(osd)
                 self._tasks.start(self._tell(osd, boot, since), f"telling {osd} what is known")
 
@@ -172,6 +185,7 @@ class Losses:
         waits: dict[int, asyncio.Future[bool]] = {}
         writing = {ino for ino, _client, _row in self._core.state.writers()}
         unknown: XosError | None = None
+        openings = self._openings
         before, missed, shortened = self._unknown.get(osd, ("", set[int]())), set[int](), 0
         files = before[1] if before[0] == boot else self._core.files_at(lambda placement: osd in placement.osds)
         try:
@@ -194,6 +208,8 @@ class Losses:
             if late := {ino for ino, wait in waits.items() if not wait.done()}:
                 missed |= late
                 unknown = Unreachable("another object server of files that were written does not answer")
+            if openings != self._openings:  # the OSD is still unsettled, so the search is repeated
+                return
             self._unknown[osd] = boot, missed
             if unknown is not None:  # another OSD of a striped file is away
                 raise unknown

@@ -8,7 +8,7 @@ import functools
 import logging
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -197,7 +197,8 @@ class Server:
         )  # fmt: skip
         self.locking = Locking(self.core, grace=sessions, absences=absences, on_contested=self.worker.contested)
         self.admin = Admin(self.core, self.events, self._refuse, self.status, self.neighbours)
-        self.moves = Moves(self.core, self.admin, self.locking, self._refuse, self._dial, self._opened_again)
+        judge = self._judge_chain if self._doors.has_identity else None
+        self.moves = Moves(self.core, self.admin, self.locking, self._refuse, self._dial, self._opened_again, judge)
         self.opening = Opening(self.core, self._refuse, self.locking.feed, self.neighbours.wait_known, self.moves.arrivals)
         self.files, self.attrs = Files(self.core), Attrs(self.core)
         self.making = Making(self.core, self.files.layout, self.opening, self._note)
@@ -250,6 +251,8 @@ class Server:
 
     def _opened_again(self, volume: int) -> None:
         self.snapshots.look_again(volume)
+        self.repairing.look_again(volume)
+        self.worker.losses.look_again()
         if not self.leasing.table.in_grace:  # else its end has that effect
             self.worker.look_at_orphans()
 
@@ -329,8 +332,10 @@ class Server:
     def _verify(self, ticket: bytes, node: str) -> Holder:
         if peek_ticket(ticket).vo != self._directory.vo and not member_of(node):  # a guest may be a namesake
             return self.neighbours.verify(ticket, node)
-        judge = chain_judge(lambda: self._doors.identity().trust, self._doors.revoked, self._options.site)
-        return verify_ticket(ticket, vo=self._directory.vo, node=node, now_s=self._directory.now(), verify_chain=judge)
+        return verify_ticket(ticket, vo=self._directory.vo, node=node, now_s=self._directory.now(), verify_chain=self._judge_chain)
+
+    def _judge_chain(self, chain: Sequence[bytes], at_s: int, session: bool) -> tuple[Caller, int]:
+        return chain_judge(lambda: self._doors.identity().trust, self._doors.revoked, self._options.site)(chain, at_s, session)
 
     def _neighbour(self, vo: str) -> Neighbour | None:
         directory, credential = self._directory, self._options.credential

@@ -37,9 +37,9 @@ class Worker:
 
     def __init__(self, osds: Osds, absences: Absences) -> None:
         self._osds, self._absences = osds, absences
-        self._losses = Losses(osds)
+        self.losses = Losses(osds)
         self._beside = Tasks()
-        self._fencing = Fencing(osds, self._losses, self._beside)
+        self._fencing = Fencing(osds, self.losses, self._beside)
         self._unused: list[int] = []
         self._unclosed: list[do.CloseSession] = absences.carry_over()
         self._unnoted: set[str] = set()
@@ -59,14 +59,14 @@ class Worker:
         """Say what to work on: these parts need the lease table, which needs its hooks."""
         self.core, self.opening, self.locking = core, opening, locking
         self._try(self._close_sessions)
-        self._losses.begin(core)
+        self.losses.begin(core)
         self._fencing.begin(core)
         core.makers.on_loss(self._start_recalling)
         core.directory.on_change(lambda state: core.makers.look(state.groups))
 
     async def close(self) -> None:
         """End all work; what was not done is in the store and begins again at the next start."""
-        await self._losses.close()
+        await self.losses.close()
         await self._beside.close()
         await self._osds.close()
 
@@ -162,7 +162,7 @@ class Worker:
         while True:
             await asyncio.sleep(TICK_S)
             self.core.leasing.tick()
-            for work in (self._close_sessions, self.opening.flush_ended_if_due, self._free_unused, self._delete_garbage, self._purge, self._losses.look):
+            for work in (self._close_sessions, self.opening.flush_ended_if_due, self._free_unused, self._delete_garbage, self._purge, self.losses.look):
                 self._try(work)
             self._try(self.core.evictions.flush)
             self._look_at_room()

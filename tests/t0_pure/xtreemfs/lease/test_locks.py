@@ -19,8 +19,9 @@ from xtreemos.xtreemfs.lease.locks import (
     Reclaim,
     Reclaimed,
     Unlock,
+    Void,
 )
-from xtreemos.xtreemfs.model import FILE_BYTES_MAX
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, make_ino
 from xtreemos.xtreemfs.protocol import LockRow
 
 
@@ -44,6 +45,19 @@ class Asker:
 
     def spans(self, client, owner):
         return [(r.start, r.end, r.write) for c, r in self.locks.rows() if (c, r.owner) == (client, owner)]
+
+
+def test_no_lock_comes_back_in_a_volume_that_another_server_has_had():
+    moved, other = (row(1, 0, 9, False, ino=make_ino(volume, 7)) for volume in (1, 2))
+    whole, machine = locks.all_of(1), Locks(lapsed={"late": ()})
+    for number, (client, one) in enumerate(itertools.product(("laptop", "stale"), (moved, other))):
+        machine.on(Lock(number, client, one))
+    machine.on(ClientGone("laptop"))
+    assert machine.on(Void(1, frozenset({1}))) == [Contested("laptop", whole), Contested("late", whole)]
+    restarted = Locks(lapsed={"laptop": (whole,)})
+    for server, client in ((machine, "laptop"), (machine, "stale"), (machine, "late"), (restarted, "laptop")):
+        assert server.on(Reclaim(client, (moved, other))) == [Reclaimed(client, (moved,))]
+    assert machine.on(Reclaim("stale", (moved,), brought=frozenset({1}))) == [Reclaimed("stale", ())]
 
 
 def test_readers_share_and_a_writer_is_alone():

@@ -61,6 +61,13 @@ def test_a_restored_store_gives_up_a_volume_that_has_moved_but_not_one_that_the_
     assert moves.updated(replace(HOME, backed_up_at=5), RUNNING) == replace(RUNNING, backed_up_at=5)
 
 
+def test_an_undo_cannot_use_up_the_steps_of_a_volume():
+    for held, number in ((HOME, moves.STEPS_MAX - 1), (RUNNING, 3)):
+        with pytest.raises(PermissionRefused):
+            moves.after(step("undo", Move(number, "", "")), replace(held, site="b"), "b")
+    assert moves.after(step("undo", Move(7, "", "")), replace(HOME, site="b"), "b").move_step == 8, "the directory has forgotten it"
+
+
 def test_a_session_that_a_power_cut_has_left_behind_is_in_no_moves_way():
     gone = Session("gone", "n2", 100, lapsed=True, absence=Absence(510, 1, has_open=True, contested=()))
     beside, elsewhere, rebooted = Session("beside", "n2", 200), Session("other", "n3", 600), Session("new", "n2", 505)

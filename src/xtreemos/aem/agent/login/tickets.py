@@ -29,6 +29,7 @@ from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.filescope import Scope
 from xtreemos.vo.client import Issued
 from xtreemos.vo.model import AWAY_S_MAX, AWAY_TICKET_S
+from xtreemos.xtreemfs.move_orders import Order, sign_order
 from xtreemos.xtreemfs.ticket import ADMIN_LIFE_S, ANY_NODE, JOB_LIFE_S, NODE_LIFE_S, Ticket, sign_ticket
 
 log = logging.getLogger(__name__)
@@ -126,6 +127,11 @@ class Tickets:
         if not self.is_admin:
             return b""
         return self._sign(node, ADMIN_LIFE_S, volumes={volume: "rw"} if volume else {}, admin=True)
+
+    def for_move(self, order: Order) -> bytes:
+        """Return the signed order to move a volume."""
+        issued = self._session.issued
+        return sign_order(order, time.time(), issued.credentials.x509, issued.keys.x509)
 
     def _sign(self, node: str, life_s: int | None, *, job: str = "", volumes: Scope | None, admin: bool = False) -> bytes:
         issued, now = self._session.issued, int(time.time())

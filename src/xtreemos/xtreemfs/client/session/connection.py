@@ -27,7 +27,7 @@ from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.repeats import Repeats
 from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs.errors import ActorUnknown, VolumeMoving, errno_of
-from xtreemos.xtreemfs.fuse.errors import ELSEWHERE, FuseError
+from xtreemos.xtreemfs.fuse.errors import ELSEWHERE, ELSEWHERE_S, FuseError
 from xtreemos.xtreemfs.fuse.slow import OVERDUE
 from xtreemos.xtreemfs.model import volume_of
 from xtreemos.xtreemfs.protocol import Once
@@ -610,7 +610,7 @@ def following_moves(work: Callable[P, Awaitable[M]]) -> Callable[P, Coroutine[An
             except FuseError as error:
                 if error.errno != ELSEWHERE:
                     raise
-            await asyncio.sleep(0)
+            await asyncio.sleep(ELSEWHERE_S)
 
     return repeated
 

@@ -36,9 +36,12 @@ class Handover:
             return
         known, self._known = self._known, state.volumes
         for record in state.volumes.values():
-            before = known.get(record.name) if record.move is not None else None
-            if before is not None and before.id == record.id and before.mrc != record.mrc:
-                self._follow(before, record)
+            before = known.get(record.name)  # a directory that is restored from a backup takes a move back without a trace
+            if before is not None and before.id == record.id:
+                if before.mrc != record.mrc:
+                    self._follow(before, record)
+            elif (session := self._core.sessions.get(record.mrc)) is not None and record.id in session.link.moved:
+                session.link.redirect(record.ids, None)
 
     def _follow(self, before: VolumeRecord, record: VolumeRecord) -> None:
         core, ids = self._core, before.ids | record.ids

@@ -86,6 +86,11 @@ def find(kv: Kv, ino: int) -> File | None:
     return File(_to_inode(inode), layout, is_live) if inode is not None and layout is not None else None
 
 
+def osds_of(kv: Kv, volume: int) -> set[str]:
+    """Return the OSDs that have files of a volume."""
+    return {osd for one in scan(kv) if one.volume == volume for osd in one.osds}
+
+
 def scan(kv: Kv) -> Iterator[Placement]:
     """Yield all placements that have files, by volume. The store may change between two of them."""
     for key, value in _tables(kv, schema.PLACEMENT):

@@ -1,6 +1,6 @@
 """The stream of changes of each volume: one bounded memory of the last ones of all, and those who follow them.
 
-Numbers are those of the log's commands, so they go on over restarts; what is not in memory any more is told as lost.
+Numbers are those of the log's commands, so they go on over restarts, and a follower sees them raised by `base_of` the volume; what is not in memory any more is told as lost.
 """
 
 from __future__ import annotations
@@ -9,11 +9,19 @@ import asyncio
 from collections import deque
 from typing import Final
 
+from xtreemos.xtreemfs.model import VolumeRecord
 from xtreemos.xtreemfs.mrc.machine.apply import Outcome
 from xtreemos.xtreemfs.protocol import ChangeRow, Changes
 
 KEPT_ROWS: Final = 65_536  # of all volumes together: each home is one
 BATCH_ROWS: Final = 512  # in one EVENT
+_SEQ_BITS: Final = 40
+_BASES: Final = 1 << 13  # so that numbers stay exact in JSON
+
+
+def base_of(record: VolumeRecord) -> int:
+    """Return where the numbers of a volume's changes begin. Each move gives it a new range, in which the old server's numbers are unknown."""
+    return (record.move_step % _BASES) << _SEQ_BITS
 
 
 class Feed:

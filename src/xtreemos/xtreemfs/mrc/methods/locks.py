@@ -18,7 +18,7 @@ from xtreemos.xtreemfs.lease import locks
 from xtreemos.xtreemfs.lease.contention import Contention
 from xtreemos.xtreemfs.lease.locks_model import DELEGATE, NO_LENDERS, Lenders
 from xtreemos.xtreemfs.lease.model import RECALL_ANSWER_S
-from xtreemos.xtreemfs.model import FILE_BYTES_MAX, volume_of
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, VolumeRecord, volume_of
 from xtreemos.xtreemfs.mrc.absences import Absences
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import lockmarks, rights
@@ -104,6 +104,18 @@ class Locking:
         for request in self.locks.waiting_in(volumes):
             self.feed(locks.Cancel(request))
             self._answer(request, VolumeMoving())
+
+    def void(self, record: VolumeRecord) -> None:
+        """Drop the locks that are left in a volume which is served elsewhere. Their holders reconnect, and so hear of the loss."""
+        holders = self.locks.users(record.ids)
+        self.postpone(record.ids)
+        self.feed(locks.Void(record.id, record.ids))
+        for place in [place for place in self._delegations if volume_of(place[0]) in record.ids]:
+            for client in list(self._delegations[place]):
+                self._end_delegation(client, place)
+        for peer, client in self._core.leasing.connections():
+            if client in holders:
+                peer.close()
 
     def _answer(self, request: int, answer: bool | FsError | VolumeMoving) -> None:
         future = self._waiting.pop(request, None)

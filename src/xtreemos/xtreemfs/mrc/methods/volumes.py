@@ -30,7 +30,7 @@ from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.model import HOME_PREFIX, VOLUME_ID_MAX, VOLUME_NAME, Usage, Volume, new_volume_record
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.methods.directory import Telling, not_removed, told_or
-from xtreemos.xtreemfs.mrc.methods.events import Events
+from xtreemos.xtreemfs.mrc.methods.events import Events, base_of
 from xtreemos.xtreemfs.neighbours import Neighbours
 from xtreemos.xtreemfs.protocol_ahead import SetAhead
 
@@ -458,15 +458,16 @@ class Admin:
         m = calls.message_of(call.params, p.Follow)
         row = self.owned(call, m.who, m.name)
         feed = self._events.feed(row.record.id)
-        store = self._core.journal.store
-        number = store.durable if m.after == FOLLOW_FROM_NOW else m.after
+        store, base = self._core.journal.store, base_of(row.record)
+        number = store.durable if m.after == FOLLOW_FROM_NOW else m.after - base
         if number > store.seq:  # from another server, or a store that was restored: nothing is known of what was between
             number = -1
         while row.record.id in self._core.volumes:
             changes = feed.after(number, store.durable)
             if changes.rows or changes.lost:
                 self.check_owner(call, m.who, row.record)  # his ticket may have ended or been withdrawn since
-                call.send_event(changes)
+                rows = tuple(msgspec.structs.replace(one, number=base + one.number) for one in changes.rows)
+                call.send_event(p.Changes(rows, changes.lost))
                 number = changes.rows[-1].number if changes.rows else max(number, feed.floor)
                 await call.peer.drain()
             else:

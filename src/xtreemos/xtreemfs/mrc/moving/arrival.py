@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec.structs import replace
@@ -27,6 +27,7 @@ from xtreemos.xtreemfs.mrc.methods.volumes import Admin
 from xtreemos.xtreemfs.mrc.moving.rows import Intake
 
 NAME_LETTERS_MAX: Final = 120  # of a user or a group, which becomes a key
+PRINCIPALS_MAX: Final = 20_000  # of one transfer: they stay in the store, also if the move is undone
 EPOCHS_AHEAD_S: Final = 10 * 365 * 86400
 """Epochs follow the clock, and leap when a store is repaired. The bound keeps a head from using up those of this server."""
 
@@ -41,13 +42,17 @@ class _Transfer:
     since: int
     """The last command before it began."""
     intake: Intake
+    principals: set[Principal] = field(default_factory=set)
 
 
 class Arrivals:
     """The volumes that come to one metadata server; `handlers` is the table of its methods."""
 
-    def __init__(self, core: Core, admin: Admin, audit: Audit, changed: asyncio.Event) -> None:
+    def __init__(
+        self, core: Core, admin: Admin, audit: Audit, changed: asyncio.Event, void_locks: Callable[[VolumeRecord], None]
+    ) -> None:
         """`changed` is set when the row of a volume has changed."""
+        self._void_locks = void_locks
         self._core, self._admin, self._audit, self._changed = core, admin, audit, changed
         self._transfers: dict[int, _Transfer] = {}
 
@@ -108,6 +113,7 @@ class Arrivals:
             record = self._announced(call, m.name, m.step)
         if past.is_taken(core.state.kv, record.id) or core.state.volume_id(record.name) is not None:
             raise MoveRefused(f"the metadata server on {core.node} has another volume with the name or the id of {m.name}")
+        self._void_locks(record)  # of an earlier stay here
         self.store(Volume(replace(record, snapshots=()), "arriving", transit=Transit(m.step)))
         self._transfers[record.id] = _Transfer(call.peer, m.step, m.name, core.journal.store.seq, Intake(record.id))
         await core.leasing.ordered(None)
@@ -116,6 +122,14 @@ class Arrivals:
         """For the connection that has begun the transfer."""
         core, m = self._core, calls.message_of(call.params, pm.TransferRows)
         found, _record = self._transfer(call, m.volume)
+        core.journal.store.look_at_room()
+        if not core.journal.store.has_plenty:  # the rest is for the volumes that are here
+            raise MoveRefused(
+                f"the metadata server on {core.node} lacks space for volume {found.name}", "free space on that machine"
+            )
+        found.principals.update(m.principals)
+        if len(found.principals) > PRINCIPALS_MAX:
+            raise MoveRefused(f"volume {found.name} names more than {PRINCIPALS_MAX} users and groups")
         self._learn(m.principals)
         core.execute(do.PutRows(m.volume, found.intake.take(m.rows, core.journal.store.seq + 1)))
         await core.leasing.ordered(None)

@@ -13,6 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from xtreemos.errors import TryLater
 from xtreemos.fabric.rpc import Peer
 from xtreemos.foundation.releases import Feature
 from xtreemos.xtreemfs import calls
@@ -74,7 +75,7 @@ class Departures:
     # -- what stands in the way ------------------------------------------------------------------------------------------
 
     def check(self, record: VolumeRecord, site: str, *, force: bool) -> None:
-        """Raise MoveRefused if a volume cannot leave for a site as things are."""
+        """Raise MoveRefused if a volume cannot leave for a site as things are, and TryLater if it cannot leave yet."""
         core, name = self._core, record.name
         for snapshot in of_volume(core.state.kv, record.id):
             if snapshot.name.startswith(BACKUP_PREFIX) and not snapshot.going:
@@ -92,6 +93,13 @@ class Departures:
                 f"these nodes are unreachable, and may have unsent changes, locks or open files in volume {name}: {_listed(absent)}",
                 "wait until they are back, or give those up with --force",
             )
+        synced = schema.to_synced(core.state.kv.get(schema.SYNCED))
+        rebooted = {osd for osd, row in synced.items() if osd in known and known[osd].boot not in ("", row.boot)}
+        if rebooted and (unsearched := rebooted & self._osds_of(record.id)):  # the target would let programs read their replicas
+            raise TryLater(
+                f"volume {name} is being searched for bytes that these nodes lost with the power: {_listed(unsearched)}",
+                "try again when all its storage nodes are up",
+            )
 
     def _absent_users(self, record: VolumeRecord, sessions: list[Session]) -> set[str]:
         """Return the nodes of those expired sessions that would lose something by a move."""
@@ -107,7 +115,7 @@ class Departures:
         return {row.node for row in expired if row.client in users}
 
     def _osds_of(self, volume: int) -> set[str]:
-        return {osd for one in placements.scan(self._core.journal.store.kv) if one.volume == volume for osd in one.osds}
+        return placements.osds_of(self._core.journal.store.kv, volume)
 
     # -- sending ---------------------------------------------------------------------------------------------------------
 

@@ -26,6 +26,7 @@ from xtreemos.xtreemfs.mrc.moving.arrival import Arrivals
 from xtreemos.xtreemfs.mrc.moving.departure import Departures, Dial
 from xtreemos.xtreemfs.mrc.moving.machine import Action, next_action
 from xtreemos.xtreemfs.mrc.moving.requests import Requests
+from xtreemos.xtreemfs.ticket import VerifyChain
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +38,8 @@ OUTCOME_S: Final = 5.0
 """A source that has sent everything waits so long for the target to finish, and then tries to undo the move."""
 ARRIVAL_S: Final = 60.0
 """A volume waits so long for the mounts that have open files or locks in it. One that comes later has lost its locks."""
+VOID_S: Final = ARRIVAL_S - 10.0
+"""The source keeps the locks of a volume for so long after it has left, because their mounts may not have heard of the move yet."""
 
 
 class _Work(NamedTuple):
@@ -48,13 +51,23 @@ class _Work(NamedTuple):
 class Moves:
     """All moves of one metadata server. Make it before anything else may change the store."""
 
-    def __init__(self, core: Core, admin: Admin, locking: Locking, audit: Audit, dial: Dial, opened: Callable[[int], None]) -> None:
-        """`opened` is called with a volume that is served again."""
-        self._core, self._admin, self._opened = core, admin, opened
+    def __init__(
+        self,
+        core: Core,
+        admin: Admin,
+        locking: Locking,
+        audit: Audit,
+        dial: Dial,
+        opened: Callable[[int], None],
+        judge: VerifyChain | None,
+    ) -> None:
+        """`opened` is called with a volume that is served again. `judge` is for `Requests`."""
+        self._core, self._admin, self._locking, self._opened = core, admin, locking, opened
         self._changed = asyncio.Event()
         self._departures = Departures(core, locking, admin.telling, dial)
-        self.arrivals = Arrivals(core, admin, audit, self._changed)
-        self._requests = Requests(core, admin, audit, self._departures, dial)
+        self.arrivals = Arrivals(core, admin, audit, self._changed, locking.void)
+        self._requests = Requests(core, admin, audit, self._departures, dial, judge)
+        self._voiding: dict[int, asyncio.TimerHandle] = {}
         self._work: dict[int, _Work] = {}
         self._failures: dict[int, Move] = {}
         """By volume: the move that this server has given up, with the reason."""
@@ -81,6 +94,8 @@ class Moves:
                 await self._changed.wait()
                 self._changed.clear()
         finally:
+            for timer in self._voiding.values():
+                timer.cancel()
             await cancel_all([work.task for work in self._work.values()])
 
     def _look(self, volume: int) -> None:
@@ -127,8 +142,16 @@ class Moves:
                 log.info("volume %s is at another metadata server", record.name)
                 self.arrivals.store(replace(row, state="left", transit=None))
                 self._admin.end_events(record.id)
+                if (timer := self._voiding.get(record.id)) is not None:
+                    timer.cancel()
+                self._voiding[record.id] = asyncio.get_running_loop().call_later(VOID_S, self._void, record)
             case "drop":
                 await self.arrivals.drop(record.id)
+
+    def _void(self, record: VolumeRecord) -> None:
+        del self._voiding[record.id]
+        if (row := self._core.state.find_volume(record.id)) is None or row.state == "left":  # else its return has had this effect
+            self._locking.void(record)
 
     async def _send(self, record: VolumeRecord, move: Move) -> None:
         """Send a volume, or else undo its move. The task is cancelled when the directory has an outcome."""

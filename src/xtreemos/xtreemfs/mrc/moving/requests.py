@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from xtreemos.errors import NotFound, PermissionRefused, RemoteError, TryLater, Unreachable
+from xtreemos.errors import NotFound, PermissionRefused, RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric.rpc import Handler, NoSuchMethod, ServerCall
 from xtreemos.foundation import filescope
 from xtreemos.foundation.releases import Feature
@@ -20,11 +20,14 @@ from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs import protocol_moves as pm
 from xtreemos.xtreemfs.errors import MoveRefused, VolumeLost, VolumePending, VolumeUnknown
 from xtreemos.xtreemfs.model import Move, VolumeRecord
+from xtreemos.xtreemfs.move_orders import Order, check_order
 from xtreemos.xtreemfs.mrc.actors import Actor, Audit, is_core
 from xtreemos.xtreemfs.mrc.automatic import for_checkpoints
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.methods.volumes import Admin
 from xtreemos.xtreemfs.mrc.moving.departure import LOOK_S, Departures, Dial
+from xtreemos.xtreemfs.protocol_backup import CORE_TICKET
+from xtreemos.xtreemfs.ticket import VerifyChain
 
 ASK_S: Final = 5.0
 CHOICE_S: Final = 2.0
@@ -33,7 +36,11 @@ CHOICE_S: Final = 2.0
 class Requests:
     """The methods; `handlers` is their table."""
 
-    def __init__(self, core: Core, admin: Admin, audit: Audit, departures: Departures, dial: Dial) -> None:
+    def __init__(
+        self, core: Core, admin: Admin, audit: Audit, departures: Departures, dial: Dial, judge: VerifyChain | None
+    ) -> None:
+        """`judge` checks the certificates of orders. It is None without a grid, where only the machine's root is served."""
+        self._judge = judge
         self._core, self._admin, self._audit, self._departures, self._dial = core, admin, audit, departures, dial
 
     def handlers(self) -> dict[str, Handler]:
@@ -51,7 +58,7 @@ class Requests:
         return PermissionRefused(why, hint)
 
     async def _move(self, call: ServerCall) -> Move | None:
-        """For the owner and administrators. A job's ticket does not count, or any head that runs a job could take its owner's volumes."""
+        """For the owner and administrators. A ticket alone changes nothing, or any head that runs a member's program could take the volumes."""
         core, m = self._core, calls.message_of(call.params, pm.MoveVolume)
         actor, record = core.actors.get(call.peer, m.who), self._record(m.name)
         if core.site:
@@ -60,10 +67,17 @@ class Requests:
         if actor.is_job:
             raise self._refusal(call, "a job cannot move a volume", "do that where you are logged in")
         running = record.running_move
+        if m.cancel or m.site != record.site:
+            self._check_order(call, actor, m)
         if m.cancel and running is not None:
             failure = f"{actor.user or 'root'} has cancelled it"
             await core.directory.move(moves.Step("undo", record.name, record.id, replace(running, failure=failure)))
-        if m.cancel or (running is not None and running.site == m.site):
+        if m.cancel:
+            return running
+        if running is not None and running.site == m.site:
+            if m.force and not running.force:
+                hint = f"end that move with `xos fs site {m.name} --cancel`, and repeat the command"
+                raise MoveRefused(f"volume {m.name} is already moving to that site, without --force", hint)
             return running
         if running is not None:
             raise TryLater(f"volume {m.name} is moving to site {running.site or CORE_SITE}", "wait, or end that with --cancel")
@@ -79,6 +93,15 @@ class Requests:
         if record.kind == "home" and m.site and actor.user == record.owner:
             await self._admin.assign_checkpoints(call, actor, for_checkpoints(m.who, actor.user), m.site)
         return move
+
+    def _check_order(self, call: ServerCall, actor: Actor, m: pm.MoveVolume) -> None:
+        if self._judge is None or actor.ticket == CORE_TICKET:
+            return
+        wanted = Order(actor.node, m.name, m.site, m.force, m.cancel)
+        try:
+            check_order(m.order, wanted, user=actor.user, now_s=self._core.directory.now(), verify_chain=self._judge)
+        except XosError as error:
+            raise self._refusal(call, error.message, error.hint) from error
 
     async def _wait_chosen(self, user: str, site: str) -> None:
         """Wait briefly for the member's choice of a site, which may have been recorded at another core node just now."""

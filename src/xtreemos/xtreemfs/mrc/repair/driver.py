@@ -318,6 +318,13 @@ class Repairing:
 
     # -- lost disks and balance ------------------------------------------------------------------------------------------
 
+    def look_again(self, volume: int) -> None:
+        """A volume is served after a move. Earlier looks for replicas that went with a disk have left it out."""
+        self._core.roster.follow(osds := placements.osds_of(self._core.journal.store.kv, volume))
+        for osd in osds:
+            self._missing.again(osd)
+        self._look_at_s = 0.0
+
     async def _look(self) -> None:
         try:
             self._moves = []
