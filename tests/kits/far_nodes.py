@@ -56,7 +56,8 @@ async def register(pub: Store, indexes: range, site_count: int) -> None:
     for index in range(site_count):
         if await pub.get(f"site.far{index}") is None:
             await pub.put(f"site.far{index}", Site(name=f"far{index}", heads=(), id=f"far{index}").to_bytes())
-    await side_by_side(lambda row: pub.put(*row), rows(indexes, site_count), window=64)
+    for at in range(0, len(indexes), 1000):  # a task for each row at once would stall the event loop
+        await side_by_side(lambda row: pub.put(*row), rows(indexes[at : at + 1000], site_count), window=64)
 
 
 async def main(wanted: Wanted) -> None:
