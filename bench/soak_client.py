@@ -174,18 +174,18 @@ def ended(_index: int, _mib: int) -> None:
 
 
 def unknown(_index: int, _mib: int) -> None:
-    """No such program: as a shell says it."""
+    """No such program: as a shell says it. While a node is silent that is not known, so the answer is to try later."""
     process = start(["no-such-program-here"])
     _out, err = finish(process)
-    expect("code", process.returncode, 127)
+    expect("code", process.returncode, 75 if b"no answer from" in err else 127)
     expect("line", b"no-such-program-here" in err, True)
 
 
 def no_program(_index: int, _mib: int) -> None:
-    """Something that cannot be executed."""
+    """Something that cannot be executed, except perhaps on a silent node."""
     process = start(["/etc/passwd"])
-    finish(process)
-    expect("code", process.returncode, 126)
+    _out, err = finish(process)
+    expect("code", process.returncode, 75 if b"no answer from" in err else 126)
 
 
 def carried(index: int, _mib: int) -> None:
