@@ -6,6 +6,7 @@ import asyncio
 import functools
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -58,6 +59,17 @@ def list_jobs(answering, *, calls_fail=False):
     core = AgentCore(vo="demo", user="alice", grid=Path(), pool=pool)
     asyncio.run(JobFinder(core, SimpleNamespace(statuses=nothing)).statuses(attendance=attendance))
     return attendance
+
+
+@pytest.mark.parametrize(("lacks_sites", "listed"), [(False, ["jdone", "jlost"]), (True, ["jdone"])])
+def test_a_lost_attempt_is_not_the_end_of_a_job_whose_origin_is_silent(lacks_sites, listed):
+    ends = {"jdone": {"code": 0}, "jlost": {"code": None, "reason": "jobd died"}}
+    rows = [{"job": job, "state": "ended", "detached": True, "exit": end} for job, end in ends.items()]
+    pool = NodePool(None, None, functools.partial(gather, Fabric(NODES)))
+    pool.call = AsyncMock(return_value={"jobs": rows})
+    detached = SimpleNamespace(statuses=AsyncMock(return_value=[]), lacks_sites=lacks_sites)
+    finder = JobFinder(AgentCore(vo="demo", user="alice", grid=Path(), pool=pool), detached)
+    assert [status.job for status in asyncio.run(finder.statuses())] == listed
 
 
 def test_nodes_that_do_not_match_are_not_missing_and_the_registry_is_not_asked():

@@ -151,13 +151,19 @@ class JobFinder:
             await cancel_all([of_nodes])
         if jobs is not None and (drivers := _possible_drivers(claims, set(jobs))):  # only the manager has the user's command
             managed = [*managed, *await self._detached.statuses_of(drivers)]
-        believed = locating.believed(claims, {status.job: status for status in managed}, self._core.locator.own())
+        reported = {status.job: status for status in managed}
+        claims = [claim for claim in claims if claim.job in reported or not self._may_have_gone_on(claim)]
+        believed = locating.believed(claims, reported, self._core.locator.own())
         started = {claim.job for claim in believed}
         waiting = [status for status in (*self._core.waiting(), *self._core.unreachable()) if status.job not in started]
         found = mark_parents(mark_arrays(combine(managed, believed) + waiting))
         if spared := {job for on_node in ends.result().values() for job in on_node}:  # add what their nodes would have reported
             found = [status.having(vo=self._core.vo, pids=0) if status.job in spared else status for status in found]
         return sorted(found, key=lambda status: (status.started_at or status.submitted_at or 0.0, status.job))
+
+    def _may_have_gone_on(self, claim: JobStatus) -> bool:
+        """Tell whether a node reports a lost attempt of a job whose origin may be silent. Only the origin knows of later attempts."""
+        return claim.detached and claim.has_ended and claim.code is None and not claim.signal and self._detached.lacks_sites
 
     async def _claims(
         self,
