@@ -330,9 +330,11 @@ def test_a_node_that_is_unreachable_keeps_its_locks_unless_the_move_is_forced(gr
         wait_for(lambda: time.monotonic() > opened_s + 2 * RENEW_S + 1, "the sessions to age")
         grid.mounts[0].pause()
         try:
-            grid.begin(name, "a")
-            assert "are unreachable, and may have unsent changes" in grid.settle(name).move.failure
+            for force in (True, False):  # its session has not expired yet when the first move is asked for
+                grid.begin(name, "a", force=force)
+                assert "are unreachable, and may have unsent changes" in grid.settle(name).move.failure
             grid.move(name, "a", force=True)
+            assert grid.record(name).move.given_up == ("n1",)
             with (grid.paths[1] / name / "f").open("a") as other:
                 fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 other.write(", later")
@@ -343,6 +345,24 @@ def test_a_node_that_is_unreachable_keeps_its_locks_unless_the_move_is_forced(gr
             file.write(b"without the lock")
         with contextlib.suppress(OSError):  # the close reports the lost lock, too
             file.close()
+
+
+def test_a_node_that_has_lost_power_and_is_up_again_is_in_no_moves_way(grid, name):
+    mount = grid.add_mount("--node", "n1")  # the name by which the server knows all local mounts
+    opened_s = time.monotonic()
+    with contextlib.suppress(OSError), (mount.path / name / "f").open("wb") as file:  # the close fails without the mount
+        fcntl.flock(file, fcntl.LOCK_EX)
+        wait_for(lambda: time.monotonic() > opened_s + 2 * RENEW_S + 1, "the sessions to age")
+        mount.kill()
+    mount.control.with_suffix(".sessions").unlink()  # the next mount knows nothing of this one
+    mount.start()
+
+    def absent():
+        return grid.ask("", "mrc.canmove", lambda _who: pm.CanMove(name, "a"))[0]
+
+    wait_for(absent, "the session to expire", WAIT_S)
+    grid.move(name, "a")
+    assert grid.record(name).move.absent == ("n1",)
 
 
 def test_only_the_owner_moves_a_volume_and_a_head_neither_begins_a_move_nor_takes_rows_without_one(grid, name):

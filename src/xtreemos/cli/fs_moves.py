@@ -27,10 +27,12 @@ class State(NamedTuple):
     failure: str
     stage: str
     count_: int
+    given_up: list[str]
 
     def fields(self) -> dict[str, Any]:
         """Return it for `--json`."""
-        return {"volume": self.volume, "site": self.site, "moving_to": self.moving_to, "failure": self.failure or None}
+        where = {"volume": self.volume, "site": self.site, "moving_to": self.moving_to}
+        return {**where, "failure": self.failure or None, "given_up": self.given_up}
 
     def line(self) -> str:
         """Return it for people."""
@@ -39,9 +41,15 @@ class State(NamedTuple):
             return f"volume {self.volume} is moving from site {self.site} to site {self.moving_to}{details.get(self.stage, '')}"
         if self.stage == "awaiting" and self.count_:
             return f"volume {self.volume} is at site {self.site}, and waits for the open files and locks of {self.count_} mounts"
+        if self.given_up:
+            return f"volume {self.volume} is at site {self.site}; its last move gave up {self.losses()}"
         return f"volume {self.volume} is at site {self.site}" + (
             f"; its last move was undone: {self.failure}" if self.failure else ""
         )
+
+    def losses(self) -> str:
+        """Return what `--force` gives up."""
+        return f"the unsent changes, locks and open files of these unreachable nodes: {', '.join(self.given_up)}"
 
 
 async def _ask(vo: str | None, method: str, **params: Any) -> Any:
@@ -59,18 +67,23 @@ async def _ask(vo: str | None, method: str, **params: Any) -> Any:
 async def state_of(vo: str | None, name: str) -> State:
     """Return where a volume is."""
     found = await _ask(vo, "movestate", name=name)
-    return State(name, *(found[field] for field in ("site", "step", "moving_to", "failure", "stage", "count")))
+    return State(name, *(found[field] for field in ("site", "step", "moving_to", "failure", "stage", "count", "given_up")))
 
 
-async def move(vo: str | None, name: str, site: str, *, force: bool) -> State:
-    """Move a volume, or join its move to that site; return when it is served there. MoveRefused: the move was undone."""
-    step = (await _ask(vo, "movevol", name=name, site=site, force=force))["step"]
+async def begin(vo: str | None, name: str, site: str, *, force: bool) -> int | None:
+    """Begin to move a volume, or join its move to that site. Return the step of that move; None if the volume is there."""
+    step: int | None = (await _ask(vo, "movevol", name=name, site=site, force=force))["step"]
+    return step
+
+
+async def wait_moved(vo: str | None, name: str, site: str, step: int | None) -> State:
+    """Return when a volume is served at the site for which `begin` has returned `step`. MoveRefused: the move was undone."""
     state = await _outcome(vo, name, step or -1)
     if state.site != site and step is None:  # this node has not heard of the last move yet
         state = await _outcome(vo, name, state.step | 1)
     if state.site != site:
         raise MoveRefused(f"volume {name} stays at site {state.site}: {state.failure or 'it was moved again'}")
-    return state._replace(failure="")
+    return state._replace(failure="", given_up=state.given_up if step else [])
 
 
 async def cancel(vo: str | None, name: str) -> State:

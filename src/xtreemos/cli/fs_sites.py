@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import contextlib
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal
 
@@ -23,7 +24,7 @@ SITE_HELP: Final = (
 )
 REPLICAS_HELP: Final = "Each site that reads a file of the volume gets a replica of all its files."
 Force = Annotated[
-    bool, typer.Option("--force", help="Move although unreachable nodes lose their unsent changes, locks and open files.")
+    bool, typer.Option("--force", help="Give up the unsent changes, locks and open files of the nodes that are unreachable now.")
 ]
 
 
@@ -66,29 +67,66 @@ async def _choose_home(vo: str | None, member: str, site: str | None) -> tuple[s
     return chosen["user"], chosen["site"]
 
 
+async def _home_volumes(vo: str | None, member: str) -> dict[str, dict[str, Any]]:
+    """Return a member's home, and the volumes that follow it, by name."""
+    return {row["name"]: row for row in await ask(vo, "volumes") if row["owner"] == member and follows_home(member, row["name"])}
+
+
+def _away(rows: Mapping[str, Mapping[str, Any]], site: str) -> list[str]:
+    return [name for name, row in rows.items() if row.get("site", CORE) != site and not row.get("has_end")]
+
+
+async def _wait_moved(vo: str | None, name: str, site: str, step: int | None) -> None:
+    if (state := await fs_moves.wait_moved(vo, name, site, step)).given_up:
+        text.note(f"warning: the move of volume {name} gave up {state.losses()}")
+
+
+@contextlib.contextmanager
+def _following(name: str) -> Iterator[None]:
+    """Only warn if a volume cannot follow the home."""
+    try:
+        yield
+    except XosError as error:
+        text.note(f"warning: volume {name} has not followed the home: {error.line()}")
+
+
+async def _remove_unmoved(vo: str | None, member: str, site: str, error: XosError, *, is_own: bool) -> None:
+    """Remove the caller's home, which `error` has kept from moving. XosError: it is not empty, or somebody else's."""
+    if not (is_own and await _remove_if_empty(vo, home_of(member))):
+        why = f"the next home of {member} will be at site {site}, but the present one has not moved there: {error.message}"
+        raise XosError(why, error.hint) from error
+
+
 async def _move_home(vo: str | None, member: str, site: str, *, is_own: bool, force: bool) -> str | None:
     """Bring a member's home, checkpoints and images to the site that is chosen for them. Return that site; None if there is no home now.
 
     An empty home can be removed instead, and is then created at the site together with its volume of checkpoints. That also works with
     nodes of release 0.3, but a login is without a home for some seconds.
     """
-    name = home_of(member)
-    rows = {row["name"]: row for row in await ask(vo, "volumes") if row["owner"] == member and follows_home(member, row["name"])}
-    away = [one for one, row in rows.items() if row.get("site", CORE) != site and not row.get("has_end")]
+    name, rows = home_of(member), await _home_volumes(vo, member)
+    away = _away(rows, site)
+    steps: dict[str, int | None] = {}  # all moves begin before the first wait, so the servers finish them after an interruption
     is_removed = name in away and not is_own and await _remove_if_empty(vo, name)
     if name in away and not is_removed:
         try:
-            await fs_moves.move(vo, name, site, force=force)
+            steps[name] = await fs_moves.begin(vo, name, site, force=force)
         except XosError as error:
-            if not (is_removed := is_own and await _remove_if_empty(vo, name)):
-                why = f"the next home of {member} will be at site {site}, but the present one has not moved there: {error.message}"
-                raise XosError(why, error.hint) from error
+            await _remove_unmoved(vo, member, site, error, is_own=is_own)
+            is_removed = True
     for other in away:
-        try:
+        with _following(other):
             if other != name and not (is_removed and other == checkpoints_of(member, None) and await _remove_if_empty(vo, other)):
-                await fs_moves.move(vo, other, site, force=force)
+                steps[other] = await fs_moves.begin(vo, other, site, force=force)
+    for other, step in steps.items():
+        if other != name:
+            with _following(other):
+                await _wait_moved(vo, other, site, step)
+    if name in steps:
+        try:
+            await _wait_moved(vo, name, site, steps[name])
         except XosError as error:
-            text.note(f"warning: volume {other} has not followed the home: {error.line()}")
+            await _remove_unmoved(vo, member, site, error, is_own=is_own)
+            is_removed = True
     return site if name in rows and not is_removed else None
 
 
@@ -113,7 +151,13 @@ def home(
             present = await _move_home(of_vo, member, wanted, is_own=not user, force=force)
         words = f"is at site {present}" if present else f"is created at site {wanted} when it is next used"
         later = "" if present in (None, wanted) else f"; `xos fs home --site {wanted}` moves it to the site that is chosen"
-        text.show({"user": member, "site": present, "chosen": wanted}, as_json, f"the home of {member} {words}{later}")
+        lines = [f"the home of {member} {words}{later}"]
+        behind = _away(await _home_volumes(of_vo, member), present) if present and site is None else []
+        if behind:
+            command = " ".join(filter(None, ("xos fs home", user, f"--site {wanted}")))
+            lines.append(f"these volumes are not at the home's site: {', '.join(behind)}; `{command}` brings them together")
+        fields = {"user": member, "site": present, "chosen": wanted, **({"elsewhere": behind} if site is None else {})}
+        text.show(fields, as_json, "\n".join(lines))
 
     context.run(work())
 
@@ -139,7 +183,7 @@ def site_of_volume(
                 "a home moves together with its owner's checkpoints and images", f"type `xos fs home {row['owner']} --site {site}`"
             )
         if site is not None:
-            state = await fs_moves.move(vo, row["name"], site, force=force)
+            state = await fs_moves.wait_moved(vo, row["name"], site, await fs_moves.begin(vo, row["name"], site, force=force))
         else:
             state = await (fs_moves.cancel if cancel else fs_moves.state_of)(vo, row["name"])
         text.show(state.fields(), as_json, state.line())

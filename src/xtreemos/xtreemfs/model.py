@@ -368,14 +368,21 @@ class Move(msgspec.Struct, frozen=True):
     site: str
     mrc: str
     force: bool = False
-    """The unsent changes, locks and open files of unreachable nodes are given up."""
+    """The unsent changes, locks and open files of the `absent` nodes are given up."""
     failure: str = ""
     """Why it was undone."""
+    absent: tuple[str, ...] = ()
+    """The nodes whose expired sessions stood in its way when it was asked for. Those that are up open a session with the source."""
 
     @property
     def is_running(self) -> bool:
         """Whether it is neither finished nor undone."""
         return self.step % 2 == 1
+
+    @property
+    def given_up(self) -> tuple[str, ...]:
+        """The nodes whose expired sessions it passes over. A node that falls silent after the request is not among them."""
+        return self.absent if self.force and not self.failure else ()
 
 
 class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):

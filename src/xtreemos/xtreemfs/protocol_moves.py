@@ -13,6 +13,8 @@ PAGE_ROWS: Final = 2_000
 PAGE_BYTES: Final = 384 * 1024
 """A page ends with the row that exceeds this, and has to fit into one record of the log."""
 AWAITED_MAX: Final = 20_000
+ABSENT_MAX: Final = 1_000
+"""The names of these nodes go into the volume's record."""
 
 
 class MoveVolume(Message, frozen=True, array_like=True):
@@ -45,11 +47,16 @@ class MoveState(Message, frozen=True, array_like=True):
 
 
 class CanMove(Message, frozen=True, array_like=True):
-    """`mrc.canmove` -> None, or the reason why this MRC cannot take its part in a move. From a core node, before the move begins."""
+    """`mrc.canmove` -> `Absent`, or the reason why this MRC cannot take its part in a move. From a core node, before the move begins."""
 
     name: str
     site: str
-    force: bool = False
+
+
+class Absent(Message, frozen=True, array_like=True):
+    """The nodes whose expired sessions stand in the way of a move. Only the volume's own MRC names any."""
+
+    nodes: Annotated[tuple[Annotated[str, msgspec.Meta(pattern=r"^[!-~]{0,128}\Z")], ...], msgspec.Meta(max_length=ABSENT_MAX)] = ()
 
 
 class BeginTransfer(Message, frozen=True, array_like=True):

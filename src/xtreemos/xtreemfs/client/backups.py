@@ -35,7 +35,7 @@ def check_site(state: State, name: str, site: str) -> None:
     if record is not None and not record.removed and site not in ("", present := record.site or CORE_SITE):
         raise UsageError(
             f"volume {name} is to be recovered at site {site[:64]}, but exists at site {present}",
-            f"remove that volume first, or name it and add --site {present}",
+            f"name the volume and add --site {present}; the backup then becomes a new folder in it if it has files",
         )
     if site not in ("", CORE_SITE) and site not in state.heads:
         raise NotFound(

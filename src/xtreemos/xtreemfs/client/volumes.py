@@ -376,7 +376,7 @@ class VolumeService:
         raise TryLater("no core node answers, and only core nodes move volumes", "see `xos status` on a core node")
 
     async def _move_state(self, call: ServerCall) -> Any:
-        """Say where a volume {name} is: {site, step, moving_to, failure}, and its server's `MoveState` as {stage, count}; "" if that is not known."""
+        """Say where a volume {name} is: {site, step, moving_to, failure, given_up}, and its server's `MoveState` as {stage, count}; "" if that is not known."""
         record, uid = self._record(str(call.params.get("name")), may_be_lost=True), self._uid(call)
         move, stage, count = record.running_move, "", 0
         try:
@@ -390,6 +390,7 @@ class VolumeService:
             "step": record.move_step,
             "moving_to": None if move is None else move.site or CORE_SITE,
             "failure": "" if record.move is None else record.move.failure,
+            "given_up": () if record.move is None else record.move.given_up,
             "stage": stage,
             "count": count,
         }

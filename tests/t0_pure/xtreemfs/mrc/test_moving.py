@@ -19,7 +19,7 @@ from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.kv import MemoryKv
 from xtreemos.xtreemfs.mrc.machine.model import Absence, Cold, Name, Session, Transit, Volume
 from xtreemos.xtreemfs.mrc.machine.state import State
-from xtreemos.xtreemfs.mrc.moving.machine import next_action, without_dead
+from xtreemos.xtreemfs.mrc.moving.machine import may_know, next_action, without_dead
 from xtreemos.xtreemfs.mrc.moving.rows import Intake
 
 HOME = VolumeRecord(name="vol", id=1, mrc="n1", owner="alice")
@@ -73,6 +73,19 @@ def test_a_session_that_a_power_cut_has_left_behind_is_in_no_moves_way():
     beside, elsewhere, rebooted = Session("beside", "n2", 200), Session("other", "n3", 600), Session("new", "n2", 505)
     assert without_dead([gone, beside, elsewhere]) == [gone, beside, elsewhere]
     assert without_dead([gone, rebooted]) == [rebooted]
+
+
+def test_a_session_that_expired_before_a_volume_was_created_has_not_used_it():
+    gone = Session("gone", "n2", 100, lapsed=True, absence=Absence(510, 1, has_open=True, contested=()))
+    assert [may_know(gone, replace(HOME, created_at=at)) for at in (200, 510, 511)] == [True, True, False]
+    assert may_know(Session("live", "n2", 100), replace(HOME, created_at=511))
+
+
+def test_only_a_forced_move_gives_up_nodes_and_the_record_names_them_unless_it_is_undone():
+    assert replace(MOVE, absent=("n4",)).given_up == ()
+    record = moves.after(step("begin", replace(MOVE, force=True, absent=("n4",))), HOME, "")
+    assert moves.after(step("finish"), record, "a").move.given_up == ("n4",)
+    assert moves.after(step("undo"), record, "").move.given_up == ()
 
 
 @pytest.fixture

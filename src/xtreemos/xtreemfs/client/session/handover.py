@@ -17,6 +17,7 @@ from xtreemos.xtreemfs.client.core import Core
 from xtreemos.xtreemfs.client.session.ahead_rules import AheadRules
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.directory import State
+from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.lease import holder_model as h
 from xtreemos.xtreemfs.model import Level, VolumeRecord, volume_of
 
@@ -37,11 +38,21 @@ class Handover:
         known, self._known = self._known, state.volumes
         for record in state.volumes.values():
             before = known.get(record.name)  # a directory that is restored from a backup takes a move back without a trace
+            move = record.running_move
+            if move is not None and self._core.directory.node in move.absent and (before is None or before.move != move):
+                self._core.start(self._report(record.mrc))
             if before is not None and before.id == record.id:
                 if before.mrc != record.mrc:
                     self._follow(before, record)
             elif (session := self._core.sessions.get(record.mrc)) is not None and record.id in session.link.moved:
                 session.link.redirect(record.ids, None)
+
+    async def _report(self, mrc: str) -> None:
+        """Open a session with a server that misses this node, and may not know that the node has restarted."""
+        try:
+            await self._core.session_at(mrc).link.wait_peer()
+        except FuseError as error:
+            log.info("%s misses this node, and cannot be reached: %r", mrc, error)
 
     def _follow(self, before: VolumeRecord, record: VolumeRecord) -> None:
         core, ids = self._core, before.ids | record.ids

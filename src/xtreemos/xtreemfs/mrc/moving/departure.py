@@ -7,7 +7,7 @@ import contextlib
 import errno
 import itertools
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -28,7 +28,7 @@ from xtreemos.xtreemfs.mrc.machine.past import of_volume
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.methods.directory import Telling
 from xtreemos.xtreemfs.mrc.methods.locks import Locking
-from xtreemos.xtreemfs.mrc.moving.machine import without_dead
+from xtreemos.xtreemfs.mrc.moving.machine import may_know, without_dead
 from xtreemos.xtreemfs.mrc.moving.rows import Row, principals_in
 from xtreemos.xtreemfs.snapshots import BACKUP_PREFIX
 
@@ -37,6 +37,8 @@ CATCH_UP_ROUNDS: Final = 8
 """So often the changes since the last round are sent before the volume is paused, unless they fit into one page sooner."""
 RECALL_S: Final = 20.0
 """For all leases to come back. A dead node's session expires after 10 s, and programs outside jobs give up after 30 s."""
+REPORT_S: Final = 8.0
+"""For the nodes that a move names as absent to open a session, if they are up."""
 LOOK_S: Final = 0.05
 EPOCHS_GAP: Final = 1 << 24
 """The target leaves out so many epochs, so that a repair which is still under way here cannot outrank its writers at an OSD."""
@@ -74,15 +76,18 @@ class Departures:
 
     # -- what stands in the way ------------------------------------------------------------------------------------------
 
-    def check(self, record: VolumeRecord, site: str, *, force: bool) -> None:
-        """Raise MoveRefused if a volume cannot leave for a site as things are, and TryLater if it cannot leave yet."""
+    def check(self, record: VolumeRecord, site: str, *, passed: Collection[str]) -> None:
+        """Raise MoveRefused if a volume cannot leave for a site as things are, and TryLater if it cannot leave yet.
+
+        The expired sessions of the `passed` nodes do not count.
+        """
         core, name = self._core, record.name
         for snapshot in of_volume(core.state.kv, record.id):
             if snapshot.name.startswith(BACKUP_PREFIX) and not snapshot.going:
                 hint = f"wait for its end; if it was interrupted, remove the snapshot {snapshot.name}"
                 raise MoveRefused(f"a backup of volume {name} is under way", hint)
-        sessions = [row for row in without_dead(core.state.sessions()) if not (force and row.lapsed)]
-        old = {row.node for row in sessions if not core.moving.followers.get(row.client, row.follows_moves)}
+        sessions = [row for row in without_dead(core.state.sessions()) if not (row.lapsed and row.node in passed)]
+        old = self._old_users(record, sessions)
         known = core.directory.state.osds
         old |= {osd for osd in self._osds_of(record.id) if site and osd in known and not known[osd].knows_heads}
         if old:
@@ -101,6 +106,16 @@ class Departures:
                 "try again when all its storage nodes are up",
             )
 
+    def absent(self, record: VolumeRecord) -> set[str]:
+        """Return the nodes whose expired sessions stand in the way of a move. Some may have restarted, and not called since."""
+        expired = [row for row in without_dead(self._core.state.sessions()) if row.lapsed]
+        return self._old_users(record, expired) | self._absent_users(record, expired)
+
+    def _old_users(self, record: VolumeRecord, sessions: list[Session]) -> set[str]:
+        """Return the nodes of those sessions that could not follow the volume."""
+        followers = self._core.moving.followers
+        return {row.node for row in sessions if may_know(row, record) and not followers.get(row.client, row.follows_moves)}
+
     def _absent_users(self, record: VolumeRecord, sessions: list[Session]) -> set[str]:
         """Return the nodes of those expired sessions that would lose something by a move."""
         core, expired = self._core, [row for row in sessions if row.lapsed]
@@ -110,7 +125,7 @@ class Departures:
         users |= {client for client, volumes in core.moving.unreported.items() if record.id in volumes}
         for row in expired:  # after a restart, only the client knows in which volumes its files and locks are
             has_any = row.absence is not None and (row.absence.has_open or row.absence.contested is not None)
-            if has_any and row.client not in core.moving.followers:
+            if has_any and may_know(row, record) and row.client not in core.moving.followers:
                 users.add(row.client)
         return {row.node for row in expired if row.client in users}
 
@@ -122,7 +137,8 @@ class Departures:
     async def send(self, volume: int, move: Move) -> None:
         """Copy a volume to the target of its move, and seal it. After a failure or a cancellation it is served unless it is sealed."""
         core = self._core
-        self.check(self._record(volume), move.site, force=move.force)
+        await self._wait_reports(volume, move)
+        self.check(self._record(volume), move.site, passed=move.given_up)
         with contextlib.closing(await self._dial(move.mrc)) as peer:
             await _call(peer, "mrc.movein", pm.BeginTransfer(self._record(volume).name, move.step))
             sending = self.sending[volume] = Sending()
@@ -142,6 +158,13 @@ class Departures:
             finally:
                 core.moving.closing.discard(volume)
                 del self.sending[volume]
+
+    async def _wait_reports(self, volume: int, move: Move) -> None:
+        """Give the absent nodes time to open a session. After a power cut, that shows their former one to be dead."""
+        awaited, end_s = set(move.absent).difference(move.given_up), time.monotonic() + REPORT_S
+        while awaited and (began_s := time.monotonic()) < end_s:
+            awaited &= self.absent(self._record(volume))
+            await asyncio.sleep(LOOK_S + time.monotonic() - began_s)
 
     def _record(self, volume: int) -> VolumeRecord:
         if (record := self._core.volumes.get(volume)) is None:
@@ -177,7 +200,7 @@ class Departures:
         core.moving.closing.add(volume)
         while True:
             record, began_s = self._record(volume), time.monotonic()
-            self.check(record, move.site, force=move.force)
+            self.check(record, move.site, passed=move.given_up)
             inos = leases.leased(record.ids)
             is_resuming = any(map(leases.is_live, core.evictions.writers_in(volume)))
             if not (inos or is_resuming or leases.in_grace or core.is_paused(volume)):

@@ -52,6 +52,11 @@ def _in_transit(row: Volume, transit: Transit, told: VolumeRecord, mrc: str) -> 
     return "finish" if transit.is_complete else None
 
 
+def may_know(row: Session, record: VolumeRecord) -> bool:
+    """Tell whether a session may have used a volume: it had not expired yet when the volume was created."""
+    return not row.lapsed or row.absence is None or row.absence.since_s >= record.created_at
+
+
 def without_dead(sessions: Sequence[Session]) -> list[Session]:
     """Leave out the expired sessions whose node has opened another one since they fell silent, as after a power cut.
 

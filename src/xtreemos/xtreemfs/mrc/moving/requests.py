@@ -86,9 +86,10 @@ class Requests:
         if record.kind == "home":
             await self._wait_chosen(record.owner, m.site)
         self._check_allowed(call, actor, record, m)
-        move = Move(record.move_step + 1, m.site, self._target(record, m.site), m.force)
-        asked = {record.mrc, move.mrc, *core.directory.state.mrcs_at("")}
-        await asyncio.gather(*(self._ask(mrc, pm.CanMove(m.name, m.site, m.force)) for mrc in sorted(asked)))
+        target = self._target(record, m.site)
+        asked = sorted({record.mrc, target, *core.directory.state.mrcs_at("")})
+        answers = await asyncio.gather(*(self._ask(mrc, pm.CanMove(m.name, m.site)) for mrc in asked))
+        move = Move(record.move_step + 1, m.site, target, m.force, absent=answers[asked.index(record.mrc)].nodes)
         await core.directory.move(moves.Step("begin", record.name, record.id, move))
         if record.kind == "home" and m.site and actor.user == record.owner:
             await self._admin.assign_checkpoints(call, actor, for_checkpoints(m.who, actor.user), m.site)
@@ -143,15 +144,14 @@ class Requests:
             )
         return servers[record.id % len(servers)]
 
-    async def _ask(self, mrc: str, m: pm.CanMove) -> None:
+    async def _ask(self, mrc: str, m: pm.CanMove) -> pm.Absent:
         """All core nodes are asked, too: one of an earlier release would drop the move from the volume's record."""
         if mrc == self._core.group:
-            self._check_own(m)
-            return
+            return self._check_own(m)
         try:
             async with asyncio.timeout(ASK_S):
                 with contextlib.closing(await self._dial(mrc)) as peer:
-                    await peer.call("mrc.canmove", calls.params(m))
+                    return calls.answer_of(await peer.call("mrc.canmove", calls.params(m)), pm.Absent)
         except RemoteError as error:
             if error.code != NoSuchMethod.code:
                 raise
@@ -159,17 +159,24 @@ class Requests:
         except (Unreachable, TimeoutError) as error:
             raise TryLater(f"the metadata server on {mrc} does not answer", "nothing has changed; try again") from error
 
-    async def _can_move(self, call: ServerCall) -> None:
+    async def _can_move(self, call: ServerCall) -> pm.Absent:
         """For core nodes."""
         m = calls.message_of(call.params, pm.CanMove)
         if not is_core(call.caller):
             raise self._refusal(call, "only a core node prepares the move of a volume")
-        self._check_own(m)
+        return self._check_own(m)
 
-    def _check_own(self, m: pm.CanMove) -> None:
+    def _check_own(self, m: pm.CanMove) -> pm.Absent:
         self._core.journal.require_moves()
-        if self._core.state.volume_id(m.name) is not None:
-            self._departures.check(self._admin.volume(m.name).record, m.site, force=m.force)
+        if self._core.state.volume_id(m.name) is None:
+            return pm.Absent()
+        record = self._admin.volume(m.name).record
+        if len(absent := self._departures.absent(record)) > pm.ABSENT_MAX:
+            raise MoveRefused(
+                f"more than {pm.ABSENT_MAX} nodes that may use volume {m.name} are unreachable", "wait until they are back"
+            )
+        self._departures.check(record, m.site, passed=absent)
+        return pm.Absent(tuple(sorted(absent)))
 
     async def _state(self, call: ServerCall) -> pm.MoveState:
         """For the owner and administrators."""
