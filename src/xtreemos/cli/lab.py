@@ -101,7 +101,7 @@ def console(
 
 @app.command()
 def kill(node: NodeArgument, name: Name = DEFAULT_NAME) -> None:
-    """Cut a node's power: all its processes die at once; its disk stays as it is."""
+    """Cut a node's power: all its processes die at once. Its state and homes stay; changes of /etc do not."""
     from xtreemos.lab import lab
 
     _say(lab.kill(name, node))
