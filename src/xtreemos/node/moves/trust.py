@@ -200,7 +200,9 @@ class Trust:
 
     async def look_up(self, vo: str, words: Collection[str] = ()) -> None:
         """Fetch the records that a check needs: of the wish's machines, and of these. Raises NoConnection."""
-        runtime, wish = self._vos[vo], read_wish(self._paths)
+        runtime, wish = self._vos.get(vo), read_wish(self._paths)
+        if runtime is None or not (words or _names(wish.words)):
+            return
         runtime.keep(_names(wish.words))
         unknown = [] if _knows(runtime, wish.words) else sorted(_names(wish.words))
         await runtime.look_up([*unknown, *(word.partition("@")[0] for word in words)])
