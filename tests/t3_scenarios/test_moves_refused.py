@@ -142,11 +142,24 @@ def test_a_detached_job_is_taken_only_with_its_submission_and_from_the_node_wher
     assert moves(kit, *calls, runtime=core) == ([NO_CONSENT, NO_CONSENT, UsageError.code], [signed])
 
 
-def test_one_job_gets_one_waiting_copy_on_a_node(kit):
+def leave_copy(kit, attempt):
     trust.set_trusted(kit.paths, ["all"])
-    kit.jobd.known[f"{JOB}.1"]["state"] = "held"
-    kit.jobd.known[f"{JOB}.1"]["meta"]["arrives"] = "earlier"
+    row, key = kit.jobd.known.pop(f"{JOB}.1"), f"{JOB}.{attempt}"
+    kit.jobd.known[key] = row | {"job": key, "state": "held", "meta": row["meta"] | {"arrives": "earlier"}}
+
+
+def test_one_job_gets_one_waiting_copy_on_a_node(kit):
+    leave_copy(kit, 3)
     assert moves(kit, sends("n2")) == ([TryLater.code], [])
+
+
+def test_a_later_attempt_replaces_the_copy_that_a_failed_sender_has_left(kit, monkeypatch):
+    async def discard(copy):
+        del kit.jobs.live[copy.key]
+
+    leave_copy(kit, 2)
+    monkeypatch.setattr(kit.jobs, "discard", discard)
+    assert moves(kit, sends("n2", attempt=3)) == ([UsageError.code], [SPEC])
 
 
 def test_an_image_names_no_file_outside_its_folder(kit):

@@ -86,11 +86,7 @@ class Arriving:
         if about.spec.vo != call.caller.vo or attempt < 2 or not word:
             raise PermissionRefused(f"{call.caller} cannot send attempt {attempt} of a job of VO {about.spec.vo}")
         about = await self._as_consented(call, about)
-        if any(
-            one.arrives and (one.vo, one.job) == (about.spec.vo, about.spec.job) and one.attempt != attempt
-            for one in self._jobs.live.values()
-        ):
-            raise TryLater(f"another copy of job {about.spec.job} waits on node {self._jobs.node}", "try again")
+        await self._admit_one_copy(about.spec, attempt)
         refusal = self._jobs.refusal(about.spec, is_arriving=True)
         self._jobs.hooks.decided(about.spec, refusal)
         if refusal is not None:
@@ -108,6 +104,19 @@ class Arriving:
             self._beside.start(self._give_up(copying, f"{about.spec.job}.{attempt}", word), f"give up {about.spec.job}")
             raise
         return {"store": self._jobs.store.store_id}
+
+    async def _admit_one_copy(self, spec: JobSpec, attempt: int) -> None:
+        """Remove the complete copies of earlier attempts, whose senders have failed. Raises TryLater if another copy is left."""
+
+        def others() -> list[Running]:
+            live = self._jobs.live.values()
+            return [one for one in live if one.arrives and (one.vo, one.job) == (spec.vo, spec.job) and one.attempt != attempt]
+
+        for copy in others():
+            if copy.arrives and (copy.user, copy.state) == (spec.user, "held") and copy.attempt < attempt:
+                await self._jobs.discard(copy)
+        if others():
+            raise TryLater(f"another copy of job {spec.job} waits on node {self._jobs.node}", "try again")
 
     async def furnish(self, start: Start, origin: Origin) -> None:
         """Give the copy of a job the capture that `take` has chosen for it."""
