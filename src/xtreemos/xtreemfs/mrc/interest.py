@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import Final
 
 from xtreemos.xtreemfs import disks
@@ -18,20 +19,18 @@ async def follow_for_ever(core: Core) -> None:
     """Keep the set of followed servers current. A new rule or a grant extends it at once; only this task shrinks it."""
     roster, directory = core.roster, core.directory
     roster.watchers.append(lambda osds: directory.use_osds(osds) if roster.is_scoped else None)
+    changed = asyncio.Event()
+    directory.on_change(lambda _state: changed.set())
     while True:
         used = await _used(core) if (was_scoped := roster.is_scoped) else set()
         roster.keep_only(used, {disks.rule_of(record, directory.state) for record in core.volumes.values()})
         if roster.is_scoped:
             directory.use_osds(roster.followed)
-        await _wait_for_change(core, was_scoped=was_scoped)
-
-
-async def _wait_for_change(core: Core, *, was_scoped: bool) -> None:
-    """Return after LOOK_S, or soon after the VO has become large or small."""
-    for _second in range(int(LOOK_S)):
-        if core.roster.is_scoped != was_scoped:
-            return
-        await asyncio.sleep(1.0)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LOOK_S):
+                while roster.is_scoped == was_scoped:  # until the VO has become large or small
+                    changed.clear()
+                    await changed.wait()
 
 
 async def _used(core: Core) -> set[str]:
