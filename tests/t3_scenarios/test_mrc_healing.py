@@ -346,7 +346,7 @@ def test_a_volume_does_not_leave_during_the_search_after_a_power_cut_and_one_tha
             await until(lambda: "n1" in losses._unknown)
             world.server.core.moving.followers[world.client.id] = True
             with pytest.raises(TryLater, match=r"lost with the power: n1$"):
-                world.server.moves._departures.check(world.volume, "", force=True)
+                world.server.moves._departures.check(world.volume, "", passed=())
             with arriving(world):
                 losses._unknown["n1"][1].remove(second)  # the search has not seen this file
             await until(lambda: losses._unknown.get("n1") == ("another boot", {first, second}))
