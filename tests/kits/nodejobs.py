@@ -46,6 +46,8 @@ class ScriptedJobd:
         self._server: rpc.Server | None = None
         self.known: dict[str, dict[str, Any]] = {}
         self.signals: list[tuple[str, int]] = []
+        self.dies_of: set[int] = set()
+        """The signals that end a job."""
         self.forgotten: list[str] = []
         self.starts: list[str] = []
         self.on_start: Any = self.take
@@ -96,7 +98,10 @@ class ScriptedJobd:
         await asyncio.Event().wait()
 
     async def _signal(self, call: rpc.ServerCall) -> Any:
-        self.signals.append((call.params["job"], call.params["signal"]))
+        key, number = call.params["job"], call.params["signal"]
+        self.signals.append((key, number))
+        if number in self.dies_of:
+            self.tell(key, state="exited", exit={"signal": number})
         return {}
 
     async def _forget(self, call: rpc.ServerCall) -> Any:

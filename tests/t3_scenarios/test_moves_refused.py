@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 from types import SimpleNamespace
 
 import msgspec
@@ -153,13 +154,11 @@ def test_one_job_gets_one_waiting_copy_on_a_node(kit):
     assert moves(kit, sends("n2")) == ([TryLater.code], [])
 
 
-def test_a_later_attempt_replaces_the_copy_that_a_failed_sender_has_left(kit, monkeypatch):
-    async def discard(copy):
-        del kit.jobs.live[copy.key]
-
+def test_a_later_attempt_replaces_the_copy_that_a_failed_sender_has_left(kit):
     leave_copy(kit, 2)
-    monkeypatch.setattr(kit.jobs, "discard", discard)
+    kit.jobd.dies_of = {signal.SIGKILL}
     assert moves(kit, sends("n2", attempt=3)) == ([UsageError.code], [SPEC])
+    assert (f"{JOB}.2", signal.SIGKILL) in kit.jobd.signals
 
 
 def test_an_image_names_no_file_outside_its_folder(kit):
