@@ -70,8 +70,6 @@ ENCRYPTED, PRIVATE = "parts, encrypted", "parts, `--private-network`"
 JOBS = {ENCRYPTED: "node==n1 or node==n2", PRIVATE: "cluster==hall", "parts, by a relay": "node==n3 or node==n4"}
 # The nodes of a lab share their cores, so each would bind its rank to the same one.
 MPIRUN = "mpirun.openmpi -n 2 --bind-to none --mca pml ob1 --mca btl tcp,self --mca mpi_yield_when_idle 0"
-# Open MPI would use every interface, and hangs if several have one address, as the links to a node's sandboxes do.
-ON_ONE_NODE = "--oversubscribe --mca btl_tcp_if_include eth0"
 LAMMPS = "lmp -in in.melt -log none"
 MELT = """
 units lj
@@ -179,7 +177,7 @@ def starts(name: str, rounds: int) -> None:
 
 def melt(name: str, way: str) -> float:
     """Return the seconds of LAMMPS's own timer, which leaves out the start. Over plain TCP both ranks run on n1, outside any job."""
-    script = in_a_job(way, f"{MPIRUN} -N 1 {LAMMPS}") if way in JOBS else f"{MPIRUN} {ON_ONE_NODE} {LAMMPS}"
+    script = in_a_job(way, f"{MPIRUN} -N 1 {LAMMPS}") if way in JOBS else f"{MPIRUN} --oversubscribe {LAMMPS}"
     return float(re.findall(r"Loop time of (\S+) on 2 procs", said(inside(name, "n1", script)))[-1])
 
 

@@ -11,7 +11,7 @@ import pytest
 SCRIPT = r"""
 import json, os, resource, subprocess, sys
 from pathlib import Path
-from xtreemos.foundation.jobnet import SERVICE_PORT, JobNetPool, close_way_out
+from xtreemos.foundation.jobnet import SERVICE_PORT, JobNetPool, add_tun, close_way_out
 from xtreemos.foundation.jobrules import JobRules, Wishes, remove_rules
 from xtreemos.foundation.jobranges import DEFAULTS
 NODE_PORTS = (7601, 7602, 7603, 7610, 7611, 7612, 7613, 7622, 7623)  # of a node with two VOs
@@ -25,6 +25,7 @@ sh(f"nsenter --net={folder}/world sh -ec 'ip link set lo up; ip addr add 192.0.2
 # and a second network of the machine, whose hosts would use it as a router
 (folder / "lan").touch()
 sh(f"unshare --net={folder}/lan true; sysctl net.ipv4.ip_forward=1 net.ipv4.ip_forward=0 net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.default.rp_filter=0")
+sh("sysctl net.ipv4.conf.all.arp_ignore=1")  # as is usual on a machine with several network cards
 sh(f"ip link add lan type veth peer name near netns {folder}/lan; ip addr add 198.51.100.2/24 dev lan; ip link set lan up")
 sh(f"nsenter --net={folder}/lan sh -ec 'ip addr add 198.51.100.1/24 dev near; ip link set near up; ip route add default via 198.51.100.2'")
 sh(f"nsenter --net={folder}/world ip route add 198.51.100.0/24 via 192.0.2.2")
@@ -69,6 +70,7 @@ try:
         into_job=reach(f"{folder}/world", b.address, 5000), node_into_job=reach(None, b.address, 5000), node_self=reach(None, "127.0.0.1", 7601, "10"),
         addresses=[a.address, b.address])
     answers["sources"] = heard_in_the_world(a, [b.address, "10.244.9.9", "10.245.0.1", "198.51.100.1"]) if outgoing else None
+    answers["machine"] = [line.split()[1] for line in subprocess.check_output(["ip", "-4", "-o", "addr"], text=True).splitlines()]
     answers["routes"] = [reach(f"{folder}/lan", "192.0.2.1", 80)]
     for switch, wait_s in (("1", "10"), ("0", "0.5")):
         sh(f"sysctl net.ipv4.ip_forward={switch}")
@@ -82,6 +84,8 @@ try:
         assert not reach(b.path, "10.244.0.1", 3128, "10"), "a closed network reaches a published port"
         servers.append(serve(None, SERVICE_PORT))
         assert reach(b.path, a.address, 5000, "10"), "a closed network does not reach the relay"
+        add_tun(b.path, "part", DEFAULTS, 0)
+        assert reach(b.path, a.address, 5000, "10"), "a part does not reach the relay"
     # the owner's firewall is reloaded, and nobody restores the rules; the world can route to jobs
     sh(f"nft flush ruleset; nsenter --net={folder}/world ip route add 10.244.0.0/16 via 192.0.2.2")
     targets = [("10.244.0.1", 9000), ("192.0.2.2", 9000), (b.address, 5000), ("192.0.2.1", 7601)]
@@ -120,6 +124,10 @@ def answers(request):
 
 def test_jobs_reach_the_world_if_and_only_if_policy_says_so(answers):
     assert answers["world"] == answers["world_again"] == answers["outgoing"]
+
+
+def test_the_owners_programs_find_no_further_address_on_the_machine(answers):
+    assert answers["machine"] == ["lo", "wan", "lan"]
 
 
 def test_the_machine_routes_between_its_networks_only_while_its_owner_has_switched_that_on(answers):

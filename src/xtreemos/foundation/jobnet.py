@@ -11,6 +11,10 @@ theirs when xosd starts again.
 Addresses: the first one of the jobs' range (jobranges.py) is the gateway on every pair, job number i (from 2) has the i-th, each with a host route: so
 there is no shared segment on which jobs could meet. Everything lives in the network name space of the caller. The packet filter that
 enforces all this is in jobrules.py. Knows no jobs and no VO.
+
+The node's end of a pair has no address, only a local route for the gateway. The owner's programs list the machine's addresses and offer
+them to their peers, and Open MPI hangs on one that recurs. A job knows the gateway's hardware address from the start, because a machine
+with `arp_ignore` answers only for the addresses of an interface.
 """
 
 from __future__ import annotations
@@ -34,6 +38,7 @@ TUN_MTU = 65500  # a packet costs its carrier the same, whatever its size
 TUN_QUEUE = 64  # packets
 VXLAN_PORT = NODE_PORTS[0]  # of UDP
 VXLAN_MTU = 1450
+_GATEWAY_HARDWARE = "02:78:6a:00:00:01"  # a locally administered address
 # Jobs have IPv6 on loopback only. With a link-local address they could reach the node whenever its packet filter is missing.
 _NO_IPV6 = "f=/proc/sys/net/ipv6/conf/default/disable_ipv6; [ ! -e $f ] || echo 1 > $f"
 
@@ -70,6 +75,10 @@ def number_at(path: str) -> int:
     return int(Path(path).name.removeprefix(PREFIX))
 
 
+def _know_gateway(gateway: str) -> str:
+    return f"neigh replace {gateway} lladdr {_GATEWAY_HARDWARE} dev eth0 nud permanent"
+
+
 def add_tun(path: str, name: str, ranges: Ranges, index: int) -> None:
     """Give a job's network a lasting tun device with the address of part `index`, and move its other address to loopback, where no program takes it for one to tell others.
 
@@ -81,6 +90,7 @@ def add_tun(path: str, name: str, ranges: Ranges, index: int) -> None:
         f"addr add {own}/32 dev lo", f"addr del {own}/32 dev eth0", f"route replace {gateway} dev eth0 scope link src {own}",
         f"route replace default via {gateway} dev eth0 src {own}", f"tuntap add {name} mode tun", f"addr add {address}/{length} dev {name}",
         f"link set {name} addrgenmode none mtu {TUN_MTU} txqueuelen {TUN_QUEUE}", f"link set {name} up",
+        _know_gateway(gateway),  # an interface forgets its neighbours with its last address
     ]  # fmt: skip
     run_in(path, "ip", lines)
 
@@ -257,11 +267,11 @@ class JobNetPool:
         try:
             path.touch(mode=0o600)
             run_tool(["unshare", f"--net={path}", "sh", "-c", _NO_IPV6])
-            outside = f"link add {interface} type veth peer name eth0 netns {path}\n"
-            outside += f"addr add {gateway}/32 dev {interface}\nlink set {interface} up\nroute add {address}/32 dev {interface}\n"
+            outside = f"link add {interface} address {_GATEWAY_HARDWARE} type veth peer name eth0 netns {path}\nlink set {interface} up\n"
+            outside += f"route append local {gateway}/32 dev {interface} table local\nroute add {address}/32 dev {interface} src {gateway}\n"
             run_tool(["ip", "-batch", "-"], outside)
             inside = f"link set lo up\naddr add {address}/32 dev eth0\nlink set eth0 up\n"
-            inside += f"route add {gateway}/32 dev eth0 scope link\nroute add default via {gateway}\n"
+            inside += f"route add {gateway}/32 dev eth0 scope link\nroute add default via {gateway}\n{_know_gateway(gateway)}\n"
             run_tool(["nsenter", f"--net={path}", "ip", "-batch", "-"], inside)
         except NetworkFailed:
             self._destroy(interface, path)

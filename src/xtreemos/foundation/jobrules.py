@@ -132,7 +132,8 @@ def ruleset(wishes: Wishes, machine: Surroundings) -> str:
     to_job = f"ip daddr {ranges.jobs} ip daddr != {ranges.gateway} meta l4proto tcp"
     not_relayed = ", ".join(["0-1023", f"{NODE_PORTS[0]}-{NODE_PORTS[-1]}", *map(str, node_ports)])
     at_machine = f"ip daddr {wishes.address} fib daddr type local tcp dport != {{ {not_relayed} }}"
-    to_login = f'iifname "{PREFIX}*" {at_machine} redirect to :{SERVICE_PORT}'
+    to_relay = f"dnat ip to {ranges.gateway}:{SERVICE_PORT}"  # `redirect` needs an address on the interface
+    to_login = f'iifname "{PREFIX}*" {at_machine} {to_relay}'
     return f"""
 {_DELETE_FILTER}
 table inet {TABLE} {{
@@ -170,16 +171,16 @@ table inet {TABLE} {{
   }}
   chain services {{
     type nat hook prerouting priority -100; policy accept;
-    iifname "{PREFIX}*" ip daddr {ranges.services} meta l4proto tcp redirect to :{SERVICE_PORT}
+    iifname "{PREFIX}*" ip daddr {ranges.services} meta l4proto tcp {to_relay}
   }}
   chain own_ports {{
     type nat hook prerouting priority -90; policy accept;
-    iifname "{PREFIX}*" {to_job} redirect to :{SERVICE_PORT}
+    iifname "{PREFIX}*" {to_job} {to_relay}
     {to_login if wishes.address else ""}
   }}
   chain logins {{
     type nat hook output priority -90; policy accept;
-    meta skuid >= {FIRST_GRID_UID} {to_job} dnat ip to {ranges.gateway}:{SERVICE_PORT}
+    meta skuid >= {FIRST_GRID_UID} {to_job} {to_relay}
   }}
   chain leaving {{
     type nat hook postrouting priority 100; policy accept;
