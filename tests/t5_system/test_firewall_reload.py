@@ -36,3 +36,16 @@ def test_no_job_starts_while_the_rules_cannot_be_loaded(grid):
     assert b"cannot load the firewall rules" in refused.stderr
     assert {row["name"]: row["state"] for row in json.loads(doctor.stdout)}["jobs' rules"] == "fail"
     assert grid.out("r -- echo started") == "started\n"
+
+
+def test_an_owner_closes_the_local_networks_with_one_option(grid):
+    neighbour = json.loads(grid.out("xos status --json", node="n1"))["address"]
+    knock = f"r -- bash -c '</dev/tcp/{neighbour}/9'"  # nothing listens there
+    assert b"Connection refused" in grid.sh(knock).stderr
+    try:
+        assert as_owner(grid, "xos up --local-networks closed").returncode == 0
+        until(lambda: b"No route to host" in grid.sh(knock).stderr, "n2 takes jobs again, which do not reach its neighbour")
+        assert grid.out("cd; r -- sh -c 'echo kept > file'; cat file") == "kept\n"
+    finally:
+        assert as_owner(grid, "xos up --local-networks open").returncode == 0
+    until(lambda: b"Connection refused" in grid.sh(knock).stderr, "jobs reach the neighbour again")

@@ -77,6 +77,16 @@ try:
         if rules.is_stale(): rules.load()
         answers["routes"].append(reach(f"{folder}/lan", "192.0.2.1", 80, wait_s))
     answers["world_again"] = reach(a.path, "192.0.2.1", 80, "10" if outgoing else "0.5")
+    if outgoing:  # the world has a public address, too, and a private one behind the same router
+        sh(f"nsenter --net={folder}/world sh -ec 'ip addr add 203.0.113.1/32 dev lo; ip addr add 172.16.0.1/32 dev lo'; ip route add default via 192.0.2.1")
+        hosts = ("203.0.113.1", "172.16.0.1", "192.0.2.1")
+        local = answers["local"] = [[host for host in hosts if reach(a.path, host, 80, "10")]]
+        closing = JobRules(Wishes(outgoing=True, local_networks=False))
+        for change in ("true", "ip addr add 203.0.113.2/24 dev wan", "ip addr del 203.0.113.2/24 dev wan"):
+            sh(change)
+            if closing.is_stale(): closing.load()
+            local.append([host for host in hosts if reach(a.path, host, 80, "10")])
+        closing.close(); rules.load(); sh("ip route del default")
     if outgoing:  # the owner publishes a container's port on all addresses of the machine, as Docker does
         sh("nft 'add table ip docker; add chain ip docker p { type nat hook prerouting priority -100; }; add rule ip docker p fib daddr type local tcp dport 3128 dnat to 192.0.2.1:80'")
         assert reach(b.path, "10.244.0.1", 3128, "10")
@@ -124,6 +134,11 @@ def answers(request):
 
 def test_jobs_reach_the_world_if_and_only_if_policy_says_so(answers):
     assert answers["world"] == answers["world_again"] == answers["outgoing"]
+
+
+def test_closed_local_networks_follow_the_machines_addresses_and_leave_the_world_open(answers):
+    world = ["203.0.113.1"]
+    assert answers.get("local") == ([[*world, "172.16.0.1", "192.0.2.1"], world, [], world] if answers["outgoing"] else None)
 
 
 def test_the_owners_programs_find_no_further_address_on_the_machine(answers):

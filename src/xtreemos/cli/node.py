@@ -27,6 +27,7 @@ TMP_HELP = "Size of the disk that each user's programs have as /tmp here, for ex
 IMAGES_HELP = "Disk space for each VO's cache of software images, for example 20G; none: run no jobs with images; auto: 10G, less if the disk is small."
 GPUS_HELP = "The GPUs that jobs can book; `xos doctor` lists the UUIDs. The default, auto, keeps integrated graphics and cards that drive a display."
 CONTAINERS_HELP = "Let jobs run containers with Apptainer. This is off by default, because guests then reach much more of the kernel."
+LOCAL_NETWORKS_HELP = "Whether jobs may connect to private addresses and to this machine's own subnets; open by default. Name servers stay reachable."
 RDMA_HELP = "The InfiniBand and RoCE devices that jobs with `--on rdma` get; none by default. Their traffic passes no firewall."
 FABRIC_HELP = "The name of the network of these devices, which jobs select with `--on rdma==NAME`."
 OVERBOOK_HELP = "How many times jobs may book each core with --cpus. The default is 1: further jobs wait."
@@ -176,6 +177,14 @@ def files_kind(text: str | None) -> Literal["grid", "local"] | None:
     raise UsageError(f"--files {text[:40]!r} is neither grid nor local")
 
 
+def local_networks_state(text: str | None) -> Literal["open", "closed"] | None:
+    """Read --local-networks."""
+    if text in (None, "open", "closed"):
+        return text  # type: ignore[return-value]  # one of the two words
+    raise UsageError(f"--local-networks {text[:40]!r} is neither open nor closed")
+
+
+LocalNetworks = Annotated[str | None, typer.Option(metavar="open|closed", help=LOCAL_NETWORKS_HELP)]
 ADDRESS_HELP = "IP address at which others reach this machine; may be changed at any time."
 User = Annotated[bool, typer.Option("--user", help="Act on your own node without root, whose folder XOS_NODE_DIR may name.")]
 
@@ -204,6 +213,7 @@ def up(
     images: Annotated[str | None, typer.Option(metavar="SIZE", help=IMAGES_HELP)] = None,
     gpus: Annotated[str | None, typer.Option(metavar="all|none|auto|UUID,...", help=GPUS_HELP)] = None,
     containers: Annotated[bool | None, typer.Option("--containers/--no-containers", help=CONTAINERS_HELP, show_default=False)] = None,
+    local_networks: LocalNetworks = None,
     rdma: Annotated[str | None, typer.Option(metavar="all|none|DEVICE,...", help=RDMA_HELP)] = None,
     rdma_fabric: Annotated[str | None, typer.Option(metavar="NAME", help=FABRIC_HELP)] = None,
     overbook: Annotated[float | None, typer.Option(metavar="FACTOR", help=OVERBOOK_HELP)] = None,
@@ -232,12 +242,12 @@ def up(
         paths, given, factor = context.node_paths(), given_address(address), overbook_factor(overbook)
         shares, devices, lent_bytes = vo_shares(share), lent_devices(gpus, rdma, rdma_fabric), lent_memory_bytes(memory)
         new_terms = terms.changes_of(hours, when_idle, idle_after, guests)
-        shared = switch.chosen(console, console_certificate, console_key)
+        shared, networks = switch.chosen(console, console_certificate, console_key), local_networks_state(local_networks)
         _make_node(paths, name, given, grid_name, core=core)
         if console is not None:
             switch.save(paths, shared)
         dropped = tuple(folder.resolve() for folder in drop_disk or ())
-        gives = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), dropped, tmp_bytes(tmp), storage_vo(storage), factor, image_cache_bytes(images), lent_bytes)
+        gives = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), dropped, tmp_bytes(tmp), storage_vo(storage), factor, image_cache_bytes(images), lent_bytes, networks)
         if gives.storage_vo and gives.storage_vo not in load_node(paths).vos:
             print(f"xos: this machine is not in VO {gives.storage_vo}: that holds when it joins", file=sys.stderr)
         if ended := takes_back(load_node(paths), gives):
@@ -396,6 +406,7 @@ def join(
     files: Annotated[str | None, typer.Option(metavar="grid|local", help=FILES_HELP)] = None,
     tmp: Annotated[str | None, typer.Option(metavar="SIZE", help=TMP_HELP)] = None,
     overbook: Annotated[float | None, typer.Option(metavar="FACTOR", help=OVERBOOK_HELP)] = None,
+    local_networks: LocalNetworks = None,
     user: Annotated[bool, typer.Option("--user", help="Join without root, for your own jobs only. The token is from `xos vo personal invite`.")] = False,
     no_sandbox: Annotated[bool, typer.Option("--no-sandbox", help="With --user: run jobs as plain processes, which see the machine's files but not the grid's.")] = False,
     unenforced_limits: Annotated[bool, typer.Option("--unenforced-limits", help="With --user: take jobs with --cpus or --memory, although nothing enforces those limits.")] = False,
@@ -427,16 +438,26 @@ def join(
             return
         if not yes:
             _ask_owner(chosen)
-        gives = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), tmp_bytes=tmp_bytes(tmp), storage_vo=storage_vo(storage), overbook=overbook_factor(overbook))
+        gives = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), tmp_bytes=tmp_bytes(tmp), storage_vo=storage_vo(storage), overbook=overbook_factor(overbook), local_networks=local_networks_state(local_networks))
         given = given_address(address)
         if start.is_node(context.node_paths()):
             _settle_address(context.node_paths(), given)
         status = start.join(context.node_paths(), text, name=chosen, address=given or own_address(), core=core, gives=gives)
         print(f"node {status['node']} is a {'core node' if core and status['core'] else 'resource'} of VO {status['joined']}")
+        _tell_local_networks(context.node_paths())
         if core and not is_candidate(context.node_paths(), status["joined"]):
             print("it is no core node: the token is for a resource; for a core node an administrator says: xos vo resource invite --core")
 
     context.guarded(work)
+
+
+def _tell_local_networks(paths: NodePaths) -> None:
+    from xtreemos.node.config import load_node
+
+    config = load_node(paths)
+    is_open = config.network == "outgoing" and config.local_networks == "open"
+    state = "open to jobs; to close them: xos up --local-networks closed" if is_open else "closed to jobs"
+    print(f"xos: your local networks are {state}", file=sys.stderr)
 
 
 def leave(

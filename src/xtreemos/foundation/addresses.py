@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import array
 import fcntl
+import json
 import socket
 import struct
-from ipaddress import IPv4Address
+import subprocess
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -40,6 +42,13 @@ def own_addresses() -> list[Own]:
         interface = row[:_NAME_BYTES].partition(b"\0")[0].decode(errors="replace").partition(":")[0]  # eth0:1 is a second address of eth0
         found.append(Own(interface, str(IPv4Address(row[_AT : _AT + 4]))))
     return found
+
+
+def own_networks() -> list[IPv4Network]:
+    """Return the networks in which the machine has an address. Raises OSError and CalledProcessError."""
+    links = json.loads(subprocess.run(["ip", "-4", "-json", "address"], capture_output=True, check=True).stdout)
+    rows = [row for link in links for row in link.get("addr_info", ()) if "local" in row]
+    return [IPv4Network((row.get("address", row["local"]), row["prefixlen"]), strict=False) for row in rows]  # "address" is a tunnel's peer
 
 
 def leads_out(own: Own) -> bool:

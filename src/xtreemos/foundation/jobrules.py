@@ -20,11 +20,13 @@ import logging
 import select
 import socket
 import struct
+import subprocess
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network, collapse_addresses
 
 from xtreemos.foundation import forwarding, resolver
+from xtreemos.foundation.addresses import own_networks
 from xtreemos.foundation.jobnet import SERVICE_PORT, VXLAN_PORT, NetworkFailed, run_tool
 from xtreemos.foundation.jobranges import DEFAULTS, PREFIX, Ranges
 from xtreemos.foundation.paths import NODE_PORTS
@@ -37,11 +39,13 @@ MARKS_TABLE = f"{TABLE}_marks"
 CHAINS = {TABLE: ("input", "forward", "output", "services", "leaving"), MARKS_TABLE: ("input", "prerouting", "forward")}
 MARK = 0x20  # outside the masks of kube-proxy, Calico, Tailscale and CNI's portmap
 LINK_LOCAL = IPv4Network("169.254.0.0/16")  # where a cloud serves the credentials of its machines
+LOCAL = tuple(map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "192.0.0.0/24", "168.63.129.16/32")))
+"""The private and shared ranges (RFC 1918, 6598 and 6890), in which some clouds have their metadata service, too; and that of Azure."""
 _DELETE_FILTER = f"table inet {TABLE} {{}}\ndelete table inet {TABLE}\n"
 _DELETE_MARKS = f"table inet {MARKS_TABLE} {{}}\ndelete table inet {MARKS_TABLE}\n"
 
 # (protocol, multicast group), from linux/netlink.h, nfnetlink.h, xfrm.h and rtnetlink.h
-_NFTABLES, _XFRM_POLICY, _IPV4_NETCONF = (12, 7), (6, 4), (0, 24)
+_NFTABLES, _XFRM_POLICY, _IPV4_NETCONF, _IPV4_IFADDR = (12, 7), (6, 4), (0, 24), (0, 5)
 _NFT_NEWGEN = 0x0A0F  # ends the notifications of one transaction
 _XFRM_REMOVALS = (0x14, 0x1D)  # XFRM_MSG_DELPOLICY, XFRM_MSG_FLUSHPOLICY
 _HEADER = struct.Struct("=IH10x")  # struct nlmsghdr: length and type
@@ -52,9 +56,10 @@ _DATAGRAM_BYTES_MAX = 1 << 16
 class Wishes:
     """The owner's settings for the rules.
 
-    vxlan is accepted from the `private` networks only. `link_local` opens LINK_LOCAL to jobs. `routing` are the interfaces for which the
-    owner has switched forwarding on one by one, and `closed` those that did not forward when the node came up. Jobs reach their user's
-    login at the node's `address` only: other addresses, such as that of docker0, recur on many machines, and programs probe them all.
+    vxlan is accepted from the `private` networks only. `link_local` opens LINK_LOCAL to jobs. Without `local_networks`, jobs reach
+    neither LOCAL nor the networks of the machine's addresses. `routing` are the interfaces for which the owner has switched forwarding on one by
+    one, and `closed` those that did not forward when the node came up. Jobs reach their user's login at the node's `address` only:
+    other addresses, such as that of docker0, recur on many machines, and programs probe them all.
     """
 
     outgoing: bool
@@ -62,6 +67,7 @@ class Wishes:
     node_ports: Sequence[int] = ()
     private: Sequence[str] = ()
     link_local: bool = False
+    local_networks: bool = True
     ranges: Ranges = DEFAULTS
     routing: Sequence[str] = ()
     closed: Sequence[str] = ()
@@ -69,12 +75,13 @@ class Wishes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Surroundings:
-    """The changing facts of the machine that the rules depend on. `name_servers` are the link-local ones that jobs are given."""
+    """The changing facts of the machine that the rules depend on. `name_servers` are those that jobs are given."""
 
     is_router: bool = False
     bridges: Sequence[str] = ()
     filters_bridges: bool = False
     name_servers: Sequence[str] = ()
+    networks: Sequence[IPv4Network] = ()
 
 
 def block_unmarked(ranges: Ranges) -> str:
@@ -94,17 +101,20 @@ def _sources(ranges: Ranges) -> tuple[str, str]:
     return ranges.jobs, ranges.parts
 
 
-def _link_local_rules(wishes: Wishes, name_servers: Sequence[str]) -> list[str]:
-    """Only port 53 of a name server is open, since some clouds serve credentials at the same address.
+def _closed_network_rules(wishes: Wishes, machine: Surroundings) -> list[str]:
+    """Only port 53 of a name server in a closed network is open, since some clouds serve credentials at the same address.
 
-    Each rule also looks at the original destination: the owner's rules may redirect that address to a proxy.
+    The owner's rules may redirect a link-local address to a proxy, so the rules for those also look at the original destination.
     """
-    if wishes.link_local or not wishes.outgoing:
+    if not wishes.outgoing:
         return []
-    fields = ("ip daddr", "ct original ip daddr")
-    names = f"{{ {', '.join(name_servers)} }} meta l4proto {{ tcp, udp }} th dport 53 accept"
-    opened = [f'iifname "{PREFIX}*" {field} {names}' for field in fields if name_servers]
-    return opened + [f'iifname "{PREFIX}*" {field} {LINK_LOCAL} reject with icmpx admin-prohibited' for field in fields]
+    local = [] if wishes.local_networks else [one for one in (*LOCAL, *machine.networks) if not one.subnet_of(LINK_LOCAL)]
+    link_local = [] if wishes.link_local else [LINK_LOCAL]
+    closed = {"ip daddr": list(collapse_addresses([*local, *link_local])), "ct original ip daddr": link_local}
+    servers = ", ".join(server for server in machine.name_servers if any(IPv4Address(server) in one for one in closed["ip daddr"]))
+    names = f"{{ {servers} }} meta l4proto {{ tcp, udp }} th dport 53 accept"
+    opened = [f'iifname "{PREFIX}*" {field} {names}' for field in closed if servers]
+    return opened + [f'iifname "{PREFIX}*" {field} {one} reject with icmpx admin-prohibited' for field, its in closed.items() for one in its]
 
 
 def _transit_rules(wishes: Wishes, machine: Surroundings) -> list[str]:
@@ -128,7 +138,7 @@ def ruleset(wishes: Wishes, machine: Surroundings) -> str:
     listed = ", ".join(map(str, node_ports))
     allowed = f'iifname "{PREFIX}*" tcp dport {{ {listed} }} accept' if node_ports else ""
     leave = "accept" if wishes.outgoing else "reject with icmpx admin-prohibited"
-    link_local, transit = map("\n    ".join, (_link_local_rules(wishes, machine.name_servers), _transit_rules(wishes, machine)))
+    closed, transit = map("\n    ".join, (_closed_network_rules(wishes, machine), _transit_rules(wishes, machine)))
     to_job = f"ip daddr {ranges.jobs} ip daddr != {ranges.gateway} meta l4proto tcp"
     not_relayed = ", ".join(["0-1023", f"{NODE_PORTS[0]}-{NODE_PORTS[-1]}", *map(str, node_ports)])
     at_machine = f"ip daddr {wishes.address} fib daddr type local tcp dport != {{ {not_relayed} }}"
@@ -157,7 +167,7 @@ table inet {TABLE} {{
     iifname "{PREFIX}*" meta nfproto ipv6 drop
     iifname "{PREFIX}*" tcp dport {NODE_PORTS[0]}-{NODE_PORTS[-1]} reject with tcp reset
     iifname "{PREFIX}*" udp dport {VXLAN_PORT} drop
-    {link_local}
+    {closed}
     iifname "{PREFIX}*" {leave}
     oifname "{PREFIX}*" ct state established,related accept
     oifname "{PREFIX}*" drop
@@ -222,10 +232,9 @@ def remove_rules(ranges: Ranges, routing: Sequence[str] = ()) -> None:
 
 
 @resolver.until_changed
-def _link_local_name_servers() -> list[str]:
+def _name_servers() -> list[str]:
     servers = resolver.name_servers(resolver.read_resolver(resolver.choose_resolver()))
-    addresses = {IPv4Address(server.partition("%")[0]) for server in servers if resolver.serves_jobs(server)}
-    return sorted(str(address) for address in addresses if address in LINK_LOCAL)
+    return sorted({server.partition("%")[0] for server in servers if resolver.serves_jobs(server)})
 
 
 def _interfaces() -> dict[str, bool] | None:
@@ -286,7 +295,7 @@ class JobRules:
 
     def is_stale(self) -> bool:
         """Tell whether anything was changed since `load` was last called. This runs no program."""
-        self._is_stale = self.was_changed() or _link_local_name_servers() != self._name_servers
+        self._is_stale = self.was_changed() or _name_servers() != self._name_servers
         return self._is_stale
 
     def was_changed(self) -> bool:
@@ -296,7 +305,8 @@ class JobRules:
             return self._is_stale
         removals = [kind for kind, _ in self._received(_XFRM_POLICY) if kind is None or kind in _XFRM_REMOVALS]
         rerouted = bool(list(self._received(_IPV4_NETCONF))) and _interfaces() != self._interfaces
-        self._is_stale |= self._count_transactions() > 0 or bool(removals) or rerouted
+        readdressed = bool(list(self._received(_IPV4_IFADDR)))
+        self._is_stale |= self._count_transactions() > 0 or bool(removals) or rerouted or readdressed
         return self._is_stale
 
     def load(self) -> None:
@@ -306,7 +316,7 @@ class JobRules:
         try:
             self._listen(_NFTABLES)
             self._listen(_IPV4_NETCONF)
-            self._name_servers, self._interfaces = _link_local_name_servers(), _interfaces()
+            self._name_servers, self._interfaces = _name_servers(), _interfaces()
             is_router = self._interfaces is None
             self._filters_bridges = forwarding.filters_bridges()
             machine = Surroundings(
@@ -314,6 +324,7 @@ class JobRules:
                 bridges=() if is_router else forwarding.bridges(),
                 filters_bridges=self._filters_bridges,
                 name_servers=self._name_servers,
+                networks=self._follow_networks(),
             )
             run_tool(["nft", "-f", "-"], ruleset(self._loaded, machine))
             self._is_stale = self._count_transactions() > 1  # one of them is ours
@@ -329,6 +340,15 @@ class JobRules:
         self._readable = select.poll()
         while self._listeners:
             self._listeners.popitem()[1].close()
+
+    def _follow_networks(self) -> list[IPv4Network]:
+        if self._loaded.local_networks:
+            return []
+        self._listen(_IPV4_IFADDR)
+        try:
+            return own_networks()
+        except subprocess.CalledProcessError as error:
+            raise NetworkFailed(f"ip: {error.stderr.decode(errors='replace').strip()[:300]}", "see `xos doctor`") from error
 
     def _block_unmarked(self) -> None:
         try:

@@ -87,6 +87,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Such as 10.1.0.0/16: nobody listens in there, so parts of jobs may speak without encryption."""
     link_local: bool = False
     """Jobs may reach 169.254.0.0/16, where a cloud serves this machine's credentials."""
+    local_networks: Literal["open", "closed"] = "open"
+    """Whether jobs may reach private addresses, and the networks in which this machine has an address."""
     private_providers: list[str] = []
     """Origins such as `https://login.internal` of identity providers that a core node may contact at a private address or by plain HTTP."""
     provider_proxy: str = ""

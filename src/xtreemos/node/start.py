@@ -128,13 +128,13 @@ _NOTHING = Gives()
 
 
 def set_files(paths: NodePaths, gives: Gives) -> None:
-    """Write the owner's decision; `up` carries it out. xosd reads `files`, `overbook`, `memory_bytes` and whether it runs images at its start, so a change restarts it."""
+    """Write the owner's decision; `up` carries it out. xosd reads `files`, `overbook`, `memory_bytes`, `local_networks` and whether it runs images at its start, so a change restarts it."""
     before = load_node(paths)
     after = with_gives(paths, before, gives)
     save_node(paths, after)
     if ended := takes_back(before, gives):
         asyncio.run(withdraw_space(paths, ended))
-    if len({(one.files, one.overbook, one.memory_bytes, not one.image_cache_bytes) for one in (before, after)}) > 1:
+    if len({(one.files, one.overbook, one.memory_bytes, one.local_networks, not one.image_cache_bytes) for one in (before, after)}) > 1:
         renew(paths, "xosd")
 
 
@@ -344,7 +344,7 @@ def join(paths: NodePaths, text: str, *, name: str, address: str, core: bool, gi
         say("this machine has a place as a core node; step 1 of 2: its services start")
         renew(paths, "nats-server")
     # Who joins again has new credentials, and xosd may serve the VO by the old ones.
-    status = up(paths, restart=placed or token.vo in config.vos)
+    status = up(paths, restart=placed or token.vo in config.vos or load_node(paths).local_networks != config.local_networks)
     if grows:
         say("the grid has three core nodes now; step 1 of 2: their servers start anew, as one cluster")
     asyncio.run(tell_joined(paths, token.vo, core=placed or grows))

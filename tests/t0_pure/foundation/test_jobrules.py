@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from ipaddress import IPv4Network
+
 import pytest
 
 from xtreemos.foundation import jobrules, resolver
@@ -33,10 +35,19 @@ def test_of_a_link_local_name_server_only_the_port_for_names_is_open():
     assert "169.254" not in "".join(forward(Wishes(outgoing=False), name_servers=["169.254.0.53"]))
 
 
+def test_closed_local_networks_are_the_private_ranges_and_the_machines_subnets_except_their_name_servers():
+    machine = {"networks": [IPv4Network("192.0.2.0/24"), IPv4Network("10.1.0.0/16")], "name_servers": ["10.1.0.53", "203.0.113.53"]}
+    rules = forward(Wishes(outgoing=True, local_networks=False, link_local=True), **machine)
+    closed = [rule.split()[4] for rule in rules[: rules.index(LEAVES)] if rule.endswith("admin-prohibited")]
+    assert sorted(closed) == sorted(map(str, [*jobrules.LOCAL, "192.0.2.0/24"]))
+    assert [rule.partition("daddr ")[2] for rule in rules if "dport 53" in rule] == ["{ 10.1.0.53 } meta l4proto { tcp, udp } th dport 53 accept"] * 2
+    assert forward(**machine) == forward()
+
+
 def test_the_rules_follow_the_name_servers_that_jobs_are_given(tmp_path, monkeypatch):
     monkeypatch.setattr(resolver, "MACHINES", str(path := tmp_path / "resolv.conf"))
     path.write_text("nameserver 192.0.2.53\nnameserver fe80::1%eth0\nnameserver 169.254.0.53\nnameserver }\n")
-    assert jobrules._link_local_name_servers() == ["169.254.0.53"]
+    assert jobrules._name_servers() == ["169.254.0.53", "192.0.2.53"]
 
 
 @pytest.mark.parametrize(

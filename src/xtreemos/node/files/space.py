@@ -23,7 +23,7 @@ WITHDRAW_S: Final = 3.0  # the VO may be out of reach: then its metadata servers
 
 @dataclass(frozen=True, slots=True)
 class Gives:
-    """What the owner decides about the files, cores and memory of guests on this machine; None leaves it as it is (NodeConfig has the meanings)."""
+    """What the owner decides about the files, cores, memory and network of guests on this machine; None leaves it as it is (NodeConfig has the meanings)."""
 
     files: Literal["grid", "local"] | None = None
     storage_bytes: int | None = None
@@ -37,6 +37,7 @@ class Gives:
     overbook: float | None = None
     image_cache_bytes: int | None = None
     memory_bytes: int | None = None
+    local_networks: Literal["open", "closed"] | None = None
 
 
 def with_gives(paths: NodePaths, config: NodeConfig, gives: Gives) -> NodeConfig:
@@ -47,6 +48,8 @@ def with_gives(paths: NodePaths, config: NodeConfig, gives: Gives) -> NodeConfig
         config = msgspec.structs.replace(config, overbook=gives.overbook)
     if gives.memory_bytes is not None:
         config = msgspec.structs.replace(config, memory_bytes=gives.memory_bytes)
+    if gives.local_networks is not None:
+        config = msgspec.structs.replace(config, local_networks=gives.local_networks)
     if gives.image_cache_bytes is not None:
         config = msgspec.structs.replace(config, image_cache_bytes=gives.image_cache_bytes)
     if gives.tmp_bytes is not None:

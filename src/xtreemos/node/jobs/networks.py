@@ -168,6 +168,7 @@ def rules_of(config: NodeConfig, addressing: Addressing) -> JobRules | None:
         address=config.address,
         private=[str(network) for network in private_networks(config)],
         link_local=config.link_local,
+        local_networks=config.local_networks == "open",
         ranges=addressing.ranges,
         routing=addressing.routing,
         closed=addressing.closed,
