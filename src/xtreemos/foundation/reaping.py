@@ -70,6 +70,12 @@ def start_ticks(pid: int) -> int | None:
     return None if fields[0] in {"Z", "X"} else int(fields[19])
 
 
+def machine_life() -> str:
+    """Return a word that changes when all processes of this machine have ended: at a reboot, or at the restart of its container."""
+    with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
+        return f"{file.read().strip()}.{start_ticks(1) if os.access('/proc/1/stat', os.R_OK) else None}"
+
+
 def began_s(tid: int) -> float:
     """When the process of a thread began, in seconds of CLOCK_BOOTTIME; 0 if that is not to be seen."""
     try:

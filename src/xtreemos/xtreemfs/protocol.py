@@ -62,6 +62,7 @@ class OpenSession(Message, frozen=True, array_like=True):
     since: bool = False  # the client takes capabilities with `since`; older ones refuse what they do not know
     copies: bool = False  # it writes to all copies of a file; older ones know the first only, and the others are struck out when they write
     moves: tuple[tuple[int, int], ...] | None = None  # (id, `Move.step`) of the volumes that have moved here: their open files and locks are among those above. None: the client cannot follow a volume
+    boot: str = ""  # the same for all mounts of a machine until it restarts
 
 
 class Held(Message, frozen=True, array_like=True, gc=False):

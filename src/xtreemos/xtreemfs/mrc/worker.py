@@ -78,7 +78,8 @@ class Worker:
             self._unnoted.add(client)
         if client in self._unnoted:
             node, is_same = self.opening.nodes.get(client, ""), self.opening.is_same_process(client)
-            self.core.execute(do.OpenSession(client, node, int(time.time()), is_same, self.core.moving.followers.get(client, False)))
+            follows, boot = self.core.moving.followers.get(client, False), self.core.moving.boots.get(client, "")
+            self.core.execute(do.OpenSession(client, node, int(time.time()), is_same, follows, boot))
             self._unnoted.discard(client)
             self._unclosed = [command for command in self._unclosed if command.client != client]
         self._end_absence(client)

@@ -69,8 +69,9 @@ def test_an_undo_cannot_use_up_the_steps_of_a_volume():
 
 
 def test_a_session_that_a_power_cut_has_left_behind_is_in_no_moves_way():
-    gone = Session("gone", "n2", 100, lapsed=True, absence=Absence(510, 1, has_open=True, contested=()))
-    beside, elsewhere, rebooted = Session("beside", "n2", 200), Session("other", "n3", 600), Session("new", "n2", 505)
+    gone = Session("gone", "n2", 100, 1, lapsed=True, absence=Absence(510, 1, has_open=True, contested=()), boot="first")
+    beside, elsewhere = Session("beside", "n2", 600, 2, boot="first"), Session("other", "n3", 600, 3, boot="other")
+    rebooted = Session("new", "n2", 505, 4, boot="second")
     assert without_dead([gone, beside, elsewhere]) == [gone, beside, elsewhere]
     assert without_dead([gone, rebooted]) == [rebooted]
 

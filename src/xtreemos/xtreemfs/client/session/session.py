@@ -22,6 +22,7 @@ from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric.rpc import ClientCall, Peer
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.foundation.clocks import boot_clock_s as now_s
+from xtreemos.foundation.reaping import machine_life
 from xtreemos.xtreemfs import calls, protocol
 from xtreemos.xtreemfs.client import gridtime, identity
 from xtreemos.xtreemfs.client.cache.inodes import Inode, Inodes
@@ -814,7 +815,7 @@ class Session:
         sent, locks, executed = now_s(), self._caches.locks(self), self.executed.say_all()
         message = protocol.OpenSession(
             self.client, held, locks, self._former, self._anew, int(sent * 1000), executed, self._changes.life, since=True, copies=True,
-            moves=self._caches.moved_here(self),
+            moves=self._caches.moved_here(self), boot=machine_life(),
         )  # fmt: skip
         call = peer.open("mrc.session", calls.params(message))
         try:

@@ -167,6 +167,7 @@ class OpenSession(Command, frozen=True, array_like=True, tag=12):
     keeps_answers: bool = False
     """The same process is back after an expiry. Standbys of release 0.3 forget the answers all the same, so `Once` names the newest life."""
     follows_moves: bool = False
+    boot: str = ""
 
 
 class CloseSession(Command, frozen=True, array_like=True, tag=13):

@@ -258,7 +258,9 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     """The answers of all lives from this one on are kept. 0: only those of `life`."""
     absence: Absence | None = None
     follows_moves: bool = False
-    """Its client follows a volume to another server. Servers of release 0.3 drop this."""
+    """Its client follows a volume to another server. Servers of release 0.3 drop this and `boot`."""
+    boot: str = ""
+    """See `protocol.OpenSession.boot`."""
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):

@@ -88,12 +88,12 @@ def find(kv: Kv, ino: int) -> File | None:
 
 def osds_of(kv: Kv, volume: int) -> set[str]:
     """Return the OSDs that have files of a volume."""
-    return {osd for one in scan(kv) if one.volume == volume for osd in one.osds}
+    return {osd for one in scan(kv, volume) for osd in one.osds}
 
 
-def scan(kv: Kv) -> Iterator[Placement]:
-    """Yield all placements that have files, by volume. The store may change between two of them."""
-    for key, value in _tables(kv, schema.PLACEMENT):
+def scan(kv: Kv, volume: int | None = None) -> Iterator[Placement]:
+    """Yield the placements that have files, of one volume or of all in turn. The store may change between two of them."""
+    for key, value in _tables(kv, schema.PLACEMENT + (b"" if volume is None else schema.pack32(volume))):
         try:
             shape = _to_shape(value[_HEAD_BYTES:])
         except (msgspec.MsgspecError, ValueError):

@@ -696,6 +696,7 @@ class Core:
         self.rights.pop(client, None)
         self._writable_at.pop(client, None)
         self.moving.followers.pop(client, None)
+        self.moving.boots.pop(client, None)
         self.moving.unreported.pop(client, None)
         self.takes_since.pop(client, None)
         self.takes_copies.pop(client, None)

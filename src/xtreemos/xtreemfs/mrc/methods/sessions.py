@@ -43,6 +43,7 @@ LOCKS_MAX: Final = locks.ROWS_PER_CLIENT_MAX  # of one client that comes back: i
 STEP_CLAIMS: Final = 1_000  # looked at before others are served
 FORGOT_S: Final = 60.0
 """So long after a start a client is believed that it opened something: who did that was in our memory only."""
+BOOT_CHARS_MAX: Final = 64
 _CLIENT_ID: Final = re.compile(r"[0-9a-f]{32}")
 
 
@@ -151,7 +152,7 @@ class Opening:
         if m.client not in self.nodes:
             self._make_way(node)
         self.nodes[m.client], core.takes_since[m.client], core.takes_copies[m.client] = node, m.since, m.copies
-        core.moving.followers[m.client] = m.moves is not None
+        core.moving.followers[m.client], core.moving.boots[m.client] = m.moves is not None, m.boot[:BOOT_CHARS_MAX]
         in_pieces = call.peer in self._claimed
         claimed = self._claimed.pop(call.peer, None) or _Claimed(node)
         async for rows in _in_steps(m.held):

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal
 
-from xtreemos.xtreemfs.lease.model import LEASE_S
 from xtreemos.xtreemfs.model import VolumeRecord
 from xtreemos.xtreemfs.mrc.machine.model import Session, Transit, Volume
 
@@ -58,13 +57,9 @@ def may_know(row: Session, record: VolumeRecord) -> bool:
 
 
 def without_dead(sessions: Sequence[Session]) -> list[Session]:
-    """Leave out the expired sessions whose node has opened another one since they fell silent, as after a power cut.
+    """Leave out the expired sessions whose node has restarted and opened another one, as after a power cut.
 
-    The node has reached this server again, so such a session would be back if its mount process still existed.
+    Another session alone proves nothing: a node can have several mounts, and one of them may be frozen.
     """
-    newest = {row.node: row.opened_at for row in sorted(sessions, key=lambda row: row.opened_at)}
-
-    def is_dead(row: Session) -> bool:
-        return row.absence is not None and newest[row.node] > max(row.opened_at, row.absence.since_s - LEASE_S - 2)
-
-    return [row for row in sessions if not (row.lapsed and is_dead(row))]
+    newest = {row.node: row.boot for row in sorted(sessions, key=lambda row: row.life)}
+    return [row for row in sessions if not row.lapsed or row.boot == newest[row.node]]

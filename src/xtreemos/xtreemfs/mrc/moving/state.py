@@ -17,3 +17,5 @@ class Moving:
     """Absent client -> the volumes in which it has lost a directory, and may have asynchronous changes to replay."""
     followers: dict[str, bool] = field(default_factory=dict)
     """Client -> `Session.follows_moves`, as it has said since this server began."""
+    boots: dict[str, str] = field(default_factory=dict)
+    """The same for `Session.boot`."""
