@@ -82,13 +82,15 @@ def test_a_service_a_parallel_job_and_a_repeated_job_work_from_another_site(site
 
 
 def test_a_service_gets_first_connections_while_its_origin_is_down(sites):
-    serve = "xos sub --on site==s3 --always --name far --port 8080 -- python3 -m http.server 8080"
+    serve = "xos sub --on site==s3 --always --name far --port 8080 --label pages -o far.log -- python3 -m http.server 8080"
     service = at(sites, "n2", f"cd; echo hello > page; {serve}")
     wait_running(sites, service, "n2", on="n3")
     sites.out("until grep -q 'has a receipt' /var/log/xtreemos/xosd.log; do sleep 0.5; done", node="n3", user=None)
     sites.lab("cut", "n2")
     try:
         assert at(sites, "n4", "xos run --node n4 -- curl -sS far:8080/page") == "hello"
+        [listed] = json.loads(at(sites, "n4", "xos ps --json --label pages"))
+        assert (listed["job"], listed["command"]) == (service, "python3 -m http.server 8080")
     finally:
         sites.lab("heal", "n2")
     until(lambda: not sites.sh(f"xos kill {service}", node="n4").returncode, "the origin is back", 90)

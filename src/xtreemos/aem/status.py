@@ -227,7 +227,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
         fields = {name: getattr(other, name) for name in _known(other.reported)}
         fields["won_by"] = other.won_by or self.won_by
         fields["preemption"] = other.preemption or self.preemption
-        if self.wrapper and not other.wrapper:  # a node knows only the wrapper
+        if self.wrapper and not other.wrapper:  # a node may know only the wrapper
             fields.pop("command", None)
         reported = _union(self.reported, other.reported)
         return msgspec.structs.replace(self, reported=reported, newer=self.newer | other.newer, **fields)

@@ -516,7 +516,8 @@ class LocalJobs:
             ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives, into=spec.into, use=Use.of(spec, time.time()),
             expected=self.ledger.expected_of(spec), pipes=spec.pipes, cards=self.ledger.cards_for(spec, f"{spec.job}.{attempt}"),
             within=spec.within, away_s=0.0 if spec.detached else spec.away_s, anchor=spec.anchor, subleased=spec.subleased,
-            is_transfer=auxiliary.is_transfer(spec),
+            is_transfer=auxiliary.is_transfer(spec), label=spec.label if spec.detached else "",
+            command=short_name([spec.command]) if spec.detached and spec.command else "",
         )  # fmt: skip
         self.live[running.key] = running
         self.ledger.note_start(running)
@@ -917,6 +918,10 @@ class LocalJobs:
             exit=running.verdict,
             reported=OF_NODE,
         ).having(ancestors=running.ancestors)
+        if running.label:
+            status = status.having(label=running.label)
+        if running.command:
+            status = status.having(command=running.command, wrapper=running.name)
         if running.volumes is not None:
             status = status.having(volumes=running.volumes)
         if running.part is not None:

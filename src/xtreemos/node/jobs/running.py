@@ -129,6 +129,9 @@ class Running:
     """The UUIDs of the cards that it can open. A program beside a job has that job's cards, and books none."""
     suspension: Suspension = field(default_factory=Suspension)
     lease: Lease = field(default_factory=Lease, compare=False)
+    label: str = ""
+    command: str = ""
+    """Of a detached job: its label, and its user's command if `name` is a wrapper. Listings need them while its manager is silent."""
     away_s: float = 0.0
     """How long it asks to be kept without its agent; 0: as `orphans` does by itself."""
 
@@ -343,7 +346,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "use": msgspec.to_builtins(running.use), "volumes": running.volumes, "cores": running.cores, "gpus": running.gpus,
         "cards": running.cards, "expected": (running.expected.cpus, running.expected.memory_bytes), "pipes": msgspec.to_builtins(running.pipes),
         "away_s": running.away_s, "anchor": msgspec.to_builtins(running.anchor), "subleased": running.subleased,
-        "transfer": running.is_transfer,
+        "transfer": running.is_transfer, "label": running.label, "command": running.command,
     }  # fmt: skip
 
 
@@ -383,6 +386,8 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         into=str(meta.get("into", "")),
         within=str(meta.get("within", "")),
         is_transfer=bool(meta.get("transfer")),
+        label=str(meta.get("label", "")),
+        command=str(meta.get("command", "")),
         spare=str(meta.get("spare", "")),
         cpu_before_s=float(meta.get("cpu_before_s", 0)),
         away_s=float(meta.get("away_s", 0)),

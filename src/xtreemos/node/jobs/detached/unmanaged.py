@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Mapping
 from typing import Any, Final
 
-from xtreemos.aem.manager.model import STOPPING_SIGNALS, short_name
+from xtreemos.aem.manager.model import STOPPING_SIGNALS
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import UsageError
 from xtreemos.fabric.rpc import Handler, ServerCall
@@ -50,8 +50,7 @@ class UnmanagedCalls(Component):
             spec = self._jobs.spec_of(running)
         except NoSuchJob:
             return status
-        status = status.having(label=spec.label, notes=spec.notes, submitted_at=spec.submitted_at)
-        return status.having(command=short_name([spec.command]), wrapper=status.command) if spec.command else status
+        return status.having(label=spec.label, notes=spec.notes, submitted_at=spec.submitted_at)
 
     async def cancel(self, call: ServerCall) -> Any:
         """`job.cancel {job, signal, tree?}` of a user: sends their job INT, QUIT, TERM or KILL.
