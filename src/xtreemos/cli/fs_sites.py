@@ -90,28 +90,28 @@ def _following(name: str) -> Iterator[None]:
         text.note(f"warning: volume {name} has not followed the home: {error.line()}")
 
 
-async def _remove_unmoved(vo: str | None, member: str, site: str, error: XosError, *, is_own: bool) -> None:
-    """Remove the caller's home, which `error` has kept from moving. XosError: it is not empty, or somebody else's."""
-    if not (is_own and await _remove_if_empty(vo, home_of(member))):
+async def _remove_unmoved(vo: str | None, member: str, site: str, error: XosError) -> None:
+    """Remove a home which `error` has kept from moving. XosError: it is not empty."""
+    if not await _remove_if_empty(vo, home_of(member)):
         why = f"the next home of {member} will be at site {site}, but the present one has not moved there: {error.message}"
         raise XosError(why, error.hint) from error
 
 
-async def _move_home(vo: str | None, member: str, site: str, *, is_own: bool, force: bool) -> str | None:
+async def _move_home(vo: str | None, member: str, site: str, *, force: bool) -> str | None:
     """Bring a member's home, checkpoints and images to the site that is chosen for them. Return that site; None if there is no home now.
 
-    An empty home can be removed instead, and is then created at the site together with its volume of checkpoints. That also works with
-    nodes of release 0.3, but a login is without a home for some seconds.
+    An empty home that cannot move is removed instead, and is then created at the site together with its volume of checkpoints.
+    That also works with nodes of release 0.3, but programs that work in the old home get ESTALE.
     """
     name, rows = home_of(member), await _home_volumes(vo, member)
     away = _away(rows, site)
     steps: dict[str, int | None] = {}  # all moves begin before the first wait, so the servers finish them after an interruption
-    is_removed = name in away and not is_own and await _remove_if_empty(vo, name)
-    if name in away and not is_removed:
+    is_removed = False
+    if name in away:
         try:
             steps[name] = await fs_moves.begin(vo, name, site, force=force)
         except XosError as error:
-            await _remove_unmoved(vo, member, site, error, is_own=is_own)
+            await _remove_unmoved(vo, member, site, error)
             is_removed = True
     for other in away:
         with _following(other):
@@ -125,7 +125,7 @@ async def _move_home(vo: str | None, member: str, site: str, *, is_own: bool, fo
         try:
             await _wait_moved(vo, name, site, steps[name])
         except XosError as error:
-            await _remove_unmoved(vo, member, site, error, is_own=is_own)
+            await _remove_unmoved(vo, member, site, error)
             is_removed = True
     return site if name in rows and not is_removed else None
 
@@ -148,7 +148,7 @@ def home(
         row = await _row(of_vo, home_of(member))
         present = None if row is None else row.get("site", CORE)
         if site is not None:
-            present = await _move_home(of_vo, member, wanted, is_own=not user, force=force)
+            present = await _move_home(of_vo, member, wanted, force=force)
         words = f"is at site {present}" if present else f"is created at site {wanted} when it is next used"
         later = "" if present in (None, wanted) else f"; `xos fs home --site {wanted}` moves it to the site that is chosen"
         lines = [f"the home of {member} {words}{later}"]
