@@ -166,18 +166,29 @@ def show(sizes: list[int], columns: list[Figures]) -> None:
         print(f"{name:<54}" + "".join(f"{column[name]:>10.2f}" for column in columns))
 
 
-def main() -> int:
-    """Measure, print and judge."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("sizes", nargs="*", type=int, default=[20, 1000])
+def chosen_sizes(description: str, default: list[int]) -> list[int]:
+    """Return the sizes on the command line, of which none may be below the first of `default`."""
+    parser = argparse.ArgumentParser(description=description)
+    parser.add_argument("sizes", nargs="*", type=int, default=default)
     sizes = sorted(parser.parse_args().sizes)
-    if sizes[0] < 20:
-        parser.error("the smallest size is 20")
-    show(sizes, columns := asyncio.run(measure(sizes)))
-    show(servers := [20, 1000, 3000], [steps(size) for size in servers])
-    grown = [name for name, slack in SLACK.items() if any(column[name] > columns[0][name] + slack for column in columns)]
+    if sizes[0] < default[0]:
+        parser.error(f"the smallest size is {default[0]}")
+    return sizes
+
+
+def judge(columns: list[Figures], slacks: Figures) -> int:
+    """Print which counts have grown by more than their slack; return the exit code."""
+    grown = [name for name, slack in slacks.items() if any(column[name] > columns[0][name] + slack for column in columns)]
     print(f"\nload {os.getloadavg()[0]:.1f}; " + (f"NOT FLAT: {'; '.join(grown)}" if grown else "the counts are flat"))
     return int(bool(grown))
+
+
+def main() -> int:
+    """Measure, print and judge."""
+    sizes = chosen_sizes(__doc__, [20, 1000])
+    show(sizes, columns := asyncio.run(measure(sizes)))
+    show(servers := [20, 1000, 3000], [steps(size) for size in servers])
+    return judge(columns, SLACK)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,6 @@ server, and do not run. The exit code is 1 if a figure of the ordinary node has 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import gc
 import sys
@@ -15,7 +14,7 @@ import time
 import tracemalloc
 from pathlib import Path
 
-from fabric_size import Figures, show
+from fabric_size import Figures, chosen_sizes, judge, show
 from kits import far_nodes
 from kits.standins import VO, StandIns, standins, until
 from xtreemos.fabric.caller import Caller
@@ -119,15 +118,9 @@ async def measure(sizes: list[int]) -> list[Figures]:
 
 def main() -> int:
     """Measure, print and judge."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("sizes", nargs="*", type=int, default=[1000, 100_000])
-    sizes = sorted(parser.parse_args().sizes)
-    if sizes[0] < 1000:
-        parser.error("the smallest size is 1000")
+    sizes = chosen_sizes(__doc__, [1000, 100_000])
     show(sizes, columns := asyncio.run(measure(sizes)))
-    grown = [name for name, slack in SLACK.items() if any(column[name] > columns[0][name] + slack for column in columns)]
-    print(f"\nNOT FLAT: {'; '.join(grown)}" if grown else "\nthe counts are flat")
-    return int(bool(grown))
+    return judge(columns, SLACK)
 
 
 if __name__ == "__main__":
