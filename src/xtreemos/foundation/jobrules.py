@@ -39,7 +39,9 @@ MARKS_TABLE = f"{TABLE}_marks"
 CHAINS = {TABLE: ("input", "forward", "output", "services", "leaving"), MARKS_TABLE: ("input", "prerouting", "forward")}
 MARK = 0x20  # outside the masks of kube-proxy, Calico, Tailscale and CNI's portmap
 LINK_LOCAL = IPv4Network("169.254.0.0/16")  # where a cloud serves the credentials of its machines
-LOCAL = tuple(map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "192.0.0.0/24", "168.63.129.16/32")))
+LOCAL = tuple(
+    map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "192.0.0.0/24", "168.63.129.16/32"))
+)
 """The private and shared ranges (RFC 1918, 6598 and 6890), in which some clouds have their metadata service, too; and that of Azure."""
 _DELETE_FILTER = f"table inet {TABLE} {{}}\ndelete table inet {TABLE}\n"
 _DELETE_MARKS = f"table inet {MARKS_TABLE} {{}}\ndelete table inet {MARKS_TABLE}\n"
@@ -114,7 +116,9 @@ def _closed_network_rules(wishes: Wishes, machine: Surroundings) -> list[str]:
     servers = ", ".join(server for server in machine.name_servers if any(IPv4Address(server) in one for one in closed["ip daddr"]))
     names = f"{{ {servers} }} meta l4proto {{ tcp, udp }} th dport 53 accept"
     opened = [f'iifname "{PREFIX}*" {field} {names}' for field in closed if servers]
-    return opened + [f'iifname "{PREFIX}*" {field} {one} reject with icmpx admin-prohibited' for field, its in closed.items() for one in its]
+    return opened + [
+        f'iifname "{PREFIX}*" {field} {one} reject with icmpx admin-prohibited' for field, its in closed.items() for one in its
+    ]
 
 
 def _transit_rules(wishes: Wishes, machine: Surroundings) -> list[str]:

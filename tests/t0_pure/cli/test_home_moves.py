@@ -63,5 +63,5 @@ def test_the_volumes_that_have_not_followed_the_home_are_named_with_the_remedy(m
 
 
 def test_an_administrator_moves_an_empty_home_too_because_its_member_may_work_in_it(mount):
-    assert home("alice", "--site", "s2").endswith("the home of alice is at site s2\n")
+    assert home("alice", "--site", "s2").startswith("the home of alice is at site s2\n")
     assert "rmvol" not in mount[1]

@@ -40,7 +40,9 @@ def test_closed_local_networks_are_the_private_ranges_and_the_machines_subnets_e
     rules = forward(Wishes(outgoing=True, local_networks=False, link_local=True), **machine)
     closed = [rule.split()[4] for rule in rules[: rules.index(LEAVES)] if rule.endswith("admin-prohibited")]
     assert sorted(closed) == sorted(map(str, [*jobrules.LOCAL, "192.0.2.0/24"]))
-    assert [rule.partition("daddr ")[2] for rule in rules if "dport 53" in rule] == ["{ 10.1.0.53 } meta l4proto { tcp, udp } th dport 53 accept"] * 2
+    assert [rule.partition("daddr ")[2] for rule in rules if "dport 53" in rule] == [
+        "{ 10.1.0.53 } meta l4proto { tcp, udp } th dport 53 accept"
+    ] * 2
     assert forward(**machine) == forward()
 
 

@@ -254,7 +254,9 @@ def open_session(state: State, c: do.OpenSession) -> None:
     if before is None:
         state.end_session(c.client)
     first_life = 0 if before is None else before.first_life or before.life
-    state.put_session(Session(c.client, c.node, c.now_s, state.seq, first_life=first_life, follows_moves=c.follows_moves, boot=c.boot))
+    state.put_session(
+        Session(c.client, c.node, c.now_s, state.seq, first_life=first_life, follows_moves=c.follows_moves, boot=c.boot)
+    )
 
 
 def close_session(state: State, c: do.CloseSession) -> None:
