@@ -95,6 +95,7 @@ try:
         servers.append(serve(None, SERVICE_PORT))
         assert reach(b.path, a.address, 5000, "10"), "a closed network does not reach the relay"
         add_tun(b.path, "part", DEFAULTS, 0)
+        sh(f"nsenter --net={b.path} sysctl net.ipv4.conf.all.arp_ignore=1; ip neigh flush dev {b.interface}")
         assert reach(b.path, a.address, 5000, "10"), "a part does not reach the relay"
     # the owner's firewall is reloaded, and nobody restores the rules; the world can route to jobs
     sh(f"nft flush ruleset; nsenter --net={folder}/world ip route add 10.244.0.0/16 via 192.0.2.2")

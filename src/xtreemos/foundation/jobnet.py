@@ -13,13 +13,14 @@ there is no shared segment on which jobs could meet. Everything lives in the net
 enforces all this is in jobrules.py. Knows no jobs and no VO.
 
 The node's end of a pair has no address, only a local route for the gateway. The owner's programs list the machine's addresses and offer
-them to their peers, and Open MPI hangs on one that recurs. A job knows the gateway's hardware address from the start, because a machine
-with `arp_ignore` answers only for the addresses of an interface.
+them to their peers, and Open MPI hangs on one that recurs. Each end knows the other's hardware address from the start, because with
+`arp_ignore` an interface answers only for addresses of its own, which neither the node's end nor that of a part has.
 """
 
 from __future__ import annotations
 
 import itertools
+import os
 import subprocess
 import threading
 from collections import deque
@@ -262,12 +263,13 @@ class JobNetPool:
     def _make(self) -> JobNet:
         number = self._number()
         address, gateway = self._ranges.job_address(number), self._ranges.gateway
-        interface = f"{PREFIX}{number}"
+        interface, hardware = f"{PREFIX}{number}", (b"\x02" + os.urandom(5)).hex(":")  # programs derive unique ids from it
         path = self._dir / interface
         try:
             path.touch(mode=0o600)
             run_tool(["unshare", f"--net={path}", "sh", "-c", _NO_IPV6])
-            outside = f"link add {interface} address {_GATEWAY_HARDWARE} type veth peer name eth0 netns {path}\nlink set {interface} up\n"
+            outside = f"link add {interface} address {_GATEWAY_HARDWARE} type veth peer name eth0 address {hardware} netns {path}\n"
+            outside += f"link set {interface} up\nneigh replace {address} lladdr {hardware} dev {interface} nud permanent\n"
             outside += f"route append local {gateway}/32 dev {interface} table local\nroute add {address}/32 dev {interface} src {gateway}\n"
             run_tool(["ip", "-batch", "-"], outside)
             inside = f"link set lo up\naddr add {address}/32 dev eth0\nlink set eth0 up\n"
