@@ -19,7 +19,7 @@ from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, ANYBODY, SMALL_MAX, Need
 from xtreemos.aem.discovery.nodes import GATHER_S, Candidate
 from xtreemos.aem.manager.model import JobUnknown, NoManager
-from xtreemos.aem.status import OF_LISTING, JobStatus
+from xtreemos.aem.status import OF_LISTING, JobStatus, is_success
 from xtreemos.errors import NotFound, PermissionRefused, Unreachable, UsageError, XosError
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.names import array_of, check_job, is_job, split_name
@@ -162,8 +162,8 @@ class JobFinder:
         return sorted(found, key=lambda status: (status.started_at or status.submitted_at or 0.0, status.job))
 
     def _may_have_gone_on(self, claim: JobStatus) -> bool:
-        """Tell whether a node reports a lost attempt of a job whose origin may be silent. Only the origin knows of later attempts."""
-        return claim.detached and claim.has_ended and claim.code is None and not claim.signal and self._detached.lacks_sites
+        """Tell whether a node reports a failed attempt of a job whose origin may be silent. Only the origin knows of later attempts."""
+        return claim.detached and claim.has_ended and not is_success(claim.exit or {}) and self._detached.lacks_sites
 
     async def _claims(
         self,
