@@ -325,11 +325,9 @@ def test_a_node_that_is_unreachable_keeps_its_locks_unless_the_move_is_forced(gr
         fcntl.flock(file, fcntl.LOCK_EX)
         file.write(b"synced")
         os.fsync(file.fileno())
-        opened_s = time.monotonic()
-        # Both mounts count as one node here, and a session that is opened just now would make the silent one seem dead.
-        wait_for(lambda: time.monotonic() > opened_s + 2 * RENEW_S + 1, "the sessions to age")
         grid.mounts[0].pause()
         try:
+            (grid.add_mount("--node", "n1").path / name).stat()  # a new session of the same node does not make the frozen one dead
             for force in (True, False):  # its session has not expired yet when the first move is asked for
                 grid.begin(name, "a", force=force)
                 assert "are unreachable, and may have unsent changes" in grid.settle(name).move.failure
@@ -347,14 +345,24 @@ def test_a_node_that_is_unreachable_keeps_its_locks_unless_the_move_is_forced(gr
             file.close()
 
 
-def test_a_node_that_has_lost_power_and_is_up_again_is_in_no_moves_way(grid, name):
+AFTER_A_REBOOT = f"""#!{sys.executable}
+import runpy, sys
+from xtreemos.foundation import reaping
+reaping.machine_life = lambda: "another boot"
+del sys.argv[:2]
+runpy.run_module(sys.argv[0], run_name="__main__")
+"""
+
+
+def test_a_node_that_has_lost_power_and_is_up_again_is_in_no_moves_way(grid, name, tmp_path):
     mount = grid.add_mount("--node", "n1")  # the name by which the server knows all local mounts
-    opened_s = time.monotonic()
     with contextlib.suppress(OSError), (mount.path / name / "f").open("wb") as file:  # the close fails without the mount
         fcntl.flock(file, fcntl.LOCK_EX)
-        wait_for(lambda: time.monotonic() > opened_s + 2 * RENEW_S + 1, "the sessions to age")
         mount.kill()
     mount.control.with_suffix(".sessions").unlink()  # the next mount knows nothing of this one
+    (python := tmp_path / "python").write_text(AFTER_A_REBOOT)
+    python.chmod(0o755)
+    mount.python = str(python)
     mount.start()
 
     def absent():
@@ -363,6 +371,23 @@ def test_a_node_that_has_lost_power_and_is_up_again_is_in_no_moves_way(grid, nam
     wait_for(absent, "the session to expire", WAIT_S)
     grid.move(name, "a")
     assert grid.record(name).move.absent == ("n1",)
+
+
+def test_a_volume_is_not_removed_as_empty_while_an_unreachable_node_may_have_files_in_it(grid, name):
+    for _turn in range(20):  # the mount gets the right to create names asynchronously
+        (grid.paths[0] / name / "first").touch()
+        (grid.paths[0] / name / "first").unlink()
+    os.fsync(folder := os.open(grid.paths[0] / name, os.O_RDONLY))
+    os.close(folder)
+    (grid.paths[0] / name / "unsent").touch()
+    grid.mounts[0].pause()
+    try:
+        with pytest.raises(RemoteError) as refusal:
+            grid.ask("", "mrc.rmvol", lambda who: p.RemoveVolume(who, name, False))
+    finally:
+        grid.mounts[0].resume()
+    assert refusal.value.code == "ENOTEMPTY"
+    wait_for(lambda: os.listdir(grid.paths[1] / name) == ["unsent"], "the file to arrive")
 
 
 def test_only_the_owner_moves_a_volume_and_a_head_neither_begins_a_move_nor_takes_rows_without_one(grid, name):

@@ -100,7 +100,7 @@ async def _remove_unmoved(vo: str | None, member: str, site: str, error: XosErro
 async def _move_home(vo: str | None, member: str, site: str, *, force: bool) -> str | None:
     """Bring a member's home, checkpoints and images to the site that is chosen for them. Return that site; None if there is no home now.
 
-    An empty home that cannot move is removed instead, and is then created at the site together with its volume of checkpoints.
+    An empty home whose move cannot begin is removed instead, and is then created at the site together with its volume of checkpoints.
     That also works with nodes of release 0.3, but programs that work in the old home get ESTALE.
     """
     name, rows = home_of(member), await _home_volumes(vo, member)
@@ -122,11 +122,7 @@ async def _move_home(vo: str | None, member: str, site: str, *, force: bool) -> 
             with _following(other):
                 await _wait_moved(vo, other, site, step)
     if name in steps:
-        try:
-            await _wait_moved(vo, name, site, steps[name])
-        except XosError as error:
-            await _remove_unmoved(vo, member, site, error)
-            is_removed = True
+        await _wait_moved(vo, name, site, steps[name])
     return site if name in rows and not is_removed else None
 
 

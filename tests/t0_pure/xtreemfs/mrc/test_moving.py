@@ -74,6 +74,8 @@ def test_a_session_that_a_power_cut_has_left_behind_is_in_no_moves_way():
     rebooted = Session("new", "n2", 505, 4, boot="second")
     assert without_dead([gone, beside, elsewhere]) == [gone, beside, elsewhere]
     assert without_dead([gone, rebooted]) == [rebooted]
+    for unknown in ([replace(gone, boot=""), rebooted], [gone, replace(rebooted, boot="")]):
+        assert without_dead(unknown) == unknown
 
 
 def test_a_session_that_expired_before_a_volume_was_created_has_not_used_it():

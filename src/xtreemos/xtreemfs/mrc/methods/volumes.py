@@ -255,6 +255,8 @@ class Admin:
             await self.telling.change(row.record.id)
         if not m.force:  # a client may have created files that it has not reported yet
             await self._core.withdraw_all(row.record.id, folders_only=True)
+            if any(row.record.id in volumes for volumes in self._core.moving.unreported.values()):
+                raise FsError(errno.ENOTEMPTY, "an unreachable node may have created files in it")
         await self.remove(row, force=m.force)
 
     async def remove(self, row: Volume, *, force: bool) -> None:

@@ -59,7 +59,7 @@ def may_know(row: Session, record: VolumeRecord) -> bool:
 def without_dead(sessions: Sequence[Session]) -> list[Session]:
     """Leave out the expired sessions whose node has restarted and opened another one, as after a power cut.
 
-    Another session alone proves nothing: a node can have several mounts, and one of them may be frozen.
+    Another session alone proves nothing: a node can have several mounts, and one of them may be frozen. Nor does an unknown boot.
     """
     newest = {row.node: row.boot for row in sorted(sessions, key=lambda row: row.life)}
-    return [row for row in sessions if not row.lapsed or row.boot == newest[row.node]]
+    return [row for row in sessions if not row.lapsed or not row.boot or newest[row.node] in ("", row.boot)]
