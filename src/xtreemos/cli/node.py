@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import ModuleType
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -19,6 +19,9 @@ from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.foundation import releases
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import need_node
+
+if TYPE_CHECKING:
+    from xtreemos.node.files.space import Gives
 
 STORAGE_HELP = "What this machine gives to each VO's files, for example 100G; none, or auto: half of what is free. VO=SIZE: to that VO instead; VO=auto ends that."
 DISK_HELP = "A folder on a further disk for the VOs' files, beside the ones that are known; may be given again."
@@ -233,9 +236,8 @@ def up(
 
     def work() -> None:
         from xtreemos.node import start
-        from xtreemos.node.config import load_node
         from xtreemos.node.console import switch
-        from xtreemos.node.files.space import Gives, takes_back
+        from xtreemos.node.files.space import Gives
         from xtreemos.node.lending import terms
 
         context.need_root()
@@ -248,11 +250,7 @@ def up(
             switch.save(paths, shared)
         dropped = tuple(folder.resolve() for folder in drop_disk or ())
         gives = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), dropped, tmp_bytes(tmp), storage_vo(storage), factor, image_cache_bytes(images), lent_bytes, networks)
-        if gives.storage_vo and gives.storage_vo not in load_node(paths).vos:
-            print(f"xos: this machine is not in VO {gives.storage_vo}: that holds when it joins", file=sys.stderr)
-        if ended := takes_back(load_node(paths), gives):
-            asyncio.run(_tell_files_here(ended, "it gives space again"))
-        start.set_files(paths, gives)
+        _set_files(paths, gives)
         start.set_devices(paths, containers=containers, **devices)
         _set_shares(paths, shares)
         if new_terms:
@@ -268,6 +266,18 @@ def up(
             _confirm_terms(status)
 
     context.guarded(lambda: _rootless().up(options) if user else work())
+
+
+def _set_files(paths: NodePaths, gives: Gives) -> None:
+    from xtreemos.node import start
+    from xtreemos.node.config import load_node
+    from xtreemos.node.files.space import takes_back
+
+    if gives.storage_vo and gives.storage_vo not in load_node(paths).vos:
+        print(f"xos: this machine is not in VO {gives.storage_vo}: that holds when it joins", file=sys.stderr)
+    if ended := takes_back(load_node(paths), gives):
+        asyncio.run(_tell_files_here(ended, "it gives space again"))
+    start.set_files(paths, gives)
 
 
 def _confirm_terms(status: Mapping[str, Any]) -> None:

@@ -131,6 +131,12 @@ def _transit_rules(wishes: Wishes, machine: Surroundings) -> list[str]:
     return [*(f'iifname "{name}" accept' for name in wishes.routing), *bridged, "meta nfproto ipv4 drop"]
 
 
+def _at_login(wishes: Wishes) -> str:
+    """The match for connections that may be meant for a login on this machine."""
+    not_relayed = ", ".join(["0-1023", f"{NODE_PORTS[0]}-{NODE_PORTS[-1]}", *map(str, wishes.node_ports)])
+    return f"ip daddr {wishes.address} fib daddr type local tcp dport != {{ {not_relayed} }}"
+
+
 def ruleset(wishes: Wishes, machine: Surroundings) -> str:
     """Return the nftables rules of all job networks of a node. Pure; replaces what an earlier life left.
 
@@ -144,10 +150,8 @@ def ruleset(wishes: Wishes, machine: Surroundings) -> str:
     leave = "accept" if wishes.outgoing else "reject with icmpx admin-prohibited"
     closed, transit = map("\n    ".join, (_closed_network_rules(wishes, machine), _transit_rules(wishes, machine)))
     to_job = f"ip daddr {ranges.jobs} ip daddr != {ranges.gateway} meta l4proto tcp"
-    not_relayed = ", ".join(["0-1023", f"{NODE_PORTS[0]}-{NODE_PORTS[-1]}", *map(str, node_ports)])
-    at_machine = f"ip daddr {wishes.address} fib daddr type local tcp dport != {{ {not_relayed} }}"
     to_relay = f"dnat ip to {ranges.gateway}:{SERVICE_PORT}"  # `redirect` needs an address on the interface
-    to_login = f'iifname "{PREFIX}*" {at_machine} {to_relay}'
+    to_login = f'iifname "{PREFIX}*" {_at_login(wishes)} {to_relay}' if wishes.address else ""
     return f"""
 {_DELETE_FILTER}
 table inet {TABLE} {{
@@ -190,7 +194,7 @@ table inet {TABLE} {{
   chain own_ports {{
     type nat hook prerouting priority -90; policy accept;
     iifname "{PREFIX}*" {to_job} {to_relay}
-    {to_login if wishes.address else ""}
+    {to_login}
   }}
   chain logins {{
     type nat hook output priority -90; policy accept;
