@@ -224,6 +224,37 @@ def test_every_test_that_the_documentation_names_is_there():
     assert not [name for name in sorted(named) if f"def {name}(" not in tests]
 
 
+def diary_of(page: str) -> list[str]:
+    """Return the words of a page that tell of goals, commits, or the circumstances of single trials. Examples may have any words."""
+    text = re.sub(r"```.*?```|`[^`\n ]* [^`\n]*`|`([^`\n]*)`", r" \1 ", page, flags=re.DOTALL)
+    trials = r"\bgoals?\b|\b(?:load averages?|a load|the load) (?:of |was )?\d|\bin another run\b|\|[^|\n]*: (?:met|missed) \|"
+    return ratchet.COMMIT.findall(text) + re.findall(trials, text, re.IGNORECASE)
+
+
+def test_no_page_has_goals_commits_or_logs_of_trials():
+    pages = [ROOT / "README.md", ROOT / "bench" / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+    found = {str(page.relative_to(ROOT)): words for page in pages if (words := diary_of(page.read_text()))}
+    assert not found, "give the figure, its method and what bounds it; name releases by their numbers"
+
+
+@pytest.mark.parametrize(
+    ("line", "is_found"),
+    [
+        ("The goal is 2.", True),
+        ("| large file | 2.06 | 3: missed |", True),
+        ("Nodes of `1a2b3c4d` lack it.", True),
+        ("Since 1a2b3c4d it works.", True),
+        ("It took 9 s at a load average of 6.", True),
+        ("It took 9 s in another run.", True),
+        ("`load` is the one-minute load average.", False),
+        ("Type `xos fs recover --backup 1a2b3c4d`.", False),
+        ("```text\nsession 1a2b3c4d\n```", False),
+    ],
+)
+def test_a_diary_in_a_page_is_found(line, is_found):
+    assert bool(diary_of(line)) == is_found
+
+
 def untested_claims(page: str, tests: str) -> Iterator[str]:
     """Yield the lines of a page that claim a restriction and name no existing test.
 
