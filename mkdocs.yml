@@ -16,94 +16,110 @@ nav:
   - Start:
       - Home: index.md
       - Tutorial: tutorial.md
-      - Concepts: concepts.md
+      - Coming from Slurm: from-slurm.md
+      - A first grid of three machines: run/first-grid.md
       - Which interface to use: interfaces.md
-      - The lab: lab.md
       - Three demos: use/demos.md
-  - Use:
-      - Running programs: use/programs.md
-      - Submitting without a network: use/outbox.md
-      - Work from your laptop: use/laptop.md
-      - Files: use/files.md
-      - Files at a site: use/site-files.md
-      - Copy, mount and synchronize: use/transfers.md
-      - The web console: use/console.md
-      - Sleep and bad networks: use/away.md
-      - Software images: use/images.md
-      - GPUs: use/gpus.md
-      - Containers inside jobs: use/containers.md
-      - InfiniBand and RoCE: use/rdma.md
-      - The grid shell: use/shell.md
-      - Parallel jobs and services: use/network.md
-      - Workflows and unattended jobs: use/flows.md
-      - Jobs that start jobs: use/trees.md
-      - Migration and checkpoints: use/moving.md
-      - Sharing the grid: use/sharing.md
-      - Usage: use/usage.md
-      - Learned needs and data locality: use/needs.md
-      - Temporary and isolated VOs: use/temporary.md
-      - Your own attributes of nodes: use/attributes.md
-      - Reservations: use/reservations.md
-      - Spreading unchanged programs: use/spreading.md
-      - Slurm, PBS and Grid Engine scripts: use/clusters.md
-      - ssh, scp and sftp: use/ssh.md
-      - Interactive login: use/sitting-down.md
-      - macOS, WSL, Termux and Raspberry Pi: use/platforms.md
-      - Notebooks: use/notebooks.md
-  - Program:
-      - Python functions: use/python.md
-      - Topics: use/topics.md
-      - Shared objects: use/objects.md
-      - Replicated objects: use/replicated.md
-      - Overlays: use/overlays.md
-      - xos:// URLs: use/names.md
-      - SAGA: use/saga.md
-      - OGSA-BES, JSDL and GridRPC: use/standards.md
-  - Run:
-      - Owners of machines: run/owners.md
-      - Existing data and accounts: run/folders.md
-      - Administrators of a VO: run/vo.md
-      - Run a class: run/class.md
-      - Mail and webhook: run/mail.md
-      - Rules and budgets: run/rules.md
-      - Ways of logging in: run/login.md
-      - The shared console: run/console.md
-      - Erase a person, dissolve a VO: run/ending.md
-      - Packages: run/install.md
-      - Operators: run/grid.md
-      - A node without root: run/without-root.md
-      - Sites: run/sites.md
-      - A Slurm cluster as a node: run/slurm.md
-      - A cluster as one machine: run/cluster.md
-      - Sizing: run/sizing.md
-      - Health of a VO: run/health.md
-      - Stores that grow: run/growth.md
-      - Keep files healthy: run/storage.md
-      - Backups of files: run/backups.md
-  - Understand:
-      - Limits: limits.md
+      - The lab: lab.md
+      - Troubleshooting: troubleshooting.md
+  - Guides:
+      - Jobs:
+          - Running programs: use/programs.md
+          - Slurm, PBS and Grid Engine scripts: use/clusters.md
+          - Workflows and unattended jobs: use/flows.md
+          - Parallel jobs and services: use/network.md
+          - Migration and checkpoints: use/moving.md
+          - Jobs that start jobs: use/trees.md
+          - Spreading unchanged programs: use/spreading.md
+      - Files:
+          - Files and volumes: use/files.md
+          - Copy, mount and synchronize: use/transfers.md
+          - Files at a site: use/site-files.md
+      - Software and hardware:
+          - Software images: use/images.md
+          - Containers inside jobs: use/containers.md
+          - GPUs: use/gpus.md
+          - InfiniBand and RoCE: use/rdma.md
+      - Your laptop:
+          - Work from your laptop: use/laptop.md
+          - Sleep and bad networks: use/away.md
+          - Submitting without a network: use/outbox.md
+          - macOS, WSL, Termux and Raspberry Pi: use/platforms.md
+      - Interactive work:
+          - The web console: use/console.md
+          - Notebooks: use/notebooks.md
+          - The grid shell: use/shell.md
+          - ssh, scp and sftp: use/ssh.md
+          - Interactive login: use/sitting-down.md
+      - Your share of the grid:
+          - Sharing the grid: use/sharing.md
+          - Usage: use/usage.md
+          - Reservations: use/reservations.md
+          - Learned needs and data locality: use/needs.md
+          - Your own attributes of nodes: use/attributes.md
+          - Temporary and isolated VOs: use/temporary.md
+      - Programming:
+          - Python functions: use/python.md
+          - Topics: use/topics.md
+          - Shared objects: use/objects.md
+          - Replicated objects: use/replicated.md
+          - Overlays: use/overlays.md
+          - xos:// URLs: use/names.md
+          - SAGA: use/saga.md
+          - OGSA-BES, JSDL and GridRPC: use/standards.md
+  - Operate:
+      - Set up a grid:
+          - Packages: run/install.md
+          - Operating a grid: run/grid.md
+          - Sites: run/sites.md
+          - The shared console: run/console.md
+          - Sizing: run/sizing.md
+      - Lend machines:
+          - Owners of machines: run/owners.md
+          - Existing data and accounts: run/folders.md
+          - A node without root: run/without-root.md
+          - A cluster as one machine: run/cluster.md
+          - A Slurm cluster as a node: run/slurm.md
+      - Administer a VO:
+          - Administrators of a VO: run/vo.md
+          - Ways of logging in: run/login.md
+          - Rules and budgets: run/rules.md
+          - Run a class: run/class.md
+          - Mail and webhook: run/mail.md
+          - Erase a person, dissolve a VO: run/ending.md
+      - Maintain a grid:
+          - Health of a VO: run/health.md
+          - Keep files healthy: run/storage.md
+          - Backups of files: run/backups.md
+          - Stores that grow: run/growth.md
+          - Upgrading: run/upgrading.md
+  - Concepts:
+      - Jobs, scheduling and failures: concepts.md
+      - The file system: xtreemfs.md
       - Guarantees for files: guarantees.md
       - Security: security.md
-      - Performance: performance.md
-      - Architecture: architecture.md
-      - The file system: xtreemfs.md
-      - Glossary: glossary.md
-  - Look up:
+  - Reference:
       - Commands: reference/commands.md
-      - Errors: reference/errors.md
       - Job options: reference/options.md
       - Environment variables: reference/settings.md
+      - Errors: reference/errors.md
+      - Limits: limits.md
+      - Performance: performance.md
+      - Glossary: glossary.md
+  - Internals:
+      - Architecture: architecture.md
       - Methods of nodes: reference/methods.md
-      - Messages of the file system: reference/messages.md
-  - Protocols:
-      - Frames and calls: protocols/rpc.md
-      - Jobs: protocols/jobs.md
-      - Resource selection between sites: protocols/selection.md
-      - Messages and credentials: protocols/services.md
-      - Finding nodes: protocols/finding.md
-      - Files: protocols/files.md
-      - Leases: protocols/leases.md
-      - Moves of volumes: protocols/volume-moves.md
-      - Topics: protocols/topics.md
-      - Groups: protocols/groups.md
       - Files that a machine keeps: protocols/formats.md
+      - Protocols of nodes and jobs:
+          - Frames and calls: protocols/rpc.md
+          - Messages and credentials: protocols/services.md
+          - Jobs: protocols/jobs.md
+          - Finding nodes: protocols/finding.md
+          - Resource selection between sites: protocols/selection.md
+          - Topics: protocols/topics.md
+          - Groups: protocols/groups.md
+      - Protocols of the file system:
+          - Files: protocols/files.md
+          - Leases: protocols/leases.md
+          - Moves of volumes: protocols/volume-moves.md
+          - Messages of the file system: reference/messages.md

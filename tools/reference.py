@@ -2,7 +2,7 @@
 
 `python tools/reference.py` rewrites them, `--check` only tells whether they are out of date (exit 1). Commands come from the typer
 application and the agent's table of commands, errors from the subclasses of XosError, settings from the XOS_ names in the source with the meanings given here, messages and
-methods from `reference_wire`.
+methods from `reference_wire`. It also writes the table of features in docs/run/upgrading.md.
 """
 
 from __future__ import annotations
@@ -24,9 +24,11 @@ from xtreemos.aem.agent.commands import table
 from xtreemos.aem.definition import conflicts
 from xtreemos.aem.definition.table import OPTIONS, STEP_OPTIONS
 from xtreemos.errors import RemoteError, XosError
+from xtreemos.foundation.releases import Feature
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = ROOT / "docs" / "reference"
+UPGRADING = ROOT / "docs" / "run" / "upgrading.md"
 NOT_HERE = (
     "radical.adaptor",
     "psij_xos",
@@ -233,13 +235,23 @@ WRITERS = {
 }
 
 
+def upgrading() -> str:
+    """Return the page on upgrades, with the present rows in its table of features."""
+    head = "| from release | a node |\n|---|---|\n"
+    before, after = UPGRADING.read_text(encoding="utf-8").split(head)
+    features = sorted(Feature, key=lambda feature: feature.since, reverse=True)
+    rows = "".join(f"| {feature.since} | {feature.description} |\n" for feature in features)
+    rows = re.sub(r"(?<= )--?[a-z][a-z-]*(?: me\b)?", r"`\g<0>`", rows)  # options
+    return before + head + rows + re.sub(r"\A(?:\|.*\n)*", "", after)
+
+
 def main() -> int:
     stale = []
     PAGES.mkdir(parents=True, exist_ok=True)
-    for name, write in WRITERS.items():
-        path, text = PAGES / f"{name}.md", write()
+    pages = {PAGES / f"{name}.md": write() for name, write in WRITERS.items()} | {UPGRADING: upgrading()}
+    for path, text in pages.items():
         if not path.exists() or path.read_text(encoding="utf-8") != text:
-            stale.append(name)
+            stale.append(path.stem)
             if "--check" not in sys.argv[1:]:
                 path.write_text(text, encoding="utf-8")
     if "--check" in sys.argv[1:] and stale:

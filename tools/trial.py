@@ -1,6 +1,6 @@
 """Tries the package on machines with a real systemd, as an operator does: `tools/trial.sh` makes the machines and calls this.
 
-First every command of docs/run/grid.md is typed on them, from `apt install` on, then of docs/run/owners.md, whose owner has done with the grid at the end.
+First every command of PAGES is typed on them, from `apt install` on. The owner of the last page has done with the grid at the end.
 Then the package is tried for what these pages promise of it: that an upgrade leaves running jobs alone, that systemd tells of the node, that a node gets on with
 the other software of its machine and comes back after a reboot, that removal keeps what people trusted it with.
 """
@@ -17,7 +17,7 @@ from pathlib import Path
 from run_tutorial import ROOT, Reader, commands, follow
 
 OWNERS = ROOT / "docs/run/owners.md"
-PAGES = (ROOT / "docs/run/grid.md", OWNERS)
+PAGES = (*(ROOT / "docs/run" / name for name in ("first-grid.md", "upgrading.md", "grid.md")), OWNERS)
 PASSWORD = "a-long-password-1"  # noqa: S105  # the page's
 WAIT_S = 120.0
 ENVIRONMENT = ("HOME=/root", "LANG=C.UTF-8", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")

@@ -20,6 +20,10 @@ def test_the_page_is_up_to_date(name):
     assert written == reference.WRITERS[name](), "run `python tools/reference.py`"
 
 
+def test_the_table_of_features_by_release_is_up_to_date():
+    assert reference.UPGRADING.read_text() == reference.upgrading(), "run `python tools/reference.py`"
+
+
 def test_every_method_that_a_node_serves_is_on_the_page():
     served = set()
     for path in (ROOT / "src/xtreemos/node").rglob("*.py"):

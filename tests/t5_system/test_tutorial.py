@@ -12,9 +12,10 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.story
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("page", ["tutorial.md", "run/grid.md"])
-def test_a_page_can_be_followed_word_for_word(page):
-    done = subprocess.run([sys.executable, str(ROOT / "tools/run_tutorial.py"), "--name", f"page-{os.getpid()}", str(ROOT / "docs" / page)], check=False)
+@pytest.mark.parametrize("pages", [["tutorial.md"], ["run/first-grid.md", "run/upgrading.md", "run/grid.md"]], ids=lambda pages: pages[-1])
+def test_a_page_can_be_followed_word_for_word(pages):
+    paths = [str(ROOT / "docs" / page) for page in pages]
+    done = subprocess.run([sys.executable, str(ROOT / "tools/run_tutorial.py"), "--name", f"page-{os.getpid()}", *paths], check=False)
     assert done.returncode == 0
 
 
