@@ -399,10 +399,11 @@ def _switch_on(lab: Lab, node: Node) -> Lab:
     folder = store.make_node_dir(lab, node)
     if lab.has_other_software(node):
         software.fetch()  # for a machine that is added later, or after the cache was cleared
-    if "small-disk" in lab.unkind:
+    is_small = "small-disk" in lab.unkind
+    if FORGETFUL in lab.unkind and not _disk(lab, node).is_mount():
+        disks.make(_disk(lab, node), SMALL_DISK_BYTES if is_small else disks.SIZE_BYTES)
+    elif is_small:
         _mount_small_disk(_disk(lab, node))
-    elif FORGETFUL in lab.unkind and not _disk(lab, node).is_mount():
-        disks.make(_disk(lab, node))
     if GPUS in lab.unkind:
         gpus.build(folder)
     init = power_on(Machine(lab, node, folder))

@@ -24,7 +24,7 @@ OTHER_SOFTWARE = "other-software"
 UNKIND = ("stub-resolver", "software-disk", "firewall", "small-disk", OTHER_SOFTWARE)
 """What real machines have and a lab's have not, if nobody asks for it. Each has brought down jobs that ran well in a lab."""
 FORGETFUL = "forgetful-disk"
-"""A power cut takes what was not synced, and the machine has another boot id then. It goes with all of UNKIND but the small disk."""
+"""A power cut takes what was not synced, and the machine has another boot id then."""
 ROUTERS = "routers"
 """From n3 on, each machine that is no core node is behind a router of its own, at the same private address. Every other router is symmetric."""
 GPUS = "gpus"
