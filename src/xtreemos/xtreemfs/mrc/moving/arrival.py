@@ -122,11 +122,10 @@ class Arrivals:
         """For the connection that has begun the transfer."""
         core, m = self._core, calls.message_of(call.params, pm.TransferRows)
         found, _record = self._transfer(call, m.volume)
-        core.journal.store.look_at_room()
-        if not core.journal.store.has_plenty:  # the rest is for the volumes that are here
-            raise MoveRefused(
-                f"the metadata server on {core.node} lacks space for volume {found.name}", "free space on that machine"
-            )
+        free, needed = core.journal.store.room_for_snapshots()
+        if free < needed:  # that much is for the volumes that are here
+            why = f"the metadata server on {core.node} has {free >> 20} MiB free, and needs {-(-needed >> 20)} MiB to take volume {found.name}"
+            raise MoveRefused(why, "free space on that machine")
         found.principals.update(m.principals)
         if len(found.principals) > PRINCIPALS_MAX:
             raise MoveRefused(f"volume {found.name} names more than {PRINCIPALS_MAX} users and groups")
