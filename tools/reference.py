@@ -7,7 +7,6 @@ methods from `reference_wire`. It also writes the table of features in docs/run/
 
 from __future__ import annotations
 
-import argparse
 import importlib
 import pkgutil
 import re
@@ -23,6 +22,7 @@ import xtreemos
 from xtreemos.aem.agent.commands import table
 from xtreemos.aem.definition import conflicts
 from xtreemos.aem.definition.table import OPTIONS, STEP_OPTIONS
+from xtreemos.cli import help_pages
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.foundation.releases import Feature
 
@@ -106,52 +106,27 @@ def _cell(text: str) -> str:
     return " ".join(text.split()).replace("|", "\\|")
 
 
-def _walk(command: Any, words: str) -> Iterator[str]:
-    """Yield the sections of a typer command or group (typer's own types are private: it carries its parser inside)."""
-    inner = getattr(command, "commands", None) or {}
-    if row := table.COMMANDS.get(words.removeprefix("xos ")):
-        yield _agent_command(row)
-    elif not inner:
-        yield _typer_command(command, words)
-    for name, child in sorted(inner.items()):
-        if not child.hidden:
-            yield from _walk(child, f"{words} {name}")
+def _walk(command: Any, words: str, aliases: tuple[str, ...] = ()) -> Iterator[str]:
+    """Yield the sections of a typer command, or of a group and all commands in it."""
+    page = help_pages.page_of(command, words)
+    if page.options or aliases or not page.commands:
+        yield _section(command, words, aliases)
+    for name in sorted(entry.names[0] for entry in page.commands):
+        earlier = tuple(f"{words} {alias}" for alias in help_pages.aliases_of(command, name))
+        yield from _walk(command.commands[name], f"{words} {name}", earlier)
 
 
-def _section(words: str, description: str, usage: str, rows: list[tuple[list[str], str, str]]) -> str:
-    """Return the section of one command. `rows`: the names, the placeholder and the help of each argument and option."""
-    text = f"## `{words}`\n\n{description}\n\n```\n{usage}\n```\n\n"
-    lines = [
-        f"| {_cell(', '.join(f'`{name}`' for name in [*names[:-1], f'{names[-1]} {value}'.strip()]))} | {_cell(does)} |\n"
-        for names, value, does in rows
+def _section(command: Any, words: str, aliases: tuple[str, ...]) -> str:
+    page, row = help_pages.page_of(command, words), table.COMMANDS.get(words.removeprefix("xos "))
+    paragraphs = [f"## `{page.command}`", page.description, *(f"Alias: `{alias}`." for alias in aliases)]
+    paragraphs += ["Jobs can use this command."] if row and row.in_jobs else []
+    paragraphs.append("\n".join(["```", *page.usage, "```"]))
+    rows = [
+        f"| {_cell(', '.join(f'`{name}`' for name in [*one.names[:-1], f'{one.names[-1]} {one.value}'.strip()]))} | {_cell(one.complete_text)} |"
+        for one in (*page.arguments, *page.options)
     ]
-    return text + ("| argument | meaning |\n|---|---|\n" + "".join(lines) + "\n" if rows else "")
-
-
-def _placeholder(action: argparse.Action) -> str:
-    forms: dict[int | str | None, str] = {0: "", None: "{}", "?": "[{}]", "*": "[{}...]", "+": "{}..."}
-    return forms[action.nargs].format(action.metavar)
-
-
-def _agent_command(row: table.Command) -> str:
-    parser = row.parser()
-    actions = [one for one in parser._actions if one.help != argparse.SUPPRESS and one.dest != "help"]  # noqa: SLF001  # argparse has no public list
-    arguments = [one for one in actions if not one.option_strings]
-    usage = parser.usage or " ".join([parser.prog, "[OPTIONS]", *map(_placeholder, arguments)])
-    rows = [([str(one.metavar)], "", one.help or "") for one in arguments]
-    rows += [(list(one.option_strings), _placeholder(one), one.help or "") for one in actions if one.option_strings]
-    description = f"{parser.description}\n\nJobs can use this command." if row.in_jobs else str(parser.description)
-    return _section(parser.prog, description, re.sub(r"\n +", "\n", usage), rows)
-
-
-def _typer_command(command: Any, words: str) -> str:
-    shown = [p for p in command.params if not getattr(p, "hidden", False)]
-    arguments = {p: p.metavar or p.name.upper() for p in shown if p.param_type_name == "argument"}
-    flags = [p for p in shown if p.param_type_name == "option"]
-    usage = " ".join([words, *(["[OPTIONS]"] if flags else []), *(name + "..." * (p.nargs == -1) for p, name in arguments.items())])
-    rows = [([name], "", p.help) for p, name in arguments.items() if p.help]
-    rows += [([*p.opts, *p.secondary_opts], "" if p.is_flag else p.metavar or p.name.upper(), p.help or "") for p in flags]
-    return _section(words, (command.help or "").strip(), usage, rows)
+    paragraphs += ["\n".join(["| argument | meaning |", "|---|---|", *rows])] if rows else []
+    return "".join(f"{paragraph}\n\n" for paragraph in paragraphs)
 
 
 def commands() -> str:
@@ -170,7 +145,7 @@ def job_options() -> str:
     lines += ["| option | commands | key of a flow | with `--again` |", "|---|---|---|---|"]
     for one in OPTIONS:
         key = f"`{one.key}`" if one.key in STEP_OPTIONS else ""
-        lines.append(f"| `{one.flag}` | {one.only or 'run, sub'} | {key} | {'yes' * one.again} |")
+        lines.append(f"| {_flags(filter(None, (one.name, one.flag)))} | {one.only or 'run, sub'} | {key} | {'yes' * one.again} |")
     lines += ["\n## Refused combinations\n", "| a job with | cannot have | unless it has | message |", "|---|---|---|---|"]
     for row in conflicts.CONFLICTS:
         message = _cell("; ".join(filter(None, (row.reason, row.hint))))

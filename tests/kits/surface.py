@@ -173,9 +173,10 @@ def fields(value: object, path: str = "") -> Iterator[str]:
 
 
 def options_in(help_text: str) -> set[str]:
-    """Return the options that argparse's help lists."""
+    """Return the options that a command's complete help lists, and their aliases."""
     names = re.findall(r"^  (-\S.*?)(?:  |$)", help_text, re.MULTILINE)
-    return {option for line in names for option in re.findall(r"(?:^|, )(--?\w[\w-]*)", line)}
+    listed = {option for line in names for option in re.findall(r"(?:^|, )(--?\w[\w-]*)", line)}
+    return listed | set(re.findall(r"Alias:\s+`(--[\w-]+)`", help_text))
 
 
 def _outcome(grid: Grid, line: str, user: str | None) -> set[str]:

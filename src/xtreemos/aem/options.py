@@ -25,6 +25,30 @@ _DESCRIPTIONS = {
     "run": "Run a program on a node of the VO as if it were local.",
     "sub": "Submit a detached job, which keeps running after you log out, and print its id.",
 }
+_ABBREVIATIONS = {
+    "xos run": {
+        "--cpus": "--c",
+        "--env": "--e",
+        "--files": "--f",
+        "--into": "--i",
+        "--lose-part": "--l",
+        "--node": "--nod",
+        "--retry": "--r",
+    },
+    "xos sub": {
+        "--count": "--co",
+        "--env": "--e",
+        "--files": "--f",
+        "--node": "--n",
+        "--notify": "--not",
+        "--on": "--o",
+        "--retry": "--r",
+        "--share": "--sh",
+        "--within": "--w",
+    },
+    "xos reserve": {"--at": "--a"},
+}
+"""The shortest abbreviation that a release accepted for an option, where a later option has made it ambiguous."""
 
 
 class Parser(argparse.ArgumentParser):
@@ -32,6 +56,17 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         raise UsageError(f"{self.prog.removeprefix('xos ')}: {message}", f"see `{self.prog} --help`")
+
+    def _get_option_tuples(self, option_string: str) -> Any:
+        """Argparse calls this for the options that an abbreviation matches. One that a release accepted keeps its meaning."""
+        matches = super()._get_option_tuples(option_string)
+        shortest = _ABBREVIATIONS.get(self.prog, {})
+        return [one for one in matches if one[1] in shortest and option_string.startswith(shortest[one[1]])] or matches
+
+    def format_help(self, *, complete: bool = True, columns: int | None = None) -> str:
+        from xtreemos.helptext import from_argparse, layout
+
+        return layout.render(from_argparse.page_of(self), complete=complete, columns=columns)
 
     def print_help(self, file: object = None) -> NoReturn:  # noqa: ARG002  # the caller decides where the text goes
         raise HelpWanted(self.format_help())
@@ -62,8 +97,10 @@ def parser(name: str) -> Parser:
         if option.metavar:
             how = {"action": "append" if option.join else "store", "type": option.read, "metavar": option.metavar}
             how |= {} if option.bare is None else {"nargs": "?", "const": option.bare}
-        flags = filter(None, (option.short, option.flag))
+        flags = filter(None, (option.short, option.name or option.flag))
         made.add_argument(*flags, dest=option.field, default=argparse.SUPPRESS, help=option.help, **how)
+        if option.name:
+            made.add_argument(option.flag, dest=option.field, default=argparse.SUPPRESS, help=HIDDEN, **how)
     return made
 
 

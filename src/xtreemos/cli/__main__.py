@@ -37,7 +37,7 @@ from typing import Annotated, Any, Final, NoReturn
 import typer
 from typer.core import TyperGroup
 from typer.exceptions import TyperException
-from typer.main import get_command_name
+from typer.main import get_command, get_command_name
 
 from xtreemos import __version__, urls
 from xtreemos.aem.agent.commands import table
@@ -87,12 +87,28 @@ _PARSING: Final[dict[str, dict[str, Any]]] = {
 }
 
 
-class ByTask(TyperGroup):
-    """The top-level group. Typer prints the sections of its help in the order in which their first commands are listed."""
+class WithOurHelp(typer.Context):
+    """The context of every command. It replaces typer's help by the format that the agent's commands have, too."""
 
-    def list_commands(self, ctx: object) -> list[str]:  # noqa: ARG002  # the order is the same in every context
-        places = {group: place for place, group in enumerate(table.GROUPS)}
-        return sorted(self.commands, key=lambda name: places.get(getattr(self.commands[name], "rich_help_panel", ""), len(places)))
+    def get_help(self) -> str:
+        from xtreemos.cli import help_pages
+
+        return help_pages.text_of(self.command, self.command_path, complete=self.meta["complete_help"]).rstrip()
+
+
+class TopLevel(TyperGroup):
+    """The top-level group, which gives all commands their context."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        commands: list[Any] = [self]
+        for command in commands:
+            command.context_class = WithOurHelp
+            commands += getattr(command, "commands", {}).values()
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        ctx.meta["complete_help"] = "--help" in args
+        return super().parse_args(ctx, args)
 
 
 def _resume_collection() -> None:
@@ -141,11 +157,22 @@ def doctor(
     raise typer.Exit(check(as_json, as_node=as_node, user=user))
 
 
+def show_help(
+    names: Annotated[list[str] | None, typer.Argument(metavar="COMMAND", help="A command, such as `sub` or `fs mkvol`.")] = None,
+) -> None:
+    """Show the complete help of a command."""
+    from xtreemos.cli import help_pages
+
+    names = names or []
+    root = get_command(_loaded(names[:1] if names and names[0] in COMMANDS else COMMANDS))
+    print(help_pages.text_of(help_pages.find(root, names), " ".join(["xos", *names]), complete=True), end="")
+
+
 def _loaded(names: Iterable[str]) -> typer.Typer:
     """Import these rows of COMMANDS, and return a command line that has them."""
     app = typer.Typer(
         name="xos",
-        cls=ByTask,
+        cls=TopLevel,
         callback=main,
         help="XtreemOS: the machines of a virtual organisation as one Linux machine.",
         no_args_is_help=True,
@@ -153,6 +180,7 @@ def _loaded(names: Iterable[str]) -> typer.Typer:
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     app.command(rich_help_panel=table.MACHINE)(doctor)
+    app.command("help", rich_help_panel=table.HELP)(show_help)
     for name in names:
         if (row := COMMANDS[name]) is None:
             agent_commands.register(app, table.COMMANDS[name])
@@ -183,9 +211,10 @@ def __getattr__(name: str) -> typer.Typer:
 
 
 def _fail_by_usage(error: TyperException) -> NoReturn:
-    text = " ".join(error.format_message().replace("Value error, ", "").split()).rstrip(".")
-    if not text:  # no subcommand was given, and the help is printed already
+    if error.format_message().startswith("Usage: "):  # no subcommand was given, and the message is the group's help
+        print(error.format_message())
         sys.exit(error.exit_code)
+    text = " ".join(error.format_message().replace("Value error, ", "").split()).rstrip(".")
     asked = getattr(error, "ctx", None)
     first = "options for sbatch go after `--`; " if "--slurm" in sys.argv and text.startswith("No such option") else ""
     context.fail(UsageError(text[0].lower() + text[1:], f"{first}see `{asked.command_path if asked else 'xos'} --help`"))
@@ -196,7 +225,7 @@ def _with_paths(words: list[str]) -> list[str]:
     at = 0
     while words[at : at + 1] in (["--grid"], ["--vo"]):
         at += 2
-    if words[at : at + 2] == ["fs", "copies"] and any(map(urls.on_core_nodes, words)):
+    if words[at : at + 2] in (["fs", "replicas"], ["fs", "copies"]) and any(map(urls.on_core_nodes, words)):
         return words
     try:
         return [urls.file_path(word, str(GRID_FILES)) for word in words] if words[at : at + 1] == ["fs"] else words

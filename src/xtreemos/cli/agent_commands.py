@@ -29,7 +29,9 @@ def run(argv: list[str]) -> NoReturn:
     """Become the ghost of this command line; says so if nobody is logged in."""
     command, words = table.split_command(argv)
     if command.wants_help(words):
-        print(command.parser().format_help(), end="")
+        import shutil
+
+        print(command.help_text(words, shutil.get_terminal_size().columns), end="")
         sys.exit(0)
     if ensure_agent(argv) and (program := native("xos")) is not None:  # it has come here for that
         for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the program would

@@ -17,7 +17,8 @@ SYNC_HELP = (
 )
 
 
-@app.command()
+@app.command("async-metadata")
+@app.command(hidden=True)
 def ahead(
     volume: Volume,
     wanted: Annotated[

@@ -81,7 +81,8 @@ def _wish(path: Path, wanted: int | None) -> int:
         raise refused(path, error) from error
 
 
-@app.command()
+@app.command("replicas")
+@app.command(hidden=True)
 def copies(
     path: Annotated[str, typer.Argument(metavar="PATH", help="A volume, by its name or path, or a file or folder in one.")],
     wanted: Annotated[

@@ -37,7 +37,8 @@ from xtreemos.names import check_user, check_vo
 
 app = typer.Typer(help="Found a VO, invite its people and machines, look after it.", no_args_is_help=True)
 resource = typer.Typer(help="Machines of a VO.", no_args_is_help=True)
-app.add_typer(resource, name="resource")
+app.add_typer(resource, name="node")
+app.add_typer(resource, name="resource", hidden=True)
 app.add_typer(vo_personal.app, name="personal")
 app.add_typer(vo_invite.app)
 app.add_typer(vo_members.app)
@@ -369,7 +370,8 @@ def lost_after(
     context.guarded(work)
 
 
-@app.command()
+@app.command("checkpoint-every")
+@app.command(hidden=True)
 def keep(
     time: Annotated[str | None, typer.Argument(metavar="TIME", help="Such as 10m; `auto`: each machine chooses. Administrators of the VO set it.")] = None,
     as_json: Json = False,

@@ -68,7 +68,17 @@ atexit.register(lambda: print(*sys.modules, f"collects={gc.isenabled()}"))
 runpy.run_module("xtreemos.cli", run_name="__main__")
 """
 GROUPS = {"cli.vo", "cli.fs", "cli.lab", "cli.node", "cli.session", "cli.image", "cli.site"}
-SLOW_TO_IMPORT = {"asyncio", "cryptography", "rich", "nats", "aiohttp", "aem.jobspec", "foundation.firewall", "vo.client"}
+SLOW_TO_IMPORT = {
+    "asyncio",
+    "cryptography",
+    "rich",
+    "nats",
+    "aiohttp",
+    "aem.jobspec",
+    "foundation.firewall",
+    "vo.client",
+    "helptext",
+}
 
 
 @pytest.mark.parametrize(

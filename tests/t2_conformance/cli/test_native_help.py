@@ -19,4 +19,4 @@ def test_every_help_of_the_table_needs_no_session(tmp_path):
     lines = [(name, [front, name]) for name in table.COMMANDS] + [("ps", [tmp_path / "xps"])]
     for name, words in lines:
         done = subprocess.run([*words, "--help"], env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-        assert (done.returncode, done.stderr, done.stdout.split()[:3]) == (0, "", ["usage:", "xos", name])
+        assert (done.returncode, done.stderr, done.stdout.split()[:3]) == (0, "", ["Usage:", "xos", name])

@@ -33,6 +33,8 @@ class Option:
     metavar: str = ""
     _: KW_ONLY
     short: str = ""
+    name: str = ""
+    """The standard name, if `flag` is only an alias of it. Keys and the words for other nodes keep `flag`, which all releases know."""
     only: Literal["run", "sub"] | None = None
     read: Callable[[str], Any] = str
     """Checks and converts one value. The result is cached, so it must depend on the text alone."""
@@ -245,6 +247,7 @@ OPTIONS: Final = (
         "keep_s",
         "checkpoint the job at this interval; if its node fails, restore the latest checkpoint on another node",
         "TIME",
+        name="--checkpoint-every",
         read=values.duration_s,
         write=values.duration_text,
         bare=0.0,
@@ -458,6 +461,7 @@ OPTIONS: Final = (
         "copies",
         "run N replicas of the service under one name, and restart each one when it ends",
         "N",
+        name="--replicas",
         only="sub",
         read=values.whole("--copies", 1, COPIES_MAX),
         sets=lambda count: {"copies": count, "count": count, "array": True, "always": True},

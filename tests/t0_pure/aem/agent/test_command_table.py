@@ -70,7 +70,7 @@ def test_every_help_is_printed_once_and_without_a_session(monkeypatch, capsys, t
     for path, _command in leaves(get_command(app)):
         assert help_of([*path, "--help"], monkeypatch, capsys).lower().count(f"usage: xos {' '.join(path)} ") == 1, path
     for line in ("--vo v ps -a -h", "kill -9 --help", "run --cpus 2 --help true", "sub --again jabcdefghi --help", "far -h"):
-        assert help_of(line.split(), monkeypatch, capsys).startswith("usage: xos ")
+        assert help_of(line.split(), monkeypatch, capsys).startswith("Usage: xos ")
 
 
 def test_a_programs_own_help_option_is_left_to_it():
@@ -80,8 +80,8 @@ def test_a_programs_own_help_option_is_left_to_it():
 
 def test_the_help_is_grouped_by_task_and_begins_with_run(monkeypatch, capsys):
     text = help_of(["--help"], monkeypatch, capsys)
-    assert re.findall(r"╭─ (.+?) ─", text) == ["Options", *table.GROUPS], "give each command a `rich_help_panel`"
-    assert re.search(r"╭─ Jobs ─+╮\n│ run ", text)
+    assert re.findall(r"^(\w.*):$", text, re.MULTILINE) == [*table.GROUPS, "Options"], "give each command a `rich_help_panel`"
+    assert "\nJobs:\n  run " in text
 
 
 def test_the_command_line_loads_no_command_until_one_is_named():

@@ -22,7 +22,9 @@ FORMS = {"set": "NAME=VALUE...", "get": "NAME", "list": "[NAME]", "rm": "NAME...
 def parser() -> options.Parser:
     """Declare the options."""
     made = options.command_parser("attr", "Give a node attributes of your own. A query names one as attr.USER.NAME.")
-    made.add_argument("action", choices=list(FORMS), help=", ".join(f"{action} {form}" for action, form in FORMS.items()))
+    made.add_argument(
+        "action", choices=list(FORMS), help="one of " + ", ".join(f"`{action} {form}`" for action, form in FORMS.items())
+    )
     made.add_argument("words", nargs="*", default=[], metavar="NAME[=VALUE]", help="the attributes")
     made.add_argument("--node", metavar="NODE", help="the node; by default this machine, and for list all nodes")
     made.add_argument(
@@ -30,9 +32,9 @@ def parser() -> options.Parser:
         dest="life",
         type=options.duration_s,
         metavar="TIME",
-        help="set: how long the attributes last; 1d by default, at most 30d",
+        help="with set: how long the attributes last; 1d by default, at most 30d",
     )
-    made.add_argument("--user", metavar="USER", help="get, list: read the attributes of this member")
+    made.add_argument("--user", metavar="USER", help="with get or list: read the attributes of this member")
     return made
 
 

@@ -44,7 +44,7 @@ async def launch(api: JobsApi, hello: Hello, presence: Presence | None = None, o
     try:
         command, words = table.split_command(hello.words)
         if command.wants_help(words):
-            return Done(0, command.parser().format_help().encode())
+            return Done(0, command.help_text(words, hello.tty.cols if hello.tty and hello.isatty[1] else None).encode())
         if wanted := wanted_grid(hello):
             check_same_grid(api.vo, api.grid, wanted)
         args, module = command.parse(words), command.module()

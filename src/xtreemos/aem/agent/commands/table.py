@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from xtreemos.errors import UsageError
 
 if TYPE_CHECKING:
-    from argparse import ArgumentParser
+    from xtreemos.aem.options import Parser
 
 JOBS: Final = "Jobs"
 FILES: Final = "Files"
@@ -23,7 +23,8 @@ SERVICES: Final = "Services and messages"
 ACCOUNT: Final = "Account"
 MACHINE: Final = "This machine"
 ADMINISTRATION: Final = "Administration"
-GROUPS: Final = (JOBS, FILES, SERVICES, ACCOUNT, MACHINE, ADMINISTRATION)
+HELP: Final = "Help"
+GROUPS: Final = (JOBS, FILES, SERVICES, ACCOUNT, MACHINE, ADMINISTRATION, HELP)
 """The sections of `xos --help`, in their order."""
 HELP_OPTIONS: Final = frozenset({"-h", "--help"})
 
@@ -56,9 +57,9 @@ class Command(NamedTuple):
         return importlib.import_module(f"{__package__}.{self.name.replace('-', '_')}")
 
     @functools.cache  # noqa: B019
-    def parser(self) -> ArgumentParser:
+    def parser(self) -> Parser:
         """Return the parser, which declares every option of the command."""
-        parser: ArgumentParser = self.module().parser()
+        parser: Parser = self.module().parser()
         return parser
 
     def parse(self, words: list[str]) -> Any:
@@ -76,6 +77,10 @@ class Command(NamedTuple):
     def wants_help(self, words: list[str]) -> bool:
         """Tell whether the arguments ask for the command's help, which needs no session."""
         return not HELP_OPTIONS.isdisjoint(words) and not HELP_OPTIONS.isdisjoint(self.own_words(words))
+
+    def help_text(self, words: list[str], columns: int | None) -> str:
+        """Return the help that the arguments ask for: the complete one for `--help`, else the short one."""
+        return self.parser().format_help(complete="--help" in self.own_words(words), columns=columns)
 
 
 _ROWS = (

@@ -19,7 +19,7 @@ def parser() -> options.Parser:
         "why",
         "Explain a job, or a program that you might run: where it runs, who refuses it (you, the VO or a node's owner), and what "
         "would help. With a program, all options of `xos run` are accepted, and nothing is started.",
-        usage="xos why JOB | xos why [--would USER] [OPTIONS OF xos run] -- PROGRAM [ARGUMENTS]",
+        usage="xos why JOB\nxos why [--would USER] [OPTIONS OF xos run] -- PROGRAM [ARGUMENTS]",
     )
     made.add_argument("job", nargs="?", metavar="JOB", help="a job id, an array, or one task as ARRAY.7")
     made.add_argument("--would", metavar="USER", help="ask for this member's job; only administrators may name somebody else")

@@ -1,0 +1,100 @@
+"""Lays a page out as text: usage, description, examples, arguments, commands and options, in that order."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Sequence
+from typing import Final
+
+from xtreemos.helptext.model import HELP, Entry, Page
+from xtreemos.helptext.outlines import OUTLINES, Outline, Section
+
+COLUMNS_DEFAULT: Final = 80
+COLUMNS_MIN: Final = 50
+COLUMNS_MAX: Final = 110
+LABEL_CHARS_MAX: Final = 24
+"""A longer label gets a line of its own."""
+_GENERAL: Final = ("--json", "--vo", "--help")
+"""These options come last, and the short help always has them."""
+
+Listing = tuple[str, list[Entry]]
+
+
+def render(page: Page, *, complete: bool, columns: int | None = None) -> str:
+    """Return the help of a command.
+
+    Args:
+        page: the command.
+        complete: list all options and aliases. Otherwise a command with an outline lists only its everyday options.
+        columns: the width of the terminal, if there is one.
+    """
+    width = min(max(columns or COLUMNS_DEFAULT, COLUMNS_MIN), COLUMNS_MAX)
+    outline = OUTLINES.get(page.command, Outline())
+    options = _options(page, outline, complete=complete)
+    blocks = [["Usage: " + "\n       ".join(page.usage)]]
+    blocks += [_wrap(paragraph, width) for paragraph in page.description.split("\n\n")]
+    if outline.examples:
+        blocks.append(["Examples:", *(line for does, typed in outline.examples for line in (f"  # {does}", f"  {typed}"))])
+    listings = [("Arguments", list(page.arguments)), *_commands(page, outline)]
+    for aligned in (listings, options):
+        blocks += _tables(aligned, width, complete=complete)
+    if page.commands:
+        blocks.append(_wrap(f"`{_asking(page)} COMMAND` shows the complete help of a command.", width))
+    elif left_out := len(page.options) + 1 - sum(len(entries) for _, entries in options):
+        blocks.append(_wrap(f"`{_asking(page)}` shows {left_out} more option{'s' * (left_out > 1)}.", width))
+    return "\n\n".join("\n".join(block) for block in blocks if block) + "\n"
+
+
+def _asking(page: Page) -> str:
+    return page.command.replace("xos", "xos help", 1)
+
+
+def _commands(page: Page, outline: Outline) -> list[Listing]:
+    listings, rest = _by_section(page.commands, outline.commands, complete=True)
+    sections: dict[str, list[Entry]] = {}
+    for entry in rest:
+        sections.setdefault(entry.section or ("Other commands" if listings else "Commands"), []).append(entry)
+    return [*listings, *sections.items()]
+
+
+def _options(page: Page, outline: Outline, *, complete: bool) -> list[Listing]:
+    """An option that no section names is listed after the sections, so a new option needs no entry in the outline."""
+    listings, rest = _by_section([*page.options, HELP], outline.options, complete=complete)
+    general = [entry for entry in rest if entry.names[-1] in _GENERAL]
+    general.sort(key=lambda entry: _GENERAL.index(entry.names[-1]))
+    own = [entry for entry in rest if entry not in general] if complete or not listings else []
+    return [*listings, ("Other options" if listings else "Options", own + general)]
+
+
+def _by_section(entries: Sequence[Entry], sections: Sequence[Section], *, complete: bool) -> tuple[list[Listing], list[Entry]]:
+    """Return the sections with the entries to show in them, and the entries that no section names."""
+    by_name = {name: entry for entry in entries for name in entry.names}
+    listings = [
+        (one.title, [by_name[name] for name in (one.names if complete else one.everyday.split()) if name in by_name])
+        for one in sections
+    ]
+    named = {name for one in sections for name in one.names}
+    return listings, [entry for entry in entries if named.isdisjoint(entry.names)]
+
+
+def _tables(listings: list[Listing], width: int, *, complete: bool) -> list[list[str]]:
+    """Return a block of lines for each listing that has entries. Their texts begin in the same column."""
+    lengths = [len(entry.label) for _, entries in listings for entry in entries]
+    indent = 4 + max((length for length in lengths if length <= LABEL_CHARS_MAX), default=LABEL_CHARS_MAX)
+    return [
+        [f"{title}:", *(line for entry in entries for line in _row(entry, indent, width, complete=complete))]
+        for title, entries in listings
+        if entries
+    ]
+
+
+def _row(entry: Entry, indent: int, width: int, *, complete: bool) -> list[str]:
+    label = f"  {entry.label}"
+    lines = [" " * indent + line for line in _wrap(entry.complete_text if complete else entry.text, width - indent)]
+    if lines and len(label) + 2 <= indent:
+        return [label + lines[0][len(label) :], *lines[1:]]
+    return [label, *lines]
+
+
+def _wrap(text: str, width: int) -> list[str]:
+    return textwrap.wrap(" ".join(text.split()), width, break_long_words=False, break_on_hyphens=False)
