@@ -150,7 +150,7 @@ def job_options() -> str:
     for row in conflicts.CONFLICTS:
         message = _cell("; ".join(filter(None, (row.reason, row.hint))))
         lines.append(f"| {_flags(row.these, ' and ')} | {_flags(row.others)} | {_flags([row.unless])} | {message} |")
-    lines += ["\n`--copies` and `--standby` imply `--always`. With `--gpus`, `--keep` acts as `--retry`."]
+    lines += ["\n`--replicas` and `--standby` imply `--always`. With `--gpus`, `--checkpoint-every` acts as `--retry`."]
     lines += ["\n## Options that need another one\n", "| option | needs |", "|---|---|"]
     lines += [f"| {_flags(row.these)} | {_flags([row.needs])} |" for row in conflicts.DEPENDENCIES]
     return "\n".join(lines) + "\n"

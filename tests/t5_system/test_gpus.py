@@ -143,7 +143,7 @@ def test_what_cannot_be_had_is_said_at_submission(grid):
     for command in ("run", "sub", "run --nodes 2"):
         kept = grid.sh(f"xos {command} --cwd home --gpus 1 --keep -- true")
         assert not kept.returncode
-        assert b"--keep acts as --retry" in kept.stderr
+        assert b"--checkpoint-every acts as --retry" in kept.stderr
 
 
 def test_a_child_does_not_wait_for_the_cards_of_its_parent(grid):

@@ -126,7 +126,7 @@ def _version(wanted: bool) -> None:
 
 def main(
     grid: Annotated[
-        str | None, typer.Option("--grid", metavar="DIR", help="Folder of the grid; else XOS_GRID, else the default.")
+        str | None, typer.Option("--grid", metavar="DIR", help="The grid's folder, in place of XOS_GRID or the default.")
     ] = None,
     vo: Annotated[str | None, typer.Option("--vo", metavar="VO", help="The VO, if you are logged in to several.")] = None,
     version: Annotated[bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version.")] = False,
@@ -151,7 +151,7 @@ def doctor(
         bool, typer.Option("--user", help="Check what a node without root can do here. This is the default if you run one.")
     ] = False,
 ) -> None:
-    """Check this machine: what works, what is missing, what that costs, how to mend it. As root, also run a trial job."""
+    """Check this machine: what works, what is missing, its effect, and how to fix it. As root, also run a trial job."""
     from xtreemos.cli.doctor import doctor as check
 
     raise typer.Exit(check(as_json, as_node=as_node, user=user))

@@ -21,7 +21,7 @@ def event(
         typer.Argument(metavar="NAME=NUMBER|WORD", help="Each NAME=NUMBER is a metric; the other words form the line of text."),
     ],
 ) -> None:
-    """In a job: tell figures (loss=0.3) and a line of text, for `xos stat`."""
+    """In a job: report metrics (loss=0.3) and a line of text, for `xos stat`."""
     job = os.environ.get("XOS_JOB")
     if not job:
         raise UsageError("xos event is for programs that run as jobs", "call it in a program of `xos run` or `xos sub`")

@@ -58,13 +58,13 @@ app.add_typer(fs_volatile.app)
 @app.command()
 def mkvol(
     name: Annotated[str, typer.Argument(metavar="NAME", help="a-z, 0-9, . _ -, not beginning with home-.")],
-    width: Annotated[int, typer.Option(metavar="N", help="Over how many object servers each new file is striped.")] = 1,
-    object_size: Annotated[str, typer.Option("--object", metavar="SIZE", help="Bytes of a striped file in one piece.")] = "4M",
+    width: Annotated[int, typer.Option(metavar="N", help="The stripe width: the number of object servers over which each new file is striped.")] = 1,
+    object_size: Annotated[str, typer.Option("--object", metavar="SIZE", help="The stripe size.")] = "4M",
     placement: Annotated[str, typer.Option(metavar="near|spread", help="New files: on the writer's node, or evenly.")] = "near",
     copies: Annotated[int | None, typer.Option("--replicas", "--copies", metavar="N", help=f"{fs_copies.HELP} 2 by default.")] = None,
     spread: Annotated[str | None, typer.Option(metavar="owner|site|node", help=fs_copies.SPREAD)] = None,
     disks: Annotated[list[str] | None, typer.Option(metavar="QUERY", help=f"{fs_disks.HELP} If repeated, all must hold.")] = None,
-    quota: Annotated[str, typer.Option(metavar="SIZE", help="The most it may hold; none by default.")] = "none",
+    quota: Annotated[str, typer.Option(metavar="SIZE", help="The volume's quota; none by default.")] = "none",
     mode: Annotated[
         str | None, typer.Option(metavar="MODE", help="Permissions of its top folder; 0700 by default, 2770 with --group.")
     ] = None,
@@ -84,13 +84,13 @@ def mkvol(
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Make a volume of your own; it is at /xos/VO/NAME on every node at once."""
+    """Create a volume of your own. It appears at /xos/VO/NAME on every node."""
 
     async def work() -> None:
         if placement not in ("near", "spread"):
             raise UsageError(f"--placement {placement[:20]!r} is neither near nor spread")
         if sync_names and create_ahead:
-            raise UsageError("--sync-names and --create-ahead exclude each other")
+            raise UsageError("--sync-metadata and --async-metadata exclude each other")
         policy: dict[str, bool | int | str] = {
             "width": width,
             "object_bytes": text.parse_size(object_size, "--object"),
@@ -172,7 +172,7 @@ async def volumes_with_use(vo: str | None) -> list[dict[str, Any]]:
 
 @app.command()
 def volumes(as_json: Json = False, vo: Vo = None) -> None:
-    """List the volumes of the VO: owner, use, quota, where."""
+    """List the volumes of the VO with their owners, usage, quotas and locations."""
 
     async def work() -> None:
         text.list_volumes(await volumes_with_use(vo), as_json)
@@ -184,12 +184,12 @@ def volumes(as_json: Json = False, vo: Vo = None) -> None:
 def quota(
     volume: Volume,
     user: Annotated[str | None, typer.Option(metavar="U", help="Of this user in the volume; else of the whole volume.")] = None,
-    most: Annotated[str | None, typer.Option("--bytes", metavar="SIZE", help="Set: the most bytes; none ends the limit.")] = None,
-    files: Annotated[str | None, typer.Option(metavar="N", help="Set: the most files, folders and links; none ends it.")] = None,
+    most: Annotated[str | None, typer.Option("--bytes", metavar="SIZE", help="Set the limit of bytes; none removes it.")] = None,
+    files: Annotated[str | None, typer.Option(metavar="N", help="Set the limit of files, folders and links; none removes it.")] = None,
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Show or set what a volume, or a user in it, may hold. Setting is for its owner and administrators."""
+    """Show or set the quota of a volume, or of a user in it. Setting is for its owner and administrators."""
 
     async def work() -> None:
         rows = await _ask(vo, "volstat", name=volume, user=user or "")
@@ -213,7 +213,7 @@ def stat(
     path: Annotated[list[Path], typer.Argument(metavar="PATH...", parser=Path, help="A file or folder in the grid.")],
     as_json: Json = False,
 ) -> None:
-    """Show what the file system knows of a file: owner, layout, object servers, lease, what is not written back yet."""
+    """Show a file's owner, layout, object servers, lease and data that is not yet written back."""
 
     def work() -> None:
         from xtreemos.cli import fs_stat
@@ -313,7 +313,7 @@ def _is_root_of_node() -> bool:
 @app.command()
 def umount(
     folder: Annotated[Path, typer.Argument(metavar="DIR", parser=Path, help="Where it is mounted.")],
-    lazy: Annotated[bool, typer.Option("--lazy", help="Out of sight at once; programs with open files go on, and end it.")] = False,
+    lazy: Annotated[bool, typer.Option("--lazy", help="Detach the mount at once; it ends when the last open file is closed.")] = False,
 ) -> None:
     """Unmount what `xos fs mount` mounted. For root's mount of a volume, returns when everything written is safe on disk."""
     if fs_remote.umount(folder, lazy=lazy):
@@ -343,7 +343,7 @@ def import_(
     verify: Verify = False,
     vo: Vo = None,
 ) -> None:
-    """Copy files into a volume: modes, times, xattrs, links and holes are kept. Said again, it goes on where it was stopped.
+    """Copy files into a volume: modes, times, xattrs, links and holes are kept. After an interruption the same command resumes.
 
     If SRC itself is a link, what it leads to is copied; links below it stay links.
     Owners are preserved only if root imports through a mount made by `xos fs mount --root`.
@@ -390,7 +390,7 @@ def scrub(
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Read everything that an object server keeps and compare it with its checksums (root). It is slow on purpose, others go first."""
+    """Verify all data of an object server against its checksums (root). The scrub runs at a low priority."""
 
     def work() -> None:
         from xtreemos.cli import fs_check
@@ -407,12 +407,12 @@ def scrub(
 
 @app.command()
 def fsck(
-    repair: Annotated[bool, typer.Option("--repair", help="Mend what is found; the metadata server is stopped meanwhile.")] = False,
+    repair: Annotated[bool, typer.Option("--repair", help="Repair the inconsistencies; the metadata server is stopped meanwhile.")] = False,
     vo: Vo = None,
 ) -> None:
     """Check this node's metadata server against itself and against all object servers (root of a core node or of a head).
 
-    Without --repair nobody is disturbed. Exit code 1: something is wrong that is not mended.
+    Without --repair the volumes stay in use. The exit code is 1 if an inconsistency remains.
     """
 
     def work() -> None:
@@ -426,7 +426,7 @@ def fsck(
 
 @app.command()
 def osds(as_json: Json = False, vo: Vo = None) -> None:
-    """List the object servers of the VO: state, space, when they were last heard of."""
+    """List the object servers of the VO: state, space and last heartbeat."""
 
     async def work() -> None:
         from xtreemos.cli import fs_desk, fs_top
@@ -439,11 +439,11 @@ def osds(as_json: Json = False, vo: Vo = None) -> None:
 
 @app.command()
 def top(
-    once: Annotated[bool, typer.Option("--once", help="One look (it takes a second), then end.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Print one sample, which takes a second, and exit.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, a line each second.")] = False,
     vo: Vo = None,
 ) -> None:
-    """Show what the file system does on this node, again every second: requests, bytes, unsent data, leases, and the space of all servers."""
+    """Show the file system's activity on this node, refreshed every second: requests, bytes, unsent data, leases, and the space of all servers."""
 
     async def work() -> None:
         from xtreemos.cli import fs_desk, fs_top

@@ -12,8 +12,8 @@ from xtreemos.cli.fs_options import Vo, Volume, ask
 app = typer.Typer()
 
 SYNC_HELP = (
-    "A new name is on disk when the call that makes it returns. By default it is when fsync of it or of its folder returns, when another machine looks, "
-    "or after a moment: many small files are made about three times as fast."
+    "Write each new directory entry to disk before the system call returns. By default it is written by an fsync of the file or its folder, when another node reads it, "
+    "or after a moment, which creates small files about three times as fast."
 )
 
 

@@ -92,9 +92,9 @@ def copies(
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Show or set how many copies are wished for: of the files of a volume, of those made in a folder, or of one file (setting: its owner).
+    """Show or set (the owner) the replication factor of a volume, of the new files in a folder, or of one file.
 
-    New files follow at once; those that are there get more copies by and by, while they are used.
+    New files follow at once. Existing files are replicated in the background, and stay usable.
 
     Of `xos://VO/objects/NAME`, `services/NAME` or durable `topics/TOPIC` it shows how many core nodes store it; with N it fails if they are fewer.
     """

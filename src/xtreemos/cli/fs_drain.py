@@ -33,12 +33,12 @@ class NowhereToGo(TryLater):
 @app.command()
 def drain(
     node: Annotated[str | None, typer.Argument(metavar="[NODE]", help="By default this machine.")] = None,
-    stop: Annotated[bool, typer.Option("--stop", help="Let the files stay, and take new ones again.")] = False,
+    stop: Annotated[bool, typer.Option("--stop", help="Stop the drain, and accept new files again.")] = False,
     vo: Vo = None,
 ) -> None:
-    """Move the files of a machine to others, as before it leaves for good (root of it or of a core node).
+    """Move a node's files to other nodes, for example before it leaves the VO (root of it or of a core node).
 
-    Ctrl-C ends the waiting, not the moving.
+    Ctrl-C only stops waiting; the drain continues.
     """
     context.guarded(context.need_root)
     context.run(_drain(vo, node, stop=stop))
@@ -50,7 +50,7 @@ def lost(
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Say which files are lost if a machine or its disks do not come back: they have no copy elsewhere (administrators)."""
+    """List the files that have no replica outside a node, and are lost if that node or its disks do not return (administrators)."""
 
     async def work() -> None:
         found = await ask(vo, "onlyat", node=node)

@@ -39,7 +39,7 @@ def share(
 def unshare(
     volume: Volume, with_vo: Annotated[str, typer.Option("--with", metavar="VO", help="The other VO.")], vo: Vo = None
 ) -> None:
-    """Share a volume with another VO no more (administrators): at once, for programs that run as well."""
+    """Stop sharing a volume with another VO (administrators). Running programs lose access, too."""
     context.run(ask(vo, "share", name=volume, other=with_vo, mode="", until=0))
     print(f"volume {volume} is not shared with VO {with_vo} (any more)")
 
@@ -47,7 +47,7 @@ def unshare(
 @app.command()
 def accept(
     which: Annotated[str, typer.Argument(metavar="VOLUME@VO", help="A volume of another VO.")],
-    end: Annotated[bool, typer.Option("--end", help="Accept it no more.")] = False,
+    end: Annotated[bool, typer.Option("--end", help="Withdraw the acceptance.")] = False,
     vo: Vo = None,
 ) -> None:
     """Accept that another VO shares a volume with yours (administrators): members find it at /xos/VO/VOLUME."""

@@ -26,7 +26,7 @@ def snapshot(
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Keep a volume as it is now, with the files that are open (its owner or an administrator). It costs only what changes afterwards.
+    """Take a snapshot of a volume, including its open files (its owner or an administrator). It costs only what changes afterwards.
 
     It is at .snapshots/NAME in the volume's top folder, to be read by whoever could read the files. No listing shows .snapshots.
     """

@@ -44,10 +44,10 @@ def volatile(
     shm: Annotated[
         bool, typer.Option("--shm", help="Put POSIX shared memory there, by LD_PRELOAD; jobs need --env LD_PRELOAD.")
     ] = False,
-    quota: Annotated[str, typer.Option(metavar="SIZE", help="The most it may hold; none by default.")] = "none",
+    quota: Annotated[str, typer.Option(metavar="SIZE", help="The volume's quota; none by default.")] = "none",
     vo: Vo = None,
 ) -> None:
-    """Run a command with a new volume of your own, of one copy, that goes when the command ends."""
+    """Run a command with a new volume of your own, which has one replica and is removed when the command ends."""
 
     def work() -> None:
         library = native(LIBRARY)

@@ -31,7 +31,7 @@ def up(
     nodes: Annotated[int, typer.Option(help="How many nodes.")] = 3,
     sites: Annotated[int, typer.Option(help="How many sites; nodes go round them in turn. Site sK has the owner orgK.")] = 1,
     name: Name = DEFAULT_NAME,
-    core: Annotated[int | None, typer.Option(help="How many nodes carry the fabric: 1 or 3; 3 by default if there are 3.")] = None,
+    core: Annotated[int | None, typer.Option(help="The number of core nodes: 1 or 3; 3 by default if there are 3.")] = None,
     bare: Annotated[bool, typer.Option(help="Machines only: start none of our software on them.")] = False,
     files: Annotated[str, typer.Option(metavar="grid|local", help="Homes: the same on all nodes, or folders of each node.")] = "grid",
     unkind: Annotated[bool, typer.Option("--unkind", help=f"The same as --with for each of {', '.join(UNKIND)}.")] = False,
@@ -40,7 +40,7 @@ def up(
     heads: Annotated[int, typer.Option(metavar="1|3", help="Give each site but s1 its own fabric, with this many heads.")] = 0,
     site_delay: Annotated[int, typer.Option(metavar="MS", help="Delay packets between sites by this much, in each direction.")] = 0,
 ) -> None:
-    """Make a lab; ready when every node is a resource of VO demo."""
+    """Create a lab, and wait until every node has joined VO demo."""
     from xtreemos.lab import lab
 
     unkindness = list(dict.fromkeys([*(UNKIND if unkind else ()), *(with_ or ())]))
@@ -117,7 +117,7 @@ def start(node: NodeArgument, name: Name = DEFAULT_NAME) -> None:
 
 @app.command()
 def freeze(node: NodeArgument, name: Name = DEFAULT_NAME) -> None:
-    """Stop every process of a node where it stands."""
+    """Freeze every process of a node."""
     from xtreemos.lab import lab
 
     _say(lab.freeze(name, node))
@@ -125,7 +125,7 @@ def freeze(node: NodeArgument, name: Name = DEFAULT_NAME) -> None:
 
 @app.command()
 def thaw(node: NodeArgument, name: Name = DEFAULT_NAME) -> None:
-    """Let a frozen node go on."""
+    """Resume a frozen node."""
     from xtreemos.lab import lab
 
     _say(lab.thaw(name, node))

@@ -204,9 +204,9 @@ def up(
     name: Annotated[str | None, typer.Option(help="Name of this node; the host name by default.")] = None,
     address: Annotated[str | None, typer.Option(help=ADDRESS_HELP)] = None,
     grid_name: Annotated[str, typer.Option(help="Name of the grid, if this founds one.")] = "grid",
-    core: Annotated[bool, typer.Option("--core", help="Say that the node is to carry the fabric, as a founding one does; others: xos join --core TOKEN.")] = False,
+    core: Annotated[bool, typer.Option("--core", help="Require this node to be a core node, as a founding node is. Other machines use: xos join --core TOKEN.")] = False,
     restart: Annotated[
-        bool, typer.Option("--restart", help="Let xosd and the file system's processes start anew, with the software and settings of now; jobs go on.")
+        bool, typer.Option("--restart", help="Restart xosd and the file system's processes with the current software and settings; jobs continue.")
     ] = False,
     storage: Annotated[str | None, typer.Option(metavar="SIZE", help=STORAGE_HELP)] = None,
     disk: Annotated[list[Path] | None, typer.Option(metavar="DIR", help=DISK_HELP)] = None,
@@ -301,7 +301,7 @@ def _make_node(paths: NodePaths, name: str | None, address: str | None, grid_nam
 
 
 def down(user: User = False) -> None:
-    """Stop this machine's node; running jobs of it end."""
+    """Stop this machine's node; its running jobs end."""
 
     def work() -> None:
         from xtreemos.node import start
@@ -406,10 +406,10 @@ def _fabric(row: Mapping[str, Any]) -> str:
 
 
 def join(
-    token: Annotated[str, typer.Argument(metavar="TOKEN", help="From `xos vo resource invite`, - reads it from standard input.")],
+    token: Annotated[str, typer.Argument(metavar="TOKEN", help="From `xos vo node invite`, - reads it from standard input.")],
     name: Annotated[str | None, typer.Option(help="Name of this node; the host name by default.")] = None,
     address: Annotated[str | None, typer.Option(help=ADDRESS_HELP)] = None,
-    core: Annotated[bool, typer.Option("--core", help="Agree to carry the fabric and the VO's issuing keys too.")] = False,
+    core: Annotated[bool, typer.Option("--core", help="Agree to be a core node, which runs the fabric and holds the VO's issuing keys.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Agree without being asked: you are the machine's owner.")] = False,
     storage: Annotated[str | None, typer.Option(metavar="SIZE", help=STORAGE_HELP)] = None,
     disk: Annotated[list[Path] | None, typer.Option(metavar="DIR", help=DISK_HELP)] = None,
@@ -426,7 +426,7 @@ def join(
     setup: Annotated[Path | None, typer.Option(metavar="FILE", exists=True, dir_okay=False, help="With --slurm: a shell file that each pilot reads first, for example to load modules.")] = None,
     sbatch: Annotated[list[str] | None, typer.Argument(metavar="[-- SBATCH-OPTIONS]", help="With --slurm: the options of one pilot, such as its partition, cores and time.")] = None,
 ) -> None:
-    """Make this machine a resource of a VO. You, its owner, keep the last word on what guests may do."""
+    """Join a VO with this machine as a node. As its owner, you decide what guests may do."""
     options = dict(locals())
 
     def work() -> None:
@@ -456,7 +456,7 @@ def join(
         print(f"node {status['node']} is a {'core node' if core and status['core'] else 'resource'} of VO {status['joined']}")
         _tell_local_networks(context.node_paths())
         if core and not is_candidate(context.node_paths(), status["joined"]):
-            print("it is no core node: the token is for a resource; for a core node an administrator says: xos vo resource invite --core")
+            print("it is no core node: the token is for a resource; for a core node an administrator says: xos vo node invite --core")
 
     context.guarded(work)
 
@@ -472,13 +472,13 @@ def _tell_local_networks(paths: NodePaths) -> None:
 
 def leave(
     vo: Annotated[str | None, typer.Argument(metavar="[VO]", help="Not needed if the machine is in one VO only.")] = None,
-    drain: Annotated[bool, typer.Option("--drain", help="Move the files and jobs here to other machines, take no new jobs, and wait for those that cannot move.")] = False,
+    drain: Annotated[bool, typer.Option("--drain", help="Migrate this node's files and jobs, accept no new jobs, and wait for those that cannot migrate.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Leave without being asked, though files have data here.")] = False,
     purge: Annotated[bool, typer.Option("--purge", help="Also remove the VO's processes, files, keys and accounts from this machine, or those of a VO that it has left before. Refused while files have data here.")] = False,
     discard_data: Annotated[bool, typer.Option("--discard-data", help="With --purge: delete the data here, even if it is a file's only replica.")] = False,
     user: User = False,
 ) -> None:
-    """Take this machine out of a VO; its running jobs end. If files have data here, it says of how many, and asks."""
+    """Take this machine out of a VO; its running jobs end. If files have data here, the command prints their number and asks."""
     if user:
         options = {"vo": vo or context.vo_option(), "drain": drain, "discard_data": discard_data}
         context.guarded(lambda: _rootless().leave(options))
@@ -567,7 +567,7 @@ async def _leave(vo: str, drain: bool, *, lossless: bool = False) -> None:
     if answer["unwritten"]:
         fs_text.note(f"not all that was written here has reached the object servers: {answer['unwritten']}")
     if not answer["told"]:
-        fs_text.note("the VO could not be told: ask an administrator to say `xos vo resource remove` with this node's name")
+        fs_text.note("the VO could not be told: ask an administrator to say `xos vo node remove` with this node's name")
 
 
 def _ask(question: str, verb: str) -> None:

@@ -17,10 +17,10 @@ _NAMED = {
 
 
 def trust(
-    nodes: Annotated[list[str] | None, typer.Argument(metavar="[all | none | NODE[@VO]...]", help="In place of what was said before.")] = None,
-    default: Annotated[bool, typer.Option("--default", help="Forget what was said before.")] = False,
+    nodes: Annotated[list[str] | None, typer.Argument(metavar="[all | none | NODE[@VO]...]", help="Replaces the earlier setting.")] = None,
+    default: Annotated[bool, typer.Option("--default", help="Return to the default.")] = False,
 ) -> None:
-    """Say from which machines this one takes running programs and checkpoints. By default it takes them from all machines of its VOs."""
+    """Show or set the nodes from which this one accepts migrated jobs and checkpoints. The default is all nodes of its VOs."""
     from xtreemos.node.config import load_node
     from xtreemos.node.moves.trust import ALL, check_word, read_wish, set_trusted
 
@@ -90,7 +90,7 @@ async def move_away(vo: str) -> None:
 
 
 def balance(policy: Annotated[str | None, typer.Argument(metavar="[POLICY]", help="balance, round-robin, pack or stay.")] = None) -> None:
-    """Say when this machine hands running jobs to others by itself."""
+    """Show or set the policy by which this machine migrates running jobs to other nodes."""
     from xtreemos.node.config import load_node
     from xtreemos.node.moves import wishes
 

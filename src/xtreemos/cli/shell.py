@@ -18,10 +18,10 @@ from xtreemos.names import FIRST_GRID_UID
 
 
 def shell(
-    words: Annotated[list[str] | None, typer.Argument(metavar="[SHELL] [ARGUMENTS]", help="Another shell than yours; words for it, such as -c COMMAND.")] = None,
+    words: Annotated[list[str] | None, typer.Argument(metavar="[SHELL] [ARGUMENTS]", help="A shell other than yours, and arguments for it, such as -c COMMAND.")] = None,
     here: Annotated[bool, typer.Option("--here", help="Keep this account, also on a node.")] = False,
 ) -> None:
-    """Open the grid shell: type a program's name, and it runs in the grid if that pays. On a node you become the grid's user, in your home."""
+    """Open the grid shell: type a program's name, and it runs on a remote node if it is worth the overhead. On a node you become the grid's user, in your home."""
 
     def work() -> None:
         from xtreemos.vo.grid import load_grid, own_node

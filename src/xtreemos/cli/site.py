@@ -16,7 +16,7 @@ from xtreemos.errors import NotFound, TryLater, UsageError
 
 app = typer.Typer(help="Sites with their own fabric and job manager, which work on without the core nodes.", no_args_is_help=True)
 
-Name = Annotated[str, typer.Argument(metavar="NAME", help="The site, as `xos vo resource list` shows it.")]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="The site, as `xos vo node list` shows it.")]
 Force = Annotated[
     bool, typer.Option("--force", help="Give up the detached jobs that the site's manager still has, and the site's volumes.")
 ]

@@ -46,11 +46,11 @@ def pub(
 def topic(
     pattern: Annotated[str, typer.Argument(metavar="PATTERN", help="A topic; * stands for a word, > for the rest: 'sim.>'")],
     filters: Annotated[list[str] | None, typer.Option("--where", metavar="EXPR", help="Only messages whose content fits: 'value>20'. If repeated, all must hold.")] = None,
-    count: Annotated[int | None, typer.Option("-n", metavar="N", min=0, help="End after so many.")] = None,
+    count: Annotated[int | None, typer.Option("-n", metavar="N", min=0, help="Exit after N messages.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print a JSON object a line: topic, value.")] = False,
-    name: Annotated[str, typer.Option("--durable", metavar="NAME", help="Go on where this subscription was left; the first time, make it.")] = "",
+    name: Annotated[str, typer.Option("--durable", metavar="NAME", help="Resume this durable subscription, or create it.")] = "",
 ) -> None:
-    """Print what is published to topics of the VO, as it comes."""
+    """Subscribe to topics of the VO, and print their messages."""
     from xtreemos import durable
 
     where = query.all_of(filters or ())
@@ -80,7 +80,7 @@ def list_durable(word: Word, as_json: Json = False) -> None:
 
 @app.command()
 def drop(word: Word, name: Annotated[str, typer.Argument(metavar="NAME", help="Of the subscription.")]) -> None:
-    """End a durable subscription, and throw away what waits for it."""
+    """Remove a durable subscription, and discard its pending messages."""
     from xtreemos import durable
 
     _choose_session()
@@ -90,14 +90,14 @@ def drop(word: Word, name: Annotated[str, typer.Argument(metavar="NAME", help="O
 
 @app.command()
 def share(word: Word, other: Other) -> None:
-    """Let another VO hear the topics that begin with a word (administrators); an administrator of that VO then accepts them."""
+    """Let another VO subscribe to the topics that begin with a word (administrators); an administrator of that VO then accepts them."""
     _cda("share_topics", word=word, vo=other, agreed=True)
     print(f"topics below {word} are shared with VO {other}; there an administrator says: xos topics accept {word}@YOUR-VO")
 
 
 @app.command()
 def unshare(word: Word, other: Other) -> None:
-    """Share topics with another VO no more (administrators): at once, for programs that listen as well."""
+    """Stop sharing topics with another VO (administrators). Running subscribers lose access, too."""
     _cda("share_topics", word=word, vo=other, agreed=False)
     print(f"topics below {word} are not shared with VO {other} any more")
 
@@ -105,7 +105,7 @@ def unshare(word: Word, other: Other) -> None:
 @app.command()
 def accept(
     which: Annotated[str, typer.Argument(metavar="WORD@VO", help="What another VO shares.")],
-    end: Annotated[bool, typer.Option("--end", help="Accept it no more.")] = False,
+    end: Annotated[bool, typer.Option("--end", help="Withdraw the acceptance.")] = False,
 ) -> None:
     """Accept that another VO shares topics with yours (administrators): members listen to xos://VO/topics/WORD.>."""
     word, _at, owner = which.rpartition("@")

@@ -35,8 +35,8 @@ from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.paths import agent_dir
 from xtreemos.names import check_user, check_vo
 
-app = typer.Typer(help="Found a VO, invite its people and machines, look after it.", no_args_is_help=True)
-resource = typer.Typer(help="Machines of a VO.", no_args_is_help=True)
+app = typer.Typer(help="Create a VO, and manage its members, nodes and rules.", no_args_is_help=True)
+resource = typer.Typer(help="Invite, list, change and remove the nodes of a VO.", no_args_is_help=True)
 app.add_typer(resource, name="node")
 app.add_typer(resource, name="resource", hidden=True)
 app.add_typer(vo_personal.app, name="personal")
@@ -306,7 +306,7 @@ def revoke(
 
 @app.command()
 def backup(name: Annotated[str, typer.Argument(metavar="VO", help="The VO to back up.")], as_json: Json = False) -> None:
-    """Back up now what a VO has in the fabric (root of a core node), or a site's queue (root of a head); it is also done every night."""
+    """Back up a VO's state in the fabric now (root of a core node), or a site's queue (root of a head); it is also done every night."""
     context.guarded(context.need_root)
     answer = context.run(context.admin_call("vo.backup", {"vo": name}))
     what = f"the queue of site {answer['site']}" if "site" in answer else f"VO {name}"
@@ -319,7 +319,7 @@ def recover(
     day: Annotated[str | None, typer.Option(metavar="YYYY-MM-DD", help="Which backup of this node; the last one by default.")] = None,
     as_json: Json = False,
 ) -> None:
-    """Bring back what the fabric lost of a VO (root of a core node or a head); what it still has stays as it is."""
+    """Restore a VO's lost state in the fabric from a backup (root of a core node or a head). Existing state is not changed."""
     context.guarded(context.need_root)
     answer = context.run(context.admin_call("vo.recover", {"vo": name, "day": day}, timeout_s=None))
     then = f"; site {answer['site']} serves once a head has copied the registry from a core node" if "site" in answer else ""
@@ -360,7 +360,7 @@ def lost_after(
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Show or set how long a machine may be silent before its detached jobs end as lost. `xos sub --lost-after` says it for one job."""
+    """Show or set how long a node may be unreachable before its detached jobs end as lost. `xos sub --lost-after` sets it for one job."""
     from xtreemos.aem.manager.model import GONE_S
 
     def work() -> None:
@@ -377,7 +377,7 @@ def keep(
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Show or set how often jobs with `--keep` are saved, if their users name no time."""
+    """Show or set the checkpoint interval of jobs that have `--checkpoint-every` without a time."""
 
     def work() -> None:
         wanted = {"keep_s": None if time in (None, "auto") else _duration_s(time)}
@@ -393,7 +393,7 @@ def preempt(
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Show or set after which wait a job may preempt `--keep` jobs of members who are far above their share. The default is `off`."""
+    """Show or set after which wait a job may preempt `--checkpoint-every` jobs of members who are far above their share. The default is `off`."""
 
     def work() -> None:
         settings = _cda("settings", {}, vo)
@@ -415,13 +415,13 @@ def standing_on(
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Show or set an `--on` that holds for all jobs that you start from now on, in every log-in, and for their children, moves and notices."""
+    """Show or set an `--on` that holds for all jobs that you start from now on, in every log-in, and for their children, migrations and notifications."""
     if where is not None and (clear or not where.strip()):
         context.fail(UsageError("give either a query or --clear", "for example: xos vo standing-on 'site==s1'"))
     answer = _cda("set_standing_on", {"where": where or ""}, vo) if clear or where else _cda("standing_on", {}, vo)
     _print({"where": answer["where"]}, as_json, f"your jobs run only on nodes with: {answer['where']}" if answer["where"] else "you have no standing --on")
     if answer["where"] and not _allows_any(answer["where"], _cda("node_list", {}, vo)["nodes"]):
-        print("xos: no machine of the VO matches it, so none of your jobs can start; see `xos vo resource list`", file=sys.stderr)
+        print("xos: no machine of the VO matches it, so none of your jobs can start; see `xos vo node list`", file=sys.stderr)
 
 
 def _allows_any(where: str, nodes: list[dict[str, Any]]) -> bool:
@@ -462,7 +462,7 @@ def catalogue(
 
 @resource.command("invite")
 def resource_invite(
-    core: Annotated[bool, typer.Option("--core", help="The machine shall carry the fabric and the VO's issuing keys.")] = False,
+    core: Annotated[bool, typer.Option("--core", help="Invite a core node, which runs the fabric and holds the VO's issuing keys.")] = False,
     as_json: Json = False,
     vo: Vo = None,
     site: Site = None,
@@ -477,7 +477,7 @@ def resource_invite(
 
 @resource.command("list")
 def resource_list(as_json: Json = False, vo: Vo = None) -> None:
-    """List the machines of your VO, up or not."""
+    """List the nodes of your VO, including those that are down."""
     rows = _cda("node_list", {}, vo)["nodes"]
     _print(rows, as_json, "\n".join(map(_node_line, rows)))
 
@@ -492,7 +492,7 @@ def resource_set(
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Change a machine's site, owner or labels (administrators); its jobs go on. The labels replace the old ones, and `--site ''` takes the site away."""
+    """Change a machine's site, owner or labels (administrators); its jobs continue. The labels replace the old ones, and `--site ''` takes the site away."""
     from xtreemos.foundation.attested import Attested
 
     if label and no_labels:
@@ -518,7 +518,7 @@ def resource_remove(
     if not compromised:
         print("if its keys may be stolen, repeat this with --compromised, so that its checkpoints are refused", file=sys.stderr)
     if answer.get("core"):
-        print("it was a core node: give its place to another machine, or to itself with a new disk, by: xos vo resource invite --core")
+        print("it was a core node: give its place to another machine, or to itself with a new disk, by: xos vo node invite --core")
     if volumes:
         print(
             f"out of reach with it, as their names were kept there: {', '.join(volumes)}\n"

@@ -40,11 +40,11 @@ def audit(
         list[str] | None, typer.Option("--node", metavar="NODE", help="Ask only this machine, with your log-in; may be repeated.")
     ] = None,
     verify: Annotated[
-        bool, typer.Option("--verify", help="Compare with what the VO noted of it: was the end cut off, or the file exchanged?")
+        bool, typer.Option("--verify", help="Compare each log with the VO's record of it, to detect a truncated or replaced file.")
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Show and check the audit of a VO: who asked for what, and which programs were taken or refused.
+    """Show and check the audit of a VO: who requested what, and which programs were accepted or refused.
 
     An administrator of the VO sees the entries of all its machines. Root of a node who names the VO sees that node's.
     """

@@ -21,6 +21,7 @@ from xtreemos.helptext.outlines import OUTLINES
 
 OPTIONS_WITHOUT_OUTLINE_MAX = 12
 """Ten, and --json and --vo."""
+PRIVATE_WORDS = re.compile(r"\b(?:wish(?:ed)?|tell figures|if that pays|go(?:es)? on|mend(?:ed)?|a resource of)\b", re.IGNORECASE)
 
 
 def walk(command, words):
@@ -84,6 +85,11 @@ def test_the_complete_help_has_every_option_and_subcommand(commands, pages):
         assert surface.options_in(text) == declared(words, command), words
         for name in getattr(command, "commands", ()):
             assert f"\n  {name} " in text or f"`{name}`." in text, (words, name)
+
+
+def test_no_help_uses_a_private_word(pages):
+    found = {words: PRIVATE_WORDS.findall(" ".join(layout.render(page, complete=True).split())) for words, page in pages.items()}
+    assert not {words: matches for words, matches in found.items() if matches}, "docs/glossary.md has the standard terms"
 
 
 def test_a_command_with_many_options_has_three_examples_and_sections(pages):

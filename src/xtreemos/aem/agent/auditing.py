@@ -32,7 +32,7 @@ async def search_audit(pool: NodePool, cda: CdaClient, params: dict[str, Any]) -
     known = [row["node"] for row in (await cda.call("node_list"))["nodes"]]
     nodes = sorted(set(params.get("nodes") or known))
     if unknown := [node for node in nodes if node not in known]:
-        raise NoSuchMember(f"VO {cda.trust.vo} has no node {unknown[0][:64]}", "see `xos vo resource list`")
+        raise NoSuchMember(f"VO {cda.trust.vo} has no node {unknown[0][:64]}", "see `xos vo node list`")
     turns, answers, silent = asyncio.Semaphore(AT_ONCE), dict[str, Answer](), dict[str, str]()
 
     async def ask(node: str) -> None:

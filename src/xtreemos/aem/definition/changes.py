@@ -27,7 +27,9 @@ def changed(earlier: JobDefinition, asked: JobDefinition, *, is_step: bool = Fal
     """
     fields = {option.field: getattr(asked, option.field) for option in OPTIONS if option.again and option.field in asked.given}
     if is_step and fields.keys() & {"image", "keep_s"}:
-        raise UsageError("--again changes neither --image nor --keep of a flow's step", "edit the flow's file, and run `xos flow`")
+        raise UsageError(
+            "--again changes neither --image nor --checkpoint-every of a flow's step", "edit the flow's file, and run `xos flow`"
+        )
     if "gpus" in fields or asked.gpu_count:
         fields |= {"gpus": asked.gpu_count, "gpu_query": asked.gpu_query}
     if "image" in fields:

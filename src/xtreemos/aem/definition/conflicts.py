@@ -46,12 +46,20 @@ CONFLICTS: Final = (
     Conflict(
         ("--nodes", "--keep"),
         ("--lose-part", "--drop-connections"),
-        "a parallel job with --keep takes neither --lose-part nor --drop-connections",
+        "a parallel job with --checkpoint-every takes neither --lose-part nor --drop-connections",
     ),
-    Conflict(("--nodes", "--keep"), ("--always",), "a parallel job takes either --always or --keep", "choose one", unless="--gpus"),
+    Conflict(
+        ("--nodes", "--keep"),
+        ("--always",),
+        "a parallel job takes either --always or --checkpoint-every",
+        "choose one",
+        unless="--gpus",
+    ),
     Conflict(("--spread",), ("--nodes",), "--spread starts programs on any node, and --nodes on a fixed set", "choose one"),
     Conflict(("--spread",), ("--into",), "a job with --spread cannot run inside another job", "choose one"),
-    Conflict(("--spread",), ("--keep",), "a job with --spread cannot be checkpointed", "use --retry in place of --keep"),
+    Conflict(
+        ("--spread",), ("--keep",), "a job with --spread cannot be checkpointed", "use --retry in place of --checkpoint-every"
+    ),
     Conflict(
         ("--spread",), ("--gpus",), "the programs of a job with --spread would not get its GPUs", "start them with `far --gpus N`"
     ),
@@ -61,20 +69,22 @@ CONFLICTS: Final = (
         "a job with --spread cannot run in an image",
         "write --image node, and name images in your catalogue",
     ),
-    Conflict(("--name",), ("--count", "--nodes"), "a service has --copies or --standby; neither --count nor --nodes"),
-    Conflict(("--standby",), ("--copies",), "a service with --standby has one instance, so it takes no --copies", "choose one"),
+    Conflict(("--name",), ("--count", "--nodes"), "a service has --replicas or --standby; neither --count nor --nodes"),
+    Conflict(("--standby",), ("--copies",), "a service with --standby has one instance, so it takes no --replicas", "choose one"),
     Conflict(("--count",), (OWN_INDEX,), "XOS_INDEX is each task's own number with --count", "give your variable another name"),
     Conflict(
         ("--into",),
         ("--node", "--on", "--gpus", "--reservation", "--retry", "--keep"),
         "--into says where the program runs",
-        "leave --node, --on, --gpus, --reservation, --retry and --keep away",
+        "leave --node, --on, --gpus, --reservation, --retry and --checkpoint-every away",
         unless="--part",
     ),
     Conflict(("--into",), ("--image",), "a program beside a job has that job's software", "leave --image away", unless="--part"),
     Conflict(("--into",), ("--why",), "--why does not go with --into", "`xos ps --why JOB` explains where that job runs"),
     Conflict(
-        ("--part",), ("--retry", "--keep"), "--part takes neither --retry nor --keep, because its job is restarted as a whole"
+        ("--part",),
+        ("--retry", "--keep"),
+        "--part takes neither --retry nor --checkpoint-every, because its job is restarted as a whole",
     ),
     Conflict(("--later",), ("--again", "--why"), "--again and --why need the grid's answer now", "leave out --later"),
 )
@@ -91,10 +101,17 @@ DEPENDENCIES: Final = (
         "a service needs a name and a port",
         "write for example --name wiki --port 8080",
     ),
-    Dependency(("--name",), "--port", "a service needs a name and a port", "write for example --name wiki --port 8080"),
+    Dependency(
+        ("--name",),
+        "--port",
+        "a service needs a name and a port",
+        "write for example --name wiki --port 8080; to name a job in listings, use --label",
+    ),
     Dependency(("--json",), "--why", "--json is for the output of --why", "add --why, or put --json behind the program's name"),
 )
-KEEP_AS_RETRY: Final = "a job with a GPU cannot be saved, so --keep acts as --retry: it starts anew if its node fails"
+KEEP_AS_RETRY: Final = (
+    "a job with a GPU cannot be checkpointed, so --checkpoint-every acts as --retry: it starts anew if its node fails"
+)
 
 
 def _broken(job: JobDefinition, *, detached: bool, is_resolved: bool) -> tuple[Conflict | Dependency, ...]:

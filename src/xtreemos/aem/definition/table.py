@@ -419,7 +419,7 @@ OPTIONS: Final = (
     Option(
         "--notify",
         "notify",
-        "when the job ends, tell you by the VO's mail or else its webhook (me:fail: only after a failure; mail, mail:fail: never by the webhook), post to this URL, or send mail to this address through XOS_SMTP; may be repeated",
+        "when the job ends, notify you by the VO's mail or else its webhook (me:fail: only after a failure; mail, mail:fail: never by the webhook), post to this URL, or send mail to this address through XOS_SMTP; may be repeated",
         "me|URL|ADDRESS",
         only="sub",
         join=list,
@@ -463,7 +463,7 @@ OPTIONS: Final = (
         "N",
         name="--replicas",
         only="sub",
-        read=values.whole("--copies", 1, COPIES_MAX),
+        read=values.whole("--replicas", 1, COPIES_MAX),
         sets=lambda count: {"copies": count, "count": count, "array": True, "always": True},
         in_flows=False,
     ),

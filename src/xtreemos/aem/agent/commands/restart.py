@@ -24,7 +24,9 @@ def parser() -> options.Parser:
         "Files that the job has changed since the checkpoint are rolled back.",
         json=False,
     )
-    made.add_argument("id", metavar="ID", help="a checkpoint, as `xos checkpoint` lists it, or a detached job with --keep")
+    made.add_argument(
+        "id", metavar="ID", help="a checkpoint, as `xos checkpoint` lists it, or a detached job with --checkpoint-every"
+    )
     made.add_argument(
         "--detach",
         action="store_true",
