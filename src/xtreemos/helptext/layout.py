@@ -41,7 +41,7 @@ def render(page: Page, *, complete: bool, columns: int | None = None) -> str:
     if page.commands:
         blocks.append(_wrap(f"`{_asking(page)} COMMAND` shows the complete help of a command.", width))
     elif left_out := len(page.options) + 1 - sum(len(entries) for _, entries in options):
-        blocks.append(_wrap(f"`{_asking(page)}` shows {left_out} more option{'s' * (left_out > 1)}.", width))
+        blocks.append(_wrap(f"--help or `{_asking(page)}` shows {left_out} more option{'s' * (left_out > 1)}.", width))
     return "\n\n".join("\n".join(block) for block in blocks if block) + "\n"
 
 

@@ -123,7 +123,7 @@ def test_h_shows_the_everyday_options_and_help_shows_all(xos, words, everyday, r
     assert short.count("\n  # ") == 3
     assert {everyday, rare} & surface.options_in(short) == {everyday}
     assert {everyday, rare} <= surface.options_in(complete[1])
-    assert re.search(rf"\n`xos help {words}` shows \d+ more options\.\n$", short)
+    assert re.search(rf"\n--help or `xos help {words}` shows \d+ more options\.\n$", short)
 
 
 def test_help_takes_groups_and_runs_nothing(xos):
