@@ -30,10 +30,20 @@ _MAY_FAIL = r"[^;&\n]{0,500}\|\| *(?:true\b|:)"
 _STOPS_READING = re.compile(f"(?:{_PIPE_INTO}(?:{'|'.join(_EARLY_READERS)})|{_ENDLESS_WRITER})(?!{_MAY_FAIL})")
 """A pipeline whose reader stops early or whose writer never stops, unless `|| true` already allows it to fail."""
 _CHECK_PIPELINES = (
-    "_xos_check() { [[ ${!#} = 0 && $- = *e* ]] || return 0; for _xos; do case $_xos in 0|141) ;; *) exit $_xos;; esac; done; }; "
-    "set -T; trap '_xos_check \"${PIPESTATUS[@]}\"' DEBUG; "
+    '_xos_may_fail() { [[ $BASH_SUBSHELL != 0 || $_xos_before = "$BASH_COMMAND" ]] && '
+    "local s=${BASH_EXECUTION_STRING//[[:space:]]} c=${_xos_before//[[:space:]]} && "
+    '[[ $s = *"$c||true"* || $s = *"$c||:"* ]]; }; '
+    "_xos_check() { [[ ${!#} = 0 && $- = *e* ]] || return 0; "
+    "for _xos; do case $_xos in 0|141) ;; *) _xos_may_fail || exit $_xos;; esac; done; }; "
+    '_xos_next() { _xos_check "$@"; _xos_before=$BASH_COMMAND; '
+    '[[ $_xos_level = "$BASH_SUBSHELL" ]] || { _xos_level=$BASH_SUBSHELL; trap : EXIT; }; }; '
+    "_xos_level=0 _xos_before=; set -T; trap : RETURN; trap '_xos_next \"${PIPESTATUS[@]}\"' DEBUG; "
 )
-"""Replaces pipefail in a script with a pipeline such as `sort | head`, whose first command may be ended by SIGPIPE (141)."""
+"""Replaces pipefail in a script with a pipeline such as `sort | head`, whose first command may be ended by SIGPIPE (141).
+
+Each pipeline is checked before the next command. The empty traps supply that command at the end of a subshell or a function.
+There, a pipeline may fail if the script's text has `|| true` behind its last command, `_xos_before`.
+"""
 
 _TOKEN = re.compile(
     r"""(?P<skip>\#[^\n]*|\\\n|\d*[<>]&[\d-]+)|<<-?\s*['"\\]?(?P<here>\w+)['"]?|(?P<redirect>\d*(?:<<<|>>|>\||[<>])|&>>?)"""
