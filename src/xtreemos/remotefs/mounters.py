@@ -35,6 +35,8 @@ def _fusermount() -> str | None:
 def choose(wanted: str = "") -> Mounter:
     """Return the way to mount on this machine. `wanted` is sshfs, rclone, or empty for either.
 
+    rclone's NFS server has no authentication, so it is used only on request.
+
     Raises:
         ToolMissing: a program is not installed. UserMountFailed: this account cannot open /dev/fuse.
     """
@@ -49,6 +51,11 @@ def choose(wanted: str = "") -> Mounter:
         if (version := re.match(r"rclone v1\.(\d+)", said)) and int(version[1]) < RCLONE_MINOR_MIN:
             raise ToolMissing(f"{version[0]} is too old", f"install sshfs, or rclone 1.{RCLONE_MINOR_MIN} or later")
     if find("mount_nfs"):  # macOS: a user may mount NFS, and an sshfs brings its own kind of FUSE
+        if program == "rclone" and not wanted:
+            raise ToolMissing(
+                "sshfs is not installed, and rclone would let every account of this machine read and change the mounted files",
+                "install sshfs; or add `--with rclone` if you trust all accounts and programs here",
+            )
         return "sshfs" if program == "sshfs" else "rclone-nfs"
     try:
         os.close(os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC))

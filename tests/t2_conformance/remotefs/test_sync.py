@@ -263,6 +263,17 @@ def test_the_doctor_names_missing_programs(monkeypatch):
     assert [row.detail for row in doctor.examine()] == ["neither sshfs nor rclone is installed", "unison is not installed"]
 
 
+def test_the_unauthenticated_nfs_server_of_rclone_is_used_only_on_request(monkeypatch):
+    programs = {"rclone": "/bin/true", "mount_nfs": "/bin/true"}
+    monkeypatch.setattr(mounters, "find", programs.get)
+    with pytest.raises(mounters.ToolMissing, match="every account") as refused:
+        mounters.choose()
+    assert "--with rclone" in refused.value.hint
+    assert mounters.choose("rclone") == "rclone-nfs"
+    programs["sshfs"] = "/bin/true"
+    assert mounters.choose() == "sshfs"
+
+
 def test_the_local_unison_reaches_only_its_folder(monkeypatch):
     """Unison's `merge` runs a command with the rights of the local end, as a request of the far end could."""
     sh("echo secret | tee outside here/.env; mkdir here/.git; echo secret > here/.git/config; echo 1 > here/a; echo 22 > there/a")
