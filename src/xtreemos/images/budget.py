@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import math
-import shutil
 from typing import Final
 
 from xtreemos.images.store import Store
@@ -22,20 +21,21 @@ def usable_bytes(free_bytes: int, *, is_automatic: bool) -> int:
 
 
 class Budget:
-    """The space of one capture. A laptop cannot see the free space, so its capture has no limit."""
+    """The space of one capture."""
 
     def __init__(self, store: Store, *, is_automatic: bool) -> None:
         self._store = store
         self._is_automatic = is_automatic
         self._usable_bytes = self._reserve_bytes = 0
         self._left_bytes = math.inf
-        if not store.is_far and (disk := shutil.disk_usage(store.folder)).total:  # else its server has not heard of any disk yet
-            self._left_bytes = self._usable_bytes = usable_bytes(disk.free, is_automatic=is_automatic)
-            self._reserve_bytes = disk.free - self._usable_bytes
+        total_bytes, free_bytes = store.space()
+        if total_bytes:  # else its server has not heard of any disk yet
+            self._left_bytes = self._usable_bytes = usable_bytes(free_bytes, is_automatic=is_automatic)
+            self._reserve_bytes = free_bytes - self._usable_bytes
 
     def allows(self, size_bytes: int) -> bool:
         """Tell whether so many more bytes fit. Other programs may have used the space meanwhile."""
-        if self._reserve_bytes and size_bytes > max(0, shutil.disk_usage(self._store.folder).free - self._reserve_bytes):
+        if self._reserve_bytes and size_bytes > max(0, self._store.space()[1] - self._reserve_bytes):
             return False
         return size_bytes <= self._left_bytes
 

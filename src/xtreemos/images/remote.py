@@ -69,6 +69,9 @@ class FarVolume(Volume):
     def exists(self) -> bool:
         return self._call(bool, "exists")
 
+    def space(self) -> tuple[int, int]:
+        return self._call(tuple[int, int], "space")
+
     def pinned(self) -> list[str]:
         return self._call(list[str], "pinned")
 

@@ -70,6 +70,10 @@ class Store:
         """Tell whether the volume has been made."""
         return self._files.exists()
 
+    def space(self) -> tuple[int, int]:
+        """Return the total and the free bytes of the volume."""
+        return self._files.space()
+
     def pinned(self) -> set[str]:
         """Return the digests that the user's checkpoints need."""
         return set(self._files.pinned())

@@ -11,6 +11,7 @@ import errno
 import fcntl
 import os
 import secrets
+import shutil
 import stat
 from collections.abc import Iterator
 from pathlib import Path
@@ -77,6 +78,11 @@ class Volume:
 
     def exists(self) -> bool:
         return self.folder.exists()
+
+    def space(self) -> tuple[int, int]:
+        """Return the total and the free bytes."""
+        disk = shutil.disk_usage(self.folder)
+        return disk.total, disk.free
 
     @contextlib.contextmanager
     def _entered(self, kind: str, *, make: bool = False) -> Iterator[int]:

@@ -11,9 +11,11 @@ from unittest.mock import Mock
 import pytest
 
 from xtreemos.foundation.releases import Release
+from xtreemos.images import far
 from xtreemos.images.budget import Budget
 from xtreemos.images.capture import capture
 from xtreemos.images.errors import ImportFailed
+from xtreemos.images.remote import FarVolume
 from xtreemos.images.store import Store
 from xtreemos.node.moves import downgrade, expiry, space
 from xtreemos.xtreemfs.model import OsdRecord
@@ -66,6 +68,15 @@ def test_a_capture_stops_before_the_volume_is_full_and_removes_its_packs(tmp_pat
     with pytest.raises(OSError, match="more than the 3 MiB") as raised, store.importing("mine", lambda: None):
         budget.put_pack(b"1" * 32, bytes(2 * MIB))
     assert (raised.value.errno, os.listdir(tmp_path / "packs")) == (errno.ENOSPC, [])
+
+
+def test_the_capture_of_a_laptop_is_limited_by_the_space_that_its_far_end_sees(tmp_path, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(total=20 * MIB, free=10 * MIB))
+    link = SimpleNamespace(call=lambda operation, **params: far.OPERATIONS[operation](b"", **params))
+    budget = Budget(Store(tmp_path, files=FarVolume(tmp_path, link)), is_automatic=False)
+    budget.check(9 * MIB)
+    with pytest.raises(OSError, match="more than the 9 MiB"):
+        budget.put_pack(bytes(32), bytes(10 * MIB))
 
 
 @pytest.fixture
