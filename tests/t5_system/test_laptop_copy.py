@@ -152,6 +152,12 @@ def test_a_project_runs_with_the_laptops_software_under_strict_rules_on_a_node_w
 
 
 @pytest.mark.integrity
+def test_a_flow_in_the_grid_home_notices_a_removed_output(sh):
+    steps = 'cwd = "home"\n[a]\nrun = "echo ran >>far.log; touch far.out"\nmakes = "far.out"'
+    sh(f"echo {shlex.quote(steps)} >f.toml; xos flow f.toml && xos flow f.toml && xos run --cwd home -- rm far.out")
+    assert sh("xos flow f.toml >/dev/null && xos run --cwd home -- sh -c 'cat far.log; rm far.log far.out'") == "ran\nran\n"
+
+
 def test_a_flow_runs_from_a_folder_and_repeats_only_what_an_edit_affects(sh):
     steps = """
 [upper]

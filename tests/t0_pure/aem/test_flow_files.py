@@ -5,6 +5,7 @@ import os
 import subprocess
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -42,14 +43,14 @@ class Bench:
         while probe.stat().st_mtime_ns == before:
             probe.touch()
 
-    def run(self, text=None, code=0):
+    def run(self, text=None, code=0, options=()):
         """Run the flow, and return the tasks that ran."""
         if text is not None:
             (self.home.parent / "f.toml").write_text(f'cwd = "{self.home}"\n{text}')
         self.ran, self.warnings = [], []
         flow = command.FlowCommand(self, self)
         flow._home = str(self.home)
-        assert asyncio.run(flow.run(flow_command.parser().parse_args(["../f.toml"]))) == code, self.warnings
+        assert asyncio.run(flow.run(flow_command.parser().parse_args([*options, "../f.toml"]))) == code, self.warnings
         return " ".join(sorted(self.ran))
 
     async def with_image(self, chosen, _hello, **_how):
@@ -111,6 +112,38 @@ def bench(tmp_path, monkeypatch):
     monkeypatch.setattr(command, "is_everywhere", lambda path, _user, _vo: f"{path}/".startswith(f"{home}/"))
     monkeypatch.setattr(command.stat, "failure_line", lambda _api, _row, called: asyncio.sleep(0, f"{called} failed"))
     return Bench(home)
+
+
+@pytest.fixture
+def laptop(bench, monkeypatch):
+    """The bench on a machine that does not mount the home."""
+    monkeypatch.setattr(command, "os", SimpleNamespace(path=os.path, lstat=lambda _path: os.lstat("/nonexistent")))
+    return bench
+
+
+def test_a_machine_without_the_home_looks_at_the_files_through_the_grid(laptop, tmp_path):
+    laptop.copier = SimpleNamespace(
+        plan=lambda *_args, **_how: asyncio.sleep(0),
+        check_folder=lambda _spec, _hello: None,
+        look=lambda _key, work: asyncio.to_thread(work, os),
+    )
+    laptop.sh("echo 'touch out' >job.sh; touch in")
+    steps = "[a]\nrun = 'sh job.sh'\nmakes = 'out'\n[b]\nrun = 'true'\nreads = 'in'\n"
+    assert (laptop.run(steps), laptop.run(), laptop.warnings) == ("a b", "", [])
+    for change in ("echo true >>job.sh", "rm out"):
+        laptop.sh(change)
+        assert laptop.run() == "a"
+    steps += f"[c]\nrun = 'true'\nreads = '{tmp_path}/on-some-nodes'"
+    assert (laptop.run(steps), laptop.run()) == ("c", "c")
+
+
+def test_a_step_whose_files_cannot_be_seen_is_skipped_only_to_resume_a_flow(laptop):
+    assert laptop.run("[a]\nrun = 'touch out'\nmakes = 'out'\n[b]\nrun = 'test -e go'\nneeds = 'a'", 1) == "a b"
+    laptop.sh("touch go")
+    assert laptop.run() == "b"
+    with pytest.raises(UsageError, match="whether step a is still up to date"):
+        laptop.run()
+    assert (laptop.run(options=["--watch"]), laptop.run(options=["--all"])) == ("", "a b")
 
 
 @pytest.mark.parametrize(
@@ -339,7 +372,7 @@ def test_a_flow_of_the_release_goes_on_and_notices_changes(bench):
         ("f() {{ yes | head -1; return 3; }}; g() {{ yes | head -1; false && true; }}; f || g || {made}", "", 0),
         ("set -u; n=$(seq 999999 | head -1); [ $n = 1 ]; {made}", "", 0),
         ("yes | head -1; n=$(false | head  -1 2>/dev/null || true); f() {{ false | cat ||:; }}; f; {made}", "", 0),
-        ("yes | head -1; (trap \"{made}\" EXIT; true | cat)", "", 0),
+        ('yes | head -1; (trap "{made}" EXIT; true | cat)', "", 0),
         ("./nosuch | sort | head; {made}", "", 127),
         ("{made}; ./nosuch | head", "", 127),
         ("{made}; yes | head -1; false && true", "", 1),

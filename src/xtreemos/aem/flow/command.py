@@ -67,6 +67,8 @@ class FlowCommand:
         self._caller = call.hello
         self._as_read = self._flow = file.Flow((), ())
         self._copy: FlowCopy | None = None
+        self._is_far = False
+        """Whether the steps run in the grid's files, which this machine does not mount."""
         self._settings: dict[str, survey.Setting] = {}
         self._described: dict[str, JobSpec] = {}
         self._home = f"/home/{unix_name(api.user, api.vo)}"
@@ -125,15 +127,11 @@ class FlowCommand:
         once = chosen.show or chosen.svg or chosen.json
         if self._copy:
             await self._copy.prepare(rows, submits=not (once or chosen.watch))
-        seen = await self._with_files(functools.partial(self._survey, tasks, {}))
+        seen = await self._first_survey(tasks)
         self._flow, planned = seen.flow, plan.Plan(seen.flow, tasks, seen.files)
-        if unseen := [name for name, files in seen.files.items() if not files.is_seen]:
-            await self._call.warn(
-                f"this machine does not have the folder of step {unseen[0]}: a step with reads runs every time, "
-                "and changes of other files are not noticed"
-            )
         stale = await asyncio.to_thread(planned.due, failed=not (once or chosen.watch), everything=chosen.all)
         if not (once or chosen.watch):
+            self._check_skipped(seen.files, tasks, stale)
             if not (why := await self._why_move(stale)):
                 await self._submit(seen, planned, tasks, stale)
             elif all(row.has_ended for row in rows):
@@ -165,7 +163,36 @@ class FlowCommand:
 
     async def _with_files(self, work: Callable[[disk.Source], _T]) -> _T:
         """Call a function in a thread, with the files as the steps see them."""
+        if self._is_far and self._api.copier:
+            return await self._api.copier.look(self._key, work)
         return await (self._copy.look(work) if self._copy else asyncio.to_thread(work, self._source))
+
+    async def _first_survey(self, tasks: plan.Tasks) -> survey.Survey:
+        """Look at the files on this machine, or through the grid if only that shows a step's folder."""
+        look = functools.partial(self._survey, tasks, {})
+        seen = await self._with_files(look)
+        folders = (self._settings[name].folder or self._home for name, files in seen.files.items() if not files.is_seen)
+        is_in_grid = any(is_everywhere(folder, self._api.user, self._api.vo) for folder in folders)
+        if is_in_grid and self._api.copier and not self._copy and self._document is None:
+            self._is_far = True
+            seen = await self._with_files(look)
+        if unseen := [name for name, files in seen.files.items() if not files.is_seen]:
+            await self._call.warn(
+                f"this machine does not have the files of step {unseen[0]}: a step with reads runs every time, "
+                "and changes of other files are not noticed"
+            )
+        return seen
+
+    def _check_skipped(self, files: Mapping[str, plan.Files], tasks: plan.Tasks, due: Mapping[str, list[int]]) -> None:
+        """Refuse to skip a step of a finished flow without a look at its files. An unfinished flow is resumed."""
+        counts = {step.name: step.chosen.count for step in self._flow.steps}
+        if any(sum(plan.state_of(row) == "done" for row in tasks[name].values()) < count for name, count in counts.items()):
+            return
+        if name := next((name for name, count in counts.items() if not files[name].is_seen and len(due[name]) < count), ""):
+            raise UsageError(
+                f"the flow has finished, and this machine cannot tell whether step {name} is still up to date",
+                "run the flow on a node that has the step's files, or repeat all steps with --all",
+            )
 
     def _survey(self, tasks: plan.Tasks, unsent: Mapping[str, str], source: disk.Source) -> survey.Survey:
         """Look at the flow's files. Blocks."""
@@ -173,8 +200,8 @@ class FlowCommand:
         same = {f"{GRID_FILES}/{vo}/{filescope.home_of(user)}": self._home}
         entries_max = disk.ENTRIES_MAX if self._document is None else confined.ENTRIES_MAX
         site = survey.Site(self._key, self._home, lambda path: is_everywhere(path, user, vo), same, source, entries_max, unsent)
-        seen = survey.look(self._as_read, self._settings, site)
-        if self._copy and tasks:  # its files cannot be looked at later
+        seen = survey.look(self._as_read, self._settings, dataclasses.replace(site, shows_only_shared=self._is_far))
+        if (self._copy or self._is_far) and tasks:  # its files cannot be looked at later
             seen = dataclasses.replace(seen, argv={name: argv().copy for name, argv in seen.argv.items()})
         counts = {name: count for name, rows in tasks.items() if (count := plan.released_count(rows))}
         if not counts:

@@ -73,7 +73,7 @@ class FlowCopy:
 
     async def look(self, work: Callable[[Source], _T]) -> _T:
         """Call a function in a thread, with the files of the grid."""
-        return await self._copier.look(self._plan, work)
+        return await self._copier.look(self._plan.record.key, work)
 
     async def note_job(self, job: str) -> None:
         """Let `xos copies` name the copy by a job that is about to be submitted."""

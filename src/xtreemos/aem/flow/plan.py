@@ -81,7 +81,7 @@ class Files:
     """The tasks of which an output is missing, or was overwritten by an older job."""
     marks: Mapping[int, Mark] = field(default_factory=dict)
     is_seen: bool = True
-    """Whether this machine has the step's folder."""
+    """Whether the step's files could be looked at."""
     released: frozenset[str] = frozenset()
     """The digests from `released` that stand for the step as it is now."""
 

@@ -36,6 +36,8 @@ class Site:
     entries_max: int = disk.ENTRIES_MAX
     unsent: Mapping[str, str] = field(default_factory=dict)
     """The names of the user's files that are newer than the flow's copy, by their paths in the copy."""
+    shows_only_shared: bool = False
+    """Whether `source` is on an arbitrary node, whose other files need not be those of a step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +122,8 @@ class _StepFiles:
         self._folder = replace(files.entry(setting.folder or site.home), name="")
         self._text = step.run if isinstance(step.run, str) else " ".join(step.run)
         self._unsent = sorted(site.unsent)
+        self._is_all_shared = site.is_shared(self._folder.path)
+        """Whether the folder, `reads` and `makes` are in the grid's files."""
         self._revealed = script.revealed(step.run)
         is_at_home = f"{self._folder.path}/".startswith(f"{site.home}/")
         marks = posixpath.join(f"{site.home}/.cache" if is_at_home else self._folder.path, disk.MARKS)
@@ -183,6 +187,7 @@ class _StepFiles:
                     self._makers.add(path, (self.step.name, index))
                 path = (*names_of(self._disk.entry(head, self._folder).path), last)
             self._makers.add(path, (self.step.name, index))
+            self._is_all_shared &= self._site.is_shared(entry.path)
             if not rest and entry.path not in updated:
                 yield name, path
 
@@ -199,9 +204,12 @@ class _StepFiles:
                 self._use(name, found.setdefault(index, _Collector()), may_be_own=used.may_be_own)
         common = found.pop(None, _Collector()).inputs()
         own = tuple(found[index].inputs() for index in range(count)) if found else ()
+        is_seen = self._folder.is_folder or (
+            self._site.is_shared(self._folder.path) and self._disk.entry(self._site.home).is_folder
+        )
+        if not is_seen or (self._site.shows_only_shared and not self._is_all_shared):
+            return plan.Files(common.unseen(), tuple(one.unseen() for one in own), variables, is_seen=False)
         if not self._folder.is_folder:
-            if not (self._site.is_shared(self._folder.path) and self._disk.entry(self._site.home).is_folder):
-                return plan.Files(common.unseen(), tuple(one.unseen() for one in own), variables, is_seen=False)
             common, own = replace(common, missing=()), tuple(replace(one, missing=()) for one in own)  # a step may make the folder
         absent = {
             index
@@ -225,6 +233,7 @@ class _StepFiles:
     def _read(self, name: str, found: _Collector) -> None:
         start, rest = self._disk.split(name, self._folder, "*?[")
         self.read_paths.add((*names_of(start.path), *rest))
+        self._is_all_shared &= self._site.is_shared(start.path)
         above, below = self._find(start, rest)
         found.makers |= above | below
         self._note_unsent(start, rest, found)

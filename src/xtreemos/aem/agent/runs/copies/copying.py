@@ -646,9 +646,8 @@ class Copier:
         """Let `xos copies` know a flow's copy by one of its jobs."""
         await _on_disk(lambda: self._records.note_job(array_of(job), plan.record.key))
 
-    async def look(self, plan: Plan, work: Callable[[looking.FarFiles], _T]) -> _T:
-        """Call `work` in a thread, with the files as a flow's jobs see them."""
-        key = plan.record.key
+    async def look(self, key: str, work: Callable[[looking.FarFiles], _T]) -> _T:
+        """Call `work` in a thread, with the files as a flow's jobs see them. `key` is that of the flow's copy, or of the flow."""
         return await self._keeper.do(key, lambda syncer: work(looking.FarFiles(syncer.link.parts)), log.info, idle_s=BRIEF_S)
 
     async def fetch_flow(self, plan: Plan, jobs: Sequence[JobStatus], hello: Hello, warn: Warn) -> None:
