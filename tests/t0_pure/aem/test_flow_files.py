@@ -15,6 +15,7 @@ from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.course import FlowStep
 from xtreemos.aem.flow import command, confined, disk, file, released, script, wrapper
+from xtreemos.aem.manager.model import NoManager
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import UsageError
 from xtreemos.foundation.documents import BadDocument
@@ -25,6 +26,7 @@ class Bench:
     """The job API and the invocation of `xos flow`, for a folder that is the user's home."""
 
     user, vo, terminal, copier = "alice", "demo", False, None
+    has_silent_site = False
 
     def __init__(self, home: Path):
         self.home, self.rows, self.waiting, self.ran, self.warnings, self.seq = home, {}, [], [], [], 0
@@ -67,6 +69,10 @@ class Bench:
 
     async def check(self, _spec):
         return
+
+    async def check_forgotten(self, _key):
+        if self.has_silent_site:
+            raise NoManager("a site does not answer")
 
     async def excluded_origin(self, _key, _spec):
         return ""
@@ -112,6 +118,15 @@ def bench(tmp_path, monkeypatch):
     monkeypatch.setattr(command, "is_everywhere", lambda path, _user, _vo: f"{path}/".startswith(f"{home}/"))
     monkeypatch.setattr(command.stat, "failure_line", lambda _api, _row, called: asyncio.sleep(0, f"{called} failed"))
     return Bench(home)
+
+
+def test_a_flow_that_has_left_marks_does_not_start_anew_while_a_site_is_silent(bench):
+    bench.has_silent_site = True
+    assert (bench.run("[a]\nrun = 'true'"), bench.run()) == ("a", "")
+    bench.rows.clear()
+    with pytest.raises(NoManager):
+        bench.run()
+    assert (bench.waiting, bench.run(options=["--all"])) == ([], "a")
 
 
 @pytest.fixture

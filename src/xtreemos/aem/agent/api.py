@@ -271,6 +271,10 @@ class JobsApi:
         ask = functools.partial(self._detached.flow, key, may_start_anew=may_start_anew)
         return await (until_manager_answers(ask) if patient else ask())
 
+    async def check_forgotten(self, key: str) -> None:
+        """Raise NoManager if any site may have a flow of which `flow` has found no job."""
+        await self._detached.check_forgotten(key)
+
     async def excluded_origin(self, key: str, spec: JobSpec) -> str:
         """Return the origin that `flow` has found, if it is another site and must not see this step; otherwise ""."""
         return await self._detached.excluded_origin(key, spec)

@@ -132,6 +132,8 @@ class FlowCommand:
         stale = await asyncio.to_thread(planned.due, failed=not (once or chosen.watch), everything=chosen.all)
         if not (once or chosen.watch):
             self._check_skipped(seen.files, tasks, stale)
+            if not (rows or chosen.all) and any(files.marks for files in seen.files.values()):
+                await self._api.check_forgotten(self._key)
             if not (why := await self._why_move(stale)):
                 await self._submit(seen, planned, tasks, stale)
             elif all(row.has_ended for row in rows):

@@ -121,6 +121,9 @@ class Managers(Peers):
         params = {"from": self.key_of(self._runtime.site), "to": site, "message": encode(message)}
         return _result(await self._runtime.ask_site(name_of(site), JOBS_METHOD, params, timeout_s=CALL_S + 1))
 
+    def registered(self) -> tuple[str, ...]:
+        return tuple(sorted({CORE_SITE, *self._runtime.sites} - {self._runtime.site}))
+
     async def origins(self, user: str, also: tuple[str, ...] = (), /) -> dict[str, dict[str, str]]:
         sites = await self._directory().sites_with(word_of(user)) if self.has_others() else []
         found = {site: heads for site in dict.fromkeys([*sites, *also]) if (heads := self._runtime.head_addresses(site))}

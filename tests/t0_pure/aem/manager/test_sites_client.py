@@ -28,6 +28,7 @@ class Site:
 
     def __init__(self, name, *numbers):
         self.bench, self.changes, self.is_away = Bench(), {"ticket": name.encode()}, False
+        self.expired = set()
         self.bench.beat(f"{name}1")
         for number in numbers:
             self.bench.submit(number)
@@ -39,6 +40,9 @@ class Site:
         fixed = {"origins": {"sites": {"b": {"b1": ""}, "c": {"c1": ""}}}, "submission": {"spec": None, "record": b""}}
         if query.params.get("flows"):
             del fixed["origins"]["sites"]["b"]
+        if query.method == "origins" and not query.params.get("registered"):
+            for site in self.expired.difference(query.params.get("also", ())):
+                fixed["origins"]["sites"].pop(site, None)
         result = fixed.get(query.method) or answer_of(self.bench.ask(query.method, **query.params)).result
         return encode(QueryReply(result | self.changes, has_sites=True))
 
@@ -172,6 +176,23 @@ def test_an_ended_flow_whose_origin_is_silent_starts_anew_only_on_request():
             await client.flow("f")
         assert await client.flow("f", may_start_anew=True) == []
         assert client.site_for(spec_of(9, course=STEP)) == ""
+
+    with_sites(work)
+
+
+def test_a_flow_is_not_forgotten_while_a_site_without_announcements_is_silent_or_has_it():
+    async def work(client, sites):
+        end_flow_at(sites["b"])
+        sites["a"].expired, sites["b"].is_away = {"b"}, True
+        assert await client.flow("f") == []
+        with pytest.raises(NoManager, match="site b, which does not answer"):
+            await client.check_forgotten("f")
+        sites["b"].is_away = False
+        await asyncio.sleep(60)
+        await client.check_forgotten("other")
+        with pytest.raises(NoManager, match="site b has this flow"):
+            await client.check_forgotten("f")
+        assert len(await client.flow("f")) == 1
 
     with_sites(work)
 

@@ -48,6 +48,8 @@ class _OriginsParams(msgspec.Struct):
     all: bool = False
     also: tuple[str, ...] = ()
     flows: bool = False
+    registered: bool = False
+    """Name all sites, also those whose announcements have expired."""
 
 
 class Calls:
@@ -80,7 +82,8 @@ class Calls:
                 return
             wish = decode(msgspec.msgpack.encode(decode(incoming.data, Query).params), _OriginsParams)
             user = SYSTEM if wish.all else subjects.part(incoming.subject, 2)
-            reply = QueryReply({"sites": await self._peers.origins(wire.flows_of(user) if wish.flows else user, wish.also)})
+            also = self._peers.registered() if wish.registered else wish.also
+            reply = QueryReply({"sites": await self._peers.origins(wire.flows_of(user) if wish.flows else user, also)})
         except XosError as error:
             reply = QueryReply(error=error.to_wire())
         await self._answer(incoming, encode(reply))

@@ -144,8 +144,9 @@ class AllSitesClient(JobsClient):
         """Return the sites that have just failed to answer, with their heads."""
         return {site: heads for site, (at_s, heads) in self._failed.items() if self._clock_s() - at_s < 3 * SITE_S}
 
-    async def _origins(self, *, everybody: bool = False, also: Iterable[str] = ()) -> list[str]:
-        sites = (await self.ask(ORIGINS, {"all": everybody, "also": sorted(also)}))["sites"] if self.has_sites else {}
+    async def _origins(self, *, everybody: bool = False, also: Iterable[str] = (), registered: bool = False) -> list[str]:
+        wish = {"all": everybody, "also": sorted(also), "registered": registered}
+        sites = (await self.ask(ORIGINS, wish))["sites"] if self.has_sites else {}
         for site, heads in sites.items():
             if UNREACHABLE in heads.values():
                 self._failed[site] = self._clock_s(), list(heads)
@@ -305,6 +306,22 @@ class AllSitesClient(JobsClient):
             self._flows.pop(flow, None)
         self._merged(found[""], {site: found[site]} if site else {})  # notes the origins of the steps
         return found[site]
+
+    async def check_forgotten(self, flow: str) -> None:
+        """Ask every site about a flow that has run before, and that `flow` has not found: a cut-off site announces nothing.
+
+        Raises:
+            NoManager: a site may have the flow.
+        """
+        sites = await self._origins(registered=True)
+        found = await self._gather(sites, lambda site: self._flow_at(site, flow))
+        if silent := set(sites) - found.keys():
+            raise NoManager(
+                f"the flow has run before, and may be under way at site {min(silent)}, which does not answer", ANEW_HINT
+            )
+        if site := next((site for site, views in found.items() if views), ""):
+            self._flows[flow] = site, _is_live(found[site])
+            raise NoManager(f"site {site} has this flow, and has only just answered", "try again")
 
     def origin_of_flow(self, flow: str) -> str:
         """Return the other site that had a flow at the last look; "" if none."""

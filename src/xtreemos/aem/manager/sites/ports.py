@@ -59,6 +59,10 @@ class Peers:
         """Send a message to a site's manager once, and return its unchecked result. Raises XosError."""
         raise Unreachable(f"there is no site {site}")
 
+    def registered(self) -> tuple[str, ...]:
+        """Return the names of all other sites."""
+        return ()
+
     async def origins(self, _user: str, _also: tuple[str, ...] = (), /) -> dict[str, dict[str, str]]:
         """Return the other sites at which a user has submitted jobs, and those of `also` that exist: their heads' addresses by name."""
         return {}

@@ -195,6 +195,10 @@ class Detached:
         """Return the latest job of each task of a flow."""
         return self._seen(await self._client.flow(flow, may_start_anew=may_start_anew))
 
+    async def check_forgotten(self, flow: str) -> None:
+        """See `AllSitesClient.check_forgotten`."""
+        await self._client.check_forgotten(flow)
+
     async def excluded_origin(self, flow: str, spec: JobSpec) -> str:
         """Return the origin that `flow` has found, if it is another site and must not see this step; otherwise ""."""
         if not (site := self._client.origin_of_flow(flow)):
