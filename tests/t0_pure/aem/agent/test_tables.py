@@ -171,3 +171,20 @@ def test_a_job_that_any_signal_ended_is_listed():
 def test_a_malformed_exit_record_of_a_node_breaks_no_listing(record):
     claims = claims_of("n1", [row(PLAIN).to_wire() | {"exit": record}])
     assert UNREADABLE_END in listings.ps_table(claims, None, dates=True)
+
+
+@pytest.mark.parametrize(
+    ("parts", "record", "is_shown"),
+    [
+        (4, {"code": 0}, True),
+        (4, {"code": 75}, False),
+        (0, {"code": 3}, True),
+        (0, {"code": None, "signal": 9}, False),
+        (0, {"code": None, "reason": "node n1 went down while it ran"}, False),
+        (0, {"code": 75, "data_lost": True}, False),
+    ],
+)
+def test_the_end_of_an_attempt_is_shown_early_only_if_no_other_attempt_can_follow(parts, record, is_shown):
+    managed = JobStatus.from_manager({"job": PLAIN, "state": "running", "attempt": 1, "parts": parts})
+    (status,) = combine([managed], [JobStatus(job=PLAIN).having(state="exited", attempt=1, detached=True, exit=record)])
+    assert (status.has_ended, status.exit) == ((True, record) if is_shown else (False, None))

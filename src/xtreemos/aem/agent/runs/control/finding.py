@@ -19,7 +19,7 @@ from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, ANYBODY, SMALL_MAX, Need
 from xtreemos.aem.discovery.nodes import GATHER_S, Candidate
 from xtreemos.aem.manager.model import JobUnknown, NoManager
-from xtreemos.aem.status import OF_LISTING, JobStatus, is_success
+from xtreemos.aem.status import OF_LISTING, JobStatus, has_lost_data, is_success
 from xtreemos.errors import NotFound, PermissionRefused, Unreachable, UsageError, XosError
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.names import array_of, check_job, is_job, split_name
@@ -33,12 +33,23 @@ ENDS_S: Final = 0.5
 T = TypeVar("T")
 
 
+def _is_final(claim: JobStatus, managed: JobStatus) -> bool:
+    """Tell whether the end of an attempt, as its node reports it, is certain to be the end of a detached job. Pure.
+
+    A signal may be that of a fence or a request to requeue, and a driver also exits when its job returns to the queue.
+    """
+    record = claim.exit or {}
+    is_own_exit = claim.code is not None and not (managed.parts or claim.exit_reason or has_lost_data(record))
+    return is_success(record) or is_own_exit
+
+
 def combine(managed: Iterable[JobStatus], claims: Iterable[JobStatus]) -> list[JobStatus]:
     """Return one status for each job, from the manager's reports and the nodes'. Pure.
 
     The latest attempt counts, because the earlier ones were lost. The manager decides how a detached job ended.
     """
     known = {status.job: status for status in managed}
+    detached = {job for job, status in known.items() if status.detached}
     for claim in claims:
         before = known.get(claim.job)
         if before is None:
@@ -47,6 +58,8 @@ def combine(managed: Iterable[JobStatus], claims: Iterable[JobStatus]) -> list[J
             known[claim.job] = before.completed_by(claim)
         elif (before.always or before.state == "queued") and claim.has_ended:
             continue  # the manager starts the job again
+        elif claim.has_ended and claim.job in detached and not _is_final(claim, before):
+            continue  # the manager has yet to decide
         elif claim.attempt >= before.attempt:
             merged = before.updated_by(claim)
             known[claim.job] = (
