@@ -184,7 +184,14 @@ class _Core(AgentCore):
         if spec.course is not None and spec.course.parts is not None:
             notice = functools.partial(noticing.record, grid, spec.vo, spec.job)
             was_lost = functools.partial(detached.was_lost, spec.job)
-            self.driver = Driver(spec.job, kin.parent.attempt, detached.report_parts, notice, was_lost=was_lost)
+            self.driver = Driver(
+                spec.job,
+                kin.parent.attempt,
+                detached.report_parts,
+                notice,
+                was_lost=was_lost,
+                is_confined=lambda: session.issued.is_proxy,
+            )
 
     async def with_files(self, spec: JobSpec, node: str) -> JobSpec:
         """An older node takes no ticket from a job. The child brings one for any node, which ends with the detached job above it, or with the log-in."""

@@ -152,3 +152,17 @@ def test_a_spent_budget_sends_a_detached_job_back_to_the_queue(is_budget, how):
 
     asyncio.run(follow())
     assert driver.send.call_args.args[0].how == how
+
+
+@pytest.mark.parametrize("is_confined", [False, True])
+def test_a_job_that_a_head_has_certified_says_why_other_sites_did_not_count(is_confined):
+    driver = Driver(JOB, 1, AsyncMock(), is_confined=lambda: is_confined)
+
+    async def follow():
+        run = parts(SPECS * 2, driver)
+        while not isinstance(await run.read(), Ended):
+            pass
+
+    asyncio.run(follow())
+    (end,) = driver.send.call_args.args
+    assert (end.how, "only the nodes of its own site" in end.reason) == ("no-room", is_confined)

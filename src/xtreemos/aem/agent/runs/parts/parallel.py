@@ -59,6 +59,7 @@ TELL_FOR_S = 120.0  # the parts are told again when a node returns after a longe
 PARTS_PER_SPARE = 16
 ANSWERS_PER_S = 500  # the search for the nodes of a wide job allows for so few
 NO_NODE_HELPS = frozenset({"no-checkpoint", "bad-image", "files-cannot-go-back"})
+CONFINED = "no core node was reachable, so only the nodes of its own site counted"
 UNREADABLE = Wait("its checkpoint or its files, which cannot be read")
 Follow = Callable[[JobSpec, Placement], RemoteRun]
 PlacePart = Callable[[JobSpec, int, frozenset[str], Any, Candidate], Awaitable[Placement]]
@@ -219,6 +220,8 @@ class Driver:
     """Syncs that file."""
     has_run_parts: bool = False
     """Earlier parts have run in this attempt, so a return to the queue would end its output."""
+    is_confined: Callable[[], bool] = bool
+    """Tells whether only a head has certified the job, so that its parts stay at that site."""
 
     async def diverts(self, event: RunEvent, *, is_advice: bool = False) -> bool:
         """Keep a message of the grid out of the file of `-o`; tell whether the job's log has it now."""
@@ -449,6 +452,8 @@ class ParallelRun:
 
     async def _waits_in_queue(self, why: str) -> bool:
         """Hand a detached job back to its manager, so that its wait does not count against its time limit; tell whether that worked."""
+        if self._driver is not None and self._driver.is_confined():
+            why = f"{CONFINED}: {why}"
         if self._driver is None or not await self._driver.report(how="no-room", reason=why):
             return False
         self._driver = None  # the attempt is over
