@@ -501,6 +501,10 @@ class Checkpoints:
             raise BadImage(f"checkpoint {name} names other --files than its job had")
         return image
 
+    async def made_at(self, whose: Whose, name: str) -> float:
+        """Return when a checkpoint was stored. Raises NoCheckpoint."""
+        return shelf.label_of((await self._need(whose, name))[1])[0].made_at
+
     async def reader_of(self, whose: Whose, name: str) -> str:
         """Return the job that may have stand-ins open which only this checkpoint keeps; "" if there is none."""
         if (found := await self._find(whose, name)) is None:

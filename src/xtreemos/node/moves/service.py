@@ -216,7 +216,7 @@ class MoveService(JobHook, Component):
         return await self.checkpoints.rows(self._whose(call))
 
     async def read(self, call: ServerCall) -> Any:
-        """`checkpoint.read {id, part?}` of a user: the `spec` that the job of a checkpoint of theirs, or a part of it, was started with; without `part` that of its lowest part, with `roster` and `restored`, the generation and id of the job that was last restored with the same files."""
+        """`checkpoint.read {id, part?}` of a user: the `spec` that the job of a checkpoint of theirs, or a part of it, was started with; without `part` that of its lowest part, with `roster`, `made_at` and `restored`, the generation and id of the job that was last restored with the same files."""
         name, index = check_checkpoint(str(call.params.get("id"))), call.params.get("part", 0)
         if not isinstance(index, int):
             raise UsageError("a part has a number")
@@ -225,7 +225,8 @@ class MoveService(JobHook, Component):
         if index:
             return to_wire(image.spec)
         restored = await self.saver.moments.last_restored(whose, image.moment)
-        return to_wire(image.spec) | {"restored": restored} | ({"roster": image.roster.to_wire()} if image.roster else {})
+        about = {"restored": restored, "made_at": await self.checkpoints.made_at(whose, name)}
+        return to_wire(image.spec) | about | ({"roster": image.roster.to_wire()} if image.roster else {})
 
     async def remove(self, call: ServerCall) -> Any:
         """`checkpoint.remove {id, ended?}` of a user: removes a checkpoint of theirs.

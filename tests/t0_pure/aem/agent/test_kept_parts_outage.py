@@ -17,7 +17,7 @@ from xtreemos.aem.jobspec import JobSpec, Part, to_wire
 from xtreemos.aem.roster import Roster
 from xtreemos.errors import RemoteError
 from xtreemos.node.files.servers import HomeMissing, _missing
-from xtreemos.node.moves.shelf import ShelfAway
+from xtreemos.node.moves.shelf import NoCheckpoint, ShelfAway
 from xtreemos.xtreemfs.errors import HomeCutOff, VolumeLost
 
 JOB, AWAY = "jaaaaaaaaaaaa", ShelfAway("no server answers")
@@ -31,6 +31,9 @@ def _no_pause(monkeypatch):
 
 def part(keep_s=1):
     return JobSpec(job=JOB, vo="demo", user="alice", argv=["true"], resume="caaaaaaaaaaaa", part=Part(JOB, 0, 1, keep_s=keep_s))
+
+
+STORED = to_wire(part()) | {"roster": Roster(("n1",)).to_wire()}
 
 
 def pool(answers=None):
@@ -70,7 +73,7 @@ def test_kept_parts_wait_for_their_checkpoint_and_say_so_once(keep_s, expected):
 
 @pytest.mark.parametrize(("number", "code"), [(0, 0), (signal.SIGTERM, None)])
 def test_a_new_driver_waits_for_its_checkpoint_until_it_is_killed(number, code):
-    answers = AWAY if number else [AWAY, AWAY, to_wire(part()) | {"roster": Roster(("n1",)).to_wire()}, {}, {}]
+    answers = AWAY if number else [*[AWAY] * 4, STORED, NoCheckpoint("none"), {}, {}]
 
     def make():
         return KeptParallelRun([part()], pool=pool(answers), start=parts, no_stdin=True, driver=Driver(JOB, 2, AsyncMock()))
@@ -80,7 +83,7 @@ def test_a_new_driver_waits_for_its_checkpoint_until_it_is_killed(number, code):
 
 @pytest.mark.parametrize(("number", "is_removed"), [(signal.SIGUSR1, True), (signal.SIGTERM, False)])
 def test_parts_that_exit_with_0_at_their_drivers_time_limit_keep_their_checkpoint(number, is_removed):
-    nodes = pool([to_wire(part()) | {"roster": Roster(("n1",)).to_wire()}, {}, {}])
+    nodes = pool([STORED, NoCheckpoint("none"), {}, {}])
 
     def make():
         async def end():

@@ -5,6 +5,7 @@ A driver that `xos restart` has submitted finds its checkpoint here too, with or
 Each restore is a new `ParallelRun`; the ghost sees one run. The nodes know nothing of `--keep` here, since no part can be saved alone.
 The images of several parts cannot replace older ones atomically, so checkpoints alternate between two names (`keep.checkpoints_of`),
 and the older one is removed when the newer is complete. A new attempt of a detached job's driver finds its checkpoint by these names.
+A save that fails while the parts are stored may be complete all the same, so the volume is asked (`_settle`).
 """
 
 from __future__ import annotations
@@ -50,6 +51,8 @@ LOOK_S: Final = 0.5
 ASK_S: Final = 20.0
 READ_S: Final = 60.0
 """Longer than a node's file calls wait for their servers, so that the node can say what is wrong."""
+READERS_MAX: Final = 3
+"""So many nodes are asked whether a save is complete."""
 RESTORE: Final = Wait("the restore of its parts")
 
 Start = Callable[[list[JobSpec], Driver | None], ParallelRun]
@@ -74,6 +77,13 @@ class Saved(NamedTuple):
     name: str
     parts: tuple[int, ...]
     ran_s: float = 0.0
+
+
+class Stored(NamedTuple):
+    """A complete checkpoint as a node has read it. `made_at` is 0 if that node runs release 0.3 or older."""
+
+    parts: dict[int, JobSpec]
+    made_at: float
 
 
 def restored(specs: list[JobSpec], saved: Saved | None, job: str) -> list[JobSpec]:
@@ -140,6 +150,8 @@ class KeptParallelRun:
         self._specs = [_in_series(one, self._series) for one in specs]
         self._names = keep.checkpoints_of(*(own_line or [first.job]), series=self._series)
         self._saved: Saved | None = None
+        self._unsure: Saved | None = None
+        """A later save whose parts were being stored, until it is known whether all are."""
         self._run: ParallelRun | None = None
         self._reading: asyncio.Timeout | None = None
         """Set while a driver reads its checkpoint; a signal ends that wait."""
@@ -193,6 +205,10 @@ class KeptParallelRun:
                 if run.has_lost_part and not self._has_input():
                     await self._say("the job cannot go on: its standard input is used up")
                 return record
+            await self._settle(run)
+            if self._lacks_checkpoint():  # if the volume does not answer, the restore waits for it and finds out
+                self._saved = self._unsure
+            self._unsure = None
             run.detach()
             if self._lacks_checkpoint() and run.may_have_run:
                 raise LostUnsaved
@@ -235,18 +251,32 @@ class KeptParallelRun:
     async def _first_parts(self, driver: Driver) -> list[JobSpec]:
         """Return the parts with which an attempt of a driver begins. Its own checkpoint is newer than that of `xos restart`."""
         first = self._specs[0]
-        for name in self._names if driver.attempt > 1 and self._every_s is not None else ():
-            if earlier := await _unless_missing(self._read(name)):
-                self._saved = Saved(name, tuple(earlier))
-                self._specs = restarted(self._specs, earlier) if first.resume else self._specs
-                return restored(self._specs, self._saved, first.job)
+        if driver.attempt > 1 and self._every_s is not None and (own := await self._read_own()):
+            name = max(own, key=lambda name: own[name].made_at)
+            self._saved = Saved(name, tuple(own[name].parts))
+            self._specs = restarted(self._specs, own[name].parts) if first.resume else self._specs
+            return restored(self._specs, self._saved, first.job)
         if first.resume:
-            parts = await self._read(first.resume)
+            parts = (await self._read(self._own_node, first.resume)).parts
             self._specs = restarted(self._specs, parts)
             await self._warn(f"the output begins at the checkpoint; job {parts[min(parts)].parent} has the earlier output")
         elif driver.attempt > 1 and self._lacks_checkpoint() and driver.was_lost is not None and await driver.was_lost():
             raise LostUnsaved
         return self._specs
+
+    async def _read_own(self) -> dict[str, Stored]:
+        """Return the job's complete checkpoints by name. Raises XosError if none can be read, and one may exist."""
+        own, errors = dict[str, Stored](), list[XosError]()
+        for name in self._names:
+            try:
+                if stored := await _unless_missing(self._read(self._own_node, name)):
+                    own[name] = stored
+            except XosError as error:
+                log.info("checkpoint %s cannot be read: %s", name, error)
+                errors.append(error)
+        if errors and not own:
+            raise errors[0]
+        return own
 
     def _note_wait(self, wait: Wait | None) -> None:
         if self._driver is not None:
@@ -331,7 +361,10 @@ class KeptParallelRun:
             if run.is_ending or not (schedule.due_s <= now_s or schedule.is_last_due(now_s, lambda: 0)):
                 continue
             self._frozen_s = math.inf
-            if run.is_in_outage:
+            if not await self._settle(run) and run.is_in_outage:
+                await asyncio.sleep(keep.AGAIN_S)
+                continue
+            if run.is_in_outage or run.is_ending:
                 continue
             try:
                 every_s = await self._save(self._unfinished(run), ran_s + max(0.0, now_s - began_s - paused_s))
@@ -359,23 +392,55 @@ class KeptParallelRun:
         before, was_told = self._saved, self._is_told_to_end
         name = self._names[before is not None and before.name == self._names[0]]
         node = parts[min(parts)].node
+        run, saved = self._run, Saved(name, tuple(sorted(parts)), ran_s)
+        assert run is not None
         await self._remove(node, name)  # what an interrupted save has left
-        sync = self._driver.sync_output if self._driver else None
-        made = await settled(
-            lambda: save_parts(
-                self._pool, parts, name, lambda left: self._remove(node, left), self._freezing, series=self._series, sync=sync
+        self._unsure = None
+
+        async def storing() -> None:
+            if self._driver is not None and self._driver.sync_output is not None:
+                await self._driver.sync_output()
+            self._unsure = saved
+
+        try:
+            made = await settled(
+                lambda: save_parts(
+                    self._pool, parts, name, lambda _left: self._settle(run), self._freezing, series=self._series, sync=storing
+                )
             )
-        )
-        self._saved = Saved(name, tuple(sorted(parts)), ran_s)
+        except XosError:
+            if self._saved is not saved:
+                raise
+            return self._every_s or USUAL_S  # the node that has failed may be needed to read it, so the older one stays
+        self._take(run, saved)
         self._is_told_to_end &= not was_told
-        assert self._run is not None
-        self._run.note_saved(len(parts))
         if 0 in parts:
             await self._events.put(InputSaved(made.stdin))
         if before is not None:
             with contextlib.suppress(XosError):  # the next save tries again
                 await self._remove(node, before.name)
         return self._every_s or made.usual_s or USUAL_S
+
+    def _take(self, run: ParallelRun, saved: Saved) -> None:
+        self._saved, self._unsure = saved, None
+        run.note_saved(len(saved.parts))
+
+    async def _settle(self, run: ParallelRun) -> bool:
+        """Take a save of unknown outcome as the job's checkpoint if it is complete, or else remove it. Tell whether all is known."""
+        if (unsure := self._unsure) is None:
+            return True
+        for node in [self._own_node] if self._own_node else run.nodes[:READERS_MAX]:
+            try:
+                if await _unless_missing(self._read(node, unsure.name)):
+                    self._take(run, unsure)
+                else:
+                    self._unsure = None
+                    await self._remove(node, unsure.name)
+            except XosError as error:
+                log.info("node %s does not settle checkpoint %s: %s", node, unsure.name, error)
+            if self._unsure is None:
+                return True
+        return False
 
     def _freezing(self) -> None:
         self._frozen_s = time.monotonic()
@@ -392,15 +457,17 @@ class KeptParallelRun:
         except XosError as error:
             await self._say(f"the job's checkpoint is not removed: {error.line()}")
 
-    async def _read(self, name: str) -> dict[int, JobSpec]:
-        """Return the parts of a checkpoint by their numbers. Raises XosError, with `keep.NO_CHECKPOINT` if any is missing."""
+    async def _read(self, node: str, name: str) -> Stored:
+        """Have a node read all parts of a checkpoint. Raises XosError, with `keep.NO_CHECKPOINT` if any is missing."""
 
         async def read(index: int) -> Any:
-            return await self._pool.call(self._own_node, "checkpoint.read", {"id": name, "part": index}, READ_S)
+            params = {"id": name, "part": index, "series": self._series}
+            return await self._pool.call(node, "checkpoint.read", params, READ_S)
 
         first = await read(0)
         parts = roster_in(first["roster"]).living
-        return dict(zip(parts, map(from_wire, [first, *await side_by_side(read, parts[1:], keep.READS_MAX)]), strict=True))
+        specs = map(from_wire, [first, *await side_by_side(read, parts[1:], keep.READS_MAX)])
+        return Stored(dict(zip(parts, specs, strict=True)), first.get("made_at", 0.0))
 
     # -- what the ghost side calls ---------------------------------------------------------------------------------------
 

@@ -372,6 +372,12 @@ class ParallelRun:
         """The node of the part that has ended last; "" if none has."""
         return self._runs[next(reversed(self._records))].node if self._records else ""
 
+    @property
+    def nodes(self) -> list[str]:
+        """The nodes of the parts, with the unreachable ones last."""
+        is_silent = {run.node: bool(run.outage or self._records.get(at, {}).get("lost")) for at, run in self._runs.items()}
+        return sorted(is_silent, key=is_silent.__getitem__)
+
     def note_saved(self, count: int) -> None:
         """The job's latest checkpoint has so many parts."""
         self._saved_count = count

@@ -51,12 +51,12 @@ async def save_parts(
     series: str = "",
     sync: Callable[[], Awaitable[None]] | None = None,
 ) -> Made:
-    """Save the parts that run, by their numbers, as the checkpoint `name`. `remove` takes away what a failure has left of it.
+    """Save the parts that run, by their numbers, as the checkpoint `name`. `remove` is called if storing any of them seems to have failed.
 
     `freezing` is called before the parts are frozen, and `sync` before they are stored. `series`: see `keep.checkpoints_of`.
 
     Raises:
-        XosError: there is no such checkpoint, and all parts go on. So they do if this is cancelled.
+        XosError: the checkpoint is not confirmed, and all parts go on. So they do if this is cancelled.
     """
     if not parts:
         raise _absent(0)
