@@ -23,6 +23,10 @@ CHECKPOINTS_AWAY: Final = "checkpoints-away"
 """The code of a node's error about a checkpoint that cannot be read now."""
 NO_SPACE: Final = "no_space"
 """The key in a node's refusal of a restore for which it lacks the disk space or memory now."""
+NO_NODE_HELPS: Final = frozenset({NO_CHECKPOINT, "bad-image", "files-cannot-go-back"})
+"""The codes of refusals whose cause lies in the checkpoint or the job's files, and not in the node."""
+EVERYWHERE: Final = "everywhere"
+"""The key in such a refusal of a detached job, which has the code `never-restored` like any other."""
 RESTORE_TRIES: Final = 10
 GONE_MEANWHILE: Final = "has moved or ended meanwhile"
 """The end of a node's refusal to save or move a job. Agents know it by these words, because it has no code of its own."""

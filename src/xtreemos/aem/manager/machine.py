@@ -31,7 +31,7 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.aem import verdict
+from xtreemos.aem import keep, verdict
 from xtreemos.aem.definition.restart import Decision, decide
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import hours, model, parallel
@@ -252,6 +252,7 @@ class Machine:
             shown=lambda job: (self._shown_state(job), self._shown_reason(job)), send=lambda effect: self._send.append(effect),  # noqa: PLW0108  # a new list each turn
             fence=lambda: self._send.append(Fence()), write=self._write, end=self._end, requeue=self._requeue, lose=self._lose,
             follow=self._follow, call_off=self._call_off_guest, signal=signal, enter=self._enter_guest, forget=self._drop,
+            awaits_its_node=self._awaits_its_node,
         )  # fmt: skip
 
     def _take_over(self, rows: Iterable[Row], records: Mapping[str, tuple[JobSpec, bytes]], usage: model.Usage | None) -> None:
@@ -643,7 +644,7 @@ class Machine:
                 self._try_elsewhere(job, node, end.reason, model.RESTORE_BACKOFF_S)
                 return
             elif code == model.NEVER_RESTORED:
-                job.cannot_restore[node.name] = end.reason
+                job.note_never_restored(node.name, end.reason, is_everywhere=bool((end.exit or {}).get(keep.EVERYWHERE)))
                 self._without_folder[end.job] = None
             backoff_s = {model.NODE_FULL: model.FULL_BACKOFF_S, model.NEVER_RESTORED: float("inf")}.get(str(code))
             self._try_elsewhere(job, node, end.reason, backoff_s or model.REFUSED_BACKOFF_S)
@@ -951,17 +952,17 @@ class Machine:
             job = self._jobs.get(name)
             if job is None or job.row.state is State.ENDED:
                 del self._without_folder[name]
-            elif self._awaits_its_node(job, nodes):
+            elif self._awaits_its_node(job):
                 continue
             elif job.request.unable and job in self._queue and (why := why_not_executed(job, self._personal.beside(job, nodes), verdicts)):
                 self._sites.give_up(job, Outcome.EXITED, why, {"code": job.unable_code, "reason": why})
             elif job.row.state is State.QUEUED and job.has_refusals and (why := why_nowhere(job, self._personal.beside(job, nodes))):
                 self._sites.give_up(job, Outcome.REJECTED, why)
 
-    def _awaits_its_node(self, job: Job, live: Collection[str]) -> bool:
-        """Tell whether the node that has preempted a job is away. It may be the only one that can restore the job."""
-        name = job.row.preempted_on
-        return bool(name) and name not in live and not self._is_removed(name) and not job.is_refused_for_good(name)
+    def _awaits_its_node(self, job: Job) -> bool:
+        """Tell whether one of a job's `former_nodes` at this site is away. The refusals of all others do not end the job then."""
+        ours = (name for name in job.former_nodes if not (self._is_removed(name) or self._sites.table.site_of(name)))
+        return any(name not in self._nodes or not self._is_live(self._nodes[name]) for name in ours)
 
     def _lose_to_silence(self, job: Job, node: NodeView) -> None:
         away = f"has been away for {span(self._patience_s(job))}"

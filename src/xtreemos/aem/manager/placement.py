@@ -123,6 +123,8 @@ class Job:
     """The nodes that have found its image removed or damaged, with their words."""
     cannot_restore: dict[str, str] = field(default_factory=dict)
     """Nodes that will never restore its checkpoint, and why."""
+    is_unrestorable: bool = False
+    """One of these nodes has found a fault in the checkpoint or the job's files, which any other would find too."""
     is_task: bool = False
     """It is one of several tasks of an array."""
     unable_code: int = 0
@@ -221,8 +223,21 @@ class Job:
 
     def forget_checkpoint(self) -> None:
         """Offer it again to the nodes that could not restore its checkpoint, which has been replaced or given up."""
+        self.is_unrestorable = False
         while self.cannot_restore:
             self.excluded.pop(self.cannot_restore.popitem()[0], None)
+
+    def note_never_restored(self, node: str, why: str, *, is_everywhere: bool) -> None:
+        """Note that a node will never restore its checkpoint."""
+        self.cannot_restore[node] = why
+        self.is_unrestorable |= is_everywhere
+
+    @property
+    def former_nodes(self) -> list[str]:
+        """The nodes that may be the only ones that can run it again: the one that has preempted it, and those on which it has run."""
+        has_lost = self.row.losses and not (self.is_unrestorable or self.without_image)
+        names = [self.row.preempted_on, *(node for node, _what in self.row.before if has_lost)]
+        return [name for name in names if name and not self.is_refused_for_good(name)]
 
     def cannot_run(self, request: Request, exit_code: int) -> None:
         """Take the request that names one more node which cannot execute the program."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from xtreemos.aem.keep import NO_SPACE
+from xtreemos.aem.keep import EVERYWHERE, NO_SPACE
 from xtreemos.errors import EXIT_TRY_LATER, NotFound, PermissionRefused, TryLater, Unreachable, XosError
 
 
@@ -115,3 +115,11 @@ class NeverRestored(XosError):
 
     fault = "environment"
     code = "never-restored"
+
+    def __init__(self, message: str, hint: str = "", *, is_everywhere: bool = False) -> None:
+        """`is_everywhere`: any other node would say the same."""
+        super().__init__(message, hint)
+        self.is_everywhere = is_everywhere
+
+    def to_wire(self) -> dict[str, Any]:
+        return super().to_wire() | ({EVERYWHERE: True} if self.is_everywhere else {})

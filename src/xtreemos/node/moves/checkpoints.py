@@ -350,7 +350,7 @@ class Checkpoints:
             if spec.detached and not awaits_space and (is_lasting or self._has_failed_often(_run_of(spec))):
                 own = spec.keep_s is not None and spec.resume in ("", spec.job) and not isinstance(error, BadImage | NoCheckpoint)
                 hint = "; ".join(filter(None, (error.hint, f"the checkpoint is kept for `xos restart {spec.job}`" * own)))
-                raise NeverRestored(error.message, hint) from error
+                raise NeverRestored(error.message, hint, is_everywhere=not isinstance(error, CannotRestore | NotTrusted)) from error
             raise
 
     def _has_failed_often(self, run: str) -> bool:

@@ -27,7 +27,14 @@ def test_the_driver_waits_from_the_loss_of_a_part_until_the_new_parts_run():
             return Ended({"code": 75})
 
         return SimpleNamespace(
-            token=JOB, is_ending=True, has_lost_part=True, wait_started=wait_started, read=read, detach=lambda: None
+            token=JOB,
+            is_ending=True,
+            has_lost_part=True,
+            wait_started=wait_started,
+            read=read,
+            detach=lambda: None,
+            follow_on=lambda _former: None,
+            as_former=tuple,
         )
 
     async def follow():

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from kits.manager import Bench, accept, answer_of, job_name, orders_of
 from xtreemos import names
+from xtreemos.aem import keep
 from xtreemos.aem.course import Course
 from xtreemos.aem.jobspec import BadSpec, JobSpec
 from xtreemos.aem.manager import model
@@ -171,6 +172,26 @@ def test_a_node_that_will_never_restore_a_job_is_not_asked_again_and_the_job_end
     refuse(bench, "n2", "sim has changed", model.NEVER_RESTORED)
     bench.wait(1)
     assert (bench.row(1).state, bench.row(1).reason) == (State.ENDED, "no node can restore its checkpoint: sim has changed")
+
+
+@pytest.mark.parametrize("then", ["returns", "is removed", "is of no use"])
+def test_a_job_that_no_other_node_can_restore_waits_for_the_node_that_it_has_lost(then):
+    bench = Bench()
+    bench.beat("n1")
+    bench.submit(1, retry=9, keep_s=10)
+    accept(bench, "n1", 1)
+    while bench.row(1).node != "n2":
+        bench.wait(1)
+        bench.beat("n2")
+    said = {"refused": model.NEVER_RESTORED} | ({keep.EVERYWHERE: True} if then == "is of no use" else {})
+    bench.beat("n2", ended=[Ended(job_name(1), 2, Cause.REFUSED, "it runs debian-13", said)])
+    bench.wait(1)
+    assert bench.row(1).state is (State.ENDED if then == "is of no use" else State.QUEUED)
+    if then == "is removed":
+        bench.removed.add("n1")
+    bench.beat("n1")
+    bench.wait(1)
+    assert (bench.row(1).node, bench.row(1).outcome) == (("n1", None) if then == "returns" else ("", model.Outcome.REJECTED))
 
 
 def test_a_job_waits_for_a_full_node_that_may_have_its_folder():

@@ -754,7 +754,8 @@ class AgentCore:
 def _no_node(refusals: Refusals, lost: list[str]) -> XosError:
     """Say why nobody takes a program; `lost`: the only nodes that match have lost it before."""
     if lost and all(error.code in AWAY for _node, error in refusals):
-        return NodeDied(f"{' and '.join(lost)} did not come back, and no other node can take the program", "see `xos nodes`")
+        why = f"{' and '.join(lost)} did not come back, and no other node can take the program"
+        return NodeDied(why, "see `xos nodes`", is_unplaced=True)
     if not refusals:
         return NoNode("no node of the VO takes programs now", "see `xos nodes`")
     if (error := executing.nowhere(refusals)) is not None:

@@ -105,6 +105,7 @@ class Table:
     """Add a live job, in place of an ended one with its id."""
     forget: Callable[[Job], None]
     is_full: Callable[[], bool]
+    awaits_its_node: Callable[[Job], bool]
 
     def site_of(self, node: str) -> str:
         """Return the key of the other site that manages a node, or "". A node that takes our jobs is ours, whatever its label."""

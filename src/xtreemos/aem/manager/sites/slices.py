@@ -291,7 +291,7 @@ class Slices:
                 continue
             if _kind(job) not in hopeless:
                 hopeless[_kind(job)] = self.is_exhausted(job) and _suitable_count(job, nodes) < job.width
-            if hopeless[_kind(job)]:
+            if hopeless[_kind(job)] and not self._table.awaits_its_node(job):
                 self._table.end(job, said.outcome or Outcome.REJECTED, said.reason, said.exit)
 
     def why(self, job: Job) -> str:

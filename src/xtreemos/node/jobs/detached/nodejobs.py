@@ -24,6 +24,7 @@ import msgspec
 from xtreemos.aem import keep
 from xtreemos.aem.course import ENDS
 from xtreemos.aem.jobspec import RESTARTS_VARIABLE, Ancestor, BadSpec
+from xtreemos.aem.keep import EVERYWHERE
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.facts import Teller
 from xtreemos.aem.manager.model import (
@@ -608,7 +609,8 @@ class NodeJobs:
             held.started_at = await self._hooks.launch(submission, key[1])
         except XosError as error:
             cause = Cause.REFUSED if error.definite else Cause.LOST
-            end = Ended(*key, cause, error.line()[: model.REASON_CHARS_MAX], {"refused": error.code} if error.definite else None)
+            refusal: dict[str, Any] = {"refused": error.code} | ({EVERYWHERE: True} if error.to_wire().get(EVERYWHERE) else {})
+            end = Ended(*key, cause, error.line()[: model.REASON_CHARS_MAX], refusal if error.definite else None)
             held.settled.set()  # no further signal is acknowledged
             if error.definite and not held.signals.keys().isdisjoint(model.STOPPING_SIGNALS):  # else another node would start it
                 end = Ended(*key, Cause.KILLED, "killed before it started")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import logging
+import math
 import signal
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -19,7 +20,7 @@ from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.jobspec import JobSpec, Part
 from xtreemos.aem.manager.model import GONE_S
 from xtreemos.aem.scheduling.fit import fits
-from xtreemos.aem.scheduling.model import Request
+from xtreemos.aem.scheduling.model import ANY_JOB, Request
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.foundation import releases
 from xtreemos.foundation.cancelling import Tasks
@@ -139,6 +140,33 @@ class Away:
                 if await self._registry.has_removed(node):
                     return f"pilot {node} ended" if login_node_of(node) else f"node {node} was taken out of the VO"
             await asyncio.sleep(min(max(AGAIN_S, (clock_s() - began_s) / 30), AGAIN_S_MAX))
+
+    def awaited_until_s(self, spec: JobSpec) -> float:
+        """Return until when a job waits for a node that is lost now, if no other node takes it. Only a job with `--keep` does."""
+        if (spec.part or spec).keep_s is None:
+            return -math.inf
+        return asyncio.get_running_loop().time() + self.policy.lost_after_s(spec)
+
+    async def wait_back(self, node: str, until_s: float) -> bool:
+        """Wait until a lost node takes jobs again; return False if it has not by `until_s`, or was removed."""
+        while asyncio.get_running_loop().time() < until_s and not await self.is_removed(node):
+            try:
+                found = await self._pool.ask(f"node=='{node}'", 1, GATHER_S, Need(enough=0))
+            except XosError as error:
+                log.debug("node %s is not found: %s", node, error)
+            else:
+                if any((refusal := fits(ANY_JOB, one.state())) is None or refusal.is_busy for one in found):
+                    return True
+            await asyncio.sleep(AGAIN_S_MAX)
+        return False
+
+    async def is_removed(self, node: str) -> bool:
+        """Tell whether a node is known to have left the VO."""
+        try:
+            return self._registry is not None and await self._registry.has_removed(node)
+        except XosError as error:
+            log.info("nobody says whether node %s is in the VO: %s", node, error)
+            return False
 
     async def _is_missing(self, node: str) -> bool:
         if self._confirm is None:

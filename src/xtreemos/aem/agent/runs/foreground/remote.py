@@ -90,10 +90,14 @@ class NodeDied(TryLater):
     code = "node-died"
     definite = False
 
-    def __init__(self, message: str, hint: str = "", *, given_up: str = "") -> None:
-        """`given_up`: the node of a start that was given up when its lease was over, so that another attempt may follow."""
+    def __init__(self, message: str, hint: str = "", *, given_up: str = "", is_unplaced: bool = False) -> None:
+        """`given_up`: the node of a start that was given up when its lease was over, so that another attempt may follow.
+
+        `is_unplaced`: no node has got the next attempt.
+        """
         super().__init__(message, hint)
         self.given_up = given_up
+        self.is_unplaced = is_unplaced
 
 
 class _Moved(Exception):
@@ -132,6 +136,9 @@ class RemoteRun:
 
     retried_at = 0.0
     """When the job was last started again without a rollback of its files; 0 if never."""
+
+    awaited_until_s = -math.inf
+    """After the loss of the job's node: see `Away.awaited_until_s`."""
 
     def __init__(
         self,
@@ -510,6 +517,7 @@ class RemoteRun:
     async def _recover(self) -> bool:
         """Find the job again on its node, or start it elsewhere, or end it; return whether to go on following."""
         began_s, ran_s = time.monotonic(), time.time() - self._attempt_began_at
+        self.awaited_until_s = self._absence.awaited_until_s(self.spec)
         timeouts = self._absence.timeouts(self.spec, self.node, ran_s=ran_s, can_repeat=self.has_retry and self._has_input)
         if self._node_stops:
             timeouts, self._node_stops = Timeouts(LOST_S), False
@@ -517,6 +525,8 @@ class RemoteRun:
         telling = asyncio.create_task(self._tell_away(timeouts), name=f"tell that {self.spec.job} is away")
         try:
             why = await self._absence.wait_for(self.spec, self.node, timeouts, attach=self._attach_again, say=self._tell_wait)
+            if not why or (self.awaited_until_s > -math.inf and await self._absence.is_removed(self.node)):
+                self.awaited_until_s = -math.inf
         except RemoteError as error:
             if error.code != "job-not-here":
                 self._end_later()
@@ -632,7 +642,7 @@ class RemoteRun:
             spec = msgspec.structs.replace(spec, seen=Seen(anew=is_typed))
         else:
             self.retried_at = time.time()
-        self._placement = await self._place_from(spec, attempt, frozenset({lost}))  # no await from here to the last send
+        self._placement = await self._place_after_loss(spec, attempt, lost)  # no await from here to the last send
         self._attempt_began_at = time.time()
         self._signals.clear()
         self._signal_count = 0
@@ -640,6 +650,27 @@ class RemoteRun:
         note = stranded_note(await self._stranded(self.placement.node, lost), lost) if is_down and self._stranded else ""
         await self._events.put(Message(f"xos: {'goes on' if is_kept else 'started again'} on node {self.placement.node}{note}"))
         return True
+
+    async def _place_after_loss(self, spec: JobSpec, attempt: int, lost: str) -> Placement:
+        """Start the next attempt. If no node takes a job with `--keep`, try once more when the lost node is back."""
+        losses, until_s = self._losses, self.awaited_until_s
+        try:
+            return await self._place_from(spec, attempt, frozenset({lost}))
+        except XosError as error:
+            is_unplaced = error.is_unplaced if isinstance(error, NodeDied) else error.definite
+            left_s = until_s - asyncio.get_running_loop().time()
+            if not is_unplaced or error.code in keep.NO_NODE_HELPS or left_s <= 0:
+                raise
+            self._is_placing = True
+            try:
+                await self._tell_wait(
+                    f"no other node takes the job ({error.message}); waiting up to {span(left_s)} for node {lost}"
+                )
+                if not await self._absence.wait_back(lost, until_s):
+                    raise
+            finally:
+                self._is_placing, self.outage = False, ""
+        return await self._place_from(spec, attempt + 1 + self._losses - losses, frozenset({lost}))  # a node takes a number once
 
     def say(self, text: str, *, for_person: bool = False) -> None:
         with contextlib.suppress(asyncio.QueueFull):

@@ -26,7 +26,7 @@ import msgspec
 from xtreemos.aem import keep
 from xtreemos.aem.agent.ghost.ports import Ended, Ending, How, InputRefused, InputSaved, Line, Message, RunEvent
 from xtreemos.aem.agent.runs.foreground.remote import ENDING_SIGNALS, EVENTS_MAX, KEPT_BYTES_MAX
-from xtreemos.aem.agent.runs.parts.parallel import UNREADABLE, Driver, ParallelRun, named, needs_checkpoint, next_event
+from xtreemos.aem.agent.runs.parts.parallel import UNREADABLE, Driver, Former, ParallelRun, named, needs_checkpoint, next_event
 from xtreemos.aem.agent.runs.parts.together import save_parts, settled
 from xtreemos.aem.definition.restart import decide
 from xtreemos.aem.discovery.nodes import NodePool
@@ -84,6 +84,7 @@ class Stored(NamedTuple):
 
     parts: dict[int, JobSpec]
     made_at: float
+    nodes: frozenset[str]
 
 
 def restored(specs: list[JobSpec], saved: Saved | None, job: str) -> list[JobSpec]:
@@ -152,6 +153,7 @@ class KeptParallelRun:
         self._saved: Saved | None = None
         self._unsure: Saved | None = None
         """A later save whose parts were being stored, until it is known whether all are."""
+        self._former = Former()
         self._run: ParallelRun | None = None
         self._reading: asyncio.Timeout | None = None
         """Set while a driver reads its checkpoint; a signal ends that wait."""
@@ -194,6 +196,7 @@ class KeptParallelRun:
         while not self._is_told_to_end:
             driver = self._driver and dataclasses.replace(self._driver, send=self._report, has_run_parts=self._losses > 0)
             run = self._run = self._start(specs, driver)
+            run.follow_on(self._former)
             self.token = run.token
             saving = self._beside.start(self._save_periodically(run), f"save {run.token}")
             record = await self._pass_events(run)
@@ -213,6 +216,7 @@ class KeptParallelRun:
             if self._lacks_checkpoint() and run.may_have_run:
                 raise LostUnsaved
             self._losses += 1
+            self._former = run.as_former()
             specs = restored(self._specs, self._saved, job_id(os.urandom(8)))
             if not specs[0].resume:
                 self.retried_at = time.time()
@@ -253,11 +257,12 @@ class KeptParallelRun:
         first = self._specs[0]
         if driver.attempt > 1 and self._every_s is not None and (own := await self._read_own()):
             name = max(own, key=lambda name: own[name].made_at)
-            self._saved = Saved(name, tuple(own[name].parts))
+            self._saved, self._former = Saved(name, tuple(own[name].parts)), Former(own[name].nodes)
             self._specs = restarted(self._specs, own[name].parts) if first.resume else self._specs
             return restored(self._specs, self._saved, first.job)
         if first.resume:
-            parts = (await self._read(self._own_node, first.resume)).parts
+            parts, _made_at, nodes = await self._read(self._own_node, first.resume)
+            self._former = Former(nodes) if driver.attempt > 1 else self._former
             self._specs = restarted(self._specs, parts)
             await self._warn(f"the output begins at the checkpoint; job {parts[min(parts)].parent} has the earlier output")
         elif driver.attempt > 1 and self._lacks_checkpoint() and driver.was_lost is not None and await driver.was_lost():
@@ -465,9 +470,9 @@ class KeptParallelRun:
             return await self._pool.call(node, "checkpoint.read", params, READ_S)
 
         first = await read(0)
-        parts = roster_in(first["roster"]).living
+        parts = (roster := roster_in(first["roster"])).living
         specs = map(from_wire, [first, *await side_by_side(read, parts[1:], keep.READS_MAX)])
-        return Stored(dict(zip(parts, specs, strict=True)), first.get("made_at", 0.0))
+        return Stored(dict(zip(parts, specs, strict=True)), first.get("made_at", 0.0), frozenset(filter(None, roster.nodes)))
 
     # -- what the ghost side calls ---------------------------------------------------------------------------------------
 

@@ -43,6 +43,7 @@ from xtreemos.aem.waits import ReportedWait, Wait
 from xtreemos.errors import EXIT_TRY_LATER, InternalError, RemoteError, Unreachable, XosError
 from xtreemos.foundation import releases
 from xtreemos.foundation.cancelling import Tasks, side_by_side
+from xtreemos.foundation.clocks import span
 from xtreemos.foundation.jobranges import DEFAULTS, PARTS_FACT
 from xtreemos.names import job_id
 
@@ -52,13 +53,14 @@ LAST_S = 5.0  # between TERM and KILL for the parts of a job that has ended
 JOIN_S = 15.0
 JOIN_TRIES = 10
 CHOOSE_AGAIN_S = 1.0  # on average: two jobs that took each other's nodes must not try again at the same moment
+FORMER_AGAIN_S = 3.0
 TELL_S = 2.0
 REPORT_S = 3.0  # a report that does not decide the job's fate waits no longer for the manager
 TELL_AGAIN_S = 1.0
 TELL_FOR_S = 120.0  # the parts are told again when a node returns after a longer outage
 PARTS_PER_SPARE = 16
 ANSWERS_PER_S = 500  # the search for the nodes of a wide job allows for so few
-NO_NODE_HELPS = frozenset({"no-checkpoint", "bad-image", "files-cannot-go-back"})
+NOT_THERE = frozenset({*AWAY, "node-leaves", "not-matching"})
 CONFINED = "no core node was reachable, so only the nodes of its own site counted"
 UNREADABLE = Wait("its checkpoint or its files, which cannot be read")
 Follow = Callable[[JobSpec, Placement], RemoteRun]
@@ -258,11 +260,20 @@ def _is_marked(refusal: XosError, key: str) -> bool:
 
 def _passes_in_queue(refusal: XosError) -> bool:
     """Tell whether a detached job outwaits a node's refusal in the manager's queue."""
-    return (
-        refusal.code in (*AWAY, "node-leaves", "not-matching")
-        or _is_marked(refusal, "budget")
-        or _is_marked(refusal, keep.NO_SPACE)
-    )
+    return refusal.code in NOT_THERE or _is_marked(refusal, "budget") or _is_marked(refusal, keep.NO_SPACE)
+
+
+class Former(NamedTuple):
+    """The nodes that have run a job before its restore, and until when, by the monotonic clock, the job waits for a lost one."""
+
+    nodes: frozenset[str] = frozenset()
+    until_s: float = -math.inf
+
+    def missing(self, request: Request, found: Iterable[Candidate], refusals: Mapping[str, XosError]) -> list[str]:
+        """Return those that cannot take a part now, but may do so again. Pure."""
+        misfits = {one.node: fits(request, one.state()) for one in found if one.node in self.nodes}
+        decided = {node for node, why in misfits.items() if why is None or why.is_busy or why.is_permanent} - refusals.keys()
+        return sorted(self.nodes - decided - {node for node, error in refusals.items() if not _passes_in_queue(error)})
 
 
 def _ending(record: Mapping[str, Any]) -> str:
@@ -310,6 +321,7 @@ class ParallelRun:
         self._specs = specs
         self._count = count
         self._saved_count = 0
+        self._former = Former()
         self._no_space = Counter[str]()
         """How often each node has refused a part for lack of space."""
         self._each, self._lose_part = _part(spec).each, _part(spec).lose_part
@@ -377,6 +389,14 @@ class ParallelRun:
         """The nodes of the parts, with the unreachable ones last."""
         is_silent = {run.node: bool(run.outage or self._records.get(at, {}).get("lost")) for at, run in self._runs.items()}
         return sorted(is_silent, key=is_silent.__getitem__)
+
+    def as_former(self) -> Former:
+        """Return what the parts that follow these need to know."""
+        return Former(frozenset(self.nodes), max((run.awaited_until_s for run in self._runs.values()), default=-math.inf))
+
+    def follow_on(self, former: Former) -> None:
+        """Note where the job has run before. Refusals of other nodes do not end the job while one of those nodes may return."""
+        self._former = former
 
     def note_saved(self, count: int) -> None:
         """The job's latest checkpoint has so many parts."""
@@ -480,15 +500,25 @@ class ParallelRun:
     async def _search(self, request: Request, turn: queueing.Place) -> bool:
         refused, full, errors = dict[str, str](), list[str](), dict[str, XosError]()
         say_at_s: float | None = time.monotonic() + SAY_AFTER_S
-        is_refused = False  # by a node that is there, and for another reason than room or a budget
         bear_until_s = 0.0  # a job that waits outlasts the restart of a node's daemon
         while True:
-            why = ""
+            why, found = "", list[Candidate]()
             try:
                 found = await self._find(request, refused, len(full))
                 choice = choose(self._pool, request, found, len(self._specs), refused, full)
             except (NoNode, Unreachable) as missing:
-                if not is_refused and await self._waits_in_queue(missing.message):
+                is_refused = not all(map(_passes_in_queue, errors.values()))  # for another reason than room or a budget
+                absent = self._former.missing(request, found, errors)
+                away = [node for node in absent if node not in errors or errors[node].code in NOT_THERE]
+                if away and (is_refused or self._driver is None) and self._waits_for_node(away[0], missing.message, turn):
+                    for node in away:
+                        refused.pop(node, None)
+                        errors.pop(node, None)
+                    bear_until_s = time.monotonic() + LOST_S
+                    await asyncio.sleep(FORMER_AGAIN_S)
+                    continue
+                reason = f"node {absent[0]} was not available, and {missing.message}" if absent else missing.message
+                if (absent or not is_refused) and await self._waits_in_queue(reason):
                     return False
                 if time.monotonic() >= bear_until_s:
                     if late := self._pool.late(request.where):
@@ -501,6 +531,7 @@ class ParallelRun:
                     return True
                 elif await self._waits_for_checkpoint(refusals, turn):
                     refused.clear()  # the outage may have caused other refusals too
+                    errors.clear()
                     full = [node for node in full if node not in refusals] + list(refusals)  # other nodes may be able to read it
                     bear_until_s = time.monotonic() + LOST_S
                     continue
@@ -508,7 +539,6 @@ class ParallelRun:
                     lasting = {node: error for node, error in refusals.items() if error.code not in FULL}
                     errors |= lasting
                     refused |= {node: about(node, error) for node, error in lasting.items()}
-                    is_refused |= not all(map(_passes_in_queue, lasting.values()))
                     full = [node for node in full if node not in refusals] + [node for node in refusals if node not in lasting]
                     if lasting:
                         continue
@@ -522,6 +552,16 @@ class ParallelRun:
                 self.say(f"xos: {why}{turn.why}; waiting (Ctrl-C gives up)")
                 say_at_s = None
             await turn.wait_for_parts(refused, CHOOSE_AGAIN_S * random.uniform(0.5, 1.5), is_for_room=bool(why))  # jitter
+
+    def _waits_for_node(self, node: str, why: str, turn: queueing.Place) -> bool:
+        """Tell whether the job's `--lost-after` lets it wait for a node that it has lost, and say so once."""
+        if (left_s := self._former.until_s - time.monotonic()) <= 0:
+            return False
+        turn.leave()
+        if not self.placing.reason.endswith(reason := f"for node {node}, because no other node can take its part"):
+            self.placing.note_wait(reason)
+            self.say(f"xos: {why}; waiting up to {span(left_s)} for node {node}")
+        return True
 
     async def _waits_for_checkpoint(self, refusals: Mapping[str, XosError], turn: queueing.Place) -> bool:
         """Pause if the restore of a kept or detached job was refused because of an outage of a volume; tell whether it was.
@@ -604,7 +644,7 @@ class ParallelRun:
         try:
             placed = await self._place(spec, 1, frozenset(), self.say, offer)
         except XosError as error:
-            if error.code in NO_NODE_HELPS:
+            if error.code in keep.NO_NODE_HELPS:
                 raise
             return error
         self._runs[_part(spec).index] = self._follow(spec, placed)
