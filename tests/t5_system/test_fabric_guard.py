@@ -10,8 +10,9 @@ from kits.nats import NatsGrid, grid_of, running
 from xtreemos.errors import PermissionRefused
 from xtreemos.fabric import guard, subjects
 from xtreemos.fabric.errors import ApiError, Unreachable
+from xtreemos.fabric.fairqueue import Bound
 from xtreemos.fabric.kv import ensure_bucket, open_bucket
-from xtreemos.fabric.stream import append, ensure_stream, stream_info
+from xtreemos.fabric.stream import append, ensure_stream, read_ack, stream_info
 
 pytestmark = [pytest.mark.log_warnings(r"the fabric refused"), pytest.mark.guard]
 
@@ -224,6 +225,73 @@ def test_a_guard_that_lost_its_link_drops_the_waiting_submissions(tmp_path, monk
             await core.wait_connected(WAIT_S)
             await member.publish(SUBMIT, b"new", reply="_INBOX.x", headers={"Nats-Msg-Id": "b"})
             assert (await forwarded.next()).data == b"new"
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("size", "room"), [(1, 512), (1_000_000, 16)])
+def test_a_members_flood_is_refused_and_another_member_has_the_next_turn(tmp_path, monkeypatch, size, room):
+    """The test plays the stream, and so decides when the guard's only worker goes on."""
+    monkeypatch.setattr(guard, "SUBMISSIONS_AT_ONCE", 1)
+    monkeypatch.setattr(guard, "TRY_S", WAIT_S)
+
+    async def main():
+        async with asyncio.timeout(2 * WAIT_S), NatsGrid(tmp_path) as grid:
+            await grid.set_guard(True)
+            core, store = await grid.connect(), await grid.connect("service", "n2")
+            alice, bob = await grid.connect("member", "alice"), await grid.connect("member", "bob")
+            forwarded, answers = await store.listen(subjects.SUBMIT_FILTER), await alice.listen(f"{alice.settings.inbox}.flood")
+            await store.confirm()
+            await guard.serve(core)
+            for number in range(1 + room + 3):
+                await alice.publish(SUBMIT, bytes(size), reply=answers.subject, headers={"Nats-Msg-Id": f"a{number}"})
+                await alice.confirm()
+                await core.confirm()
+            await bob.publish("jobs.submit.bob.j1", b"job", reply="_INBOX.x", headers={"Nats-Msg-Id": "b"})
+            await bob.confirm()
+            await core.confirm()
+            senders = []
+            for _ in range(1 + room + 1):
+                senders.append(subjects.part((message := await forwarded.next()).subject, 2))
+                await store.publish(message.reply, b'{"seq": 1}')
+            assert senders.index("bob") == 2, "behind the one that is being stored, and one more"
+            for _ in range(3):
+                with pytest.raises(Unreachable, match="too many submissions") as refused:
+                    read_ack(await answers.next(), SUBMIT, None)
+                assert not refused.value.definite, "another guard may have stored it"
+
+    asyncio.run(main())
+
+
+def test_a_flood_of_questions_is_bounded_and_others_take_turns(run):
+    async def claim(grid):
+        heard, bob = await grid.service.listen(subjects.QUESTIONS_FILTER), await grid.connect("member", "bob")
+        await grid.service.confirm()
+        for member, name in [(grid.member, "alice")] * 20 + [(bob, "bob")]:
+            await member.publish(subjects.question(name, "list"), bytes(1_000_000))
+            await member.confirm()
+            await grid.service.confirm()
+        await heard.close()
+        senders = []
+        while heard.has_waiting:
+            senders.append(subjects.part((await heard.next()).subject, 2))
+        assert senders == ["alice", "bob", *["alice"] * 15]
+
+    run(claim)
+
+
+@pytest.mark.integrity
+def test_bursts_beyond_the_guards_bounds_succeed_by_retries(tmp_path, monkeypatch):
+    for name in ("SUBMISSIONS_EACH", "READS_EACH"):
+        monkeypatch.setattr(guard, name, Bound(8, 1 << 20))
+
+    async def main():
+        async with asyncio.timeout(2 * WAIT_S), NatsGrid(tmp_path) as grid:
+            await _prepare(grid)
+            stored = await asyncio.gather(*(append(grid.member, SUBMIT, b"job", timeout_s=WAIT_S) for _ in range(100)))
+            assert sorted(stored) == list(range(1, 101))
+            read = await asyncio.gather(*(stream_info(grid.node, "KV_pub", timeout_s=WAIT_S) for _ in range(50)))
+            assert {info["state"]["messages"] for info in read} == {1}
 
     asyncio.run(main())
 

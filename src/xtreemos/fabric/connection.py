@@ -14,8 +14,8 @@ import logging
 import random
 import secrets
 import ssl
+import sys
 import time
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Self
@@ -23,6 +23,7 @@ from typing import Self
 from xtreemos.errors import InternalError, PermissionRefused, RemoteError, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import BadKey, FabricChanged, FabricClosed, NoResponders, Unreachable
+from xtreemos.fabric.fairqueue import Bound, FairQueue
 from xtreemos.fabric.link import Credentials, Link, Message
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.foundation.cancelling import Tasks
@@ -35,6 +36,10 @@ OLD_LINK_S_MAX = 5.0
 SERVERS_MAX = 32
 AILMENT_S = 0.5
 SWITCH_S = 1.0
+PENDING_BYTES_EACH_MAX = 16 << 20
+PENDING_BYTES_MAX = 64 << 20
+ANSWERS_SOON_MAX = 1024
+HEADER_COST_BYTES = 200  # of one entry of a dictionary
 REFUSED = "Authorization Violation"  # the server's own words
 
 Handler = Callable[[Message], Awaitable[bytes | None]]
@@ -76,45 +81,65 @@ class ConnectionState:
     links: int = 0
 
 
-class Subscription:
-    """A subject that is listened to over all links. Bounded: when its queue is full, messages are dropped."""
+@dataclass(frozen=True, slots=True)
+class Intake:
+    """The bounds of a subscription's queue. `sender` names a message's sender, and `refuse` gets each message that has no room."""
 
-    def __init__(self, fabric: Fabric, subject: str, queue: str, pending_max: int) -> None:
+    each: Bound
+    total: Bound
+    sender: Callable[[Message], str] = lambda message: subjects.sender(message.subject)
+    refuse: Callable[[Message], None] = lambda _message: None
+
+    @classmethod
+    def usual(cls, subject: str, pending_max: int) -> Intake:
+        """Bound the requests of members and nodes by size, too. Answers and the core's messages are bounded only by their number."""
+        if subject.startswith(subjects.FLOODABLE) or subject.endswith(f".{subjects.QUERY}"):
+            return cls(Bound(pending_max, PENDING_BYTES_EACH_MAX), Bound(2 * pending_max, PENDING_BYTES_MAX))
+        return cls(Bound(pending_max, sys.maxsize), Bound(pending_max, sys.maxsize), lambda _message: "")
+
+
+class Subscription:
+    """A subject that is listened to over all links. Senders take turns, and a message that has no room in the queue is dropped."""
+
+    def __init__(self, fabric: Fabric, subject: str, queue: str, intake: Intake) -> None:
         self.subject = subject
         self.queue = queue
         self.closed = False
         self._fabric = fabric
-        self._pending: deque[Message | None] = deque()
-        self._pending_max = pending_max
+        self._intake = intake
+        self._pending = FairQueue[Message | None](each=intake.each, total=intake.total)
         self._wake = asyncio.Event()
         self.sids: dict[Link, int] = {}
 
     def push(self, message: Message) -> None:
         """Called by the link for each message."""
-        if len(self._pending) >= self._pending_max:
-            return
-        self._pending.append(message)
-        self._wake.set()
+        size_bytes = len(message.subject) + len(message.reply) + len(message.data)
+        for name, value in message.headers.items():
+            size_bytes += len(name) + len(value) + HEADER_COST_BYTES
+        if self._pending.put(self._intake.sender(message), message, size_bytes):
+            self._wake.set()
+        else:
+            self._intake.refuse(message)
 
     def push_break(self) -> None:
         """Called after each reconnection: what came in between is lost, and `next` answers None once."""
-        self._pending.append(None)
+        self._pending.put("", None, 0, always=True)
         self._wake.set()
 
     @property
     def has_waiting(self) -> bool:
         """Whether `next` returns at once."""
-        return bool(self._pending)
+        return self._pending.count > 0
 
     async def next(self, timeout_s: float | None = None) -> Message | None:
         """Wait for a message; None says that some may have been lost here. TimeoutError; FabricClosed after close."""
         async with asyncio.timeout(timeout_s):
-            while not self._pending:
+            while not self._pending.count:
                 if self.closed:
                     raise FabricClosed("the subscription was closed", "")
                 self._wake.clear()
                 await self._wake.wait()
-        return self._pending.popleft()
+        return self._pending.take()
 
     async def close(self) -> None:
         """Stop listening. May be repeated."""
@@ -146,6 +171,7 @@ class Fabric:
         self.server_address = ""
         """The numeric address of the latest link's server."""
         self._beside = Tasks()
+        self._answering = Tasks()
 
     @classmethod
     async def connect(cls, settings: Settings, credentials: CredentialSource, *, wait_s: float | None = 10) -> Fabric:
@@ -438,6 +464,7 @@ class Fabric:
         """End everything. Handlers under way are cancelled. May be repeated."""
         self._closed = True
         await self._beside.close()
+        await self._answering.close()
         for subscription in list(self._subscriptions):
             await subscription.close()
         if self._link is not None:
@@ -522,11 +549,11 @@ class Fabric:
                     answers.append(message.data)
         return answers
 
-    async def listen(self, subject: str, *, queue: str = "", pending_max: int = 4096) -> Subscription:
-        """Subscribe without a handler: read by `next()`. Ends with `close()`."""
+    async def listen(self, subject: str, *, queue: str = "", pending_max: int = 4096, intake: Intake | None = None) -> Subscription:
+        """Subscribe without a handler: read by `next()`. Ends with `close()`. An `intake` replaces the usual bounds."""
         if self._closed:
             raise FabricClosed("the connection to the fabric was closed", "")
-        subscription = Subscription(self, subject, queue, pending_max)
+        subscription = Subscription(self, subject, queue, intake or Intake.usual(subject, pending_max))
         self._subscriptions.append(subscription)
         link = self._link
         if link is not None and not link.dead.is_set():
@@ -534,15 +561,22 @@ class Fabric:
         return subscription
 
     async def subscribe(
-        self, subject: str, handler: Handler, *, queue: str = "", concurrency: int = 1, pending_max: int = 4096
+        self,
+        subject: str,
+        handler: Handler,
+        *,
+        queue: str = "",
+        concurrency: int = 1,
+        pending_max: int = 4096,
+        intake: Intake | None = None,
     ) -> Subscription:
         """Call `handler` for each message, over all reconnections, until the subscription is closed.
 
         When this returns, the server we are connected to knows of it (others of the cluster a moment later).
-        With `concurrency` 1 messages are handled in order. What the handler returns is the answer, if one was asked for; an
+        With `concurrency` 1 each sender's messages are handled in order. What the handler returns is the answer, if one was asked for; an
         XosError it raises reaches the requester as RemoteError; any other exception is logged and answered as a bug.
         """
-        subscription = await self.listen(subject, queue=queue, pending_max=pending_max)
+        subscription = await self.listen(subject, queue=queue, pending_max=pending_max, intake=intake)
         link = self._link
         if link is not None and not link.dead.is_set():
             with contextlib.suppress(Unreachable):  # the next link takes it along
@@ -551,6 +585,11 @@ class Fabric:
         for _ in range(concurrency):
             self._beside.start(self._serve(subscription, handler, turn), f"service {subscription.subject}")
         return subscription
+
+    def answer_soon(self, message: Message, data: bytes, headers: dict[str, str] | None = None) -> None:
+        """Answer a request without waiting. While ANSWERS_SOON_MAX such answers are unsent, the requester gets none."""
+        if len(self._answering) < ANSWERS_SOON_MAX:
+            self._answering.start(self._reply(replace(message, data=b"", headers={}), data, headers), "an answer")
 
     async def _serve(self, subscription: Subscription, handler: Handler, turn: asyncio.Lock) -> None:
         while True:
@@ -571,6 +610,9 @@ class Fabric:
                 logger.exception("handler of %s failed", message.subject)
                 error = InternalError("the service failed by a bug of ours", "see its log and report it")
             answer, headers = b"", {ERROR_HEADER: json.dumps(error.to_wire())}
+        await self._reply(message, answer, headers)
+
+    async def _reply(self, message: Message, answer: bytes | None, headers: dict[str, str] | None) -> None:
         # The requester chose `reply`, and the server does not check it: answered elsewhere we would speak for it.
         if answer is None or not message.reply.startswith(subjects.INBOX):
             return

@@ -27,6 +27,8 @@ from xtreemos.fabric.link import Message
 
 logger = logging.getLogger(__name__)
 API = "$JS.API"
+BUSY_HEADER = "Xos-Busy"
+"""Marks the answer of a guard whose queue has no room for a submission."""
 REPLICAS_MAX = 3
 BATCH = 512
 PULL_S = 10
@@ -335,6 +337,8 @@ async def _was_it_ours(fabric: Fabric, stream: str | None, write: _Write, timeou
 
 def read_ack(message: Message, subject: str, expected: int | None) -> int:
     """Sequence out of a publish acknowledgement; ApiError or RevisionMismatch if it is a refusal."""
+    if BUSY_HEADER in message.headers:
+        raise Unreachable("too many submissions wait to be stored", "submit fewer jobs at once, or use an array")
     try:
         ack = json.loads(message.data)
     except ValueError:

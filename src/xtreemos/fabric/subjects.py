@@ -240,6 +240,16 @@ def part(subject: str, index: int) -> str:
     return subject.split(".")[index]
 
 
+FLOODABLE = ("cda.", "jobs.", "nodes.", "beat.", "personalbeat.", "logask.", "guard.")
+"""The beginnings of the subjects on which members or nodes publish requests, apart from the queries to one node."""
+_SENDER = re.compile(r"(?:guard\.)?(?:cda\.[^.]+|jobs\.submit|jobs\.q|beat|personalbeat)\.[^.]+")
+
+
+def sender(subject: str) -> str:
+    """Return the beginning of a subject that only one member or node may publish; "" if the subject names no sender."""
+    return found[0] if (found := _SENDER.match(subject)) else ""
+
+
 def user_inbox(sid: str) -> str:
     """Inbox of a member's session; its JWT carries the tag `sid:<sid>`."""
     return f"{INBOX}user.{token(sid)}"
