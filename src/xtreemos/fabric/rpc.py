@@ -37,6 +37,7 @@ from xtreemos.foundation import frames
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.files import unlink_own
 from xtreemos.foundation.frames import Frame, Kind
+from xtreemos.foundation.guestsockets import GuestSocket, discard
 from xtreemos.foundation.listener import accept_each
 from xtreemos.foundation.peers import peer_ids
 
@@ -497,7 +498,7 @@ class Peer:
                 continue
             call = self._calls.get(frame.channel)
             if call is None:  # a frame for a call that has ended here: late, harmless
-                _close_all(self._take_fds(frame.fds))
+                self._close_fds(self._take_fds(frame.fds))
                 continue
             if frame.kind is Kind.CLOSE:
                 self._forget(call)
@@ -516,13 +517,21 @@ class Peer:
         log.warning("%s: %s; connection ended", self.label, error)
         self.close()
 
+    def _close_fds(self, fds: list[int]) -> None:
+        if fds and self._accepted and self.caller.uid not in (0, os.geteuid()):
+            discard(fds, self.caller.uid)
+            return
+        for fd in fds:
+            with contextlib.suppress(OSError):
+                os.close(fd)
+
     def _take_fds(self, wanted: int) -> list[int]:
         return [self._fds.popleft() for _ in range(min(wanted, FDS_MAX, len(self._fds)))]
 
     def _serve(self, frame: Frame) -> None:
         call = ServerCall(self, frame.channel, frame.body, self._take_fds(frame.body.fds), frame.tail)
         if frame.channel in self._calls or len(self._calls) >= self._calls_max:
-            _close_all(call.fds)
+            self._close_fds(call.fds)
             self._answer_error(call, TooManyCalls(f"more than {self._calls_max} calls are open on this connection", "wait for some to end"))
             return
         self._calls[frame.channel] = call
@@ -531,7 +540,7 @@ class Peer:
             self._check_kept(call)
         handler = self.handlers.get(call.method)
         if isinstance(handler, Prompt):
-            _close_all(call.fds)
+            self._close_fds(call.fds)
             if self._unbegun is None:
                 self._begin(call, handler)
             else:
@@ -559,7 +568,7 @@ class Peer:
         except Exception as error:  # noqa: BLE001  # it is answered, and logged if it is a bug
             self._refuse(call, error)
         finally:
-            _close_all(call.fds)
+            self._close_fds(call.fds)
 
     def _refuse(self, call: ServerCall, error: Exception) -> None:
         """Answer an error. A bug in one handler must not end the connection of all others."""
@@ -666,8 +675,7 @@ class Peer:
         if self.lost.done():
             return
         self.lost.set_result(None)
-        for fd in self._fds:
-            os.close(fd)
+        self._close_fds(list(self._fds))
         self._fds.clear()
         calls = list(self._calls.values())
         self._calls.clear()
@@ -747,7 +755,7 @@ async def serve_unix(
     path.parent.mkdir(parents=True, exist_ok=True)
     with contextlib.suppress(FileNotFoundError):
         path.unlink()
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    listener = (GuestSocket if mode & 0o077 else socket.socket)(socket.AF_UNIX, socket.SOCK_STREAM)
     listener.bind(str(path))
     inode = path.lstat().st_ino
     path.chmod(mode)
@@ -803,12 +811,6 @@ def over_unix(sock: socket.socket, handlers: Mapping[str, Method], *, ours_odd: 
     peer = Peer(handlers, caller=Caller(kind="local", uid=uid), ours_odd=ours_odd, label=label)
     UnixLink(sock, peer)
     return peer
-
-
-def _close_all(fds: list[int]) -> None:
-    for fd in fds:
-        with contextlib.suppress(OSError):
-            os.close(fd)
 
 
 class _Refusing(dict[str, Handler]):

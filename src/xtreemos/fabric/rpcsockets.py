@@ -19,6 +19,7 @@ from xtreemos.fabric import gateway
 from xtreemos.fabric.roundtrip import UPLINK
 from xtreemos.fabric.rpclink import Buffer, Link
 from xtreemos.foundation import frames, platform
+from xtreemos.foundation.guestsockets import discard
 
 log = logging.getLogger(__name__)
 
@@ -226,6 +227,10 @@ class StreamLink(asyncio.BufferedProtocol, Link, Generic[P]):
             self._transport.abort()
 
 
+def _rights(fds: list[int]) -> list[tuple[int, int, bytes]]:
+    return [(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack(f"{len(fds)}i", *fds))]
+
+
 class UnixLink(Link):
     """A Unix stream socket with descriptor passing, which asyncio's transports do not offer."""
 
@@ -274,10 +279,13 @@ class UnixLink(Link):
             self._write_gathered()  # descriptors go with the first byte of their own message
         data = self._behind_gathered(data)
         idle = not self._out
-        if idle and not fds:
-            data, tail = self._rest(data, tail)
+        if idle:
+            whole = data
+            data, tail = self._rest(data, tail, fds)
             if not data and not tail:
                 return  # as most often
+            if len(data) < len(whole):
+                fds = None  # they have gone with the first byte
         # The descriptors are ours until sent: the caller may close its own copies at once.
         self._out.append((memoryview(data), [os.dup(fd) for fd in fds or []]))
         if tail:
@@ -289,10 +297,10 @@ class UnixLink(Link):
             self._writable.clear()
             self._peer._begins_to_wait()
 
-    def _rest(self, data: bytes | memoryview, tail: Buffer) -> tuple[bytes | memoryview, Buffer]:
+    def _rest(self, data: bytes | memoryview, tail: Buffer, fds: list[int] | None) -> tuple[bytes | memoryview, Buffer]:
         """Send what the socket takes at once, nothing else waiting; return what it did not take."""
         try:
-            sent = self._sock.sendmsg((data, tail)) if tail else self._sock.send(data)
+            sent = self._sock.sendmsg((data, tail), _rights(fds) if fds else ()) if tail or fds else self._sock.send(data)
         except (BlockingIOError, InterruptedError):
             return data, tail
         except OSError:
@@ -305,7 +313,7 @@ class UnixLink(Link):
     def _flush(self) -> None:
         while self._out:
             fds = self._out[0][1]
-            ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack(f"{len(fds)}i", *fds))] if fds else []
+            ancillary = _rights(fds) if fds else []
             batch = [self._out[0][0]]
             # A head and its tail go together; descriptors go with the first byte of their own message.
             if len(self._out) > 1 and not self._out[1][1]:
@@ -318,8 +326,8 @@ class UnixLink(Link):
             except OSError:
                 self.close()
                 return
-            for fd in fds:
-                os.close(fd)
+            if fds:
+                discard(fds)  # they may be a guest's
             self._out_bytes -= sent
             for data in batch:
                 if sent < len(data):
@@ -353,8 +361,7 @@ class UnixLink(Link):
         self._loop.remove_reader(self._sock.fileno())
         self._loop.remove_writer(self._sock.fileno())
         for _data, fds in self._out:
-            for fd in fds:
-                os.close(fd)
+            discard(fds)
         self._out.clear()
         self._sock.close()
         self._writable.set()

@@ -33,6 +33,7 @@ import sys
 import time
 from typing import Any
 
+from xtreemos.foundation.guestsockets import GuestSocket
 from xtreemos.foundation.peers import peer_ids
 from xtreemos.foundation.useranswers import SERVICE, Directory, Reply, error
 
@@ -146,7 +147,7 @@ class Server:
         path = self._path(vo)
         os.makedirs(os.path.dirname(path), mode=0o755, exist_ok=True)
         temporary = os.path.join(os.path.dirname(path), f".#{os.getpid()}.{SERVICE}")
-        listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        listener = GuestSocket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         listener.bind(temporary)
         os.chmod(temporary, 0o666)  # noqa: S103  # every program on the machine looks names up
         listener.listen(CONNECTIONS_MAX)

@@ -27,6 +27,7 @@ from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import ServerCall
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.daemon import run_daemon, take_descriptors
+from xtreemos.foundation.guestsockets import GuestSocket, start_interrupting, stop_interrupting
 from xtreemos.foundation.listener import accept_each
 from xtreemos.foundation.peers import peer_ids
 from xtreemos.infra import wire
@@ -71,7 +72,29 @@ class User:
         return self.paid_until_s - now_s - 1.0
 
 
-class Side(asyncio.Protocol):
+class _Turn:
+    """The event loop reads and closes programs' sockets by itself, where no `GuestSocket` can keep it from lingering."""
+
+    def __init__(self) -> None:
+        self._is_protected = False
+
+    def protect(self) -> None:
+        """Interrupt every such wait until the loop's next turn. One timer serves all connections."""
+        if not self._is_protected:
+            self._is_protected = True
+            asyncio.get_running_loop().call_soon(self._end, start_interrupting())
+
+    def _end(self, timer: Any) -> None:
+        self._is_protected = False
+        stop_interrupting(timer)
+
+
+_TURN: Final = _Turn()
+_READ: Final = memoryview(bytearray(256 << 10))
+"""All connections read into this buffer, and copy from it at once."""
+
+
+class Side(asyncio.BufferedProtocol):
     """One of the two connections of a link: read by lines first, and copied to the other side once they are joined."""
 
     def __init__(self, user: User | None = None) -> None:
@@ -91,7 +114,13 @@ class Side(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)  # uvloop's is one in all but its ancestry
         self._transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
 
-    def data_received(self, data: bytes) -> None:
+    def get_buffer(self, _sizehint: int) -> memoryview:
+        if self._user is not None:
+            _TURN.protect()
+        return _READ
+
+    def buffer_updated(self, count: int) -> None:
+        data = bytes(_READ[:count])
         if self._user is not None:
             loop = asyncio.get_running_loop()
             if (rest_s := self._user.spend(len(data), loop.time())) > 0:
@@ -114,6 +143,8 @@ class Side(asyncio.Protocol):
             self._other.let_go("other side")
 
     def connection_lost(self, _error: Exception | None) -> None:
+        if self._user is not None:
+            _TURN.protect()
         self.ended.set()
         self._news.set()
 
@@ -404,7 +435,7 @@ def main() -> int:
     """Entry point of the process."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s", stream=sys.stderr)
     take_descriptors()
-    listener, line = (socket.socket(fileno=int(word)) for word in sys.argv[1:3])
+    listener, line = GuestSocket(fileno=int(sys.argv[1])), socket.socket(fileno=int(sys.argv[2]))
 
     async def serve() -> None:
         await Door(listener, line).main()

@@ -27,6 +27,7 @@ from xtreemos.fabric.nkeys import nonce_signer
 from xtreemos.fabric.rpc import Peer, ServerCall
 from xtreemos.foundation.exits import exit_descriptor
 from xtreemos.foundation.files import unlink_own
+from xtreemos.foundation.guestsockets import GuestSocket
 from xtreemos.foundation.tools import modules
 
 log = logging.getLogger(__name__)
@@ -67,7 +68,7 @@ class Keeper:
         """Let programs in, for ever. When this is cancelled a door that is open serves its programs for some seconds more."""
         with contextlib.suppress(FileNotFoundError):
             self._path.unlink()
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
+        with GuestSocket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
             listener.bind(str(self._path))
             inode = self._path.lstat().st_ino
             self._path.chmod(self._mode)

@@ -7,7 +7,6 @@ events and answers is dropped. Only uid 0 may talk to jobd.
 from __future__ import annotations
 
 import array
-import os
 import socket
 from collections import deque
 from collections.abc import Callable
@@ -15,6 +14,7 @@ from typing import Any, Protocol
 
 from xtreemos.errors import XosError
 from xtreemos.foundation.frames import BadFrame, Decoder, Frame, Kind, data_head, encode
+from xtreemos.foundation.guestsockets import discard
 from xtreemos.foundation.jobd.loop import GONE, READ, WRITE, Loop
 
 RECEIVE_BYTES = 256 * 1024
@@ -201,8 +201,7 @@ class Connection:
         self.open = False
         self._loop.unregister(self._sock.fileno())
         self._sock.close()
-        for fd in self._fds:
-            os.close(fd)
+        discard(self._fds)
         self._fds.clear()
         self._waiting.clear()
         channels, self.channels = list(self.channels.values()), {}

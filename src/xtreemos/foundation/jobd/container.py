@@ -21,6 +21,7 @@ from pathlib import Path
 import msgspec
 
 from xtreemos.foundation.frames import CHUNK_BYTES
+from xtreemos.foundation.guestsockets import GuestSocket, discard
 from xtreemos.foundation.jobd.model import FDS_FROM, RESTORE_CONFIG, SOFTWARE, StartFailed, StartRequest, Stdio
 from xtreemos.foundation.jobd.sealed import SealedProgram
 
@@ -106,7 +107,7 @@ class Runtime:
         and under jobd's the job could not enter them.
         """
         raised: list[int] = []
-        before = os.umask(0o022 if is_new else 0o077)  # jobd has one thread
+        before = os.umask(0o022 if is_new else 0o077)  # no other thread of jobd makes files
         try:
             given = dict(enumerate(fds)) | self.program_fds()
             raised += [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, SAFE_FD) for fd in given.values()]
@@ -116,7 +117,8 @@ class Runtime:
             raise StartFailed(f"cannot start {argv[0]}: {cause.strerror}", "see `xos doctor`") from cause
         finally:
             os.umask(before)
-            for fd in raised:
+            discard(raised[: len(fds)])  # they may be a user's
+            for fd in raised[len(fds) :]:
                 os.close(fd)
 
     def bury(self, job: str) -> None:
@@ -166,7 +168,7 @@ def criu_complaint(log: Iterable[str]) -> str:
 def listen_in(folder: Path, name: str, backlog: int, kind: int = socket.SOCK_SEQPACKET) -> socket.socket:
     """Return a new socket in a folder that a job's sandbox has mounted, to which the job's processes can connect. Raises OSError."""
     (folder / name).unlink(missing_ok=True)
-    with socket.socket(socket.AF_UNIX, kind | socket.SOCK_NONBLOCK) as listener:
+    with GuestSocket(socket.AF_UNIX, kind | socket.SOCK_NONBLOCK) as listener:
         place = os.open(folder, os.O_PATH | os.O_CLOEXEC)
         try:
             listener.bind(f"/proc/self/fd/{place}/{name}")  # a socket's path is short

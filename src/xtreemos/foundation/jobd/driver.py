@@ -19,6 +19,7 @@ from xtreemos.errors import ConnectionLost, InternalError, TryLater, XosError
 from xtreemos.foundation.carrying import KEY_BYTES
 from xtreemos.foundation.cgroups import Cgroups
 from xtreemos.foundation.frames import Frame, Kind
+from xtreemos.foundation.guestsockets import discard
 from xtreemos.foundation.jobd.attachment import Attachment, Link
 from xtreemos.foundation.jobd.carrier import Carrier
 from xtreemos.foundation.jobd.connection import Connection
@@ -183,8 +184,7 @@ class Jobd:
             if request.spare and request.spare not in self._spares:
                 raise NoSpare(f"{request.spare} has ended")
         except XosError:
-            for fd in fds:
-                os.close(fd)
+            discard(fds)
             raise
         job = Job(self._loop, self._runtime, self._cgroups, self._carrier, request, self._announce)
         self._jobs[request.job] = job

@@ -20,6 +20,7 @@ import msgspec
 from xtreemos.errors import XosError
 from xtreemos.foundation.cgroups import Cgroups, Group
 from xtreemos.foundation.frames import BadFrame, Frame, Kind
+from xtreemos.foundation.guestsockets import discard
 from xtreemos.foundation.jobd import unread
 from xtreemos.foundation.jobd.attachment import Attachment
 from xtreemos.foundation.jobd.carried import OUTPUTS, Carried, Stream
@@ -115,6 +116,15 @@ def persist(folder: Path, name: str, value: Any, *, durable: bool = True) -> Non
         os.close(fd)
 
 
+def _close_streams(inner: list[int], stdio: Stdio) -> None:
+    """Close our copies of a job's streams. Only with FDS are they the user's, and may wait."""
+    if stdio is Stdio.FDS:
+        discard(inner)
+        return
+    for fd in inner:
+        os.close(fd)
+
+
 def read_record(folder: Path) -> dict[str, Any] | None:
     """Return the job's exit record; None if there is none that is whole."""
     try:
@@ -189,8 +199,7 @@ class Job:
             done(error)
             return
         finally:
-            for fd in inner:
-                os.close(fd)
+            _close_streams(inner, self.request.stdio)
         timeout_s = RESTORE_TIMEOUT_S + (self.request.restore.precopy_s or 0) if self.request.restore else START_TIMEOUT_S
         self._loop.call_later(timeout_s, lambda: self._give_up_start(child))
         self._loop.on_child(child, lambda status: self._on_runtime_ended(status, outer, console, done))
@@ -208,8 +217,7 @@ class Job:
             done(NoSpare(f"job {self.request.job}: {cause}"))
             return
         finally:
-            for fd in inner:
-                os.close(fd)
+            _close_streams(inner, self.request.stdio)
         self.pid, self._group, self._used_before_s, self._when_started = spare.pid, spare.group, spare.used_s, done
         self._loop.call_later(START_TIMEOUT_S, lambda: self._give_up_start(spare.pid))
         self._connect(outer)

@@ -13,6 +13,7 @@ import socket
 import struct
 
 from xtreemos.foundation import portable
+from xtreemos.foundation.guestsockets import GuestSocket
 
 TCP_REPAIR, SO_SNDBUFFORCE, SO_RCVBUFFORCE = 19, 32, 33
 OFF_WITHOUT_PROBE = -1  # a peer in the same job may not exist yet, and the kernel would answer for it with a reset
@@ -72,9 +73,7 @@ class Repairs:
             if inode not in self._sockets:
                 if len(self._sockets) >= SOCKETS_MAX:
                     raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-                self._sockets[inode] = socket.socket(
-                    fileno=os.dup(copy)
-                )  # `dup` would change its blocking mode, which is the job's
+                self._sockets[inode] = GuestSocket(fileno=os.dup(copy))  # `dup` would change its blocking mode, which is the job's
         return self._sockets[inode]
 
     def set_option(self, fd: int, level: int, option: int, value: int) -> None:
@@ -98,7 +97,7 @@ class Repairs:
 
     def _raw_socket(self, family: int) -> socket.socket:
         with open("/proc/self/ns/net", "rb") as ours, open(self._network, "rb") as theirs:
-            portable.setns(theirs.fileno())  # not by `netsockets`, which starts a thread: jobd forks, and must have only one
+            portable.setns(theirs.fileno())  # not by `netsockets`, which starts a thread of Python: jobd forks
             try:
                 return socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_RAW)
             finally:

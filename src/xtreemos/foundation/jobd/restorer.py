@@ -17,6 +17,7 @@ import os
 import re
 import signal
 import socket
+import stat
 import struct
 import traceback
 from collections.abc import Callable
@@ -25,6 +26,7 @@ from pathlib import Path
 
 from xtreemos.foundation import portable
 from xtreemos.foundation.cgroups import Cgroups, Group
+from xtreemos.foundation.guestsockets import discard, file_type
 from xtreemos.foundation.jobd.container import criu_complaint, listen_in
 from xtreemos.foundation.jobd.loop import READ, Loop
 from xtreemos.foundation.jobd.model import RESTORE_FOLDER, RESTORE_LOG, RESTORE_SOCKET
@@ -132,7 +134,7 @@ class Restorer:
         except ConnectionError:
             data, fds = b"", []
         kind, *values = REQUEST.unpack(data) if len(data) == REQUEST.size and not self._is_done else (0,)
-        sender = peer_ids(line)[0]
+        sender, uid = peer_ids(line)
         if kind == HELLO and not self.pid:
             self.pid = sender
         elif kind == DONE and sender == self.pid:
@@ -145,11 +147,12 @@ class Restorer:
             self._hang_up(line)
             if sender == self.pid and not self._is_done:
                 self.fail("")
-        for fd in fds:
-            os.close(fd)
+        discard(fds, uid)
 
     def _repair(self, kind: int, fd: int, values: list[int]) -> int:
         assert self._repairs is not None
+        if file_type(fd) != stat.S_IFSOCK:
+            return errno.ENOTSOCK
         try:
             self._repairs.set_option(fd, *values[:3]) if kind == OPTION else self._repairs.send_segment(fd, *values)
         except OSError as error:

@@ -19,6 +19,7 @@ from collections.abc import Iterable, Mapping
 
 from xtreemos.errors import PermissionRefused, TryLater, UsageError
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation.guestsockets import discard
 from xtreemos.node.files.threads import in_mount_thread
 from xtreemos.vo.admission import Gated
 
@@ -116,7 +117,7 @@ class Deposits:
         return {"ticket": ticket}
 
     def take(self, ticket: str) -> tuple[int, ...]:
-        """Return what a ticket stands for; the caller closes them.
+        """Return what a ticket stands for; the caller closes them by `discard`.
 
         Raises:
             BadTicket: never given, used before, or expired.
@@ -127,5 +128,4 @@ class Deposits:
         return held
 
     def _expire(self, ticket: str) -> None:
-        for fd in self._held.pop(ticket, ()):
-            os.close(fd)
+        discard(self._held.pop(ticket, ()))

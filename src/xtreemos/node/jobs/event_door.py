@@ -16,6 +16,7 @@ from typing import Any
 from xtreemos.aem.trail import ADVICE_FOR, EVENTS_SOCKET, LOGGED, NOTICE_FOR
 from xtreemos.errors import PermissionRefused, UsageError, XosError
 from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.guestsockets import GuestSocket
 from xtreemos.foundation.listener import accept_each
 from xtreemos.foundation.peers import peer_ids
 from xtreemos.node.jobs import notices
@@ -87,7 +88,7 @@ async def serve_events(vo: str, jobs: LocalJobs, samples: Samples) -> None:
     """Take the events of a VO's jobs until cancelled. The VO's folder must be there."""
     path = folder_of(jobs.paths, vo) / EVENTS_SOCKET
     path.unlink(missing_ok=True)
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    listener = GuestSocket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     listener.bind(str(path))
     path.chmod(0o666)
     listener.listen(128)

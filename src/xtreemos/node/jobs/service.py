@@ -20,6 +20,7 @@ from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall, params_as
 from xtreemos.foundation.accounts import Account
 from xtreemos.foundation.frames import CHUNK_BYTES, WINDOW_BYTES, Kind
+from xtreemos.foundation.guestsockets import discard
 from xtreemos.node.component import Component
 from xtreemos.node.jobs import history, orphans
 from xtreemos.node.jobs.descriptors import Deposits
@@ -144,8 +145,7 @@ class JobService(Component):
         try:
             running = await self._start(spec, attempt, call, fds, way)
         finally:
-            for fd in fds:
-                os.close(fd)
+            discard(fds)
         call.send_event({"type": "started", "node": self.jobs.node, "attempt": attempt})
         for line in running.notes:
             call.send_event({"type": "message", "text": line})

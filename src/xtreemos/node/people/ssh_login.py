@@ -26,6 +26,7 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import Attached, Handler, ServerCall
 from xtreemos.foundation.accounts import Account, Accounts
 from xtreemos.foundation.frames import Kind
+from xtreemos.foundation.guestsockets import discard
 from xtreemos.foundation.userdb import local_names
 from xtreemos.foundation.words import text_of
 from xtreemos.names import job_id, unix_name
@@ -248,8 +249,8 @@ class SshLogins:
         spec = self._with_defaults(spec)
         with self._as_session(spec.job), self._lingering.starting(spec, os.stat(network).st_ino):
             running = await self._jobs.run(spec, attempt=1, sid=caller.sid, fds=fds, netns=network, follow={"carry": self._links.way_of(call)} if terminal else None)
-        while call.fds:  # sshd waits for the end of the outputs, and this call may last much longer
-            os.close(call.fds.pop())
+        discard(call.fds, call.caller.uid)  # sshd waits for the end of the outputs, and this call may last much longer
+        call.fds.clear()
         call.send_event({"type": "started", "job": running.job, "attempt": running.attempt})
         return await self._follow(running, call, {"offsets": {}})
 

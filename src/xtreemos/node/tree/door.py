@@ -13,6 +13,7 @@ from typing import Final
 from xtreemos.errors import EXIT_UNREACHABLE
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.grouppaths import path_of_process
+from xtreemos.foundation.guestsockets import GuestSocket
 from xtreemos.foundation.reaping import stat_fields
 from xtreemos.foundation.rootless.trees import ProcessTrees
 from xtreemos.foundation.tools import modules, native
@@ -54,7 +55,7 @@ def furnish(folder: Path, shown: Iterable[str]) -> None:
 
 def listen(folder: Path) -> socket.socket:
     """Listen for ghosts. The name stays when this daemon ends: a ghost knows by it that it is in a job, and waits for the next one."""
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
+    listener = GuestSocket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
     fresh = folder / f".{SOCKET}"
     fresh.unlink(missing_ok=True)
     listener.bind(str(fresh))
