@@ -43,14 +43,18 @@ log = logging.getLogger(__name__)
 CACHE_BYTES: Final = 10 << 30
 """The default bound, on a disk that is at least ten times as large."""
 LOOK_S: Final = 2.0
+THREADS_MAX: Final = 1 << 22
+"""Linux has no more process ids."""
 OPTIONS: Final = MountOptions(
     source="images",
     subtype="xos-images",
     readonly=True,
     gives_up=is_ending,
-    max_background=4096,  # reads that wait for one user's volume must leave room for those of others
-    congestion_threshold=3072,
-    outstanding_max=16384,
+    # The kernel has one bound for the background requests of all users, which one user's waiting reads could fill. Without such
+    # requests, each read that waits holds a thread of a job, so the jobs' limits on processes bound them.
+    async_read=False,
+    async_dio=False,
+    outstanding_max=THREADS_MAX,
     readdirplus=False,
     posix_locks=False,
     flock_locks=False,
@@ -146,7 +150,8 @@ class Process:
 async def _waiting(mounted: Mount, _call: rpc.ServerCall) -> Any:
     """`images.waiting` of root; answers as a mount's `fs.waiting`, for the jobs whose reads of an image wait."""
     slow = [request for request in reversed(mounted.session.slow_requests()) if request.age_s >= REPORTED_S]  # the oldest last
-    return {"jobs": {job: {"for_s": one.age_s, "kind": "image", "node": ""} for one in slow if (job := task_of(one.pid))}}
+    jobs = await asyncio.to_thread(lambda: [task_of(one.pid) for one in slow])  # they may be thousands
+    return {"jobs": {job: {"for_s": one.age_s, "kind": "image", "node": ""} for one, job in zip(slow, jobs, strict=True) if job}}
 
 
 async def _main(found: argparse.Namespace) -> None:

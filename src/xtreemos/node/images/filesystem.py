@@ -1,7 +1,7 @@
 """The read-only FUSE file system of the open images. Its root has a directory for each slot.
 
 Nothing in an image ever changes, so the kernel may keep names, absent names and pages for ever, and opens files without asking.
-An inode number is the slot's number and the catalog's row; there is no other state.
+An inode number is the slot's number and the catalog's row, so the next process needs no other state.
 """
 
 from __future__ import annotations
@@ -21,6 +21,9 @@ from xtreemos.xtreemfs.fuse.handlers import Handlers
 from xtreemos.xtreemfs.fuse.replies import Listing
 
 FOR_EVER_NS: Final = 10**18
+STREAM_BYTES: Final = 256 << 10
+STREAMS_MAX: Final = 1024
+AHEAD_BYTES: Final = 2 * PIECE_BYTES
 _ROW_BITS: Final = 20  # `catalog.NAMES_MAX` fits; the numbers of the first 4,095 slots fit the 32 bits of old programs
 _ROOT: Final = m.Attr(ROOT_ID, stat.S_IFDIR | 0o700)
 _ABSENT: Final = m.Entry(0, m.Attr(0, 0), entry_valid_ns=FOR_EVER_NS)
@@ -46,6 +49,8 @@ class ImageFiles(Handlers):
     def __init__(self, slots: Slots, pieces: Pieces) -> None:
         self._slots = slots
         self._pieces = pieces
+        self._ends: dict[int, int] = {}
+        """By inode, where the latest large read has ended."""
 
     def _find(self, inode: int) -> tuple[Slot, Row]:
         slot = self._slots.by_number.get(inode >> _ROW_BITS)
@@ -97,9 +102,21 @@ class ImageFiles(Handlers):
         slot, row = self._find(request.nodeid)
         at, end = request.offset, min(request.offset + request.size, row.size)
         parts: list[m.Buffer] = []
+        if end - at >= STREAM_BYTES:
+            self._read_ahead(slot, row, request)
         while at < end:
             number, offset = divmod(at, PIECE_BYTES)
             part = memoryview(await self._pieces.get(slot, *slot.catalog.piece(row, number)))[offset : offset + end - at]
             parts.append(part)
             at += len(part)
         return parts
+
+    def _read_ahead(self, slot: Slot, row: Row, request: m.Read) -> None:
+        """Prefetch the next pieces of a file that is read in order. The kernel's own read-ahead waits for each answer on this mount."""
+        is_in_order, end = self._ends.pop(request.nodeid, None) == request.offset, request.offset + request.size
+        self._ends[request.nodeid] = end
+        if len(self._ends) > STREAMS_MAX:
+            del self._ends[next(iter(self._ends))]
+        if is_in_order:
+            for at in range(end, min(end + AHEAD_BYTES, row.size), PIECE_BYTES):
+                self._pieces.prefetch(slot, *slot.catalog.piece(row, at // PIECE_BYTES))

@@ -10,7 +10,7 @@ import asyncio
 import errno
 import logging
 import time
-from collections import OrderedDict
+from collections import Counter, OrderedDict, defaultdict
 from typing import Final
 
 from xtreemos.images.catalog import Place
@@ -27,6 +27,9 @@ log = logging.getLogger(__name__)
 
 MEMORY_BYTES: Final = 16 << 20
 AGAIN_S: Final = (0.1, 2.0)
+RETRY_GAP_S: Final = 0.005
+"""Between two retries of one user, whose waiting reads must leave the process time for other users."""
+PREFETCHES_PER_USER: Final = 8
 REFUSED_S: Final = 120.0
 """How long a volume may be absent, unreadable or closed to the user before that counts as final: a mount restarts, and a ticket may be late."""
 _GONE: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})
@@ -42,19 +45,46 @@ class Pieces:
         """The kernel reads a piece in several requests. By slot, hash and size."""
         self._recent_bytes = 0
         self._loading: dict[tuple[int, bytes, int], asyncio.Task[bytes]] = {}
+        self._wanted = Counter[asyncio.Task[bytes]]()
+        """How many reads wait for each load. A prefetch counts as one."""
+        self._prefetching = Counter[int]()
+        self._retrying = defaultdict[int, asyncio.Lock](asyncio.Lock)
 
     async def get(self, slot: Slot, key: bytes, place: Place, size: int) -> bytes:
-        """Return a piece. Raises FuseError(EIO). After a cancellation the piece is still fetched."""
+        """Return a piece. Raises FuseError(EIO). The fetch is cancelled with the last read that waits for it."""
         name = slot.record.number, key, size
         if name in self._recent:
             return self._recent[name]
-        if name not in self._loading:
-            task = self._loading[name] = asyncio.create_task(self._load(slot, key, place, size))
-            task.add_done_callback(lambda done: self._loaded(name, done))
-        return await asyncio.shield(self._loading[name])
+        task = self._loading.get(name) or self._begin(slot, key, place, size)
+        self._wanted[task] += 1
+        try:
+            return await asyncio.shield(task)
+        finally:
+            if not task.done():
+                self._wanted[task] -= 1
+                if not self._wanted[task]:
+                    del self._loading[name]  # a further read begins anew
+                    task.cancel()
+
+    def prefetch(self, slot: Slot, key: bytes, place: Place, size: int) -> None:
+        """Begin to fetch a piece that a job will probably read, unless its user has too many such fetches."""
+        name, uid = (slot.record.number, key, size), slot.record.uid
+        if name not in self._recent and name not in self._loading and self._prefetching[uid] < PREFETCHES_PER_USER:
+            task = self._begin(slot, key, place, size)
+            self._wanted[task] += 1
+            self._prefetching[uid] += 1
+            task.add_done_callback(lambda _done: self._prefetching.subtract([uid]))
+
+    def _begin(self, slot: Slot, key: bytes, place: Place, size: int) -> asyncio.Task[bytes]:
+        name = slot.record.number, key, size
+        task = self._loading[name] = asyncio.create_task(self._load(slot, key, place, size))
+        task.add_done_callback(lambda done: self._loaded(name, done))
+        return task
 
     def _loaded(self, name: tuple[int, bytes, int], task: asyncio.Task[bytes]) -> None:
-        del self._loading[name]
+        del self._wanted[task]
+        if self._loading.get(name) is task:
+            del self._loading[name]
         if task.cancelled() or task.exception() is not None:
             return
         self._recent[name] = task.result()
@@ -89,6 +119,8 @@ class Pieces:
                 if pause_s == AGAIN_S[0]:
                     log.info("volume %s does not answer (%s); waiting", slot.record.image.volume, error.strerror)
             await asyncio.sleep(pause_s)
+            async with self._retrying[slot.record.uid]:
+                await asyncio.sleep(RETRY_GAP_S)
             pause_s = min(2 * pause_s, AGAIN_S[1])
 
     def _fetch(self, slot: Slot, key: bytes, place: Place, size: int) -> bytes:
