@@ -1,27 +1,30 @@
-"""Passes requests and WebSockets on: from the front to a worker, and from a console to an app. Bodies are streamed unchanged."""
+"""Passes requests and WebSockets on: from the front to a worker, and from a console to an app. Bodies and WebSockets are streamed unchanged, so no whole message is ever held."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+import functools
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Final
 
 import aiohttp
 from aiohttp import web
+from aiohttp.http import StreamWriter
 from multidict import CIMultiDict, MultiMapping
 from yarl import URL
 
 from xtreemos.console import guards, views
+from xtreemos.console.backlog import Backlog
+from xtreemos.console.tunnel import BUFFER_BYTES, Hold, Incoming, carry
 from xtreemos.errors import TryLater, Unreachable, UsageError
 from xtreemos.foundation.cancelling import until_one_ends
 
 REQUESTS_MAX: Final = 128
-MESSAGE_BYTES_MAX: Final = 32 << 20
 LOOK_S: Final = 2.0
 _OF_ONE_HOP: Final = ("connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade", "expect")
 Headers = CIMultiDict[str]
-Socket = web.WebSocketResponse | aiohttp.ClientWebSocketResponse
+_OF_HANDSHAKE: Final = ("Sec-WebSocket-Key", "Sec-WebSocket-Version", "Sec-WebSocket-Protocol", "Sec-WebSocket-Accept")
 
 
 def end_to_end(headers: MultiMapping[str]) -> Headers:
@@ -37,7 +40,10 @@ def end_to_end(headers: MultiMapping[str]) -> Headers:
 
 
 class Proxy:
-    """The connections to one server. `adapt` changes the headers of answers; `used` is called whenever admitted data passes."""
+    """The connections to one server. `adapt` changes the headers of answers; `used` is called whenever admitted data passes.
+
+    Transfers that wait for their receiver count for `party` in `backlog`, which proxies may share.
+    """
 
     def __init__(
         self,
@@ -47,7 +53,11 @@ class Proxy:
         silence: Unreachable,
         adapt: Callable[[Headers], Headers] = lambda headers: headers,
         used: Callable[[], None] = lambda: None,
+        backlog: Backlog[asyncio.Event] | None = None,
+        party: str = "",
     ) -> None:
+        self._backlog = backlog or Backlog()
+        self._party = party
         self._base = base
         self._silence = silence
         self._adapt = adapt
@@ -59,7 +69,7 @@ class Proxy:
             auto_decompress=False,
             timeout=aiohttp.ClientTimeout(),
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
-            middlewares=[_without_redirected_sockets],
+            read_bufsize=BUFFER_BYTES,
         )
 
     async def close(self) -> None:
@@ -74,14 +84,13 @@ class Proxy:
             raise TryLater(f"at most {REQUESTS_MAX} requests and live pages can be open", "close some tabs")
         if self._client.closed:
             return views.refusal(self._silence)
-        carry = self._socket if guards.wants_socket(request) else self._plain
-        work = asyncio.ensure_future(carry(request, URL(self._base + request.raw_path, encoded=True), headers))
+        relay, cut = self._socket if guards.wants_socket(request) else self._plain, asyncio.Event()
+        hold = functools.partial(self._held, cut)
+        work = asyncio.ensure_future(relay(request, URL(self._base + request.raw_path, encoded=True), headers, hold))
         self._open += 1
         try:
-            await until_one_ends(work, _fail_when_gone(request))
+            await until_one_ends(work, _fail_when_gone(request, cut))
             return work.result()
-        except aiohttp.WSServerHandshakeError as error:
-            return web.Response(status=error.status if error.status >= 400 else 502, text="The WebSocket was refused.")
         except (aiohttp.ClientError, ConnectionError):
             if (
                 request.writer.output_size and request.transport and not request.transport.is_closing()
@@ -91,59 +100,73 @@ class Proxy:
         finally:
             self._open -= 1
 
-    async def _plain(self, request: web.Request, url: URL, headers: Headers) -> web.StreamResponse:
-        body = _body_of(request) if request.body_exists else None
+    @contextlib.contextmanager
+    def _held(self, cut: asyncio.Event) -> Iterator[None]:
+        """Count a write while it lasts. All other writes that are counted at this moment wait for their receivers."""
+        entry, surplus = self._backlog.enter(self._party, cut)
+        if surplus is not None:
+            surplus.set()
+        try:
+            yield
+        finally:
+            self._backlog.leave(self._party, entry)
+
+    async def _plain(self, request: web.Request, url: URL, headers: Headers, hold: Hold) -> web.StreamResponse:
+        body = _body_of(request, hold) if request.body_exists else None
         async with self._client.request(request.method, url, headers=headers, data=body, allow_redirects=False) as answer:
             used = self._used if answer.status < 400 else lambda: None
             used()
             response = guards.Relayed(status=answer.status, headers=self._adapt(end_to_end(answer.headers)))
             await response.prepare(request)
             async for chunk in answer.content.iter_any():
-                await response.write(chunk)
+                with hold():
+                    await response.write(chunk)
                 used()
             return response
 
-    async def _socket(self, request: web.Request, url: URL, headers: Headers) -> web.StreamResponse:
+    async def _socket(self, request: web.Request, url: URL, headers: Headers, hold: Hold) -> web.StreamResponse:
+        """The two ends make their handshake with each other. No redirect is followed, since a job could name any address."""
         headers.popall("Content-Length", None)  # no body is sent, so the server would take the next request for it
-        offered = request.headers.get("Sec-WebSocket-Protocol", "").replace(",", " ").split()
-        async with self._client.ws_connect(url, headers=headers, protocols=offered, max_msg_size=MESSAGE_BYTES_MAX) as far:
-            chosen = [far.protocol] if far.protocol else []
-            near = web.WebSocketResponse(
-                protocols=chosen, heartbeat=views.HEARTBEAT_S, max_msg_size=MESSAGE_BYTES_MAX, compress=False
-            )
-            await near.prepare(request)
-            endings: list[tuple[int, bytes]] = []
-            await until_one_ends(_pump(near, far, endings, self._used), _pump(far, near, endings, lambda: None))
-            code, reason = endings[0] if endings else (aiohttp.WSCloseCode.GOING_AWAY, b"")
-            await asyncio.gather(near.close(code=code, message=reason), far.close(code=code, message=reason))
-            return near
+        headers.update(_handshake(request.headers))
+        async with self._client.get(url, headers=headers, allow_redirects=False) as answer:
+            far = answer.connection.protocol if answer.connection else None
+            if answer.status != 101 or far is None or not far.upgraded or (far_end := far.transport) is None:
+                answer.close()
+                return web.Response(status=answer.status if answer.status >= 400 else 502, text="The WebSocket was refused.")
+            try:
+                from_near, from_far = Incoming(request.protocol), Incoming(far)
+                far.set_parser(from_far, from_far.data)
+                request.protocol.set_parser(from_near)  # type: ignore[arg-type]  # it uses only the two methods of `Incoming`
+                response = guards.Relayed(status=101, headers=_handshake(answer.headers))
+                response.force_close()
+                await response.prepare(request)
+                to_far = StreamWriter(far, asyncio.get_running_loop())
+                await carry((from_near, to_far), (from_far, request.writer), hold, self._used)
+                return response
+            finally:
+                far_end.abort()  # a close would keep the unsent bytes for as long as the server does not read
 
 
-async def _without_redirected_sockets(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """`ws_connect` follows redirects, by which a job could make this process connect to any address outside the sandbox."""
-    answer = await send(request)
-    if "Upgrade" in request.headers and answer.status != 101:
-        answer.close()
-        raise aiohttp.WSServerHandshakeError(answer.request_info, (), status=answer.status)
-    return answer
+def _handshake(headers: MultiMapping[str]) -> Headers:
+    """Return the headers of a WebSocket's handshake. They offer no extension, so nothing is compressed."""
+    kept = Headers((name, value) for name in _OF_HANDSHAKE for value in headers.getall(name, ()))
+    kept.extend(Connection="Upgrade", Upgrade="websocket")
+    return kept
 
 
-async def _body_of(request: web.Request) -> AsyncIterator[bytes]:
+async def _body_of(request: web.Request, hold: Hold) -> AsyncIterator[bytes]:
     async for chunk in request.content.iter_any():
-        yield chunk
+        with hold():
+            yield chunk
 
 
-async def _fail_when_gone(request: web.Request) -> None:
+async def _fail_when_gone(request: web.Request, cut: asyncio.Event) -> None:
     """The server of aiohttp does not tell a handler that its browser has left."""
     while request.transport is not None:
-        await asyncio.sleep(LOOK_S)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LOOK_S):
+                await cut.wait()
+            if request.transport is not None:
+                request.transport.abort()
+            break
     raise ConnectionResetError
-
-
-async def _pump(source: Socket, sink: Socket, endings: list[tuple[int, bytes]], used: Callable[[], None]) -> None:
-    with contextlib.suppress(ConnectionError):  # the other side has left, and both are closed
-        while (message := await source.receive()).type in (aiohttp.WSMsgType.TEXT, aiohttp.WSMsgType.BINARY):
-            used()
-            await (sink.send_str(message.data) if isinstance(message.data, str) else sink.send_bytes(message.data))
-        if message.type is aiohttp.WSMsgType.CLOSE:
-            endings.append((message.data or aiohttp.WSCloseCode.OK, (message.extra or "").encode()))

@@ -22,6 +22,7 @@ from xtreemos.foundation.weborigin import Origin, listening
 TAG = "0" * 16
 ORIGIN = "http://console.localhost"
 APP = Origin.parse(ORIGIN).of_apps(TAG).replace("*", "web")
+VAST = b"\x82\x7f" + (30 << 20).to_bytes(8) + b"the beginning"
 
 
 def in_a_loop(test):
@@ -37,6 +38,16 @@ async def job(request):
             await line.send_bytes(message.data)
             await line.close(code=4001, message=b"why")
         return line
+    if request.path == "/endless":
+        await (endless := web.StreamResponse()).prepare(request)
+        with contextlib.suppress(ConnectionError):
+            while True:
+                await endless.write(bytes(1 << 16))
+        return endless
+    if request.path == "/vast":
+        await web.WebSocketResponse().prepare(request)
+        request.transport.write(VAST)
+        await asyncio.Event().wait()
     if request.path == "/half":
         await (half := web.StreamResponse()).prepare(request)
         await half.write(b"half")
@@ -166,6 +177,59 @@ async def test_bodies_and_websockets_pass_unchanged_and_half_an_answer_is_an_err
             assert (await line.receive())[1:] == (4001, "why")
         with pytest.raises(aiohttp.ClientError):
             (await at.send(APP, "/half")).raise_for_status()
+
+
+async def asking(at, origin, path, **more):
+    """Send a request on a connection of its own, and read only the answer's head."""
+    reader, writer = await asyncio.open_connection(*at.address)
+    lines = [f"GET {path} HTTP/1.1", *(f"{name}: {value}" for name, value in (at.headers[origin] | more).items()), "", ""]
+    writer.write("\r\n".join(lines).encode())
+    await reader.readuntil(b"\r\n\r\n")
+    return reader, writer
+
+
+@in_a_loop
+async def test_a_websocket_message_passes_without_being_held(tmp_path):
+    handshake = {
+        "Connection": "Upgrade",
+        "Upgrade": "websocket",
+        "Sec-WebSocket-Version": "13",
+        "Sec-WebSocket-Key": "A" * 22 + "==",
+    }
+    async with console(tmp_path) as at:
+        reader, writer = await asking(at, APP, "/vast", **handshake)
+        with contextlib.closing(writer):
+            assert await asyncio.wait_for(reader.readexactly(len(VAST)), 20) == VAST
+
+
+@in_a_loop
+async def test_a_members_waiting_transfers_are_bounded_and_cost_others_nothing(tmp_path, monkeypatch):
+    async def is_cut(reader):
+        with contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):
+            await reader.readexactly(32 << 20)
+            return False
+        return True
+
+    async def is_closed(writer):
+        while writer.get_extra_info("sockname") in {one.transport.get_extra_info("peername") for one in fronts if one.transport}:
+            await asyncio.sleep(0.01)
+
+    fronts, admit = set(), door.Door.admit
+    monkeypatch.setattr(door.Door, "admit", lambda self, request: (fronts.add(request.protocol), admit(self, request)))
+    monkeypatch.setattr(door, "keep_alive", lambda _sock: None)  # it ends a stalled connection after 10 s
+    monkeypatch.setattr("xtreemos.console.backlog.WAITING_EACH_MAX", 2)
+    async with console(tmp_path) as at, contextlib.AsyncExitStack() as held:
+        transfers = [await asking(at, origin, "/endless") for origin in (APP, *[ORIGIN] * 6)]
+        for _reader, writer in transfers:
+            held.callback(writer.close)
+        closings = asyncio.as_completed([is_closed(writer) for _reader, writer in transfers[1:]])
+        for _ in range(3):
+            await next(closings)
+        assert (await at.send(ORIGIN)).status == 200
+        assert not await is_cut(transfers[0][0]), "the apps are another party"
+        for _reader, writer in transfers:
+            writer.transport.abort()
+        await asyncio.gather(*closings)
 
 
 @in_a_loop

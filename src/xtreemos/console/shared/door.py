@@ -11,6 +11,7 @@ from typing import Final
 
 from aiohttp import web
 
+from xtreemos.console.tunnel import BUFFER_BYTES
 from xtreemos.errors import TryLater
 from xtreemos.fabric.rpcsockets import keep_alive
 from xtreemos.foundation import portable
@@ -63,9 +64,11 @@ class Door:
         self._greetings[protocol] = asked, is_surplus
         try:
             keep_alive(sock)
-            await asyncio.get_running_loop().connect_accepted_socket(
+            transport, _protocol = await asyncio.get_running_loop().connect_accepted_socket(
                 lambda: protocol, sock, ssl=self._tls, ssl_handshake_timeout=GREETING_S if self._tls else None
             )
+            if not transport.is_closing():
+                transport.set_write_buffer_limits(BUFFER_BYTES)  # with TLS, asyncio's default is eight times as much
             try:
                 await asyncio.wait_for(asked.wait(), GREETING_S)
             except TimeoutError:

@@ -30,6 +30,7 @@ from xtreemos.console.rendering import STATIC
 from xtreemos.console.shared import public
 from xtreemos.console.shared.door import Door
 from xtreemos.console.shared.signins import CALL_S, SIGN_INS, SignIns
+from xtreemos.console.tunnel import BUFFER_BYTES
 from xtreemos.errors import NotLoggedIn, XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.cancelling import until_one_ends
@@ -92,7 +93,14 @@ async def serving(sign_ins: SignIns, door: Door, listener: socket.socket) -> Asy
     app.on_response_prepare.append(guards.add_headers)
     app.router.add_static("/static", STATIC)
     app.add_routes(public.routes)
-    runner = web.AppRunner(app, access_log=None, shutdown_timeout=STOP_S, keepalive_timeout=KEEP_ALIVE_S, auto_decompress=False)
+    runner = web.AppRunner(
+        app,
+        access_log=None,
+        shutdown_timeout=STOP_S,
+        keepalive_timeout=KEEP_ALIVE_S,
+        auto_decompress=False,
+        read_bufsize=BUFFER_BYTES,
+    )
     await runner.setup()
     assert runner.server is not None
     stop = accept_each(listener, functools.partial(door.take, runner.server))

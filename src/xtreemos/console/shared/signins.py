@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import secrets
 from typing import Any, Final
 
@@ -11,6 +12,7 @@ import aiohttp
 from aiohttp import web
 
 from xtreemos.console import guards
+from xtreemos.console.backlog import Backlog
 from xtreemos.console.proxy import Proxy
 from xtreemos.console.snapshots import Snapshots
 from xtreemos.errors import Unreachable, XosError
@@ -32,16 +34,15 @@ class SignIn:
     an app therefore has a connection of its own, on which neither it nor an app's answer can run into another one.
     """
 
-    def __init__(self, tag: str, socket: str) -> None:
+    def __init__(self, tag: str, socket: str, backlog: Backlog[asyncio.Event], member: str) -> None:
         self.tag = tag
         self.cookie = f"{tag}.{secrets.token_urlsafe(32)}"
         self.signed_out = asyncio.Event()
         self._used_s = boot_clock_s()
         silence = Unreachable("your console does not answer", "reload the page")
-        self.pages = Proxy(aiohttp.UnixConnector(socket, limit=0), "http://worker", silence=silence, used=self._use)
-        self.apps = Proxy(
-            aiohttp.UnixConnector(socket, limit=0, force_close=True), "http://worker", silence=silence, used=self._use
-        )
+        proxy = functools.partial(Proxy, base="http://worker", silence=silence, used=self._use, backlog=backlog)
+        self.pages = proxy(aiohttp.UnixConnector(socket, limit=0), party=f"pages of {member}")
+        self.apps = proxy(aiohttp.UnixConnector(socket, limit=0, force_close=True), party=f"apps of {member}")
 
     def _use(self) -> None:
         self._used_s = boot_clock_s()
@@ -61,6 +62,7 @@ class SignIns:
         self._xosd = xosd
         self._tasks = Tasks()
         self._providers = Snapshots()
+        self._backlog = Backlog[asyncio.Event]()
 
     def of(self, request: web.Request) -> SignIn | None:
         """Return the sign-in whose cookie a request has."""
@@ -100,7 +102,7 @@ class SignIns:
             on_failure.pop_all()
         if earlier := self.of(request):
             earlier.signed_out.set()
-        sign_in = self.by_tag[told["tag"]] = SignIn(told["tag"], told["socket"])
+        sign_in = self.by_tag[told["tag"]] = SignIn(told["tag"], told["socket"], self._backlog, f"{user}@{vo}")
         self._tasks.start(self._keep(sign_in, call), "sign-in")
         return sign_in
 
