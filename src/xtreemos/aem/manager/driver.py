@@ -81,6 +81,9 @@ BOUNDS_TRIES = 10
 """A server that lags behind tells an earlier end of the submissions. Only when it is told so often are those beyond it gone, and their jobs lost."""
 EVENTS_MAX = 2000
 """Events of one turn; more wait for the next."""
+QUESTIONS_MAX = EVENTS_MAX // 2
+QUESTIONS_BYTES_MAX = 4 << 20
+"""Read for one turn. Further questions stay in the fabric's queue, which is bounded and serves the members in turn."""
 ROWS_PER_BATCH = 400
 BATCH_BYTES_MAX = 400_000
 """Of its rows. A message also has room for the names of all jobs that are forgotten at once."""
@@ -119,6 +122,7 @@ class _Leader:
         self._seq = 0
         self._usage: Usage | None = None
         self._inbox: list[Event] = []
+        self._turn_begun = asyncio.Event()
         self._wake = asyncio.Event()
         self._guest_records: dict[int, bytes] = {}
         self._logged: set[int] = set()
@@ -175,7 +179,7 @@ class _Leader:
             tasks.create_task(self._read_submissions(self.machine.seq + 1))
             tasks.create_task(self._hear(subjects.BEATS_FILTER, self._reported))
             tasks.create_task(self._hear(subjects.PERSONAL_BEATS_FILTER, self._reported))
-            tasks.create_task(self._hear(subjects.QUESTIONS_FILTER, lambda incoming: self._routed(incoming, tasks)))
+            tasks.create_task(self._hear_questions(tasks))
             tasks.create_task(self._hear(subjects.MOVING_FILTER, self._announced))
             tasks.create_task(self._name_nodes(self.machine))
             tasks.create_task(self._cleaner.run())
@@ -374,6 +378,25 @@ class _Leader:
         finally:
             await listening.close()
 
+    async def _hear_questions(self, tasks: asyncio.TaskGroup) -> None:
+        """Unlike reports, questions may wait: no node counts as lost for that."""
+        listening = await self._port.listen(subjects.QUESTIONS_FILTER)
+        count = size_bytes = 0
+        try:
+            while True:
+                incoming = await listening.next()
+                if (event := self._routed(incoming, tasks)) is not None:
+                    self._push(event)
+                if self._turn_begun.is_set():
+                    self._turn_begun.clear()
+                    count = size_bytes = 0
+                count, size_bytes = count + 1, size_bytes + len(incoming.data)
+                if count >= QUESTIONS_MAX or size_bytes >= QUESTIONS_BYTES_MAX:
+                    self._wake.set()
+                    await self._turn_begun.wait()
+        finally:
+            await listening.close()
+
     async def _name_nodes(self, machine: Machine) -> None:
         """Answer from the table of nodes. That changes no job, so it need not wait for a turn and for the log."""
         listening = await self._port.listen(subjects.DIRECTORY)
@@ -440,6 +463,7 @@ class _Leader:
 
     async def _turn(self, machine: Machine, tasks: asyncio.TaskGroup) -> None:
         events, self._inbox = self._inbox[:EVENTS_MAX], self._inbox[EVENTS_MAX:]
+        self._turn_begun.set()
         rows: dict[str, Row] = {}
         forget: list[str] = []
         send: list[Effect] = []
