@@ -38,6 +38,11 @@ async def job(request):
             await line.send_bytes(message.data)
             await line.close(code=4001, message=b"why")
         return line
+    if request.path == "/echo":
+        await (line := web.WebSocketResponse(max_msg_size=0)).prepare(request)
+        async for message in line:
+            await line.send_bytes(message.data)
+        return line
     if request.path == "/endless":
         await (endless := web.StreamResponse()).prepare(request)
         with contextlib.suppress(ConnectionError):
@@ -177,6 +182,15 @@ async def test_bodies_and_websockets_pass_unchanged_and_half_an_answer_is_an_err
             assert (await line.receive())[1:] == (4001, "why")
         with pytest.raises(aiohttp.ClientError):
             (await at.send(APP, "/half")).raise_for_status()
+
+
+@in_a_loop
+async def test_a_websocket_message_larger_than_all_buffers_passes_both_ways(tmp_path):
+    """The tunnel uses aiohttp's inner flow control, which differs between its versions."""
+    body = bytes(range(256)) * (80 << 10)
+    async with console(tmp_path) as at, at.client.ws_connect("/echo", headers=at.headers[APP], max_msg_size=0) as line:
+        await line.send_bytes(body)
+        assert await line.receive_bytes() == body
 
 
 async def asking(at, origin, path, **more):
