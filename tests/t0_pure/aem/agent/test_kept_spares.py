@@ -1,4 +1,4 @@
-"""A job with --keep loses its node, and the only spare node cannot restore its checkpoint."""
+"""A job with --keep or --retry loses its node, and the only spare node refuses it."""
 
 import asyncio
 import math
@@ -121,7 +121,8 @@ def test_the_parts_wait_for_their_node(monkeypatch, attempt, grid, ends_s, code,
         (NodeDied("the start may have reached a node"), 600, 15, True),
     ],
 )
-def test_a_foreground_job_on_one_node_waits_for_that_node(refusal, back_s, ends_s, has_failed):
+@pytest.mark.parametrize("keep_s", [9, None])
+def test_a_foreground_job_on_one_node_waits_for_that_node(refusal, back_s, ends_s, has_failed, keep_s):
     async def scene():
         world, attempts = Grid(0, back_s), []
 
@@ -135,7 +136,7 @@ def test_a_foreground_job_on_one_node_waits_for_that_node(refusal, back_s, ends_
             )
 
         spec, silence = (
-            JobSpec(job=JOB, vo="demo", user="alice", argv=["true"], retry=9, keep_s=9),
+            JobSpec(job=JOB, vo="demo", user="alice", argv=["true"], retry=9, keep_s=keep_s),
             AsyncMock(side_effect=NoConnection("no")),
         )
         placement = Placement("n6", Mock(receive=silence), 1)
@@ -143,3 +144,12 @@ def test_a_foreground_job_on_one_node_waits_for_that_node(refusal, back_s, ends_
         return bool(await end_of(run)), world.age_s()
 
     assert run_virtual(scene()) == (has_failed, pytest.approx(ends_s, abs=10))
+
+
+@pytest.mark.parametrize("retry", [0, 1])
+def test_only_a_part_that_can_start_again_awaits_its_node(retry):
+    async def scene():
+        spec = JobSpec(job=JOB, vo="demo", user="alice", argv=["true"], retry=retry, part=Part(JOB, 0, 2))
+        return Away(Grid(0, 0)).awaited_until_s(spec) - now_s()
+
+    assert run_virtual(scene()) == (pytest.approx(3600) if retry else -NEVER)

@@ -142,8 +142,8 @@ class Away:
             await asyncio.sleep(min(max(AGAIN_S, (clock_s() - began_s) / 30), AGAIN_S_MAX))
 
     def awaited_until_s(self, spec: JobSpec) -> float:
-        """Return until when a job waits for a node that is lost now, if no other node takes it. Only a job with `--keep` does."""
-        if (spec.part or spec).keep_s is None:
+        """Return until when a job waits for a node that is lost now, if no other node takes its next attempt."""
+        if not spec.retry:
             return -math.inf
         return asyncio.get_running_loop().time() + self.policy.lost_after_s(spec)
 

@@ -652,7 +652,7 @@ class RemoteRun:
         return True
 
     async def _place_after_loss(self, spec: JobSpec, attempt: int, lost: str) -> Placement:
-        """Start the next attempt. If no node takes a job with `--keep`, try once more when the lost node is back."""
+        """Start the next attempt. If no node takes it, try once more when the lost node is back."""
         losses, until_s = self._losses, self.awaited_until_s
         try:
             return await self._place_from(spec, attempt, frozenset({lost}))
