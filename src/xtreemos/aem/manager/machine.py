@@ -106,7 +106,7 @@ from xtreemos.aem.scheduling.model import ANY_JOB, NOTHING, Request
 from xtreemos.aem.scheduling.queue import FairQueue, Waiting
 from xtreemos.aem.scheduling.tenants import Wanted
 from xtreemos.aem.scheduling.wire import is_one_job
-from xtreemos.aem.status import JobStatus
+from xtreemos.aem.status import NOT_RESTORED, JobStatus
 from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.dayclock import median
@@ -723,6 +723,7 @@ class Machine:
         elif decision is Decision.NO_RETRY:
             self._end(job, Outcome.LOST, reason)
         else:
+            job.awaits_until_s = self._now_s + self._silence.longest_s(job)
             self._requeue(job, losses=row.losses + 1, reason=reason, before=_with(row, reason))
 
     def _is_over(self, row: Row) -> bool:
@@ -1206,7 +1207,7 @@ class Machine:
             self._lose(job, reason)
         elif row.cancelled:
             self._end(job, Outcome.KILLED, "killed before it started")
-        elif end.how == "refused":
+        elif end.how == "refused" and (reason.startswith(NOT_RESTORED) or self._now_s >= job.awaits_until_s):
             self._end(job, Outcome.REJECTED, reason, {"code": end.code, "signal": None, "reason": reason} if end.code else None)
         else:
             self._requeue(job, reason=reason)

@@ -46,9 +46,13 @@ class Silence:
                 self._excused_s[node.name] = now_s
                 self._deaf_s = self._deaf_s if fresh_count else now_s
 
+    def longest_s(self, job: Job) -> float:
+        """Return the `--lost-after` that applies to a job."""
+        return job.lost_after_s or self._lost_after_s()
+
     def timeout_s(self, job: Job, node: NodeView, now_s: float) -> float:
         """Return how long after its node's last report an attempt is given up."""
-        row, longest_s = job.row, job.lost_after_s or self._lost_after_s()
+        row, longest_s = job.row, self.longest_s(job)
         if row.retry and (row.cancelled or not node.freezes or self._is_removed(node.name)):
             return SAFE_S  # this attempt will never continue
         if job.lost_after_s or not job.may_repeat:

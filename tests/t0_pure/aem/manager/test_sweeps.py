@@ -20,7 +20,7 @@ from xtreemos.aem.manager.client import JobsClient, OldManager
 from xtreemos.aem.manager.events import AnswerUser, Submitted
 from xtreemos.aem.manager.model import Cause, Ended, Outcome, QueryReply, State
 from xtreemos.aem.options import parse
-from xtreemos.aem.status import EarlierAttempt, JobStatus
+from xtreemos.aem.status import NOT_RESTORED, EarlierAttempt, JobStatus
 from xtreemos.errors import RemoteError, UsageError
 
 
@@ -514,6 +514,19 @@ def test_a_job_whose_parts_are_refused_has_the_exit_code_of_the_refusal(said, co
     assert (vo.status(job).shell_code, verdict.line(vo.status(job), "it")) == (code, "it failed: no (it never started)")
     retried = msgspec.structs.replace(vo.status(job), before=(EarlierAttempt("n1", "it was lost"),))
     assert verdict.judge(retried) == ("no", "it could not start again")
+
+
+@pytest.mark.parametrize(
+    ("after_s", "reason", "state"), [(0, "no", "queued"), (40, "no", "ended"), (0, f"{NOT_RESTORED}: it is damaged", "ended")]
+)
+def test_a_retry_whose_parts_are_refused_waits_for_the_lost_node(after_s, reason, state):
+    vo = Sweeps()
+    job = parallel(vo, retry=1, lost_after_s=30)
+    vo.ask("parts", job=job, attempt=1, how="lost", reason="node n2 died")
+    for _ in range(after_s + 1):
+        vo.later(1)
+    vo.ask("parts", job=job, attempt=2, how="refused", reason=reason)
+    assert (vo.status(job).state, vo.rows[job].losses) == (state, 1)
 
 
 def test_a_lost_part_is_retried_and_is_the_fault_of_its_node():
