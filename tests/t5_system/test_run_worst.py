@@ -203,7 +203,7 @@ def single_copies(grid):
         until(lambda: '"single/' in grid.out(f"{write}; xos fs lost n2 --json"), "some files are on n2 alone", 120)
         yield
     finally:
-        grid.out("rm -f /xos/demo/single/*; xos fs rmvol single --yes")
+        grid.out("xos fs rmvol single --force --yes")  # the new mount of n2 may not have a session yet
 
 
 @pytest.mark.story
