@@ -345,34 +345,6 @@ def test_a_node_that_is_unreachable_keeps_its_locks_unless_the_move_is_forced(gr
             file.close()
 
 
-AFTER_A_REBOOT = f"""#!{sys.executable}
-import runpy, sys
-from xtreemos.foundation import reaping
-reaping.machine_life = lambda: "another boot"
-del sys.argv[:2]
-runpy.run_module(sys.argv[0], run_name="__main__")
-"""
-
-
-def test_a_node_that_has_lost_power_and_is_up_again_is_in_no_moves_way(grid, name, tmp_path):
-    mount = grid.add_mount("--node", "n1")  # the name by which the server knows all local mounts
-    with contextlib.suppress(OSError), (mount.path / name / "f").open("wb") as file:  # the close fails without the mount
-        fcntl.flock(file, fcntl.LOCK_EX)
-        mount.kill()
-    mount.control.with_suffix(".sessions").unlink()  # the next mount knows nothing of this one
-    (python := tmp_path / "python").write_text(AFTER_A_REBOOT)
-    python.chmod(0o755)
-    mount.python = str(python)
-    mount.start()
-
-    def absent():
-        return grid.ask("", "mrc.canmove", lambda _who: pm.CanMove(name, "a"))[0]
-
-    wait_for(absent, "the session to expire", WAIT_S)
-    grid.move(name, "a")
-    assert grid.record(name).move.absent == ("n1",)
-
-
 def test_a_volume_is_not_removed_as_empty_while_an_unreachable_node_may_have_files_in_it(grid, name):
     for _turn in range(20):  # the mount gets the right to create names asynchronously
         (grid.paths[0] / name / "first").touch()
@@ -388,6 +360,50 @@ def test_a_volume_is_not_removed_as_empty_while_an_unreachable_node_may_have_fil
         grid.mounts[0].resume()
     assert refusal.value.code == "ENOTEMPTY"
     wait_for(lambda: os.listdir(grid.paths[1] / name) == ["unsent"], "the file to arrive")
+
+
+# All mounts count as one node here, so the tests with frozen mounts come before those with a reboot.
+AFTER_A_REBOOT = f"""#!{sys.executable}
+import runpy, sys
+from xtreemos.foundation import reaping
+reaping.machine_life = lambda: "another boot"
+del sys.argv[:2]
+runpy.run_module(sys.argv[0], run_name="__main__")
+"""
+
+
+def start_after_reboot(mount, tmp_path):
+    mount.control.with_suffix(".sessions").unlink()  # the next mount knows nothing of this one
+    (python := tmp_path / "python").write_text(AFTER_A_REBOOT)
+    python.chmod(0o755)
+    mount.python = str(python)
+    mount.start()
+
+
+def test_an_empty_volume_is_removed_although_a_node_has_lost_power_in_it(grid, name, tmp_path):
+    mount = grid.add_mount("--node", "n1")
+    assert os.listdir(mount.path / name) == []
+    mount.kill()
+    start_after_reboot(mount, tmp_path)
+    (mount.path / name / "f").touch()  # waits until the old session has lost the directory
+    (mount.path / name / "f").unlink()
+    grid.ask("", "mrc.rmvol", lambda who: p.RemoveVolume(who, name, False))
+    wait_for(lambda: name not in os.listdir(mount.path), "the volume to go")
+
+
+def test_a_node_that_has_lost_power_and_is_up_again_is_in_no_moves_way(grid, name, tmp_path):
+    mount = grid.add_mount("--node", "n1")  # the name by which the server knows all local mounts
+    with contextlib.suppress(OSError), (mount.path / name / "f").open("wb") as file:  # the close fails without the mount
+        fcntl.flock(file, fcntl.LOCK_EX)
+        mount.kill()
+    start_after_reboot(mount, tmp_path)
+
+    def absent():
+        return grid.ask("", "mrc.canmove", lambda _who: pm.CanMove(name, "a"))[0]
+
+    wait_for(absent, "the session to expire", WAIT_S)
+    grid.move(name, "a")
+    assert grid.record(name).move.absent == ("n1",)
 
 
 def test_only_the_owner_moves_a_volume_and_a_head_neither_begins_a_move_nor_takes_rows_without_one(grid, name):

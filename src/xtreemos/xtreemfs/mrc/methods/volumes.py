@@ -31,6 +31,7 @@ from xtreemos.xtreemfs.mrc.machine.model import HOME_PREFIX, VOLUME_ID_MAX, VOLU
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.methods.directory import Telling, not_removed, told_or
 from xtreemos.xtreemfs.mrc.methods.events import Events, base_of
+from xtreemos.xtreemfs.mrc.moving.machine import without_dead
 from xtreemos.xtreemfs.neighbours import Neighbours
 from xtreemos.xtreemfs.protocol_ahead import SetAhead
 
@@ -255,7 +256,9 @@ class Admin:
             await self.telling.change(row.record.id)
         if not m.force:  # a client may have created files that it has not reported yet
             await self._core.withdraw_all(row.record.id, folders_only=True)
-            if any(row.record.id in volumes for volumes in self._core.moving.unreported.values()):
+            sessions = self._core.state.sessions()
+            dead = {one.client for one in sessions} - {one.client for one in without_dead(sessions)}
+            if any(row.record.id in volumes for client, volumes in self._core.moving.unreported.items() if client not in dead):
                 raise FsError(errno.ENOTEMPTY, "an unreachable node may have created files in it")
         await self.remove(row, force=m.force)
 
