@@ -85,6 +85,12 @@ def can(release: Release | None, feature: Feature) -> bool:
     return release is not None and release >= feature.since
 
 
+def admits(oldest: str, release: Release | None) -> bool:
+    """Tell whether a VO with this setting `oldest_release` admits a release. An unknown release passes only without a setting."""
+    least = parse(oldest)
+    return not oldest or (least is not None and release is not None and release >= least)
+
+
 def query_for(feature: Feature) -> str:
     """Return the query for the nodes that have a feature of release 0.4 or later. Earlier nodes report no number."""
     return f"{FACT}>={feature.since}"

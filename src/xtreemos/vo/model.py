@@ -258,12 +258,14 @@ class JobSettings(Record, frozen=True, kw_only=True):
     `keep_s`: a job with `--keep` and no time is saved so often; None: its node chooses.
     `preempt_s`: a job that has waited so long may preempt others; None: never. Earlier core nodes drop it, which is the safe value.
     `catalogue`: which programs of a grid shell go into the grid, see `aem.shell.catalogue`.
+    `oldest_release`: see `releases.admits`; "": all are admitted. It can be set only when no core node would drop it.
     """
 
     lost_after_s: float | None = None
     keep_s: float | None = None
     catalogue: str = ""
     preempt_s: float | None = None
+    oldest_release: str = ""
 
 
 class Shares(Record, frozen=True, kw_only=True):

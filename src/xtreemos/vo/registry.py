@@ -266,6 +266,11 @@ class Registry:
         held = await self.isolation.get("vo")
         return held is not None and held.record.isolated
 
+    async def oldest_release(self) -> str:
+        """Return the oldest release that the VO admits; "" if it admits all."""
+        held = await self.settings.get("vo")
+        return held.record.oldest_release if held else ""
+
     async def volume(self, name: str) -> VolumePlace | None:
         """Return the volume of this name, None if there is none."""
         entry = await self._pub.get(f"volume.{name}")

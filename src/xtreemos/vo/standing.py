@@ -37,12 +37,14 @@ def answer_of(
     is_closing: bool,
     spent: str,
     lost_after_s: float | None,
+    oldest_release: str,
     limits: DefaultLimits,
 ) -> dict[str, Any]:
     """Return the answer to `standing_on`, for the CDA and for the heads of sites."""
     answer: dict[str, Any] = {"where": own.where if own else ""} | ({"image": images.default} if images else {})
     answer |= {"clusters": list(clusters.names)} if clusters else {}
     answer |= {"lost_after_s": lost_after_s} if lost_after_s else {}
+    answer |= {"oldest_release": oldest_release} if oldest_release else {}
     answer |= {"defaults": limits.stated()} if limits.stated() else {}
     return answer | ({"closing": True} if is_closing else {}) | ({"spent": spent} if spent else {})
 
@@ -76,8 +78,8 @@ def table(desk: Desk) -> dict[str, Method]:
         """Answer `{where}`, the caller's own standing `--on`; empty if there is none. Jobs may ask, too.
 
         If the VO has a default image, `image` names it. `closing` is true in a closing VO, and `spent` describes a spent budget of the
-        caller. `clusters` names the VO's clusters, and `lost_after_s` is the VO's setting. `defaults` has the caller's default
-        limits. Every submission needs all of these.
+        caller. `clusters` names the VO's clusters, and `lost_after_s` and `oldest_release` are the VO's settings.
+        `defaults` has the caller's default limits. Every submission needs all of these.
         """
         held, images, closing, (spent, limits), clusters, settings = await asyncio.gather(
             shelf.get(caller.name),
@@ -95,6 +97,7 @@ def table(desk: Desk) -> dict[str, Method]:
             spent=spent,
             limits=limits,
             lost_after_s=settings.record.lost_after_s if settings else None,
+            oldest_release=settings.record.oldest_release if settings else "",
         )
 
     async def set_standing_on(caller: Caller, params: StandingParams) -> dict[str, Any]:

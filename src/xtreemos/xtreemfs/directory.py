@@ -50,6 +50,8 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     storage: StorageSettings = StorageSettings()
     isolated: bool = False
     """While the VO is isolated, no agreement with another VO is in force."""
+    oldest_release: str = ""
+    """See `releases.admits`."""
     temporary: Mapping[str, TemporaryVo] = {}
     closed_at: float = 0.0
     """Since when the VO is closing, and its files are read-only; 0 while it is open."""

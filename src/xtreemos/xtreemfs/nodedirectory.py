@@ -26,7 +26,7 @@ from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.frames import Kind
-from xtreemos.vo.model import Accepted, Closing, HomeSite, Isolation, PublicUser, Rules, StorageSettings, TemporaryVo
+from xtreemos.vo.model import Accepted, Closing, HomeSite, Isolation, JobSettings, PublicUser, Rules, StorageSettings, TemporaryVo
 from xtreemos.vo.sites import Site
 from xtreemos.xtreemfs import heartbeat, moves
 from xtreemos.xtreemfs.directory import CLOCK_KEY, AnyRecord, Directory, FolderDirectory, State, key_of, with_record
@@ -313,6 +313,9 @@ def applied(state: State, key: str, value: Any) -> State:
             )
         if kind == "isolation":
             return msgspec.structs.replace(state, isolated=value is not None and Isolation.from_bytes(value).isolated)
+        if kind == "settings":
+            oldest = JobSettings.from_bytes(value).oldest_release if value is not None else ""
+            return msgspec.structs.replace(state, oldest_release=oldest)
         if kind == "temporary":
             others = {other: one for other, one in state.temporary.items() if other != name}
             return msgspec.structs.replace(

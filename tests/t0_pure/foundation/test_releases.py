@@ -5,7 +5,7 @@ import pytest
 from kits import released, surface
 from xtreemos.aem.agent.commands.listings import folded_table, node_json
 from xtreemos.aem.discovery.nodes import Candidate
-from xtreemos.foundation.releases import CURRENT, Feature, Release, can, parse
+from xtreemos.foundation.releases import CURRENT, Feature, Release, admits, can, parse
 
 OF_0_3 = {"users": [], "trees": True, "file_scopes": True}
 MALFORMED = ["", "0.4\n", "\x1b[2J0.4", "<b>", "\u0660.\u0664", "9" * 5000 + ".1", "-1.0", 0.4, None, ["0.4"], {}]
@@ -71,3 +71,9 @@ def test_every_finished_release_is_kept_and_this_one_has_a_higher_number():
     for suffix in (".tar.xz", ".surface"):
         assert {path.name for path in released.KEPT.glob(f"*{suffix}")} == {f"{release}{suffix}" for release in released.ALL}
     assert max(released.ALL) < CURRENT
+
+
+def test_a_vo_admits_every_release_until_it_names_the_oldest():
+    releases = [None, Release(0, 3), Release(0, 4), Release(0, 10)]
+    assert [admits("", one) for one in releases] == [True, True, True, True]
+    assert [admits("0.4", one) for one in releases] == [False, False, True, True]

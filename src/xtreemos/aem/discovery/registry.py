@@ -173,6 +173,8 @@ class RegistryView:
         """The names of the VO's clusters, which came with the last standing `--on`."""
         self.lost_after_s: float | None = None
         """Likewise the VO's `--lost-after`, if it has one."""
+        self.oldest_release = ""
+        """Likewise the oldest release that the VO admits; see `releases.admits`."""
         self._is_closing, self._spent_budget = False, ""
         self._defaults = DefaultLimits()
         self._has_rules = Cached(self._fetch_has_rules, clock_s)
@@ -402,6 +404,7 @@ class RegistryView:
         self._is_closing, self._spent_budget = bool(answer.get("closing")), str(answer.get("spent", ""))
         self.clusters = frozenset(answer.get("clusters", ()))
         self.lost_after_s = answer.get("lost_after_s")
+        self.oldest_release = str(answer.get("oldest_release", ""))
         self._defaults = msgspec.convert(answer.get("defaults", {}), DefaultLimits)
         return str(answer["where"])
 

@@ -36,6 +36,7 @@ LISTED_S: Final = 10.0
 """A watcher without a scope learns of the changes of far servers so often."""
 KINDS: Final = (
     "user", "revoked", "accepted", "rules", "storage", "isolation", "temporary", "closing", "mrc", "osd", "volume", "site", "home", "retired",
+    "settings",
 )  # fmt: skip
 WAITING_MAX: Final = 4096  # changes not yet taken by a watcher; one that lags so far behind is ended, and starts afresh
 _OSDS: Final = "osds"

@@ -30,6 +30,7 @@ def _standing_on(runtime: VoRuntime, user: str) -> dict[str, Any]:
         images=_images(runtime),
         clusters=_record(runtime, "clusters.vo", ClusterNames),
         lost_after_s=runtime.settings().lost_after_s,
+        oldest_release=runtime.settings().oldest_release,
         limits=runtime.defaults_of(user),
         is_closing=runtime.closing is not None,
         spent=next((budgets.in_words(one, user) for one in held if budgets.level_of(one, now) >= budgets.SPENT), ""),
