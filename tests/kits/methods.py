@@ -312,6 +312,7 @@ CDA = (
     Row("cda.revoke_robot_token", "A X A A F + F A A", then=BAD),
     Row("cda.accept",           "+ X + + F + F + +", then=BAD),
     Row("cda.join_node",        "+ X + + F + F + +", then=BAD),
+    Row("cda.state_release",    "A X A A F A F + +", then=BAD),
     Row("cda.readmit_node",     "+ X + + F + F + +", then=BAD),
     Row("cda.personal_join",    "+ X + + F + F + +", then=BAD),
     Row("cda.personal_renew",   "+ X + + F + F + +", then=BAD),

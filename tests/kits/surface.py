@@ -106,6 +106,7 @@ xos vo catalogue --json
 xos vo image --json
 xos vo keep 7d --json
 xos vo preempt --json
+xos vo oldest-release --json
 xos vo lost-after 10m --json
 xos vo share --json
 xos vo temporary --json

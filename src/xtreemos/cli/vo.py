@@ -408,6 +408,27 @@ def preempt(
     context.guarded(work)
 
 
+@app.command("oldest-release")
+def oldest_release(
+    release: Annotated[str | None, typer.Argument(metavar="RELEASE", help="Such as 0.4, or `any`. Administrators of the VO set it.")] = None,
+    force: Annotated[bool, typer.Option("--force", help="Set it although some nodes are older. They get no further jobs.")] = False,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Show or set the oldest release that the VO admits on its nodes. Setting it switches off the weaker paths for earlier releases."""
+    from xtreemos.vo.member_calls import ask_new
+
+    def work() -> None:
+        if release == "" or (force and release is None):
+            raise UsageError("the release is missing", "give a number such as 0.4, or `any`")
+        wanted = {"oldest_release": "" if release == "any" else release} | ({"force": True} if force else {})
+        answer = _cda("settings", {}, vo) if release is None else context.run(ask_new(vo_members.asker(vo), "set_settings", wanted))
+        oldest = answer.get("oldest_release") or None
+        _print({"oldest_release": oldest}, as_json, f"the VO admits nodes of {f'release {oldest} or later' if oldest else 'any release'}")
+
+    context.guarded(work)
+
+
 @app.command("standing-on")
 def standing_on(
     where: Annotated[str | None, typer.Argument(metavar="[EXPR]", help="Such as 'site==s1 or label==audited'; without it the present one is shown.")] = None,

@@ -56,6 +56,7 @@ class Feature(enum.Enum):
     LAYERS = Release(0, 4), "reads incremental checkpoints"
     LEADING_PARTS = Release(0, 4), "saves and restores a parallel job whose part 0 has finished"
     MAIL = Release(0, 4), "hands the mail of --notify me to a core node"
+    OLDEST_RELEASE = Release(0, 4), "states its release to the core nodes, and obeys the oldest release that a VO admits"
     PATIENT_PARTS = Release(0, 4), "keeps parts, children and jobs with retries while their agent is unreachable"
     PREEMPTION = Release(0, 4), "restores a preempted job, and never starts it anew"
     PROVIDER_OPTIONS = Release(0, 4), "knows the options for identity providers that differ from the usual behaviour"
@@ -89,6 +90,11 @@ def admits(oldest: str, release: Release | None) -> bool:
     """Tell whether a VO with this setting `oldest_release` admits a release. An unknown release passes only without a setting."""
     least = parse(oldest)
     return not oldest or (least is not None and release is not None and release >= least)
+
+
+def is_assured(oldest: str, feature: Feature) -> bool:
+    """Tell whether every release that a VO admits has a feature. The weaker path for those that lack it is then closed."""
+    return can(parse(oldest), feature)
 
 
 def query_for(feature: Feature) -> str:

@@ -118,6 +118,7 @@ from xtreemos.node.usage.budgets import BudgetService
 from xtreemos.node.usage.metering import Metering
 from xtreemos.node.usage.service import UsageService
 from xtreemos.node.usage.spending import Spending
+from xtreemos.node.vo import own_release
 from xtreemos.node.vo.audit_retention import expire_for_ever
 from xtreemos.node.vo.audit_service import AuditService
 from xtreemos.node.vo.dissolving import Dissolving
@@ -269,6 +270,7 @@ class Features:
             Background("metrics", lambda: metrics.serve(node, jobs, self.samples, self.health)),
             PerVo(node.spawn, "topics", lambda runtime: keeper_for(node.paths, runtime, jobs.accounts).run()),
             PerVo(node.spawn, "events", lambda runtime: serve_events(runtime.vo, jobs, self.samples)),
+            PerVo(node.spawn, "release", own_release.state_for_ever),
             # This starts to read a VO's records, so the components that watch them come before it.
             Memberships(
                 node, guests=jobs.guests, ssh=self.ssh, moved=self.moving.hear, quorum=self.quorum, revocations=self.revocations

@@ -17,6 +17,7 @@ from typing import Any, Protocol
 from xtreemos.errors import NotFound, RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
+from xtreemos.foundation import releases
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.clocks import moment
 from xtreemos.names import member_of
@@ -210,7 +211,8 @@ class CdaClient:
         public, proofs = keys.public(), keys.prove(self.trust.vo, found["sid"], found["challenge"])
         fields = {name: getattr(public, name) for name in ("ssh", "nats", "x509")}
         proved = {name: getattr(proofs, name) for name in ("ssh", "nats", "x509")}
-        return keys, {"challenge": found["challenge"], "keys": fields, "proofs": proved}
+        stated = {"release": str(releases.CURRENT)} if found.get("takes_release") else {}  # earlier core nodes refuse the field
+        return keys, {"challenge": found["challenge"], "keys": fields, "proofs": proved, **stated}
 
     def _issued(self, keys: SessionKeys, answer: Mapping[str, Any]) -> Issued:
         trust = open_document(answer["document"], root_sha256=self.trust.root_sha256, vo=self.trust.vo)

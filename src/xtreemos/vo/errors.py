@@ -51,6 +51,12 @@ class NotAllowed(PermissionRefused):
     code = "not-allowed"
 
 
+class ReleaseTooOld(PermissionRefused):
+    """The VO admits only later releases of XtreemOS than the machine runs. Upgrade the machine."""
+
+    code = "release-too-old"
+
+
 class BadToken(PermissionRefused):
     """A one-time token is unknown, used, expired or for something else; on purpose it does not say which."""
 

@@ -10,7 +10,7 @@ import contextlib
 import functools
 import ipaddress
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -19,7 +19,7 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.foundation.attested import Attested, checked
 from xtreemos.names import check_node
-from xtreemos.vo import former, personal_grants, pop, sites
+from xtreemos.vo import former, oldest_release, personal_grants, pop, sites
 from xtreemos.vo.credentials import check_proofs
 from xtreemos.vo.desk import Desk, Method, add_node_issue, kinds
 from xtreemos.vo.errors import AlreadyThere, BadCredential, BadToken, NoSuchMember, NotAllowed, Replayed, Revoked
@@ -43,6 +43,7 @@ from xtreemos.vo.sessions import NoParams, RenewParams
 from xtreemos.vo.tokens import holds, make_token, open_consent, secret_hash
 
 NodeExtra = Callable[[str, Mapping[str, Any]], Awaitable[Mapping[str, Any]]]
+StatedRelease = Annotated[str, msgspec.Meta(pattern=r"\A([0-9]{1,3}\.[0-9]{1,3})?\Z")]
 CONSENT_S_MAX: Final = 3600
 ADDRESSES_MAX: Final = 8
 _BAD_TOKEN = "this token is not valid (any more)"  # noqa: S105  # a message, not a secret
@@ -68,6 +69,7 @@ class JoinParams(msgspec.Struct, forbid_unknown_fields=True):
     proofs: Proofs
     consent: bytes
     extra: dict[str, Any] = {}
+    release: StatedRelease = ""
 
 
 class ReadmitParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -78,6 +80,13 @@ class ReadmitParams(msgspec.Struct, forbid_unknown_fields=True):
     keys: PublicKeys
     proofs: Proofs
     consent: bytes
+    release: StatedRelease = ""
+
+
+class ReleaseParams(msgspec.Struct, forbid_unknown_fields=True):
+    """The release that the calling node runs."""
+
+    release: StatedRelease
 
 
 class NodeParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -142,6 +151,7 @@ class Machines:
         )
         check_proofs(params.keys, params.proofs, vo=desk.vo, sid=challenge.sid, challenge=params.challenge)
         owner = check_consent(desk.vo, params, core=token.record.core, now=now)
+        await oldest_release.check_node(desk, name, params.release)
         held = await desk.registry.nodes.get(name)
         if await desk.registry.clusters.get(name):
             raise AlreadyThere(f"VO {desk.vo} has a cluster named {name}", "join under another name: --name")
@@ -178,6 +188,7 @@ class Machines:
             expires_at=issue.expires_at,
             issues=(issue,),
             attested=msgspec.structs.replace(token.record.attested or before, cluster=before.cluster),
+            release=params.release,
         )
         if held:
             await self._note_leaving(held.record)
@@ -236,6 +247,7 @@ class Machines:
                 ssh_host_key=ssh_host_key or (shown.ssh_host_key if shown else ""),
                 attested=node.attested,
                 owner_key=node.owner,
+                release=node.release,
             )
 
         while (held := await registry.nodes.get(name)) != told:
@@ -275,6 +287,7 @@ class Machines:
             raise Revoked("this node is no longer in the VO", hint="join again with a new token")
         if held.record.generation != challenge.generation:
             raise Replayed("challenge was used before", hint="try again")
+        await oldest_release.check_node(desk, caller.name, held.record.release)
         serial = desk.serial()
         issue = Issue(serial=serial, nats_key=params.keys.nats, expires_at=now + NODE_CREDENTIAL_S)
         node = msgspec.structs.replace(
@@ -304,6 +317,18 @@ class Machines:
         await self.publish(caller.name)
         return {}
 
+    async def state_release(self, caller: Caller, params: ReleaseParams) -> dict[str, Any]:
+        """Note the release of the calling node; answers `{}`."""
+
+        def decide(node: Node | None) -> Node:
+            if node is None:
+                raise Revoked("this node is no longer in the VO", hint="join again with a new token")
+            return msgspec.structs.replace(node, release=params.release)
+
+        await self.desk.registry.nodes.change(caller.name, decide)
+        await self.publish(caller.name)
+        return {}
+
     async def readmit_node(self, _caller: Caller, params: ReadmitParams) -> dict[str, Any]:
         """Give new credentials to a node that was off until its own had ended; answers as `renew_node`.
 
@@ -318,12 +343,13 @@ class Machines:
             raise Revoked("this machine is no node of the VO (any more)", hint="join again with a new token")
         if held.record.sid == challenge.sid:
             raise Replayed("challenge was used before", hint="try again")
+        await oldest_release.check_node(desk, name, params.release)
         serial, now = desk.serial(), await desk.registry.first_valid("node", name, now)
         issue = Issue(serial=serial, nats_key=params.keys.nats, expires_at=now + NODE_CREDENTIAL_S)
         node = msgspec.structs.replace(
             held.record, sid=challenge.sid, consent=params.consent, generation=0, expires_at=issue.expires_at, issues=(issue,)
         )
-        await self._enter(node, held)
+        await self._enter(msgspec.structs.replace(node, release=params.release), held)
         await self.publish(node.name, params.keys.ssh)
         credentials = desk.issuer.issue_node(node, params.keys, serial=serial, now=now)
         return {"credentials": credentials.to_bytes(), "document": desk.keys.secrets.document, "core": node.core}
@@ -471,6 +497,7 @@ def table(desk: Desk, node_extra: NodeExtra | None) -> dict[str, Method]:
         "readmit_node": Method(anybody, ReadmitParams, machines.readmit_node),
         "renew_node": Method(node, RenewParams, machines.renew_node),
         "move_node": Method(node, MoveParams, machines.move_node),
+        "state_release": Method(node, ReleaseParams, machines.state_release),
         "remove_node": Method(reader, RemoveParams, machines.remove_node, admin=True),
         "node_list": Method(reader, NodeListParams, machines.node_list, audited=False),
         "trust": Method(anybody, NoParams, machines.trust, audited=False),

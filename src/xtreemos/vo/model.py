@@ -161,6 +161,8 @@ class Node(Record, frozen=True, kw_only=True):
     issues: tuple[Issue, ...] = ()
     attested: Attested = Attested()
     """Site, owner's name and labels, as an administrator gave them."""
+    release: str = ""
+    """As the node has stated it; see `oldest_release`."""
 
 
 class Accepted(Record, frozen=True, kw_only=True):
@@ -486,6 +488,8 @@ class PublicNode(Record, frozen=True, kw_only=True):
     attested: Attested = Attested()
     owner_key: str = ""
     """`Node.owner`; empty if a core node of an earlier version wrote this record."""
+    release: str = ""
+    """See `Node.release`."""
     ends_at: int = 0
     """When a personal node ends, whose key is `personal.NAME`; 0: never."""
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from xtreemos import names
 from xtreemos.errors import TryLater, UsageError
 from xtreemos.fabric.caller import Caller
-from xtreemos.vo import isolation, personal_grants, pop
+from xtreemos.vo import isolation, oldest_release, personal_grants, pop
 from xtreemos.vo.credentials import check_proofs
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import AlreadyThere, BadToken, NoSuchMember, NotAllowed, PersonalLimit, Replayed, Revoked, TooManyAttempts
@@ -164,6 +164,7 @@ class PersonalNodes:
 
     async def join(self, _caller: Caller, params: JoinParams) -> dict[str, Any]:
         """Make a machine a personal node, until `extra.ends_at` if that is given; answers as `join_node`."""
+        await oldest_release.check_node(self._desk, names.check_node(params.node), params.release)
         facts = {"core": False, "addresses": [], "extra": {}}
         extra = dict(await self._node_extra(params.node, facts)) if self._node_extra else {}
         answer = await self._issue(params, "join", lambda grants, owner: joined(grants, params, owner, self._desk.now()))

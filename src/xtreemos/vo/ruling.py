@@ -12,7 +12,7 @@ import msgspec
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import attested
 from xtreemos.names import KEEP_S_MIN, LOST_AFTER_S, SHARES, check_user
-from xtreemos.vo import isolation, policy_text, rule_versions
+from xtreemos.vo import isolation, oldest_release, policy_text, rule_versions
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NoSuchMember, NotAllowed
 from xtreemos.vo.model import JobSettings, Shares, StorageSettings
@@ -30,12 +30,14 @@ class RulesParams(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class SettingsParams(msgspec.Struct, forbid_unknown_fields=True):
-    """The settings that change, see `model.JobSettings`."""
+    """The settings that change, see `model.JobSettings`. `force`: set `oldest_release` although some nodes are older."""
 
     lost_after_s: float | msgspec.UnsetType | None = msgspec.UNSET
     keep_s: float | msgspec.UnsetType | None = msgspec.UNSET
     preempt_s: float | msgspec.UnsetType | None = msgspec.UNSET
     catalogue: Annotated[str, msgspec.Meta(max_length=64 * 1024)] | msgspec.UnsetType = msgspec.UNSET
+    oldest_release: str | msgspec.UnsetType = msgspec.UNSET
+    force: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 QuotaBytes = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
@@ -121,17 +123,20 @@ def table(desk: Desk) -> dict[str, Method]:
         held = await desk.registry.settings.get("vo")
         return msgspec.structs.asdict(held.record if held else JobSettings())
 
-    async def set_settings(caller: Caller, params: SettingsParams) -> dict[str, Any]:
+    async def set_settings(_caller: Caller, params: SettingsParams) -> dict[str, Any]:
         """Take new settings; answers as `settings`."""
-        wanted = JobSettings(**await settings(caller, NoParams()) | msgspec.to_builtins(params))
+        changes = msgspec.to_builtins(params)
+        force = changes.pop("force", False)
+        wanted = JobSettings(**changes)
         if wanted.lost_after_s is not None and not LOST_AFTER_S[0] <= wanted.lost_after_s <= LOST_AFTER_S[1]:
             raise NotAllowed("a job counts as lost after 30 seconds at least and 30 days at most")
         if wanted.keep_s is not None and not wanted.keep_s >= KEEP_S_MIN:
             raise NotAllowed("a job is saved once a second at most")
         if wanted.preempt_s is not None and not 1 <= wanted.preempt_s <= LOST_AFTER_S[1]:
             raise NotAllowed("the wait before a preemption is 1 second at least and 30 days at most")
-        await desk.registry.settings.put("vo", wanted)
-        return msgspec.structs.asdict(wanted)
+        await oldest_release.check_setting(desk, wanted.oldest_release, force=force)
+        stored = await desk.registry.settings.change("vo", lambda old: msgspec.structs.replace(old or JobSettings(), **changes))
+        return msgspec.structs.asdict(stored)
 
     async def storage(_caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer the VO's settings for files."""

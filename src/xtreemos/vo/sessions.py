@@ -91,7 +91,7 @@ class Sessions:
         self.desk = desk
 
     async def challenge(self, caller: Caller, params: ChallengeParams) -> dict[str, Any]:
-        """Answer `{challenge, sid, vo, expires_at}` for one later call of `purpose`."""
+        """Answer `{challenge, sid, vo, expires_at, takes_release?}` for one later call of `purpose`."""
         subject, sid, generation = await self._challenge_facts(caller, params)
         now = self.desk.now()
         challenge = pop.Challenge(
@@ -104,7 +104,8 @@ class Sessions:
             nonce=self.desk.rng(16),
         )
         text = challenge.seal(self.desk.keys.secrets.challenge_key)
-        return {"challenge": text, "sid": sid, "vo": self.desk.vo, "expires_at": challenge.expires_at}
+        answer = {"challenge": text, "sid": sid, "vo": self.desk.vo, "expires_at": challenge.expires_at}
+        return answer | ({"takes_release": True} if params.purpose in ("join", "readmit") else {})
 
     async def _challenge_facts(self, caller: Caller, params: ChallengeParams) -> tuple[str, str, int]:
         """Subject, session id and generation that a challenge is bound to."""

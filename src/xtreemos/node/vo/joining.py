@@ -18,6 +18,7 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import ApiError
 from xtreemos.fabric.natsserver import DISK_BYTES_MAX
 from xtreemos.fabric.sysaccount import SystemAccount
+from xtreemos.foundation import releases
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import member_of
@@ -122,6 +123,7 @@ async def join_self(cda: Cda, trust: Trust, paths: NodePaths, config: NodeConfig
             "proofs": {name: getattr(proofs, name) for name in ("ssh", "nats", "x509")},
             "consent": sign_consent(consent, owner_key(paths)),
             "extra": {},
+            "release": str(releases.CURRENT),
         },
     )
     return Issued(keys, Credentials.from_bytes(answer["credentials"]), trust)

@@ -1,0 +1,57 @@
+"""The oldest release that a VO admits: which nodes stand in its way, and how older ones are refused.
+
+Every node from release 0.4 on states its release to the CDA, and earlier nodes state none. The statement gives no right. A node
+that claims a later release than it runs is treated like one of that release, without the weaker paths for earlier ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from xtreemos.errors import UsageError
+from xtreemos.foundation import releases
+from xtreemos.foundation.namelists import first_names
+from xtreemos.vo.desk import Desk
+from xtreemos.vo.errors import NotAllowed, ReleaseTooOld
+from xtreemos.vo.model import PublicNode
+
+FIRST: Final = releases.Feature.OLDEST_RELEASE.since
+NAMED_MAX: Final = 20
+
+
+def older_than(oldest: str, nodes: Iterable[PublicNode]) -> list[PublicNode]:
+    """Return the nodes that a VO with this setting does not admit. Pure."""
+    return [node for node in nodes if not releases.admits(oldest, releases.parse(node.release))]
+
+
+def suggested(oldest: str, nodes: Collection[PublicNode]) -> str:
+    """Return this software's release if all nodes run it and the VO still admits earlier ones, else "". Pure."""
+    own, least = str(releases.CURRENT), releases.parse(oldest)
+    return own if nodes and (least is None or least < releases.CURRENT) and not older_than(own, nodes) else ""
+
+
+async def check_setting(desk: Desk, oldest: str, *, force: bool) -> None:
+    """Raise UsageError or NotAllowed unless the VO can take this setting. Core nodes and heads enforce it, so `force` skips none of them."""
+    if not oldest:
+        return
+    wanted = releases.parse(oldest)
+    if wanted is None or str(wanted) != oldest or not FIRST <= wanted <= releases.CURRENT:
+        why = f"the oldest release must be at least {FIRST}, and no later than {releases.CURRENT}, which this core node runs"
+        raise UsageError(why, f"for example: xos vo oldest-release {releases.CURRENT}")
+    older = older_than(oldest, await desk.registry.public_nodes.all())
+    heads = {head for site in await desk.registry.sites.all() for head in site.heads}
+    if servers := [node.name for node in older if node.core or node.name in heads]:
+        why = f"these core nodes or heads have not reported release {oldest}: {first_names(servers, NAMED_MAX)}"
+        raise NotAllowed(why, "upgrade and start them, or remove them from the VO")
+    if older and not force:
+        why = f"these nodes have not reported release {oldest}: {first_names([node.name for node in older], NAMED_MAX)}"
+        raise NotAllowed(why, "upgrade and start them, or add --force to give them no further jobs")
+
+
+async def check_node(desk: Desk, node: str, release: str) -> None:
+    """Raise ReleaseTooOld unless the VO admits a node that states this release."""
+    oldest = await desk.registry.oldest_release()
+    if not releases.admits(oldest, releases.parse(release)):
+        why = f"VO {desk.vo} admits only release {oldest} or later, and {node} runs {release or releases.UNNUMBERED}"
+        raise ReleaseTooOld(why, "upgrade XtreemOS on that machine")
