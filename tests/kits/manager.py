@@ -47,6 +47,7 @@ class Bench:
         self.lost_after_s = model.GONE_S
         self.shares = {}
         self.preempt_s = None
+        self.oldest_release = ""
         self.usage = None
         self.machine = self.make(1)
         self.clocks = {}
@@ -58,7 +59,7 @@ class Bench:
             now_s=self.now_s, now_at=lambda: self.now_at, is_removed=self.removed.__contains__, lost_after_s=lambda: self.lost_after_s,
             allows=lambda node, where: (node, where) not in self.excluded,
             share=lambda user: self.shares.get(user, Share(user)), usage=self.usage, is_member=lambda user: user not in self.removed,
-            erased=self.erased, peers=self.peers, preempt_s=lambda: self.preempt_s,
+            erased=self.erased, peers=self.peers, preempt_s=lambda: self.preempt_s, oldest_release=lambda: self.oldest_release,
             revocations=model.Revocations(self.revoked.__len__, lambda _record, at: at in self.revoked),
         )  # fmt: skip
 

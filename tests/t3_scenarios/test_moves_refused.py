@@ -126,6 +126,13 @@ def test_a_node_cannot_send_a_program_in_the_name_of_a_user_who_has_not_sent_it_
     assert judged == [SPEC]
 
 
+@pytest.mark.parametrize(("oldest", "first"), [("", UsageError.code), ("0.4", NO_CONSENT)])
+def test_a_trusted_node_needs_the_users_consent_too_once_old_releases_are_out(kit, oldest, first):
+    trust.set_trusted(kit.paths, ["all"])
+    runtime = SimpleNamespace(oldest_release=lambda: oldest)
+    assert moves(kit, sends("n2"), expects(USER), sends("n2"), runtime=runtime)[0] == [first, UsageError.code]
+
+
 def test_a_moved_job_has_the_limits_that_its_user_gave_it_whatever_the_sender_says(kit):
     narrow = msgspec.structs.replace(SPEC, wall_s=60.0, where="cpus>0")
     assert moves(kit, expects(USER, narrow), sends("n2", SPEC))[1] == [narrow]

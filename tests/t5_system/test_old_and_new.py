@@ -247,12 +247,28 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     assert old.out(f"xos wait {follower}; echo $?", node="n2") == "0\n"
     driver = "xos run -n --node n2 -- hostname; job=$(xos sub -n --node n2 -- hostname); xos wait; xos logs $job"
     assert old.out(f"job=$(xos sub --node n3 -- sh -c '{driver}'); xos wait $job; xos logs -f $job", node="n2") == "n2\nn2\n"
+    if not can(release, Feature.OLDEST_RELEASE):
+        _check_oldest_release(new)
     if can(release, Feature.SERVICES):
         _check_services(old, new)
         if not can(release, Feature.PACKS):
             new.out("xos down && mv /var/lib/xtreemos/node/fs/demo/osd /var/lib/xtreemos/osd.newer", user=None, node="n3")
         _upgrade(old, "n3")
         assert old.out(CONNECT_TO_N1) == "refused\n", "jobs keep their network on a node that goes back to the released version"
+
+
+def _check_oldest_release(new: Grid) -> None:
+    """n2 alone is old. The VO admits it again afterwards."""
+    command = f"xos vo oldest-release {CURRENT}"
+    until(
+        lambda: f"these nodes have not reported release {CURRENT}: n2;".encode() in new.sh(command, node="n3").stderr,
+        "n2 is named",
+        120,
+    )
+    new.out(f"{command} --force", node="n3")
+    until(lambda: b"release>=" in new.sh("xos run -n --node n2 true", node="n3").stderr, "n2 gets no foreground job")
+    new.out("xos vo oldest-release any", node="n3")
+    until(lambda: not new.sh("xos run -n --node n2 true", node="n3").returncode, "n2 gets foreground jobs again")
 
 
 def _check_isolation(old: Grid, new: Grid) -> None:

@@ -23,6 +23,8 @@ from xtreemos.foundation.tools import need_node
 if TYPE_CHECKING:
     from xtreemos.node.files.space import Gives
 
+WHOAMI_S = 2.0
+
 STORAGE_HELP = "What this machine gives to each VO's files, for example 100G; none, or auto: half of what is free. VO=SIZE: to that VO instead; VO=auto ends that."
 DISK_HELP = "A folder on a further disk for the VOs' files, beside the ones that are known; may be given again."
 DROP_DISK_HELP = "Give up an additional disk that has failed. Files with no other replica are lost. The other disks take new files again."
@@ -335,7 +337,7 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
             continue
         share = f"; share {row['share']:g}" if row.get("share", 1) != 1 else ""
         print(f"VO {row['vo']}: {_fabric(row)}{'; manages its jobs' if row.get('manager') else ''}{share}")
-        for said in _ways(row):
+        for said in (*_ways(row), *_release_lines(row)):
             print(f"VO {row['vo']}: {said}")
     for row in found["unserved"]:
         print(f"VO {row['vo']}: not served: {row['reason']}")
@@ -375,6 +377,24 @@ def _print_lending(lending: Mapping[str, str]) -> None:
     now = f"it takes no jobs now: it {lending['withheld']}" if lending.get("withheld") else ""
     for said in filter(None, (lending.get("terms"), now, lending.get("trouble"))):
         print(said)
+
+
+def _release_lines(row: Mapping[str, Any]) -> list[str]:
+    """Say if the VO does not admit this node's release, and tell an administrator when the oldest release can be raised."""
+    oldest, upgraded_to = row.get("oldest_release"), row.get("upgraded_to")
+    if not releases.admits(oldest or "", releases.CURRENT):
+        return [f"it admits only release {oldest} or later, so this node gets no jobs; upgrade it"]
+    if upgraded_to and _administers(row["vo"]):
+        command = f"xos vo oldest-release {upgraded_to}"
+        return [f"all nodes run release {upgraded_to}; switch off the weaker paths for earlier releases: {command}"]
+    return []
+
+
+def _administers(vo: str) -> bool:
+    try:
+        return "admin" in asyncio.run(asyncio.wait_for(context.agent_call("whoami", vo=vo), WHOAMI_S))["roles"]
+    except (XosError, TimeoutError):  # the caller has no session in that VO
+        return False
 
 
 def _ways(row: Mapping[str, Any]) -> list[str]:

@@ -52,7 +52,7 @@ from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.lending.service import Lending
 from xtreemos.node.moves import wishes
 from xtreemos.node.moves.service import MoveService
-from xtreemos.node.outdated import Outdated
+from xtreemos.node.outdated import Outdated, release_status
 from xtreemos.node.people.mapping import MappedAccounts
 from xtreemos.node.people.oversight import Oversight
 from xtreemos.node.people.policy import NodePolicy
@@ -179,7 +179,8 @@ class Admin(Component):
         if call.caller.uid == os.geteuid():
             status |= {"guests": features.oversight.guests(), "reservations": features.reservations.rows()}
         for row in status["vos"] if call.params.get("outdated") else ():
-            row["outdated"] = await self._outdated.of(node.vos[row["vo"]])
+            runtime = node.vos[row["vo"]]
+            row |= {"outdated": await self._outdated.of(runtime), **release_status(runtime)}
         own = features.core.fabric_disk.told.operators if features.core.fabric_disk is not None else ""
         connected = [runtime for runtime in node.vos.values() if runtime.fabric.state.connected]
         ailments = {own, *await asyncio.gather(*(runtime.fabric.ailment() for runtime in connected), *map(_queue_warning, connected))}

@@ -15,6 +15,7 @@ from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S
 from xtreemos.errors import XosError
 from xtreemos.foundation import releases
 from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo import oldest_release
 from xtreemos.vo.model import PublicNode
 
 log = logging.getLogger(__name__)
@@ -31,6 +32,13 @@ def outdated_among(answers: Iterable[Mapping[str, Any]], nodes: Mapping[str, Pub
         for name, release in sorted(claimed.items())
         if name in nodes and not releases.can(release, releases.Feature.NODE_GUARDS)
     ]
+
+
+def release_status(runtime: VoRuntime) -> dict[str, str | None]:
+    """Return the VO's `oldest_release`, and as `upgraded_to` a later one that all nodes run. A node with an excerpt cannot tell that."""
+    oldest = runtime.oldest_release()
+    nodes = () if runtime.has_excerpt or not runtime.synced.is_set() else runtime.nodes.values()
+    return {"oldest_release": oldest or None, "upgraded_to": oldest_release.suggested(oldest, nodes) or None}
 
 
 class Outdated:

@@ -319,15 +319,19 @@ class Machines:
 
     async def state_release(self, caller: Caller, params: ReleaseParams) -> dict[str, Any]:
         """Note the release of the calling node; answers `{}`."""
+        await self.note_release(caller.name, params.release)
+        return {}
+
+    async def note_release(self, name: str, release: str) -> None:
+        """Write a node's release into its records. Raises Revoked."""
 
         def decide(node: Node | None) -> Node:
             if node is None:
                 raise Revoked("this node is no longer in the VO", hint="join again with a new token")
-            return msgspec.structs.replace(node, release=params.release)
+            return msgspec.structs.replace(node, release=release)
 
-        await self.desk.registry.nodes.change(caller.name, decide)
-        await self.publish(caller.name)
-        return {}
+        await self.desk.registry.nodes.change(name, decide)
+        await self.publish(name)
 
     async def readmit_node(self, _caller: Caller, params: ReadmitParams) -> dict[str, Any]:
         """Give new credentials to a node that was off until its own had ended; answers as `renew_node`.

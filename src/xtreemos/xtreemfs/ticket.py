@@ -18,7 +18,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from xtreemos.fabric.caller import OUTLIVES, Caller
-from xtreemos.foundation import filescope
+from xtreemos.foundation import filescope, releases
 from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.placed import Claim
 from xtreemos.names import serves
@@ -165,7 +165,9 @@ def _session_of(der: bytes) -> tuple[str, int, int]:
     return uri.rpartition("/")[2], leaf.serial_number, int(leaf.not_valid_before_utc.timestamp()) + SKEW_S
 
 
-def verify_ticket(record: bytes, *, vo: str, node: str, now_s: float, verify_chain: VerifyChain) -> Holder:
+def verify_ticket(
+    record: bytes, *, vo: str, node: str, now_s: float, verify_chain: VerifyChain, oldest_release: str = ""
+) -> Holder:
     """Check that the user named in a ticket signed it for this node and time.
 
     Args:
@@ -174,6 +176,7 @@ def verify_ticket(record: bytes, *, vo: str, node: str, now_s: float, verify_cha
         node: the node that shows it, as its TLS certificate says.
         now_s: seconds since 1970.
         verify_chain: judges the certificates; raises if they are not the VO's.
+        oldest_release: the oldest release that the VO admits.
 
     Raises:
         TicketRefused, or what `verify_chain` raises; the line says what is wrong. Definite.
@@ -193,6 +196,10 @@ def verify_ticket(record: bytes, *, vo: str, node: str, now_s: float, verify_cha
         raise TicketRefused(f"node {node} is a personal node, and does not serve {caller}")
     if ticket.node != node and not (ticket.node == ANY_NODE and ticket.job):
         raise TicketRefused(f"the ticket of {caller} is for node {ticket.node[:64]}, not {node}", "the user must log in there")
+    if ticket.job and ticket.job == caller.job and releases.is_assured(oldest_release, releases.Feature.NODE_GUARDS):
+        raise TicketRefused(
+            f"job {caller.job} signed a ticket for all nodes, which only nodes before release {oldest_release} need"
+        )
     if ticket.admin and (caller.job or ticket.job or ticket.volumes is None or len(ticket.volumes) > 1):
         raise TicketRefused("an administrator's ticket is made by a log-in, for one node and one volume")
     expires_at = ticket.expires_at if lasting else min(ticket.expires_at, _latest_end(ticket, caller, ends_at))

@@ -29,6 +29,7 @@ VOS = {
         vo="demo",
         issued=CORE,
         revoked=RevocationSet(),
+        oldest_release=str,
         site="core",
         search=lambda asked: asyncio.sleep(0, Ranges(jobs=asked.jobs).preferring(["n1", "n2"], asked.job_address)),
         is_cut_from=lambda _site: False,

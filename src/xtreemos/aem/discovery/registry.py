@@ -24,7 +24,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric.roundtrip import UPLINK
 from xtreemos.fabric.rpc import NoConnection
-from xtreemos.foundation import query
+from xtreemos.foundation import query, releases
 from xtreemos.foundation.attested import Attested
 from xtreemos.images.model import MINE
 from xtreemos.names import member_of
@@ -241,6 +241,8 @@ class RegistryView:
     async def standing_on(self) -> str:
         """Return the user's standing `--on`, "" for none; the last known one while no core node answers.
 
+        It includes the condition for the VO's oldest release.
+
         Raises:
             NoConnection: it is not known at all.
         """
@@ -406,7 +408,8 @@ class RegistryView:
         self.lost_after_s = answer.get("lost_after_s")
         self.oldest_release = str(answer.get("oldest_release", ""))
         self._defaults = msgspec.convert(answer.get("defaults", {}), DefaultLimits)
-        return str(answer["where"])
+        admitted = f"{releases.FACT}>={self.oldest_release}" if self.oldest_release else ""
+        return query.narrowed(str(answer["where"]), admitted) or ""
 
     async def _fetch_images(self) -> Mapping[str, OfferedImage]:
         answer = await self._call("cda.images") or {"images": {}}

@@ -49,8 +49,11 @@ def _has_room(request: Request, node: NodeView) -> bool:
 class Directory:
     """Of one term of a manager. `members` returns the nodes that the registry has for its fabric."""
 
-    def __init__(self, table: NodeTable, members: Callable[[], Collection[str]], now_s: float) -> None:
+    def __init__(
+        self, table: NodeTable, members: Callable[[], Collection[str]], now_s: float, oldest_release: Callable[[], str] = str
+    ) -> None:
         self._table = table
+        self._oldest_release = oldest_release
         self._read_members = members
         self._began_s = now_s
         self._counted_s = -math.inf
@@ -93,7 +96,7 @@ class Directory:
         if not is_large:
             return Page(members=len(self._members), ask_all=True)
         table.update()
-        if any(name in table.live for name in table.earlier):
+        if any(node.name in table.live for node in table.admitted_earlier(self._oldest_release())):
             return Page(members=len(self._members), ask_all=True)
         if now_s - self._began_s < AWAY_S and self._without_facts(self._unheard):
             return Page(members=len(self._members), is_early=True)

@@ -163,6 +163,7 @@ class _Leader:
             now_at=self._owner.wall_at,
             share=self._owner.share,
             preempt_s=self._owner.preempt_s,
+            oldest_release=self._owner.oldest_release,
             is_member=self._owner.is_member,
             erased=self._owner.erased,
             members=self._owner.members,
@@ -574,6 +575,7 @@ class ManagerDriver:
         allows: Callable[[str, str], bool] = lambda _node, _where: True,
         share: Callable[[str], Share] = Share,
         preempt_s: Callable[[], float | None] = lambda: None,
+        oldest_release: Callable[[], str] = str,
         is_member: Callable[[str], bool] = lambda _user: True,
         erased: Collection[str] = (),
         members: Callable[[], Collection[str]] = tuple,
@@ -599,6 +601,7 @@ class ManagerDriver:
             allows: whether a node's name and attested values permit a query.
             share: the share under which a user is served.
             preempt_s: after which wait a job may preempt others; None: never.
+            oldest_release: the oldest release that the VO admits; see `releases.admits`.
             is_member: whether the VO has a user of that name.
             erased: the users whose ended jobs are forgotten at once; it only grows.
             members: the nodes that the registry has for this fabric.
@@ -618,10 +621,8 @@ class ManagerDriver:
         self.revocations = revocations
         self.is_removed = is_removed
         self.allows = allows
-        self.share, self.preempt_s = share, preempt_s
-        self.is_member = is_member
-        self.erased = erased
-        self.members = members
+        self.share, self.preempt_s, self.oldest_release = share, preempt_s, oldest_release
+        self.is_member, self.erased, self.members = is_member, erased, members
         self.has_sites, self.has_personal = has_sites, has_personal
         self.audit = audit
         self.peers = peers

@@ -187,6 +187,7 @@ class Machine:
         now_at: Callable[[], float] = float,
         share: Callable[[str], Share] = Share,
         preempt_s: Callable[[], float | None] = lambda: None,
+        oldest_release: Callable[[], str] = str,
         usage: model.Usage | None = None,
         is_member: Callable[[str], bool] = lambda _user: True,
         erased: Collection[str] = (),
@@ -203,7 +204,7 @@ class Machine:
         The ended jobs of the users in `erased`, which only grows, are forgotten at once. For `members` see `Directory`.
         """
         self._allows, self._is_member, self._lost_after_s = allows, is_member, lost_after_s
-        self._erased, self._erased_count = erased, 0
+        self._erased, self._erased_count, self._oldest_release = erased, 0, oldest_release
         self.epoch, self._first_epoch, self.seq, self._since_s = epoch, epoch, seq, now_s
         self._matches, self._withdrawn_at, self._is_removed = matches, withdrawn_at, is_removed
         self._revocations, self._revocations_seen = revocations, 0
@@ -211,11 +212,10 @@ class Machine:
         self._jobs: dict[str, Job] = {}
         self._nodes, self._shared = dict[str, NodeView](), dict[str, NodeView]()  # with and without the personal nodes
         self.table, self._personal = NodeTable(self._shared), PersonalNodes(self._is_live)
-        self.directory = Directory(self.table, members, now_s)
-        self._accounts = Accounts(now_s, share)
+        self.directory = Directory(self.table, members, now_s, oldest_release)
+        self._accounts, self._is_pool_stale = Accounts(now_s, share), True
         self._usage_due_s: float | None = None  # None: no job has run since the usage was saved
         self._queue = FairQueue[Job](self._accounts.priority, lambda job: job.request.is_preempted)
-        self._is_pool_stale = True
         self._ahead, self._starting, self._silence = Ahead(), Starting(), Silence(lost_after_s, is_removed, now_at)
         self._holding = Holding(self._accounts, lambda effect: self._send.append(effect))  # noqa: PLW0108  # a new list each turn
         self._patience = Patience(self._accounts)
@@ -600,6 +600,7 @@ class Machine:
         node.charge_foreground({user: held for user, held in report.capacity.foreground.items() if self._is_member(user)})
         node.ahead_s = report.ahead[1] if report.ahead is not None and report.ahead[0] == self._epoch_for(node) else None
         self._dirty |= node.take_facts(report)
+        self._dirty |= node.check_release(self._oldest_release())
         self.table.set_live(node, not node.member)
 
     def _current(self, node: NodeView, job_id: str, attempt: int) -> Job | None:
@@ -1239,7 +1240,8 @@ class Machine:
         except msgspec.ValidationError as error:
             raise model.BadMessage(f"the question about placements cannot be read: {error}") from error
         self.table.update()
-        return dict(msgspec.to_builtins(self._access.answer(question, self.table.earlier.values(), self._now_s)))
+        earlier = self.table.admitted_earlier(self._oldest_release())
+        return dict(msgspec.to_builtins(self._access.answer(question, earlier, self._now_s)))
 
     def _moving(self, params: dict[str, Any], reply: Any) -> dict[str, Any] | None:
         """For the node of a job, which the driver names in `node`: the job is about to move to `target`, or ("") stays after all."""

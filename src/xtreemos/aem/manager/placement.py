@@ -57,6 +57,7 @@ from xtreemos.aem.scheduling.rank import (
 from xtreemos.aem.scheduling.tenants import WANTED_MAX, Wanted, clipped
 from xtreemos.aem.scheduling.wire import is_bounded, is_one_job
 from xtreemos.aem.status import NOT_RESTORED
+from xtreemos.foundation import releases
 from xtreemos.foundation.filescope import Scope
 from xtreemos.names import login_node_of, member_of
 
@@ -338,6 +339,8 @@ class NodeView:
     """See `Report.freezes`. A new manager assumes so until the node reports."""
     capacity: Capacity = field(default_factory=Capacity)
     draining: bool = False
+    too_old: str = ""
+    """Why the VO does not admit its release; "" if it does. Its jobs run on, and it gets no further ones."""
     book: holds.Book | None = None
     ahead_s: float | None = None
     """By how much its clock is ahead of ours, as it says."""
@@ -394,6 +397,12 @@ class NodeView:
             self.card = {name: facts.pop(name) for name in (ANSWER, VISITS) if name in facts}
             self.facts, self.facts_id, self.matched = facts, report.facts_id, {}
         return facts is not None
+
+    def check_release(self, oldest: str) -> bool:
+        """Compare its release with the oldest that the VO admits; tell whether `too_old` has changed."""
+        is_admitted = not oldest or releases.admits(oldest, releases.of_node(self.facts))
+        before, self.too_old = self.too_old, "" if is_admitted else f"is older than release {oldest}, which the VO requires"
+        return self.too_old != before
 
     def add(self, job: Job) -> None:
         self.jobs[job.row.job] = job
@@ -503,8 +512,8 @@ class NodeView:
                 capacity,
                 used,
                 self._lent(),
-                is_open=not self.draining,
-                closed=node_words(self.card.get(ANSWER, {}).get("closed")) if self.draining else "",
+                is_open=not (self.draining or self.too_old),
+                closed=node_words(self.card.get(ANSWER, {}).get("closed")) if self.draining else self.too_old,
                 facts=self.facts,
                 matches=self._matches_by_facts,
                 reservations=reservations,

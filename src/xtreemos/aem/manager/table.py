@@ -19,7 +19,7 @@ from xtreemos.aem.manager.groups import Groups, Sets, size
 from xtreemos.aem.manager.placement import NodeView
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.model import Obstacle, Request
-from xtreemos.foundation import query
+from xtreemos.foundation import query, releases
 
 LEVELS_PER_JOB: Final = 4
 """So many levels lie between an idle node and one with a job for each core."""
@@ -143,6 +143,10 @@ class NodeTable:
             self.earlier[node.name] = node
         else:
             self.earlier.pop(node.name, None)
+
+    def admitted_earlier(self, oldest_release: str) -> Iterable[NodeView]:
+        """Return the nodes of `earlier` for which the VO still makes allowances."""
+        return () if releases.is_assured(oldest_release, releases.Feature.OLDEST_RELEASE) else self.earlier.values()
 
     def latest(self, count: int) -> list[NodeView]:
         """Return the live ones of the nodes that have changed last."""

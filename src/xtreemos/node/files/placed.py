@@ -15,6 +15,7 @@ from xtreemos.aem.manager.sites import claims
 from xtreemos.errors import RemoteError, Unreachable, UsageError, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.rpc import ServerCall
+from xtreemos.foundation import releases
 from xtreemos.foundation.placed import ASKED_MAX, Answer, Claim, Grant, Question
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.vo.runtime import VoRuntime
@@ -94,7 +95,7 @@ async def ask_manager(runtime: VoRuntime, question: Question, late: Late | None 
             await _ask(runtime, subjects.question(SYSTEM, "placed"), "placed", msgspec.to_builtins(question)), Answer
         )
     except RemoteError as error:
-        if error.code != UsageError.code:
+        if error.code != UsageError.code or releases.is_assured(runtime.oldest_release(), releases.Feature.NODE_GUARDS):
             raise
     # An older manager has no such method. Until the core nodes are upgraded, tickets count as they did before.
     return Answer([Grant(by_ticket=True)] * len(question.claims))

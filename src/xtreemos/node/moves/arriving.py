@@ -150,11 +150,12 @@ class Arriving:
         """Return the description of a job as its user has given it. Raises NoConsent."""
         claimed, sender, submission = about.spec, call.caller.name, call.params.get("submission")
         consent = await self._consents.find(call.caller, claimed, submission if isinstance(submission, bytes) else b"")
+        why = f"node {sender} does not show that it runs job {claimed.job} for {claimed.user}"
         if consent is None and not self._trust.is_typed():
-            raise NoConsent(
-                f"node {sender} does not show that it runs job {claimed.job} for {claimed.user}",
-                f"upgrade that node, the log-in's and the core nodes; or the owner of node {self._jobs.node} says: xos trust {sender}",
-            )
+            hint = f"upgrade that node, the log-in's and the core nodes; or the owner of node {self._jobs.node} says: xos trust {sender}"
+            raise NoConsent(why, hint)
+        if consent is None and self._consents.is_required(call.caller.vo):
+            raise NoConsent(why, "upgrade that node and the log-in's machine")
         consent = consent or Consent(claimed, about.sid)
         spec = replace(consent.spec, node=None, seen=None, drop_connections=claimed.drop_connections)
         return replace(about, spec=spec, sid=consent.sid)

@@ -16,6 +16,7 @@ from xtreemos.aem.jobspec import JobSpec, from_wire
 from xtreemos.errors import PermissionRefused, RemoteError, TryLater, UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import NoSuchMethod, ServerCall
+from xtreemos.foundation import releases
 from xtreemos.names import check_node
 from xtreemos.node.tree.rights import NoChildren, placed_here
 from xtreemos.node.vo.runtime import VoRuntime
@@ -84,6 +85,11 @@ class Consents:
         if answer["placed"] is not True:
             raise NoConsent(f"job {claimed.job} does not run on node {sender.name}")
         return Consent(signed.spec.task(claimed.job), signed.caller.sid)
+
+    def is_required(self, vo: str) -> bool:
+        """Tell whether a VO admits only releases that give a consent."""
+        runtime = self._vos.get(vo)
+        return runtime is not None and releases.is_assured(runtime.oldest_release(), releases.Feature.NODE_GUARDS)
 
     async def placed(self, call: ServerCall) -> Any:
         """`move.placed {job, submission, node}` of a node: `{placed}`, whether the manager has that detached job on that node. Core nodes and heads only."""

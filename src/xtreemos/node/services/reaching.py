@@ -19,7 +19,7 @@ from pathlib import Path
 
 from xtreemos.aem.discovery.dialing import Dialer, Proofs
 from xtreemos.errors import PermissionRefused, UsageError, XosError
-from xtreemos.foundation import jobnet, tcptable
+from xtreemos.foundation import jobnet, releases, tcptable
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.listener import accept_each
 from xtreemos.foundation.paths import below
@@ -203,6 +203,8 @@ class Reaching(JobHook, Component):
         answer = await self._prover.proof(party, record.name)
         if record.within:
             return [(answer or {"ticket": self._prover.ticket(party)}) | {"within": record.within}]
+        if answer and releases.is_assured(self._vos[party.vo].oldest_release(), releases.Feature.NODE_GUARDS):
+            return [answer]
         return [*([answer] if answer else []), {"ticket": self._prover.ticket(party)}]
 
 

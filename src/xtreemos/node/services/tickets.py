@@ -19,7 +19,9 @@ from xtreemos.xtreemfs.ticket import Holder, chain_judge, verify_ticket
 def holder_of(runtime: VoRuntime, ticket: bytes, node: str) -> Holder:
     """Return the holder of a ticket for `node`, by the VO's current trust and revocations. Raise if the ticket is not valid."""
     judge = chain_judge(lambda: runtime.issued.trust, runtime.revoked, runtime.site)
-    return verify_ticket(ticket, vo=runtime.vo, node=node, now_s=time.time(), verify_chain=judge)
+    return verify_ticket(
+        ticket, vo=runtime.vo, node=node, now_s=time.time(), verify_chain=judge, oldest_release=runtime.oldest_release()
+    )
 
 
 class ProofChecker:

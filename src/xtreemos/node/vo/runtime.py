@@ -352,6 +352,7 @@ class VoRuntime:
             lost_after_s=self.lost_after_s,
             share=self.share,
             preempt_s=lambda: self.settings().preempt_s,
+            oldest_release=self.oldest_release,
             is_member=lambda user: user in self.users,
             erased=self.erased,
             members=lambda: self.site_nodes,
@@ -760,6 +761,10 @@ class VoRuntime:
         """Return what the VO's administrators have set for all its jobs."""
         held = self.public.get("settings.vo")
         return JobSettings() if held is None else JobSettings.from_bytes(held)
+
+    def oldest_release(self) -> str:
+        """Return the oldest release that the VO admits; "" if it admits all."""
+        return self.settings().oldest_release
 
     def defaults_of(self, user: str) -> DefaultLimits:
         """Return a member's default limits."""

@@ -332,7 +332,8 @@ class Server:
     def _verify(self, ticket: bytes, node: str) -> Holder:
         if peek_ticket(ticket).vo != self._directory.vo and not member_of(node):  # a guest may be a namesake
             return self.neighbours.verify(ticket, node)
-        return verify_ticket(ticket, vo=self._directory.vo, node=node, now_s=self._directory.now(), verify_chain=self._judge_chain)
+        vo, now_s, oldest = self._directory.vo, self._directory.now(), self._directory.state.oldest_release
+        return verify_ticket(ticket, vo=vo, node=node, now_s=now_s, verify_chain=self._judge_chain, oldest_release=oldest)
 
     def _judge_chain(self, chain: Sequence[bytes], at_s: int, session: bool) -> tuple[Caller, int]:
         return chain_judge(lambda: self._doors.identity().trust, self._doors.revoked, self._options.site)(chain, at_s, session)

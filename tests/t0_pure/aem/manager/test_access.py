@@ -193,6 +193,21 @@ def test_unannounced_moves_count_only_while_the_vo_has_an_older_node():
     assert grid.nodes() == {"n1", "n3"}
 
 
+def test_a_node_that_claims_an_old_release_widens_no_ticket_and_gets_no_job_once_old_releases_are_out():
+    grid, old = Grid(), {"checkpoints": True}
+    grid.beat("n3", facts=old)
+    grid.submit(1, node="n3", files=b"ticket")
+    assert grid.nodes() == set(NODES)
+    grid.oldest_release = "0.4"
+    assert grid.nodes() == {"n3"}
+    grid.beat("n3", facts=old, live=[(JOB, 1, 5.0)])
+    grid.submit(2, node="n3")
+    assert (grid.row(1).state, grid.row(2).state) == (model.State.PLACED, model.State.QUEUED)
+    assert "is older than release 0.4" in answer_of(grid.ask("status", jobs=[job_name(2)])).result["jobs"][0]["reason"]
+    grid.beat("n3", facts={"release": "0.4"}, live=[(JOB, 1, 5.0)])
+    assert grid.row(2).state is model.State.PLACED
+
+
 @pytest.mark.parametrize("end", [killed, timed_out, ended])
 def test_foreground_children_of_an_older_agent_have_files_as_long_as_their_detached_job_also_under_a_new_manager(end):
     """No node is old. The last two lines are those of certificates of an older core node."""

@@ -147,6 +147,15 @@ def test_all_are_asked_in_a_small_fabric_and_while_a_node_of_an_earlier_release_
     assert grid.find().silent == ["n1"]
 
 
+def test_no_node_makes_queries_go_to_all_by_posing_as_old_once_old_releases_are_out():
+    grid = Grid(17)
+    del grid.facts["n1"][ANSWER]
+    grid.report("n1", release="0.4")
+    assert grid.find(limit=8).ask_all
+    grid.oldest_release = "0.4"
+    assert not grid.find(limit=8).ask_all
+
+
 @pytest.mark.parametrize("size", [3, 20])
 def test_a_node_counts_as_up_until_a_stall_cannot_explain_its_silence(size):
     def up(of, only=None):
