@@ -15,7 +15,7 @@ from xtreemos import names
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.filescope import HOME_PREFIX, is_checkpoints_of
-from xtreemos.vo import budgets, proving
+from xtreemos.vo import budgets, proving, stored_secrets
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NoSuchMember
 from xtreemos.vo.mail.job_ends import notified
@@ -93,7 +93,7 @@ async def _records(desk: Desk, name: str) -> list[tuple[Shelf[Any], str]]:
     """Return (shelf, key) of every record about a person."""
     registry, outbox = desk.registry, Outbox(desk)
     by_name: tuple[Shelf[Any], ...] = (
-        proving.factors(desk), accounts.grants(desk), registry.standing_on, registry.end_dates, registry.managers,
+        stored_secrets.factors(desk), accounts.grants(desk), registry.standing_on, registry.end_dates, registry.managers,
         registry.public_standing_on, registry.home_sites, registry.people, outbox.reported, withdrawn(desk),
     )  # fmt: skip
     own: tuple[Shelf[Any], ...] = (

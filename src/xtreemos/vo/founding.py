@@ -51,6 +51,8 @@ class VoSecrets(Record, frozen=True, kw_only=True):
     nats_account: str
     nats_roles: dict[str, str]
     challenge_key: bytes
+    former_challenge_keys: tuple[bytes, ...] = ()
+    """They only open `stored_secrets`, also those in old backups."""
 
     def __repr__(self) -> str:
         return f"VoSecrets({self.vo})"
@@ -267,6 +269,7 @@ def rotate_issuing(secrets: VoSecrets, root: RootKey, now: int, *, passphrase: b
         nats_account=secrets.nats_account,
         nats_roles={role: pair.seed for role, pair in roles.items()},
         challenge_key=random.token_bytes(32),
+        former_challenge_keys=(secrets.challenge_key, *secrets.former_challenge_keys),
     )
 
 

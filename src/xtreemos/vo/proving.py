@@ -15,9 +15,11 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec.structs import replace
+
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists
-from xtreemos.vo import overdue, totp
+from xtreemos.vo import overdue, stored_secrets, totp
 from xtreemos.vo.desk import Desk
 from xtreemos.vo.errors import BadToken, Busy, CodeNeeded, LoginRefused, Replayed, Revoked
 from xtreemos.vo.model import SESSION_S_MAX, SKEW_S, Record, User
@@ -91,11 +93,6 @@ async def spend(desk: Desk, ticket_id: str) -> bool:
 def robot_tokens(desk: Desk, user: str) -> Shelf[RobotToken]:
     """Return the tokens of one robot by id. The caller has checked the name."""
     return desk.registry.private(f"robottoken.{user}", RobotToken)
-
-
-def factors(desk: Desk) -> Shelf[totp.Factor]:
-    """Return the second factors by user name."""
-    return desk.registry.private("factor", totp.Factor)
 
 
 async def prove(desk: Desk, caller: Caller, name: str, secret: str) -> Proof:
@@ -182,7 +179,8 @@ async def _spend_code(desk: Desk, name: str, code: str) -> None:
     def decide(factor: totp.Factor | None) -> totp.Factor:
         if factor is None:
             raise LoginRefused(f"the second factor of {name} is missing", f"an administrator helps: xos vo invite {name} --again")
-        return totp.attempt(factor, code, desk.now())
+        counted = totp.attempt(replace(factor, secret=stored_secrets.key_of(desk, name, factor)), code, desk.now())
+        return replace(counted, secret=factor.secret, sealed=factor.sealed)
 
-    if (await factors(desk).change(name, decide)).failures:
+    if (await stored_secrets.factors(desk).change(name, decide)).failures:
         raise LoginRefused("the one-time code is wrong, or was used before", "wait for the next code")

@@ -8,7 +8,7 @@ import msgspec
 
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
-from xtreemos.vo import personal_grants, proving, totp
+from xtreemos.vo import personal_grants, proving, stored_secrets, totp
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import LoginRefused
 from xtreemos.vo.model import User
@@ -40,9 +40,10 @@ def table(desk: Desk) -> dict[str, Method]:
         # The factor is written first and deleted last, so that a crash never leaves an account that needs a missing factor.
         if factor is None:
             await desk.registry.users.change(caller.name, decide)
-            await proving.factors(desk).delete(caller.name)
+            await stored_secrets.factors(desk).delete(caller.name)
             return {"ended": 0}
-        await proving.factors(desk).put(caller.name, factor)
+        factor = stored_secrets.stored_factor(desk, caller.name, factor, seals=await stored_secrets.is_sealing(desk))
+        await stored_secrets.factors(desk).put(caller.name, factor)
         await desk.registry.users.change(caller.name, decide)
         ended = await Sessions(desk).end_all(caller.name, str(caller), but=caller.sid)
         return {"ended": ended, **await personal_grants.end_of_other_logins(desk, caller.name, str(caller), caller.sid)}

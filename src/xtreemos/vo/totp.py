@@ -27,7 +27,9 @@ _WITH_CODE: Final = re.compile(r"(.+) ([0-9]{6})", re.DOTALL)
 class Factor(Record, frozen=True, kw_only=True):
     """A member's second factor, key `factor.USER` in bucket `vo`. It applies while `User.password` begins with `passwords.WITH_CODE`."""
 
-    secret: bytes
+    secret: bytes = b""
+    sealed: str = ""
+    """In place of `secret`; see `stored_secrets`. Release 0.3 cannot decode such a record, and so refuses the log-in."""
     used_step: int = 0
     failures: int = 0
     """Wrong codes since the last right one."""

@@ -10,7 +10,7 @@ import pytest
 
 from kits.vo import NOBODY, ROOT, START, World, founded
 from xtreemos.errors import UsageError
-from xtreemos.vo import applying, closing, obituary, proving, tokens, totp
+from xtreemos.vo import applying, closing, obituary, proving, stored_secrets, tokens, totp
 from xtreemos.vo.document import sign_document
 from xtreemos.vo.erasing import is_personal
 from xtreemos.vo.errors import AlreadyThere, NoSuchMember, NotAllowed, VoClosing
@@ -122,7 +122,7 @@ def test_only_the_name_of_an_erased_member_is_left_and_others_keep_everything(wo
         call(world, "set_budget", holder=user, core_hours=2)
         call(world, "set_storage", member_quotas={user: 5})
         call(world, "invite", user=user, again=True)
-        run(proving.factors(desk).put(user, totp.Factor(secret=b"s")))
+        run(stored_secrets.factors(desk).put(user, totp.Factor(secret=b"s")))
         run(accounts.identities(desk).put(user[::-1], Identity(user=user)))
         run(accounts.grants(desk).put(user, Grant(user=user, provider="p", identity="i", sealed="s", due_at=0, until=0)))
         run(proving.robot_tokens(desk, user).put("1", proving.RobotToken(id="1", secret_sha256=b"", expires_at=0, session_s=0)))

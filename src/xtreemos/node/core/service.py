@@ -24,7 +24,7 @@ from xtreemos.node.address import moving
 from xtreemos.node.component import Component
 from xtreemos.node.config import usable_settings
 from xtreemos.node.context import Node
-from xtreemos.node.core import certificate, growing, guarding, replacing
+from xtreemos.node.core import certificate, growing, guarding, replacing, sealing
 from xtreemos.node.core.disk import FabricDisk
 from xtreemos.node.core.refused import audit_refused
 from xtreemos.node.jobs.service import guarded
@@ -122,6 +122,7 @@ class CoreService(Component):
         node.spawn(self._serve_providers(runtime), f"identity providers {runtime.vo}")
         node.spawn(self._upgrade_account(runtime), f"account {runtime.vo}")
         node.spawn(guarding.keep_for_ever(runtime), f"reply guard {runtime.vo}")
+        node.spawn(sealing.keep_for_ever(runtime), f"stored secrets {runtime.vo}")
 
     async def _upgrade_account(self, runtime: VoRuntime) -> None:
         """A large VO needs the permission to ask single nodes, which each revocation by a core node of an earlier release takes away."""

@@ -28,16 +28,12 @@ from xtreemos.vo.oidc.model import (
     proposed_names,
 )
 from xtreemos.vo.registry import Shelf
+from xtreemos.vo.stored_secrets import factors, providers
 
 log = logging.getLogger(__name__)
 
 _CDA: Final = Caller("local", uid=0)
 _ASK: Final = "ask an administrator of the VO"
-
-
-def providers(desk: Desk) -> Shelf[Provider]:
-    """Return the VO's providers by name."""
-    return desk.registry.private("provider", Provider)
 
 
 def identities(desk: Desk) -> Shelf[Identity]:
@@ -87,7 +83,7 @@ async def _link(desk: Desk, flow: Flow, key: str) -> User:
     # The identity is written first, so that a crash leaves the password in force.
     await identities(desk).change(key, lambda old: old if old and old.user == flow.link else Identity(user=flow.link))
     user = await desk.registry.users.change(flow.link, decide)
-    await proving.factors(desk).delete(flow.link)
+    await factors(desk).delete(flow.link)
     return user
 
 

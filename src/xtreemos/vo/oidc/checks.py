@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from xtreemos.errors import XosError
 from xtreemos.fabric.errors import RevisionMismatch
-from xtreemos.vo import people
+from xtreemos.vo import people, stored_secrets
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.desk import Desk
 from xtreemos.vo.errors import BadIdToken, ProviderFailed, UrlRefused
@@ -102,7 +102,7 @@ class Checks:
             return await self._enforce_refusal(await self._note_outage(held))
         if grant.due_at > desk.now() and not early:
             return "not-due"
-        provider, refresh = await accounts.providers(desk).get(grant.provider), unseal(desk, "refresh", grant.sealed, Refresh)
+        provider, refresh = await stored_secrets.providers(desk).get(grant.provider), unseal(desk, "refresh", grant.sealed, Refresh)
         if provider is None or refresh is None or refresh.issuer != provider.record.issuer:
             return await self._refuse(held, "the provider or the VO's keys were removed or replaced")
         is_due = grant.due_at <= desk.now()
@@ -148,7 +148,7 @@ class Checks:
         grant, now = held.record, self.desk.now()
         if grant.had_outage:
             return held
-        provider = await accounts.providers(self.desk).get(grant.provider)
+        provider = await stored_secrets.providers(self.desk).get(grant.provider)
         was_down = now >= max(grant.due_at, grant.refused_at + CHECK_S) + CHECK_S
         had_outage = provider is not None and (was_down or not await self._works(provider.record))
         return await self._write(held, replace(grant, due_at=min(now + CHECK_S, grant.refused_at + GRACE_S), had_outage=had_outage))

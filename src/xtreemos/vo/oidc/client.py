@@ -15,6 +15,7 @@ from xtreemos.errors import UsageError
 from xtreemos.vo.desk import Desk
 from xtreemos.vo.errors import BadIdToken, ProviderFailed
 from xtreemos.vo.oidc.model import GROUP_SCOPES, OFFLINE, Flow, Provider
+from xtreemos.vo.stored_secrets import client_secret_of
 from xtreemos.vo.tokens import parse_token
 
 T = TypeVar("T")
@@ -235,13 +236,13 @@ class Client:
 
     async def _post(self, provider: Provider, url: str, form: Mapping[str, str]) -> tuple[int, bytes]:
         headers, fields = {}, {**form, "client_id": provider.client_id}
-        if provider.client_secret:
+        if secret := client_secret_of(self.desk, provider):
             listed = (await self.metadata(provider)).token_endpoint_auth_methods_supported
             if provider.auth == "basic" or (not provider.auth and "client_secret_basic" in listed):
-                pair = f"{quote(provider.client_id, safe='')}:{quote(provider.client_secret, safe='')}"
+                pair = f"{quote(provider.client_id, safe='')}:{quote(secret, safe='')}"
                 headers["Authorization"] = f"Basic {base64.b64encode(pair.encode()).decode()}"
             else:
-                fields["client_secret"] = provider.client_secret
+                fields["client_secret"] = secret
         return await self.desk.fetch(url, headers, fields)
 
 

@@ -9,7 +9,7 @@ import msgspec
 from xtreemos import names
 from xtreemos.errors import NotFound, UsageError
 from xtreemos.fabric.caller import Caller
-from xtreemos.vo import proving
+from xtreemos.vo import proving, stored_secrets
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.desk import ADDRESS_FREE_ATTEMPTS, Desk
 from xtreemos.vo.errors import BadIdToken, LoginRefused, ProviderFailed, Replayed
@@ -66,13 +66,13 @@ class Flows:
 
     async def provider_names(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer `{names}`: the providers that `begin_login` accepts."""
-        return {"names": sorted(one.name for one in await accounts.providers(self.desk).all() if not one.link)}
+        return {"names": sorted(one.name for one in await stored_secrets.providers(self.desk).all() if not one.link)}
 
     async def begin_login(self, caller: Caller, params: BeginParams) -> dict[str, Any]:
         """Answer `{flow, provider, url, expires_at}`, with `{user_code, interval_s}` for a device flow and `{state, port}` for a code flow."""
         desk = self.desk
         self._unfinished.begin(caller.address, desk.clock())
-        known = {one.name: one for one in await accounts.providers(desk).all() if not one.link}
+        known = {one.name: one for one in await stored_secrets.providers(desk).all() if not one.link}
         provider = self._choose(known, params.provider)
         needs_iss = bool(params.port) and await self._needs_iss(provider, is_alone=len(known) == 1)
         flow = await self._new_flow(caller, provider, params.user, params.password)
@@ -98,7 +98,7 @@ class Flows:
         flow = unseal(desk, "flow", params.flow, Flow)
         if flow is None or desk.now() >= flow.expires_at:
             raise Replayed("the log-in has expired, or was not begun in this VO", hint="try again")
-        held = await accounts.providers(desk).get(flow.provider)
+        held = await stored_secrets.providers(desk).get(flow.provider)
         if held is None or held.record.issuer != flow.issuer:
             raise Replayed("the provider was removed or replaced meanwhile", hint="try again")
         provider = held.record
@@ -132,7 +132,9 @@ class Flows:
     async def login_by_vo(self, caller: Caller, params: ByVoParams) -> dict[str, Any]:
         """Answer `{user, ticket}` for a member of a trusted VO."""
         self._unfinished.begin(caller.address, self.desk.clock())
-        provider = next((one for one in await accounts.providers(self.desk).all() if one.issuer == vo_issuer(params.root)), None)
+        provider = next(
+            (one for one in await stored_secrets.providers(self.desk).all() if one.issuer == vo_issuer(params.root)), None
+        )
         if provider is None:
             raise LoginRefused(f"VO {self.desk.vo} does not trust that VO", "its administrators can: xos vo trust LINK")
         flow = await self._new_flow(caller, provider, params.user, params.password)

@@ -39,6 +39,8 @@ class Provider(Record, frozen=True, kw_only=True):
     client_id: str = ""
     link: str = ""
     client_secret: str = ""
+    sealed: str = ""
+    """In place of `client_secret`; see `stored_secrets`."""
     scopes: tuple[str, ...] = ()
     groups: dict[str, str] = msgspec.field(default_factory=dict)
     required: tuple[str, ...] = ()

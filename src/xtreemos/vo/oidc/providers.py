@@ -12,6 +12,7 @@ from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import RevisionMismatch
 from xtreemos.foundation import releases
+from xtreemos.vo import stored_secrets
 from xtreemos.vo.audit import Audit
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import AlreadyThere
@@ -115,7 +116,7 @@ class Providers:
         for group in check_groups(sorted(set(params.mapping.values()))):
             if await self.desk.registry.users.get(group) is not None:
                 raise AlreadyThere(f"VO {self.desk.vo} has, or had, a user {group}", "choose another name for the group")
-        known = {one.name: one.issuer for one in await accounts.providers(self.desk).all()}
+        known = {one.name: one.issuer for one in await stored_secrets.providers(self.desk).all()}
         if known.pop(provider.name, None) and not params.replace:
             raise AlreadyThere(f"VO {self.desk.vo} has a provider {provider.name}", "add --replace to change it")
         if provider.issuer in known.values():
@@ -136,19 +137,21 @@ class Providers:
         groups = {plain_value(value): group for value, group in params.mapping.items()}
         required = tuple(map(plain_value, params.required))
         provider = msgspec.structs.replace(provider, groups=groups, required=required, anybody=params.anybody)
-        await accounts.providers(self.desk).put(provider.name, provider)
+        seals = await stored_secrets.is_sealing(self.desk)
+        provider = stored_secrets.stored_provider(self.desk, provider.name, provider, seals=seals)
+        await stored_secrets.providers(self.desk).put(provider.name, provider)
         return {"provider": provider.name, "vo": self.desk.vo, "vo_link": self._link()}
 
     async def providers(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer `{providers: [{name, issuer, client_id, scopes, groups, required, anybody, failing, ...}], vo_link}`."""
         fields = ("name", "issuer", "client_id", "scopes", "groups", "required", "anybody", *_DIALECT)
-        found, grants = await accounts.providers(self.desk).all(), await accounts.grants(self.desk).all()
+        found, grants = await stored_secrets.providers(self.desk).all(), await accounts.grants(self.desk).all()
         rows = [{field: getattr(one, field) for field in fields} | {"failing": _failing(one, grants)} for one in found]
         return {"providers": rows, "vo_link": self._link()}
 
     async def remove_provider(self, _caller: Caller, params: NameParams) -> dict[str, Any]:
         """Remove a provider; the sessions of its members end at their next check. Answers `{provider}`."""
-        shelf = accounts.providers(self.desk)
+        shelf = stored_secrets.providers(self.desk)
         if await shelf.get(params.provider) is None:
             raise NotFound(f"VO {self.desk.vo} has no provider {params.provider}", "see `xos vo provider ls`")
         await shelf.delete(params.provider)

@@ -14,7 +14,7 @@ from typing import Annotated, Any
 import msgspec
 
 from xtreemos.fabric.caller import Caller
-from xtreemos.vo import proving
+from xtreemos.vo import proving, stored_secrets
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NotAllowed, Replayed, Revoked
 from xtreemos.vo.model import Record
@@ -91,7 +91,7 @@ class Vouchers:
             raise Revoked("the member's credentials were revoked")
         if held.record.password.startswith(MARKER):
             grant = await accounts.grants(desk).get(voucher.user)
-            provider = await accounts.providers(desk).get(grant.record.provider) if grant else None
+            provider = await stored_secrets.providers(desk).get(grant.record.provider) if grant else None
             if grant is None or grant.record.is_barred or provider is None:
                 raise Revoked("the member's own provider no longer confirms the member")
             if provider.record.link:

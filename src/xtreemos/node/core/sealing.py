@@ -1,0 +1,35 @@
+"""Keeps the VO's stored secrets (`vo.stored_secrets`) in the form that all its core nodes can read, under its present keys."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from typing import Final
+
+from xtreemos.errors import XosError
+from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo import stored_secrets
+from xtreemos.vo.sites import CORE_SITE
+
+log = logging.getLogger(__name__)
+
+LOOK_S: Final = 10.0
+AGAIN_S: Final = 3600.0
+"""The records are also read so often without a cause, because a recovery may have brought back older ones."""
+
+
+async def keep_for_ever(runtime: VoRuntime) -> None:
+    """Convert the secrets at the start, and whenever the releases of the core nodes or the VO's keys have changed."""
+    desk = (await runtime.wait_cda()).desk
+    await runtime.synced.wait()
+    settled: object = None
+    while not runtime.is_out:
+        seals = stored_secrets.can_seal(runtime.heads_of(CORE_SITE))
+        wanted = seals, desk.keys.trust.document.version, time.monotonic() // AGAIN_S
+        try:
+            if wanted != settled and await stored_secrets.settle(desk, seals=seals):
+                settled = wanted
+        except XosError as error:
+            log.info("VO %s: its stored secrets are not converted yet: %s", runtime.vo, error)
+        await asyncio.sleep(LOOK_S)
