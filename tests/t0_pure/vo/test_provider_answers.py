@@ -163,6 +163,26 @@ def test_a_login_whose_refresh_fails_is_refused_as_at_entra_id_with_a_secret(uni
     assert not uni.call("members", ROOT)["members"]
 
 
+def test_linking_ends_the_sessions_and_personal_nodes_of_the_password_and_no_detached_job(uni):
+    world = uni.world
+    for name in ("alice", "bob"):
+        asyncio.run(world.member(name))
+    thief, bystander = asyncio.run(world.login("alice")), asyncio.run(world.login("bob"))
+    uni.call("set_personal_limit", ROOT, count=1)
+    uni.call("personal_invite", world.caller(thief))
+    uni.register()
+    uni.answers["poll"] = None
+    flow = uni.call("begin_login", user="alice", password="correct horse")["flow"]
+    assert uni.alive(thief) == (True, True)
+    linked = uni.finish(flow=flow)
+    assert [uni.alive(one) for one in (thief, linked, bystander)] == [(False, True), (True, True), (True, True)]
+    assert uni.call("personal_list", world.caller(linked))["nodes"] == []
+    world.clock.now += 2
+    with pytest.raises(LoginRefused, match="changed meanwhile"):
+        uni.finish(flow=flow)
+    assert uni.alive(linked) == (True, True)
+
+
 def test_googles_device_flow_works_without_options(uni):
     uni.listed = uni.allowed = ["openid", "email", "profile"]
     uni.answers["device"] = 200, {name.replace("_uri", "_url"): value for name, value in DEVICE.items()}

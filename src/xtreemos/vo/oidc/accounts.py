@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists
-from xtreemos.vo import people, proving
+from xtreemos.vo import people, personal_grants, proving
 from xtreemos.vo.desk import Desk
 from xtreemos.vo.enrolling import enrol
 from xtreemos.vo.errors import AlreadyThere, LoginRefused, NotAllowed
@@ -28,6 +28,7 @@ from xtreemos.vo.oidc.model import (
     proposed_names,
 )
 from xtreemos.vo.registry import Shelf
+from xtreemos.vo.sessions import Sessions
 from xtreemos.vo.stored_secrets import factors, providers
 
 log = logging.getLogger(__name__)
@@ -82,9 +83,20 @@ async def _link(desk: Desk, flow: Flow, key: str) -> User:
 
     # The identity is written first, so that a crash leaves the password in force.
     await identities(desk).change(key, lambda old: old if old and old.user == flow.link else Identity(user=flow.link))
+    held = await desk.registry.users.get(flow.link)
+    decide(held.record if held else None)  # the holder of an outdated password ends no session
+    await _end_sessions(desk, flow.link)  # so that no crash leaves them beside a finished link
     user = await desk.registry.users.change(flow.link, decide)
+    await _end_sessions(desk, flow.link)  # those that were opened meanwhile
     await factors(desk).delete(flow.link)
     return user
+
+
+async def _end_sessions(desk: Desk, name: str) -> None:
+    """End what a new password would end."""
+    who = f"{name} linked an account"
+    await Sessions(desk).end_all(name, who)
+    await personal_grants.end_of_other_logins(desk, name, who)
 
 
 async def _admit(desk: Desk, provider: Provider, claims: Mapping[str, Any], key: str) -> User:
