@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 
+import msgspec
 import pytest
 
 from kits import images, released
@@ -15,8 +16,10 @@ from kits.laptop import added
 from kits.services import furnish
 from kits.sites import wait_on_fabric
 from kits.submissions import SUBMIT_LARGE
+from kits.vo import START, issued_to
 from kits.years import shift_server
 from xtreemos.foundation.releases import CURRENT, Feature, Release, can
+from xtreemos.vo.limits import Limits
 
 EVERYDAY = """
 cd && fail() { echo "NOT SO: $*"; }
@@ -269,6 +272,30 @@ def _check_oldest_release(new: Grid) -> None:
     until(lambda: b"release>=" in new.sh("xos run -n --node n2 true", node="n3").stderr, "n2 gets no foreground job")
     new.out("xos vo oldest-release any", node="n3")
     until(lambda: not new.sh("xos run -n --node n2 true", node="n3").returncode, "n2 gets foreground jobs again")
+
+
+VERIFY = """
+import sys, msgspec
+from xtreemos.vo import document, errors, x509
+signed, root, now, chains = msgspec.msgpack.decode(sys.stdin.buffer.read())
+for chain in chains:
+    try:
+        print(x509.verify_x509(chain, document.open_document(signed, root_sha256=root, vo="demo"), now)[0].name)
+    except errors.BadCredential:
+        print("refused")
+"""
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("release", released.lacking(Feature.TOKEN_LIMITS))
+def test_released_versions_refuse_the_certificates_of_a_token_with_limits(release):
+    checkout, limits = released.checkout(release), Limits(actions=("run",))
+    whole, limited = issued_to("ci"), issued_to("ci", ("member", limits.as_role()))
+    chains = [whole.credentials.x509, limited.credentials.x509]
+    given = msgspec.msgpack.encode([whole.trust.signed, whole.trust.root_sha256, START, chains])
+    environment = os.environ | {"PYTHONPATH": str(checkout / "src")}
+    said = subprocess.check_output([checkout / ".venv/bin/python", "-c", VERIFY], input=given, env=environment)
+    assert said.split() == [b"ci", b"refused"]
 
 
 def _check_isolation(old: Grid, new: Grid) -> None:

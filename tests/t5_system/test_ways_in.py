@@ -99,3 +99,38 @@ def test_a_rescued_administrator_adds_a_second_factor_and_runs_a_robot(grid):
     finally:
         grid.sh(f"{frida} xos logout; {robot} xos logout", user=None)
         grid.sh("xos vo remove frida; xos vo remove builder")
+
+
+LIMITED = """
+xos run -n --node n2 --cwd /tmp -- sh -c 'echo one >/xos/demo/drop/one; ls /xos/demo'
+job=$(xos sub -n --cwd /tmp -- xos run -n -- cat /xos/demo/drop/one); xos wait $job; xos logs -f $job
+echo two >/tmp/limited/two; xos fs cp /tmp/limited/two drop:/two >&2
+xos run -n --cwd /tmp -- cat /xos/demo/drop/two
+for option in run sub; do xos $option -n --cwd /tmp --files home:rw -- true 2>&1 | grep -o 'cannot have more'; done
+xos fs rmvol drop --yes 2>&1 | grep -o 'manages neither'
+xos vo personal invite 2>&1 | grep -o 'cannot use'
+xos ssh-config >/tmp/limited/ssh; ssh -F /tmp/limited/ssh -o BatchMode=yes n2 true 2>&1 | grep -o 'Permission denied'
+"""
+
+
+@pytest.mark.guard
+def test_a_token_with_files_works_in_its_volume_and_nowhere_else(grid):
+    whole, limited, shell = laptop("whole"), laptop("limited"), laptop("shell")
+    until(lambda: "xos vo oldest-release" in grid.out("xos status"), "the setting is suggested to an administrator")
+    assert "oldest-release" not in grid.out("xos status", user=None)
+    try:
+        grid.out("xos vo robot add dropper; xos vo oldest-release 0.4")
+        for name, options in (("whole", ""), ("limited", "--files drop:rw"), ("shell", "--allow login")):
+            token = grid.out(f"xos vo robot token dropper {options}").encode()
+            script = f"{laptop(name)} cp /var/lib/xtreemos/grid.json /tmp/{name}; xos login dropper@demo --password-stdin"
+            grid.out(script, user=None, stdin=token)
+        grid.out(f"{whole} xos fs mkvol drop && xos run -n --cwd /tmp --files home:rw -- true", user=None)
+        done = grid.sh(limited + LIMITED, user=None, timeout_s=120)
+        refusals = ["cannot have more", "cannot have more", "manages neither", "cannot use", "Permission denied"]
+        assert done.stdout.decode().splitlines() == ["drop", "one", "two", *refusals], done.stderr
+        script = "xos ssh-config >/tmp/shell/ssh; ssh -F /tmp/shell/ssh n2 cat /xos/demo/drop/one; xos run -n --cwd /tmp -- true"
+        done = grid.sh(f"{shell} {script}", user=None)
+        assert (done.stdout, b"does not allow the action run" in done.stderr) == (b"one\n", True), done.stderr
+    finally:
+        grid.sh(f"{whole} xos fs rmvol drop --force --yes; xos logout; {limited} xos logout; {shell} xos logout", user=None)
+        grid.sh("xos vo oldest-release any; xos vo remove dropper")

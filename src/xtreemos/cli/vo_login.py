@@ -16,7 +16,7 @@ import typer
 from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo
-from xtreemos.cli.vo_members import member_of
+from xtreemos.cli.vo_members import asker, member_of
 from xtreemos.cli.vo_personal import note_removed
 from xtreemos.errors import RemoteError, UsageError
 from xtreemos.foundation.clocks import moment, span
@@ -265,12 +265,21 @@ def robot_token(
     life: Annotated[str, typer.Option("--for", metavar="TIME", help="How long the token is valid; at most 366d.")] = "90d",
     session: Annotated[str, typer.Option(metavar="TIME", help="How long each log-in lasts; at most 7d.")] = "12h",
     note: Annotated[str, typer.Option(metavar="TEXT", help="Where the token is used; shown in the list.")] = "",
+    files: Annotated[
+        list[str] | None, typer.Option(metavar="VOLUMES", help="Limit it to these volumes, as `xos run --files` names them.")
+    ] = None,
+    allow: Annotated[
+        list[str] | None,
+        typer.Option(metavar="ACTIONS", help="Limit it to some of run, login, forward and mkvo, separated by commas."),
+    ] = None,
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
     """Print a new token, which the robot gives to `xos login --password-stdin` (administrators)."""
     from xtreemos.aem.agent.commands.since import life_s
     from xtreemos.aem.options import duration_s
+    from xtreemos.foundation import filescope
+    from xtreemos.vo.member_calls import ask_new
 
     try:
         times = {"life_s": int(life_s(life, time.time())), "session_s": int(duration_s(session))}
@@ -279,7 +288,10 @@ def robot_token(
     except ArgumentTypeError as error:
         context.fail(UsageError(str(error), ""))
     name, vo = member_of(name, vo)
-    answer = _cda(vo, "add_robot_token", user=name, note=note, **times)
+    params: dict[str, Any] = {"user": name, "note": note, **times}
+    params |= {"files": filescope.joined(files)} if files else {}
+    params |= {"allow": [action.strip() for action in ",".join(allow).split(",")]} if allow else {}
+    answer = context.run(ask_new(asker(vo), "add_robot_token", params))
     text.show(answer, as_json, answer["token"])
     text.note(f"token {answer['id']} is valid until {moment(answer['expires_at'])}, and is not shown again")
 
@@ -289,9 +301,16 @@ def robot_ls(as_json: Json = False, vo: Vo = None) -> None:
     """List the VO's robots and their tokens (administrators)."""
     answer, rows = _cda(vo, "robots"), []
     for row in answer["robots"]:
-        tokens = [(one["id"], moment(one["expires_at"]), span(one["session_s"]), one["note"]) for one in row["tokens"]]
-        rows += [(row["user"], row["state"], *token) for token in tokens or [("-", "-", "-", "")]]
-    text.show(answer, as_json, text.table(("robot", "state", "token", "until", "session", "note"), rows))
+        tokens = [
+            (one["id"], moment(one["expires_at"]), span(one["session_s"]), _limits(one), one["note"]) for one in row["tokens"]
+        ]
+        rows += [(row["user"], row["state"], *token) for token in tokens or [("-", "-", "-", "-", "")]]
+    text.show(answer, as_json, text.table(("robot", "state", "token", "until", "session", "limits", "note"), rows))
+
+
+def _limits(token: dict[str, Any]) -> str:
+    """A core node of release 0.3 lists no limits."""
+    return " ".join(filter(None, (",".join(token.get("allow") or ()), token.get("files")))) or "-"
 
 
 @robot.command("revoke")

@@ -67,6 +67,7 @@ class Feature(enum.Enum):
     SEALED_SECRETS = Release(0, 4), "reads sealed client secrets and keys of second factors"
     SHARED_RESERVATIONS = Release(0, 4), "shares reservations with groups, charges them, and shows them to administrators"
     SHELL_LESS_IMAGES = Release(0, 4), "carries out -o and --check in an image without a shell"
+    TOKEN_LIMITS = Release(0, 4), "enforces the volumes and actions to which a robot's token is limited"
     VOLUME_MOVES = Release(0, 4), "follows a volume that moves to another site"
 
     def __init__(self, since: Release, description: str) -> None:

@@ -124,13 +124,18 @@ def _limits(word: Word, now: int, paused_s: float) -> Limits:
     above = bounds_of(word.signer)
     own = word.limits or msgspec.structs.replace(above, started_at=now, restores="")
     if option := above.exceeded_by(own):
-        raise BadCredential(f"job {word.job} exceeds the {option} of job {word.signer.job}", hint="")
+        whose = f"job {word.signer.job}" if word.signer.job else "the robot's token"
+        raise BadCredential(f"job {word.job} exceeds the {option} of {whose}", hint="")
     if len(above.line) > DEPTH_MAX:
         raise BadCredential(f"job {word.job} has more than {DEPTH_MAX} ancestors", hint="")
     if not word.detached:  # the manager bounds the pauses of a detached job
         paused_s = min(paused_s, AWAY_S_MAX)
     return msgspec.structs.replace(
-        own, started_at=min(now, own.started_at + paused_s), line=(*above.line, word.job), is_cut=above.is_cut
+        own,
+        started_at=min(now, own.started_at + paused_s),
+        line=(*above.line, word.job),
+        is_cut=above.is_cut,
+        actions=above.actions,
     )
 
 

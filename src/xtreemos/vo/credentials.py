@@ -24,6 +24,7 @@ from xtreemos.vo import ssh
 from xtreemos.vo import x509 as certificates
 from xtreemos.vo.errors import BadCredential
 from xtreemos.vo.founding import IssuingKeys
+from xtreemos.vo.limits import limits_in
 from xtreemos.vo.model import NODE_CREDENTIAL_S, SKEW_S, Credentials, Issue, Node, Proofs, PublicKeys, Session
 from xtreemos.vo.pop import check_ed25519, check_p256, proof_text
 
@@ -104,6 +105,8 @@ class Issuer:
         after, before = now - SKEW_S, session.expires_at
         secrets = self._keys.secrets
         role = "admin" if "admin" in session.roles else "member"
+        roles = (*session.roles, session.limits) if session.limits else session.roles
+        limits = limits_in(roles)
         line = ssh.issue_user(
             self._keys.ssh_user_ca,
             ssh.load_public(keys.ssh),
@@ -114,9 +117,11 @@ class Issuer:
             roles=session.roles,
             valid_after=after,
             valid_before=before,
+            may_log_in=limits.allows("login"),
+            may_forward=limits.allows("forward"),
         )
         uri = x509.UniformResourceIdentifier(names.user_uri(self.vo, session.user, session.sid))
-        leaf = self._leaf(f"{session.user}@{self.vo}", keys, [uri], serial, after, before, session.roles, server=False)
+        leaf = self._leaf(f"{session.user}@{self.vo}", keys, [uri], serial, after, before, roles, server=False)
         return Credentials(
             vo=self.vo,
             name=session.user,
@@ -125,7 +130,7 @@ class Issuer:
             issued_at=now,
             expires_at=before,
             ends_at=session.ends_at,
-            roles=session.roles,
+            roles=roles,
             ssh=line,
             nats=self._nats(session.user, keys.nats, secrets.nats_roles[role], session.sid, before, now, role),
             x509=leaf,
@@ -224,5 +229,6 @@ class Issuer:
             not_after=before,
             roles=roles,
             attested=attested,
+            is_limited=limits_in(roles).actions is not None,
         )
         return certificates.der(leaf), certificates.der(issuer[0])

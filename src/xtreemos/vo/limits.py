@@ -1,13 +1,14 @@
-"""The limits of a job, as its certificate carries them. Whoever accepts something that a job has signed checks it against them. Pure.
+"""The limits of a job or of a robot's token, as a certificate carries them. Whoever accepts something that a job has signed checks it against them. Pure.
 
 They are one of the certificate's roles, which every version reads and older ones ignore. Credentials without them are a log-in's, or were issued
-by a core node of an earlier version.
+by a core node of an earlier version. A certificate with a token's limits is also marked so that earlier releases refuse it (`x509.LIMITED_OID`).
 """
 
 from __future__ import annotations
 
 import base64
 import binascii
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -18,6 +19,8 @@ from xtreemos.vo.errors import BadCredential
 from xtreemos.vo.model import SKEW_S
 
 ROLE: Final = "limits:"
+ACTIONS: Final = ("run", "login", "forward", "mkvo")
+"""The actions of the rules that a token can be limited to. For the others, a node acts for all sessions of a user at once."""
 ROLE_CHARS_MAX: Final = 7000
 """The whole certificate may have `x509.CERTIFICATE_BYTES_MAX`."""
 
@@ -39,6 +42,12 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     within: str = ""
     restores: str = ""
     """The checkpoint from which this driver may restore its parts. Only a log-in grants that, and no child inherits it."""
+    actions: tuple[str, ...] | None = None
+    """What the token of the log-in allows; set for every token with limits. The issuer passes it on to all descendants."""
+
+    def allows(self, action: str) -> bool:
+        """Tell whether the token of the log-in allows one of ACTIONS."""
+        return self.actions is None or action in self.actions
 
     @property
     def ends_at(self) -> float | None:
@@ -51,6 +60,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         The child's time is compared with this job's whole time, because only this job's node knows for how long its clock has stopped.
         """
         within = {
+            "--allow": self.allows("run"),
             "--on": self.where is None or query.conditions(query.parse(self.where)) <= query.conditions(query.parse(child.where)),
             "--files": filescope.is_within(child.volumes, self.volumes),
             "--within": self.within in ("", child.within),
@@ -83,6 +93,11 @@ def limits_of(caller: Caller) -> Limits | None:
 def bounds_of(signer: Caller) -> Limits:
     """As `limits_of`, with what is known of a signer whose certificate has none."""
     return limits_of(signer) or (Limits(line=(signer.job,), is_cut=True) if signer.job else Limits())
+
+
+def limits_in(roles: Iterable[str]) -> Limits:
+    """Return the limits among the roles of our own credentials."""
+    return bounds_of(Caller("user", roles=frozenset(roles)))
 
 
 def _is_within(wish: float | None, limit: float | None) -> bool:

@@ -137,6 +137,8 @@ class Session(Record, frozen=True, kw_only=True):
     issues: tuple[Issue, ...] = ()
     address: str = ""
     """Where the log-in came from."""
+    limits: str = ""
+    """Those of a robot's token, as the role that its certificates carry beside `roles`."""
 
 
 class JobIssues(Record, frozen=True, kw_only=True):

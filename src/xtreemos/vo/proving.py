@@ -22,6 +22,7 @@ from xtreemos.fabric.errors import KeyExists
 from xtreemos.vo import overdue, stored_secrets, totp
 from xtreemos.vo.desk import Desk
 from xtreemos.vo.errors import BadToken, Busy, CodeNeeded, LoginRefused, Replayed, Revoked
+from xtreemos.vo.limits import Limits
 from xtreemos.vo.model import SESSION_S_MAX, SKEW_S, Record, User
 from xtreemos.vo.passwords import WITH_CODE
 from xtreemos.vo.registry import Shelf
@@ -58,6 +59,7 @@ class RobotToken(Record, frozen=True, kw_only=True):
     expires_at: int
     session_s: int
     note: str = ""
+    limits: Limits | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +69,8 @@ class Proof:
     user: User
     roles: tuple[str, ...]
     session_s: int = SESSION_S_MAX
+    limits: str = ""
+    """See `Session.limits`."""
 
 
 def account_digest(user: User) -> bytes:
@@ -88,6 +92,11 @@ async def spend(desk: Desk, ticket_id: str) -> bool:
     except KeyExists:
         return False
     return True
+
+
+def token_hash(secret: bytes, limits: Limits | None) -> bytes:
+    """Return what is stored of a robot's token. A core node of release 0.3 would ignore the limits, so it must not recognise the token."""
+    return secret_hash(secret if limits is None else b"limited|" + secret)
 
 
 def robot_tokens(desk: Desk, user: str) -> Shelf[RobotToken]:
@@ -138,12 +147,15 @@ async def _by_ticket(desk: Desk, user: User, text: str) -> Proof | None:
 async def _by_token(desk: Desk, user: User, text: str) -> Proof | None:
     found = _ROBOT_TOKEN.fullmatch(text) if user.password == ROBOT else None
     held = await robot_tokens(desk, user.name).get(found[1]) if found else None
-    if not found or held is None or not hmac.compare_digest(held.record.secret_sha256, secret_hash(bytes.fromhex(found[2]))):
+    if not found or held is None:
+        return None
+    limits = held.record.limits
+    if not hmac.compare_digest(held.record.secret_sha256, token_hash(bytes.fromhex(found[2]), limits)):
         return None
     left_s = held.record.expires_at - desk.now()
     if left_s <= SKEW_S:  # an agent ends its session that much earlier
         raise BadToken(f"token {held.record.id} has expired", f"an administrator makes a new one: xos vo robot token {user.name}")
-    return Proof(user, ("member",), min(left_s, held.record.session_s))
+    return Proof(user, ("member",), min(left_s, held.record.session_s), limits.as_role() if limits else "")
 
 
 async def _by_password(desk: Desk, caller: Caller, user: User, text: str) -> Proof:

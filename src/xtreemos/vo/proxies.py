@@ -199,4 +199,6 @@ def _excess(limits: Limits, mandate: Mandate, above: Limits) -> str:
         return "another job"
     if limits.restores not in ("", mandate.limits.restores):
         return "checkpoints"
+    if limits.actions != above.actions:
+        return "--allow"
     return mandate.limits.exceeded_by(limits) or above.exceeded_by(limits)

@@ -9,14 +9,15 @@ import msgspec
 from xtreemos import names
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
+from xtreemos.foundation import filescope, releases
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.enrolling import enrol
 from xtreemos.vo.errors import NoSuchMember
+from xtreemos.vo.limits import ACTIONS, Limits
 from xtreemos.vo.members import UserParams
 from xtreemos.vo.model import CREDENTIAL_S_MAX, SESSION_S_MAX
-from xtreemos.vo.proving import ROBOT, RobotToken, robot_tokens
+from xtreemos.vo.proving import ROBOT, RobotToken, robot_tokens, token_hash
 from xtreemos.vo.sessions import NoParams, Sessions
-from xtreemos.vo.tokens import secret_hash
 
 LIFE_S: Final = 90 * 86400
 LIFE_S_MAX: Final = 366 * 86400
@@ -24,15 +25,21 @@ LIFE_S_MIN: Final = 300
 TOKENS_MAX: Final = 16
 LISTED_S: Final = 30 * 86400
 """An expired token stays in the list for so long, so that a failing robot is told why."""
+_LIMITS: Final = releases.Feature.TOKEN_LIMITS
 
 
 class TokenParams(msgspec.Struct, forbid_unknown_fields=True):
-    """A new token for the robot `user`, valid for `life_s`; each of its sessions lasts at most `session_s`."""
+    """A new token for the robot `user`, valid for `life_s`; each of its sessions lasts at most `session_s`.
+
+    `files` and `allow` limit it to volumes, as `--files` names them, and to some of `limits.ACTIONS`.
+    """
 
     user: str
     life_s: int = LIFE_S
     session_s: int = CREDENTIAL_S_MAX
     note: Annotated[str, msgspec.Meta(pattern=r"\A[^\x00-\x1f\x7f-\x9f]{0,80}\Z")] = ""
+    files: str | None = None
+    allow: list[str] | None = None
 
 
 class RevokeParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -41,6 +48,27 @@ class RevokeParams(msgspec.Struct, forbid_unknown_fields=True):
     user: str
     id: str
     keep_running: bool = False
+
+
+def _limits_of(params: TokenParams) -> Limits | None:
+    """Return the limits that a new token is to have. Raises UsageError."""
+    if params.files is None and params.allow is None:
+        return None
+    actions = {"run"} if params.allow is None else set(params.allow)
+    if unknown := actions.difference(ACTIONS):
+        raise UsageError(f"--allow: {min(unknown)[:40]!r} is no action of a token", f"choose from {', '.join(ACTIONS)}")
+    if params.files is not None and (wider := actions - {"run"}):
+        raise UsageError(f"--files does not go with the action {min(wider)}, which reaches other volumes", "make two tokens")
+    if "forward" in actions and "login" not in actions:
+        raise UsageError("the action forward needs the action login", "add it to --allow")
+    return Limits(
+        volumes=None if params.files is None else filescope.parse(params.files, params.user), actions=tuple(sorted(actions))
+    )
+
+
+def _shown(limits: Limits | None) -> dict[str, Any]:
+    volumes, actions = (limits.volumes, limits.actions) if limits else (None, None)
+    return {"files": None if volumes is None else filescope.text_of(volumes), "allow": None if actions is None else list(actions)}
 
 
 class Robots:
@@ -60,26 +88,30 @@ class Robots:
             raise UsageError("a token lasts from 5 minutes to 366 days, and a session from 5 minutes to 7 days", "")
         if sum(token.expires_at > desk.now() for token in await shelf.all()) >= TOKENS_MAX:
             raise UsageError(f"a robot has at most {TOKENS_MAX} tokens", "revoke one: xos vo robot revoke")
-        secret = desk.rng(32)
+        limits, secret = _limits_of(params), desk.rng(32)
+        if limits is not None and not releases.is_assured(await desk.registry.oldest_release(), _LIMITS):
+            why = f"nodes before release {_LIMITS.since} refuse a token with limits, and VO {desk.vo} still admits them"
+            raise UsageError(why, f"first: xos vo oldest-release {_LIMITS.since}")
         token = RobotToken(
             id=desk.rng(8).hex(),
-            secret_sha256=secret_hash(secret),
+            secret_sha256=token_hash(secret, limits),
             expires_at=desk.now() + params.life_s,
             session_s=params.session_s,
             note=params.note,
+            limits=limits,
         )
         await shelf.create(token.id, token, ttl_s=params.life_s + LISTED_S)
         text = f"xos-robot.{token.id}.{secret.hex()}"
         return {"user": params.user, "id": token.id, "token": text, "expires_at": token.expires_at}
 
     async def robots(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
-        """Answer `{robots: [{user, state, tokens: [{id, expires_at, session_s, note}]}]}`."""
+        """Answer `{robots: [{user, state, tokens: [{id, expires_at, session_s, note, files, allow}]}]}`."""
         rows, fields = [], ("id", "expires_at", "session_s", "note")
         await self.desk.roster.refresh()
         for user in list(self.desk.roster.records.values()):
             if user.password == ROBOT:
                 tokens = await robot_tokens(self.desk, user.name).all()
-                listed = [{field: getattr(token, field) for field in fields} for token in tokens]
+                listed = [{field: getattr(token, field) for field in fields} | _shown(token.limits) for token in tokens]
                 rows.append({"user": user.name, "state": user.state, "tokens": listed})
         return {"robots": sorted(rows, key=lambda row: str(row["user"]))}
 

@@ -170,7 +170,7 @@ class Sessions:
                 f"{user.name} does not have the roles {', '.join(roles)}", "leave the role away, or ask an administrator"
             )
         life_s = max(60, min(params.life_s, CREDENTIAL_S_MAX, proof.session_s))
-        return Session(sid=sid, user=user.name, created_at=now, ends_at=now + proof.session_s, expires_at=now + life_s, roles=roles)
+        return Session(sid=sid, user=user.name, created_at=now, ends_at=now + proof.session_s, expires_at=now + life_s, roles=roles, limits=proof.limits)
 
     async def renew(self, caller: Caller, params: RenewParams) -> dict[str, Any]:
         """Give the session new credentials on new keys; answers as `login`. With a password it lasts as long, and has the roles, as after a log-in now."""
@@ -199,7 +199,7 @@ class Sessions:
             raise Revoked(f"{caller.name} is no longer an active member", hint="ask an administrator of the VO")
         before = held.record
         if proof is not None:
-            before = msgspec.structs.replace(before, ends_at=now + proof.session_s, roles=proof.roles)
+            before = msgspec.structs.replace(before, ends_at=now + proof.session_s, roles=proof.roles, limits=proof.limits)
         session, serial = self._renewed(before, user, now), desk.serial()
         session = _issued(session, serial, params.keys.nats, now)
         if is_lapsed:

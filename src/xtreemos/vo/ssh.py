@@ -32,6 +32,8 @@ _TYPE: Final = b"ssh-ed25519-cert-v01@openssh.com"
 _PLAIN: Final = b"ssh-ed25519"
 CERTIFICATE_BYTES_MAX: Final = 8192
 PRINCIPALS_MAX: Final = 4
+NO_ACCOUNT: Final = "no login"
+"""A principal that is no account's name. A certificate without any would be valid for all accounts."""
 PERMITS: Final = ("permit-X11-forwarding", "permit-agent-forwarding", "permit-port-forwarding", "permit-pty")
 VO_EXTENSION: Final = "vo@xtreemos.org"
 SID_EXTENSION: Final = "sid@xtreemos.org"
@@ -79,12 +81,14 @@ def issue_user(
     roles: Sequence[str],
     valid_after: int,
     valid_before: int,
+    may_log_in: bool = True,
+    may_forward: bool = True,
 ) -> str:
-    """Issue a session's certificate (OpenSSH line, no comment)."""
+    """Issue a session's certificate (OpenSSH line, no comment). sshd itself enforces the two rights, on nodes of every release."""
     key_id = f"xos:{names.check_vo(vo)}:{names.check_user(user)}:{names.check_sid(sid)}"
-    extensions = dict.fromkeys(PERMITS, "")
+    extensions = {permit: "" for permit in PERMITS if may_forward or permit != "permit-port-forwarding"}
     extensions |= {VO_EXTENSION: vo, SID_EXTENSION: sid, ROLES_EXTENSION: ",".join(sorted(roles))}
-    principals = [names.unix_name(user, vo)]
+    principals = [names.unix_name(user, vo) if may_log_in else NO_ACCOUNT]
     return _issue(ca, public, SSHCertificateType.USER, serial, key_id, principals, (valid_after, valid_before), extensions)
 
 

@@ -219,6 +219,8 @@ class TemporaryVos:
 
 def _bounds_for(caller: Caller, params: CreateParams) -> Limits:
     """Return the limits of the creator. Raises NotAllowed if it is a job, and the VO would be wider than that job or outlive it."""
+    if not bounds_of(caller).allows("mkvo"):
+        raise NotAllowed("the robot's token does not allow the action mkvo", "ask an administrator for another token")
     if not caller.job:
         return Limits()
     limits, hint = limits_of(caller), "create it where you are logged in: xos vo create NAME --for JOB"

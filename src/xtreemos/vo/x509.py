@@ -37,6 +37,11 @@ ROLES_OID: Final = x509.ObjectIdentifier("2.25.243168745012864912357812093475612
 """Our own extension (arc 2.25 is for UUIDs): JSON list of the session's roles. Not critical: peers may ignore it."""
 ATTESTED_OID: Final = x509.ObjectIdentifier("2.25.243168745012864912357812093475612384572")
 """A node's site, owner and labels as a JSON object. Not critical: earlier versions ignore it."""
+LIMITED_OID: Final = x509.ObjectIdentifier("2.25.243168745012864912357812093475612384574")
+"""An extended key usage of the certificates below a token with limits. Earlier releases would ignore the limits, and refuse this usage.
+
+A critical extension would not do: OpenSSL refuses one that it does not know.
+"""
 CERTIFICATE_BYTES_MAX: Final = 8192
 _PROXY_MARK: Final = bytes.fromhex("06082b0601050507010e")
 """The identifier of the extension that every proxy certificate has, as DER."""
@@ -140,9 +145,11 @@ def make_leaf(
     not_after: int,
     roles: Sequence[str] = (),
     attested: Attested | None = None,
+    is_limited: bool = False,
 ) -> x509.Certificate:
     """Make an end-entity certificate: clientAuth, with `server` serverAuth as well."""
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if server else [])]
+    usages += [LIMITED_OID] * is_limited
     builder = (
         x509.CertificateBuilder()
         .subject_name(_name(title[:64]))
@@ -385,7 +392,7 @@ def _check_extensions(
     if not isinstance(usage, x509.KeyUsage) or usage.key_cert_sign or usage.crl_sign or not usage.digital_signature:
         raise BadCredential("wrong key usage")
     extended = by_oid.get(ExtensionOID.EXTENDED_KEY_USAGE)
-    if not isinstance(extended, x509.ExtendedKeyUsage) or set(extended) != usages:
+    if not isinstance(extended, x509.ExtendedKeyUsage) or set(extended) - {LIMITED_OID} != usages:
         raise BadCredential("wrong key usage", "extended")
 
 

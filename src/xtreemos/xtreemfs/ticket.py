@@ -26,7 +26,7 @@ from xtreemos.vo import proxies
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadCredential, Revoked
 from xtreemos.vo.lapsed import last_valid_at
-from xtreemos.vo.limits import bounds_of, limits_of
+from xtreemos.vo.limits import bounds_of
 from xtreemos.vo.model import AWAY_TICKET_S, JOB_S_MAX, SKEW_S
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.sites import CORE_SITE
@@ -188,8 +188,9 @@ def verify_ticket(
     check_signature(opened, DOMAIN, what="ticket", refuse=TicketRefused)
     if caller.kind != "user" or (caller.vo, caller.name) != (ticket.vo, ticket.user):
         raise TicketRefused(f"{caller} signed a ticket of {ticket.user[:40]}@{ticket.vo[:40]}")
-    if (limits := limits_of(caller)) and not filescope.is_within(ticket.volumes, limits.volumes):
-        raise TicketRefused(f"job {caller.job} signed a ticket for volumes that it does not have")
+    if not filescope.is_within(ticket.volumes, bounds_of(caller).volumes):
+        signer = f"job {caller.job}" if caller.job else caller
+        raise TicketRefused(f"{signer} signed a ticket for volumes that it does not have")
     if ticket.vo != vo:
         raise TicketRefused(f"the ticket is not for VO {vo} but for {ticket.vo[:64]}")
     if not serves(node, ticket.user):

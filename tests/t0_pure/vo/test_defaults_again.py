@@ -13,7 +13,7 @@ from xtreemos.aem.agent.runs.core import AgentCore
 
 @pytest.mark.parametrize(("is_new", "cpus"), [(True, 2), (False, None)])
 def test_only_a_new_job_gets_default_limits(is_new, cpus):
-    core = AsyncMock(own_job=None)
+    core = AsyncMock(tickets=None, own_job=None)
     core.registry.defaults.return_value = Mock(stated=lambda: {"cpus": 2})
     core.registry.standing_on.return_value = ""
     core.imaging.resolved.side_effect = core._folders.resolved.side_effect = lambda job, *_more, **_named: job

@@ -80,6 +80,7 @@ from xtreemos.foundation.paths import RPC_PORT, agent_dir
 from xtreemos.foundation.tools import native
 from xtreemos.infra.keeper import Keeper
 from xtreemos.names import FIRST_GRID_UID, ISOLATION_FACT
+from xtreemos.vo import limits
 from xtreemos.vo.client import client_for
 from xtreemos.vo.errors import VoDissolved
 from xtreemos.vo.grid import VoEntry, load_grid, own_node
@@ -439,7 +440,7 @@ class Agent:
             "vo": credentials.vo,
             "grid": str(self.core.grid),
             "sid": credentials.sid,
-            "roles": list(credentials.roles),
+            "roles": ["limited" if role.startswith(limits.ROLE) else role for role in credentials.roles],
             "expires_at": credentials.expires_at,
             "ends_at": self.session.ends_at,
             "over": self.session.is_over,

@@ -19,9 +19,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from xtreemos.aem.jobspec import JobSpec, from_wire
 from xtreemos.aem.manager.model import BadSubmission
-from xtreemos.aem.scheduling.family import why_no_child
+from xtreemos.aem.scheduling.family import why_beyond_token, why_no_child
 from xtreemos.errors import XosError
 from xtreemos.fabric.caller import Caller
+from xtreemos.vo.limits import bounds_of
 from xtreemos.vo.model import SKEW_S
 from xtreemos.vo.statement import Statement, check_signature, read_statement, sign_statement
 
@@ -88,7 +89,7 @@ def verify_submission(record: bytes, verify_chain: VerifyChain, stored_at: float
         verify_chain(opened.chain, stored_at - SKEW_S)
     if caller.kind != "user" or (caller.vo, caller.name) != (spec.vo, spec.user):
         raise BadSubmission(f"{caller.name}@{caller.vo} signed a job of {spec.user}@{spec.vo}")
-    if caller.job and (why := why_no_child(spec, caller)):
+    if why := why_no_child(spec, caller) if caller.job else why_beyond_token(spec, bounds_of(caller)):
         raise BadSubmission(why)
     check_signature(opened, DOMAIN, what="submission", refuse=BadSubmission)
     return Submission(spec, caller, record)

@@ -155,6 +155,19 @@ def why_no_child(spec: JobSpec, signer: Caller) -> str:
     return option and f"job {spec.job} exceeds the {option} of its parent, job {signer.job}"
 
 
+def why_beyond_token(spec: JobSpec, limits: Limits) -> str:
+    """Say why a log-in with the limits of a robot's token may not start `spec`; "" if it may."""
+    if not limits.allows("run"):
+        return "this token does not allow the action run"
+    if not filescope.is_within(spec.volumes, limits.volumes):
+        return f"this token has --files {filescope.text_of(limits.volumes or {})}, and its jobs cannot have more"
+    return (
+        "a token with --files cannot use --into for a detached job"
+        if spec.into and spec.detached and limits.volumes is not None
+        else ""
+    )
+
+
 def cut_line(cpus: float | None, memory_bytes: int | None, own: JobSpec) -> str:
     """Say what a child of `own` gets less of than it wishes, "" if nothing. Of time nearly every child does."""
     cut = [f"--cpus {own.cpus:g}"] if cpus and own.cpus and cpus > own.cpus else []

@@ -20,14 +20,16 @@ from xtreemos.aem.scheduling import family
 from xtreemos.errors import PermissionRefused, RemoteError, TryLater, UsageError, XosError
 from xtreemos.fabric.rpc import Handler, NoSuchMethod, ServerCall
 from xtreemos.foundation.accounts import Account
+from xtreemos.foundation.filescope import Scope
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import NotForYou, job_of_agent
 from xtreemos.node.sites.standing_in import CoreOrHead, check_volumes, stands_in
+from xtreemos.node.tree import limited
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import children, proxies
 from xtreemos.vo.audit import AuditRecord
-from xtreemos.vo.limits import bounds_of
+from xtreemos.vo.limits import bounds_of, limits_of
 from xtreemos.vo.model import Proofs, PublicKeys
 from xtreemos.vo.sites import CORE_SITE
 
@@ -167,17 +169,27 @@ class Rights:
     # -- on every node ---------------------------------------------------------------------------------------------------
 
     def narrowed(self, handler: Handler) -> Handler:
-        """Return `handler` behind a check of what jobs may ask for. The agent of an honest node never fails it."""
+        """Return `handler` behind a check of what jobs and robots' tokens may ask for. The agent of an honest node never fails it."""
 
         async def checked(call: ServerCall) -> Any:
-            if call.caller.job and call.method not in OPEN | OWN_TEMPORARY | OF_SESSIONS:
-                await self._jobs.wait_life()
-                if why := self._why_not(call):
-                    self._vos[call.caller.vo].admission.refuse(str(call.caller), call.method, why, call.caller.address)
-                    raise NotForYou(why)
+            caller, why = call.caller, ""
+            if caller.job:
+                if call.method not in OPEN | OWN_TEMPORARY | OF_SESSIONS:
+                    await self._jobs.wait_life()
+                    why = self._why_not(call)
+            elif (limits := limits_of(caller)) is not None:
+                if call.method in limited.NAMING_A_JOB:
+                    await self._jobs.wait_life()
+                why = limited.why_not(limits, call.method, call.params, self._scopes_of)
+            if why:
+                self._vos[caller.vo].admission.refuse(str(caller), call.method, why, caller.address)
+                raise NotForYou(why)
             return await handler(call)
 
         return checked
+
+    def _scopes_of(self, job: str) -> list[Scope | None]:
+        return [one.volumes for one in self._jobs.live.values() if one.job == job]
 
     def _why_not(self, call: ServerCall) -> str:
         caller = call.caller

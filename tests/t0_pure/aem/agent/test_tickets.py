@@ -38,7 +38,7 @@ class Grid:
     def log_in(self, own_node, **how):
         made = SimpleNamespace(vo="demo", name="alice", expires_at=ENDS, ends_at=NOW + 2 * 86400, x509=CHAIN, roles=("member",))
         issued = SimpleNamespace(credentials=made, keys=SimpleNamespace(x509=KEY))
-        session = SimpleNamespace(issued=issued, credentials=made, cda=SimpleNamespace(call=self.node_list))
+        session = SimpleNamespace(issued=issued, credentials=made, token_scope=None, cda=SimpleNamespace(call=self.node_list))
         self.tickets = Tickets(session, self, own_node=own_node, kept_at=self.folder / "tickets.json", **how)
 
     async def node_list(self, _method, _params):

@@ -23,18 +23,18 @@ from cryptography.hazmat.primitives import serialization
 
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.fabric import nkeys, subjects
-from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.connection import REFUSED, CredentialSource, Fabric, Settings
 from xtreemos.fabric.link import Credentials as FabricCredentials
 from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation import keyring
+from xtreemos.foundation.filescope import Scope
 from xtreemos.vo.client import CdaClient, Issued
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.document import open_document
 from xtreemos.vo.errors import BadCredential, Replayed, Revoked
 from xtreemos.vo.founding import fabric_dns
 from xtreemos.vo.grid import SiteEntry, VoEntry
-from xtreemos.vo.limits import Limits, bounds_of
+from xtreemos.vo.limits import Limits, limits_in
 from xtreemos.vo.model import SKEW_S, Credentials
 from xtreemos.vo.site_access import SiteAccess
 from xtreemos.vo.site_calls import ASK_S, SiteCalls
@@ -101,8 +101,14 @@ class Session:
 
     @property
     def limits(self) -> Limits:
-        """The limits in a job's certificate. A log-in has none."""
-        return bounds_of(Caller("user", roles=frozenset(self.credentials.roles)))
+        """The limits in a job's certificate. A log-in has only those of a robot's token."""
+        return limits_in(self.credentials.roles)
+
+    @property
+    def token_scope(self) -> Scope | None:
+        """The volumes to which a robot's token limits this log-in; None if it does not, or if these are a job's credentials."""
+        limits = self.limits
+        return None if limits.line else limits.volumes
 
     @property
     def identity(self) -> Identity:

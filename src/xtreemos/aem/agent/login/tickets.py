@@ -102,6 +102,11 @@ class Tickets:
         """When the VO named its core nodes last, and their names."""
 
     @property
+    def token_scope(self) -> Scope | None:
+        """See `Session.token_scope`."""
+        return self._session.token_scope
+
+    @property
     def is_admin(self) -> bool:
         """Whether the session is an administrator's."""
         return "admin" in self._session.credentials.roles
@@ -115,7 +120,7 @@ class Tickets:
     def _lasting(self, node: str, volumes: Scope | None) -> bytes:
         issued, now = self._session.issued, int(time.time())
         made = issued.credentials
-        ticket = Ticket(made.vo, made.name, node, now, min(now + AWAY_TICKET_S, made.ends_at), volumes=volumes)
+        ticket = Ticket(made.vo, made.name, node, now, min(now + AWAY_TICKET_S, made.ends_at), volumes=self._within_token(volumes))
         return sign_ticket(ticket, made.x509, issued.keys.x509)
 
     def for_job(self, job: str, volumes: Scope | None = None) -> bytes:
@@ -137,7 +142,12 @@ class Tickets:
         issued, now = self._session.issued, int(time.time())
         made = issued.credentials
         expires_at = made.expires_at if life_s is None else now + life_s if job else min(now + life_s, made.expires_at)
-        return sign_ticket(Ticket(made.vo, made.name, node, now, expires_at, job, volumes, admin), made.x509, issued.keys.x509)
+        return sign_ticket(
+            Ticket(made.vo, made.name, node, now, expires_at, job, self._within_token(volumes), admin), made.x509, issued.keys.x509
+        )
+
+    def _within_token(self, volumes: Scope | None) -> Scope | None:
+        return self._session.token_scope if volumes is None else volumes
 
     # -- giving ----------------------------------------------------------------------------------------------------------
 
@@ -150,7 +160,7 @@ class Tickets:
             NoConnection: the node cannot be reached, or is not one that this session may use.
         """
         peer, now = await self._pool.peer(node), time.time()
-        volumes = None if node == self._own_node else volumes
+        volumes = None if node == self._own_node and self._session.token_scope is None else volumes
         key = node, "" if volumes is None else filescope.text_of(volumes)
         given, lasting = self._given.get(key), for_run and self._roams
         if given is None or not given.serves(peer, self._session.issued, now) or (lasting and not given.is_lasting):
@@ -287,4 +297,5 @@ class Tickets:
 
     async def mount_home(self, node: str, peer: Peer) -> None:
         """Have the user's home mounted on `node`, the machine of this agent. Raises what the node says is wrong."""
-        await peer.call("files.delegate", {"ticket": self.for_node(node), "home": True}, timeout_s=HOME_S)
+        has_home = filescope.mode_in(self._session.token_scope, filescope.home_of(self._session.credentials.name)) is not None
+        await peer.call("files.delegate", {"ticket": self.for_node(node), "home": has_home}, timeout_s=HOME_S)

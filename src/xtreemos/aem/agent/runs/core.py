@@ -63,7 +63,7 @@ from xtreemos.aem.status import JobStatus
 from xtreemos.errors import RemoteError, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ClientCall, ConnectionLost, NoSuchMethod
-from xtreemos.foundation import query
+from xtreemos.foundation import filescope, query
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.frames import Frame, Kind
@@ -175,6 +175,8 @@ class AgentCore:
         if self.registry and is_new and (defaults := await self.registry.defaults(other_user)).stated():
             standing = standing if other_user else await self.registry.standing_on()
             chosen = with_defaults(chosen, defaults, self.own_job, standing=standing)
+        if chosen.files is None and self.tickets and (scope := self.tickets.token_scope) is not None:
+            chosen = dataclasses.replace(chosen, files=filescope.text_of(scope))
         if chosen.nodes and chosen.node and self.registry:
             await self.registry.standing_on()  # this also fetches the clusters
             if chosen.node in self.registry.clusters:

@@ -27,7 +27,7 @@ from xtreemos.aem.manager.model import LISTED_S, NoManager, PartsEnd, Turn, Turn
 from xtreemos.aem.manager.role import sign_role
 from xtreemos.aem.manager.signed import sign_submission
 from xtreemos.aem.manager.sites.client import AllSitesClient
-from xtreemos.aem.scheduling.family import limits_for
+from xtreemos.aem.scheduling.family import limits_for, why_beyond_token
 from xtreemos.aem.status import OF_LISTING, OF_MANAGER, ExitRecord, JobStatus
 from xtreemos.errors import NotFound, PermissionRefused, Unreachable, XosError
 from xtreemos.fabric.connection import Fabric
@@ -85,6 +85,8 @@ class Detached:
 
     async def submit_from(self, spec: JobSpec, outbox: str) -> str:
         """As `submit`, in the name of an outbox. A job that is repeated or restored belongs to none."""
+        if why := why_beyond_token(spec, self._session.limits):  # the manager would refuse it only after its id was printed
+            raise PermissionRefused(why)
         if spec.outbox != outbox:
             spec = msgspec.structs.replace(spec, outbox=outbox)
         if needed := features_needed(spec):
