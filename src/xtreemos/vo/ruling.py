@@ -9,10 +9,11 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from xtreemos.errors import TryLater
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import attested
 from xtreemos.names import KEEP_S_MIN, LOST_AFTER_S, SHARES, check_user
-from xtreemos.vo import isolation, oldest_release, policy_text, rule_versions
+from xtreemos.vo import isolation, oldest_release, policy_text, rule_versions, stored_secrets
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NoSuchMember, NotAllowed
 from xtreemos.vo.model import JobSettings, Shares, StorageSettings
@@ -136,6 +137,8 @@ def table(desk: Desk) -> dict[str, Method]:
             raise NotAllowed("the wait before a preemption is 1 second at least and 30 days at most")
         await oldest_release.check_setting(desk, wanted.oldest_release, force=force)
         stored = await desk.registry.settings.change("vo", lambda old: msgspec.structs.replace(old or JobSettings(), **changes))
+        if "oldest_release" in changes and not await stored_secrets.settle(desk):  # a downgrade may follow at once
+            raise TryLater("the oldest release is set, but some stored secrets are not converted yet", "repeat the command")
         return msgspec.structs.asdict(stored)
 
     async def storage(_caller: Caller, _params: NoParams) -> dict[str, Any]:

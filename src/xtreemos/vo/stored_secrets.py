@@ -1,14 +1,15 @@
 """The secrets that the registry must be able to give back: keys of second factors, and client secrets of providers.
 
-They are sealed unless a core node of an earlier release needs to read them. A record has either form, and `settle` converts all
-of them. Unlike other sealed records, they stay readable when the VO's issuing keys are replaced, or members would be locked out.
+They are sealed while the VO admits only releases that can read them, because any core node may otherwise be downgraded and lock
+members out. A record has either form, and `settle` converts all of them.
+Unlike other sealed records, they stay readable when the VO's issuing keys are replaced, or members would be locked out.
 """
 
 from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -18,9 +19,9 @@ from xtreemos.fabric.errors import RevisionMismatch
 from xtreemos.foundation import releases
 from xtreemos.vo import sealing
 from xtreemos.vo.desk import Desk
-from xtreemos.vo.model import PublicNode, Record
+from xtreemos.vo.model import Record
 from xtreemos.vo.oidc.model import Provider
-from xtreemos.vo.registry import Shelf
+from xtreemos.vo.registry import Held, Shelf
 from xtreemos.vo.totp import Factor
 
 log = logging.getLogger(__name__)
@@ -42,14 +43,9 @@ def providers(desk: Desk) -> Shelf[Provider]:
     return desk.registry.private("provider", Provider)
 
 
-def can_seal(nodes: Iterable[PublicNode]) -> bool:
-    """Tell whether all core nodes among `nodes` read sealed secrets. Pure."""
-    return all(releases.can(releases.parse(node.release), releases.Feature.SEALED_SECRETS) for node in nodes if node.core)
-
-
 async def is_sealing(desk: Desk) -> bool:
     """Tell whether a new secret is stored in sealed form."""
-    return can_seal(await desk.registry.public_nodes.all())
+    return releases.is_assured(await desk.registry.oldest_release(), releases.Feature.SEALED_SECRETS)
 
 
 def key_of(desk: Desk, user: str, factor: Factor) -> bytes:
@@ -78,8 +74,9 @@ def stored_provider(desk: Desk, _name: str, provider: Provider, *, seals: bool) 
     return replace(provider, client_secret="", sealed=_sealed(desk, f"client|{provider.issuer}", secret.encode(), provider.sealed))
 
 
-async def settle(desk: Desk, *, seals: bool) -> bool:
+async def settle(desk: Desk) -> bool:
     """Convert all records, and tell whether none is left. Any core node may do so at any time."""
+    seals = await is_sealing(desk)
     factors_done = await _convert(factors(desk), functools.partial(stored_factor, desk, seals=seals))
     return await _convert(providers(desk), functools.partial(stored_provider, desk, seals=seals)) and factors_done
 
@@ -88,12 +85,21 @@ async def _convert(shelf: Shelf[R], stored: Callable[[str, R], R]) -> bool:
     is_done = True
     for name, held in (await shelf.all_held()).items():
         try:
-            if (record := stored(name, held.record)) != held.record:
-                await shelf.replace(name, held, record)
-        except (RevisionMismatch, TryLater) as error:
+            await _convert_one(shelf, name, held, stored)
+        except TryLater as error:
             log.info("the secret of %s is not converted yet: %s", name, error)
             is_done = False
     return is_done
+
+
+async def _convert_one(shelf: Shelf[R], name: str, held: Held[R] | None, stored: Callable[[str, R], R]) -> None:
+    while held is not None and (record := stored(name, held.record)) != held.record:
+        try:
+            await shelf.replace(name, held, record)
+        except RevisionMismatch:  # a log-in or another core node was faster
+            held = await shelf.get(name)
+        else:
+            return
 
 
 def _sealed(desk: Desk, purpose: str, value: bytes, before: str) -> str:

@@ -11,7 +11,7 @@ import pytest
 from kits.vo import NOBODY, ROOT, START, World, founded
 from xtreemos.errors import TryLater
 from xtreemos.vo import founding, stored_secrets, totp
-from xtreemos.vo.model import PublicNode
+from xtreemos.vo.errors import CodeNeeded
 from xtreemos.vo.oidc.model import Provider
 
 KEY, CLIENT_SECRET, PASSWORD, ISSUER = b"12345678901234567890", "the-clients-secret", "correct horse", "https://login.example"
@@ -53,11 +53,11 @@ class Vo(World):
         stored = b"".join(entry.value for bucket in (self.vo_bucket, self.pub) for entry in bucket.items.values())
         return KEY in stored, CLIENT_SECRET.encode() in stored
 
-    def has_core(self, release):
-        run(self.registry.public_nodes.put("n2", PublicNode(name="n2", addresses=(), core=True, joined_at=0, release=release)))
+    def admit_from(self, release):
+        self.call("set_settings", oldest_release=release)
 
     def settle(self):
-        return run(stored_secrets.settle(self.cda.desk, seals=run(stored_secrets.is_sealing(self.cda.desk))))
+        return run(stored_secrets.settle(self.cda.desk))
 
 
 @pytest.fixture
@@ -65,6 +65,7 @@ def vo(tmp_path):
     vo = Vo(tmp_path)
     vo.cda.desk.fetch_by(vo.fetch)
     run(vo.member("alice"))
+    vo.admit_from("0.4")
     yield vo
     vo.passwords.close()
     vo.audit.close()
@@ -76,18 +77,17 @@ def test_a_copy_of_the_registry_shows_no_client_secret_and_no_key_of_a_second_fa
     assert vo.readable() == (False, False)
 
 
-def test_secrets_are_sealed_when_the_last_core_node_is_upgraded_and_opened_for_one_that_goes_back(vo):
-    vo.has_core("")
+def test_a_core_node_can_go_back_to_release_0_3_whenever_the_vo_admits_that_release(vo):
+    vo.admit_from("")
     vo.store_both()
     assert (vo.settle(), vo.both_work(), vo.readable()) == (True, True, (True, True))
     as_in_0_3 = {name: vo.vo_bucket.items[name].value for name in ("factor.alice", "provider.uni")}
     assert not any("sealed" in msgspec.msgpack.decode(value) for value in as_in_0_3.values())
-    vo.has_core("0.4")
-    assert (vo.settle(), vo.readable()) == (True, (False, False))
+    vo.admit_from("0.4")
+    assert vo.readable() == (False, False)
     revision = vo.vo_bucket.revision
     assert (vo.settle(), vo.vo_bucket.revision) == (True, revision)
-    vo.has_core("")
-    assert vo.settle()
+    vo.admit_from("")
     assert {name: vo.vo_bucket.items[name].value for name in as_in_0_3} == as_in_0_3
 
 
@@ -99,10 +99,23 @@ def test_new_issuing_keys_lock_nobody_out_even_with_an_older_backup_and_the_stol
     assert vo.both_work()
     with pytest.raises(TryLater):
         stored_secrets.key_of(stolen, "alice", run(stored_secrets.factors(stolen).get("alice")).record)
-    assert not run(stored_secrets.settle(stolen, seals=True)), "a core node that lacks the new keys changes nothing"
+    assert not run(stored_secrets.settle(stolen)), "a core node that lacks the new keys changes nothing"
     assert vo.both_work()
     vo.vo_bucket.items = backup
     assert vo.both_work()
+
+
+def test_a_key_that_cannot_be_opened_lets_no_log_in_pass(vo):
+    vo.store_both()
+    rotated = founding.rotate_issuing(vo.secrets, founded("demo").root, START)
+    vo.cda.desk.take_keys(founding.IssuingKeys(msgspec.structs.replace(rotated, former_challenge_keys=())))
+    with pytest.raises(TryLater):
+        vo.admit_from("")
+    with pytest.raises(CodeNeeded):
+        run(vo.login("alice", PASSWORD))
+    for key in (KEY, bytes(20)):  # HMAC pads an empty key with zeros
+        with pytest.raises(TryLater):
+            run(vo.login("alice", f"{PASSWORD} {totp.generator(key).generate(vo.clock.now).decode()}"))
 
 
 def test_a_sealed_secret_is_sent_to_no_other_issuer(vo):

@@ -1,4 +1,4 @@
-"""Keeps the VO's stored secrets (`vo.stored_secrets`) in the form that all its core nodes can read, under its present keys."""
+"""Keeps the VO's stored secrets (`vo.stored_secrets`) in the form that every admitted release can read, under its present keys."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import Final
 from xtreemos.errors import XosError
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import stored_secrets
-from xtreemos.vo.sites import CORE_SITE
 
 log = logging.getLogger(__name__)
 
@@ -20,15 +19,14 @@ AGAIN_S: Final = 3600.0
 
 
 async def keep_for_ever(runtime: VoRuntime) -> None:
-    """Convert the secrets at the start, and whenever the releases of the core nodes or the VO's keys have changed."""
+    """Convert the secrets at the start, and whenever the VO's oldest release or its keys have changed."""
     desk = (await runtime.wait_cda()).desk
     await runtime.synced.wait()
     settled: object = None
     while not runtime.is_out:
-        seals = stored_secrets.can_seal(runtime.heads_of(CORE_SITE))
-        wanted = seals, desk.keys.trust.document.version, time.monotonic() // AGAIN_S
+        wanted = runtime.oldest_release(), desk.keys.trust.document.version, time.monotonic() // AGAIN_S
         try:
-            if wanted != settled and await stored_secrets.settle(desk, seals=seals):
+            if wanted != settled and await stored_secrets.settle(desk):
                 settled = wanted
         except XosError as error:
             log.info("VO %s: its stored secrets are not converted yet: %s", runtime.vo, error)
