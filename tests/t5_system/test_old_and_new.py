@@ -251,7 +251,7 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     driver = "xos run -n --node n2 -- hostname; job=$(xos sub -n --node n2 -- hostname); xos wait; xos logs $job"
     assert old.out(f"job=$(xos sub --node n3 -- sh -c '{driver}'); xos wait $job; xos logs -f $job", node="n2") == "n2\nn2\n"
     if not can(release, Feature.OLDEST_RELEASE):
-        _check_oldest_release(new)
+        _check_oldest_release(old, new)
     if can(release, Feature.SERVICES):
         _check_services(old, new)
         if not can(release, Feature.PACKS):
@@ -260,7 +260,7 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
         assert old.out(CONNECT_TO_N1) == "refused\n", "jobs keep their network on a node that goes back to the released version"
 
 
-def _check_oldest_release(new: Grid) -> None:
+def _check_oldest_release(old: Grid, new: Grid) -> None:
     """n2 alone is old. The VO admits it again afterwards."""
     command = f"xos vo oldest-release {CURRENT}"
     until(
@@ -270,7 +270,15 @@ def _check_oldest_release(new: Grid) -> None:
     )
     new.out(f"{command} --force", node="n3")
     until(lambda: b"release>=" in new.sh("xos run -n --node n2 true", node="n3").stderr, "n2 gets no foreground job")
+
+    def held_back() -> str:
+        """The job manager applies the setting with the node's next report. An old session adds no condition of its own."""
+        job = old.out("xos sub -n --node n2 -- true", node="n2").strip()
+        return job if "is older than release" in new.sh(f"xos ps {job} --json", node="n3").stdout.decode() else ""
+
+    job = until(held_back, "n2 gets no detached job")
     new.out("xos vo oldest-release any", node="n3")
+    new.out(f"xos wait {job}", node="n3")
     until(lambda: not new.sh("xos run -n --node n2 true", node="n3").returncode, "n2 gets foreground jobs again")
 
 
