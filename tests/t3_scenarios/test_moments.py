@@ -17,7 +17,7 @@ import pytest
 from instruments.fsgrid import wait_for
 from kits.fsgrid import on_mounts
 from kits.membermounts import ALICE, BOB, Groups, two_nodes
-from xtreemos.errors import PermissionRefused
+from xtreemos.errors import XosError
 from xtreemos.names import job_id
 from xtreemos.node.moves import inputs, writers
 from xtreemos.node.moves.moments import Moments
@@ -164,9 +164,8 @@ def test_only_children_that_were_started_since_its_moment_refuse_a_rollback(job)
 def test_the_volume_of_checkpoints_is_made_once_and_is_nobody_elses(nodes):
     paths = nodes[0].paths
     assert asyncio.run(folder_of(paths, BOB, make=False)) is None
-    nodes[0].ask("mkvol", name="checkpoints-bob")
-    with pytest.raises(PermissionRefused, match="belongs to alice"):
-        asyncio.run(folder_of(paths, BOB, make=True))
+    with pytest.raises(XosError, match="reserved for a member called bob"):
+        nodes[0].ask("mkvol", name="checkpoints-bob")
     folder = asyncio.run(folder_of(paths, ALICE, make=True))
     assert folder == asyncio.run(folder_of(paths, ALICE, make=True)) == nodes[0].top / "checkpoints-alice"
     with acting_as(ALICE):

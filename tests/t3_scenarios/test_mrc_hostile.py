@@ -55,6 +55,21 @@ def test_root_of_one_volume_changes_nothing_in_another(tmp_path):
     run(tmp_path, work)
 
 
+def test_no_member_takes_a_volume_name_that_belongs_to_another_user(tmp_path):
+    async def work(grid):
+        mallory = await grid.client(b"local:mallory")
+        names = ("images-dora", "checkpoints-dora", "checkpoints-dora.0123456789abcdef012")
+        for name in names:
+            with pytest.raises(RemoteError, match="reserved for a member called dora"):
+                await mallory.mkvol(name)
+        for name in ("images-mallory", "images-2027", "images-dora.old", "checkpoints"):
+            assert (await mallory.mkvol(name)).owner == "mallory"
+        dora = await grid.client(b"local:dora")
+        assert [(await dora.mkvol(name)).owner for name in names] == ["dora"] * 3
+
+    run(tmp_path, work)
+
+
 def test_nothing_is_changed_ahead_without_its_own_lease(tmp_path):
     async def work(grid):
         _alice, _file, mallory, own = await volumes(grid)

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, Literal, TypeAlias
 
 from xtreemos.errors import UsageError
+from xtreemos.names import NAME_PATTERN
 
 Mode: TypeAlias = Literal["ro", "rw"]
 Scope: TypeAlias = dict[str, Mode]
@@ -129,6 +130,12 @@ def checkpoints_end_with(scope: Mapping[str, Mode] | None, within: str) -> str:
 def is_checkpoints_of(user: str, volume: str) -> bool:
     """Tell whether a volume has a name that `checkpoints_of` gives for this user."""
     return volume.partition(".")[0] == checkpoints_of(user, None)
+
+
+def reserved_for(volume: str) -> str:
+    """Return the user whose images or checkpoints a volume of this name would hold, even one who is no member yet; else ""."""
+    found = re.fullmatch(rf"images-({NAME_PATTERN})|{CHECKPOINTS_PREFIX}({NAME_PATTERN})(?:\..*)?", volume)
+    return (found[1] or found[2]) if found else ""
 
 
 def follows_home(user: str, volume: str) -> bool:

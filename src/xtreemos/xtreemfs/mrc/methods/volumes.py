@@ -93,6 +93,9 @@ class Admin:
             raise VoClosing.of(self._core.vo, "volumes")
         if known is not None and not known.removed:
             raise FsError(errno.EEXIST, f"a volume {name} exists already")
+        if (user := filescope.reserved_for(name)) not in ("", actor.user):
+            self._audit(str(call.caller), call.method, f"{actor.user} asks for the volume {name} of {user}")
+            raise PermissionRefused(f"the name {name} is reserved for a member called {user}", "choose another name")
         is_exempt = m.kind == "shared" and self.ask_rules(call, actor, m)
         if m.temporary:
             self._check_temporary(actor.user, name, m.temporary)
