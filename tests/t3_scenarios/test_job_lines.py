@@ -92,6 +92,7 @@ async def pool_of(kit):
         return await (await peer()).call(method, params)
 
     pool = SimpleNamespace(open=open_call, call=call, started=lambda _node: None, peers=[await kit.as_user()], asked=[])
+    pool.learn_removals = lambda: asyncio.sleep(0)
     return pool
 
 

@@ -104,7 +104,7 @@ def test_a_lost_program_waits_for_nodes_that_are_just_coming_back(monkeypatch):
     async def started():
         return Frame(Kind.EVENT, 1, {"type": "started"})
 
-    pool = SimpleNamespace(candidates=candidates, open=start, check_open=lambda _one: None)
+    pool = SimpleNamespace(candidates=candidates, open=start, check_open=lambda _one: None, learn_removals=lambda: asyncio.sleep(0))
     pool.verdicts = lambda found, _avoid, request: rank(request, [one.state(0) for one in found], ())
     pool.was_seen, pool.started = lambda _node: False, lambda _node: None
     agent = core.AgentCore(vo="demo", user="alice", grid=Path(), pool=pool)

@@ -7,6 +7,7 @@ import functools
 import time
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import msgspec
 import pytest
@@ -15,6 +16,7 @@ from kits.nats import free_ports
 from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.commands import dispatch
 from xtreemos.aem.agent.ghost.ports import Ended, Hello
+from xtreemos.aem.agent.runs import core
 from xtreemos.aem.agent.runs.control.finding import JobFinder
 from xtreemos.aem.agent.runs.control.locating import Disputed
 from xtreemos.aem.agent.runs.core import AgentCore
@@ -29,14 +31,16 @@ from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, RemoteError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.attested import Attested
-from xtreemos.vo import founding
+from xtreemos.vo import founding, site_calls
 from xtreemos.vo.admission import Admission
 from xtreemos.vo.audit import Audit
 from xtreemos.vo.client import Issued
 from xtreemos.vo.credentials import Issuer, SessionKeys
-from xtreemos.vo.model import DefaultLimits, Node, Session
+from xtreemos.vo.model import DefaultLimits, Node, Revocation, Session
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.tls import Gate
+from xtreemos.xtreemfs.dialing import dial_tls
+from xtreemos.xtreemfs.model import OsdRecord
 
 pytestmark = pytest.mark.guard
 
@@ -58,8 +62,8 @@ class Machine:
         self.jobs, self.members = [], None
         self.certify(certified)
 
-    def certify(self, values):
-        keys, now = SessionKeys.fresh(), int(time.time())
+    def certify(self, values, age_s=0):
+        keys, now = SessionKeys.fresh(), int(time.time()) - age_s
         node = Node(
             name=self.name, sid=SID, addresses=(), core=False, owner="", consent=b"", joined_at=now, expires_at=now, attested=values
         )
@@ -98,7 +102,7 @@ class Grid:
     """Machines that answer in the order in which they were added, a registry, and alice's agent."""
 
     def __init__(self, folder):
-        keys = founding.IssuingKeys(founding.found_vo("demo", now := int(time.time())).secrets)
+        keys = founding.IssuingKeys(founding.found_vo("demo", (now := int(time.time())) - 100).secrets)
         self.trust, self.issuer, self.audit = keys.trust, Issuer(keys), Audit(folder / "audit.jsonl")
         self.admission = Admission(self.trust, RevocationSet(), self.audit, time.time)
         self.machines, self.registry = [], {}
@@ -106,7 +110,15 @@ class Grid:
         session = Session(sid=SID, user="alice", created_at=now, ends_at=now + 3600, expires_at=now + 3600, roles=("member",))
         alice = Issued(own, self.issuer.issue_user(session, own.public(), serial=8, now=now), self.trust)
         fabric = SimpleNamespace(settings=SimpleNamespace(inbox="_INBOX"), listen=self._listen, publish=self._nothing)
-        self.pool = NodePool(self.trust, lambda: alice.identity, functools.partial(nodes.gather, fabric), registry=self._registry)
+        self.alice, self.removed, self.revoked = alice, {}, RevocationSet()
+        self.pool = NodePool(
+            self.trust,
+            lambda: alice.identity,
+            functools.partial(nodes.gather, fabric),
+            registry=self._registry,
+            revoked=self.revoked,
+            learn_removals=self._learn_removals,
+        )
         self.standing, self.managed = "", []
         self.agent = AgentCore(
             vo="demo",
@@ -123,6 +135,9 @@ class Grid:
         detached = self.detached = SimpleNamespace(statuses_of=self._managed, tasks=None)
         self.finder = JobFinder(self.agent, detached)
         self.api = JobsApi(self.agent, detached, self.finder, whoami=dict)
+
+    async def _learn_removals(self):
+        self.revoked.apply_removals(self.removed)
 
     async def _standing(self):
         return self.standing
@@ -223,6 +238,42 @@ async def test_a_reservation_is_made_only_on_nodes_that_are_attested_to_match(gr
     wanted = Hold(id="raaaaaaaaaaaa", vo="demo", user="alice", cpus=1, memory_bytes=0, begins_at=0, ends_at=1)
     assert (await grid.agent.reserving.make(wanted, ["a9", "n1"], 1, "site==s1")).nodes == ("n1",)
     assert (liar.received, honest.received) == ([], ["reserve.hold", "reserve.keep"])
+
+
+@in_a_grid
+async def test_a_removed_node_gets_no_job_in_its_own_name_or_its_successors(grid):
+    former = await grid.add("n1", S1)
+    former.certify(S1, age_s=60)
+    assert await grid.run(node="n1") == "n1"
+    used = await grid.pool.peer("n1")
+    grid.removed = {"n1": int(time.time()) - 30}
+    with mock.patch.object(core, "LOST_S", 0), pytest.raises(rpc.NoConnection, match="was removed from the VO"):
+        await grid.run(node="n1")
+    successor = await grid.add("n1", S1)
+    grid.machines.remove(former)
+    await grid.pool.ask(None, 1, 1.0)
+    grid.pool.forget("n1")
+    assert await grid.run(node="n1") == "n1"
+    assert (former.received, successor.received, used.is_lost) == (["run.start"], ["run.start"], False)
+    grid.machines.append(former)
+
+
+@in_a_grid
+async def test_a_removed_node_is_not_taken_for_a_head_or_a_file_server(grid):
+    machine, at = await grid.add("n1", S1), int(time.time()) - 30
+    record = OsdRecord(node="n1", address=f"127.0.0.1:{machine.port}")
+    grid.revoked.apply_removals({"n1": at})
+    dials = (
+        lambda: dial_tls(record, grid.alice.identity, {"revoked.node.n1": Revocation(at=at, until=1 << 40).to_bytes()}),
+        lambda: site_calls.connect_head("s1", {"n1": "127.0.0.1"}, grid.alice, grid.revoked),
+    )
+    with mock.patch.object(site_calls, "RPC_PORT", machine.port):
+        for dial in dials:
+            machine.certify(S1, age_s=60)
+            with pytest.raises(rpc.NoConnection):
+                await dial()
+            machine.certify(S1)
+            (await dial()).close()
 
 
 JOB = "jbbbbbbbbbbbb"

@@ -5,7 +5,7 @@ It knows no certificate, token or socket: the gate that verified those made it. 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from xtreemos.foundation.attested import Attested
@@ -40,6 +40,8 @@ class Caller:
     """Where the connection comes from, for rate limits and the audit; never for a decision about rights."""
     attested: Attested = Attested()  # noqa: RUF009  # frozen
     """Of a node that we have connected to: the site, owner and labels in its certificate. The registry may have changed them since."""
+    issued_at: int = field(default=0, compare=False)
+    """Of such a node: when its certificate was issued, by which a later revocation is judged."""
 
     def has_role(self, role: str) -> bool:
         """Tell whether a verified credential gives `role`."""

@@ -8,16 +8,20 @@ was suspended and comes back gets new credentials, the old ones stay void.
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterable
-from typing import Literal
+from collections.abc import Container, Iterable, Mapping
+from typing import Final, Literal
 
 import msgspec
 
 from xtreemos.fabric.caller import OUTLIVES, PROXY_ROLE, Caller
+from xtreemos.names import serves
 from xtreemos.vo.model import Revocation
 
 SubjectKind = Literal["user", "node"]
 _PREFIX = "revoked."
+_OF_NODE: Final = f"{_PREFIX}node."
+REMOVALS_MAX: Final = 1000
+"""An agent is told of so many removed nodes."""
 
 
 def is_revocation(key: str) -> bool:
@@ -66,6 +70,7 @@ class RevocationSet:
     def __init__(self) -> None:
         self._by_key: dict[str, Revocation] = {}
         self._serials: set[int] = set()
+        self._removed_at: dict[str, int] = {}
         self.synced = False
         self.job_changes = 0
         """How many events may have voided detached jobs. A log-out is none of them."""
@@ -82,6 +87,8 @@ class RevocationSet:
         if known is not None and msgspec.structs.replace(merged, who=known.who) == known:
             return False
         self._by_key[key] = merged
+        if key.startswith(_OF_NODE):
+            self._removed_at[key.removeprefix(_OF_NODE)] = merged.at
         self.job_changes += merged.jobs or key.startswith(subject_key("user", ""))
         return True
 
@@ -119,6 +126,18 @@ class RevocationSet:
         """Forget what no longer can be valid by its own expiry. Not what the registry still has (`kept`, its keys): our clock may be wrong."""
         self._by_key = {key: item for key, item in self._by_key.items() if now < item.until or key in kept}
         self._serials = {serial for item in self._by_key.values() for serial in item.serials}
+        self._removed_at = {node: at for node, at in self._removed_at.items() if _OF_NODE + node in self._by_key}
+
+    def removals(self, user: str, present: Container[str]) -> dict[str, int]:
+        """Return when nodes were removed that a user could have used. Names that are `present` again come first, then the latest."""
+        rows = sorted((node in present, at, node) for node, at in self._removed_at.items() if serves(node, user))
+        return {node: at for _is_present, at, node in rows[-REMOVALS_MAX:]}
+
+    def apply_removals(self, removals: Mapping[str, int]) -> None:
+        """Take the `removals` of another set. Members cannot read the registry's own records."""
+        for node, at in removals.items():
+            if at > self._removed_at.get(node, 0):
+                self.apply(subject_key("node", node), Revocation(at=at, until=at))
 
     def records(self) -> Iterable[Revocation]:
         """All of them, in no order."""

@@ -18,6 +18,7 @@ from xtreemos.fabric.nkeys import KeyKind, KeyPair
 from xtreemos.vo.client import Issued
 from xtreemos.vo.founding import fabric_dns
 from xtreemos.vo.grid import SiteEntry
+from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.site_calls import ASK_S, connect_head
 from xtreemos.vo.site_keys import grid_name, inbox_id
 
@@ -58,7 +59,10 @@ def site_settings(site: SiteEntry, inbox: str, name: str, ca: str = "") -> Setti
 class SiteAccess:
     """The `settings` and `credentials` of one connection. The token is fetched before the first link and after each renewal."""
 
-    def __init__(self, site: SiteEntry, issued: Callable[[], Issued], *, has_left: bool = False) -> None:
+    def __init__(
+        self, site: SiteEntry, issued: Callable[[], Issued], *, has_left: bool = False, revoked: RevocationSet | None = None
+    ) -> None:
+        self._revoked = revoked
         self.site = site
         self._issued = issued
         self._has_left = has_left
@@ -79,7 +83,7 @@ class SiteAccess:
         if self._held is not None and self._held[0] == issued.credentials.serial:
             return
         request = TokenRequest(self.site.id, issued.credentials.x509[0], self._inbox_secret, self._has_left)
-        with contextlib.closing(await connect_head(self.site.name, self.site.heads, issued)) as peer:
+        with contextlib.closing(await connect_head(self.site.name, self.site.heads, issued, self._revoked)) as peer:
             answer = await peer.call("site.token", msgspec.structs.asdict(request), timeout_s=ASK_S)
         try:
             made = msgspec.convert(answer, SiteToken)

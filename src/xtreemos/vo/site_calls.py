@@ -15,6 +15,7 @@ from xtreemos.fabric import rpc
 from xtreemos.foundation.paths import RPC_PORT
 from xtreemos.vo.client import CONNECT_S, Issued
 from xtreemos.vo.relayed import first_of
+from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.tls import client_context, identify_node
 from xtreemos.vo.x509 import vo_dns
 
@@ -24,14 +25,14 @@ Heads = Mapping[str, str]
 """The addresses of a site's heads, by node name."""
 
 
-async def connect_head(site: str, heads: Heads, issued: Issued) -> rpc.Peer:
-    """Connect to the head that answers first. Raises NoConnection."""
+async def connect_head(site: str, heads: Heads, issued: Issued, revoked: RevocationSet | None = None) -> rpc.Peer:
+    """Connect to the head that answers first, and whose certificate is not `revoked`. Raises NoConnection."""
     if not heads:
         raise rpc.NoConnection(f"site {site[:64]} has no head", "see `xos site list`")
     trust, context = issued.trust, client_context(issued.trust, issued.identity)
 
     async def connect(name: str) -> rpc.Peer:
-        identify, who = identify_node(trust, time.time, name), f"head {name} of site {site}"
+        identify, who = identify_node(trust, time.time, name, revoked=revoked), f"head {name} of site {site}"
         return await rpc.connect_tls(
             heads[name], RPC_PORT, context, vo_dns(trust.vo), identify=identify, timeout_s=CONNECT_S, who=who
         )
@@ -49,7 +50,8 @@ class _Line:
 class SiteCalls:
     """The connections of one process to heads, at most one current connection for each site."""
 
-    def __init__(self, issued: Callable[[], Issued], heads: Callable[[str], Heads]) -> None:
+    def __init__(self, issued: Callable[[], Issued], heads: Callable[[str], Heads], revoked: RevocationSet | None = None) -> None:
+        self._revoked = RevocationSet() if revoked is None else revoked
         self._issued = issued
         self._heads = heads
         self._lines: dict[str, _Line] = {}
@@ -73,10 +75,12 @@ class SiteCalls:
 
     def _usable(self, site: str) -> _Line | None:
         line = self._lines.get(site)
-        return line if line is not None and not line.peer.lost.done() and line.peer.caller.name in self._heads(site) else None
+        if line is None or line.peer.lost.done() or self._revoked.covers(line.peer.caller, line.peer.caller.issued_at):
+            return None
+        return line if line.peer.caller.name in self._heads(site) else None
 
     async def _open(self, site: str) -> _Line:
-        peer = await connect_head(site, self._heads(site), self._issued())
+        peer = await connect_head(site, self._heads(site), self._issued(), self._revoked)
         if self._usable(site) is None:
             self._lines[site] = _Line(peer)
         else:  # another call has connected meanwhile

@@ -186,6 +186,6 @@ def identify_node(
             raise NotServed(f"node {caller.name} at {address} was removed from the VO")
         if expected is not None and caller.name != expected:
             raise NotServed(f"{address} is node {caller.name}, not {expected}")
-        return replace(caller, address=address, attested=attested_in(der or b""))
+        return replace(caller, address=address, attested=attested_in(der or b""), issued_at=issued_at)
 
     return identify

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import functools
 import time
+from collections.abc import Mapping
 
 from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import Peer
 from xtreemos.vo import relayed
 from xtreemos.vo.grid import split_endpoint
+from xtreemos.vo.model import Revocation
+from xtreemos.vo.revocation import RevocationSet, subject_key
 from xtreemos.vo.tls import Identity, client_context, identify_node
 from xtreemos.vo.x509 import vo_dns
 from xtreemos.xtreemfs.model import MrcRecord, OsdRecord
@@ -44,10 +47,13 @@ class Ways:
         return MrcRecord(node=other.node, address=other.address, socket=other.socket, keys=record.keys, group=record.name)
 
 
-async def dial_tls(record: MrcRecord | OsdRecord, identity: Identity) -> Peer:
-    """Connect to the server of a record. NoConnection: it does not answer, or another node does. Definite."""
+async def dial_tls(record: MrcRecord | OsdRecord, identity: Identity, revocations: Mapping[str, bytes]) -> Peer:
+    """Connect to the server of a record; `revocations` are the directory's. NoConnection: it does not answer, or another node does. Definite."""
+    revoked, key = RevocationSet(), subject_key("node", record.node)
+    if key in revocations:  # an earlier machine has had this name
+        revoked.apply(key, Revocation.from_bytes(revocations[key]))
     host, port = split_endpoint(record.address)
-    who = identify_node(identity.trust, time.time, record.node)
+    who = identify_node(identity.trust, time.time, record.node, revoked=revoked)
     context, name = client_context(identity.trust, identity), vo_dns(identity.trust.vo)
     direct = functools.partial(rpc.connect_tls, host, port, context, name, identify=who, reach_s=REACH_S)
     if isinstance(record, MrcRecord) or not record.relays:

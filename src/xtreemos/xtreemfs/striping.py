@@ -118,7 +118,7 @@ class OsdConnections:
             raise FsError(errno.EHOSTUNREACH, f"the OSD on {node} is on another node, and this process has no certificate")
         if not record.address:
             raise FsError(errno.EHOSTUNREACH, f"the OSD on {node} has no address", "see `xos fs osds`")
-        return await dial_tls(record, self._identity())
+        return await dial_tls(record, self._identity(), self._directory.state.revoked)
 
     async def close(self) -> None:
         """End all connections."""

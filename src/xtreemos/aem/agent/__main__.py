@@ -119,7 +119,9 @@ class Agent:
         self.fabric: Fabric
         self._personal: PersonalLink | None = None
         self.presence: Presence | None = None
-        self.registry = RegistryView(session.cda, keeps_connection=True, session=session, is_large=lambda: is_large(self.fabric))
+        self.registry = RegistryView(
+            session.cda, keeps_connection=True, session=session, is_large=lambda: is_large(self.fabric), revoked=session.revoked
+        )
         self.pool = NodePool(
             session.issued.trust,
             lambda: session.identity,
@@ -127,6 +129,8 @@ class Agent:
             registry=self.registry.attested,
             prepare=session.revive,
             has_sites=lambda: has_sites(self.fabric),
+            revoked=session.revoked,
+            learn_removals=self.registry.learn_removals,
         )
         self.tickets = Tickets(
             session,

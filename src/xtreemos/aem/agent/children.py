@@ -333,13 +333,17 @@ class JobAgent:
         self._session = session
         self._fabric = fabric
         self._shell: JobDesk | None = None
-        self._registry = RegistryView(session.cda, keeps_connection=False, session=session, is_large=lambda: is_large(fabric))
+        self._registry = RegistryView(
+            session.cda, keeps_connection=False, session=session, is_large=lambda: is_large(fabric), revoked=session.revoked
+        )
         self.pool = NodePool(
             session.issued.trust,
             lambda: session.identity,
             gather_across(fabric, session.ask_head),
             has_sites=lambda: has_sites(fabric),
             registry=self._registry.attested,
+            revoked=session.revoked,
+            learn_removals=self._registry.learn_removals,
         )
         tickets = self._tickets = Tickets(session, self.pool, core_nodes=self._registry.core_nodes)
         detached = _Detached(kin, fabric, session, tickets, self._registry)

@@ -218,6 +218,10 @@ async def _none_attested(_nodes: Collection[str]) -> Mapping[str, Attested]:
     return {}
 
 
+async def _nothing() -> None:
+    return
+
+
 async def gather(
     fabric: Fabric,
     where: str,
@@ -385,13 +389,16 @@ class NodePool:
         has_sites: Callable[[], bool] = bool,
         is_public: Callable[[], bool] = bool,
         revoked: RevocationSet | None = None,
+        learn_removals: Callable[[], Awaitable[None]] = _nothing,
     ) -> None:
         """`tune` sets options of each connection before it is used. Without a `registry` no node matches a query that names attested values.
 
         `prepare` is awaited before each connection, and may renew the identity. A machine that `is_public` is behind no
         router, so it seldom reaches a relayed node directly, and tries the relay at the same time.
-        No connection is made to a node whose certificate is `revoked`.
+        No connection is made to a node whose certificate is `revoked`, and an open one gets no further calls.
+        `learn_removals` brings that set up to date. Await it before a program or input goes over a connection that may be old.
         """
+        self.learn_removals = learn_removals
         self._revoked = revoked
         self._is_public = is_public
         self._prepare = prepare
@@ -737,13 +744,16 @@ class NodePool:
         """
         self._used_s[node] = time.monotonic()
         peer = self._peers.get(node)
-        if peer is not None and not peer.is_lost:
+        if peer is not None and not peer.is_lost and not (self._revoked and self._is_removed(peer)):
             return peer
         task = self._connecting.get(node)
         if task is None:
             task = self._connecting[node] = asyncio.create_task(self._connect(node), name=f"connect {node}")
             task.add_done_callback(lambda done: (self._connecting.pop(node, None), done.cancelled() or done.exception()))
         return await asyncio.shield(task)
+
+    def _is_removed(self, peer: Peer) -> bool:
+        return self._revoked is not None and self._revoked.covers(peer.caller, peer.caller.issued_at)
 
     async def _connect(self, node: str) -> Peer:
         if self._prepare is not None:
@@ -780,7 +790,7 @@ class NodePool:
             one.port,
             client_context(self._trust, identity),
             vo_dns(self._trust.vo),
-            identify=identify_node(self._trust, time.time, one.node, member, revoked=self._revoked),
+            identify=identify_node(self._trust, time.time, one.node, member),
             who=f"node {one.node}",
         )
         direct: Callable[[], Awaitable[socket.socket]] = functools.partial(reached, one.address, one.port, UPLINK.allow(CONNECT_S))
@@ -793,7 +803,14 @@ class NodePool:
             return peer
 
         tries = [functools.partial(connect_by, way) for way in ways]
-        return await (relayed.first_of(tries, together=2 if self._is_public() else 1) if one.relays else tries[0]())
+        peer = await (relayed.first_of(tries, together=2 if self._is_public() else 1) if one.relays else tries[0]())
+        with contextlib.ExitStack() as unused:
+            unused.callback(peer.close)
+            await self.learn_removals()  # only now, so that tries at a dead node cost the core nodes nothing
+            if self._is_removed(peer):
+                raise rpc.NoConnection(f"node {one.node} at {one.address} was removed from the VO", "see `xos nodes`")
+            unused.pop_all()
+        return peer
 
     async def _tuned(self, way: Callable[[], Awaitable[socket.socket]]) -> socket.socket:
         sock = await way()

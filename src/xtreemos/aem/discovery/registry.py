@@ -31,6 +31,7 @@ from xtreemos.names import member_of
 from xtreemos.vo import member_pages
 from xtreemos.vo.client import CdaClient, Line
 from xtreemos.vo.model import NAMED_NODES_MAX, DefaultLimits, OfferedImage, TemporaryVo
+from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.sites import CORE_SITE
 
 log = logging.getLogger(__name__)
@@ -42,6 +43,8 @@ WAIT_S: Final = 1.0
 CALL_S: Final = 3.0
 OUTAGE_S: Final = 600.0
 """For this time after no core node could be reached, and until one answers, a start waits only WAIT_S for them."""
+NEWS_S: Final = 10.0
+"""An agent that has not heard for so long which nodes were removed asks before it trusts a connection."""
 
 CHANGING_METHODS: Final = frozenset(
     {"attest_node", "set_standing_on", "offer_image", "set_default_image", "close", "reopen", "set_budget", "set_defaults"}
@@ -120,6 +123,13 @@ class Cached(Generic[T]):
         """Whether the latest fetch has failed, less than OUTAGE_S ago."""
         return self._clock_s() - self._failed_s < OUTAGE_S
 
+    async def refresh_older(self, age_s: float) -> None:
+        """Fetch an answer if none was asked for within this time. Wait as `fresh_or_last` does, but not in an outage."""
+        if self._clock_s() - self._asked_s > age_s:
+            self._asking()
+        if self._task is not None and not self._task.done() and not self.is_in_outage:
+            await self.fresh_or_last()
+
     async def fresh(self) -> T:
         """Return a current answer; raises what the fetch raises."""
         return await asyncio.shield(self._asking())
@@ -147,12 +157,15 @@ class RegistryView:
         keeps_connection: bool,
         session: AtSite | None = None,
         is_large: Callable[[], bool] = bool,
+        revoked: RevocationSet | None = None,
         clock_s: Callable[[], float] = time.monotonic,
     ) -> None:
         """Only a log-in `keeps_connection`: a core node allows all jobs of a user few connections together.
 
         `is_large` tells whether the fabric is known to have many nodes, or the VO to have sites.
+        `revoked` gets the removals of nodes, which come with the standing `--on`.
         """
+        self._revoked = RevocationSet() if revoked is None else revoked
         self._is_fabric_large, self._node_count = is_large, 0
         self._clock_s = clock_s
         self._excerpts: dict[frozenset[str], Cached[Mapping[str, Attested]]] = {}
@@ -258,6 +271,10 @@ class RegistryView:
     async def standing_on_to_show(self) -> str:
         """Return the same for a listing, which does not wait for core nodes that are down."""
         return await self._standing.fresh_or_last() or ""
+
+    async def learn_removals(self) -> None:
+        """Ask which nodes were removed, unless that was done recently. The last answer stands while no core node answers."""
+        await self._standing.refresh_older(NEWS_S)
 
     async def temporary_vo(self, name: str) -> TemporaryVo:
         """Return the record of a temporary VO that the user is a member of. Raises XosError."""
@@ -404,6 +421,7 @@ class RegistryView:
             return self._standing.last or ""
         self._default_image = str(answer.get("image", self._default_image))  # a core node of an earlier version says nothing
         self._is_closing, self._spent_budget = bool(answer.get("closing")), str(answer.get("spent", ""))
+        self._revoked.apply_removals(answer.get("removed", {}))
         self.clusters = frozenset(answer.get("clusters", ()))
         self.lost_after_s = answer.get("lost_after_s")
         self.oldest_release = str(answer.get("oldest_release", ""))

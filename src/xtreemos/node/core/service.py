@@ -149,7 +149,8 @@ class CoreService(Component):
         params = call.params
         if name == "node_list" and params == {"core": True} and runtime.synced.is_set():  # the CDA would read all records for them
             params = {"core": True, "nodes": [one.name for one in runtime.heads_of(CORE_SITE)]}
-        return await (await runtime.served_cda()).call(name, call.caller, params)
+        answer = await (await runtime.served_cda()).call(name, call.caller, params)
+        return answer | runtime.node_news(call.caller.name) if name == "standing_on" else answer
 
     async def _grid_facts(self, call: ServerCall) -> Any:
         """`grid.facts` of anybody: `{grid, endpoints, fabric, was, now, guard, release}`, where the VO's core nodes are. `now` is this node's own address, `was` those that it had before. `guard`: its version has the reply guard."""

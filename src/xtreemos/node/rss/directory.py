@@ -62,7 +62,7 @@ class SiteDirectory:
     def __init__(self, runtime: VoRuntime) -> None:
         self._runtime = runtime
         self._tasks = Tasks()
-        self._heads = SiteCalls(lambda: runtime.issued, self._address_of)
+        self._heads = SiteCalls(lambda: runtime.issued, self._address_of, runtime.revoked)
         self.gossip = Gossip(runtime, self._tasks)
         self._announcing = Announcing(runtime, self.gossip, self._heads, self._tasks)
         self._joined = asyncio.Event()

@@ -108,7 +108,7 @@ class Follower:
         if may_head:
             self._lead(wanted)
         elif used is None:
-            access = SiteAccess(wanted, lambda: runtime.issued)
+            access = SiteAccess(wanted, lambda: runtime.issued, revoked=runtime.revoked)
             await access.fetch()
             await (await Fabric.connect(access.settings, access.credentials, wait_s=CUT_S)).close()  # a firewall may be in the way
             self._change_to(wanted)

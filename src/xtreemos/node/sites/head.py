@@ -144,7 +144,7 @@ class Head:
         site, runtime = self.site, self._runtime
         for name, address in site.heads.items():
             if name != runtime.node:
-                with contextlib.closing(await connect_head(site.name, {name: address}, runtime.issued)) as peer:
+                with contextlib.closing(await connect_head(site.name, {name: address}, runtime.issued, runtime.revoked)) as peer:
                     answer = await peer.call("site.keys", {"id": site.id}, timeout_s=WAIT_S)
                 try:
                     if keys := msgspec.convert(answer, SiteKeys | None):

@@ -25,7 +25,7 @@ def _images(runtime: VoRuntime) -> VoImages:
 def _standing_on(runtime: VoRuntime, user: str) -> dict[str, Any]:
     own, now = _record(runtime, f"standing.{user}", StandingOn), int(time.time())
     held = budgets.binding(runtime.public, user, runtime.users[user].groups if user in runtime.users else ())
-    return standing.answer_of(
+    return runtime.node_news(user) | standing.answer_of(
         own,
         images=_images(runtime),
         clusters=_record(runtime, "clusters.vo", ClusterNames),

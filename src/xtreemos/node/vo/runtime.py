@@ -210,7 +210,7 @@ class VoRuntime:
         self.is_head = secrets is not None
         self.leaving = asyncio.Lock()
         """Held while the VO is told that this node leaves. The revocation that follows must not restart xosd meanwhile."""
-        self._site_calls = SiteCalls(lambda: self.issued, self.head_addresses)
+        self._site_calls = SiteCalls(lambda: self.issued, self.head_addresses, self.revoked)
         self.erased: set[str] = set()
         """Former members whose data is to be erased."""
         self.cda: Cda | None = None
@@ -255,7 +255,7 @@ class VoRuntime:
         if record is not None and record.id == site.id:
             self.fabric, self.is_head = await connect_as_head(self.node, site, record.keys), True
         else:
-            access = self._site_access = SiteAccess(site, lambda: self.issued)
+            access = self._site_access = SiteAccess(site, lambda: self.issued, revoked=self.revoked)
             self.fabric = await Fabric.connect(access.settings, access.credentials, wait_s=None)
         self.site, self.port = site.name, FabricPort(self.fabric)
         self.admission.site, self._chains = site.name, ChainCache(site.name)
@@ -366,7 +366,8 @@ class VoRuntime:
 
     async def ask_node(self, node: PublicNode, method: str, params: Mapping[str, Any]) -> Any:
         """Call a node once, on a connection of its own. Raises XosError."""
-        with contextlib.closing(await connect_head(node.attested.site, {node.name: node.addresses[0]}, self.issued)) as peer:
+        place = {node.name: node.addresses[0]}
+        with contextlib.closing(await connect_head(node.attested.site, place, self.issued, self.revoked)) as peer:
             return await peer.call(method, dict(params), timeout_s=ASK_S)
 
     def require_core(self) -> None:
@@ -712,6 +713,11 @@ class VoRuntime:
     def site_size(self) -> int:
         """The number of `site_nodes`."""
         return len(self.site_nodes if self.sites else self.nodes)
+
+    def node_news(self, user: str) -> dict[str, Any]:
+        """Return the part of the answer to `standing_on` that is about nodes: `removed`, see `RevocationSet.removals`."""
+        removed = self.revoked.removals(user, self.nodes)
+        return {"removed": removed} if removed else {}
 
     @property
     def head_endpoints(self) -> list[str]:

@@ -86,7 +86,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     return parser.parse_args(argv)
 
 
-def make_dialer(node: str, credential: CredentialFolder | None) -> Dialer:
+def make_dialer(node: str, credential: CredentialFolder | None, directory: Directory | None = None) -> Dialer:
     """Return how to reach servers: those of this node (without a credential all) by Unix socket, others by TLS."""
 
     async def dial(record: MrcRecord | OsdRecord) -> Peer:
@@ -94,7 +94,7 @@ def make_dialer(node: str, credential: CredentialFolder | None) -> Dialer:
             return await rpc.connect_unix(Path(record.socket))
         if credential is None or not record.address:
             raise Unreachable(f"there is no way from here to node {record.node}", "does this mount have a credential?")
-        return await dial_tls(record, credential.identity)
+        return await dial_tls(record, credential.identity, {} if directory is None else directory.state.revoked)
 
     return dial
 
@@ -149,7 +149,7 @@ async def _main(found: argparse.Namespace) -> None:
         client = Client(
             directory,
             make_identities(found),
-            make_dialer(found.node, credential),
+            make_dialer(found.node, credential, directory),
             volume=found.volume,
             near=found.near,
             client_id=ids.mine if ids is not None else "",

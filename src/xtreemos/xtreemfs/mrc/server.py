@@ -266,7 +266,8 @@ class Server:
         """Connect to a copy of ours as a client would."""
         if not self._doors.has_identity:
             return await rpc.connect_unix(Path(place.socket))
-        return await dial_tls(MrcRecord(node=place.node, address=place.address, keys=()), self._doors.identity())
+        record = MrcRecord(node=place.node, address=place.address, keys=())
+        return await dial_tls(record, self._doors.identity(), self.core.directory.state.revoked)
 
     def _was_replaced(self, error: Replaced) -> None:
         self.journal.stop(error)

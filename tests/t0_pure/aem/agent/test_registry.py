@@ -15,6 +15,7 @@ from xtreemos.fabric.rpc import ConnectionLost, NoConnection, NoSuchMethod
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.query import narrowed
 from xtreemos.vo.errors import VoClosing
+from xtreemos.vo.revocation import RevocationSet
 
 
 class Core:
@@ -49,6 +50,26 @@ class Core:
         if self.failure:
             raise self.failure
         return answer
+
+
+def test_an_agent_learns_of_removed_nodes_with_its_standing_on():
+    async def main():
+        core, of_core, own = Core(), RevocationSet(), RevocationSet()
+        view = RegistryView(core, keeps_connection=True, revoked=own, clock_s=lambda: core.now_s)
+        await view.standing_on()
+        of_core.apply_removals({"n2": 50, "box_alice": 60, "box_bob": 70})
+        core.more = {"removed": of_core.removals("alice", ())}
+        await view.learn_removals()
+        assert (core.calls, len(own)) == (1, 0), "a start has just asked"
+        core.now_s += registry.NEWS_S + 1
+        await view.learn_removals()
+        assert own.removals("alice", ()) == {"n2": 50, "box_alice": 60}
+        assert (len(own), own.is_revoked("", "n2", 50, "node"), own.is_revoked("", "n2", 51, "node")) == (2, True, False)
+        core.now_s, core.failure = core.now_s + registry.NEWS_S + 1, ConnectionLost("it is down")
+        await view.learn_removals()
+        assert len(own) == 2
+
+    asyncio.run(main())
 
 
 def test_a_change_is_seen_after_two_seconds_and_in_the_own_log_in_at_once():

@@ -36,6 +36,7 @@ from xtreemos.vo.founding import fabric_dns
 from xtreemos.vo.grid import SiteEntry, VoEntry
 from xtreemos.vo.limits import Limits, limits_in
 from xtreemos.vo.model import SKEW_S, Credentials
+from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.site_access import SiteAccess
 from xtreemos.vo.site_calls import ASK_S, SiteCalls
 from xtreemos.vo.sites import CORE_SITE
@@ -84,7 +85,11 @@ class Session:
         self.issued = issued
         self.cda = CdaClient(issued.trust, entry.endpoints, lambda: self.identity, prepare=self.revive)
         self._access: SiteAccess | None = None
-        self._site_calls = SiteCalls(lambda: self.issued, lambda _name: self.site_entry.heads if self.site_entry else {})
+        self.revoked = RevocationSet()
+        """The nodes that this session knows to be removed."""
+        self._site_calls = SiteCalls(
+            lambda: self.issued, lambda _name: self.site_entry.heads if self.site_entry else {}, self.revoked
+        )
         self._on_renewed: Callable[[], Awaitable[None]] | None = None
         self._key_names: tuple[str, ...] = ()
         self._renewing = asyncio.Lock()
@@ -155,7 +160,7 @@ class Session:
         return dataclasses.replace(settings, ping_s=ROAMING_PING_S, idle_s=IDLE_S) if self.roams else settings
 
     def _way_in(self) -> tuple[Settings, CredentialSource]:
-        access = self._access = SiteAccess(self.site_entry, lambda: self.issued) if self.site_entry else None
+        access = self._access = SiteAccess(self.site_entry, lambda: self.issued, revoked=self.revoked) if self.site_entry else None
         return (access.settings, access.credentials) if access else (self._core_settings(), self.fabric_credentials)
 
     def steer(self, fabric: Fabric) -> None:

@@ -646,6 +646,7 @@ class AgentCore:
         spec = self._with_wait(spec)
         while True:
             trial = next(self._trials)
+            await self.pool.learn_removals()  # the job may have waited for hours
             if spec.where:
                 await self.pool.verify(node, spec.where)
             params["spec"] = to_wire(await self.with_files(spec, node))

@@ -38,7 +38,9 @@ async def fabric_of(runtime: VoRuntime, manager: str) -> Fabric:
     """Return a connection to a former manager's fabric. `manager`: the id of a site, or "" for the core's."""
     if not manager:
         return runtime.core_fabric
-    access = SiteAccess(SiteEntry(name=manager, id=manager, heads={}), lambda: runtime.issued, has_left=True)
+    access = SiteAccess(
+        SiteEntry(name=manager, id=manager, heads={}), lambda: runtime.issued, has_left=True, revoked=runtime.revoked
+    )
 
     async def prepare() -> None:
         await runtime.synced.wait()

@@ -77,7 +77,7 @@ class Member:
                 raise PermissionRefused(f"{record.node} is no longer a head of site {options.site}")
             if record.socket and (record.node == directory.node or not doors.has_identity):
                 return await rpc.connect_unix(Path(record.socket))
-            return await dial_tls(record, doors.identity())
+            return await dial_tls(record, doors.identity(), directory.state.revoked)
 
         place = Standby(node=directory.node, address=options.address or options.listen, socket=str(options.socket))
         following = Following(directory, self._group, options.folder, place, dial)

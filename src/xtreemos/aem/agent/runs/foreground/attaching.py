@@ -39,6 +39,7 @@ class Attacher:
             await self._core.locator.check_standing(node)
         if not node:
             raise NotFound(f"job {job} does not run now", "see `xos ps -a`")
+        await self._core.pool.learn_removals()
         return await self._join(job, node, hello, resumed=False)
 
     async def resume(self, job: str, hello: Hello) -> Run:

@@ -26,7 +26,7 @@ class Origins:
         self._session = session
         self._registry = registry
         self._heads: dict[str, Mapping[str, str]] = {}
-        self._calls = SiteCalls(lambda: session.issued, self._heads.__getitem__)
+        self._calls = SiteCalls(lambda: session.issued, self._heads.__getitem__, session.revoked)
 
     def port(self, site: str, heads: Mapping[str, str]) -> SitePort:
         self._heads[site] = heads
