@@ -39,6 +39,21 @@ def test_a_name_works_in_jobs_that_run_already_and_on_a_port_that_is_the_users_a
     until(lambda: grid.out("xos services | tail -1").split() == ["wiki", "8080", "alice", "owner", "n2"], "n2 answers in time")
 
 
+def test_a_service_captures_the_name_of_a_real_host_only_for_its_own_user(grid):
+    """The node's resolver knows the host from the machine's /etc/hosts, and would return the service's address beside the host's."""
+    look_up = "r -- sh -c 'for name in archive archive.xos.internal; do getent ahostsv4 $name | grep -c STREAM; done'"
+    hosts = grid.out("cat /etc/hosts", user=None, node="n2")
+    grid.out("echo 192.0.2.7 archive >>/etc/hosts", user=None, node="n2")
+    try:
+        grid.out(f"xos sub --name archive --share vo {WEB}")
+        until(lambda: grid.sh(f"r -- {GET} archive.xos.internal:8080", user="bob").returncode == 0, "the service has its full name")
+        assert grid.out(look_up, user="bob").split() == ["1", "1"]
+        assert grid.out("r -- getent hosts archive", user="bob").split() == ["192.0.2.7", "archive"]
+        assert grid.out("r -- grep -cw 'archive archive.xos.internal' /etc/hosts") == "1\n"
+    finally:
+        grid.out("cat >/etc/hosts", user=None, node="n2", stdin=hosts.encode())
+
+
 def test_others_connect_only_if_it_is_shared_and_cannot_take_its_name(grid):
     grid.out(f"xos sub --name mine {WEB}; xos sub --name ours --share vo {WEB}; xos sub --name some --share group:nobody {WEB}")
     assert grid.out(f"r -- {GET} ours:8080", user="bob") in ("n1\n", "n2\n")

@@ -29,6 +29,7 @@ from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.rss.pools import own_heads, pool_for
+from xtreemos.node.services import realhosts
 from xtreemos.node.services.own_ports import OwnPorts, PortClosed
 from xtreemos.node.services.proving import Party, Prover
 from xtreemos.node.services.serving import only_within
@@ -39,6 +40,7 @@ from xtreemos.vo.model import Service
 log = logging.getLogger(__name__)
 
 HOSTS = Path("/etc/hosts")
+DOMAIN = "xos.internal"
 CONNECTIONS_MAX = 250
 EACH_MAX = 100  # of one user
 UNKNOWN_MAX = 100  # of logins whose user is still being looked up; they must not take the room of jobs
@@ -56,8 +58,15 @@ class Reaching(JobHook, Component):
         self._vos = vos
         self._known: dict[str, dict[str, Service]] = {}
         """By VO and address."""
-        self._written: dict[str, int] = {}
-        """By VO: of when the machine's own file was, that is in its file."""
+        self._listed: dict[str, dict[str, Service]] = {}
+        """The same, as the jobs' files have it."""
+        self._listing: dict[str, asyncio.Task[None]] = {}
+        self._real = realhosts.RealHosts(self._rewrite)
+        self._shadowed: set[tuple[str, str]] = set()
+        """The VOs and users of the services that have the name of a real host."""
+        self._beside = Tasks()
+        self._written: dict[tuple[str, str], int] = {}
+        """By VO and user: of when the machine's own file was, that is in that file."""
         self._dialers: dict[str, tuple[Trust, Dialer]] = {}
         self._joined = Tasks()
         self._open = collections.Counter[tuple[str, str]]()
@@ -71,10 +80,15 @@ class Reaching(JobHook, Component):
             if key.startswith("service."):
                 records = [Service.from_bytes(value) for name, value in runtime.public.items() if name.startswith("service.")]
                 self._known[runtime.vo] = {self._jobs.ranges.service_address(one.number): one for one in records}
-                self._written.pop(runtime.vo, None)
-                self.hosts(runtime.vo)
+                if not self._beside:
+                    self._beside.start(self._real.run(), "names of real hosts")
+                if runtime.vo not in self._listing:
+                    self._listing[runtime.vo] = self._beside.start(self._list(runtime.vo), f"services of {runtime.vo}")
 
         runtime.watchers.add(changed)
+
+    def close(self) -> None:
+        self._beside.cancel()
 
     def name_at(self, vo: str, address: str) -> str:
         """Return the name of the service that jobs reach at an address; "" if there is none."""
@@ -90,23 +104,51 @@ class Reaching(JobHook, Component):
         return self._dialers[vo][1]
 
     async def prepare(self, start: Start) -> None:
-        start.mount(*self.hosts(start.spec.vo))
+        vo, user = start.spec.vo, start.spec.user
+        if listing := self._listing.get(vo):
+            await asyncio.wait([listing], timeout=realhosts.ANSWER_S)
+        start.mount(*self._hosts(vo, user if (vo, user) in self._shadowed else ""))
 
-    def hosts(self, vo: str) -> tuple[Bind, ...]:
-        """Return the /etc/hosts of a VO's jobs: the machine's, and behind it the services. None if the machine's is no plain file."""
-        path = below(self._jobs.paths.run, f"hosts-{vo}")
+    async def _list(self, vo: str) -> None:
+        """Put a VO's services into its jobs' files, once it is known which of their names are those of real hosts."""
+        try:
+            while (known := self._known[vo]) is not self._listed.get(vo):
+                await self._real.follow([one.name for each in self._known.values() for one in each.values()])
+                self._listed[vo] = known
+                self._rewrite()
+        finally:
+            del self._listing[vo]
+
+    def _rewrite(self) -> None:
+        self._written.clear()
+        self._shadowed = {(vo, one.user) for vo, each in self._listed.items() for one in each.values() if one.name in self._real}
+        for vo in self._listed.keys() & self._vos.keys():
+            for user in ("", *(path.name.partition("@")[2] for path in self._jobs.paths.run.glob(f"hosts-{vo}@*"))):
+                self._hosts(vo, user)
+
+    def _hosts(self, vo: str, user: str) -> tuple[Bind, ...]:
+        """Return the /etc/hosts of a VO's jobs: the machine's, and behind it the services. None if the machine's is no plain file.
+
+        A service with the name of a real host has that name only in the file of its `user`. All other users share one file.
+        """
+        path = below(self._jobs.paths.run, f"hosts-{vo}@{user}" if user else f"hosts-{vo}")
         try:
             changed_ns = HOSTS.lstat().st_mtime_ns
-            if self._written.get(vo) != changed_ns:
+            if self._written.get((vo, user)) != changed_ns:
+                lines = "".join(f"\n{at} {self._names(one, user)}" for at, one in self._listed.get(vo, {}).items())
                 with open(os.open(HOSTS, os.O_RDONLY | os.O_NOFOLLOW), "rb") as own, open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o644), "wb") as file:
                     os.fchmod(file.fileno(), 0o644)
-                    file.write(own.read() + "".join(f"\n{at} {one.name}" for at, one in self._known.get(vo, {}).items()).encode() + b"\n")
+                    file.write(own.read() + lines.encode() + b"\n")
                     file.truncate()  # in place: running jobs have this very file
-                self._written[vo] = changed_ns
+                self._written[vo, user] = changed_ns
         except OSError as error:
             log.debug("jobs do not find services by name: %s", error)
             return ()
         return (Bind(str(path), str(HOSTS), writable=False),)
+
+    def _names(self, service: Service, user: str) -> str:
+        full = f"{service.name}.{DOMAIN}"
+        return full if service.name in self._real and service.user != user else f"{service.name} {full}"
 
     async def run(self) -> None:
         """Take the connections of jobs, for ever."""
