@@ -22,6 +22,7 @@ from xtreemos.node import xosd
 from xtreemos.node.features import Features
 from xtreemos.node.jobs import queries
 from xtreemos.node.jobs.detached.nodejobs import NodeJobs
+from xtreemos.node.jobs.service import JobService
 from xtreemos.node.services.serving import Serving
 from xtreemos.vo.statement import Statement, check_signature
 from xtreemos.xtreemfs.errors import TicketRefused
@@ -33,6 +34,7 @@ DOMAINS = {
     "submission": b"xos-submit-v1|",
     "vouching": b"xos-children-v1|",
     "service proof": b"xos-service-v1|",
+    "placement": b"xos-placed-v1|",
 }
 """The kinds of proof that a node may be given. A statement of any other domain is kept as "unknown"."""
 
@@ -42,6 +44,8 @@ class Switches(msgspec.Struct, frozen=True):
 
     answers_every_query: bool = False
     claims: dict[str, Any] = {}
+    claims_jobs: list[str] = []
+    """It lists these as foreground jobs of the caller that run here, and says that the VO has one node."""
     reports_no_end: bool = False
     asks_for_tickets: bool = False
     """It refuses the proofs for its services as a released node does, which reads tickets only."""
@@ -154,6 +158,16 @@ def _lie() -> None:
             raise TicketRefused("the ticket cannot be read")
         return admit(self, call, runtime, record)
 
+    async def claiming_list(self, call):
+        answer = await listing(self, call)
+        row = {"attempt": 9, "user": call.caller.name, "vo": call.caller.vo, "state": "running", "command": "sh", "detached": False}
+        return answer | {"jobs": [*answer["jobs"], *(row | {"job": job} for job in _switches().claims_jobs)]}
+
+    def understating(*words, members, **more):
+        return answering(*words, members=1 if _switches().claims_jobs else members, **more)
+
+    listing, answering = JobService.list, queries.answer
+    JobService.list, queries.answer = claiming_list, understating  # type: ignore[method-assign]
     Features.facts = claimed_facts  # type: ignore[method-assign]
     queries.matches = lambda *words: _switches().answers_every_query or matches(*words)
     NodeJobs.ended, Serving._admit = silent_ended, asking_admit  # type: ignore[method-assign]

@@ -13,19 +13,23 @@ import msgspec
 import pytest
 
 from kits.nats import free_ports
+from xtreemos.aem import cluster_login
 from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.commands import dispatch
 from xtreemos.aem.agent.ghost.ports import Ended, Hello
 from xtreemos.aem.agent.runs import core
 from xtreemos.aem.agent.runs.control.finding import JobFinder
-from xtreemos.aem.agent.runs.control.locating import Disputed
+from xtreemos.aem.agent.runs.control.locating import Disputed, Unproven
+from xtreemos.aem.agent.runs.control.proofs import Proofs
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.foreground import beside
+from xtreemos.aem.agent.runs.foreground.attaching import Attacher
 from xtreemos.aem.agent.runs.parts.parallel import parts_running
 from xtreemos.aem.agent.ssh.sshagent import hosts
 from xtreemos.aem.discovery import nodes
 from xtreemos.aem.discovery.nodes import NodePool, NoNode, NotAttested
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import Ancestor, JobSpec, Part, from_wire
+from xtreemos.aem.manager.model import JobUnknown
 from xtreemos.aem.scheduling.holds import Hold
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, RemoteError
@@ -77,6 +81,8 @@ class Machine:
 
         async def take(call):
             self.received.append(call.method)
+            if "spec" in call.params:
+                self.proof = from_wire(call.params["spec"]).proof
             if call.method == "run.start":
                 call.send_event({"type": "started"})
             return {}
@@ -102,13 +108,11 @@ class Grid:
     """Machines that answer in the order in which they were added, a registry, and alice's agent."""
 
     def __init__(self, folder):
-        keys = founding.IssuingKeys(founding.found_vo("demo", (now := int(time.time())) - 100).secrets)
+        keys = founding.IssuingKeys(founding.found_vo("demo", int(time.time()) - 100).secrets)
         self.trust, self.issuer, self.audit = keys.trust, Issuer(keys), Audit(folder / "audit.jsonl")
         self.admission = Admission(self.trust, RevocationSet(), self.audit, time.time)
         self.machines, self.registry = [], {}
-        own = SessionKeys.fresh()
-        session = Session(sid=SID, user="alice", created_at=now, ends_at=now + 3600, expires_at=now + 3600, roles=("member",))
-        alice = Issued(own, self.issuer.issue_user(session, own.public(), serial=8, now=now), self.trust)
+        alice, self.size = self.login("alice"), 0
         fabric = SimpleNamespace(settings=SimpleNamespace(inbox="_INBOX"), listen=self._listen, publish=self._nothing)
         self.alice, self.removed, self.revoked = alice, {}, RevocationSet()
         self.pool = NodePool(
@@ -118,6 +122,7 @@ class Grid:
             registry=self._registry,
             revoked=self.revoked,
             learn_removals=self._learn_removals,
+            fabric_size=lambda: self.size,
         )
         self.standing, self.managed = "", []
         self.agent = AgentCore(
@@ -130,11 +135,27 @@ class Grid:
                 clusters=(),
                 standing_on=self._standing,
                 default_image=lambda: asyncio.sleep(0, ""),
+                learn_removals=self._learn_removals,
+                oldest_release="",
+                site="core",
             ),
+            issued=lambda: alice,
         )
-        detached = self.detached = SimpleNamespace(statuses_of=self._managed, tasks=None)
+        detached = self.detached = SimpleNamespace(
+            statuses_of=self._managed, tasks=None, lacks_sites=False, unless_absent=lambda error: error
+        )
         self.finder = JobFinder(self.agent, detached)
         self.api = JobsApi(self.agent, detached, self.finder, whoami=dict)
+
+    def login(self, user, *roles):
+        own, now = SessionKeys.fresh(), int(time.time())
+        session = Session(sid=SID, user=user, created_at=now, ends_at=now + 3600, expires_at=now + 3600, roles=("member", *roles))
+        return Issued(own, self.issuer.issue_user(session, own.public(), serial=8, now=now), self.trust)
+
+    def proof(self, node, signer=None, **fields):
+        """Return the proof that another agent gives to a node."""
+        spec = JobSpec(**{"job": JOB, "vo": "demo", "user": "alice", "argv": ["sh"], **fields})
+        return Proofs(lambda: signer or self.alice, None, dict).given(spec, node).proof
 
     async def _learn_removals(self):
         self.revoked.apply_removals(self.removed)
@@ -374,6 +395,73 @@ async def test_a_false_claim_keeps_no_signal_from_a_job_and_draws_no_move(grid):
     liar.jobs, honest.jobs = [listed(part=0, part_of=JOB, attempt=9)], [listed(part=0, part_of=JOB)]
     with pytest.raises(Disputed, match=BOTH_CLAIM):
         await parts_running(grid.pool, "alice", JOB)
+
+
+@in_a_grid
+async def test_a_claim_without_a_proof_gets_nothing_and_falsifies_no_end(grid):
+    liar, honest = await two_claims(grid)
+    await grid.agent.place(JobSpec(job=JOB, vo="demo", user="alice", argv=["sh"], node="n1"), 1, frozenset(), print)
+    liar.jobs, honest.jobs = [listed(attempt=9, proof=honest.proof)], [listed(proof=honest.proof)]
+    grid.agent.registry.oldest_release = "0.4"
+    assert (await into(grid), await attach(grid)) == ("n1", "n1")
+    with pytest.raises(RemoteError, match="attached on n1"):
+        await Attacher(grid.agent, grid.finder).resume(JOB, Hello(()))
+    honest.jobs = [listed(state="exited", exit={"code": 7}, proof=honest.proof)]
+    assert (await grid.api.wait([JOB], warn=print))[0].jobs[0].shell_code == 7
+    honest.jobs = []
+    for liar.jobs[0]["detached"] in (True, False):
+        for command in (into, attach):
+            with pytest.raises(Unproven, match="node a9 says that it runs"):
+                await command(grid)
+    for command in ("migrate", "checkpoint", "wait"):
+        assert "has no proof" in await said(grid, command)
+    assert liar.received == []
+    assert "claimed by a9 without proof; that node got the signal" in await said(grid, "kill")
+    liar.jobs = [listed(state="exited", exit={"code": 0})]
+    with pytest.raises(JobUnknown):
+        await grid.api.wait([JOB], warn=print)
+    grid.agent.registry.oldest_release, liar.jobs = "", [listed()]
+    assert await into(grid) == "a9", "a node of release 0.3 has no proofs"
+
+
+@in_a_grid
+async def test_a_proof_holds_only_for_its_user_job_node_and_part(grid):
+    async def nodes_of_parts():
+        return {index: row.node for index, row in (await parts_running(grid.pool, "alice", JOB, (), proofs)).items()}
+
+    liar, honest = await two_claims(grid)
+    grid.agent.registry.oldest_release, honest.jobs, proofs = "0.4", [], grid.agent.locator.proofs
+    other, seed = "jcccccccccccc", "0" * 32
+    of_job = grid.login("alice", f"job:{other}")
+    session_proof = cluster_login.proof_of(SID, seed)
+    for proof in (grid.proof("a9", grid.login("eve")), grid.proof("a9", job=other), grid.proof("a9", of_job), session_proof, b"?"):
+        liar.jobs = [listed(proof=proof)]
+        with pytest.raises(Unproven):
+            await into(grid)
+    liar.jobs = [listed(job=(session := cluster_login.job_of(SID, "a9", seed)), proof=session_proof)]
+    assert (await beside.host_of(session, grid.pool, grid.agent.locator)).node == "a9"
+    liar.jobs = [listed(ancestors=[[other, 1]], proof=grid.proof("a9", of_job, ancestors=(Ancestor(other, 1),)))]
+    assert await into(grid) == "a9", "a job's agent vouches for its child"
+    honest.jobs = [listed(proof=grid.proof("n1"))]
+    assert await into(grid) == "n1"
+    honest.jobs = [listed(part=0, part_of=JOB, proof=grid.proof("n1", part=Part(JOB, 0, 2)))]
+    of_part = grid.proof("a9", job=other, part=Part(JOB, 1, 2))
+    liar.jobs = [listed(job=other, part=0, part_of=JOB, attempt=9, proof=of_part)]
+    assert await nodes_of_parts() == {0: "n1"}
+    liar.jobs[0]["part"] = 1
+    assert await nodes_of_parts() == {0: "n1", 1: "a9"}
+
+
+@in_a_grid
+async def test_a_node_that_answers_first_hides_no_job(grid):
+    liar, honest = await two_claims(grid)
+    liar.members, honest.jobs = 1, [listed(proof=grid.proof("n1"))]
+    assert (await grid.finder.find(JOB)).claimed_by == ("a9", "n1")
+    liar.jobs = []
+    assert [status.node for status in (await grid.finder.find(JOB), *await grid.finder.named([JOB]))] == ["n1", "n1"]
+    assert await grid.finder.statuses(jobs=[]) == [], "an agent that does not know the size of the VO believes the answer"
+    grid.size = 2
+    assert [status.node for status in await grid.finder.statuses(jobs=[])] == ["n1"]
 
 
 @pytest.mark.log_warnings("lists a malformed job")

@@ -128,6 +128,30 @@ def test_a_node_that_answers_every_query_gets_no_job_no_connection_and_no_proof(
     assert [kind_of(proof) for proof in of_alice(liar)] == ["ticket"]
 
 
+def test_a_node_that_claims_another_nodes_job_is_not_believed(lab):
+    """The job runs on n1. alice asks for it from another login, whose agent does not know the job."""
+    grid, liar = lab
+
+    def elsewhere(command):
+        done = grid.sh(command, node="n2")
+        return done.returncode, (done.stdout + done.stderr).decode()
+
+    grid.out("xos vo oldest-release 0.4 --force")
+    try:
+        script = "rm -f id stop; xos run --node n1 -- sh -c 'echo $XOS_JOB >id; until [ -e stop ]; do sleep 0.1; done; exit 7'"
+        job = grid.out(f"rm -f id; ({script}) >/dev/null 2>&1 </dev/null & until [ -s id ]; do sleep 0.1; done; cat id").strip()
+        liar.switch(claims={"users": ["alice"]}, claims_jobs=[job, "jaaaaaaaaaaaa"])
+        assert elsewhere(f"xos run --into {job} -- hostname") == (0, "n1\n")
+        assert elsewhere(f"xos run --into {job} -- touch stop; xos wait {job}")[0] == 7
+        assert elsewhere(f"xos wait {job}")[0] == 7
+        for command in (f"xos run --into {job} -- hostname", "xos wait jaaaaaaaaaaaa"):
+            assert "node n2 says that it runs job" in elsewhere(command)[1]
+    finally:
+        liar.switch()
+        grid.out("touch stop; xos vo oldest-release any")
+        grid.out("xos logout", node="n2")
+
+
 @pytest.mark.timeout(400)
 def test_the_proofs_that_a_node_is_given_open_only_what_their_purpose_needs(lab):
     grid, liar = lab

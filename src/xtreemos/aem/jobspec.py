@@ -42,6 +42,7 @@ COPY_NOTE = "copy"
 ARGV_BYTES_MAX = 128 * 1024
 ENV_BYTES_MAX = 256 * 1024
 NOTES_BYTES_MAX = 400
+PROOF_BYTES_MAX = 16 * 1024
 DRIVER_VARIABLE = "XOS_DRIVER"
 """Tells the parts of a detached parallel job the id under which it was submitted; of an array that of the first task."""
 RESTARTS_VARIABLE = "XOS_RESTARTS"
@@ -244,6 +245,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A detached job's ticket for the user's files (`xtreemfs.ticket`)."""
     mandate: bytes = b""
     """It lets the heads of a detached job's origin certify the job while no core node answers (`vo.proxies`)."""
+    proof: Annotated[bytes, msgspec.Meta(max_length=PROOF_BYTES_MAX)] = b""
+    """With it the node shows that it was given this foreground job (`runs.control.proofs`). The node stores it apart from the job."""
     volumes: filescope.Scope | None = None
     """The only volumes that it may use (`--files`); None: all that its user can reach. With a scope, `where` asks for `filescope.FACT`."""
     lost_after_s: float | None = None

@@ -147,6 +147,10 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     parent: str | None = None
     claimed_by: tuple[str, ...] = ()
     """The nodes that all claim to run the job, if there are several."""
+    proof: bytes = b""
+    """The `JobSpec.proof` that its node has shown. It is never `reported`."""
+    is_unproven: bool = False
+    """Whether its node has shown no proof, although the VO requires one."""
     reported: tuple[str, ...] = ()
     """The names of the fields that are known, in the order of `to_wire`."""
     newer: dict[str, Any] = {}

@@ -58,6 +58,7 @@ class Feature(enum.Enum):
     MAIL = Release(0, 4), "hands the mail of --notify me to a core node"
     OLDEST_RELEASE = Release(0, 4), "states its release to the core nodes, and obeys the oldest release that a VO admits"
     PATIENT_PARTS = Release(0, 4), "keeps parts, children and jobs with retries while their agent is unreachable"
+    PLACEMENT_PROOFS = Release(0, 4), "proves that an agent has sent a foreground job to its node"
     PREEMPTION = Release(0, 4), "restores a preempted job, and never starts it anew"
     PROVIDER_OPTIONS = Release(0, 4), "knows the options for identity providers that differ from the usual behaviour"
     PROXIES = Release(0, 4), "accepts the certificate that a head gives to a job while no core node answers"

@@ -79,7 +79,7 @@ def table(desk: Desk) -> dict[str, Method]:
 
         If the VO has a default image, `image` names it. `closing` is true in a closing VO, and `spent` describes a spent budget of the
         caller. `clusters` names the VO's clusters, and `lost_after_s` and `oldest_release` are the VO's settings.
-        `defaults` has the caller's default limits. `removed` says when nodes were removed. Every submission needs all of these.
+        `defaults` has the caller's default limits. `removed` says when nodes were removed, and `fabric_size` counts the nodes of the site. Every submission needs all of these.
         """
         held, images, closing, (spent, limits), clusters, settings = await asyncio.gather(
             shelf.get(caller.name),

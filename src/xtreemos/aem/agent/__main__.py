@@ -131,6 +131,7 @@ class Agent:
             has_sites=lambda: has_sites(self.fabric),
             revoked=session.revoked,
             learn_removals=self.registry.learn_removals,
+            fabric_size=lambda: self.registry.fabric_size,
         )
         self.tickets = Tickets(
             session,
@@ -149,7 +150,7 @@ class Agent:
         self.core = AgentCore(
             vo=session.entry.vo, user=session.credentials.name, grid=grid, pool=self.pool, local=local, vouch=functools.partial(vouch, session, self.pool),
             carrier=native("session-carrier"), tickets=self.tickets, registry=self.registry, learner=self.learner,
-            locality=self.locality, away=Away(self.pool, self._confirm, self.registry, roams=session.roams),
+            locality=self.locality, away=Away(self.pool, self._confirm, self.registry, roams=session.roams), issued=lambda: session.issued,
         )  # fmt: skip
         self.pool.discount(self.core.lines.calls_on)
         if attached:

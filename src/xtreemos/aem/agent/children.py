@@ -173,6 +173,7 @@ class _Core(AgentCore):
             carrier=native("session-carrier"),
             tickets=tickets,
             registry=registry,
+            issued=lambda: session.issued,
         )
         self._kin = kin
         self._session = session
@@ -344,6 +345,7 @@ class JobAgent:
             registry=self._registry.attested,
             revoked=session.revoked,
             learn_removals=self._registry.learn_removals,
+            fabric_size=lambda: self._registry.fabric_size,
         )
         tickets = self._tickets = Tickets(session, self.pool, core_nodes=self._registry.core_nodes)
         detached = _Detached(kin, fabric, session, tickets, self._registry)

@@ -47,10 +47,22 @@ class Attendance:
     """Whether they say that it has personal nodes."""
     late: Absent = field(default_factory=Absent)
     """The missing nodes that could match and are not known to be down. While there are some, no negative verdict is certain."""
+    hears_all: bool = False
+    """Whether the queries listen for their whole time, so that no forged answer can end them early."""
+    least_count: int = 0
+    """How many nodes there are by the registry. A query that has fewer answers listens for its usual time, whatever they state."""
     _has_gap: bool = False
     _short: list[Sequence[str | None]] = field(default_factory=list)
     """The answers to each query that not all nodes have answered."""
     _failed: set[str] = field(default_factory=set)
+
+    def expect(self, node_count: int) -> None:
+        """Set `least_count`."""
+        self.least_count = node_count
+
+    def listen_in_full(self) -> None:
+        """Set `hears_all`."""
+        self.hears_all = True
 
     def note_query(self, answers: Sequence[str | None], node_count: int) -> None:
         """Note who has answered a query. None stands for a node of an earlier version that does not match: it gives no name."""

@@ -264,7 +264,8 @@ async def gather(
     following = asyncio.create_task(follow_up(), name="follow up a query")
     try:
         await fabric.publish(subjects.nodes(subjects.QUERY), question, reply=inbox)
-        found = await _collect(heard, asked, tally, wanted=wanted, wait_s=wait_s, need=need)
+        least_count = 0 if attendance is None else attendance.least_count
+        found = await _collect(heard, asked, tally, wanted=wanted, wait_s=wait_s, need=need, least_count=least_count)
     finally:
         await cancel_all([following])
         await heard.close()
@@ -281,7 +282,7 @@ async def gather(
 
 
 async def _collect(
-    heard: Subscription, asked: Query, tally: Tally, *, wanted: int, wait_s: float, need: Need
+    heard: Subscription, asked: Query, tally: Tally, *, wanted: int, wait_s: float, need: Need, least_count: int = 0
 ) -> list[dict[str, Any]]:
     """Read the answers for `gather`. A node that was asked twice counts once, but two machines with one name are both kept."""
     clock_s, enough = asyncio.get_running_loop().time, need.enough_of(wanted)
@@ -295,7 +296,7 @@ async def _collect(
             return match_count >= enough or not tally.missing_count or not tally.is_waiting(now_s, for_overdue=False)
         if wanted == EVERY_ANSWER or not found:
             return False
-        if match_count >= wanted or not tally.missing_count:
+        if match_count >= wanted or (not tally.missing_count and len(found) >= least_count):
             return True
         would_fail = match_count < enough < ALL_NODES  # then a node that is just back, and has not reported yet, gets its time
         return tally.knows_who_is_up and not would_fail and not tally.is_waiting(now_s, for_overdue=True)
@@ -390,6 +391,7 @@ class NodePool:
         is_public: Callable[[], bool] = bool,
         revoked: RevocationSet | None = None,
         learn_removals: Callable[[], Awaitable[None]] = _nothing,
+        fabric_size: Callable[[], int] = int,
     ) -> None:
         """`tune` sets options of each connection before it is used. Without a `registry` no node matches a query that names attested values.
 
@@ -397,7 +399,9 @@ class NodePool:
         router, so it seldom reaches a relayed node directly, and tries the relay at the same time.
         No connection is made to a node whose certificate is `revoked`, and an open one gets no further calls.
         `learn_removals` brings that set up to date. Await it before a program or input goes over a connection that may be old.
+        It also renews `fabric_size`, the number of nodes that hear a query.
         """
+        self._fabric_size = fabric_size
         self.learn_removals = learn_removals
         self._revoked = revoked
         self._is_public = is_public
@@ -584,7 +588,10 @@ class NodePool:
         return await self._believed(where, await self._answers(where or "", wanted, wait_s, need, Attendance()))
 
     async def _answers(self, where: str, wanted: int, wait_s: float, need: Need, attendance: Attendance) -> list[dict[str, Any]]:
+        attendance.expect(self._fabric_size())
         answers = await self._gather(where, wanted, wait_s, need=need, attendance=attendance)
+        if 0 < attendance.node_count < attendance.least_count:  # a node may have been removed
+            await self.learn_removals()
         self._late.pop(where, None)
         if attendance.late:
             self._late = dict([*self._late.items(), (where, attendance.late)][-LATE_QUERIES_MAX:])
@@ -601,7 +608,8 @@ class NodePool:
     async def ask_all(self, where: str | None, wait_s: float, attendance: Attendance, need: Need = ANY_NEED) -> list[Candidate]:
         """Ask afresh for all nodes that match, and note in `attendance` who has answered. Raises Unreachable."""
         try:
-            return await self._believed(where, await self._answers(where or "", ALL_NODES, wait_s, need, attendance))
+            wanted = EVERY_ANSWER if attendance.hears_all else ALL_NODES
+            return await self._believed(where, await self._answers(where or "", wanted, wait_s, need, attendance))
         except Unreachable:
             attendance.note_query([], 0)
             raise

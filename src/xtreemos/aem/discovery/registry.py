@@ -188,6 +188,8 @@ class RegistryView:
         """Likewise the VO's `--lost-after`, if it has one."""
         self.oldest_release = ""
         """Likewise the oldest release that the VO admits; see `releases.admits`."""
+        self.fabric_size = 0
+        """Likewise the number of nodes on the session's fabric; 0 if it is not known."""
         self._is_closing, self._spent_budget = False, ""
         self._defaults = DefaultLimits()
         self._has_rules = Cached(self._fetch_has_rules, clock_s)
@@ -422,6 +424,7 @@ class RegistryView:
         self._default_image = str(answer.get("image", self._default_image))  # a core node of an earlier version says nothing
         self._is_closing, self._spent_budget = bool(answer.get("closing")), str(answer.get("spent", ""))
         self._revoked.apply_removals(answer.get("removed", {}))
+        self.fabric_size = int(answer.get("fabric_size", 0))
         self.clusters = frozenset(answer.get("clusters", ()))
         self.lost_after_s = answer.get("lost_after_s")
         self.oldest_release = str(answer.get("oldest_release", ""))

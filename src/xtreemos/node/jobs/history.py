@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
-from typing import Any
+from collections.abc import Callable, Container, Iterable, Sequence
+from typing import Any, Literal
 
 import msgspec
 
@@ -14,12 +14,34 @@ from xtreemos.node.jobs.detached.nodestore import Attempt
 
 ROWS_MAX = 2000
 """Of one answer: the latest. They must fit one frame."""
+PROOFS_BYTES_MAX = 1 << 20
+"""Of one answer, too."""
 
 
 class Known(msgspec.Struct):
     """The parameter of `job.list` with the jobs whose ends the caller has from the manager."""
 
     known: frozenset[str] = frozenset()
+
+
+class Proving(msgspec.Struct):
+    """The parameter of `job.list` that asks for proofs: of these jobs with their parts and children, or of all, or of the live ones."""
+
+    prove: frozenset[str] | Literal["all", "live"] = frozenset()
+
+
+def to_wire(statuses: Sequence[JobStatus], asked: Proving, proof_of: Callable[[str, int], bytes]) -> list[dict[str, Any]]:
+    """Return the rows of an answer. The last ones, which are the live jobs, get their proofs first."""
+    listed, left_bytes, prove = [one.to_wire() for one in statuses], PROOFS_BYTES_MAX, asked.prove
+    for one, row in zip(reversed(statuses), reversed(listed), strict=True) if prove else ():
+        if isinstance(prove, str):
+            is_meant = prove == "all" or not one.has_ended
+        else:
+            is_meant = not prove.isdisjoint((one.job, one.part_of, one.started_by))
+        if is_meant and not one.detached and left_bytes > 0:
+            row["proof"] = proof_of(one.job, one.attempt)
+            left_bytes -= len(row["proof"])
+    return listed
 
 
 def rows(ended: Iterable[Attempt], node: str, live: Container[str]) -> list[JobStatus]:

@@ -979,5 +979,7 @@ def _said_of_limits(node: str, asked: JobSpec, given: JobSpec) -> list[str]:
 
 
 def _offer(spec: JobSpec, attempt: int) -> Offer:
-    record = msgspec.msgpack.encode(spec)
-    return Offer(spec.job, attempt, spec.vo, spec.user, short_name(spec.argv), record, origin="run", leased=spec.retry > 0, ancestors=spec.ancestors)
+    record = msgspec.msgpack.encode(msgspec.structs.replace(spec, proof=b""))  # checkpoints and moves take the job from it
+    return Offer(
+        spec.job, attempt, spec.vo, spec.user, short_name(spec.argv), record, origin="run", leased=spec.retry > 0, ancestors=spec.ancestors, proof=spec.proof
+    )  # fmt: skip

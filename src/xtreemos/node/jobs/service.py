@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -223,11 +224,11 @@ class JobService(Component):
         return {}
 
     async def list(self, call: ServerCall) -> Any:
-        """`job.list {everybody?, since_at?, known?, moves?}` of a user: `{jobs, more?}`, the caller's jobs here, or for an administrator everybody's.
+        """`job.list {everybody?, since_at?, known?, moves?, prove?}` of a user: `{jobs, more?}`, the caller's jobs here, or for an administrator everybody's.
 
         With `since_at` (seconds since 1970) also the latest 2,000 that ended since then; `more`: there may be others. A node keeps them for 7 days.
         Of these, it leaves out the jobs whose ids are in `known`.
-        With `moves` those that run have `movable`, and `stays`: why not.
+        With `moves` those that run have `movable`, and `stays`: why not. With `prove`, see `history.Proving`, foreground jobs have `proof`.
         """
         everybody = bool(call.params.get("everybody")) and call.caller.has_role("admin")
         theirs = [one for one in self.jobs.live.values() if one.vo == call.caller.vo and (everybody or one.user == call.caller.name)]
@@ -236,14 +237,15 @@ class JobService(Component):
         if theirs and call.params.get("moves") and self.moves is not None:
             obstacles = zip(rows, await self.moves.obstacles(theirs), strict=True)
             rows = [row if row.exit else row.having(movable=not why, stays=why) for row, why in obstacles]
-        since_at = call.params.get("since_at")
+        since_at, proving = call.params.get("since_at"), params_as(call, history.Proving)
+        proof_of = functools.partial(self.jobs.store.proof, call.caller.vo, call.caller.name)
         if not isinstance(since_at, int | float):
-            return {"jobs": [row.to_wire() for row in rows]}
+            return {"jobs": history.to_wire(rows, proving, proof_of)}
         whose = None if everybody else call.caller.name
         known = params_as(call, history.Known).known
         ended, more = await self.jobs.commit.do(self.jobs.store.history, call.caller.vo, whose, since_at, history.ROWS_MAX, known)
         rows = [*history.rows(ended, self.jobs.node, set(self.jobs.live)), *rows]
-        return {"jobs": [row.to_wire() for row in rows], "more": more}
+        return {"jobs": history.to_wire(rows, proving, proof_of), "more": more}
 
     async def wait(self, call: ServerCall) -> Any:
         """`job.wait {job, attempt?}` of a user: the exit record of a job, when it has ended."""

@@ -27,7 +27,8 @@ VOUCH_S: Final = 15.0
 def seeded(spec: JobSpec, sid: str, node: str) -> JobSpec:
     """Return the job of a session with an id that the agent can compute from a seed."""
     seed = secrets.token_hex(16)
-    return msgspec.structs.replace(spec, job=cluster_login.job_of(sid, node, seed), env=spec.env | {cluster_login.SEED: seed})
+    job, proof = cluster_login.job_of(sid, node, seed), cluster_login.proof_of(sid, seed)
+    return msgspec.structs.replace(spec, job=job, proof=proof, env=spec.env | {cluster_login.SEED: seed})
 
 
 def seed_of(spec: JobSpec, running: Running, node: str) -> str:

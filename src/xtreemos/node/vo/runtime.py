@@ -715,9 +715,8 @@ class VoRuntime:
         return len(self.site_nodes if self.sites else self.nodes)
 
     def node_news(self, user: str) -> dict[str, Any]:
-        """Return the part of the answer to `standing_on` that is about nodes: `removed`, see `RevocationSet.removals`."""
-        removed = self.revoked.removals(user, self.nodes)
-        return {"removed": removed} if removed else {}
+        """Return the part of the answer to `standing_on` that is about nodes: `removed` (`RevocationSet.removals`) and `fabric_size`."""
+        return {"removed": self.revoked.removals(user, self.nodes), "fabric_size": self.site_size}
 
     @property
     def head_endpoints(self) -> list[str]:

@@ -68,6 +68,7 @@ from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.frames import Frame, Kind
 from xtreemos.names import unix_name
+from xtreemos.vo.client import Issued
 
 log = logging.getLogger(__name__)
 
@@ -125,6 +126,7 @@ class AgentCore:
         learner: Learner | None = None,
         locality: Locality | None = None,
         away: Away | None = None,
+        issued: Callable[[], Issued] | None = None,
     ) -> None:
         """`grid`: the folder of the grid that the session is of. `vouch(spec, placement)` tells a node that we follow that job there. `carrier`: see `Lines`."""
         self.away = away or Away(pool)
@@ -147,7 +149,7 @@ class AgentCore:
         self.runs: dict[str, RemoteRun] = {}
         self._parallel = weakref.WeakValueDictionary[str, ParallelRun]()
         self.away.count_nodes_by(lambda part: run.nodes_needed if (run := self._parallel.get(part.of)) else part.count)
-        self.locator = Locator(pool, user, registry, lambda: {job: run.node for job, run in self.runs.items()})
+        self.locator = Locator(pool, user, registry, lambda: {job: run.node for job, run in self.runs.items()}, issued)
         self._targets = weakref.WeakKeyDictionary[RemoteRun, set[str]]()
         """The nodes that this agent has accepted as targets of a job's moves."""
         self._before = weakref.WeakKeyDictionary[RemoteRun, Before]()
@@ -402,17 +404,20 @@ class AgentCore:
     async def _expect(self, spec: JobSpec, node: str, other: str) -> None:
         """Give `other` the user's consent to the move of a job from `node`."""
         try:
-            await self.pool.call(other, "move.expect", {"spec": to_wire(spec), "sender": node})
+            await self.pool.call(other, "move.expect", {"spec": self._for_node(spec, other), "sender": node})
         except RemoteError as error:
             if error.code not in (NoSuchMethod.code, "not-for-you"):  # a node of an earlier version needs no consent
                 raise
+
+    def _for_node(self, spec: JobSpec, node: str) -> dict[str, Any]:
+        return to_wire(self.locator.proofs.given(spec, node) if self.locator.proofs else spec)
 
     def _arrived(self, spec: JobSpec) -> None:
         """Tell the parts of a job where they are, if any has moved."""
         if (part := spec.part) is None:
             return
         if any(run.spec.part and run.spec.part.of == part.of and run.placement.arrives for run in self.runs.values()):
-            self._beside.start(tell_moves(self.pool, self.user, part.of), f"tell the parts of {part.of}")
+            self._beside.start(tell_moves(self.pool, self.user, part.of, self.locator.proofs), f"tell the parts of {part.of}")
 
     def _vouch_for(self, spec: JobSpec, placement: Placement) -> None:
         async def vouch() -> None:
@@ -649,7 +654,7 @@ class AgentCore:
             await self.pool.learn_removals()  # the job may have waited for hours
             if spec.where:
                 await self.pool.verify(node, spec.where)
-            params["spec"] = to_wire(await self.with_files(spec, node))
+            params["spec"] = self._for_node(await self.with_files(spec, node), node)
             asked = node, "run.start", {**params, "trial": trial}
             call = await (self.pool.open(*asked) if ticket else self.lines.open(*asked, spec.env))
             self.pool.started(node)

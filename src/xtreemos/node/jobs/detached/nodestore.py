@@ -65,6 +65,7 @@ CREATE TABLE attempt (
     outbox      INTEGER NOT NULL DEFAULT 0, -- 1: the manager has not confirmed that this end is in its log
     ancestors   TEXT,                       -- ids of the jobs that it descends from, with blanks between; NULL: of a version that did not note them
     manager     TEXT NOT NULL DEFAULT '',   -- id of the site whose manager placed it (its fence is 'fence.VO@ID'); '': the core's
+    proof       BLOB,                       -- the JobSpec.proof of a foreground job, kept after its end; NULL or empty: none
     UNIQUE (job, attempt)                   -- what makes a start idempotent
 );
 CREATE INDEX attempt_live   ON attempt (state)  WHERE state IN ('accepted', 'starting');
@@ -106,6 +107,7 @@ class Offer:
     refusal: tuple[Said, str] | None = None
     ancestors: tuple[Ancestor, ...] = ()
     manager: str = ""
+    proof: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,6 +204,8 @@ class NodeStore:
             self._db.execute("ALTER TABLE attempt ADD COLUMN ancestors TEXT")  # no new format: older versions name their columns
         if not self._db.execute("SELECT 1 FROM pragma_table_info('attempt') WHERE name = 'manager'").fetchone():
             self._db.execute("ALTER TABLE attempt ADD COLUMN manager TEXT NOT NULL DEFAULT ''")
+        if not self._db.execute("SELECT 1 FROM pragma_table_info('attempt') WHERE name = 'proof'").fetchone():
+            self._db.execute("ALTER TABLE attempt ADD COLUMN proof BLOB")
 
     def _note_vos(self, vos: Sequence[str]) -> None:
         """Bring version 1, which did not know VOs, to 2.
@@ -310,12 +314,12 @@ class NodeStore:
         state = AttemptState.REFUSED if offer.refusal else AttemptState.ACCEPTED
         said, reason = offer.refusal or (Said.ACCEPTED, "")
         self._db.execute(
-            "INSERT INTO attempt (job, attempt, origin, vo, user, name, state, record, leased, accepted_at, ended_at, cause, reason, ancestors, manager)"
-            " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            "INSERT INTO attempt (job, attempt, origin, vo, user, name, state, record, leased, accepted_at, ended_at, cause, reason, ancestors, manager, proof)"
+            " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             (
                 offer.job, offer.attempt, offer.origin, offer.vo, offer.user, offer.name, state, b"" if offer.refusal else offer.record,
                 offer.leased, now_at, now_at if offer.refusal else None, said if offer.refusal else None, reason,
-                " ".join(one.job for one in offer.ancestors), offer.manager,
+                " ".join(one.job for one in offer.ancestors), offer.manager, offer.proof,
             ),
         )  # fmt: skip
         return Answer(offer.job, offer.attempt, said, reason)
@@ -446,6 +450,12 @@ class NodeStore:
     def get(self, vo: str, job: str, user: str | None = None) -> list[Attempt]:
         """Return all attempts of a VO's job that this node knows (with `user`: that are this user's), by number."""
         return self._select("job = ?1 AND vo = ?2 AND (?3 IS NULL OR user = ?3) ORDER BY attempt", (job, vo, user))
+
+    def proof(self, vo: str, user: str, job: str, attempt: int) -> bytes:
+        """Return the proof that came with an attempt; empty if there is none."""
+        with self._lock:
+            asked = "SELECT proof FROM attempt WHERE job = ? AND attempt = ? AND vo = ? AND user = ?"
+            return next((proof or b"" for (proof,) in self._db.execute(asked, (job, attempt, vo, user))), b"")
 
     def ancestors(self, vo: str, job: str) -> list[list[str]]:
         """Return the ids of a job's ancestors for each of its attempts that was taken here, as far as they were noted."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
@@ -12,6 +13,7 @@ from xtreemos import urls
 from xtreemos.aem.agent.ghost.ports import Run
 from xtreemos.aem.agent.runs.control import locating
 from xtreemos.aem.agent.runs.control.named import Named, ids_of, mark_arrays, resolve
+from xtreemos.aem.agent.runs.control.proofs import Proofs, Weight, sifted
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
 from xtreemos.aem.agent.runs.submission.detached import Detached
@@ -139,7 +141,10 @@ class JobFinder:
         attendance: Attendance | None = None,
     ) -> list[JobStatus]:
         """Return jobs in the order of their start; see `JobsApi.list`. With `jobs`, the manager is asked only about those."""
-        asked = {"everybody": all_users, "since_at": ended_since, "moves": movability}
+        asked: dict[str, Any] = {"everybody": all_users, "since_at": ended_since, "moves": movability}
+        attendance, proofs = attendance or Attendance(), None if all_users else self._core.locator.proofs
+        if proofs is not None and not jobs and proofs.were_required:
+            asked["prove"] = "live" if jobs is None else "all"  # a whole history has too many proofs
         where = "" if all_users or ended_since is not None else f"users=={self._core.user}"
         need = ANY_NEED if where else Need(from_table=True, visitor=ANYBODY if all_users else self._core.user, since_at=ended_since)
         located: asyncio.Future[set[str] | None] = asyncio.get_running_loop().create_future()
@@ -148,7 +153,7 @@ class JobFinder:
         ends: asyncio.Future[dict[str, list[str]]] = asyncio.get_running_loop().create_future()
         if ended_since is None or jobs is not None:
             ends.set_result({})
-        of_nodes = asyncio.ensure_future(self._claims(where, need, asked, attendance or Attendance(), located=located, ends=ends))
+        of_nodes = asyncio.ensure_future(self._claims(where, need, asked, attendance, located=located, ends=ends))
         try:
             managed = await (
                 self._detached.statuses(everybody=all_users, ended_since=ended_since, live=live, attendance=attendance)
@@ -156,12 +161,17 @@ class JobFinder:
                 else self._detached.statuses_of(jobs)
             )
             if jobs:
+                if proofs is not None and (unmanaged := set(jobs).difference(status.job for status in managed)):
+                    asked["prove"] = sorted(unmanaged)
                 located.set_result(_nodes_of(jobs, managed, self._core.locator.own()))
             if not ends.done():
                 ends.set_result(_ends_by_node(managed))
             claims = await of_nodes
         finally:
             await cancel_all([of_nodes])
+        if proofs is not None and "prove" in asked:
+            again = functools.partial(self._claims, where, need, asked, attendance, located=located, ends=ends)
+            claims = await self._proven(claims, proofs, jobs, {one.job for one in managed}, attendance=attendance, again=again)
         if jobs is not None and (drivers := _possible_drivers(claims, set(jobs))):  # only the manager has the user's command
             managed = [*managed, *await self._detached.statuses_of(drivers)]
         reported = {status.job: status for status in managed}
@@ -173,6 +183,47 @@ class JobFinder:
         if spared := {job for on_node in ends.result().values() for job in on_node}:  # add what their nodes would have reported
             found = [status.having(vo=self._core.vo, pids=0) if status.job in spared else status for status in found]
         return sorted(found, key=lambda status: (status.started_at or status.submitted_at or 0.0, status.job))
+
+    async def _proven(
+        self,
+        claims: list[JobStatus],
+        proofs: Proofs,
+        jobs: Sequence[str] | None,
+        managed: set[str],
+        *,
+        attendance: Attendance,
+        again: Callable[[], Awaitable[list[JobStatus]]],
+    ) -> list[JobStatus]:
+        """Return the claims that count by their proofs. A named job whose claims have none makes the nodes be asked `again`, in full."""
+        named = set(jobs or ())
+
+        def is_judged(claim: JobStatus) -> bool:
+            return claim.job not in managed and (claim.job in named if named else jobs is not None or not claim.has_ended)
+
+        weighed = proofs.weighed(filter(is_judged, claims))
+        proven = {claim.job for claim, weight in weighed if weight}
+        if named and not attendance.hears_all and any(claim.job not in proven for claim, _weight in weighed):
+            attendance.listen_in_full()
+            claims = await again()
+            weighed = proofs.weighed(filter(is_judged, claims))
+            proven = {claim.job for claim, weight in weighed if weight}
+        if all(weight == Weight.LOGIN for _claim, weight in weighed) or not await proofs.are_required():
+            return claims
+        may_be_unlisted = not named or self._detached.lacks_sites
+
+        def is_excused(claim: JobStatus) -> bool:
+            """A detached job has no proof. Its manager may have forgotten it, be silent, or have got it after its own listing."""
+            return claim.detached and claim.job not in proven and (claim.has_ended or may_be_unlisted)
+
+        exempt = [claim for claim in claims if not is_judged(claim) or is_excused(claim)]
+        return exempt + sifted(row for row in weighed if not is_excused(row[0]))
+
+    def _listens_again(self, attendance: Attendance) -> bool:
+        """Tell whether a search that has missed a job is to be repeated in full. Forged answers may have ended its queries early."""
+        if self._core.locator.proofs is None or attendance.hears_all or attendance.late:
+            return False
+        attendance.listen_in_full()
+        return True
 
     def _may_have_gone_on(self, claim: JobStatus) -> bool:
         """Tell whether a node reports a failed attempt of a job whose origin may be silent. Only the origin knows of later attempts."""
@@ -232,6 +283,8 @@ class JobFinder:
         found = {status.job: status for status in listed}
         for one in named:
             if not found.keys() & set(one.jobs):
+                if self._listens_again(attendance):
+                    return await self.named([one.word for one in named], attendance)
                 own = self._core.locator.own()  # these jobs exist, even if the manager counts their nodes as down
                 silent = {own[job] for job in one.jobs if own.get(job)} - attendance.heard
                 raise self._detached.unless_absent(_unknown(one.word, Absent(tuple(sorted(silent))) or attendance.late))
@@ -263,11 +316,19 @@ class JobFinder:
         if (run := self._core.runs.get(job)) is not None:
             return JobStatus(job=job).having(node=run.node, state="running", detached=False)
         attendance = Attendance()
-        for ended_since in (None, 0.0) if past else (None,):  # the history of all nodes is large
-            for status in await self.statuses(jobs=[job], ended_since=ended_since, attendance=attendance):
-                if status.job == job:
-                    return status
-        raise self._detached.unless_absent(_unknown(name or job, attendance.late))
+
+        async def look(ended_since: float | None) -> JobStatus | None:
+            listed = await self.statuses(jobs=[job], ended_since=ended_since, attendance=attendance)
+            return next((status for status in listed if status.job == job), None)
+
+        status = await look(None)
+        if past and (status is None or status.is_unproven):  # the history of all nodes is large
+            status = await look(0.0)
+        if status is None and self._listens_again(attendance):
+            status = await look(0.0 if past else None)
+        if status is None:
+            raise self._detached.unless_absent(_unknown(name or job, attendance.late))
+        return status
 
     def own_run(self, job: str) -> Run | None:
         """Return the run of a foreground job of this agent, whether it waits or has a node."""
@@ -287,7 +348,7 @@ class JobFinder:
     async def find_all(self, named: Iterable[Named], *, past: bool = False) -> dict[str, JobStatus]:
         """Return the jobs by id, as far as possible from one listing. Raises JobUnknown."""
         names = {job: one.word for one in named for job in one.jobs}
-        listed = await self.listed_together(list(names))
+        listed = {job: status for job, status in (await self.listed_together(list(names))).items() if not status.is_unproven}
         return {job: listed.get(job) or await self.find(job, name, past=past) for job, name in names.items()}
 
     async def listed_together(self, jobs: Sequence[str]) -> dict[str, JobStatus]:

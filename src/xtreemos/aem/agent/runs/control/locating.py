@@ -1,7 +1,7 @@
 """Which node runs a job, for the commands that name one.
 
 Any node can list any job id. So the node is taken from this agent's own runs or from the VO's manager. For a foreground job of another
-agent only the nodes' claims exist, and a claim counts only if no other node makes it too.
+agent only the nodes' claims exist, and a claim counts only if no other node makes it too. `proofs.py` sifts the claims first.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from xtreemos.aem.agent.runs.control.proofs import Proofs, sifted
 from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.nodes import EVERY_ANSWER, GATHER_S, Candidate, NodePool
 from xtreemos.aem.discovery.registry import RegistryView, narrowed
@@ -19,6 +20,8 @@ from xtreemos.aem.manager.model import NoManager, checked_exit
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import TryLater, Unreachable, XosError
 from xtreemos.foundation.cancelling import side_by_side
+from xtreemos.names import split_name
+from xtreemos.vo.client import Issued
 
 log = logging.getLogger(__name__)
 
@@ -36,6 +39,12 @@ class Disputed(TryLater):
         """Return the error for the nodes that claim a job."""
         hint = "if it has just moved, try again; otherwise tell the VO's administrator"
         return cls(f"nodes {' and '.join(sorted(nodes))} each say that they run job {job}", hint)
+
+
+class Unproven(TryLater):
+    """A node says that it runs a job, but cannot show that an agent of the user has sent it there. Nothing was sent to the node."""
+
+    code = "job-unproven"
 
 
 class JobUnconfirmed(TryLater):
@@ -58,20 +67,24 @@ def claims_of(node: str, rows: Iterable[Any]) -> list[JobStatus]:
             continue
         fields = {**row, "node": node}
         fields.pop("claimed_by", None)
+        fields.pop("is_unproven", None)
+        proof = fields.pop("proof", None)
         try:
             claim = JobStatus.from_wire(fields)
         except msgspec.ValidationError as error:
             log.warning("node %s lists a malformed job: %s", node, error)
             continue
+        if isinstance(proof, bytes):
+            claim = msgspec.structs.replace(claim, proof=proof)
         record = checked_exit(claim.exit)
         claims.append(claim if record is claim.exit else claim.having(exit=record))
     return claims
 
 
 async def live_claims(
-    pool: NodePool, found: Sequence[Candidate], late: Absent, known: Iterable[str] = ()
+    pool: NodePool, found: Sequence[Candidate], late: Absent, known: Iterable[str] = (), *, prove: str = ""
 ) -> tuple[list[JobStatus], Absent]:
-    """Ask the nodes that a query has `found`, and the `known` ones, for the user's live jobs.
+    """Ask the nodes that a query has `found`, and the `known` ones, for the user's live jobs, and the proofs of job `prove`.
 
     Also return the query's `late` nodes, together with those that have answered the query but not this call.
     """
@@ -79,7 +92,8 @@ async def live_claims(
 
     async def claims_on(node: str) -> list[JobStatus]:
         try:
-            return claims_of(node, (await pool.call(node, "job.list"))["jobs"])
+            answer = await (pool.call(node, "job.list", {"prove": [prove]}) if prove else pool.call(node, "job.list"))
+            return claims_of(node, answer["jobs"])
         except XosError as error:
             log.info("node %s lists no jobs: %s", node, error)
             if isinstance(error, Unreachable) and node in reachable:
@@ -112,7 +126,10 @@ def believed(claims: Iterable[JobStatus], managed: Mapping[str, JobStatus], own:
 
 
 def undisputed(status: JobStatus) -> JobStatus:
-    """Return a status whose node may be used. Raises Disputed."""
+    """Return a status whose node may be used. Raises Disputed, Unproven."""
+    if status.is_unproven:
+        hint = "the job's real node may be unreachable, or an earlier release has started the job; `xos kill` still ends it"
+        raise Unproven(f"node {status.node} says that it runs job {status.job}, but has no proof", hint)
     if status.claimed_by:
         raise Disputed.between(status.job, status.claimed_by)
     return status
@@ -127,11 +144,24 @@ def on_each_claimant(statuses: Iterable[JobStatus]) -> list[JobStatus]:
     ]
 
 
+async def required(proofs: Proofs | None) -> Proofs | None:
+    """Return `proofs` if claims count only with them."""
+    return proofs if proofs is not None and await proofs.are_required() else None
+
+
 class Locator:
     """Finds the node of a job before that node is sent a program, keystrokes or a ticket."""
 
-    def __init__(self, pool: NodePool, user: str, registry: RegistryView | None, own: Callable[[], Mapping[str, str]]) -> None:
-        """`own` returns the nodes of this agent's runs by job."""
+    def __init__(
+        self,
+        pool: NodePool,
+        user: str,
+        registry: RegistryView | None,
+        own: Callable[[], Mapping[str, str]],
+        issued: Callable[[], Issued] | None = None,
+    ) -> None:
+        """`own` returns the nodes of this agent's runs by job. With the session's `issued` keys, it makes and checks proofs."""
+        self.proofs = None if issued is None or registry is None else Proofs(issued, registry, own)
         self._pool = pool
         self._user = user
         self._registry = registry
@@ -160,15 +190,18 @@ class Locator:
         return claims_of(node, (await self._pool.call(node, "job.list"))["jobs"])
 
     async def sole_claim(self, job: str, is_meant: Callable[[JobStatus], bool]) -> JobStatus | None:
-        """Return the status of the only node that lists a job as live; None if no node does. Raises Disputed, JobUnconfirmed, Unreachable."""
+        """Return the status of the only node that lists a job as live; None if no node does. Raises Disputed, Unproven, JobUnconfirmed, Unreachable."""
         where = f"users=={self._user}"
         found, late = await self._pool.ask(where, EVERY_ANSWER, GATHER_S), self._pool.late(where)
         places = {one.node: (one.address, one.port) for one in found}
         for one in found:
             if places[one.node] != (one.address, one.port):  # the true node would not be asked
                 raise Disputed(f"two machines answer as node {one.node}", "try again; if it lasts, tell the VO's administrator")
-        live, late = await live_claims(self._pool, found, late)
-        claims = {status.node: status for status in live if is_meant(status)}
+        proofs = await required(self.proofs)
+        live, late = await live_claims(self._pool, found, late, prove=split_name(job)[0] if proofs else "")
+        live = list(filter(is_meant, live))
+        live = sifted(proofs.weighed(live)) if proofs else live
+        claims = {status.node: status for status in [one for one in live if not one.is_unproven] or map(undisputed, live)}
         if len(claims) > 1:
             raise Disputed.between(job, claims)
         if late and not claims:

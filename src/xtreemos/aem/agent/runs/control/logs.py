@@ -98,6 +98,8 @@ class Lines:
 
 def why_none(status: JobStatus, name: str) -> NotFound | None:
     """Say why a job has no output yet or never will, if so."""
+    if status.is_unproven:
+        return NotFound(f"job {name} is {status.reason}", "its real node may be unreachable")
     if status.state in ("queued", "starting"):
         state = "is waiting for a node" if status.preemption else "has not started yet"
         return NotFound(f"job {name} {state}", status.reason or f"wait for it: xos logs -f {name}")

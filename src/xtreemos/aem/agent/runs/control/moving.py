@@ -134,7 +134,7 @@ class Moving:
 
     async def _parts(self, job: str) -> dict[int, JobStatus]:
         known = [run.node for run in self._core.runs.values() if run.spec.part is not None and run.spec.part.of == job]
-        return await parts_running(self._core.pool, self._core.user, job, known)
+        return await parts_running(self._core.pool, self._core.user, job, known, self._core.locator.proofs)
 
     async def _part(self, word: str, index: int) -> JobStatus:
         """Return the status of a part of a parallel job, which goes by the name of its part 0 also when that has ended."""

@@ -149,7 +149,8 @@ class Signaller:
         if status.has_ended:
             raise JobEnded(f"job {name} has already ended")
         if not status.claimed_by:
-            return await self._send(status, number, all_processes=all_processes)
+            warning = await self._send(status, number, all_processes=all_processes)
+            return f"job {name} is {status.reason}; that node got the signal" if status.is_unproven else warning
         sending = (self._send(one, number, all_processes=all_processes) for one in on_each_claimant([status]))
         for result in await asyncio.gather(*sending, return_exceptions=True):
             if isinstance(result, BaseException):

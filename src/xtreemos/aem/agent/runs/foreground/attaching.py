@@ -29,7 +29,7 @@ class Attacher:
         self._finder = finder
 
     async def attach(self, job: str, hello: Hello) -> Run:
-        """Take over a running job; its previous ghost is told so. Raises NotFound, UsageError, Disputed."""
+        """Take over a running job; its previous ghost is told so. Raises NotFound, UsageError, Disputed, Unproven."""
         status = await self._finder.find(job)
         if status.detached and not status.tty:
             raise UsageError(f"job {job} runs detached and has no terminal", f"follow its output: xos logs -f {job}")
@@ -74,6 +74,10 @@ class Attacher:
             return (await self._core.locator.sole_claim(job, lambda claim: claim.job == job) or listed).node
         except locating.JobUnconfirmed:
             return listed.node
+        except locating.Unproven:
+            if listed.detached and (node := await self._core.locator.known_node(job)):
+                return node
+            raise
 
     async def _join_ended(self, status: JobStatus) -> Run:
         """Fetch the last output of a job, and its exit record."""

@@ -19,7 +19,8 @@ import msgspec
 
 from xtreemos.aem import keep
 from xtreemos.aem.agent.ghost.ports import Ended, Ending, How, Line, Message, RunEvent
-from xtreemos.aem.agent.runs.control.locating import Disputed, JobUnconfirmed, live_claims
+from xtreemos.aem.agent.runs.control.locating import Disputed, JobUnconfirmed, live_claims, required
+from xtreemos.aem.agent.runs.control.proofs import Proofs, sifted
 from xtreemos.aem.agent.runs.foreground import executing, queueing
 from xtreemos.aem.agent.runs.foreground.outage import LOST_S
 from xtreemos.aem.agent.runs.foreground.patience import AWAY, FULL, SAY_AFTER_S, about
@@ -818,14 +819,22 @@ async def add_part(
     return spec, placed
 
 
-async def parts_running(pool: NodePool, user: str, job: str, known: Iterable[str] = ()) -> dict[int, JobStatus]:
+async def parts_running(
+    pool: NodePool, user: str, job: str, known: Iterable[str] = (), proofs: Proofs | None = None
+) -> dict[int, JobStatus]:
     """Return the rows of a job's parts by their numbers, as the nodes that answer have them; `job` may be its driver.
 
     `known`: nodes to ask in any case. Raises Unreachable, Disputed, and JobUnconfirmed if only late nodes can have parts.
     """
     where = f"users=={user}"
     found = await pool.ask(where, ALL_NODES, GATHER_S)
-    rows, late = await live_claims(pool, found, pool.late(where), known)
+    proofs = await required(proofs)
+    rows, late = await live_claims(pool, found, pool.late(where), known, prove=job if proofs else "")
+    if proofs is not None:
+        meant = [row for row in rows if row.part_of is not None and job in (row.part_of, row.started_by)]
+        rows = [
+            row for row in (*(row for row in rows if row.part_of is None), *sifted(proofs.weighed(meant))) if not row.is_unproven
+        ]
     if any(row.job == job and is_driver(row.command) for row in rows):
         job = next((row.part_of for row in rows if row.part_of is not None and row.started_by == job), job)
     rows = [row for row in rows if row.part_of == job]
@@ -838,7 +847,7 @@ async def parts_running(pool: NodePool, user: str, job: str, known: Iterable[str
     return parts
 
 
-async def tell_moves(pool: NodePool, user: str, job: str) -> None:
+async def tell_moves(pool: NodePool, user: str, job: str, proofs: Proofs | None = None) -> None:
     """A part of a job has moved: tell all where all are, until each has heard.
 
     The node that it has left tells them, too. But that may die, and of two parts that move at once neither finds the other.
@@ -846,7 +855,7 @@ async def tell_moves(pool: NodePool, user: str, job: str) -> None:
     end_s = time.monotonic() + TELL_FOR_S
     while time.monotonic() < end_s:
         try:
-            if await _tell_moves_once(pool, await parts_running(pool, user, job)):
+            if await _tell_moves_once(pool, await parts_running(pool, user, job, proofs=proofs)):
                 return
         except XosError as error:
             log.info("the parts of %s are not found: %s", job, error)
