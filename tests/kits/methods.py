@@ -347,6 +347,7 @@ CDA = (
     Row("cda.end_temporary_vo", "A X + A A + A A A", lambda s: {"name": "guards-member" if s.caller == "member" else "guards-other" if s.caller == "admin" else "guards-admin"}),
     Row("cda.create_site",      "A X A A F + F A A", then=BAD),
     Row("cda.replace_head",     "A X A A F + F A A", then=BAD),
+    Row("cda.renew_site_keys",  "A X A A F + F A A", then=BAD),
     Row("cda.remove_site",      "A X A A F + F A A", then=BAD),
     Row("cda.site_list",        "A X + + F + F A A"),
     Row("cda.site",             "A X + + F + F A A", then=BAD),

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from kits import former_head
 from kits.grid import Shell, own_lab, until
 from kits.laptop import added
 from kits.sites import SETTLE_S, core_cut_off, site_lab, submit, vo_status, wait_on_fabric, wait_running
@@ -40,12 +41,14 @@ def test_three_heads_keep_the_queue_through_the_loss_of_one_and_after_its_replac
         job = submit(grid, "n5", "--node n5 -- sleep 1000")
         wait_running(grid, "n5", job)
         lost = until(lambda: manager_of(grid))
+        former = former_head.copy_of(grid, lost)
         grid.lab("kill", lost)
         second = until(lambda: manager_of(grid), "another head runs the manager", SETTLE_S)
         grid.out(f"xos wait {submit(grid, 'n5', '--node n5 -- true')}", node="n5")
 
         grid.out("xos site allow s1", node="n5", user=None)
-        grid.out(f"xos site replace s1 {lost} n5", timeout_s=150)
+        grid.out(f"xos site replace s1 {lost} n5", timeout_s=250)
+        assert not former_head.opened(grid, "n5", former, former_head.copy_of(grid, "n5"))
         grid.lab("kill", second)
         until(lambda: manager_of(grid), "the new head is part of the quorum", SETTLE_S)
         assert grid.sh(f"xos kill {job}; xos wait {job}", node="n5").returncode == 143

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from kits import direct, far_nodes, methods, site_callers, volume_work
+from kits import direct, far_nodes, former_head, methods, site_callers, volume_work
 from kits.grid import Shell, until
 from kits.rootless import Lender
 from kits.site_work import SiteWork
-from kits.sites import SETTLE_S, core_cut_off, site_lab, vo_status, wait_on_fabric
+from kits.sites import SETTLE_S, core_cut_off, site_lab, submit, vo_status, wait_on_fabric, wait_running
 from xtreemos.lab import store
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.story]
@@ -300,6 +300,17 @@ def test_a_site_that_is_cut_off_runs_and_queues_jobs_also_after_its_daemons_rest
     patiently(sites, "for n in n2 n3 n4; do xos run --node $n -- ls || exit; done")
     work.finish()
     until(lambda: b"no volume" in sites.sh("xos fs rmvol --force --yes at-s2").stderr, "the volume is removed", SETTLE_S)
+
+
+def test_renewed_keys_keep_the_queue_and_void_the_former_ones(sites):
+    script = "until [ -e keys-renewed ]; do sleep 0.2; done; rm keys-renewed"
+    running = sites.out(f"xos sub --node n4 -- sh -c '{script}'", node="n4").strip()
+    wait_running(sites, "n4", running)
+    queued, former = submit(sites, "n4", f"--after {running} --node n4 -- true"), former_head.copy_of(sites, "n2")
+    assert former_head.opened(sites, "n4", former, former) == {"head", "system", "account", "authority"}
+    sites.out("xos site renew-keys s2", timeout_s=150)
+    assert not former_head.opened(sites, "n4", former, former_head.copy_of(sites, "n2"))
+    sites.out(f"touch keys-renewed; xos wait {running} {queued}", node="n4", timeout_s=SETTLE_S)
 
 
 @pytest.mark.soak

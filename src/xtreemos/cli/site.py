@@ -12,7 +12,7 @@ from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo
 from xtreemos.cli.vo_members import ask
-from xtreemos.errors import NotFound, TryLater, UsageError
+from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 
 app = typer.Typer(help="Sites with their own fabric and job manager, which work on without the core nodes.", no_args_is_help=True)
 
@@ -81,7 +81,7 @@ def create(
     vo: Vo = None,
 ) -> None:
     """Give a site heads (administrators). Its nodes change to the site's fabric; their jobs run on."""
-    context.run(_change("create_site", {"site": name, "heads": head or []}, as_json, vo))
+    _show(context.run(_change("create_site", {"site": name, "heads": head or []}, vo)), as_json)
     if not as_json:
         print("detached jobs and services that were submitted before now still depend on the core nodes")
 
@@ -95,8 +95,26 @@ def replace(
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Replace a head (administrators). Three heads keep the site's queue; the successor of a single head starts with an empty one."""
-    context.run(_change("replace_head", {"site": name, "old": old, "new": new, "force": force}, as_json, vo))
+    """Replace a head (administrators). Three heads keep the site's queue and get new keys; the successor of a single head starts with an empty queue."""
+
+    async def work() -> dict[str, Any]:
+        site = await _change("replace_head", {"site": name, "old": old, "new": new, "force": force}, vo)
+        if not site.get("has_exposed_keys"):
+            return site
+        try:
+            await ask("renew_site_keys", {"site": name}, vo)
+        except XosError as error:
+            text.note(f"the head is replaced, but the site keeps its keys: {error.line()}")
+            return site
+        return await _serving(name, vo, renews=True)
+
+    _show(context.run(work()), as_json)
+
+
+@app.command("renew-keys")
+def renew_keys(name: Name, as_json: Json = False, vo: Vo = None) -> None:
+    """Give a site's fabric new keys, so that those of former heads open nothing (administrators). The queue and running jobs stay."""
+    _show(context.run(_change("renew_site_keys", {"site": name}, vo)), as_json)
 
 
 def _note_losses(answer: dict[str, Any]) -> None:
@@ -104,16 +122,21 @@ def _note_losses(answer: dict[str, Any]) -> None:
         text.note(f"site {answer['site']} has lost {loss}")
 
 
-async def _change(method: str, params: dict[str, Any], as_json: bool, vo: str | None) -> None:
-    """Change a site's heads, and wait until they serve."""
-    name = params["site"]
+async def _change(method: str, params: dict[str, Any], vo: str | None) -> dict[str, Any]:
+    """Change a site's heads or keys, and return the site when it serves."""
     _note_losses(await ask(method, params, vo))
+    return await _serving(params["site"], vo, renews=method == "renew_site_keys")
+
+
+async def _serving(name: str, vo: str | None, *, renews: bool) -> dict[str, Any]:
     end_s = time.monotonic() + READY_S
     while True:
         site = await ask("site", {"site": name}, vo)
         late = [f"{one['node']}: {one['trouble']}" for one in site["heads"] if not one["serves"]]
+        if renews and site["has_exposed_keys"]:
+            late = [f"{one['node']}: {one['trouble']}" for one in site["heads"] if one["trouble"]] or ["it has its former keys"]
         if not late and any(one["jobs"] is not None for one in site["heads"]):
-            return _show(site, as_json)
+            return dict(site)
         if time.monotonic() > end_s:
             why = "; ".join(late) or "no manager runs"
             raise TryLater(
@@ -154,4 +177,6 @@ def _show(site: dict[str, Any], as_json: bool) -> None:
         )
     if len(site["heads"]) < site["size"]:
         lines.append(f"a head has left the VO; name its successor: xos site replace {site['site']} OLD NEW")
+    if site.get("has_exposed_keys"):
+        lines.append(f"a former head may know the site's keys; change them: xos site renew-keys {site['site']}")
     text.show(site, as_json, "\n".join(lines))

@@ -68,6 +68,8 @@ class Settings:
     """After so long without a message of ours the connection *rests*: it has no link, and hears nothing, until the next one."""
     prepare: Callable[[], Awaitable[None]] | None = None
     """Awaited before each attempt to connect, which fails if this raises XosError."""
+    latest_tls: Callable[[], ssl.SSLContext] | None = None
+    """Takes the place of `tls` where the servers' CA can change. A context cannot forget a CA."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,7 +346,7 @@ class Fabric:
         await link.open(
             server,
             name=self.settings.name,
-            tls=self.settings.tls,
+            tls=self.settings.tls if self.settings.latest_tls is None else self.settings.latest_tls(),
             tls_name=self.settings.tls_name,
             credentials=self._credentials(),
             timeout_s=UPLINK.allow(self.settings.connect_s_max, CONNECT_TRIPS),

@@ -180,10 +180,17 @@ def _base(subject: str, name: str, now: int, expires_at: int, nats: dict[str, An
     return made
 
 
-def mint_operator(operator: KeyPair, *, name: str, system_account: str, now: int, signing_keys: Sequence[str] = ()) -> str:
-    """Make the self-signed token of a grid. `signing_keys`: public operator keys that may sign accounts."""
+def mint_operator(
+    operator: KeyPair, *, name: str, system_account: str, now: int, signing_keys: Sequence[str] = (), strict: bool = False
+) -> str:
+    """Make the self-signed token of a grid. `signing_keys`: public operator keys that may sign accounts.
+
+    With `strict`, the servers accept only what signing keys have signed, so an account's own key is worthless.
+    """
     decode_public(system_account, KeyKind.ACCOUNT)
-    nats = {"type": "operator", "system_account": system_account, "signing_keys": list(signing_keys)}
+    nats: dict[str, Any] = {"type": "operator", "system_account": system_account, "signing_keys": list(signing_keys)}
+    if strict:
+        nats["strict_signing_key_usage"] = True
     return sign_claims(_base(operator.public, name, now, 0, nats), operator)
 
 

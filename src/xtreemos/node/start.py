@@ -89,7 +89,10 @@ def _write_fabric_files(paths: NodePaths, grid: GridSecrets, certificate: bytes,
 def _tokens(grid: GridSecrets, now: int) -> tuple[str, str]:
     """Return the operator's token and the system account's; signed once, for xosd describes its server every two seconds."""
     signing = KeyPair.from_seed(grid.signing_seed)
-    return operator_jwt(grid, now), jwt.mint_account(signing, account=grid.system_account_public, name="SYS", now=now)
+    scopes = [jwt.Scope(grid.system_signer, "system", jwt.Permissions((">",), (">",)))] if grid.system_signer else []
+    return operator_jwt(grid, now), jwt.mint_account(
+        signing, account=grid.system_account_public, name="SYS", now=now, scopes=scopes
+    )
 
 
 def server_config(paths: NodePaths, config: NodeConfig, grid: GridSecrets) -> ServerConfig:

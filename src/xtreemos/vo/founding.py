@@ -92,6 +92,12 @@ class GridSecrets(Record, frozen=True, kw_only=True):
         """The CA that clients of the fabric trust, as PEM."""
         return certificates.pem([x509.load_der_x509_certificate(self.fabric_ca)]).decode()
 
+    @property
+    def system_signer(self) -> str:
+        """The public key of `system_account_seed` if that is only a signing key of the account, as after `SiteKeys.renewed`; else ""."""
+        public = KeyPair.from_seed(self.system_account_seed).public
+        return "" if public == self.system_account_public else public
+
     def has_ca(self, pem: str) -> bool:
         """Tell whether the CA of a VO document is this grid's; either may have been prolonged since, which leaves the key."""
         ours = x509.load_der_x509_certificate(self.fabric_ca)

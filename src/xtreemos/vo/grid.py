@@ -50,6 +50,7 @@ class SiteEntry(msgspec.Struct, frozen=True, kw_only=True):
     size: int = 1
     founder: str = ""
     is_head: bool = False
+    keys_at: int = 0
 
     @property
     def servers(self) -> tuple[str, ...]:

@@ -33,22 +33,27 @@ class TokenRequest(msgspec.Struct, frozen=True):
 
 
 class SiteToken(msgspec.Struct, frozen=True):
-    """The answer to `site.token`: a JWT, the seed of its key, and the CA of the site's servers."""
+    """The answer to `site.token`: a JWT, the seed of its key, the CA of the site's servers, and `SiteKeys.keys_at`."""
 
     token: str
     seed: str
     ca: str
+    keys_at: int = 0
 
 
-def site_settings(site: SiteEntry, inbox: str, name: str, ca: str = "") -> Settings:
-    """Return how to reach a site's servers. The core's CA is not trusted here, and the site's is trusted nowhere else."""
+def _trusting(ca: str) -> ssl.SSLContext:
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.minimum_version = ssl.TLSVersion.TLSv1_3
     if ca:
         tls.load_verify_locations(cadata=ca)
+    return tls
+
+
+def site_settings(site: SiteEntry, inbox: str, name: str, ca: str = "") -> Settings:
+    """Return how to reach a site's servers. The core's CA is not trusted here, and the site's is trusted nowhere else."""
     return Settings(
         servers=site.servers,
-        tls=tls,
+        tls=_trusting(ca),
         inbox=inbox,
         name=f"{name} at {site.name}",
         tls_name=fabric_dns(grid_name(site.id)),
@@ -57,7 +62,10 @@ def site_settings(site: SiteEntry, inbox: str, name: str, ca: str = "") -> Setti
 
 
 class SiteAccess:
-    """The `settings` and `credentials` of one connection. The token is fetched before the first link and after each renewal."""
+    """The `settings` and `credentials` of one connection. The token is fetched before the first link and after each renewal.
+
+    The site's keys may be renewed, too. Only the CA that came with the latest token is trusted.
+    """
 
     def __init__(
         self, site: SiteEntry, issued: Callable[[], Issued], *, has_left: bool = False, revoked: RevocationSet | None = None
@@ -71,23 +79,25 @@ class SiteAccess:
         """With the serial of the certificate for which it was issued."""
         own = issued().credentials
         inbox = subjects.node_inbox(own.name) if "node" in own.roles else subjects.user_inbox(inbox_id(self._inbox_secret))
-        self.settings = dataclasses.replace(site_settings(site, inbox, own.name), prepare=self.fetch)
+        settings = site_settings(site, inbox, own.name)
+        self._keys_at, self._tls = 0, settings.tls
+        self.settings = dataclasses.replace(settings, prepare=self.fetch, latest_tls=lambda: self._tls)
 
     def go_by(self, site: SiteEntry) -> None:
         """Ask these heads from now on."""
         self.site = site
 
     async def fetch(self) -> None:
-        """Get a token for the present certificate, unless there is one. Raises XosError."""
+        """Get a token for the present certificate and the site's latest keys, unless there is one. Raises XosError."""
         issued = self._issued()
-        if self._held is not None and self._held[0] == issued.credentials.serial:
+        if self._held is not None and self._held[0] == issued.credentials.serial and self._keys_at >= self.site.keys_at:
             return
         request = TokenRequest(self.site.id, issued.credentials.x509[0], self._inbox_secret, self._has_left)
         with contextlib.closing(await connect_head(self.site.name, self.site.heads, issued, self._revoked)) as peer:
             answer = await peer.call("site.token", msgspec.structs.asdict(request), timeout_s=ASK_S)
         try:
             made = msgspec.convert(answer, SiteToken)
-            self.settings.tls.load_verify_locations(cadata=made.ca)
+            self._tls, self._keys_at = _trusting(made.ca), made.keys_at
         except (ValueError, TypeError, ssl.SSLError) as error:
             raise Unreachable(f"a head of site {self.site.name} has sent a malformed token", definite=True) from error
         self._held = issued.credentials.serial, Credentials(made.token, KeyPair.from_seed(made.seed, KeyKind.USER))

@@ -1,4 +1,4 @@
-"""The keys of a site's fabric, and the tokens that its heads issue. No key of the VO is among them. Pure, apart from `generate`.
+"""The keys of a site's fabric, and the tokens that its heads issue. No key of the VO is among them. Pure, apart from new keys.
 
 A client's key is derived from the serial of its certificate. So every head can turn a revocation of the VO into one of the site
 without a list of what it has issued, and a client never signs a site's challenge with its key of the core's fabric.
@@ -13,6 +13,7 @@ import secrets
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from xtreemos.fabric import jwt, subjects
@@ -42,6 +43,10 @@ class SiteKeys(Record, frozen=True, kw_only=True):
 
     grid: GridSecrets
     secret: bytes
+    keys_at: int = 0
+    """The `Site.keys_at` for which they were made."""
+    first_account: str = ""
+    """The account of the site's first keys, if these are later ones."""
 
     def __repr__(self) -> str:
         return f"SiteKeys({self.grid.name})"
@@ -50,6 +55,15 @@ class SiteKeys(Record, frozen=True, kw_only=True):
     def generate(cls, site_id: str, now: int) -> SiteKeys:
         """Make the keys of a new site."""
         return cls(grid=found_grid(grid_name(site_id), now), secret=secrets.token_bytes(32))
+
+    def renewed(self, keys_at: int, now: int) -> SiteKeys:
+        """Make keys that share no secret with these.
+
+        The servers store their streams under the public keys of the two accounts, so those stay. Their private halves, which former
+        heads know, sign nothing that the new operator accepts (`jwt.mint_operator`).
+        """
+        grid = msgspec.structs.replace(found_grid(self.grid.name, now), system_account_public=self.grid.system_account_public)
+        return SiteKeys(grid=grid, secret=secrets.token_bytes(32), keys_at=keys_at, first_account=self.account)
 
     def _derived(self, kind: KeyKind, purpose: str) -> KeyPair:
         return KeyPair(kind, Ed25519PrivateKey.from_private_bytes(hmac.digest(self.secret, purpose.encode(), "sha256")))
@@ -63,7 +77,7 @@ class SiteKeys(Record, frozen=True, kw_only=True):
     @property
     def account(self) -> str:
         """The public key of the one account in the site's fabric."""
-        return self._derived(KeyKind.ACCOUNT, "account").public
+        return self.first_account or self._derived(KeyKind.ACCOUNT, "account").public
 
     def account_token(self, roles: Roles, revocations: Iterable[Revocation], now: int) -> str:
         """Make the account's JWT. Without `roles` it admits only heads.

@@ -82,7 +82,7 @@ class SiteMethods:
         """Give a head's place to another machine; answers `{site, heads, lost}`. The successor of a single head starts with an empty queue."""
         held = await self._held(params.site)
         site = sites.with_head_replaced(held.record, params.old, params.new, self._desk.rng(8).hex())
-        await self._check_candidate(site.name, params.new)
+        await self._check_candidate(site.name, params.new, has_new_keys=bool(site.keys_at))
         lost = []
         if site.size > 1:
             await self._check_quorum(site, params.new)
@@ -93,6 +93,19 @@ class SiteMethods:
         except RevisionMismatch as error:
             raise TryLater(f"site {site.name} was changed meanwhile", "try again") from error
         return {"site": site.name, "heads": list(site.heads), "lost": lost}
+
+    async def renew_site_keys(self, _caller: Caller, params: SiteParams) -> dict[str, Any]:
+        """Have a site's heads replace the keys of its fabric, which keeps its queue; answers `{site, heads}`. All its heads must be serving."""
+        held = await self._held(params.site)
+        site, states = held.record, await self._states(held.record, held.record.heads)
+        if 2 * len(site.heads) <= site.size or not all(state.serves for state in states):
+            raise TryLater(f"the heads of site {site.name} must be serving", f"see `xos site show {site.name}`")
+        await self._check_follow_keys(site.name)
+        try:
+            await self._shelf.replace(site.name, held, sites.with_new_keys(site, self._desk.now()))
+        except RevisionMismatch as error:
+            raise TryLater(f"site {site.name} was changed meanwhile", "try again") from error
+        return {"site": site.name, "heads": list(site.heads)}
 
     async def remove_site(self, _caller: Caller, params: RemoveParams) -> dict[str, Any]:
         """Return a site's nodes to the core's fabric; answers `{site, lost}`. The heads delete the site's keys and queue."""
@@ -107,7 +120,7 @@ class SiteMethods:
         return {"sites": sites.rows(nodes, {one.name: one for one in await self._shelf.all()})}
 
     async def site(self, _caller: Caller, params: SiteParams) -> dict[str, Any]:
-        """Answer `{site, size, created_at, nodes, heads: [{node, serves, jobs, trouble}]}`. Each head is asked; `jobs` is nil unless it runs the manager."""
+        """Answer `{site, size, created_at, has_exposed_keys, nodes, heads: [{node, serves, jobs, trouble}]}`. Each head is asked; `jobs` is nil unless it runs the manager."""
         nodes = {one.name: one for one in await self._desk.registry.public_nodes.all()}
         return await site_states.shown(self._desk.ask_node, params.site, nodes, {one.name: one for one in await self._shelf.all()})
 
@@ -154,7 +167,7 @@ class SiteMethods:
             )
         return found
 
-    async def _check_candidate(self, site: str, name: str) -> None:
+    async def _check_candidate(self, site: str, name: str, *, has_new_keys: bool = False) -> None:
         node = (await self._nodes([names.check_node(name)])).get(name)
         if node is None:
             raise NoSuchMember(f"VO {self._desk.vo} has no node {name}", "see `xos vo resource list`")
@@ -164,6 +177,21 @@ class SiteMethods:
             raise UsageError(f"node {name} is not at site {site}", f"first: xos vo resource set {name} --site {site}")
         if not (state := await self._state(node, site)).agrees:
             raise NotAllowed(f"node {name} cannot be a head of site {site}: {state.trouble}", "")
+        if has_new_keys and state.keys_at is None:
+            raise TryLater(f"node {name} runs an earlier version, which cannot use the keys of site {site}", "upgrade it first")
+
+    async def _check_follow_keys(self, site: str) -> None:
+        """A node of an earlier release would keep its token for the former keys. One that is off fetches a new token when it starts."""
+
+        async def is_old(node: PublicNode) -> bool:
+            state = await self._state(node, site)
+            return state.keys_at is None and not state.trouble.startswith(IS_SILENT)
+
+        nodes = [one for one in await self._desk.registry.public_nodes.all() if one.core or one.attested.site == site]
+        found = zip(nodes, await side_by_side(is_old, nodes, ASKED_AT_ONCE), strict=True)
+        if old := [node.name for node, is_so in found if is_so and node.name != self._desk.node]:
+            why = f"nodes of an earlier version cannot change to new keys: {', '.join(old)[:200]}"
+            raise TryLater(why, f"upgrade them, then run: xos site renew-keys {site}")
 
     async def _check_cores(self, site: str) -> None:
         for node in await self._desk.registry.public_nodes.all():
@@ -207,6 +235,7 @@ def table(desk: Desk) -> dict[str, Method]:
     return {
         "create_site": Method(user, CreateParams, methods.create_site, admin=True, detail=_detail),
         "replace_head": Method(user, ReplaceParams, methods.replace_head, admin=True, detail=_detail),
+        "renew_site_keys": Method(user, SiteParams, methods.renew_site_keys, admin=True, detail=_detail),
         "remove_site": Method(user, RemoveParams, methods.remove_site, admin=True, detail=_detail),
         "site_list": Method(user, NoParams, methods.site_list, audited=False),
         "site": Method(user, SiteParams, methods.site, audited=False),

@@ -15,6 +15,7 @@ from xtreemos.vo.model import PublicNode
 from xtreemos.vo.sites import CORE_SITE, HeadState, Nodes, Site, Sites, check_name, site_of
 
 IS_SILENT: Final = "it does not answer"
+HAS_OLD_KEYS: Final = "it has not changed to the new keys yet"
 IS_OLD: Final = "it runs an earlier version"
 
 
@@ -37,7 +38,12 @@ async def states_of(ask: AskNode, site: Site, heads: Sequence[str], nodes: Nodes
     """Return the states of these heads, in their order."""
 
     async def state(name: str) -> HeadState:
-        return await state_of(ask, nodes[name], site.name, site.id) if name in nodes else HeadState(trouble="it has left the VO")
+        if name not in nodes:
+            return HeadState(trouble="it has left the VO")
+        found = await state_of(ask, nodes[name], site.name, site.id)
+        if found.serves and (found.keys_at or 0) < site.keys_at:
+            return msgspec.structs.replace(found, trouble=found.trouble or HAS_OLD_KEYS)
+        return found
 
     return await asyncio.gather(*map(state, heads))
 
@@ -48,11 +54,12 @@ async def shown(ask: AskNode, name: str, nodes: Nodes, sites: Sites) -> dict[str
     site = Site(name=name, heads=cores, size=len(cores)) if name == CORE_SITE else sites.get(check_name(name))
     if site is None:
         raise no_site(name)
-    states = zip(site.heads, await states_of(ask, site, site.heads, nodes), strict=True)
+    states = list(zip(site.heads, await states_of(ask, site, site.heads, nodes), strict=True))
     return {
         "site": name,
         "size": site.size,
         "created_at": site.created_at,
+        "has_exposed_keys": site.has_exposed_keys or any((one.keys_at or 0) < site.keys_at for _node, one in states),
         "nodes": sorted(node for node in nodes if site_of(node, nodes, sites) == name),
         "heads": [{"node": node, "serves": one.serves, "jobs": one.jobs, "trouble": one.trouble} for node, one in states],
     }

@@ -37,14 +37,22 @@ class Site(Record, frozen=True, kw_only=True):
     founder: str = ""
     """The head that generates the site's keys; empty once that head was replaced."""
     created_at: int = 0
+    keys_at: int = 0
+    """When new keys were last ordered, which the `founder` generates; it only grows. 0: the site has its first keys."""
+    has_exposed_keys: bool = False
+    """Whether a head has gone since then."""
 
 
 class HeadState(msgspec.Struct, frozen=True, kw_only=True):
-    """A machine's answer to `site.state`. `jobs`: the live jobs of the manager, if it runs there."""
+    """A machine's answer to `site.state`. `jobs`: the live jobs of the manager, if it runs there.
+
+    `keys_at`: of the keys that a head has; None from a release that cannot follow a renewal of them.
+    """
 
     agrees: bool = False
     serves: bool = False
     jobs: int | None = None
+    keys_at: int | None = None
     trouble: Annotated[str, msgspec.Meta(max_length=TROUBLE_CHARS_MAX, pattern=r"\A[^\x00-\x1f\x7f-\x9f]*\Z")] = ""
 
 
@@ -98,7 +106,7 @@ def entry_of(node: str, nodes: Nodes, sites: Sites) -> SiteEntry | None:
 def described(site: Site, nodes: Nodes) -> SiteEntry:
     """Return a site with the addresses of its heads."""
     heads = {one.name: one.addresses[0] for one in heads_of(site.name, nodes, {site.name: site})}
-    return SiteEntry(name=site.name, id=site.id, heads=heads, size=site.size, founder=site.founder)
+    return SiteEntry(name=site.name, id=site.id, heads=heads, size=site.size, founder=site.founder, keys_at=site.keys_at)
 
 
 def rows(nodes: Nodes, sites: Sites) -> list[dict[str, Any]]:
@@ -113,7 +121,13 @@ def rows(nodes: Nodes, sites: Sites) -> list[dict[str, Any]]:
 def without_head(site: Site, node: str) -> Site:
     """Return a site of which `node` is no head."""
     heads = tuple(name for name in site.heads if name != node)
-    return msgspec.structs.replace(site, heads=heads, founder="" if site.founder == node else site.founder)
+    founder, is_exposed = "" if site.founder == node else site.founder, site.has_exposed_keys or heads != site.heads
+    return msgspec.structs.replace(site, heads=heads, founder=founder, has_exposed_keys=is_exposed)
+
+
+def with_new_keys(site: Site, now: int) -> Site:
+    """Return a site whose heads are to replace their keys."""
+    return msgspec.structs.replace(site, founder=site.heads[0], keys_at=max(now, site.keys_at + 1), has_exposed_keys=False)
 
 
 def with_head_replaced(site: Site, old: str, new: str, fresh_id: str) -> Site:
@@ -122,7 +136,7 @@ def with_head_replaced(site: Site, old: str, new: str, fresh_id: str) -> Site:
     if len(rest.heads) == site.size:
         raise UsageError(f"{old[:64]} is no head of site {site.name}", f"see `xos site show {site.name}`")
     if site.size == 1:
-        return msgspec.structs.replace(site, heads=(new,), id=fresh_id, founder=new)
+        return msgspec.structs.replace(site, heads=(new,), id=fresh_id, founder=new, keys_at=0, has_exposed_keys=False)
     if new in site.heads:
         raise UsageError(f"{new} is a head of site {site.name} already", "choose another machine")
     return msgspec.structs.replace(rest, heads=(*rest.heads, new))

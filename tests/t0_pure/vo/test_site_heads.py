@@ -143,6 +143,27 @@ def test_a_removed_head_leaves_no_place_to_a_namesake(lyon):
     assert lyon.record().id == first.id
 
 
+def test_a_site_whose_head_has_gone_orders_new_keys_once_all_can_follow(lyon):
+    def is_exposed():
+        return lyon.call("site", site="lyon")["has_exposed_keys"]
+
+    lyon.call("create_site", site="lyon", heads=["a", "b", "c"])
+    assert not is_exposed()
+    lyon.call("remove_node", node="a")
+    assert is_exposed()
+    old, lyon.states = lyon.states["d"], {name: state | {"keys_at": 0} for name, state in lyon.states.items()}
+    lyon.states["d"] = old
+    lyon.refused("cannot change to new keys: d", "renew_site_keys", site="lyon")
+    serving, lyon.states["c"], lyon.states["d"] = lyon.states["c"], "down", "down"
+    lyon.refused("must be serving", "renew_site_keys", site="lyon")
+    lyon.states["c"] = serving
+    lyon.call("renew_site_keys", site="lyon")
+    assert (lyon.record().founder, is_exposed()) == ("b", True)
+    lyon.states |= {name: serving | {"keys_at": lyon.record().keys_at} for name in "bc"} | {"d": old}
+    assert not is_exposed()
+    lyon.refused("cannot use the keys", "replace_head", site="lyon", old="a", new="d")
+
+
 def test_a_standing_on_is_published_only_in_a_vo_with_sites(lyon):
     alice, public = Caller("user", vo="demo", name="alice"), lyon.world.registry.public_standing_on
     lyon.call("set_standing_on", alice, where="site==lyon")

@@ -57,7 +57,7 @@ CDA_METHODS = (
     "attest_node", "standing_on", "set_standing_on",
     "standing_on_of", "rule_versions", "rule_version", "set_budget", "defaults", "set_defaults",
     "storage", "set_storage", "home_site", "shares", "set_share",
-    "create_site", "replace_head", "remove_site", "site_list", "site", "own_site",
+    "create_site", "replace_head", "renew_site_keys", "remove_site", "site_list", "site", "own_site",
     "personal_invite", "personal_join", "personal_renew", "personal_remove", "personal_list", "set_personal_limit",
 )  # fmt: skip
 

@@ -61,6 +61,7 @@ class Head:
         self._files = HeadFiles(runtime.folder)
         self._on_ready = on_ready
         self._moved = asyncio.Event()
+        self._keys_ordered = asyncio.Event()
         self._system: SystemAccount | None = None
         self._troubles: dict[str, str] = {}
         self.site = site
@@ -76,8 +77,15 @@ class Head:
         own = "; ".join(f"{step}: {why}" for step, why in self._troubles.items()) or (self.disk and self.disk.told.operators)
         return own or ("" if self.serves else "it is starting")
 
+    @property
+    def keys_at(self) -> int:
+        """The `SiteKeys.keys_at` of this head's keys."""
+        return self.record.keys.keys_at if self.record else 0
+
     def go_by(self, site: SiteEntry) -> None:
-        """Take the present heads of the site."""
+        """Take the present heads of the site, and its order for new keys."""
+        if site.keys_at > self.keys_at:
+            self._keys_ordered.set()
         if site.heads != self.site.heads:
             self._moved.set()
         self.site = site
@@ -90,6 +98,7 @@ class Head:
         async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
             stack.enter_context(runtime.core_fabric.held())
             tasks.create_task(self._keep_server())
+            tasks.create_task(self._renew_keys_when_ordered())
             system = self._system = await connect_system(node.config, record.keys.grid)
             stack.push_async_callback(system.close)
             self.disk = FabricDisk(node.paths, node.config.name, self._describe, system)
@@ -142,15 +151,9 @@ class Head:
     async def _obtain_keys(self) -> SiteKeys:
         """Fetch the keys from another head. The founder generates them only if no other head has any: it may have lost its disk."""
         site, runtime = self.site, self._runtime
-        for name, address in site.heads.items():
-            if name != runtime.node:
-                with contextlib.closing(await connect_head(site.name, {name: address}, runtime.issued, runtime.revoked)) as peer:
-                    answer = await peer.call("site.keys", {"id": site.id}, timeout_s=WAIT_S)
-                try:
-                    if keys := msgspec.convert(answer, SiteKeys | None):
-                        return keys
-                except msgspec.ValidationError as error:
-                    raise TryLater(f"head {name} has sent malformed keys", "") from error
+        for name in site.heads:
+            if name != runtime.node and (keys := await self._keys_of(site, name, has_server=False)):
+                return keys
         if site.founder != runtime.node:
             raise TryLater("no other head has them", "")
         if (
@@ -160,6 +163,51 @@ class Head:
                 f"they are lost; begin anew with: xos site replace {site.name} {runtime.node} {runtime.node} --force", ""
             )
         return SiteKeys.generate(site.id, int(time.time()))
+
+    async def _keys_of(self, site: SiteEntry, name: str, *, has_server: bool) -> SiteKeys | None:
+        runtime = self._runtime
+        with contextlib.closing(await connect_head(site.name, {name: site.heads[name]}, runtime.issued, runtime.revoked)) as peer:
+            answer = await peer.call("site.keys", {"id": site.id, "has_server": has_server}, timeout_s=WAIT_S)
+        try:
+            return msgspec.convert(answer, SiteKeys) if answer else None
+        except msgspec.ValidationError as error:
+            raise TryLater(f"head {name} has sent malformed keys", "") from error
+
+    async def confirmed(self) -> SiteEntry:
+        """Return the site as a core node has it. A former head may have written the site's copy of the registry. Raises XosError."""
+        site = msgspec.convert((await self._runtime.ask_cda("own_site", {}))["site"], SiteEntry | None)
+        if site is None or site.id != self.site.id or self._runtime.node not in site.heads:
+            raise TryLater(f"node {self._runtime.node} is no head of this site any more", "")
+        return site
+
+    async def _renew_keys_when_ordered(self) -> None:
+        """Store the new keys and restart xosd. `server.keep_running` then restarts the server with them."""
+        while self.site.keys_at <= self.keys_at or (keys := await self._patiently("new keys", self._new_keys)) is None:
+            await wait_and_clear(self._keys_ordered, None)
+        assert self.record is not None
+        record = msgspec.structs.replace(self.record, keys=keys)
+        self._files.save(record)
+        self.record, self.serves = record, False
+        log.info("site %s: xosd restarts with new keys", self.site.name)
+        self._node.start_anew()
+
+    async def _new_keys(self) -> SiteKeys | None:
+        """Fetch the ordered keys; None if none are ordered. The founder generates them once all other heads say that they lack them."""
+        site, failure = await self.confirmed(), None
+        if site.keys_at <= self.keys_at:
+            return None
+        for name in sorted(site.heads.keys() - {self._runtime.node}, key=site.founder.__ne__):
+            try:
+                keys = await self._keys_of(site, name, has_server=True)
+            except XosError as error:
+                failure = error
+            else:
+                if keys is not None and keys.keys_at >= site.keys_at:
+                    return keys
+        if failure is not None or site.founder != self._runtime.node:
+            raise failure or TryLater("no other head has them", "")
+        assert self.record is not None
+        return self.record.keys.renewed(site.keys_at, int(time.time()))
 
     async def make_room(self, joining: str) -> None:
         """Strike off the lost server whose place a head with an empty disk takes. Raises XosError."""
@@ -245,7 +293,7 @@ class Head:
         try:
             while True:
                 await self._patiently("revocations", push)
-                self.serves = True
+                self.serves = keys.keys_at == self.keys_at
                 await wait_and_clear(changed, PUSH_S)
         finally:
             runtime.watchers.discard(hear)

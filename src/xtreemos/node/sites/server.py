@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import shutil
 import time
 
 from xtreemos.fabric.natsserver import ServerConfig, TlsFiles, write_config
@@ -39,8 +40,14 @@ def describe(paths: NodePaths, config: NodeConfig, files: HeadFiles, record: Hea
 
 
 def keep_running(paths: NodePaths, config: NodeConfig, files: HeadFiles, record: HeadRecord) -> None:
-    """Start the server, or bring the running one to the present certificate, address and peers."""
+    """Start the server, or bring the running one to the present keys, certificate, address and peers."""
     server, now = describe(paths, config, files, record), int(time.time())
+    has_new_keys = server.tls.ca.exists() and not record.keys.grid.has_ca(server.tls.ca.read_text())
+    if has_new_keys:  # the CA's file is replaced only after this, so that a crash repeats it
+        stop(paths, files)
+        server.tls.cert.unlink(missing_ok=True)
+        if server.jwt_dir.exists():
+            shutil.rmtree(server.jwt_dir)
     pem = server.tls.cert.read_bytes() if server.tls.cert.exists() else b""
     has_moved = bool(pem) and not certificate.is_for(pem, config.address)
     is_due = not pem or has_moved or certificate.is_due(pem, now)
@@ -50,7 +57,7 @@ def keep_running(paths: NodePaths, config: NodeConfig, files: HeadFiles, record:
         write_atomically(server.tls.ca, record.keys.grid.fabric_ca_pem.encode())
         write_atomically(server.tls.cert, issued + key_pem)
     before = server.config_file.read_text() if server.config_file.exists() else ""
-    is_running = "nats-server" in read_pids(str(paths.run))
+    is_running = not has_new_keys and "nats-server" in read_pids(str(paths.run))
     write_config(server, running=is_running)
     if not is_running:
         start.refresh_services(paths, load_node(paths))

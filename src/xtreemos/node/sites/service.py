@@ -71,7 +71,7 @@ class Sites(Component):
         return NotForYou(f"{call.caller} may not call {call.method}: {why}")
 
     async def _token(self, call: ServerCall) -> Any:
-        """`site.token {id, certificate, inbox_secret, has_left?}` of a member, a job, or a node that is or was in this site: `{token, seed, ca}` for the site's fabric. The token ends with the caller's certificate."""
+        """`site.token {id, certificate, inbox_secret, has_left?}` of a member, a job, or a node that is or was in this site: `{token, seed, ca, keys_at}` for the site's fabric. The token ends with the caller's certificate."""
         head, runtime, asked = self._serving(call), self._node.vos[call.caller.vo], params_as(call, TokenRequest)
         if asked.id != head.site.id:
             raise TryLater(f"node {runtime.node} is a head of another fabric now", "")
@@ -88,7 +88,7 @@ class Sites(Component):
             now=int(life.not_valid_before_utc.timestamp()),
             expires_at=int(life.not_valid_after_utc.timestamp()),
         )
-        return msgspec.to_builtins(SiteToken(made.token, made.key.seed, keys.grid.fabric_ca_pem))
+        return msgspec.to_builtins(SiteToken(made.token, made.key.seed, keys.grid.fabric_ca_pem, keys.keys_at))
 
     async def _admit_node(self, call: ServerCall, runtime: VoRuntime, *, has_left: bool) -> None:
         bucket, key = Bucket(runtime.fabric, subjects.VO_BUCKET), f"admitted.{call.caller.name}"
@@ -112,25 +112,33 @@ class Sites(Component):
         return registry.ANSWERS[method](self._node.vos[call.caller.vo], call.caller.name)
 
     async def _state(self, call: ServerCall) -> Any:
-        """`site.state {site, id}` of a core node or a head: `{agrees, serves, jobs, trouble}` of this machine as a head of that site."""
+        """`site.state {site, id}` of a core node or a head: `{agrees, serves, jobs, keys_at, trouble}` of this machine as a head of that site."""
         await self._node.vos[call.caller.vo].look_up([call.caller.name])
         if not call.caller.has_role("core") and self._node.vos[call.caller.vo].headed_by(call.caller) is None:
             raise self._refusal(call, "it is no core node and no head")
         follower, head, manager = self._followers.get(call.caller.vo), self._head(call), self._node.vos[call.caller.vo].manager
         jobs = manager.statistics().get("live") if manager else None
         if follower is None and call.params.get("site") == CORE_SITE:
-            return msgspec.to_builtins(HeadState(serves=self._node.vos[call.caller.vo].fabric.state.connected, jobs=jobs))
+            return msgspec.to_builtins(
+                HeadState(serves=self._node.vos[call.caller.vo].fabric.state.connected, jobs=jobs, keys_at=0)
+            )
         refusal = follower.refusal(str(call.params.get("site"))) if follower else "it is a core node"
         if refusal or head is None or head.site.id != call.params.get("id"):
-            return msgspec.to_builtins(HeadState(agrees=not refusal, trouble=refusal or "it is starting"))
-        return msgspec.to_builtins(HeadState(agrees=True, serves=head.serves, jobs=jobs, trouble=head.trouble[:TROUBLE_CHARS_MAX]))
+            return msgspec.to_builtins(HeadState(agrees=not refusal, keys_at=0, trouble=refusal or "it is starting"))
+        state = HeadState(
+            agrees=True, serves=head.serves, jobs=jobs, keys_at=head.keys_at, trouble=head.trouble[:TROUBLE_CHARS_MAX]
+        )
+        return msgspec.to_builtins(state)
 
     async def _keys(self, call: ServerCall) -> Any:
-        """`site.keys {id}` of another head of the same site: the keys of the site's fabric, nil if this head has none yet. The lost server whose place the caller takes is struck off."""
+        """`site.keys {id, has_server?}` of another head of the same site: the keys of the site's fabric, nil if this head has none yet. Unless the caller has a server, the lost one whose place it takes is struck off."""
         head = self._head(call)
         if head is None or call.caller.name not in head.site.heads or head.site.id != call.params.get("id"):
             raise self._refusal(call, "the two are not heads of one site")
         if head.record is None:
             return None
-        await head.make_room(call.caller.name)
+        if head.keys_at and call.caller.name not in (await head.confirmed()).heads:
+            raise self._refusal(call, "the core nodes do not name it as a head")
+        if not call.params.get("has_server"):
+            await head.make_room(call.caller.name)
         return msgspec.to_builtins(head.record.keys)

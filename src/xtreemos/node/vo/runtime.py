@@ -267,6 +267,8 @@ class VoRuntime:
             self.fabric.set_servers(site.servers)
             if self._site_access is not None:
                 self._site_access.go_by(site)
+                if site.keys_at > before.keys_at:  # the link may be to the server of a former head
+                    self.fabric.drop_link("the site gets new keys")
 
     @property
     def uplink(self) -> Fabric:
@@ -976,6 +978,7 @@ def operator_jwt(grid: GridSecrets, now: int) -> str:
         system_account=grid.system_account_public,
         now=now,
         signing_keys=[grid.signing_public],
+        strict=bool(grid.system_signer),
     )
 
 
