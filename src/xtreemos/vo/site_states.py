@@ -59,7 +59,7 @@ async def shown(ask: AskNode, name: str, nodes: Nodes, sites: Sites) -> dict[str
         "site": name,
         "size": site.size,
         "created_at": site.created_at,
-        "has_exposed_keys": site.has_exposed_keys or any((one.keys_at or 0) < site.keys_at for _node, one in states),
+        "has_exposed_keys": site.has_exposed_keys or any(one.serves and (one.keys_at or 0) < site.keys_at for _node, one in states),
         "nodes": sorted(node for node in nodes if site_of(node, nodes, sites) == name),
         "heads": [{"node": node, "serves": one.serves, "jobs": one.jobs, "trouble": one.trouble} for node, one in states],
     }

@@ -161,6 +161,9 @@ def test_a_site_whose_head_has_gone_orders_new_keys_once_all_can_follow(lyon):
     assert (lyon.record().founder, is_exposed()) == ("b", True)
     lyon.states |= {name: serving | {"keys_at": lyon.record().keys_at} for name in "bc"} | {"d": old}
     assert not is_exposed()
+    renewed, lyon.states["c"] = lyon.states["c"], "down"
+    assert not is_exposed(), "a head that is down is no reason for new keys"
+    lyon.states["c"] = renewed
     lyon.refused("cannot use the keys", "replace_head", site="lyon", old="a", new="d")
 
 
