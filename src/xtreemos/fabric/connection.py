@@ -70,6 +70,8 @@ class Settings:
     """Awaited before each attempt to connect, which fails if this raises XosError."""
     latest_tls: Callable[[], ssl.SSLContext] | None = None
     """Takes the place of `tls` where the servers' CA can change. A context cannot forget a CA."""
+    on_unknown_ca: Callable[[], None] | None = None
+    """Called when no server could be used, and the certificate of the last one was not trusted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,6 +299,8 @@ class Fabric:
                 await self._prepare()
                 link = await self._open_some()
             except (Unreachable, BadKey) as cause:
+                if self.settings.on_unknown_ca is not None and "CERTIFICATE_VERIFY_FAILED" in cause.message:
+                    self.settings.on_unknown_ca()
                 await self._note_dead(cause.message)
                 await asyncio.sleep(backoff_s * random.uniform(0.5, 1.5))  # jitter: a restarted server must not meet all at once
                 backoff_s = min(BACKOFF_S_MAX, backoff_s * 2)

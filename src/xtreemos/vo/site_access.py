@@ -81,7 +81,11 @@ class SiteAccess:
         inbox = subjects.node_inbox(own.name) if "node" in own.roles else subjects.user_inbox(inbox_id(self._inbox_secret))
         settings = site_settings(site, inbox, own.name)
         self._keys_at, self._tls = 0, settings.tls
-        self.settings = dataclasses.replace(settings, prepare=self.fetch, latest_tls=lambda: self._tls)
+        self.settings = dataclasses.replace(settings, prepare=self.fetch, latest_tls=lambda: self._tls, on_unknown_ca=self._doubt)
+
+    def _doubt(self) -> None:
+        """Have the token fetched anew. A node that has missed a renewal hears of it otherwise only from a core node."""
+        self._keys_at = -1
 
     def go_by(self, site: SiteEntry) -> None:
         """Ask these heads from now on."""
