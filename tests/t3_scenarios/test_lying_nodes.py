@@ -26,6 +26,7 @@ from xtreemos.aem.agent.runs.foreground import beside
 from xtreemos.aem.agent.runs.foreground.attaching import Attacher
 from xtreemos.aem.agent.runs.parts.parallel import parts_running
 from xtreemos.aem.agent.ssh.sshagent import hosts
+from xtreemos.aem.definition import wrappers
 from xtreemos.aem.discovery import nodes
 from xtreemos.aem.discovery.nodes import NodePool, NoNode, NotAttested
 from xtreemos.aem.jobspec import Ancestor, JobSpec, Part, from_wire
@@ -450,6 +451,15 @@ async def test_a_proof_holds_only_for_its_user_job_node_and_part(grid):
     assert await nodes_of_parts() == {0: "n1"}
     liar.jobs[0]["part"] = 1
     assert await nodes_of_parts() == {0: "n1", 1: "a9"}
+
+
+@in_a_grid
+async def test_the_parts_of_a_detached_job_are_found_by_its_driver(grid):
+    first, second = await two_claims(grid)
+    part = "jcccccccccccc"
+    first.jobs = [listed(detached=True, command="sleep 9", wrapper=f"{wrappers.DRIVER} run --nodes=2")]
+    second.jobs = [listed(job=part, part=0, part_of=part, ancestors=[[JOB, 1]])]
+    assert (await parts_running(grid.pool, "alice", JOB))[0].node == "n1"
 
 
 @in_a_grid

@@ -835,7 +835,7 @@ async def parts_running(
         rows = [
             row for row in (*(row for row in rows if row.part_of is None), *sifted(proofs.weighed(meant))) if not row.is_unproven
         ]
-    if any(row.job == job and is_driver(row.command) for row in rows):
+    if any(row.job == job and is_driver(row.wrapper or row.command) for row in rows):
         job = next((row.part_of for row in rows if row.part_of is not None and row.started_by == job), job)
     rows = [row for row in rows if row.part_of == job]
     if late and not rows:
