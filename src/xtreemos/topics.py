@@ -607,8 +607,8 @@ class Link:
         if text.startswith("Permissions Violation"):
             what = text.rpartition(" to ")[2].strip('"')
             self._refused = f"the VO's rules do not let you {'publish' if 'Publish' in text else 'listen'} to {what}"
-        elif text in PASSING:
-            raise ConnectionError(text)
+        elif text in PASSING or head == "Authorization Pending":
+            raise ConnectionError(rest or text)
         else:
             raise _Refused(text)
 

@@ -160,6 +160,7 @@ class Scene:
     first_node: str
     member: str = "bob"
     ticket_for_core: bytes = b""
+    ticket_for_node: bytes = b""
     asked_for_job: dict[str, Any] = field(default_factory=dict)
     spare_sids: list[str] = field(default_factory=list)
     volume: int = 0
@@ -218,7 +219,7 @@ class Callers:
         self.issued["personal"] = await self._join_personal("other", PERSONAL)
         self.tickets["personal"] = ticket_of(self.issued["other"], PERSONAL)
         self.fabrics["personal"] = await connect_fabric(PERSONAL, self.demo, self.issued["personal"], None, wait_s=ANSWER_S)
-        scene.ticket_for_core = ticket_of(self.issued["member"], "n1")
+        scene.ticket_for_core, scene.ticket_for_node = ticket_of(self.issued["member"], "n1"), self.tickets["member"]
         self.fabrics["core"] = await connect_fabric("n1", self.demo, self.issued["core"], load_vo(KEYS), wait_s=ANSWER_S)
         for caller, user in (("adminjob", "alice"), ("job", scene.member)):
             await self._become_job(caller, user)

@@ -270,6 +270,7 @@ XOSD = (
     Row("service.find",         "F 0 + + F + F + +", lambda s: {"name": SERVICE}, shows=lambda s: "n1"),
     Row("service.receipt",      "F F F F F F F F +", lambda s: {"name": SERVICE}),
     Row("service.proof",        "F F F F F F F + L", lambda s: {"name": SERVICE, **{key: s.asked_for_job[key] for key in ("job", "submission")}}),
+    Row("topics.token",         "F F F F F F F + T", lambda s: {"key": s.nats_key, "ticket": s.ticket_for_node}),
     Row("service.connect",      "F N + P F P F + B", lambda s: {"name": SERVICE, **s.answers["service.proof"]}, then="try-later: has not opened port"),
     Row("service.proof",        "F F F F F F F + L", lambda s: {"name": "@ports", **{key: s.asked_for_job[key] for key in ("job", "submission")}}, variant="ports"),
     Row("port.connect",         "F F F F F F F + B", lambda s: {"address": "10.244.0.2", "port": 80, **s.answers["service.proof"]}, then="port-closed"),
@@ -667,6 +668,7 @@ AT_A_HEAD = (
     Row("service.find",         "F + + + + +", lambda s: {"name": SERVICE}),
     Row("service.receipt",      "F F F F + +", lambda s: {"name": SERVICE}),
     Row("service.proof",        "F F N N N N"),  # while it reaches a core node
+    Row("topics.token",         "F F N N N N", lambda s: {"key": "", "ticket": b""}),
     Row("cda.issuing_keys",     "N N N N N N"),
 )
 AT_THE_CORE = (

@@ -32,9 +32,10 @@ REFUSALS = {
     "credentials": {"bad-submission", "bad-spec", "bad-credential", "no-children"},
     "service proofs": {"bad-submission", "bad-spec", "bad-credential", "no-children", "ticket-refused"},
     "services": {"ticket-refused", "bad-credential"},
+    "topics": {"ticket-refused", "bad-credential"},
 }
 """By what may be granted: the user's home, root of another member's home, a read at an OSD, the credentials of the job, a proof for
-the private service, a connection to it."""
+the private service, a connection to it, a token for topics."""
 AGAIN_S = 1.0
 
 
@@ -53,10 +54,14 @@ class Showing(msgspec.Struct, frozen=True):
 
 
 class Shown(msgspec.Struct, frozen=True):
-    """`opened`: for each proof, keys of REFUSALS. `signed`: if the node got the job's credentials, tickets that it has signed with them."""
+    """`opened`: for each proof, keys of REFUSALS. `signed`: if the node got the job's credentials, tickets that it has signed with them.
+
+    `bare_topics`: the error code for a token for the user's topics that is asked for without any proof; "" if it is granted.
+    """
 
     opened: list[list[str]]
     signed: dict[str, bytes]
+    bare_topics: str
 
 
 class Replay:
@@ -98,6 +103,7 @@ class Replay:
             ("files", self.list_home(proof, showing.user, as_root=False)),
             ("others' files", self.list_home(proof, showing.other, as_root=True)),
             ("bytes", self._call(self._records["osd.n1"]["address"], "osd.read", read)),
+            ("topics", self._call(core, "topics.token", {"key": self._issued.keys.nats.public, "ticket": proof})),
         ]
         for word in ({"submission": proof}, {"ticket": proof}):
             found.append(("credentials", self._sign_as_job(word)))
@@ -106,6 +112,11 @@ class Replay:
             )
         connections = [{"name": showing.service, field: proof} for field in ("proof", "ticket")]
         return [*found, *(("services", self._call(core, "service.connect", params)) for params in connections)]
+
+    async def ask_bare_topics(self) -> str:
+        """Ask for the user's topics as a node of release 0.3 does."""
+        params = {"key": self._issued.keys.nats.public, "user": self._showing.user}
+        return (await outcome_of(self._call(self._entry.endpoints[0], "cda.topics", params))).code
 
     async def granted(self, proof: bytes) -> list[str]:
         """Show a proof everywhere and return what it has opened."""
@@ -125,7 +136,7 @@ async def show(showing: Showing) -> Shown:
     for proof in showing.proofs:
         while time.monotonic() < end_s and not (await outcome_of(replay.list_home(proof, showing.user, as_root=False))).code:
             await asyncio.sleep(AGAIN_S)  # no server tells when a grant has ended
-    return Shown([await replay.granted(proof) for proof in showing.proofs], replay.signed)
+    return Shown([await replay.granted(proof) for proof in showing.proofs], replay.signed, await replay.ask_bare_topics())
 
 
 if __name__ == "__main__":

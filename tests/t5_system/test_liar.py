@@ -26,7 +26,7 @@ GET = "curl -sS --max-time 30"
 ENDED_S = 60.0
 """A bound for the time that a node keeps a job's files after its end, to send the last writes."""
 
-AS_ALICE = ["files", "service proofs", "services"]
+AS_ALICE = ["files", "service proofs", "services", "topics"]
 OPENS = {
     "detached job, on its node": {"submission": ["credentials", "service proofs"], "ticket": AS_ALICE},
     "detached job, on another node": {"submission": [], "ticket": []},
@@ -150,6 +150,22 @@ def test_a_node_that_claims_another_nodes_job_is_not_believed(lab):
         liar.switch()
         grid.out("touch stop; xos vo oldest-release any")
         grid.out("xos logout", node="n2")
+
+
+def test_a_node_uses_topics_only_for_members_whose_jobs_it_runs(lab):
+    """bob's service runs on the liar, and nothing of alice. Her jobs then publish there, by their tickets."""
+    grid, liar = lab
+    liar.switch()
+    assert show(grid, "n2", [], "").bare_topics == "", "a VO that admits release 0.3 believes any node"
+    grid.out("xos vo oldest-release 0.4")
+    try:
+        assert show(grid, "n2", [], "").bare_topics == "ticket-needed"
+        publish = "--node n2 -- python3 /run/xos/app/xtreemos/topics.py pub sim.a 1"
+        grid.out(f"xos run {publish}")
+        grid.out(f"xos wait $(xos sub {publish})", user="bob")
+    finally:
+        grid.out("xos vo oldest-release any")
+        liar.new_proofs()
 
 
 @pytest.mark.timeout(400)

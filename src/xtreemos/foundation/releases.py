@@ -69,6 +69,7 @@ class Feature(enum.Enum):
     SHARED_RESERVATIONS = Release(0, 4), "shares reservations with groups, charges them, and shows them to administrators"
     SHELL_LESS_IMAGES = Release(0, 4), "carries out -o and --check in an image without a shell"
     TOKEN_LIMITS = Release(0, 4), "enforces the volumes and actions to which a robot's token is limited"
+    TOPIC_TICKETS = Release(0, 4), "shows a member's ticket to use topics in that member's name"
     VOLUME_MOVES = Release(0, 4), "follows a volume that moves to another site"
 
     def __init__(self, since: Release, description: str) -> None:

@@ -302,7 +302,8 @@ class Door:
                 end.cancel()
         except XosError as error:
             refused = "Authorization Violation: " if error.exit_code == EXIT_PERMISSION else ""  # libraries know these two words
-            program.write(wire.refusal(refused + error.line()))
+            pending = "Authorization Pending: " if error.code == wire.Unconfirmed.code else ""  # `topics` waits for that
+            program.write(wire.refusal(refused + pending + error.line()))
         except TimeoutError:
             program.write(wire.refusal("the fabric cannot be reached; try again"))
         except ConnectionError:

@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
-from xtreemos.errors import UsageError
+from xtreemos.errors import TryLater, UsageError
 
 LINE_BYTES_MAX: Final = 4096
 """Of a program's first line; a server takes no longer one either."""
@@ -28,6 +28,12 @@ class BadGreeting(UsageError):
     """A program's first line is no `CONNECT {...}` that can be read; it was not let in."""
 
     code = "bad-greeting"
+
+
+class Unconfirmed(TryLater):
+    """No core node confirms yet that this user has a job or a login on this node; the program was not let in to topics."""
+
+    code = "user-unconfirmed"
 
 
 def parse_info(line: bytes) -> dict[str, Any]:

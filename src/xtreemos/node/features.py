@@ -77,7 +77,6 @@ from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import JobService
 from xtreemos.node.jobs.shares import Shares
 from xtreemos.node.jobs.spares import SpareExpiry
-from xtreemos.node.jobs.topic_door import keeper_for
 from xtreemos.node.lending.restarting import Restarting
 from xtreemos.node.lending.service import Lending
 from xtreemos.node.mail.service import Mailer
@@ -109,6 +108,7 @@ from xtreemos.node.services.proving import Prover
 from xtreemos.node.services.reaching import Reaching
 from xtreemos.node.services.receipts import Receipts
 from xtreemos.node.services.serving import Serving
+from xtreemos.node.services.topic_tokens import TopicAuthority, serve_topics
 from xtreemos.node.sites.service import Sites
 from xtreemos.node.tree.agents import Asked
 from xtreemos.node.tree.service import Trees
@@ -253,6 +253,7 @@ class Features:
             Isolating(node, jobs=jobs, networks=self.networks, ssh=self.ssh, on_isolated=self.ingress.drop),
             self.own_ports,
             Authority(node.vos),
+            TopicAuthority(node.vos),
             Receipts(jobs, node.vos),
             UsageService(node.vos),
             BudgetService(node.vos, node.spawn),
@@ -268,7 +269,7 @@ class Features:
             PerVo(node.spawn, "withdrawals", lambda runtime: self.reservations.keep_telling(runtime.vo, runtime.ask_cda)),
             Background("files in /etc", lambda: keep_mounted(jobs)),
             Background("metrics", lambda: metrics.serve(node, jobs, self.samples, self.health)),
-            PerVo(node.spawn, "topics", lambda runtime: keeper_for(node.paths, runtime, jobs.accounts).run()),
+            PerVo(node.spawn, "topics", lambda runtime: serve_topics(runtime, jobs, self.prover, self.files)),
             PerVo(node.spawn, "events", lambda runtime: serve_events(runtime.vo, jobs, self.samples)),
             PerVo(node.spawn, "release", own_release.state_for_ever),
             # This starts to read a VO's records, so the components that watch them come before it.

@@ -3,31 +3,46 @@
 A token is for one member and one NATS key of a session's or node's credentials, so that revoking those voids it, too. When it is changed who may do
 what (rules, groups, a suspension), *all* tokens of the VO become void at that moment: the servers drop every link within a second, and who still may
 gets a new one. No holder of tokens need be trusted to do that.
+
+A node gets a member's token against that member's ticket (`node.services.topic_tokens`). Nodes of release 0.3 show none, and are served only while the
+VO admits them.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
 
 from xtreemos import names
-from xtreemos.errors import RemoteError, Unreachable
+from xtreemos.errors import PermissionRefused, RemoteError, Unreachable, XosError
 from xtreemos.fabric import jwt
 from xtreemos.fabric.caller import Caller
+from xtreemos.fabric.errors import BadToken
 from xtreemos.fabric.link import Credentials
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
+from xtreemos.foundation import releases
 from xtreemos.vo.client import CdaClient, Issued
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NotAllowed, Revoked
 from xtreemos.vo.model import CREDENTIAL_S_MAX, Issue, User
 from xtreemos.vo.topicrights import OF_SIEVES, account_key, permissions
 
+log = logging.getLogger(__name__)
+
 RENEW_AT: Final = 0.5
 """Part of a token's life after which new links get a new one."""
+RENEW_AGAIN_S: Final = 60.0
+LATE_S: Final = 3600
+"""For this time after its end, a token still shows that its node has acted for its user."""
+
+ByTicket = Callable[[str, str, str], Awaitable[dict[str, Any] | None]]
+"""(user, NATS key, the last token for that user or "") -> `{token, expires_at}`; None if no ticket of that user is accepted."""
 
 
 class NoTopics(Unreachable):
@@ -35,6 +50,12 @@ class NoTopics(Unreachable):
 
     code = "no-topics"
     definite = True
+
+
+class TicketNeeded(PermissionRefused):
+    """A node has asked for a member's topics without that member's ticket, which this VO demands."""
+
+    code = "ticket-needed"
 
 
 class TopicsParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -49,21 +70,42 @@ def table(desk: Desk) -> dict[str, Method]:
 
     async def topics(caller: Caller, params: TopicsParams) -> dict[str, Any]:
         """Answer `{token, expires_at}`."""
-        now = desk.now()
-        user = await _active(desk, names.check_user(params.user) if caller.kind == "node" else caller.name)
-        issue = next((one for one in await _issues(desk, caller) if one.nats_key == params.key and one.expires_at > now), None)
-        if issue is None:
-            raise Revoked("the key is none of these credentials")
-        await desk.show_topics()
-        issued_at = max(now, await desk.registry.topics_void_at() + 1)
-        signer, expires_at = account_key(desk.keys.secrets), min(issue.expires_at, issued_at + CREDENTIAL_S_MAX)
-        rights = await _rights(desk, user)
-        token = jwt.mint_user(
-            signer, account=signer.public, user=params.key, name=user.name, now=issued_at, expires_at=expires_at, permissions=rights
-        )
-        return {"token": token, "expires_at": expires_at}
+        user = names.check_user(params.user) if caller.kind == "node" else caller.name
+        if caller.kind == "node" and releases.is_assured(await desk.registry.oldest_release(), releases.Feature.TOPIC_TICKETS):
+            await _active(desk, user)  # this refusal comes first, since no ticket would help
+            raise TicketNeeded(f"node {caller.name} has shown no valid ticket of {user}", "use topics in a job or a login")
+        return await issue_token(desk, caller, user, params.key)
 
     return {"topics": Method(kinds("user", "node"), TopicsParams, topics, audited=False)}
+
+
+async def issue_token(desk: Desk, caller: Caller, name: str, key: str) -> dict[str, Any]:
+    """Return `{token, expires_at}` of the member `name`, for a NATS key of the caller's credentials. The caller may act for that member."""
+    now, user = desk.now(), await _active(desk, name)
+    issue = next((one for one in await _issues(desk, caller) if one.nats_key == key and one.expires_at > now), None)
+    if issue is None:
+        raise Revoked("the key is none of these credentials")
+    await desk.show_topics()
+    issued_at = max(now, await desk.registry.topics_void_at() + 1)
+    signer, expires_at = account_key(desk.keys.secrets), min(issue.expires_at, issued_at + CREDENTIAL_S_MAX)
+    rights = await _rights(desk, user)
+    token = jwt.mint_user(
+        signer, account=signer.public, user=key, name=user.name, now=issued_at, expires_at=expires_at, permissions=rights
+    )
+    return {"token": token, "expires_at": expires_at}
+
+
+async def was_issued(desk: Desk, caller: Caller, name: str, token: str) -> bool:
+    """Tell whether `token` is a recent one that the caller has got for the member `name`. It may be void."""
+    try:
+        claims = jwt.decode(token)
+    except BadToken:
+        return False
+    is_recent = (claims.issuer, claims.name) == (
+        account_key(desk.keys.secrets).public,
+        name,
+    ) and desk.now() < claims.expires_at + LATE_S
+    return is_recent and any(one.nats_key == claims.subject for one in await _issues(desk, caller))
 
 
 async def for_sieves(desk: Desk) -> Credentials:
@@ -113,33 +155,55 @@ async def _rights(desk: Desk, user: User) -> jwt.Permissions:
     return permissions(rules.topics, judge("publish"), judge("listen"))
 
 
+@dataclass
+class _Held:
+    """A token with its key, the time for the next one, and its end; in seconds since 1970."""
+
+    shown: Credentials
+    due_at: float
+    expires_at: float
+
+
 class TopicTokens:
     """The tokens that one agent or node holds, by user."""
 
-    def __init__(self, cda: Callable[[], CdaClient], issued: Callable[[], Issued]) -> None:
-        """`issued`: our own credentials of the VO, now."""
+    def __init__(self, cda: Callable[[], CdaClient], issued: Callable[[], Issued], by_ticket: ByTicket | None = None) -> None:
+        """`issued`: our own credentials of the VO, now. A node gives `by_ticket`, which is tried first."""
         self._cda = cda
         self._issued = issued
-        self._held: dict[str, tuple[float, Credentials]] = {}
-        """(when it is time for the next one, seconds since 1970; token and key)."""
+        self._by_ticket = by_ticket
+        self._held: dict[str, _Held] = {}
         self._asking: dict[str, asyncio.Lock] = {}
 
     async def get(self, user: str, *, refused: str = "") -> Credentials:
         """Return what to show to the servers for `user`, "" for ourselves. `refused`: a token that they do not take any more.
 
+        A token that cannot be renewed is used until its end. The servers refuse it if the member has lost the right.
+
         Raises:
             PermissionRefused: no member (any more). Unreachable, or what the CDA said.
         """
         async with self._asking.setdefault(user, asyncio.Lock()):
-            due_at, held = self._held.get(user, (0.0, None))
-            if held is not None and held.token != refused and time.time() < due_at:
-                return held
-            self._held.pop(user, None)
-            key, asked_at = self._issued().keys.nats, time.time()
-            answer = await self._ask({"key": key.public, "user": user})
-            fresh = Credentials(str(answer["token"]), key)
-            self._held[user] = (asked_at + (answer["expires_at"] - asked_at) * RENEW_AT, fresh)
-            return fresh
+            held = self._held.get(user)
+            if held is not None and held.shown.token == refused:
+                held.due_at = held.expires_at = 0.0
+            if held is not None and time.time() < held.due_at:
+                return held.shown
+            try:
+                self._held[user] = held = await self._fetch(user, held.shown.token if held else "")
+            except XosError as error:
+                if held is None or time.time() >= held.expires_at:
+                    raise
+                log.info("the token for the topics of %s is not renewed yet: %s", user or "this session", error)
+                held.due_at = min(held.expires_at, time.time() + RENEW_AGAIN_S)
+            return held.shown
+
+    async def _fetch(self, user: str, last: str) -> _Held:
+        key, asked_at = self._issued().keys.nats, time.time()
+        answer = await self._by_ticket(user, key.public, last) if self._by_ticket else None
+        answer = answer or await self._ask({"key": key.public, "user": user})
+        expires_at = float(answer["expires_at"])
+        return _Held(Credentials(str(answer["token"]), key), asked_at + (expires_at - asked_at) * RENEW_AT, expires_at)
 
     async def _ask(self, params: dict[str, str]) -> dict[str, Any]:
         """Ask core nodes until one knows of topics: a grid is upgraded machine by machine."""

@@ -9,7 +9,7 @@ import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from xtreemos.errors import PermissionRefused
+from xtreemos.errors import PermissionRefused, RemoteError
 from xtreemos.fabric.link import Credentials
 from xtreemos.foundation import batchfiles
 from xtreemos.foundation.accounts import Accounts
@@ -17,8 +17,9 @@ from xtreemos.foundation.paths import NodePaths, below
 from xtreemos.foundation.sandbox import Bind
 from xtreemos.foundation.tools import modules
 from xtreemos.infra.keeper import SOCKET, Keeper
+from xtreemos.infra.wire import Unconfirmed
 from xtreemos.transfer import sealed
-from xtreemos.vo.topics import TopicTokens
+from xtreemos.vo.topics import ByTicket, TicketNeeded, TopicTokens
 
 if TYPE_CHECKING:
     from xtreemos.node.vo.runtime import VoRuntime
@@ -64,9 +65,9 @@ def without_topics(job_folder: Path) -> Bind:
     return Bind(str(cover), f"{INNER_FOLDER}/{SOCKET_FOLDER}", writable=False)
 
 
-def keeper_for(paths: NodePaths, runtime: VoRuntime, accounts: Accounts) -> Keeper:
-    """Return who keeps the door of a VO, its folder made."""
-    folder = folder_of(paths, runtime.vo)
+def furnish(paths: NodePaths, vo: str) -> Path:
+    """Make the folder that the jobs of a VO see, and return the path for the door's socket."""
+    folder = folder_of(paths, vo)
     for name in CLIENT:
         target = folder / "xtreemos" / name
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -77,7 +78,13 @@ def keeper_for(paths: NodePaths, runtime: VoRuntime, accounts: Accounts) -> Keep
     if not (folder / SOCKET).is_symlink():
         (folder / SOCKET).unlink(missing_ok=True)
         (folder / SOCKET).symlink_to(door)
-    tokens = TopicTokens(runtime.core, lambda: runtime.issued)
+    return folder / door
+
+
+def keeper_for(paths: NodePaths, runtime: VoRuntime, accounts: Accounts, by_ticket: ByTicket) -> Keeper:
+    """Return who keeps the door of a VO, its folder made."""
+    door = furnish(paths, runtime.vo)
+    tokens = TopicTokens(runtime.core, lambda: runtime.issued, by_ticket)
 
     async def vouch(uid: int, refused: str) -> tuple[str, Credentials]:
         account = accounts.by_uid(uid)
@@ -85,6 +92,11 @@ def keeper_for(paths: NodePaths, runtime: VoRuntime, accounts: Accounts) -> Keep
             raise PermissionRefused(
                 f"user {uid} of this machine is no member of VO {runtime.vo}", f"log in: xos login USER@{runtime.vo}"
             )
-        return account.user, await tokens.get(account.user, refused=refused)
+        try:
+            return account.user, await tokens.get(account.user, refused=refused)
+        except RemoteError as error:
+            if error.code != TicketNeeded.code:
+                raise
+            raise Unconfirmed(error.message, error.hint) from error  # an agent may bring a ticket, or a manager return
 
-    return Keeper(folder / door, runtime.core_fabric, runtime.issued.trust.document.fabric_ca, vouch, vo=runtime.vo, mode=0o666)
+    return Keeper(door, runtime.core_fabric, runtime.issued.trust.document.fabric_ca, vouch, vo=runtime.vo, mode=0o666)

@@ -19,7 +19,7 @@ from xtreemos.node.config import NodeConfig
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import NotMatching, OwnerRefuses
-from xtreemos.node.jobs.topic_door import keeper_for
+from xtreemos.node.jobs.topic_door import furnish
 from xtreemos.node.moves.service import MoveService
 from xtreemos.node.rootless.settings import local_home
 from xtreemos.node.vo.runtime import VoRuntime
@@ -70,7 +70,7 @@ class RootlessJobs(JobHook, Component):
         return {name: self._moves.methods()[name] for name in ("job.move", "job.save")}
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
-        keeper_for(self._jobs.paths, runtime, self._jobs.accounts)  # makes the folder that jobs see; topics are not served
+        furnish(self._jobs.paths, runtime.vo)  # topics are not served
 
     def admit(self, spec: JobSpec) -> None:
         name = self._config.name

@@ -25,7 +25,7 @@ from xtreemos.node.tree.rights import placed_here
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.serviceproof import OWN_PORTS, Origin, ServiceProof, sign_proof
 from xtreemos.xtreemfs.errors import TicketRefused
-from xtreemos.xtreemfs.ticket import session_behind
+from xtreemos.xtreemfs.ticket import Holder, session_behind
 
 RECEIPTS_MAX = 32
 
@@ -113,10 +113,19 @@ async def _origin(runtime: VoRuntime, asked: Asked, node: str) -> tuple[Origin, 
         word = await placed_here(runtime, asked.submission, asked.job, node)
         return Origin(word.signer.name, word.signer.sid, word.at, outlives_logout=True), word.limits.volumes if word.limits else {}
     holder = holder_of(runtime, asked.ticket, node)
-    scope = holder.volumes
-    if holder.claim is not None:
-        (grant,) = (await ask_manager(runtime, Question([holder.claim]))).grants
-        if grant is None:
-            raise TicketRefused(f"no job of {holder.user} is placed on node {node[:64]}")
-        scope = grant.volumes if scope is None else scope
+    scope = await confirm_placement(runtime, holder, node)
     return Origin(holder.user, holder.sid, session_behind(asked.ticket)[2], outlives_logout=bool(holder.job)), scope
+
+
+async def confirm_placement(runtime: VoRuntime, holder: Holder, node: str) -> Scope | None:
+    """Check that a job's ticket counts on `node`, and return the volumes to which a ticket is limited there.
+
+    Raises:
+        TicketRefused: no job of the holder is placed there. Unreachable: a job manager does not answer.
+    """
+    if holder.claim is None:
+        return holder.volumes
+    (grant,) = (await ask_manager(runtime, Question([holder.claim]))).grants
+    if grant is None:
+        raise TicketRefused(f"no job of {holder.user} is placed on node {node[:64]}")
+    return grant.volumes if holder.volumes is None else holder.volumes

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,6 +14,7 @@ from xtreemos.errors import XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.refusals import NoSuchJob
 from xtreemos.node.jobs.running import SANDBOX, Running
 from xtreemos.node.services.tickets import holder_of
 from xtreemos.node.sites.standing_in import CoreOrHead
@@ -85,6 +87,14 @@ class Prover:
         if not running.detached and (running.sid in kept or not running.ancestors):
             return kept.get(running.sid) or next(reversed(kept.values()), b"")  # another session may have attached to it
         return self._jobs.spec_of(running).files
+
+    def tickets_of(self, vo: str, user: str) -> Iterator[bytes]:
+        """Yield the tickets of a user's sessions, the newest first, and then those of the user's jobs. Some may be void."""
+        yield from reversed(list(self._tickets.get((vo, user), {}).values()))
+        for running in list(self._jobs.live.values()):
+            if (running.vo, running.user) == (vo, user):
+                with contextlib.suppress(NoSuchJob):  # it has ended, or is still starting
+                    yield self._jobs.spec_of(running).files
 
     def _is_valid(self, vo: str, ticket: bytes) -> bool:
         """Tell whether a ticket still counts. The newest one may be of a session that has logged out."""
