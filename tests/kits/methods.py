@@ -474,8 +474,8 @@ SUBJECTS = (
 
 _LOG = "A X + P F P F + +"
 LOGS = (
-    *(Row(question, _LOG) for question in ("open", "copies", "drop", "kept-list", "kept-drop")),
-    *(Row(question, _LOG, then="bad-log-question") for question in ("part", "follow", "more", "leave", "trim", "charge")),
+    *(Row(question, _LOG) for question in ("open", "copies", "drop", "charge", "kept-list", "kept-drop")),
+    *(Row(question, _LOG, then="bad-log-question") for question in ("part", "follow", "more", "leave", "trim")),
     *(Row(f"kept-{question}", _LOG, then="bad-log-question") for question in ("open", "leave")),
     *(Row(f"kept-{question}", _LOG, then="no-subscription") for question in ("follow", "more", "done", "copies")),
 )

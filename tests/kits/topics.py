@@ -113,7 +113,7 @@ async def groups(grid: TopicsGrid, folder: Path, vouch=None):
     path = folder / "topics.sock"
     fabrics, book = [await grid.connect("service", f"core{at}", server=at) for at in range(len(grid.servers))], Book(grid)
     sieves = Sieves(folder / "sieves.sock")
-    services = [LogService(fabric, KeptService(fabric, book).questions | sieves.questions) for fabric in fabrics]
+    services = [LogService(fabric, grid.topics.public, KeptService(fabric, book).questions | sieves.questions) for fabric in fabrics]
 
     async def for_sieves(_uid, _refused):
         return "sieve", grid.shown("sieve", rights=OF_SIEVES)

@@ -1,4 +1,7 @@
-"""One user takes all that a log stream gives, on a real server with real doors. Another user's group is in the same stream."""
+"""One user takes all that a log stream gives, on a real server. Another user's group is in the same stream.
+
+The members here connect to the server themselves, so no door screens what they send.
+"""
 
 from __future__ import annotations
 
@@ -6,16 +9,28 @@ import asyncio
 import contextlib
 import itertools
 import json
+import time
 
 import pytest
 
-from kits.topics import on_groups, program
-from xtreemos.groups.bus import lines_of
+from kits.topics import WAIT_S, TopicsGrid, on_groups
+from xtreemos.errors import Unreachable
+from xtreemos.fabric import jwt, subjects
+from xtreemos.fabric.connection import Fabric
+from xtreemos.fabric.nkeys import KeyKind, KeyPair
+from xtreemos.fabric.stream import read_next, stream_info
 from xtreemos.groups.log import GroupLog
 from xtreemos.infra.log import asking, names, service, shares
 
 GREEDY = "sim.greedy"
-MODEST = next(group for number in itertools.count() if names.shard_of(group := f"sim.g{number}") == names.shard_of(GREEDY))
+
+
+def groups_beside(name):
+    """Yield groups in the stream of GREEDY."""
+    return (group for number in itertools.count() if names.shard_of(group := f"sim.{name}{number}") == names.shard_of(GREEDY))
+
+
+MODEST = next(groups_beside("g"))
 ROOM_MIB, CONSUMERS = 32, 64
 HALF_MIB = bytes(512 << 10)
 
@@ -27,29 +42,32 @@ def _small_streams(monkeypatch):
 
 
 @contextlib.asynccontextmanager
-async def member(grid, folder, user):
+async def connected(grid, user, **rights):
+    shown = grid.shown(user, **rights)
+    async with await Fabric.connect(grid.settings("service", user), lambda: shown) as fabric:
+        yield fabric
+
+
+@contextlib.asynccontextmanager
+async def member(grid, user):
     """Yield a function that sends a request as `user` and returns the first line of the answer."""
 
-    async def vouch(_uid, _refused):
-        return user, grid.shown(user)
+    async def request(topic, data, headers=None):
+        sent = data if isinstance(data, bytes) else json.dumps(data).encode()
+        return json.loads((await fabric.request(topic, sent, WAIT_S, headers=headers)).partition(b"\n")[0])
 
-    async def request(topic, data):
-        writer.write(lines_of(topic, data if isinstance(data, bytes) else json.dumps(data).encode(), f"_INBOX.{user}"))
-        while not (line := await reader.readline()).startswith(b"MSG"):
-            assert line.startswith((b"INFO", b"PING")), line
-            writer.write(b"PONG\r\n")
-        return json.loads((await reader.readexactly(int(line.split()[-1]) + 2)).partition(b"\n")[0])
+    async with connected(grid, user) as fabric:
+        yield request
 
-    async with grid.door(folder / f"{user}.sock", vouch):
-        reader, writer = await program(folder / f"{user}.sock")
-        writer.write(f"SUB _INBOX.{user} 1\r\n".encode())
-        with contextlib.closing(writer):
-            yield request
+
+async def stored_bytes(grid):
+    info = await stream_info(await grid.connect("service", "reader"), subjects.log_stream(names.shard_of(GREEDY)))
+    return info["state"]["bytes"]
 
 
 @on_groups()
-async def test_who_fills_a_log_stream_is_refused_and_others_go_on(grid, folder):
-    async with member(grid, folder, "bob") as bob, member(grid, folder, "carol") as carol:
+async def test_who_fills_a_log_stream_is_refused_and_others_go_on(grid, *_folder):
+    async with member(grid, "bob") as bob, member(grid, "carol") as carol:
         await bob(names.ask_topic(GREEDY, "open"), {})
         stored_mib = 0.0
         while "error" not in (answer := await bob(names.log_topic(GREEDY), HALF_MIB)):
@@ -58,17 +76,105 @@ async def test_who_fills_a_log_stream_is_refused_and_others_go_on(grid, folder):
         assert ROOM_MIB * 3 / 4 <= stored_mib <= ROOM_MIB * 7 / 8
         assert "error" not in await carol(names.log_topic(MODEST), HALF_MIB)
         assert await carol(names.ask_topic(MODEST, "charge"), {"units": 0}) == {"refused": []}
+        before = await stored_bytes(grid)
+        await bob(names.ask_topic(next(groups_beside("unused")), "drop"), {})
+        assert await stored_bytes(grid) == before, "nor can he leave the marks of dropped groups"
         await bob(names.ask_topic(GREEDY, "drop"), {})
-        while "error" in await bob(names.log_topic(GREEDY), b"again"):  # the door asks again after a second
+        while "error" in await bob(names.log_topic(GREEDY), b"again"):  # the guard asks again after a second
             await asyncio.sleep(0.05)
         for _ in range(ROOM_MIB * 3 // 2):
             assert "error" not in await carol(names.log_topic(MODEST, names.PART), HALF_MIB)
         assert await bob(names.ask_topic(GREEDY, "charge"), {"units": 0}) == {"refused": []}, "the charges went with the group"
 
 
+async def with_decoys(bob, group):
+    """Each second half of a MiB goes to a group that is dropped at once."""
+    answer = await bob(names.log_topic(group), HALF_MIB)
+    await bob(names.log_topic(GREEDY), HALF_MIB)
+    await bob(names.ask_topic(GREEDY, "drop"), {})
+    return answer
+
+
+async def with_false_snapshots(bob, group):
+    """The parts stay, and the snapshot says that all that precedes it may go."""
+    answers = [await bob(names.log_topic(group, names.PART), HALF_MIB) for _ in range(2)]
+    await bob(names.log_topic(group, names.SNAPSHOT), {"kept": 1 << 40, "parts": [1]})
+    await bob(names.ask_topic(group, "trim"), {})
+    return answers[0]
+
+
+async def with_false_names(bob, group):
+    """A header of his own hides the server's, and has a token that he has signed himself."""
+    signer, now = KeyPair.generate(KeyKind.ACCOUNT), int(time.time())
+    key = KeyPair.generate(KeyKind.USER).public
+    token = jwt.mint_user(signer, account=signer.public, user=key, name=group.replace(".", "-"), now=now, expires_at=now + 60)
+    return await bob(names.log_topic(group), HALF_MIB, {"A": f"b\nNats-Request-Info: {json.dumps({'jwt': token})}\r\n\r\nC: d"})
+
+
+@pytest.mark.parametrize("evade", [with_decoys, with_false_snapshots, with_false_names])
+def test_no_way_of_appending_evades_the_share(tmp_path, evade):
+    async def scene(grid, _folder):
+        async with member(grid, "bob") as bob, member(grid, "carol") as carol:
+            await bob(names.ask_topic(GREEDY, "open"), {})
+            groups = groups_beside("many")
+            while "error" not in (answer := await evade(bob, next(groups))):
+                continue
+            assert answer["error"]["description"] == shares.USED_UP
+            assert "error" not in await carol(names.log_topic(MODEST), HALF_MIB)
+
+    on_groups()(scene)(tmp_path)
+
+
 @on_groups()
-async def test_who_takes_the_consumers_of_a_stream_is_refused_and_others_follow(grid, folder):
-    async with member(grid, folder, "bob") as bob, member(grid, folder, "carol") as carol:
+async def test_no_answer_reaches_a_log_or_a_core_node(grid, *_folder):
+    """bob may not use `payroll`. He has the stream, a core node and alice answer onto the topics of a group there."""
+    closed = "payroll.bank"
+    targets = [names.log_topic(closed), names.log_topic(closed, names.SNAPSHOT), names.ask_topic(closed, "drop")]
+    rights = {"named": ["payroll"], "publish": lambda word: word != "payroll"}
+    async with member(grid, "carol") as carol, connected(grid, "alice") as alice, connected(grid, "bob", **rights) as bob:
+        for group in (GREEDY, closed):
+            await carol(names.ask_topic(group, "open"), {})
+        first = (await carol(names.log_topic(closed), b"[1]"))["seq"]
+        asked, answers = await alice.listen("echo"), await alice.listen("$g.payroll.>")
+        await alice.confirm()
+        for target in targets:
+            for topic in (names.log_topic(GREEDY), names.ask_topic(GREEDY, "open"), "echo"):
+                await bob.publish(topic, b"{}", reply=target)
+            request = await asked.next(WAIT_S)
+            await alice.publish(request.reply, request.data)
+            assert [(await answers.next(WAIT_S)).subject for _ in range(3)] == [target] * 3
+        second = (await carol(names.log_topic(closed), b"[1]"))["seq"]
+        core, stream = await grid.connect("service", "reader"), subjects.log_stream(names.shard_of(closed))
+        assert [(await read_next(core, stream, "log.payroll.>", at)).seq for at in (1, first + 1)] == [first, second]
+
+
+def test_one_guard_forwards_in_order_and_another_takes_over(tmp_path):
+    async def store(fabric, data):
+        while True:
+            with contextlib.suppress(Unreachable):
+                return json.loads(await fabric.request(names.log_topic(GREEDY), data, 1.0))["seq"]
+
+    async def scene():
+        async with asyncio.timeout(WAIT_S), TopicsGrid(tmp_path / "grid", servers=3) as grid, contextlib.AsyncExitStack() as stack:
+            await grid.publish_topics()
+            bob, running = await stack.enter_async_context(connected(grid, "bob")), []
+            for at in range(3):
+                logs = service.LogService(await grid.connect("service", f"core{at}", server=at), grid.topics.public)
+                running.append(asyncio.create_task(logs.run()))
+                stack.callback(running[-1].cancel)
+                await store(bob, b"the first guard forwards")
+            for _turn in range(2):
+                begin = await store(bob, b"begin")
+                places = await asyncio.gather(*(store(bob, b"%d" % number) for number in range(50)))
+                assert [begin, *places] == sorted({begin, *places})
+                running.pop(0).cancel()
+
+    asyncio.run(scene())
+
+
+@on_groups()
+async def test_who_takes_the_consumers_of_a_stream_is_refused_and_others_follow(grid, *_folder):
+    async with member(grid, "bob") as bob, member(grid, "carol") as carol:
         answers = [await bob(names.ask_topic(GREEDY, "follow"), {"to": f"b.{number}", "from": 1}) for number in range(CONSUMERS)]
         assert [answer.get("error", {}).get("code") for answer in answers] == [None] * 48 + ["share-used-up"] * 16
         assert await carol(names.ask_topic(MODEST, "follow"), {"to": "c.1", "from": 1}) == {"target": 0}

@@ -15,7 +15,9 @@ Inside a VO's account:
 | `jobs.q.<user>.<method>` | that member | service (the manager) |
 | `jobs.manager` | a new manager, as it begins | who waits for an answer of the one before: members, nodes |
 | `jobs.ended.<node>.<job>` | that node | nobody; unused |
-| `log.<word>.<shard>.<kind>.<group>` | members, on topics; captured by the streams `LOG<shard>` | service, from the stream |
+| `log.<word>.guard.<shard>.<kind>.<group>` | members, on topics | service (the log guard) |
+| `logguard` | service: the log guard that forwards | service |
+| `log.<word>.<shard>.<kind>.<group>` | service; captured by the streams `LOG<shard>` | service, from the stream |
 | `logask.<word>.<question>.<group>` | members, on topics | service, queue group `log` |
 | `logto.<word>.<reader>` | the servers, for a reader's consumer | members, on topics |
 | `kept.<topic>` | members, on topics with a durable subscription; captured by the streams `KEPT_<word>` | service, from the stream |
@@ -184,6 +186,9 @@ OTHERS = "$vo"
 KEPT_BUCKET = "kept"
 LOG_QUEUE = "log"
 LOG_ASKED_FILTER = "logask.*.*.>"
+LOG_GUARD_FILTER = "log.*.guard.>"
+"""Where appends arrive. No stream captures it, and the accounts of earlier releases export it, too."""
+LOG_GUARD_BEAT = "logguard"
 IMPORTED_INBOX = "_R_."
 """Where answers to another account's requests go: the servers choose these subjects, nobody else can."""
 LOG_EXPORTS = (("log", "log.*.>", "service"), ("logask", "logask.*.>", "service"), ("logto", "logto.*.>", "stream"))
@@ -230,7 +235,14 @@ def log_exports() -> list[dict[str, Any]]:
 def log_imports(account: str) -> list[dict[str, Any]]:
     """What the token of the account of its topics says of them; `account` is the VO's. By `share` the servers tell core nodes who asks."""
     return [
-        {"name": name, "subject": subject, "type": kind, "account": account, "local_subject": LOG_LOCAL[name], "share": name == "logask"}
+        {
+            "name": name,
+            "subject": LOG_GUARD_FILTER if name == "log" else subject,
+            "type": kind,
+            "account": account,
+            "local_subject": LOG_LOCAL[name],
+            "share": kind == "service",
+        }
         for name, subject, kind in LOG_EXPORTS
     ]
 

@@ -11,10 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
-import json
 import logging
-import secrets
 import socket
 import ssl
 import sys
@@ -25,13 +22,11 @@ from typing import Any, Final, cast
 from xtreemos.errors import EXIT_PERMISSION, PermissionRefused, TryLater, XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import ServerCall
-from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.daemon import run_daemon, take_descriptors
 from xtreemos.foundation.guestsockets import GuestSocket, start_interrupting, stop_interrupting
 from xtreemos.foundation.listener import accept_each
 from xtreemos.foundation.peers import peer_ids
 from xtreemos.infra import wire
-from xtreemos.infra.log import names, shares
 from xtreemos.infra.screen import SIEVES_TOPICS, BadMessage, Screen
 
 log = logging.getLogger("xtreemos.infra.door")
@@ -47,7 +42,6 @@ WRITE_HIGH_BYTES: Final = 256 << 10
 LET_IN_S: Final = 10.0
 DIAL_S: Final = 3.0
 AGAIN_S: Final = 0.1
-CHARGE_S: Final = 3.0
 FAREWELL_S: Final = 5.0
 """Who does not read what was sent before a link ended is cut."""
 
@@ -219,11 +213,6 @@ class Door:
 
     def __init__(self, listener: socket.socket, line: socket.socket) -> None:
         self._users: dict[int, User] = {}
-        self._meters: dict[tuple[int, int], shares.Meter] = {}
-        """By uid and shard. They outlive their user's links, or a program could begin anew by connecting again."""
-        self._waiting: dict[tuple[int, int], set[Side]] = {}
-        """Has a key while its meter is being charged: the programs that are not read meanwhile."""
-        self._beside = Tasks()
         self._place: Place | None = None
         self._void = False
         self._vo = ""
@@ -329,7 +318,7 @@ class Door:
                 if await self._is_taken(server, program):
                     server.join(program)
                     allowed, denied = wire.publish_rights(proof["token"])
-                    screen = None if allowed == [SIEVES_TOPICS] else Screen(allowed, denied, functools.partial(self._appending, uid, program))
+                    screen = None if allowed == [SIEVES_TOPICS] else Screen(allowed, denied)
                     program.join(server, screen, b"" if greeting else first)
                     return server
                 refused = proof["token"]
@@ -379,57 +368,6 @@ class Door:
     def _drop(self, server: Side) -> None:
         self._servers.pop(server, None)
         server.abort()
-
-    # -- shares of the logs
-
-    def _appending(self, uid: int, program: Side, topic: str, size_bytes: int) -> str:
-        """See `screen.Appending`."""
-        try:
-            found = shares.append_in(topic)
-        except ValueError as error:
-            return str(error)
-        if found is None:
-            return ""
-        key, (kind, group) = (uid, found[0]), found[1:]
-        meter = self._meters.get(key) or self._meters.setdefault(key, shares.Meter())
-        passes = meter.count(kind, group, size_bytes, asyncio.get_running_loop().time())
-        if meter.due and key not in self._waiting:
-            self._waiting[key] = set()
-            self._beside.start(self._charge_all(key, meter), f"charges of {uid}")
-        if meter.due and meter.is_behind:
-            program.hold(f"charges {key}")
-            self._waiting[key].add(program)
-        return "" if passes else shares.USED_UP
-
-    async def _charge_all(self, key: tuple[int, int], meter: shares.Meter) -> None:
-        try:
-            while meter.due:
-                group, units = meter.next_charge()
-                meter.charged(group, units, await self._charge(key[0], group, units), asyncio.get_running_loop().time())
-        finally:
-            for program in self._waiting.pop(key):
-                program.let_go(f"charges {key}")
-
-    async def _charge(self, uid: int, group: str, units: int) -> frozenset[str] | None:
-        """Have a core node charge a user, on a link of that user. Returns the kinds of messages that are refused now, None if none has answered."""
-        reply, asked = names.answer_topic(names.word_of(group), f"{secrets.token_hex(6)}.1"), json.dumps({"units": units})
-        try:
-            async with asyncio.timeout(CHARGE_S):
-                server, info = await self._dial()
-                try:
-                    proof = await self._keeper.call("prove", {"uid": uid, "nonce": info["nonce"], "refused": ""})
-                    server.write(wire.connect_line(b"", token=proof["token"], signature=proof["signature"], name=f"charges of {proof['user']}"))
-                    server.write(f"SUB {reply} 1\r\nPUB {names.ask_topic(group, 'charge')} {reply} {len(asked)}\r\n{asked}\r\n".encode())
-                    while not (line := await server.line(wire.INFO_BYTES_MAX)).startswith(b"MSG"):
-                        if line.startswith(b"-ERR 'Permissions"):  # who may not hear a group's answers would never be refused
-                            return frozenset(shares.FULL_AT)
-                    refused = json.loads(await server.line(wire.LINE_BYTES_MAX)).get("refused")
-                finally:
-                    self._drop(server)
-        except (OSError, XosError, ValueError) as error:  # TimeoutError is an OSError
-            log.info("the appends of uid %d were not charged: %s", uid, str(error) or type(error).__name__)
-            return None
-        return None if refused is None else frozenset(refused)
 
 
 def main() -> int:

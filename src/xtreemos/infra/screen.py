@@ -1,7 +1,6 @@
-"""Screens what a program sends through the door, for two things that the fabric's servers do not check. Pure.
+"""Screens what a program sends through the door. Pure.
 
-- A server checks the right to publish on a message's subject, but not on its reply subject, where another's answer will appear.
-- A server does not know whose appends have filled a log stream (`infra.log.shares`).
+A server checks the right to publish on a message's subject, but not on its reply subject, where another's answer will appear.
 
 The screen must find the same message boundaries as the server, or a message could hide in another's payload. So a line that begins as
 PUB or HPUB and is not plainly one ends the link. Source: nats-server, server/parser.go and `isReservedReply` in server/client.go.
@@ -10,9 +9,8 @@ PUB or HPUB and is not plainly one ends the link. Source: nats-server, server/pa
 from __future__ import annotations
 
 import functools
-import json
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from xtreemos.errors import UsageError
@@ -33,10 +31,7 @@ _PLAIN_RUN = re.compile(
 _SERVERS_HEADERS = re.compile(rb"nats-trace-dest|nats-request-info", re.IGNORECASE)
 """The first has the server publish on a subject, as a reply does. The second tells core nodes who asks, and is for the server to write."""
 # As in fabric.subjects, which would load the cryptography library into every door.
-_GROUPS, _INBOX, _SERVERS_INBOX = b"$g.", b"_INBOX.", b"_R_."
-
-Appending = Callable[[str, int], str]
-"""(topic below `$g`, bytes) -> why this message must not be appended to a log; "" if it may, or is no append."""
+_INBOX, _SERVERS_INBOX = b"_INBOX.", b"_R_."
 
 
 class BadMessage(UsageError):
@@ -62,12 +57,6 @@ def _refused(what: bytes) -> bytes:
     return b"PUB %brefused %brefused.%b 0\r\n\r\n" % (_INBOX, _SERVERS_INBOX, what[:200])
 
 
-def _not_stored(reply: bytes | None, why: str) -> bytes:
-    """Return the answer by which a stream would refuse an append."""
-    answer = json.dumps({"error": {"code": 503, "description": why}}).encode()
-    return b"PUB %b %d\r\n%b\r\n" % (reply, len(answer), answer) if reply else b""
-
-
 def _after_plain(data: bytes, at: int) -> int:
     found = _PLAIN_RUN.match(data, at)
     return found.end() if found else at
@@ -76,10 +65,9 @@ def _after_plain(data: bytes, at: int) -> int:
 class Screen:
     """The bytes of one program on their way to the server."""
 
-    def __init__(self, allowed: Sequence[str], denied: Sequence[str], appending: Appending) -> None:
+    def __init__(self, allowed: Sequence[str], denied: Sequence[str]) -> None:
         """`allowed` and `denied` are the patterns on which the program's token lets it publish."""
         self._may_reply_to = functools.lru_cache(64)(lambda reply: may_reply_to(reply.decode(errors="replace"), allowed, denied))
-        self._appending = appending
         self._held = b""
         """The beginning of a line, or of a message whose headers are not complete."""
         self._left = 0
@@ -96,16 +84,14 @@ class Screen:
             if found is None:
                 end = self._other_line(data, at)
             else:
-                subject, reply, head, size = found.groups()
+                _subject, reply, head, size = found.groups()
                 body, head_bytes = found.end(), int(head or 0)
                 end = body + int(size) + 2
                 if head_bytes > min(int(size), PAYLOAD_BYTES_MAX):
                     raise BadMessage("the headers of a message are longer than it may be")
                 if body + head_bytes > len(data):
                     end = 0
-                elif (reply or head or subject.startswith(_GROUPS)) and (
-                    instead := self._instead(subject, reply, data[body : body + head_bytes], end - at)
-                ) is not None:
+                elif (reply or head) and (instead := self._instead(reply, data[body : body + head_bytes])) is not None:
                     passed += [data[begin:at], instead]
                     begin = end
             if not end:
@@ -125,11 +111,9 @@ class Screen:
             raise BadMessage("a line that begins a message cannot be read")
         return end
 
-    def _instead(self, subject: bytes, reply: bytes | None, headers: bytes, size: int) -> bytes | None:
+    def _instead(self, reply: bytes | None, headers: bytes) -> bytes | None:
         """Return what is sent in place of a message; None if it passes."""
         if reply and not reply.startswith(_INBOX) and not self._may_reply_to(reply):
             return _refused(reply)
-        if found := _SERVERS_HEADERS.search(headers):
-            return _refused(found[0])
-        why = self._appending(subject.decode(errors="replace"), size) if subject.startswith(_GROUPS) else ""
-        return _not_stored(reply, why) if why else None
+        found = _SERVERS_HEADERS.search(headers)
+        return _refused(found[0]) if found else None

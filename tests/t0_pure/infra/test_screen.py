@@ -8,14 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from xtreemos.infra.log import names, shares
 from xtreemos.infra.screen import BadMessage, Screen, may_reply_to
 from xtreemos.vo.topicrights import permissions
 
 RIGHTS = permissions(["pay"], lambda word: word != "pay", lambda _word: True)
 HIDDEN = b"PUB a pay.x 0\r\n\r\n"
 REFUSED = b"PUB _INBOX.refused _R_.refused.pay.x 0\r\n\r\n"
-FULL = b'{"error": {"code": 503, "description": "full"}}'
 BECOMES = {
     b"PING\r\n": None,
     b"SUB pay.x 1\r\n": None,
@@ -26,13 +24,11 @@ BECOMES = {
     HIDDEN: REFUSED,
     b"hPub a pay.x 12 18\r\nNATS/1.0\r\n\r\nPING\r\n\r\n": REFUSED,
     b"HPUB a 35 35\r\nNATS/1.0\r\nNats-Request-Info: {}\r\n\r\n\r\n": b"PUB _INBOX.refused _R_.refused.Nats-Request-Info 0\r\n\r\n",
-    b"PUB $g.full.log.0 _INBOX.1 2\r\nhi\r\n": b"PUB _INBOX.1 %d\r\n%b\r\n" % (len(FULL), FULL),
-    b"PUB $g.full.log.0 2\r\nhi\r\n": b"",
 }
 
 
 def screen():
-    return Screen(RIGHTS.pub_allow, RIGHTS.pub_deny, lambda topic, _size: "full" if "full" in topic else "")
+    return Screen(RIGHTS.pub_allow, RIGHTS.pub_deny)
 
 
 @given(st.lists(st.sampled_from(list(BECOMES))), st.lists(st.integers(1, 60), min_size=1))
@@ -69,24 +65,3 @@ def test_a_reply_goes_only_where_the_asker_could_publish_and_never_into_a_log():
         "a..b",
     ]
     assert [reply for reply in good + bad if may_reply_to(reply, RIGHTS.pub_allow, RIGHTS.pub_deny)] == good
-
-
-def test_only_the_log_of_a_group_takes_appends():
-    shard = names.shard_of("sim.a")
-    assert shares.append_in(names.log_topic("sim.a", names.PART)) == (shard, names.PART, "sim.a")
-    assert shares.append_in(names.ask_topic("sim.a", "open")) is None
-    for topic in (
-        f"$g.sim.log.{shard}",
-        f"$g.sim.log.{shard ^ 1}.rec.sim.a",
-        f"$g.sim.log.{shard}.by.sim.a",
-        f"$g.x.log.{shard}.rec.sim.a",
-    ):
-        with pytest.raises(ValueError, match="is not the topic of a group's log"):
-            shares.append_in(topic)
-
-
-@pytest.mark.parametrize(
-    ("own_mib", "used_mib", "refused"), [(191, 191, []), (192, 192, ["rec"]), (8, 224, ["rec", "part", "snap"]), (7, 255, [])]
-)
-def test_the_last_quarter_of_a_stream_is_for_users_who_have_little_and_for_snapshots(own_mib, used_mib, refused):
-    assert shares.refused_kinds(own_mib, used_mib << 20, 256 << 20) == refused

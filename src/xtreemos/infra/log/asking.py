@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 import time
 from collections import Counter
@@ -12,7 +13,7 @@ from typing import Any, Final
 from xtreemos.errors import TryLater, UsageError
 from xtreemos.fabric import jwt, subjects
 from xtreemos.fabric.connection import Fabric
-from xtreemos.fabric.errors import ApiError
+from xtreemos.fabric.errors import ApiError, BadToken
 from xtreemos.fabric.link import Message
 from xtreemos.fabric.stream import NO_STORAGE, NOT_FOUND, SECOND_NS, api, current_count, ensure_stream, stream_info
 from xtreemos.infra.log import names, shares
@@ -22,6 +23,8 @@ PULL: Final = {"batch": 256, "max_bytes": 8 << 20, "expires": 20 * SECOND_NS, "i
 INACTIVE_S: Final = 60
 CONSUMERS_MAX: Final = jwt.AccountLimits().consumers
 """Of each stream."""
+NOBODY: Final = "-"
+"""No member can have this name."""
 COUNTED_S: Final = 2.0
 """A count of a crowded stream's consumers by user is used for so long: it costs a question to each of them."""
 
@@ -38,16 +41,27 @@ class ShareUsedUp(TryLater):
     code = "share-used-up"
 
 
-def asker_of(message: Message) -> str:
-    """Return the user who asks, as the server says; "" while the account of the topics is that of a core node of an earlier version."""
-    token = json.loads(message.headers.get("Nats-Request-Info", "{}")).get("jwt")
-    return jwt.decode(token).name if token else ""
+def asker_of(message: Message, account: str) -> str:
+    """Return the user who asks, as the server says. `account` is that of the topics.
+
+    A client can hide the server's header behind one of its own, so only a token of that account counts. All others are one user, NOBODY.
+    """
+    try:
+        return _name_in(json.loads(message.headers["Nats-Request-Info"])["jwt"], account)
+    except (ValueError, KeyError, TypeError, RecursionError, BadToken):
+        return NOBODY
+
+
+@functools.lru_cache(256)
+def _name_in(token: str, account: str) -> str:
+    claims = jwt.decode(token)
+    return claims.name if (claims.kind, claims.issuer) == ("user", account) else NOBODY
 
 
 class Place:
     """Where a group is: what the subject of a question says. `user` asks."""
 
-    def __init__(self, subject: str, user: str = "") -> None:
+    def __init__(self, subject: str, user: str = NOBODY) -> None:
         self.user = user
         _head, self.word, self.question, self.group = subject.split(".", 3)
         try:
@@ -58,6 +72,10 @@ class Place:
             raise BadLogQuestion(f"group {self.group} is not below {self.word}")
         self.shard = names.shard_of(self.group)
         self.stream = subjects.log_stream(self.shard)
+
+    def beside(self, group: str) -> Place:
+        """Return the place of another group, for the same user."""
+        return Place(f"log.{names.word_of(group)}.{self.question}.{group}", self.user)
 
     def subject(self, kind: str) -> str:
         """Return where one kind of the group's messages is."""
@@ -120,8 +138,7 @@ class Readers:
 
     async def make(self, stream: str, subject: str, place: Place, reader: str, begin: int) -> None:
         """Make a reader's consumer of what fits `subject`, from message `begin` on. Raises ShareUsedUp."""
-        if place.user:
-            await self._check_share(stream, place.user)
+        await self._check_share(stream, place.user)
         name = names.consumer(place.group, reader)
         config = {
             "name": name, "ack_policy": "none", "replay_policy": "instant", "mem_storage": True, "num_replicas": 1, "max_waiting": 8,

@@ -1,7 +1,7 @@
 """What groups may be called, and the topics by which programs reach the log of one. Standard library alone.
 
 All topics of a group begin with `$g` and its first word, which the VO's rules for topics decide about. So they are apart from the topics of people, which may be
-kept or shared. The fabric maps them into the VO's own account (`fabric.subjects`), where the streams are; there `$g.WORD.log.` is `log.WORD.`, and so on.
+kept or shared. The fabric maps them into the VO's own account (`fabric.subjects`), where the streams are; there `$g.WORD.ask.` is `logask.WORD.`, and so on.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """What core nodes do for the logs of groups: make the streams, let readers follow a group, keep the newest snapshot findable, throw away what it covers.
 
-Programs append to the streams themselves, through the door to their VO's topics, and consumers deliver to them directly; the fabric's servers check both by
+Programs append by way of the `guard`, and consumers deliver to them directly; the fabric's servers check both by
 the VO's rules. Only what needs rights on streams is asked for here. Every question is about the group in its subject, may be repeated, and is
 answered by any core node: nothing is kept in memory that matters.
 
@@ -13,13 +13,14 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final
 
 from xtreemos.errors import InternalError, NotFound, TryLater, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.connection import Fabric, Subscription
-from xtreemos.fabric.errors import ApiError, FabricClosed
+from xtreemos.fabric.errors import FabricClosed
 from xtreemos.fabric.link import Message
 from xtreemos.fabric.stream import (
     StreamMessage,
@@ -43,6 +44,7 @@ from xtreemos.infra.log.asking import (
     number_in,
     reader_in,
 )
+from xtreemos.infra.log.guard import LogGuard
 
 log = logging.getLogger(__name__)
 
@@ -54,6 +56,9 @@ RECORDS_MAX: Final = 200_000
 """Messages of one group, so that one whose members are all gone does not take everybody's room."""
 ANSWER_S: Final = 5.0
 """Programs ask again after less."""
+DROPPED: Final = json.dumps({"dropped": True, "parts": []}).encode()
+OF_DROPS: Final = "~"
+"""In place of a group, in the charges for the messages DROPPED. No group has this name, so they stay as long as those messages."""
 
 
 class GroupWithoutLog(NotFound):
@@ -71,23 +76,27 @@ class LogGap(TryLater):
 class LogService:
     """See the module. `run` answers until it is cancelled. `fabric`: connected to the VO's account in the role `service`."""
 
-    def __init__(self, fabric: Fabric, others: Mapping[str, Question] | None = None) -> None:
-        """`others`: questions that come the same way, and are somebody else's to answer."""
+    def __init__(self, fabric: Fabric, account: str, others: Mapping[str, Question] | None = None) -> None:
+        """`account`: the public key of the account of the topics. `others`: questions that come the same way, and are somebody else's to answer."""
         self._fabric = fabric
+        self._account = account
         self._readers = Readers(fabric)
+        self._drops: Counter[tuple[str, int]] = Counter()
+        """Drops that are not charged yet, by user and shard."""
         self._made: dict[int, int] = {}
         """Copies of the streams that were seen, by shard."""
         self._making = asyncio.Lock()
         self._questions: dict[str, Question] = {
             "open": self._open, "part": self._part, "follow": self._follow, "more": self._more, "leave": self._leave, "trim": self._trim, "drop": self._drop,
-            "copies": self._copies, "charge": self._charge, **(others or {}),
+            "copies": self._copies, "charge": self._refusals, **(others or {}),
         }  # fmt: skip
 
     async def run(self) -> None:
-        """Answer questions, for ever."""
+        """Answer questions and guard appends, for ever."""
         heard = await self._fabric.listen(subjects.LOG_ASKED_FILTER, queue=subjects.LOG_QUEUE)
         try:
             async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(LogGuard(self._fabric, self._account, self._charge).run())
                 for _ in range(AT_ONCE_MAX):
                     tasks.create_task(self._serve(heard))
         finally:
@@ -110,7 +119,7 @@ class LogService:
     async def answer(self, message: Message) -> bytes:
         """Return the answer to a question: a line of JSON, and what it is about."""
         try:
-            place = Place(message.subject, asker_of(message))
+            place = Place(message.subject, asker_of(message, self._account))
             question = self._questions.get(place.question)
             if question is None:
                 raise BadLogQuestion(f"nothing is known of {place.question!r}", "update the core nodes")
@@ -173,38 +182,61 @@ class LogService:
         if told is not None:
             await self._delete_behind(place, _kept_of(told))
             await self._purge(place, place.subject(names.RECORD), _kept_of(told))
-            await self._purge(place, place.subject(names.PART), min(_told(told)["parts"], default=told.seq))
+            first_part = min(_told(told)["parts"], default=told.seq)
+            await self._purge(place, place.subject(names.PART), first_part)
             await self._purge(place, place.subject(names.SNAPSHOT), told.seq)
-            await self._purge(place, _charges(place.word, place.shard, "*", place.group), _kept_of(told))
+            await self._purge(place, _charges(place.word, place.shard, "*", place.group), min(_kept_of(told), first_part, told.seq))
         return {}, b""
 
     async def _drop(self, place: Place, params: Mapping[str, Any]) -> Answer:
         """Throw the group away, with all that it ever was. Who follows it is told that its log begins anew."""
         await self._ensure(place.shard)
-        await append(self._fabric, place.subject(names.SNAPSHOT), json.dumps({"dropped": True, "parts": []}).encode())
-        return await self._trim(place, params)
+        if await self._refused(place) and await self._is_empty(place):  # else drops alone would fill the stream
+            return {}, b""
+        await append(self._fabric, place.subject(names.SNAPSHOT), DROPPED)
+        answer = await self._trim(place, params)
+        await self._count_drop(place)
+        return answer
 
     async def _copies(self, place: Place, _params: Mapping[str, Any]) -> Answer:
         """See `copies_of`."""
         await self._ensure(place.shard)
         return await copies_of(self._fabric, place.stream)
 
-    async def _charge(self, place: Place, params: Mapping[str, Any]) -> Answer:
-        """The asker has appended `{units}` more to the group (see `shares`). Answers `{refused}`, the kinds of messages that they may not append now."""
-        units = params.get("units")
-        if not isinstance(units, int) or not 0 <= units <= shares.UNITS_MAX:
-            raise BadLogQuestion(f"`units` is no number from 0 to {shares.UNITS_MAX}")
-        if not place.user:
-            return {"refused": []}, b""
+    async def _refusals(self, place: Place, _params: Mapping[str, Any]) -> Answer:
+        """`{refused}`: the kinds of messages that the asker may not append now. The doors of release 0.3 ask; their own count is ignored."""
+        return {"refused": await self._charge(place, shares.Charge(place.group, 0))}, b""
+
+    # ---- shares
+
+    async def _charge(self, place: Place, charge: shares.Charge) -> list[str]:
+        """See `guard.Charging`."""
         await self._ensure(place.shard)
-        try:
-            for _ in range(units):
-                await append(self._fabric, _charges(place.word, place.shard, place.user, place.group), b"")
-        except ApiError as error:  # the stream is full, so the answer matters all the more
-            log.info("a charge of %s was not stored: %s", place.user, error)
+        subject = _charges(place.word, place.shard, place.user, place.group)
+        for _ in range(charge.units):
+            seq = await append(self._fabric, subject, b"")
+            if charge.is_rounded and await self._is_empty(place):  # asked afterwards, when the user's earlier appends are stored
+                await self._purge(place, subject, seq + 1)
+                await self._count_drop(place)  # the user may have appended DROPPED
+        return await self._refused(place)
+
+    async def _count_drop(self, place: Place) -> None:
+        key = place.user, place.shard
+        self._drops[key] += 1
+        if self._drops[key] >= shares.DROPS_PER_UNIT:
+            del self._drops[key]
+            await append(self._fabric, _charges(place.word, place.shard, place.user, OF_DROPS), b"")
+
+    async def _is_empty(self, place: Place) -> bool:
+        """Tell whether the stream has nothing of a group, except that it was dropped."""
+        any_kind = f"log.{place.word}.{place.shard}.*.{place.group}"
+        first = await read_next(self._fabric, place.stream, any_kind, 1)
+        return first is None or (first.data == DROPPED and await read_next(self._fabric, place.stream, any_kind, first.seq + 1) is None)
+
+    async def _refused(self, place: Place) -> list[str]:
         info = await api(self._fabric, f"STREAM.INFO.{place.stream}", {"subjects_filter": _charges("*", place.shard, place.user, ">")})
         own = sum((info["state"].get("subjects") or {}).values())
-        return {"refused": shares.refused_kinds(own, int(info["state"]["bytes"]), int(info["config"]["max_bytes"]))}, b""
+        return shares.refused_kinds(own, int(info["state"]["bytes"]), int(info["config"]["max_bytes"]))
 
     # ---- streams
 

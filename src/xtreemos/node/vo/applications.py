@@ -12,6 +12,7 @@ from xtreemos.infra.kept.service import KeptService
 from xtreemos.infra.log.service import LogService
 from xtreemos.infra.sieves import Sieves
 from xtreemos.vo.desk import Desk
+from xtreemos.vo.topicrights import account_key
 from xtreemos.vo.topics import for_sieves
 from xtreemos.vo.topicshares import DurableBook
 
@@ -24,7 +25,8 @@ async def serve_applications(fabric: Fabric, desk: Desk, ca: str, folder: Path) 
 
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     door = folder / SOCKET
-    logs = LogService(fabric, KeptService(fabric, DurableBook(desk)).questions | Sieves(door).questions)
+    account = account_key(desk.keys.secrets).public
+    logs = LogService(fabric, account, KeptService(fabric, DurableBook(desk)).questions | Sieves(door).questions)
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(logs.run())
         tasks.create_task(Keeper(door, fabric, ca, vouch, vo=desk.vo, mode=0o600).run())
