@@ -20,7 +20,7 @@ from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
 from xtreemos.fabric.stream import read_next, stream_info
 from xtreemos.groups.log import GroupLog
-from xtreemos.infra.log import asking, names, service, shares
+from xtreemos.infra.log import asking, guard, names, service, shares
 
 GREEDY = "sim.greedy"
 
@@ -148,12 +148,15 @@ async def test_no_answer_reaches_a_log_or_a_core_node(grid, *_folder):
         assert [(await read_next(core, stream, "log.payroll.>", at)).seq for at in (1, first + 1)] == [first, second]
 
 
-def test_one_guard_forwards_in_order_and_another_takes_over(tmp_path):
-    async def store(fabric, data):
-        while True:
-            with contextlib.suppress(Unreachable):
-                return json.loads(await fabric.request(names.log_topic(GREEDY), data, 1.0))["seq"]
+async def store(fabric, data):
+    """Append until the stream confirms it, and return the place."""
+    while True:
+        with contextlib.suppress(Unreachable):
+            if seq := json.loads(await fabric.request(names.log_topic(GREEDY), data, 1.0) or b"{}").get("seq"):
+                return seq
 
+
+def test_one_guard_forwards_in_order_and_another_takes_over(tmp_path):
     async def scene():
         async with asyncio.timeout(WAIT_S), TopicsGrid(tmp_path / "grid", servers=3) as grid, contextlib.AsyncExitStack() as stack:
             await grid.publish_topics()
@@ -170,6 +173,23 @@ def test_one_guard_forwards_in_order_and_another_takes_over(tmp_path):
                 running.pop(0).cancel()
 
     asyncio.run(scene())
+
+
+@on_groups(servers=3)
+async def test_one_guard_forwards_while_a_server_is_down(grid, *_folder):
+    async def stores_once(fabric):
+        """For longer than a guard waits before it takes over."""
+        places, end_s = [], time.monotonic() + 2 * guard.SILENT_S
+        while time.monotonic() < end_s:
+            places.append(await store(fabric, b"once"))
+        return places == list(range(places[0], places[0] + len(places)))
+
+    async with connected(grid, "bob") as bob:
+        await store(bob, b"the stream is made")
+        grid.kill(0)
+        async with asyncio.timeout(WAIT_S):
+            while not (await stores_once(bob) and bob.cluster_size == 2):  # the servers elect a leader first
+                continue
 
 
 @on_groups()

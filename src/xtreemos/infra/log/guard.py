@@ -29,7 +29,6 @@ from xtreemos.fabric.connection import Fabric, Subscription
 from xtreemos.fabric.errors import FabricClosed
 from xtreemos.fabric.link import Message
 from xtreemos.fabric.natsserver import PAYLOAD_BYTES_MAX
-from xtreemos.fabric.stream import copies_possible
 from xtreemos.infra.log import shares
 from xtreemos.infra.log.asking import Place, asker_of
 
@@ -117,13 +116,13 @@ class LogGuard:
     async def _stand_by(self, beats: Subscription) -> None:
         """Return when no other guard forwards. The waits differ, so that two seldom begin at once."""
         with contextlib.suppress(TimeoutError):
-            while copies_possible(self._fabric) > 1:
+            while self._fabric.cluster_size > 1:
                 await beats.next(SILENT_S * random.uniform(1.0, 1.3))
 
     async def _beat_until_outranked(self, beats: Subscription) -> None:
         """Of two guards that forward, the one with the greater name stops."""
         while True:
-            if copies_possible(self._fabric) > 1:
+            if self._fabric.cluster_size > 1:
                 await self._send(subjects.LOG_GUARD_BEAT, self._name.encode())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(BEAT_S):
