@@ -19,6 +19,7 @@ from xtreemos.fabric import jwt, subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
 from xtreemos.fabric.stream import read_next, stream_info
+from xtreemos.groups import refusals
 from xtreemos.groups.log import GroupLog
 from xtreemos.infra.log import asking, guard, names, service, shares
 
@@ -190,6 +191,34 @@ async def test_one_guard_forwards_while_a_server_is_down(grid, *_folder):
         async with asyncio.timeout(WAIT_S):
             while not (await stores_once(bob) and bob.cluster_size == 2):  # the servers elect a leader first
                 continue
+
+
+@on_groups()
+async def test_a_member_withdraws_the_note_of_a_failed_start(*_scene):
+    def withdraw():
+        log = GroupLog(GREEDY)
+        refusals.leave_note(log, "cannot be stored")
+        refusals.withdraw_note(log)
+        log.append(names.RECORD, b"[1]")
+        return [refusals.reason_in(entry.data) for entry in itertools.takewhile(bool, log.follow(0))]
+
+    assert await asyncio.to_thread(withdraw) == ["cannot be stored", "", None]
+
+
+@pytest.mark.parametrize(("oldest", "withdrawals"), [("", 1), ("0.4", 0)])
+def test_a_withdrawal_needs_no_reply_subject_while_release_0_3_is_admitted(tmp_path, oldest, withdrawals):
+    async def scene():
+        async with asyncio.timeout(WAIT_S), TopicsGrid(tmp_path / "grid") as grid, contextlib.AsyncExitStack() as stack:
+            await grid.publish_topics()
+            bob = await stack.enter_async_context(connected(grid, "bob"))
+            logs = service.LogService(await grid.connect(), grid.topics.public, oldest_release=lambda: oldest)
+            stack.callback(asyncio.create_task(logs.run()).cancel)
+            first = await store(bob, b"[1]")
+            for kind, data in ((names.RECORD, b'{"refused": ""}'), (names.SNAPSHOT, b'{"refused": ""}'), (names.RECORD, b"[1]")):
+                await bob.publish(names.log_topic(GREEDY, kind), data)
+            assert await store(bob, b"[1]") == first + withdrawals + 1
+
+    asyncio.run(scene())
 
 
 @on_groups()

@@ -55,6 +55,7 @@ class Feature(enum.Enum):
     JOBS_RESTORE_PARTS = Release(0, 4), "lets a job restore parts from checkpoints other than those of a driver's --keep"
     LAYERS = Release(0, 4), "reads incremental checkpoints"
     LEADING_PARTS = Release(0, 4), "saves and restores a parallel job whose part 0 has finished"
+    LOG_REPLIES = Release(0, 4), "names a reply subject in every append to a group's log"
     MAIL = Release(0, 4), "hands the mail of --notify me to a core node"
     OLDEST_RELEASE = Release(0, 4), "states its release to the core nodes, and obeys the oldest release that a VO admits"
     PATIENT_PARTS = Release(0, 4), "keeps parts, children and jobs with retries while their agent is unreachable"

@@ -40,7 +40,9 @@ def leave_note(log: GroupLog, reason: str) -> None:
 
 def withdraw_note(log: GroupLog) -> None:
     """Withdraw the notes in the log, without waiting."""
-    log.bus.send(names.log_topic(log.group), _note(""))
+    reader = log.bus.listen(log.word, lambda _heard: None)  # the log guard needs a reply subject
+    log.bus.send(names.log_topic(log.group), _note(""), names.answer_topic(log.word, reader))
+    log.bus.leave(reader)
 
 
 def _note(reason: str) -> bytes:

@@ -29,7 +29,8 @@ from xtreemos.fabric.connection import Fabric, Subscription
 from xtreemos.fabric.errors import FabricClosed
 from xtreemos.fabric.link import Message
 from xtreemos.fabric.natsserver import PAYLOAD_BYTES_MAX
-from xtreemos.infra.log import shares
+from xtreemos.foundation import releases
+from xtreemos.infra.log import names, shares
 from xtreemos.infra.log.asking import Place, asker_of
 
 log = logging.getLogger(__name__)
@@ -43,6 +44,8 @@ APPEND_BYTES_MAX: Final = PAYLOAD_BYTES_MAX - 300
 """With its header, a larger one would make the server end our connection."""
 _EXPECTED: Final = "Nats-Expected-Last-Subject-Sequence"
 """The only header that is forwarded. The stream would obey others with our rights."""
+_WITHDRAWAL: Final = b'{"refused": ""}'
+"""The only record that programs of release 0.3 append without a reply subject (`groups.refusals`)."""
 _NUMBER: Final = re.compile(r"[0-9]{0,19}")
 
 Charging = Callable[[Place, shares.Charge], Awaitable[list[str]]]
@@ -73,10 +76,11 @@ class _Lane:
 class LogGuard:
     """The guard of one core node. `fabric`: connected in the role `service`. `account`: the public key of the account of the topics."""
 
-    def __init__(self, fabric: Fabric, account: str, charge: Charging) -> None:
+    def __init__(self, fabric: Fabric, account: str, charge: Charging, oldest_release: Callable[[], str]) -> None:
         self._fabric = fabric
         self._account = account
         self._charge = charge
+        self._oldest_release = oldest_release
         self._name = secrets.token_hex(8)
         self._inbox = f"{fabric.settings.inbox}.log.{secrets.token_hex(8)}."
         """A stream's answer comes to this prefix and the append's own reply subject, which no client may name as its own."""
@@ -135,7 +139,7 @@ class LogGuard:
     async def _take_all(self, appends: Subscription, tasks: asyncio.TaskGroup) -> None:
         while True:
             message = await appends.next()
-            if message is None or not message.reply.startswith(subjects.IMPORTED_INBOX):
+            if message is None or not (message.reply.startswith(subjects.IMPORTED_INBOX) or self._is_old_withdrawal(message)):
                 continue
             try:
                 append = self._read(message)
@@ -149,6 +153,10 @@ class LogGuard:
                 lane.waiting_bytes += append.size_bytes
                 if len(lane.waiting) == 1:
                     tasks.create_task(self._empty(lane))
+
+    def _is_old_withdrawal(self, message: Message) -> bool:
+        is_withdrawal = (message.reply, message.data, message.subject.split(".")[4:5]) == ("", _WITHDRAWAL, [names.RECORD])
+        return is_withdrawal and not releases.is_assured(self._oldest_release(), releases.Feature.LOG_REPLIES)
 
     def _read(self, message: Message) -> _Append:
         """Raises ValueError."""
@@ -174,7 +182,9 @@ class LogGuard:
             await self._refuse(append.reply, shares.USED_UP)
             return
         headers = {_EXPECTED: append.expected} if append.expected else None
-        await self._send(place.subject(append.kind), append.data, reply=self._inbox + append.reply, headers=headers)
+        await self._send(
+            place.subject(append.kind), append.data, reply=append.reply and self._inbox + append.reply, headers=headers
+        )
         meter.count(place.group, append.size_bytes)
         while charge := meter.due(place.group, time.monotonic()):
             await self._settle(meter, place.beside(charge.group), charge)
@@ -200,6 +210,6 @@ class LogGuard:
 
     async def _send(self, subject: str, data: bytes, *, reply: str = "", headers: dict[str, str] | None = None) -> None:
         """Without a link the message is dropped: another guard may have taken over, and the program repeats its append."""
-        if self._fabric.has_link:
+        if subject and self._fabric.has_link:
             with contextlib.suppress(Unreachable):
                 await self._fabric.publish(subject, data, reply=reply, headers=headers)

@@ -14,7 +14,7 @@ import asyncio
 import json
 import logging
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from xtreemos.errors import InternalError, NotFound, TryLater, XosError
@@ -76,10 +76,13 @@ class LogGap(TryLater):
 class LogService:
     """See the module. `run` answers until it is cancelled. `fabric`: connected to the VO's account in the role `service`."""
 
-    def __init__(self, fabric: Fabric, account: str, others: Mapping[str, Question] | None = None) -> None:
+    def __init__(
+        self, fabric: Fabric, account: str, others: Mapping[str, Question] | None = None, oldest_release: Callable[[], str] = str
+    ) -> None:
         """`account`: the public key of the account of the topics. `others`: questions that come the same way, and are somebody else's to answer."""
         self._fabric = fabric
         self._account = account
+        self._oldest_release = oldest_release
         self._readers = Readers(fabric)
         self._drops: Counter[tuple[str, int]] = Counter()
         """Drops that are not charged yet, by user and shard."""
@@ -96,7 +99,7 @@ class LogService:
         heard = await self._fabric.listen(subjects.LOG_ASKED_FILTER, queue=subjects.LOG_QUEUE)
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(LogGuard(self._fabric, self._account, self._charge).run())
+                tasks.create_task(LogGuard(self._fabric, self._account, self._charge, self._oldest_release).run())
                 for _ in range(AT_ONCE_MAX):
                     tasks.create_task(self._serve(heard))
         finally:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from pathlib import Path
 
 from xtreemos.fabric.connection import Fabric
@@ -17,7 +18,7 @@ from xtreemos.vo.topics import for_sieves
 from xtreemos.vo.topicshares import DurableBook
 
 
-async def serve_applications(fabric: Fabric, desk: Desk, ca: str, folder: Path) -> None:
+async def serve_applications(fabric: Fabric, desk: Desk, ca: str, folder: Path, oldest_release: Callable[[], str]) -> None:
     """Serve for ever. `ca`: of the fabric's servers. `folder`: for the door of the sieves, which nobody but root may enter."""
 
     async def vouch(_uid: int, _refused: str) -> tuple[str, Credentials]:
@@ -26,7 +27,7 @@ async def serve_applications(fabric: Fabric, desk: Desk, ca: str, folder: Path) 
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     door = folder / SOCKET
     account = account_key(desk.keys.secrets).public
-    logs = LogService(fabric, account, KeptService(fabric, DurableBook(desk)).questions | Sieves(door).questions)
+    logs = LogService(fabric, account, KeptService(fabric, DurableBook(desk)).questions | Sieves(door).questions, oldest_release)
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(logs.run())
         tasks.create_task(Keeper(door, fabric, ca, vouch, vo=desk.vo, mode=0o600).run())
