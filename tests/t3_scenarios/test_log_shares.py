@@ -222,6 +222,21 @@ def test_a_withdrawal_needs_no_reply_subject_while_release_0_3_is_admitted(tmp_p
 
 
 @on_groups()
+async def test_appends_go_on_when_core_nodes_of_two_releases_publish_the_account_in_turn(grid, *_folder):
+    """Release 0.3 leads appends into the streams directly. Only the guard refuses a subject that is no group's."""
+    async with member(grid, "bob") as bob:
+        await bob(names.ask_topic(GREEDY, "open"), {})
+        for is_guarded in (False, True, False, True):
+            with pytest.MonkeyPatch.context() as patch:
+                if not is_guarded:
+                    patch.setattr(subjects, "LOG_GUARD_FILTER", "log.*.>")
+                await grid.publish_topics()
+            places = [(await bob(names.log_topic(GREEDY), b"[1]"))["seq"] for _ in range(2)]
+            assert places[1] == places[0] + 1
+            assert ("error" in await bob(names.log_topic(GREEDY, "other"), b"[1]")) == is_guarded
+
+
+@on_groups()
 async def test_who_takes_the_consumers_of_a_stream_is_refused_and_others_follow(grid, *_folder):
     async with member(grid, "bob") as bob, member(grid, "carol") as carol:
         answers = [await bob(names.ask_topic(GREEDY, "follow"), {"to": f"b.{number}", "from": 1}) for number in range(CONSUMERS)]
