@@ -33,6 +33,7 @@ nav:
           - Spreading unchanged programs: use/spreading.md
       - Files:
           - Files and volumes: use/files.md
+          - Encrypted volumes: use/encryption.md
           - Copy, mount and synchronize: use/transfers.md
           - Files at a site: use/site-files.md
       - Software and hardware:

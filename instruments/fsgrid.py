@@ -307,7 +307,7 @@ class FsGrid:
         try:
             actor, *_more = await peer.call("mrc.act", calls.params(protocol.Act(f"local:{USER}".encode())))
             usual = msgspec.to_builtins(VolumePolicy())  # an MRC of an earlier version refuses fields that it does not know
-            newer = {key for key in ("disks", "verify", "site_replicas", "volatile") if getattr(self._policy, key) == usual[key]}
+            newer = {key for key in ("disks", "verify", "site_replicas", "volatile", "encrypt") if getattr(self._policy, key) == usual[key]}
             policy = {key: value for key, value in msgspec.to_builtins(self._policy).items() if key not in newer}
             message = protocol.MakeVolume(protocol.Who(actor), name, "shared", 0o755, policy)
             return msgspec.convert(await peer.call("mrc.mkvol", calls.params(message)), VolumeRecord)
@@ -439,6 +439,7 @@ def main(argv: Sequence[str]) -> int:
     )
     parser.add_argument("--ahead", action="store_true", help="names are made asynchronously")
     parser.add_argument("--copies", type=int, default=1, help="of each file, on so many OSDs at least")
+    parser.add_argument("--encrypt", action="store_true", help="the volume is encrypted")
     parser.add_argument("--repairs", action="store_true", help="while the command runs, copies are lost and made anew")
     parser.add_argument("command", nargs="*", help="what to run, with {1} for the first mount and so on; the exit code is its own")
     said = parser.parse_args(argv)
@@ -446,7 +447,7 @@ def main(argv: Sequence[str]) -> int:
     with FsGrid(
         mounts=said.mounts,
         osds=max(said.osds, said.copies + said.repairs),
-        policy=VolumePolicy(width=said.width, object_bytes=said.object_kib << 10, ahead=said.ahead, copies=said.copies),
+        policy=VolumePolicy(width=said.width, object_bytes=said.object_kib << 10, ahead=said.ahead, copies=said.copies, encrypt=said.encrypt),
     ) as grid:
         if said.command:
             with repairing(grid) if said.repairs else contextlib.nullcontext():

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
@@ -61,6 +63,31 @@ def test_a_short_append_that_was_lost_leaves_no_zeros_and_synced_zeros_stay(grid
     whole = {b"synced", b"synced and more"}  # the disk's own journal may have saved it
     wait_for(lambda: patiently((there / "log").read_bytes) in whole, "a file without zeros", 30)
     assert (there / "grown").read_bytes() == b"synced" + bytes(100)
+
+
+@pytest.mark.parametrize(
+    ("copies", "encrypt"), [(2, False), (1, True), pytest.param(2, True, marks=pytest.mark.soak)], ids=["plain", "encrypted", "both"]
+)
+def test_a_read_under_the_write_lease_does_not_wait_for_the_verdict_that_waits_for_that_lease(monkeypatch, copies, encrypt):
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent.parent))
+    with power_grid(osd_module="kits.lazy_osd", osds=copies, mounts=1, policy=VolumePolicy(copies=copies, encrypt=encrypt)) as grid:
+        descriptor = os.open(grid.paths[0] / "f", os.O_RDWR | os.O_CREAT | os.O_DIRECT)
+        os.truncate(descriptor, 1 << 20)
+        os.pwrite(descriptor, TEXT * 20, 0)
+        os.fsync(descriptor)
+        os.pwrite(descriptor, TEXT * 20, 500_000)
+        os.close(os.dup(descriptor))  # the bytes go to the OSDs
+        grid.mrc.pause()
+        lose_power(grid, *grid.osds)
+        with ThreadPoolExecutor(1) as reader:
+            reading = reader.submit(os.pread, descriptor, 600_000, 0)
+            is_done = wait([reading], timeout=1).done
+            grid.mrc.resume()
+            if not (is_done or wait([reading], timeout=25).done):
+                grid.mounts[0].kill()
+            assert reading.result() == (TEXT * 20).ljust(600_000, b"\0")
+        with contextlib.suppress(OSError):  # it reports the lost bytes
+            os.close(descriptor)
 
 
 @pytest.mark.parametrize("down", [(0, 1, 2), pytest.param((1,), marks=pytest.mark.soak)], ids=["all", "one"])

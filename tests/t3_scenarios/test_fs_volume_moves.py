@@ -129,6 +129,17 @@ def name(grid):
     return made
 
 
+def test_an_encrypted_volume_moves_with_its_key(grid):
+    policy = {"disks": "any", "ahead": True, "encrypt": True}
+    grid.ask("", "mrc.mkvol", lambda who: p.MakeVolume(who, "sealed", "shared", 0o755, policy))
+    here, there = (path / "sealed" for path in grid.paths)
+    wait_for(lambda: here.exists() and there.exists() and grid.stage("sealed", "a"), "the volume")
+    (here / "before").write_bytes(text := os.urandom(100_000))
+    grid.move("sealed", "a")
+    (there / "after").write_bytes((there / "before").read_bytes())
+    assert (here / "after").read_bytes() == text
+
+
 @contextlib.contextmanager
 def working(grid, name):
     """Have a program work in the volume on each mount. Yields a function that waits for their progress."""

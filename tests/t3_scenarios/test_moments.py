@@ -232,6 +232,22 @@ def test_checkpoints_and_restarts_put_no_byte_or_name_of_a_volume_outside_its_di
     assert job.kept("ls moments") == ""
 
 
+def test_checkpoints_and_restarts_store_no_plain_byte_of_an_encrypted_volume(nodes, job):
+    name = f"sealed{next(_numbers)}"
+    nodes[0].ask("mkvol", name=name, policy={"encrypt": True})
+    wait_for((nodes[1].top / name).exists, "the volume on the other node")
+    job = Job(nodes, job.groups, name)
+    job.does("seq -f CLASSIFIED%g 200000 > dossier; echo CLASSIFIED > log; echo EVERYDAY > ../../home-alice/everyday")
+    moment, then = job.take(), job.files()
+    job.does("echo CLASSIFIED-new > dossier; echo CLASSIFIED-more >> log; rm ../../home-alice/everyday")
+    job.go_back(moment)
+    assert job.files() == then
+    assert job.other(f"cat ../.replaced-{job.name}/{job.id}/dossier") == "CLASSIFIED-new\n"
+    assert stored(nodes, b"EVERYDAY"), "old bytes of other volumes are found"
+    assert not stored(nodes, b"CLASSIFIED")
+    job.drop(moment)
+
+
 def test_a_large_file_of_a_volume_with_disks_goes_back_from_a_snapshot_that_goes_with_the_moment(confined):
     job, volume = confined, confined.below.partition("/")[0]
     job.does(f"truncate -s {COPIED_BYTES + 1} large")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shutil
 import threading
 import time
@@ -16,7 +17,7 @@ from xtreemos.errors import PermissionRefused, RemoteError, TryLater, XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
 from xtreemos.xtreemfs import calls
-from xtreemos.xtreemfs.model import Standby, VolumeRecord, make_ino
+from xtreemos.xtreemfs.model import Standby, VolumePolicy, VolumeRecord, make_ino
 from xtreemos.xtreemfs.mrc.errors import Replaced
 from xtreemos.xtreemfs.mrc.fsck.driver import run as repair
 from xtreemos.xtreemfs.mrc.group import following, machine, shipping
@@ -333,6 +334,29 @@ def test_no_volume_moves_while_a_server_of_release_0_3_follows(tmp_path, monkeyp
         with pytest.raises(RemoteError, match="different versions"):
             await peer.call("mrc.follow", calls.params(older))
         peer.close()
+
+    run(tmp_path, work)
+
+
+def test_no_volume_is_encrypted_while_a_server_follows_that_would_ignore_it(tmp_path, monkeypatch):
+    moves_only = (schema.MOVES.decode(),)
+    monkeypatch.setattr(following, "Follow", lambda *one: Follow(*one[:6], moves_only if one[4].node == "n3" else one[6]))
+
+    async def work(group):
+        await with_standbys(group)
+        server = group.running[GROUP].server
+        record = VolumeRecord(name="sealed", id=99, mrc=GROUP, owner="alice", policy=VolumePolicy(encrypt=True))
+        making = do.MakeVolume(record, 0o700, 1, 1, 0, key=bytes(32))
+        with pytest.raises(TryLater, match=r"cannot encrypt volumes keep this metadata: n3$"):
+            server.core.execute(making)
+        await group.running.pop("n3").stop()
+        await group.until(lambda: not server.shipping.without_encryption())
+        server.core.execute(making)
+        assert server.journal.store.kv.get(schema.FORMAT_KEY) == b"xos-mrc-7"
+        older = Follow(schema.SHARED.decode(), 0, 0, (), Standby(node="n3", address=""), schema.FORMAT.decode(), moves_only)
+        peer = await rpc.connect_unix(tmp_path / f"{GROUP}.sock")
+        with contextlib.closing(peer), pytest.raises(RemoteError, match="different versions"):
+            await peer.call("mrc.follow", calls.params(older))
 
     run(tmp_path, work)
 

@@ -72,6 +72,40 @@ def test_a_volume_comes_back_from_s3_and_only_changed_files_are_read_again(grid,
     assert grid.sh(f"grep -rq 'plain text 5512' {S3_FOLDER}", user=None).returncode == 1
 
 
+@pytest.mark.integrity
+@pytest.mark.timeout(300)
+def test_an_encrypted_volume_comes_back_encrypted_and_never_into_a_plain_one(grid):
+    folder, path = "/var/tmp/backup-of-sealed", "/xos/demo/sealed"
+    write_secrets(grid)
+    try:
+        grid.out(f"xos fs mkvol sealed --encrypt && cd {path} && {FILL} seq -f CLASSIFIED%g 30000 > dossier")
+        before = described(grid, path)
+        as_root(grid, f"backup sealed --to {folder}")
+        grid.out("xos fs rmvol sealed --force --yes && xos fs mkvol sealed")
+        done = grid.sh(f"xos fs recover sealed --from {folder}", user=None)
+        assert done.returncode
+        assert b"exists without encryption" in done.stdout + done.stderr
+        grid.out("xos fs rmvol sealed --force --yes")
+        until(lambda: not row_of(grid, "sealed"), "the end of the volume")
+        as_root(grid, f"recover sealed --from {folder}")
+        assert described(grid, path) == before
+        assert grid.out("xos fs encryption sealed").strip() == "volume sealed is encrypted"
+        assert grid.sh(f"grep -rq CLASSIFIED {folder} /var/lib/xtreemos/node/fs/*/osd", user=None).returncode == 1
+        grid.out(f"grep -q CLASSIFIED {path}/dossier")
+    finally:
+        grid.sh("xos fs rmvol sealed --force --yes")
+        grid.sh(f"rm -rf {folder}", user=None)
+
+
+def test_only_administrators_set_the_default_for_the_encryption_of_homes(grid):
+    assert grid.sh("xos fs encryption --homes on", user="bob").returncode == 77
+    try:
+        assert grid.out("xos fs encryption --homes on").strip() == "new homes are encrypted"
+        assert grid.out("xos fs encryption home-alice").strip() == "volume home-alice is not encrypted"
+    finally:
+        assert grid.out("xos fs encryption --homes off").strip() == "new homes are not encrypted"
+
+
 @pytest.mark.timeout(300)
 def test_a_nightly_backup_is_made_by_the_daemon_and_its_secrets_reach_no_log(grid, volume):
     folder = f"/var/tmp/{volume}"
@@ -206,7 +240,7 @@ def test_a_grid_that_has_lost_all_its_machines_is_founded_anew_and_gets_its_volu
         old.out(carol.format(token=old.out(invite).strip()), user=None)
         old.out("xos vo group alice staff && xos vo group bob staff")
         until(lambda: old.sh("getent group staff.demo && id carol.demo", user=None).returncode == 0, "the group and carol")
-        old.out(f"xos fs mkvol shared --group staff && cd /xos/demo/shared && {FILL} setfacl -m u:carol.demo:r big")
+        old.out(f"xos fs mkvol shared --group staff --encrypt && cd /xos/demo/shared && {FILL} setfacl -m u:carol.demo:r big")
         old.out("cd /xos/demo/shared/sub && echo of bob > b && chmod o+r b && echo thesis > ~/thesis", user="bob")
         old.out("echo notes > ~/notes")
         old.out("xos fs disks --homes 'site==s1'")
@@ -229,6 +263,7 @@ def test_a_grid_that_has_lost_all_its_machines_is_founded_anew_and_gets_its_volu
         until(lambda: described(new, "/xos/demo/shared") == before, "the same files, owners and ACLs")
         assert new.out("cat ~/thesis && stat -c '%U %a' ~", user="bob") == "thesis\nbob 700\n"
         assert new.out("cat ~/notes") == "notes\n"
+        assert row_of(new, "shared")["encrypted"]
         with s3_server(new) as repository:
             as_root(new, f"backup --all --to {repository}")
             assert {row["left_out"] for row in as_root(new, f"recover --all --from {repository}")} == {"recovered"}

@@ -16,6 +16,7 @@ from xtreemos.cli import (
     fs_copies,
     fs_disks,
     fs_drain,
+    fs_encrypt,
     fs_health,
     fs_remote,
     fs_share,
@@ -47,6 +48,7 @@ app.add_typer(fs_backup.app)
 app.add_typer(fs_copies.app)
 app.add_typer(fs_disks.app)
 app.add_typer(fs_drain.app)
+app.add_typer(fs_encrypt.app)
 app.add_typer(fs_health.app)
 app.add_typer(fs_snapshots.app)
 app.add_typer(fs_volatile.app)
@@ -79,6 +81,7 @@ def mkvol(
     sync_names: Annotated[bool, typer.Option("--sync-metadata", "--sync-names", help=fs_ahead.SYNC_HELP)] = False,
     create_ahead: Annotated[bool, typer.Option("--async-metadata", "--create-ahead", help="The default: the opposite of --sync-metadata.")] = False,
     verify: Annotated[bool, typer.Option("--verify", help=fs_verify.HELP)] = False,
+    encrypt: Annotated[bool, typer.Option("--encrypt", help=fs_encrypt.HELP)] = False,
     site: Annotated[str | None, typer.Option("--site", metavar="SITE", help=fs_sites.SITE_HELP)] = None,
     site_replicas: Annotated[bool, typer.Option("--site-replicas", help=fs_sites.REPLICAS_HELP)] = False,
     as_json: Json = False,
@@ -100,6 +103,7 @@ def mkvol(
         policy |= fs_copies.policy(copies, spread)
         policy |= {"disks": fs_disks.checked(*disks)} if disks else {}
         policy |= {"verify": True} if verify else {}  # older servers refuse the field
+        policy |= {"encrypt": True} if encrypt else {}
         policy |= {"site_replicas": True} if site_replicas else {}
         policy["quota_bytes"] = text.parse_size(quota, "--quota")
         try:

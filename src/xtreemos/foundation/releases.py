@@ -50,6 +50,7 @@ class Feature(enum.Enum):
     USAGE = Release(0, 3), "counts the resources that jobs use"
     WIDE_PARALLEL = Release(0, 3), "runs parallel jobs of more than 254 parts"
 
+    ENCRYPTION = Release(0, 4), "reads and writes encrypted volumes, and serves their metadata"
     EXACT_TMP = Release(0, 4), "restores a job with a private /tmp, exact times and extended attributes"
     KEPT_SERVICES = Release(0, 4), "runs a job with both --always and --keep"
     JOBS_RESTORE_PARTS = Release(0, 4), "lets a job restore parts from checkpoints other than those of a driver's --keep"

@@ -238,6 +238,8 @@ class StorageSettings(Record, frozen=True, kw_only=True):
     """
 
     home_disks: str = ""
+    encrypt_homes: bool = False
+    """New homes are encrypted volumes."""
     repair_bytes_s: int = 0
     member_bytes: int = 0
     """The quota of each member over all volumes that the member owns, snapshots included; 0: none."""

@@ -48,6 +48,7 @@ class StorageParams(msgspec.Struct, forbid_unknown_fields=True):
     """The settings that change, see `model.StorageSettings`."""
 
     home_disks: str | msgspec.UnsetType = msgspec.UNSET
+    encrypt_homes: bool | msgspec.UnsetType = msgspec.UNSET
     repair_bytes_s: Annotated[int, msgspec.Meta(ge=0, le=1 << 50)] | msgspec.UnsetType = msgspec.UNSET
     member_bytes: QuotaBytes | msgspec.UnsetType = msgspec.UNSET
     member_quotas: dict[str, QuotaBytes | None] = {}

@@ -118,6 +118,8 @@ def check_update(record: VolumeRecord, held: VolumeRecord | None, site: str, tak
         raise PermissionRefused(f"volume {record.name[:64]} is not assigned to site {site}")
     if record.pending is not None or any(getattr(record, field) != getattr(held, field) for field in _ASSIGNED):
         raise PermissionRefused(f"a head cannot change the owner, the kind or the server of volume {record.name}")
+    if record.policy.encrypt != held.policy.encrypt:
+        raise PermissionRefused(f"the encryption of volume {record.name} cannot be changed")
     added = {place.id for place in record.snapshots} - {place.id for place in held.snapshots}
     if added and not (all(0 < number < 1 << 63 - NUMBER_BITS for number in added) and added.isdisjoint(taken)):
         raise PermissionRefused(f"a snapshot of volume {record.name} has an id that is not free")

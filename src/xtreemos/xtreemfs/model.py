@@ -42,6 +42,8 @@ CHECKPOINTS_PREFIX = filescope.CHECKPOINTS_PREFIX
 COPIES_OF_NEW = 2
 """Copies of files in new homes and volumes whose maker does not say how many. It is a wish: files get the second one when a second machine gives space."""
 SUM_BYTES = 16 * 1024  # bytes under one checksum
+STORED_BYTES = 4096  # of a block of an encrypted file: one page, which a disk writes whole or not at all
+PLAIN_BYTES = STORED_BYTES - 28  # what such a block holds beside its nonce and its tag
 SIGNATURE_BYTES = 64  # before a signed record; not in `capability`, so that a mount does not load libsodium
 
 NOBODY = 65534
@@ -55,6 +57,26 @@ def make_ino(volume: int, number: int) -> int:
 def volume_of(ino: int) -> int:
     """Return the volume id in an inode number; 0 for the VO's own root."""
     return ino >> NUMBER_BITS
+
+
+def blocks_in(size: int) -> int:
+    """Return how many blocks an encrypted file of `size` bytes has."""
+    return -(-size // PLAIN_BYTES)
+
+
+def stored_length(size: int) -> int:
+    """Return how long an encrypted file of `size` bytes is on its OSDs: whole blocks, and a trailer.
+
+    The trailer has as many bytes as the last block holds, and their values mean nothing. So the size follows from the lengths of the
+    columns, as for a plain file, although the last block is padded.
+    """
+    return min(FILE_BYTES_MAX, blocks_in(size) * STORED_BYTES + (size - 1) % PLAIN_BYTES + 1) if size else 0
+
+
+def plain_length(stored: int) -> int:
+    """Inverse of `stored_length`. A last block without a trailer does not count."""
+    blocks, trailer = divmod(stored, STORED_BYTES)
+    return (blocks - 1) * PLAIN_BYTES + min(trailer, PLAIN_BYTES) if blocks else 0
 
 
 def place_of(folder: int, name: bytes) -> bytes:
@@ -101,6 +123,8 @@ class Attr(msgspec.Struct, frozen=True, array_like=True):
     """Grows with every change of this inode in the MRC, and never repeats: of two copies the one with the larger version is newer."""
     bare: bool = False
     """The inode certainly has no ACLs and no other extended attributes, so the client need not ask for them (`ls -l` does, for each file)."""
+    written: tuple[int, ...] = ()
+    """Of an encrypted file: ranges of blocks (first, end, first, end, ...) that were written, and so are no holes."""
 
     @property
     def is_dir(self) -> bool:
@@ -134,6 +158,21 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
     version: int
     object_bytes: int
     replicas: tuple[Replica, ...]
+    encrypted: bool = False
+    """The columns hold encrypted blocks. Byte ranges are then those of the stored form, while sizes remain those that programs see."""
+
+    def stored(self, size: int) -> int:
+        """Return how long the stored form of a file of `size` bytes is."""
+        return stored_length(size) if self.encrypted else size
+
+    def plain(self, stored: int) -> int:
+        """Inverse of `stored`."""
+        return plain_length(stored) if self.encrypted else stored
+
+    def room_range(self, offset: int, length: int) -> tuple[int, int]:
+        """Return (first byte, bytes) of the stored form that a write of this range of the file may need."""
+        at = offset // PLAIN_BYTES * STORED_BYTES if self.encrypted else offset
+        return at, self.stored(offset + length) - at
 
     @property
     def osds(self) -> set[str]:
@@ -171,6 +210,10 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
 
     def column_bytes(self, size: int, column: int, replica: int = 0) -> int:
         """Return how long column `column` of a file of `size` bytes is (bytes on that OSD, holes included)."""
+        return self._before(self.stored(size), column, replica)
+
+    def _before(self, size: int, column: int, replica: int) -> int:
+        """Return how many of the first `size` stored bytes a column has."""
         width = len(self.replicas[replica].osds)
         if width == 1:
             return size
@@ -185,7 +228,7 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
         """Return what each column has of a byte range of the file: column -> (first byte there, bytes). However many objects, it is one range in each."""
         found = {}
         for column in range(len(self.replicas[replica].osds)):
-            at, end = (self.column_bytes(size, column, replica) for size in (offset, offset + length))
+            at, end = (self._before(size, column, replica) for size in (offset, offset + length))
             if at < end:
                 found[column] = at, end - at
         return found
@@ -197,7 +240,8 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
 
     def size_from_columns(self, columns: tuple[int, ...]) -> int:
         """Return the smallest file size that explains columns of these lengths (after a writer died without telling)."""
-        return max((self.offset_of(column, length - 1, len(columns)) + 1 for column, length in enumerate(columns) if length), default=0)
+        ends = (self.offset_of(column, length - 1, len(columns)) + 1 for column, length in enumerate(columns) if length)
+        return self.plain(max(ends, default=0))
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True):
@@ -228,7 +272,7 @@ class Capability(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """Grows with every WRITE lease of the file: an OSD that saw a larger one refuses this one's writes."""
     layout_version: int
     quota_bytes: int
-    """The writer may not grow the file beyond this size before it asks the MRC again."""
+    """The writer may not grow the file beyond this size, in its stored form, before it asks the MRC again."""
     expires_at: int
     """Seconds since 1970; hours away, for the session token is what expires soon."""
     since: tuple[int, ...] = ()
@@ -305,6 +349,8 @@ class VolumePolicy(msgspec.Struct, frozen=True, kw_only=True):
     """Each site that reads the volume gets a replica of its files, see `VolumeRecord.readers`."""
     volatile: bool = False
     """The volume is removed when its owner stops renewing its lease (`mrc.volatile`)."""
+    encrypt: bool = False
+    """Mounts encrypt the contents of its files (`xtreemfs.encryption`). This never changes."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.width <= WIDTH_MAX:
@@ -478,6 +524,8 @@ class MrcRecord(msgspec.Struct, frozen=True, kw_only=True):
     standbys: tuple[Standby, ...] = ()
     site: str = ""
     """The site on whose heads it runs; "": on core nodes. See `xtreemfs.authority`."""
+    encrypts: bool = False
+    """It knows `VolumePolicy.encrypt`. An earlier release would create an assigned volume without encryption."""
 
     @property
     def name(self) -> str:

@@ -63,6 +63,7 @@ class OpenSession(Message, frozen=True, array_like=True):
     copies: bool = False  # it writes to all copies of a file; older ones know the first only, and the others are struck out when they write
     moves: tuple[tuple[int, int], ...] | None = None  # (id, `Move.step`) of the volumes that have moved here: their open files and locks are among those above. None: the client cannot follow a volume
     boot: str = ""  # the same for all mounts of a machine until it restarts
+    encrypts: bool = False  # it knows `Layout.encrypted`; other clients are refused the files of an encrypted volume (ENOKEY)
 
 
 class Held(Message, frozen=True, array_like=True, gc=False):
@@ -163,6 +164,8 @@ class Update(Message, frozen=True, array_like=True):
     mode: int = -1  # only to clear set-user-id and set-group-id bits after a write
     done: bool = False
     """No program here writes it now: space that was promised beyond its size is given back, and the capability is not used beyond it."""
+    written: tuple[int, ...] | None = None
+    """The new `Attr.written`. Add a block when all replicas have it; remove it here before it is cut off or punched there."""
 
 
 UPDATES_MAX = 256
@@ -254,6 +257,8 @@ class Grant(Message, frozen=True, array_like=True):
     """By whose rights the file is open there. Shown in `Acquire` to an MRC that has restarted; only the MRC can read it."""
     resumed: bool | None = None
     """In the answer to `Acquire`: whether the previous WRITE lease was that of the killed process whose mount the client took over, or the one of `resumes`. Nil: not known."""
+    key: bytes = b""
+    """With a capability for an encrypted file: that file's key. It stands beside the capability, which OSDs see."""
 
 
 class Lookup(Message, frozen=True, array_like=True):

@@ -35,6 +35,8 @@ class Block(Message, frozen=True, array_like=True):
     capability: bytes
     """A signed `BlockCapability`: OSDs take their bytes before the MRC has heard of them."""
     layout: Layout
+    keys: tuple[bytes, ...] = ()
+    """In an encrypted volume: the keys of the groups of 32 numbers from `first` on, which is a multiple of 32."""
 
 
 class GoAhead(Message, frozen=True, array_like=True):

@@ -11,6 +11,8 @@ from xtreemos.xtreemfs.protocol import Message
 
 CORE_TICKET: Final = b"core:"
 """Shown to `mrc.act` in place of a ticket by root of a core node, who holds the VO's issuing keys anyway."""
+MANIFEST_FORMAT: Final = 2
+"""Only an encrypted volume's manifest has this format: an earlier release would recover its files without encryption."""
 
 
 class UserLimit(msgspec.Struct, frozen=True):
@@ -44,6 +46,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The VO's default for homes, if the volume followed it."""
     site: str = ""
     """The site at which the volume lived. Empty for the core nodes, and in backups of releases up to 0.3."""
+
+    @property
+    def stored_format(self) -> int:
+        """The format of its file in a backup."""
+        return MANIFEST_FORMAT if self.policy.encrypt else 1
 
 
 class Describe(Message, frozen=True, array_like=True):

@@ -84,3 +84,5 @@ class EndTransfer(Message, frozen=True, array_like=True):
     """The sessions that have open files or locks in the volume."""
     boots: tuple[tuple[str, str], ...]
     """Rows (OSD, boot): the source has looked for the bytes that these OSDs lost before these boots."""
+    key: bytes = b""
+    """Of an encrypted volume."""

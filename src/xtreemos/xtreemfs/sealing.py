@@ -1,4 +1,4 @@
-"""Encryption of the notes and old bytes of volumes with `--disks`, since the volume of checkpoints may lie on other disks. No I/O.
+"""Encryption of the notes and old bytes of volumes with `--disks` or `--encrypt`, since the volume of checkpoints may have neither. No I/O.
 
 A segment's key is an attribute of its file of notes, so only core nodes store it. Each copy of old bytes has a key of its own, in its note.
 """

@@ -26,7 +26,7 @@ from xtreemos.xtreemfs.calls import answer_of, params
 from xtreemos.xtreemfs.dialing import dial_tls
 from xtreemos.xtreemfs.directory import Directory
 from xtreemos.xtreemfs.errors import FsError, errno_of
-from xtreemos.xtreemfs.model import FILE_BYTES_MAX, Layout, Piece
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, SUM_BYTES, Layout, Piece
 from xtreemos.xtreemfs.osd.blocks import sums_of
 from xtreemos.xtreemfs.protocol import (
     OsdAllocate,
@@ -53,6 +53,8 @@ BAD_SUM_TRIES = 2
 
 RightsNow = Callable[[], Rights]
 """The capability and the session token of the moment; called for each request, for tokens are renewed every few seconds."""
+Decode = Callable[[int, Buffer, Sequence[str]], Buffer]
+"""Turns what was read at an offset, from these OSDs, into what the reader gets. Its FsError(EIO) counts as damage of that replica."""
 _NO_BOOT = "lost"  # no OSD has this boot
 
 
@@ -127,6 +129,10 @@ class OsdConnections:
         for peer in self._peers.values():
             peer.close()
         self._peers.clear()
+
+    def memory(self, length: int) -> bytearray | memoryview:
+        """Return room for bytes that will be written, with any contents."""
+        return bytearray(length)
 
     def shown(self, node: str, data: Buffer) -> tuple[int, int] | None:  # noqa: ARG002  # it is for those that show memory
         """Return where the OSD on a node finds bytes in memory that it was shown, None if it has to be sent them."""
@@ -207,13 +213,14 @@ class StripedFile:
 
     def columns(self, length: int) -> range:
         """Return the columns that have bytes of a file of this length."""
-        return range(min(self.width, -(-length // self.layout.object_bytes)))
+        return range(min(self.width, -(-self.layout.stored(length) // self.layout.object_bytes)))
 
     def longest_bytes(self) -> int | None:
         """Return how long the file can become on its OSDs; None if not all have answered yet."""
         if len(self.longest) < self.width:
             return None
-        return min(FILE_BYTES_MAX, *(self.layout.offset_of(column, length, self.width) for column, length in self.longest.items()))
+        ends = (self.layout.offset_of(column, length, self.width) for column, length in self.longest.items())
+        return self.layout.plain(min(FILE_BYTES_MAX, *ends))
 
     def follow(self, layout: Layout) -> None:
         """The layout has another version, which changes nothing here."""
@@ -240,12 +247,14 @@ class StripedFile:
 
     # ------------------------------------------------------------------------------------------------------------- bytes
 
-    async def read(self, offset: int, length: int, *, spare: bool = False) -> Buffer:
+    async def read(self, offset: int, length: int, decode: Decode | None = None, *, spare: bool = False) -> Buffer:
         """Return exactly `length` bytes at `offset`; what no OSD has (holes, behind the end) is zeros. `spare`: there is another copy.
 
         Raises:
             FsError: EIO for damage on the OSD or on the way, ETIMEDOUT, EHOSTUNREACH, EACCES, ESTALE; EBUSY, see `OsdRead.spare`.
         """
+        if decode is not None:
+            return decode(offset, await self.read(offset, length, spare=spare), self.osds)
         pieces = self._pieces(offset, length)
         if len(pieces) == 1:
             data = await self._read(pieces[0], spare=spare)
@@ -307,11 +316,12 @@ class StripedFile:
         self._told(column, written)
 
     def _pieces(self, offset: int, length: int) -> list[Piece]:
-        """Requests for a range."""
+        """Requests for a range. The encrypted blocks that hold REQUEST_BYTES are a little longer, and fit into one, too."""
+        most = REQUEST_BYTES + SUM_BYTES if self.layout.encrypted else REQUEST_BYTES
         return [
-            Piece(piece.osd, piece.column, piece.offset + cut, piece.at + cut, min(REQUEST_BYTES, piece.length - cut))
+            Piece(piece.osd, piece.column, piece.offset + cut, piece.at + cut, min(most, piece.length - cut))
             for piece in self.layout.pieces(offset, length, self._replica)
-            for cut in range(0, piece.length, REQUEST_BYTES)
+            for cut in range(0, piece.length, most)
         ]
 
     # ------------------------------------------------------------------------------------------------------------ columns

@@ -726,7 +726,7 @@ def test_administrators_set_the_disks_of_homes_and_the_bandwidth_of_repair(world
         await world.cda.call("set_storage", ROOT, {"repair_bytes_s": 1000})
         return await world.cda.call("storage", alice, {})
 
-    assert asyncio.run(scene()) == {"home_disks": "site==s1", "repair_bytes_s": 1000, "member_bytes": 0, "member_quotas": {}}
+    assert asyncio.run(scene()) == {"home_disks": "site==s1", "encrypt_homes": False, "repair_bytes_s": 1000, "member_bytes": 0, "member_quotas": {}}
 
 
 def test_administrators_set_when_jobs_are_lost_and_how_often_they_are_saved(world):

@@ -469,6 +469,8 @@ class Agent:
         params = call.params.get("params") or {}
         if method == "set_storage" and params.get("home_disks", "") not in ("", ANY_DISK):
             await self.registry.check_home_disks_obeyed()
+        if method == "set_storage" and params.get("encrypt_homes"):
+            await self.registry.check_cores_know("cda.storage", "create homes without encryption", field="encrypt_homes")
         if method == "site_list":
             return await self.session.read(method)
         if method == "site":

@@ -364,17 +364,17 @@ class RegistryView:
         """Tell whether anybody is in a group, or is invited into it."""
         return bool(await member_pages.fetch(lambda params: self._cda.call("members", params), group=group, limit=1))
 
-    async def check_cores_know(self, method: str, harm: str) -> None:
-        """Raise OldCoreNode if a core node that answers lacks a method. `harm` completes "they would"."""
+    async def check_cores_know(self, method: str, harm: str, *, field: str = "") -> None:
+        """Raise OldCoreNode if a core node that answers lacks a method, or a `field` in its answer. `harm` completes "they would"."""
 
         async def is_old(endpoint: str) -> bool:
             try:
                 with contextlib.closing(await self._cda.connect(endpoint)) as line:
-                    await line.call(method, {}, timeout_s=CALL_S)
+                    answer = await line.call(method, {}, timeout_s=CALL_S)
             except XosError as error:
                 log.info("core node at %s: %s", endpoint, error)
                 return _is_not_offered(error)
-            return False
+            return bool(field) and field not in answer
 
         endpoints = list(self._cda.endpoints)
         if old := list(itertools.compress(endpoints, await asyncio.gather(*map(is_old, endpoints)))):

@@ -23,7 +23,7 @@ from xtreemos.node.backup.catalog import Backup
 from xtreemos.node.backup.repository import Repository
 from xtreemos.node.backup.restic import Restic, ResticFailed
 from xtreemos.node.files.mounts import NotWritten, unwritten
-from xtreemos.xtreemfs.protocol_backup import LiveVolume, Manifest, UserLimit
+from xtreemos.xtreemfs.protocol_backup import MANIFEST_FORMAT, LiveVolume, Manifest, UserLimit
 
 
 class NoRoom(XosError):
@@ -150,7 +150,7 @@ class Recovery:
     def _manifest(self, backup: Backup) -> Manifest:
         name = catalog.manifest_name(backup.volume)
         try:
-            return formats.from_json(Path(name), self._restic.get(backup.manifest, name), Manifest)
+            return formats.from_json(Path(name), self._restic.get(backup.manifest, name), Manifest, MANIFEST_FORMAT)
         except msgspec.DecodeError as error:
             raise XosError(
                 f"the manifest of backup {backup.id} cannot be read: {error}", "choose another one with --backup"

@@ -1,6 +1,6 @@
 """Where a restart keeps the files that it replaces. Runs with the user's rights, in the folder of volumes.
 
-They go to the volume of checkpoints, except those of a volume with `--disks`: these stay in their own volume, and so on its disks.
+They go to the volume of checkpoints, except those of a volume with `--disks` or `--encrypt`: these stay in their own volume.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Aside:
     def __init__(self, folder: bytes, anywhere: Container[str]) -> None:
         self._folder, self._anywhere = folder, anywhere
         self._made: dict[bytes, bytes] = {}
-        """Folder of a volume with `--disks` -> the folder for copies in it."""
+        """Folder of another volume -> the folder for copies in it."""
         self.folders: list[bytes] = []
         """Those that have got a copy."""
 

@@ -33,7 +33,7 @@ from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
 from xtreemos.node.moves.segments import Done, Task, numbers
 from xtreemos.node.moves.standins import ABANDONED_S, StandIns, needless
 from xtreemos.node.moves.undoing import OUTAGE_ERRNOS, FilesCannotGoBack, Terms
-from xtreemos.node.moves.volume import Whose, acting_as, ask, ask_mount, folder_of
+from xtreemos.node.moves.volume import Whose, acting_as, ask, ask_mount, folder_of, unprotected
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 from xtreemos.xtreemfs.client.jobs.segment import GAP_SUFFIX, FilesNotKept, Followed
 from xtreemos.xtreemfs.notes import bytes_name, snapshot_prefix
@@ -196,7 +196,7 @@ class Moments:
             raise FilesCannotGoBack("the notes of what the job has changed since its checkpoint are gone", "run the job anew")
         await self._tell(whose, group, await self._begin(whose, at.line))
         has_children = await self._in_line(whose, moment, lambda line: childmarks.is_marked_since(line, at.number))
-        anywhere = frozenset(row["name"] for row in await ask(self._paths, whose, "volumes") if row.get("disks") == "")
+        anywhere = unprotected(await ask(self._paths, whose, "volumes"))
         kept = {one.version for one in await (await self.stand_ins(whose, moment)).existing()}
         inputs = tuple(one for one in terms.inputs if one not in kept)
         terms = msgspec.structs.replace(terms, has_children=bool(has_children), inputs=inputs)

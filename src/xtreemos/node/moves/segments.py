@@ -46,7 +46,7 @@ class Task(msgspec.Struct, frozen=True):
     number: int
     aside: str = ""
     anywhere: frozenset[str] = frozenset()
-    """The volumes without `--disks`. Only their files may be copied to `aside`."""
+    """The volumes without `--disks` or `--encrypt`. Only their files may be copied to `aside`."""
     terms: Terms = Terms()
 
 

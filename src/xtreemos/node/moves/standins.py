@@ -31,7 +31,7 @@ from xtreemos.node.moves import space
 from xtreemos.node.moves.inputs import DELETED
 from xtreemos.node.moves.opened import opened_by
 from xtreemos.node.moves.segments import numbers
-from xtreemos.node.moves.volume import Whose, acting_as, ask
+from xtreemos.node.moves.volume import Whose, acting_as, ask, unprotected
 from xtreemos.xtreemfs.client.jobs.segment import SNAPSHOTS_MAX
 from xtreemos.xtreemfs.notes import Input, snapshot_prefix
 
@@ -83,7 +83,7 @@ def copy_limit_bytes(ran_s: float) -> int:
 
 def why_not_copied(files: Collection[Kept], volumes: Sequence[Mapping[str, Any]], limit_bytes: int) -> str:
     """Return why these files may not be copied to the volume of checkpoints; "" if they may. Pure."""
-    if bound := {one.volume for one in files} - {row["name"] for row in volumes if row.get("disks") == ""}:
+    if bound := {one.volume for one in files} - unprotected(volumes):
         return f"reads a large file that may not leave volume {min(bound)}"
     size_bytes = sum(one.version.size_bytes for one in files)
     return f"reads {size_bytes >> 20} MiB that would have to be copied" if size_bytes > limit_bytes else ""

@@ -760,6 +760,6 @@ class Undoing:
         self._permit(path)
         if not self._aside.keep(path, called, start):
             raise FilesCannotGoBack(
-                f"{self._said(called)} cannot be kept before it is replaced: its volume has --disks, and you may write to no folder above it",
+                f"{self._said(called)} cannot be kept before it is replaced: its volume has --disks or --encrypt, and you may write to no folder above it",
                 "ask for the permission to write to its folder, or run the job anew",
             )

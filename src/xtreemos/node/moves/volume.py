@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import ctypes
 import errno
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -67,6 +67,11 @@ async def ask_mount(paths: NodePaths, vo: str, method: str, *, timeout_s: float 
         return await peer.call(method, params, timeout_s=timeout_s)
     finally:
         peer.close()
+
+
+def unprotected(volumes: Iterable[Mapping[str, Any]]) -> frozenset[str]:
+    """Return the names of those of the mount's `volumes` whose files may be copied to a volume of checkpoints as they are."""
+    return frozenset(row["name"] for row in volumes if row.get("disks") == "" and not row.get("encrypted"))
 
 
 async def folder_of(paths: NodePaths, whose: Whose, *, make: bool) -> Path | None:

@@ -319,7 +319,7 @@ class VolumeService:
         return uid
 
     async def _volumes(self, call: ServerCall) -> Any:
-        """List volumes: rows {name, owner, kind, mrc, path, created_at, width, placement, quota_bytes, copies, spread, names, verify, backed_up_at, account, disks, temporary, site, site_replicas, readers}.
+        """List volumes: rows {name, owner, kind, mrc, path, created_at, width, placement, quota_bytes, copies, spread, names, verify, backed_up_at, account, disks, temporary, site, site_replicas, readers, encrypted}.
 
         `names`: what is to be said of the volume's metadata server. `disks`: the query in force; "" allows every machine.
         """
@@ -335,7 +335,7 @@ class VolumeService:
                 "names": said.get(record.mrc, ""), "verify": record.policy.verify, "backed_up_at": record.backed_up_at,
                 "account": msgspec.to_builtins(record.account), "disks": disks.query_of(record, self._client.directory.state),
                 "temporary": record.is_of_temporary_vo, "site": record.site or CORE_SITE,
-                "site_replicas": record.policy.site_replicas, "readers": sorted(record.readers),
+                "site_replicas": record.policy.site_replicas, "readers": sorted(record.readers), "encrypted": record.policy.encrypt,
                 **({"pending": True} if record.pending else {}), **({"has_end": True} if record.temporary else {}),
             }
             for record in found if not record.removed

@@ -15,6 +15,7 @@ import msgspec
 from xtreemos.errors import XosError
 from xtreemos.foundation.cancelling import wait_and_clear
 from xtreemos.xtreemfs.model import TopFolder, VolumeRecord
+from xtreemos.xtreemfs.mrc.keys import key_for
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.methods.volumes import Admin
@@ -51,7 +52,7 @@ class AssignedVolumes:
         (uid,) = self._admin.numbers((("u", record.owner),))
         (gid,) = self._admin.numbers((("g", top.group),)) if top.group else (uid,)
         created = msgspec.structs.replace(record, pending=None)
-        row = core.execute(do.MakeVolume(created, top.mode, uid, gid, time.time_ns(), bool(top.group)))
+        row = core.execute(do.MakeVolume(created, top.mode, uid, gid, time.time_ns(), bool(top.group), key_for(record)))
         core.note_volume(row)  # a client may hear of the record before the core node's answer is back here
         await core.leasing.ordered(None)
         await self._admin.telling.make(row)

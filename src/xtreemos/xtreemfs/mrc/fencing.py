@@ -294,6 +294,7 @@ class Fencing:
                 for ask, one in zip(asks, found, strict=False):
                     server.asks.discard(ask)
                     ask.found.set_result(one)
+                    self._losses.note_boot(osd, one.boot)
                 for ask in asks[len(found) :]:  # one of them failed, or the OSD's version knows only one at a time
                     server.turns.add(ask.row.ino, ask)
         finally:

@@ -18,9 +18,9 @@ from xtreemos.fabric.rpc import NoSuchMethod
 from xtreemos.foundation.cancelling import Tasks, cancel_all
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.lease import table_model as table
-from xtreemos.xtreemfs.model import OsdRecord, volume_of
+from xtreemos.xtreemfs.model import OsdRecord, blocks_in, volume_of
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine import schema
+from xtreemos.xtreemfs.mrc.machine import schema, written
 from xtreemos.xtreemfs.mrc.machine.model import Synced
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.osds import Osds, Patience
@@ -47,6 +47,8 @@ class Losses:
         """The OSDs that may not have been told of their present boot."""
         self._rebooted: dict[str, str] = {}
         """OSD -> its new boot, for those."""
+        self._boots: dict[str, str] = {}
+        """OSD -> the boot in its last answer to a fence, which the directory may not have yet."""
         self._beats: dict[str, int] = {}
         self._told: dict[str, tuple[int, float]] = {}
         """OSD -> (number of the last command, when): to be on its disk `SYNCED_S` later."""
@@ -105,6 +107,10 @@ class Losses:
         """Tell whether an OSD is not waiting for the check of its reboot, or for the next attempt."""
         osd = record.node
         return self._rebooted.get(osd) != record.boot or (osd not in self._checks and self._patience.ready(osd, now_s))
+
+    def note_boot(self, osd: str, boot: str) -> None:
+        """An OSD has answered a fence."""
+        self._boots[osd] = boot
 
     def look_again(self) -> None:
         """A volume is served after a move: unfinished searches begin again, with all files."""
@@ -198,7 +204,7 @@ class Losses:
                         missed.add(ino)
                     elif isinstance(left, BaseException):
                         raise left
-                    elif left is not None or ino in writing:
+                    elif left is not None or ino in writing or self._durable_blocks(ino) is not None:
                         doubted.append(ino)
                 waits |= await self._ask_back(doubted)
                 shortened += sum(waits.pop(ino).result() for ino in doubted if ino in waits and waits[ino].done())
@@ -268,8 +274,23 @@ class Losses:
         blocks = sum(column.blocks for column in columns)
         size = layout.size_from_columns(tuple(column.length for column in columns))
         # A short append takes no new block, so its loss shows in the length alone.
-        in_last_block = len(columns) == 1 and (size - 1) // DISK_BLOCK_BYTES == (inode.size - 1) // DISK_BLOCK_BYTES
+        last, wanted = ((layout.stored(one) - 1) // DISK_BLOCK_BYTES for one in (size, inode.size))
+        in_last_block = len(columns) == 1 and last == wanted
+        if inode.written and blocks_in(size) < inode.written[-1]:
+            return None  # the power has not taken these blocks, or `_durable_blocks` would have left them out
         return (size, blocks) if size < inode.size and (blocks < inode.blocks or in_last_block) else None
+
+    def _durable_blocks(self, ino: int) -> tuple[int, ...] | None:
+        """Return the blocks of an encrypted file that still count as written; None: all do, as when one replica has kept its power."""
+        state = self._core.state
+        inode, layout = state.find_inode(ino), state.cold(ino).layout
+        if inode is None or layout is None or not inode.written:
+            return None
+        known = schema.to_synced(state.kv.get(schema.SYNCED))
+        lossy = {osd for osd in layout.osds & known.keys() if osd in self._rebooted or self._boots.get(osd) not in (None, known[osd].boot)}
+        if any(lossy.isdisjoint(replica.osds) for replica in layout.replicas):
+            return None
+        return None if (left := written.durable(state, inode)) == inode.written else left
 
     # -- shortening ------------------------------------------------------------------------------------------------------
 
@@ -286,6 +307,8 @@ class Losses:
         if ino not in self._doubted:
             return
         try:
+            if (durable := self._durable_blocks(ino)) is not None:
+                self._core.execute(do.Update(ino, written=durable), volume_of(ino))
             left = await self._left(ino, may_wait=False)
             if left is not None:
                 self._core.execute(do.Update(ino, size=left[0], blocks=left[1]), volume_of(ino))

@@ -197,7 +197,7 @@ def choose(policy: VolumePolicy, good: list[OsdRecord], *, near: str, turn: int)
             turn = turn // 7 + 1
         chosen += columns
         replicas.append(Replica(tuple(record.node for record in columns)))
-    return Layout(1, policy.object_bytes, tuple(replicas))
+    return Layout(1, policy.object_bytes, tuple(replicas), policy.encrypt)
 
 
 def choose_more(policy: VolumePolicy, layout: Layout, good: list[OsdRecord], others: Iterable[OsdRecord], turn: int) -> Replica | None:

@@ -376,7 +376,7 @@ class Server:
         options, node = self._options, self._directory.node
         return MrcRecord(
             node=node, address=options.address or options.listen, keys=(self.signer.public,), socket=str(options.socket),
-            group=options.group if options.group != node else "", term=self._term, site=options.site,
+            group=options.group if options.group != node else "", term=self._term, site=options.site, encrypts=True,
         )  # fmt: skip
 
     async def _tell(self, *, volumes: bool = True) -> None:

@@ -21,6 +21,7 @@ from xtreemos.errors import XosError
 from xtreemos.vo.model import TemporaryVo
 from xtreemos.xtreemfs.fuse import acl
 from xtreemos.xtreemfs.model import make_ino
+from xtreemos.xtreemfs.mrc.keys import key_for
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.model import ROOT_NUMBER, Cred, Volume
 from xtreemos.xtreemfs.mrc.methods.core import Core
@@ -86,7 +87,7 @@ class TemporaryVolumes:
             return  # the name is taken, or the volume was given up as lost
         members = self._admin.numbers(tuple(("u", name) for name in vo.members))
         record = msgspec.structs.replace(self._admin.new_record(vo.name, vo.owner, "shared", {}), temporary=vo.id)
-        row = core.execute(do.MakeVolume(record, 0o700, 0, 0, time.time_ns(), False))
+        row = core.execute(do.MakeVolume(record, 0o700, 0, 0, time.time_ns(), False, key_for(record)))
         for name in (b"system.posix_acl_access", b"system.posix_acl_default"):
             core.execute(do.SetXattr(Cred(0, 0), make_ino(record.id, ROOT_NUMBER), name, list_for(members), 0, time.time_ns()))
         await core.leasing.ordered(None)

@@ -183,6 +183,15 @@ def test_a_default_for_the_disks_of_homes_is_refused_while_a_core_node_is_old():
     asyncio.run(main())
 
 
+def test_a_core_node_whose_answer_lacks_a_field_counts_as_old():
+    async def main():
+        await view_of(None).check_cores_know("cda.storage", "err", field="where")
+        with pytest.raises(registry.OldCoreNode, match=r"would err: n0$"):
+            await view_of(None).check_cores_know("cda.storage", "err", field="encrypt_homes")
+
+    asyncio.run(main())
+
+
 def test_a_core_node_of_an_earlier_version_neither_sets_nor_clears_a_standing_on():
     async def main():
         core = Core()

@@ -111,6 +111,9 @@ class Lease:
     async def tell(self, inode: Inode) -> None:
         self.told.append(inode.size)
 
+    def is_write_recalled(self, _inode: Inode) -> bool:
+        return False
+
     def gave_up(self, _inode: Inode) -> None:
         self.given_up += 1
 

@@ -15,7 +15,7 @@ import msgspec
 from xtreemos.xtreemfs.client import gridtime
 from xtreemos.xtreemfs.fuse import acl
 from xtreemos.xtreemfs.fuse.errors import FuseError
-from xtreemos.xtreemfs.model import SIGNATURE_BYTES, Attr, Capability, Layout
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, SIGNATURE_BYTES, Attr, Capability, Layout
 from xtreemos.xtreemfs.protocol import Grant, Update
 from xtreemos.xtreemfs.protocol_ahead import SetAttr
 
@@ -31,6 +31,7 @@ class Changed:
     CTIME: Final = 8
     ATIME: Final = 16
     MODE: Final = 32
+    WRITTEN: Final = 64
 
 
 class NeedsRoom(FuseError):
@@ -67,12 +68,19 @@ class Permit(NamedTuple):
     """Of the WRITE lease with which it came, and ends."""
 
 
+def in_sizes(capability: Capability, layout: Layout | None) -> Capability:
+    """Return a capability whose `quota_bytes` is a size as programs see it."""
+    if layout is None or not layout.encrypted or capability.quota_bytes == FILE_BYTES_MAX:
+        return capability
+    return msgspec.structs.replace(capability, quota_bytes=layout.plain(capability.quota_bytes))
+
+
 class Attributes:
     """Of one inode, as they are to be shown. They are certain only under a lease (`fresh`)."""
 
     __slots__ = (
         "altered", "atime_ns", "attr", "blocks", "capabilities", "changed", "changing", "ctime_ns", "dirty_told", "fresh", "ino", "invalidated",
-        "layout", "link", "mode", "mtime_ns", "permit", "placed", "proof", "rested", "rights_changed", "shared_s", "size", "sole", "true_until_released", "unborn", "voided", "xattrs",
+        "key", "layout", "link", "mode", "mtime_ns", "permit", "placed", "proof", "rested", "rights_changed", "shared_s", "size", "sole", "true_until_released", "unborn", "voided", "written", "xattrs",
     )  # fmt: skip
 
     def __init__(self, ino: int, attr: Attr) -> None:
@@ -83,6 +91,8 @@ class Attributes:
         """Which attributes were changed here, and how often such changes were void."""
         self.mode, self.size, self.blocks = attr.mode, attr.size, attr.blocks
         self.atime_ns, self.mtime_ns, self.ctime_ns = attr.atime_ns, attr.mtime_ns, attr.ctime_ns
+        self.written = attr.written
+        self.key = b""  # `Grant.key`
         self.fresh = False
         """They came with the lease that is held."""
         self.true_until_released = False
@@ -125,6 +135,7 @@ class Attributes:
     def _show(self) -> None:
         """Have what the MRC has said appear where nothing was changed here."""
         attr, changed = self.attr, self.changed
+        self.written = self.written if changed & Changed.WRITTEN else attr.written
         if not changed:
             self.mode, self.size, self.blocks = attr.mode, attr.size, attr.blocks
             self.atime_ns, self.mtime_ns, self.ctime_ns = attr.atime_ns, attr.mtime_ns, attr.ctime_ns
@@ -147,7 +158,8 @@ class Attributes:
         self.layout, self.link, self.proof = grant.layout or self.layout, grant.link or self.link, grant.proof or self.proof
         self.placed |= grant.layout is not None
         if grant.capability:
-            capability = msgspec.msgpack.decode(grant.capability[SIGNATURE_BYTES:], type=Capability)
+            self.key = grant.key
+            capability = in_sizes(msgspec.msgpack.decode(grant.capability[SIGNATURE_BYTES:], type=Capability), self.layout)
             for mode in [mode for mode, (_record, old) in self.capabilities.items() if old.layout_version < capability.layout_version]:
                 del self.capabilities[mode]  # copies were struck out or made since: OSDs refuse it
             held = self.capabilities.get(capability.mode)
@@ -212,6 +224,12 @@ class Attributes:
         self.blocks = blocks
         self.changed |= Changed.BLOCKS
 
+    def take_written(self, written: tuple[int, ...]) -> None:
+        """These blocks of an encrypted file are on its OSDs."""
+        if written != self.written:
+            self.written = written
+            self.changed |= Changed.WRITTEN
+
     def note_read(self, now_ns: int) -> None:
         """A WRITE holder has read it."""
         self.atime_ns = now_ns
@@ -264,6 +282,7 @@ class Attributes:
             size=self.size if c & Changed.SIZE else -1, blocks=self.blocks if c & (Changed.SIZE | Changed.BLOCKS) else -1,
             mtime_ns=self.mtime_ns if c & Changed.MTIME else -1, ctime_ns=self.ctime_ns if c & Changed.CTIME else -1,
             atime_ns=self.atime_ns if c & Changed.ATIME else -1, mode=self.mode & 0o7777 if c & Changed.MODE else -1,
+            written=self.written if c & Changed.WRITTEN else None,
         )  # fmt: skip
 
     def telling(self, update: Update) -> None:
@@ -276,6 +295,7 @@ class Attributes:
             (Changed.SIZE, update.size == self.size), (Changed.BLOCKS, update.blocks == self.blocks),
             (Changed.MTIME, update.mtime_ns == self.mtime_ns), (Changed.CTIME, update.ctime_ns == self.ctime_ns),
             (Changed.ATIME, update.atime_ns == self.atime_ns), (Changed.MODE, update.mode == self.mode & 0o7777),
+            (Changed.WRITTEN, update.written == self.written),
         )  # fmt: skip
         for flag, is_same in same:
             if is_same:
@@ -283,6 +303,7 @@ class Attributes:
         self.attr = msgspec.structs.replace(
             self.attr,
             mode=self.mode, size=self.size, blocks=self.blocks, atime_ns=self.atime_ns, mtime_ns=self.mtime_ns, ctime_ns=self.ctime_ns,
+            written=self.written,
         )  # fmt: skip
 
     def nothing_to_tell(self) -> None:
@@ -310,11 +331,11 @@ class Attributes:
         """It was made by a question of that time (by `Grants.count`)."""
         self.sole = self.invalidated <= asked_at
 
-    def make(self, capability: tuple[bytes, Capability] | None, layout: Layout | None, link: bytes) -> None:
+    def make(self, capability: tuple[bytes, Capability] | None, layout: Layout | None, link: bytes, key: bytes = b"") -> None:
         """It was made here: all that can be asked of it is known."""
         self.fresh = self.sole = True
         if capability is not None:
-            self.capabilities["w"], self.layout, self.placed = capability, layout, True
+            self.capabilities["w"], self.layout, self.placed, self.key = capability, layout, True, key
         elif link:
             self.link = link
 

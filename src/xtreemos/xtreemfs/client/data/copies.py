@@ -21,7 +21,7 @@ from xtreemos.xtreemfs.errors import LOST, FsError
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import SUM_BYTES, Layout, Piece
 from xtreemos.xtreemfs.osd.blocks import sums_of
-from xtreemos.xtreemfs.striping import REQUEST_BYTES, Buffer, OsdConnections, RightsNow, StripedFile
+from xtreemos.xtreemfs.striping import REQUEST_BYTES, Buffer, Decode, OsdConnections, RightsNow, StripedFile
 
 T = TypeVar("T")
 LATE_S: Final = 0.4  # a read that had no answer so long is made at the next copy, too
@@ -136,18 +136,28 @@ class CopiedFile:
 
     # -- from the nearest copy -------------------------------------------------------------------------------------------
 
-    async def read(self, offset: int, length: int) -> Buffer:
-        """See `StripedFile`. After a power cut of all its OSDs it waits until one copy has won, but may then read one that has lost: see `waits`."""
+    async def read(
+        self, offset: int, length: int, decode: Decode | None = None, *, may_wait: Callable[[], bool] = lambda: True
+    ) -> Buffer:
+        """See `StripedFile`. After a power cut of all its OSDs it waits until one copy has won, but may then read one that has lost: see `waits`.
+
+        As soon as it `may_wait` no longer, it takes any copy.
+        """
+        spare = True
         while True:
             try:
-                return (await self._ask(lambda copy: copy.read(offset, length, spare=True)))[1]
+                return (await self._ask(partial(StripedFile.read, offset=offset, length=length, decode=decode, spare=spare)))[1]
             except (FuseError, FsError) as error:
                 first, last = offset // SUM_BYTES, (offset + length - 1) // SUM_BYTES
                 if error.errno == errno.EIO and first < last:  # the copies may be damaged in different blocks
                     cut = (first + last + 1) // 2 * SUM_BYTES
-                    return b"".join([await self.read(offset, cut - offset), await self.read(cut, offset + length - cut)])
+                    halves = (offset, cut - offset), (cut, offset + length - cut)
+                    return b"".join([await self.read(*half, decode, may_wait=may_wait) for half in halves])
                 if error.errno != errno.EBUSY:
                     raise
+            if spare and not may_wait():
+                spare = False
+                continue
             self.waits += 1
             await asyncio.sleep(TICK_S)
 

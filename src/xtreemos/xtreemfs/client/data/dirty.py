@@ -78,12 +78,13 @@ class Extent:
 class DirtyFile:
     """The unwritten bytes of one file. `waiting_bytes` and `flying_bytes` count them, `waiting_count` the extents that wait."""
 
-    __slots__ = ("_buckets", "_mark", "flying", "flying_bytes", "waiting_bytes", "waiting_count")
+    __slots__ = ("_buckets", "_mark", "bucket_bytes", "flying", "flying_bytes", "waiting_bytes", "waiting_count")
 
     def __init__(self) -> None:
         self._buckets: dict[int, list[Extent]] = {}
         """What waits; the bucket that has waited longest comes first."""
         self._mark = 0
+        self.bucket_bytes = BUCKET_BYTES
         self.flying: list[Extent] = []
         self.waiting_bytes = 0
         self.waiting_count = 0
@@ -102,6 +103,11 @@ class DirtyFile:
     def __bool__(self) -> bool:
         return bool(self.waiting_bytes or self.flying_bytes)
 
+    def cut_at(self, bucket_bytes: int) -> None:
+        """Use buckets of another size. Only while it holds nothing."""
+        self._buckets.clear()
+        self.bucket_bytes = bucket_bytes
+
     def mark(self) -> int:
         """Return a mark between what was written until now and what will be."""
         self._mark += 1
@@ -117,8 +123,8 @@ class DirtyFile:
         full = False
         at = 0
         while at < len(view):
-            index, inside = divmod(offset + at, BUCKET_BYTES)
-            part = view[at : at + BUCKET_BYTES - inside]
+            index, inside = divmod(offset + at, self.bucket_bytes)
+            part = view[at : at + self.bucket_bytes - inside]
             full |= self._write_in(index, offset + at, part)
             at += len(part)
         return full
@@ -129,7 +135,7 @@ class DirtyFile:
         if extents and extents[-1].end == start and len(data) < KEEP_BYTES:  # the usual case: going on where the last one ended
             self.waiting_bytes += len(data)
             extents[-1].owned().extend(data)
-            return len(extents[-1].data) == BUCKET_BYTES
+            return len(extents[-1].data) == self.bucket_bytes
         first = bisect_left(extents, start, key=lambda e: e.end)
         last = first
         while last < len(extents) and extents[last].start <= end:
@@ -142,7 +148,7 @@ class DirtyFile:
         extents[first:last] = [merged]
         self.waiting_count += 1 - len(touched)
         self.waiting_bytes += len(merged.data) - before
-        return len(merged.data) == BUCKET_BYTES
+        return len(merged.data) == self.bucket_bytes
 
     def take(self, *, full_only: bool = False, bytes_max: int = 1 << 62, count_max: int = 1 << 62) -> list[Extent]:
         """Move extents from waiting to flying until `bytes_max` or `count_max` is reached; with `full_only` only full buckets.
@@ -153,7 +159,7 @@ class DirtyFile:
         got = 0
         flying: dict[int, list[Extent]] = {}
         for extent in self.flying:
-            flying.setdefault(extent.start // BUCKET_BYTES, []).append(extent)
+            flying.setdefault(extent.start // self.bucket_bytes, []).append(extent)
         for index in list(self._buckets):
             keep: list[Extent] = []
             under = flying.get(index, ())
@@ -178,10 +184,10 @@ class DirtyFile:
 
     def _is_full(self, index: int, extent: Extent) -> bool:
         """Whether a bucket is worth sending; also one that a full one goes on from: if there is no room for all, the first bytes come first."""
-        if len(extent.data) == BUCKET_BYTES:
+        if len(extent.data) == self.bucket_bytes:
             return True
-        following = self._buckets.get(index + 1, ()) if extent.end == (index + 1) * BUCKET_BYTES else ()
-        return any(len(after.data) == BUCKET_BYTES for after in following)
+        following = self._buckets.get(index + 1, ()) if extent.end == (index + 1) * self.bucket_bytes else ()
+        return any(len(after.data) == self.bucket_bytes for after in following)
 
     def landed(self, *extents: Extent) -> None:
         """Extents given by `take` are on their OSDs, or given up. Unknown ones (cleared meanwhile) are ignored."""
@@ -202,7 +208,7 @@ class DirtyFile:
 
     def _waiting_over(self, offset: int, length: int) -> list[tuple[int, memoryview]]:
         end = offset + length
-        indexes = range(offset // BUCKET_BYTES, (end - 1) // BUCKET_BYTES + 1) if self.waiting_bytes and length else ()
+        indexes = range(offset // self.bucket_bytes, (end - 1) // self.bucket_bytes + 1) if self.waiting_bytes and length else ()
         return [_cut(e, offset, end) for index in indexes for e in self._buckets.get(index, ()) if e.start < end and offset < e.end]
 
     def overlay(self, offset: int, length: int) -> list[tuple[int, memoryview]]:
@@ -221,7 +227,7 @@ class DirtyFile:
 
     def truncate(self, size: int) -> None:
         """Forget what waits at or behind byte `size`. What flies has to be waited for by whoever truncates."""
-        for index in [i for i in self._buckets if (i + 1) * BUCKET_BYTES > size]:
+        for index in [i for i in self._buckets if (i + 1) * self.bucket_bytes > size]:
             keep = []
             for extent in self._buckets[index]:
                 if extent.start >= size:

@@ -4,7 +4,8 @@
 when a bucket is full, when they are `AGE_S` old, when there are too many of them, and when somebody asks (close, fsync, recall). Small ones travel
 with those of other files (`osds.Parcels`). A failure voids all that is unwritten of the file, and is told once through each handle: at fsync or close. What
 was asked of an OSD and not answered may still be done, so the lease goes back and the file is fenced: nobody may see it come in later, nor go on seeing
-here what is not there. The bounds over all files are in `limits`.
+here what is not there. The bounds over all files are in `limits`. The bytes of an encrypted
+file pass through `encrypted` on their way to and from the OSDs.
 """
 
 from __future__ import annotations
@@ -19,21 +20,23 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from xtreemos.foundation.clocks import boot_clock_s as now_s
+from xtreemos.xtreemfs import blocksets, encryption
 from xtreemos.xtreemfs.client.cache.attributes import Attributes
 from xtreemos.xtreemfs.client.cache.kernel import KernelView
 from xtreemos.xtreemfs.client.data.copies import FAULTS, CopiedFile, follow
-from xtreemos.xtreemfs.client.data.dirty import BUCKET_BYTES, Buffer, DirtyFile, Extent
+from xtreemos.xtreemfs.client.data.dirty import Buffer, DirtyFile, Extent
+from xtreemos.xtreemfs.client.data.encrypted import BUCKET_BYTES, EncryptedFile, opened, stored_range
 from xtreemos.xtreemfs.client.data.limits import FileLeases, Limits
 from xtreemos.xtreemfs.client.data.osds import PARTS_MAX, SMALL_BYTES, Outcome, Parcel, Part
 from xtreemos.xtreemfs.client.session.connection import unless, within
 from xtreemos.xtreemfs.errors import LOST, FsError
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.fuse.slow import OVERDUE
-from xtreemos.xtreemfs.model import FILE_BYTES_MAX, Layout, volume_of
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, PLAIN_BYTES, Layout, volume_of
 from xtreemos.xtreemfs.osd.blocks import sums_of
 from xtreemos.xtreemfs.protocol import OsdWritten, Rights
 from xtreemos.xtreemfs.protocol_ahead import SMALL_FILE_BYTES
-from xtreemos.xtreemfs.striping import StripedFile
+from xtreemos.xtreemfs.striping import Decode, StripedFile
 
 BLOCK_BYTES = 1 << 20
 WINDOW_BYTES_MAX = 8 << 20
@@ -142,6 +145,7 @@ class FileReader:
         self.dirty = DirtyFile()
         self._store = store
         self._striped: StripedFile | CopiedFile | None = None
+        self._encrypted: EncryptedFile | None = None
         self._blocks: dict[int, Buffer | asyncio.Task[int]] = {}
         self._truncating = asyncio.Lock()  # nothing is sent nor fetched meanwhile
         self.truncations = 0
@@ -162,6 +166,13 @@ class FileReader:
                 strike=partial(store.leases.strike, self.inode), distance=store.distance,
             )  # fmt: skip
         return self._striped
+
+    @property
+    def encrypted(self) -> EncryptedFile | None:
+        """None for a file that is stored as it is."""
+        if self._encrypted is None and (layout := self.inode.layout) is not None and layout.encrypted:
+            self._encrypted = EncryptedFile(self.inode, self._store)
+        return self._encrypted
 
     @property
     def osds(self) -> Sequence[str]:
@@ -212,12 +223,29 @@ class FileReader:
 
     async def _read_osds(self, offset: int, length: int) -> Buffer:
         try:
+            if (encrypted := self.encrypted) is not None:
+                return await self._read_encrypted(encrypted, offset, length)
             return await self._read_current(offset, length)
         except FsError as error:
             log.error("inode %x: %s", self.inode.ino, error)  # noqa: TRY400  # it is told to the program
             raise FuseError(error.errno) from error
 
-    async def _read_current(self, offset: int, length: int) -> Buffer:
+    async def _read_encrypted(self, encrypted: EncryptedFile, offset: int, length: int) -> Buffer:
+        """A written block that is missing is EIO, unless the file was cut meanwhile, or a power cut explains it."""
+        inode, skipped = self.inode, offset % PLAIN_BYTES
+        while True:
+            async with self._truncating:
+                written, truncations = inode.written, self.truncations
+            try:
+                plain = await self._read_current(*stored_range(offset, length), partial(opened, inode, written))
+                return memoryview(plain)[skipped : skipped + length]
+            except FsError:
+                if truncations == self.truncations:
+                    await encrypted.wait_judged(self.striped)
+                if truncations == self.truncations and blocksets.first_outside(written, inode.written) is None:
+                    raise
+
+    async def _read_current(self, offset: int, length: int, decode: Decode | None = None) -> Buffer:
         """Read from a replica that is still current.
 
         After a power cut a read waits while the MRC compares the replicas. The MRC does not wait for readers before it strikes one out,
@@ -225,13 +253,17 @@ class FileReader:
         """
         while isinstance(striped := self.striped, CopiedFile):
             waits = striped.waits
-            data = await striped.read(offset, length)
+            data = await striped.read(offset, length, decode, may_wait=self._may_wait)
             if striped.waits == waits:
                 return data
             await self._store.leases.ask_anew(self.inode)
             if self.inode.layout == striped.layout:
                 return data
-        return await striped.read(offset, length)
+        return await striped.read(offset, length, decode)
+
+    def _may_wait(self) -> bool:
+        """The MRC compares replicas only when a WRITE lease is back, and a read under that lease holds it."""
+        return not self._store.leases.is_write_recalled(self.inode)
 
     def _laid_over(self, out: bytearray, offset: int) -> bytearray:
         for start, data in self.dirty.overlay(offset, len(out)):
@@ -314,9 +346,20 @@ class FileReader:
             self._keep_block(0, whole.data)
 
     def keep_whole(self, data: Buffer) -> None:
-        """Keep all bytes of a small file for its first read. The caller has seen to it that they are current."""
-        if 0 not in self._blocks:
+        """Keep all stored bytes of a small file for its first read. The caller has seen to it that they are current."""
+        if 0 in self._blocks:
+            return
+        if self.encrypted is None:
             self._keep_block(0, data)
+            return
+        with contextlib.suppress(encryption.BadBlock):  # the read then tries all replicas, and reports it
+            self._keep_block(0, memoryview(encryption.decrypt(self.inode.key, 0, data, self.inode.written))[: self.inode.size])
+
+    async def seek(self, offset: int, what: Literal["d", "h"]) -> int:
+        """As `StripedFile.seek`."""
+        if (encrypted := self.encrypted) is not None:
+            return await encrypted.seek(self.striped, offset, what)
+        return await self.striped.seek(offset, self.inode.size, what)
 
     def _keep_block(self, index: int, data: Buffer) -> None:
         self._blocks[index] = data
@@ -444,7 +487,9 @@ class Shortening:
         length, _blocks = await data.striped.stat()
         missing = min((max(extent.start, settled) for extent in data.dirty.extents() if extent.end > settled), default=length)
         end = max(settled, min(length, missing))
-        if end < length:
+        if data.encrypted is not None:  # a last block without its trailer is not in `length`, and has to go, too
+            await data.encrypted.truncate(data.striped, end)
+        elif end < length:
             await data.striped.truncate(end)
         data.on_osds_bytes = end
         data.inode.resize(end)
@@ -534,10 +579,14 @@ class FileData(FileReader):
 
     def write(self, offset: int, data: Buffer) -> None:
         """Take bytes; they are sent later. Attributes are the caller's."""
-        store = self._store
+        store, size = self._store, self.inode.size
         if not self.dirty:
-            self.shortening.settled_bytes = self.inode.size
+            self.shortening.settled_bytes = size
+            if self.encrypted is not None:
+                self.dirty.cut_at(BUCKET_BYTES)
         before = self.dirty.cost_bytes
+        if offset > size > 0 and self.encrypted is not None:  # see `EncryptedFile.truncate`
+            self.dirty.write(size, bytes(min(offset - size, PLAIN_BYTES - size % PLAIN_BYTES)))
         full = self.dirty.write(offset, data)
         store.count(self.dirty.cost_bytes - before)
         store.note_dirty(self, self.inode.ino)
@@ -562,6 +611,13 @@ class FileData(FileReader):
         taken = dirty.take(full_only=full_only, bytes_max=free, count_max=places)
         if len(taken) < places and dirty.flying_bytes < FLYING_BYTES_MAX:
             self._draining = False
+        if (encrypted := self.encrypted) is None:
+            self._send_plain(taken, sync=sync)
+            return
+        for extent in taken:
+            self._expect_piece(asyncio.ensure_future(self._send_encrypted(encrypted, extent, sync=sync)))
+
+    def _send_plain(self, taken: list[Extent], *, sync: bool) -> None:
         posted: dict[tuple[str, int, int], list[tuple[int, Extent]]] = {}
         striped = self.striped
         for extent in taken:
@@ -634,7 +690,7 @@ class FileData(FileReader):
             self.renewal.end()
         elif self._draining:
             self.pump(full_only=False)
-        elif self.dirty.waiting_bytes >= BUCKET_BYTES:
+        elif self.dirty.waiting_bytes >= self.dirty.bucket_bytes:
             self.pump(full_only=not self._store.is_full)
 
     def _rights_for(self, extent: Extent) -> Rights:
@@ -675,6 +731,16 @@ class FileData(FileReader):
     async def _send(self, extent: Extent) -> None:
         async with self._store.flying[frozenset(self.osds)]:
             await self._landing([extent], self.striped.write(extent.start, extent.data, partial(self._rights_for, extent)))
+
+    async def _send_encrypted(self, encrypted: EncryptedFile, extent: Extent, *, sync: bool) -> None:
+        async def send() -> None:
+            is_last = await encrypted.take_turn(extent.start, len(extent.data), self.shortening.settled_bytes)
+            rights = partial(self._rights_for, extent)
+            await encrypted.write(self.striped, extent.start, extent.data, rights, is_last=is_last, sync=sync)
+            if extent in self.dirty.flying:
+                encrypted.note_landed(extent.start, len(extent.data))
+
+        await self._landing([extent], send())
 
     async def _send_together(self, striped: CopiedFile, column: int, rows: list[tuple[int, Extent]], *, sync: bool) -> None:
         parts = tuple(Part(at, extent.data, sums_of(extent.data, at)) for at, extent in rows)
@@ -913,16 +979,16 @@ class FileData(FileReader):
         async with self.nothing_sent() as flying:
             self.truncations += 1
             try:
-                if any(extent.end > size for extent in self.dirty.flying):
+                if any(extent.end > size or self.encrypted is not None for extent in self.dirty.flying):
                     await asyncio.wait(flying)
                 # Others may have made it longer on the OSDs than we ever did, but then the size that came with the lease says so.
                 longest = max(self.inode.size, self.on_osds_bytes)
-                if size != self.inode.size or size < longest:
+                if size != self.inode.size or size < longest or (self.encrypted is not None and self.dirty):
                     if longest and self.striped.width > 1:
                         await self.striped.stat()  # all are there: what some have cut is gone, whatever another says
                     # Growing is told, too: the length of a file whose writer dies is what its columns say.
                     self.on_osds_bytes = max(longest, size)
-                    await self._sure(self.striped.truncate(size))
+                    await self._sure(self._cut(size))
                     self._note_blocks()
                     self.on_osds_bytes = size
                 self.shortening.settled_bytes = size
@@ -933,6 +999,12 @@ class FileData(FileReader):
                     self.note_told()  # nothing is missing in an empty file
             finally:
                 self.forget_blocks(size, 1 << 62)  # also if one OSD has done it and another refuses
+
+    async def _cut(self, size: int) -> None:
+        if self.encrypted is None:
+            await self.striped.truncate(size)
+        else:
+            await self.encrypted.truncate(self.striped, size)
 
     @contextlib.asynccontextmanager
     async def nothing_sent(self) -> AsyncIterator[list[asyncio.Future[None]]]:
@@ -953,10 +1025,20 @@ class FileData(FileReader):
         """
         await self.flush()
         try:
-            await self._sure(self.striped.allocate(offset, length, how))
+            if how == "k" or (encrypted := self.encrypted) is None:
+                await self._sure(self.striped.allocate(*self.striped.layout.room_range(offset, length), how))
+            else:
+                await self._punch_encrypted(encrypted, offset, length, how)
         finally:
             self.forget_blocks(offset, length)
         self._note_blocks()
+
+    async def _punch_encrypted(self, encrypted: EncryptedFile, offset: int, length: int, how: Literal["p", "z"]) -> None:
+        async with self.nothing_sent() as flying:
+            self.truncations += 1
+            if self.dirty.flying:
+                await asyncio.wait(flying)
+            await self._sure(encrypted.punch(self.striped, offset, length, how))
 
     # ------------------------------------------------------------------------------------------------------------- room
 

@@ -100,6 +100,9 @@ class FileLeases(Protocol):
     def is_alone(self, inode: Attributes) -> bool:
         """Whether nobody else writes the file, also if others want to."""
 
+    def is_write_recalled(self, inode: Attributes) -> bool:
+        """Whether the MRC waits for our WRITE lease of the file."""
+
     async def tell(self, inode: Attributes) -> None:
         """Have the MRC hear what has changed of a file, if it can be reached."""
 
@@ -170,7 +173,7 @@ class FreeSpace:
         """Have room kept for bytes that will be written; return for how many of them there is. FuseError(ENOSPC): for none."""
         while True:
             try:
-                await file.allocate(offset, length, "k")
+                await file.allocate(*file.layout.room_range(offset, length), "k")
                 self.told(file)
                 return length
             except (FuseError, FsError) as refusal:

@@ -275,7 +275,7 @@ class Osds(OsdConnections):
         """`slots`: where programs' writes arrive, if they do yet."""
         super().__init__(directory)
         self._dialer = dialer
-        self._showing = SharedWrites(slots)
+        self._slots, self._showing = slots, SharedWrites(slots)
         self._links: dict[str, Link] = {}
         self._missing_since: dict[str, float] = {}
         self.read_bytes = 0
@@ -318,6 +318,11 @@ class Osds(OsdConnections):
     async def peer(self, node: str) -> Peer:
         """See `OsdConnections`."""
         return await self.link(node).wait_peer()
+
+    def memory(self, length: int) -> bytearray | memoryview:
+        """See `OsdConnections`. A large write gets memory that this node's OSD can be shown."""
+        slots = self._slots()
+        return slots.take()[:length] if slots is not None and KEEP_BYTES <= length <= slots.size else bytearray(length)
 
     def shown(self, node: str, data: Buffer) -> tuple[int, int] | None:
         """See `OsdConnections`; good for a message that is sent in this moment."""

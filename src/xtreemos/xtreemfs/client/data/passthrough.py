@@ -94,7 +94,9 @@ class Passthrough:
         """
         core, layout = self._core, inode.layout
         used = inode.unborn or inode.opened.handles or inode.kernel.backing is not None
-        if self.refused or used or layout is None or core.kernel is None or session.link.peer is None or core.is_past(inode.ino):
+        if layout is None or layout.encrypted:
+            return False
+        if self.refused or used or core.kernel is None or session.link.peer is None or core.is_past(inode.ino):
             return False
         if not self._reads_much(inode, flags) and inode.ino not in self.mapped:
             return False

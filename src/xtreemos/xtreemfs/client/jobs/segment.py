@@ -130,7 +130,7 @@ class Segment:
         if inode is not None and not inode.attr.nlink:  # open, and removed: CRIU saves it
             self.made(ino, rewrites=True)
             return
-        is_secret = bool(disks.query_of(record, self.within.client.directory.state))
+        is_secret = record.policy.encrypt or bool(disks.query_of(record, self.within.client.directory.state))
         old = (
             await self._old(record.name, inode, Depth.NAME if self.has(ino, depth) else depth, bool(way), is_secret=is_secret)
             if inode is not None

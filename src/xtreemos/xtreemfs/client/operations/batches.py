@@ -14,6 +14,7 @@ from xtreemos.xtreemfs import protocol_ahead as pa
 from xtreemos.xtreemfs.calls import answer_of
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.cache.names import ListedNames
+from xtreemos.xtreemfs.client.data import encrypted
 from xtreemos.xtreemfs.client.data.copies import LATE_S
 from xtreemos.xtreemfs.client.operations.handles import Handles
 from xtreemos.xtreemfs.client.operations.prefetch import Prefetch
@@ -109,11 +110,12 @@ class Batches:
         by_osd: dict[str, list[Wanted]] = {}
         for inode in files:
             layout, capability = inode.layout, inode.capability("r")
-            if layout is None or capability is None or not 0 < inode.size <= layout.object_bytes or not _only_reads(session, inode):
+            if layout is None or capability is None or not _only_reads(session, inode):
                 continue
+            length = encrypted.stored_range(0, inode.size)[1] if layout.encrypted else inode.size
             osds = [osd for osd in layout.columns()[0] if not limits.pulses.are_doubted((osd,))]
-            if osds:
-                read = p.OsdRead(session.rights(capability, inode.ino), 0, 0, inode.size, spare=len(layout.replicas) > 1)
+            if osds and 0 < length <= layout.object_bytes:
+                read = p.OsdRead(session.rights(capability, inode.ino), 0, 0, length, spare=len(layout.replicas) > 1)
                 wanted = Wanted(inode, read, session.holder.generation(inode.ino), self.client.grants.count)
                 by_osd.setdefault(min(osds, key=limits.distance), []).append(wanted)
         reading = {

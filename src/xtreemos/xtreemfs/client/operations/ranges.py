@@ -120,7 +120,7 @@ class Holes:
         """Return where the next data or hole is on the OSDs; the file's size if there is none."""
         data = self.client.data_of(inode)
         await data.flush()
-        found = await data.striped.seek(offset, inode.size, what)
+        found = await data.seek(offset, what)
         return inode.size if found < 0 else min(found, inode.size)
 
 

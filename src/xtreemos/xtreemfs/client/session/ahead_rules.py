@@ -16,10 +16,11 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from xtreemos.foundation.clocks import boot_clock_s as now_s
+from xtreemos.xtreemfs import encryption
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs import protocol_ahead as pa
 from xtreemos.xtreemfs.client import identity
-from xtreemos.xtreemfs.client.cache.attributes import Changed, Permit
+from xtreemos.xtreemfs.client.cache.attributes import Changed, Permit, in_sizes
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.core import Core
 from xtreemos.xtreemfs.client.session.ahead import FRESH_S, Made, Numbers
@@ -70,6 +71,11 @@ class Place(NamedTuple):
     first: Capability
     epoch: int
     layout: Layout
+    keys: tuple[bytes, ...] = ()
+
+    def key_of(self, ino: int) -> bytes:
+        """Return the key of a new file; none in a volume without encryption."""
+        return encryption.file_key(self.keys[(ino - self.first.ino) // encryption.GROUP_FILES], ino) if self.keys else b""
 
 
 class Reserve:
@@ -266,7 +272,7 @@ def is_shared(folder: Inode) -> bool:
 
 def _place(block: pa.Block) -> Place:
     signed = msgspec.msgpack.decode(block.capability[SIGNATURE_BYTES:], type=BlockCapability)
-    return Place(BlockRecord(block.capability), signed.first, block.epoch, block.layout)
+    return Place(BlockRecord(block.capability), in_sizes(signed.first, block.layout), block.epoch, block.layout, block.keys)
 
 
 class New(NamedTuple):
@@ -622,7 +628,7 @@ class AheadRules:
     def _know(self, inode: Inode, folder: Inode, link: bytes, place: Place) -> None:
         """All that can be asked of a new inode is known."""
         is_file = inode.attr.is_file
-        inode.make((place.record, place.first) if is_file else None, place.layout if is_file else None, link)
+        inode.make((place.record, place.first) if is_file else None, place.layout if is_file else None, link, place.key_of(inode.ino))
         if is_file:
             self._core.data_of(inode)
         elif inode.attr.is_dir:

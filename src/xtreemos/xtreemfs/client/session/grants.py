@@ -90,6 +90,9 @@ class Grants:
         except FuseError:  # its volume was removed
             return False
 
+    def is_write_recalled(self, inode: Attributes) -> bool:
+        return self.is_alone(inode) and self._session_of(inode.ino).holder.owes_release(inode.ino)
+
     async def tell(self, inode: Attributes) -> None:
         assert isinstance(inode, Inode), "a file's attributes are those of an inode"
         await self._updates.now([inode])

@@ -815,7 +815,7 @@ class Session:
         sent, locks, executed = now_s(), self._caches.locks(self), self.executed.say_all()
         message = protocol.OpenSession(
             self.client, held, locks, self._former, self._anew, int(sent * 1000), executed, self._changes.life, since=True, copies=True,
-            moves=self._caches.moved_here(self), boot=machine_life(),
+            moves=self._caches.moved_here(self), boot=machine_life(), encrypts=True,
         )  # fmt: skip
         call = peer.open("mrc.session", calls.params(message))
         try:

@@ -118,7 +118,7 @@ def _mend_committed(folder: Path, known: Mapping[int, VolumeRecord]) -> None:
     base = LmdbKv(folder / "db")
     try:
         held = base.get(schema.FORMAT_KEY) or schema.FORMAT
-        ours = held in (schema.FORMAT, schema.MOVES) or held in schema.OLDER
+        ours = held in schema.LATER or held in schema.OLDER
         if not ours and held.startswith(schema.FORMATS):
             check_format(folder, held)
         if not ours:

@@ -186,7 +186,7 @@ def _bare(name: str, inode: Inode, held: Held, policy: VolumePolicy, osds: list[
     width = _width_of(held, inode.size, policy) if held else 1
     if not width or not osds:
         return Finding(f"{name}: nobody knows how its {inode.size} bytes lie on {', '.join(where)}", ino)
-    layout = _layout_of(held, width, policy) if held else _layout(osds[:1], policy.object_bytes)
+    layout = _layout_of(held, width, policy) if held else _layout(osds[:1], policy.object_bytes, encrypted=policy.encrypt)
     text = f"{name}: nobody knows on which object servers it is; {', '.join(where) or 'none'} has something of it"
     return Finding(text, ino, "that is written down", Problem(text, partial(_place, ino=ino, layout=layout)))
 
@@ -208,7 +208,7 @@ def _width_of(held: Held, size: int, policy: VolumePolicy) -> int:
     if len(held) >= policy.width and len(held) == max(held) + 1:
         return len(held)
     for width in range(1, policy.width + 1):
-        layout = _layout([""] * width, policy.object_bytes)
+        layout = _layout([""] * width, policy.object_bytes, encrypted=policy.encrypt)
         full = {column: length for column in range(width) if (length := layout.column_bytes(size, column))}
         if full == {column: _length(rows[0][1]) for column, rows in held.items()}:
             return width
@@ -221,8 +221,8 @@ def _copies_in(held: Held, policy: VolumePolicy) -> int:
     return 0 if len(counts) > 1 or max(counts) > policy.copies else max(counts)
 
 
-def _layout(osds: Iterable[str], object_bytes: int) -> Layout:
-    return Layout(LAYOUT_VERSION, object_bytes, (Replica(tuple(osds)),))
+def _layout(osds: Iterable[str], object_bytes: int, *, encrypted: bool = False) -> Layout:
+    return Layout(LAYOUT_VERSION, object_bytes, (Replica(tuple(osds)),), encrypted)
 
 
 def _layout_of(held: Held, width: int, policy: VolumePolicy) -> Layout:
@@ -232,7 +232,7 @@ def _layout_of(held: Held, width: int, policy: VolumePolicy) -> Layout:
         Replica(tuple(held[column if column in held else first][copy][0] for column in range(width)))
         for copy in range(_copies_in(held, policy) or 1)
     ]
-    return Layout(LAYOUT_VERSION, policy.object_bytes, tuple(copies))
+    return Layout(LAYOUT_VERSION, policy.object_bytes, tuple(copies), policy.encrypt)
 
 
 def _settled(seen: Picture, state: State) -> set[int]:

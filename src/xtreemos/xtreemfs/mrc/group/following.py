@@ -181,7 +181,7 @@ class Following:
             trail.eras if trail else (),
             self._place,
             schema.FORMAT.decode(),
-            (schema.MOVES.decode(),),
+            (schema.MOVES.decode(), schema.ENCRYPTION.decode()),
         )
         try:
             call = peer.open("mrc.follow", calls.params(message))

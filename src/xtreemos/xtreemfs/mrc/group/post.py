@@ -129,7 +129,7 @@ async def take(directory: Directory, was: MrcRecord, place: Standby) -> MrcRecor
         was,
         MrcRecord(
             node=place.node, address=place.address, socket=place.socket, keys=was.keys, group=group, term=was.term + 1, version=was.version + 1,
-            site=was.site,
+            site=was.site, encrypts=True,
         ),
     )
 

@@ -115,8 +115,8 @@ class Shipping:
         self._places: dict[str, Standby] = {}
         self._upgraded: set[str] = set()
         """Nodes that have said that they understand `schema.FORMAT`."""
-        self._knowing_moves: set[str] = set()
-        """The same for `schema.MOVES`."""
+        self._later: dict[str, tuple[str, ...]] = {}
+        """The later formats that each node has named."""
         self._recent: list[bytes] = []
         self._first = store.seq + 1
         """Number of the first of the recent commands, or the next one."""
@@ -155,7 +155,14 @@ class Shipping:
 
     def without_moves(self) -> list[str]:
         """See `journal.Copies`."""
-        return sorted({*self._readers, *self._machine.standbys} - self._knowing_moves)
+        return self._without(schema.MOVES)
+
+    def without_encryption(self) -> list[str]:
+        """See `journal.Copies`."""
+        return self._without(schema.ENCRYPTION)
+
+    def _without(self, later: bytes) -> list[str]:
+        return sorted(node for node in {*self._readers, *self._machine.standbys} if later.decode() not in self._later.get(node, ()))
 
     def status(self) -> dict[str, object]:
         """For `mrc.status`."""
@@ -169,9 +176,9 @@ class Shipping:
         if call.caller.kind != "local" and not (self._may_follow(call.caller) and call.caller.name == m.place.node):
             raise PermissionRefused("only core nodes keep copies of names, or the heads of a site for its own volumes")
         is_upgraded = schema.FORMAT.decode() in (m.format, m.newest)
-        knows_moves = schema.MOVES.decode() in m.later
+        needed = {schema.MOVES: self._store.has_moves, schema.ENCRYPTION: self._store.has_encryption}
         is_too_old = not is_upgraded and (m.format != schema.SHARED.decode() or self._store.is_newest)
-        if is_too_old or (self._store.has_moves and not knows_moves):
+        if is_too_old or any(is_needed and later.decode() not in m.later for later, is_needed in needed.items()):
             raise TryLater("the two metadata servers are of different versions", "upgrade both machines")
         if self._is_alone:
             raise TryLater("this server is about to be stopped for a repair, or its disk was full when it began", "follow again later")
@@ -183,7 +190,7 @@ class Shipping:
         reader = self._readers[m.place.node] = _Reader(call, m.place.node)
         self._places[m.place.node] = m.place
         (self._upgraded.add if is_upgraded else self._upgraded.discard)(m.place.node)
-        (self._knowing_moves.add if knows_moves else self._knowing_moves.discard)(m.place.node)
+        self._later[m.place.node] = m.later
         try:
             reader.next = await self._lead(reader, verdict) + 1
             self._send_older(reader)

@@ -98,12 +98,11 @@ def apply(kv: Kv, seq: int, command: do.Command, *, again: bool = False) -> Outc
         result = _HANDLERS[type(command)](state, command)
     overlay.put(schema.SEQ, schema.pack64(seq))
     if do.needs_newest(command):
+        if not has_format(kv, format_for(command)):
+            overlay.put(schema.FORMAT_KEY, format_for(command))
         if do.is_of_move(command):
-            overlay.put(schema.FORMAT_KEY, schema.MOVES)
             placements.follow(kv, (), seq, overlay.flush)
             return Outcome(result, [])
-        if kv.get(schema.FORMAT_KEY) != schema.MOVES:
-            overlay.put(schema.FORMAT_KEY, schema.FORMAT)
 
     def write() -> None:
         if not isinstance(command, do.Purge):  # it deletes files only after the last snapshot, which `kv` may still show
@@ -112,6 +111,16 @@ def apply(kv: Kv, seq: int, command: do.Command, *, again: bool = False) -> Outc
 
     placements.follow(kv, {command.ino} if isinstance(command, do.Wish) else placements.affected(overlay), seq, write)
     return Outcome(result, state.changes)
+
+
+def format_for(command: do.Command) -> bytes:
+    """Return the format that a command needs for which `commands.needs_newest` holds."""
+    return schema.ENCRYPTION if do.is_of_encryption(command) else schema.MOVES if do.is_of_move(command) else schema.FORMAT
+
+
+def has_format(kv: Kv, wanted: bytes) -> bool:
+    """Tell whether a store has one of `schema.LATER`, or a format that includes it."""
+    return kv.get(schema.FORMAT_KEY) in schema.LATER[schema.LATER.index(wanted) :]
 
 
 def last_seq(kv: Kv) -> int:

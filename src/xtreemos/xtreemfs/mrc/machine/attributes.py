@@ -9,11 +9,12 @@ import errno
 import stat
 from typing import Final
 
+from xtreemos.xtreemfs import blocksets
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.fuse import acl
-from xtreemos.xtreemfs.model import FILE_BYTES_MAX, XATTR_BYTES_MAX, XATTR_NAME_BYTES_MAX
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, XATTR_BYTES_MAX, XATTR_NAME_BYTES_MAX, blocks_in
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine import rights, schema
+from xtreemos.xtreemfs.mrc.machine import rights, schema, written
 from xtreemos.xtreemfs.mrc.machine.model import HAS_XATTRS, LIST_BYTES_MAX, WRITE, XATTRS_BYTES_MAX, Cred, Inode
 from xtreemos.xtreemfs.mrc.machine.state import Change, State
 
@@ -82,6 +83,7 @@ def _resize(state: State, inode: Inode, c: do.SetAttr) -> None:
     state.charge(inode.volume, inode.uid, c.size - inode.size, 0)
     inode.mode = rights.without_set_ids(inode, c.cred) if not c.cred.root else inode.mode
     inode.size = c.size
+    inode.written = blocksets.removed(inode.written, blocks_in(c.size))
     if held is not None:
         state.put_promise(inode, held.reach)
     if c.size == 0:
@@ -133,6 +135,11 @@ def update(state: State, c: do.Update) -> Inode:
         inode.blocks = c.blocks
     elif c.size > 0 and not inode.blocks:  # its writer says no more: programs take what has none for zeros (`tar --sparse`)
         inode.blocks = -(-c.size // 512)
+    if c.written is not None:
+        inode.recent, inode.written = written.recent_after(state, inode, c.written), c.written
+    if inode.written:
+        inode.written = blocksets.removed(inode.written, blocks_in(inode.size))
+        inode.blocks = inode.blocks or len(inode.written)  # an OSD's word must not make `tar --sparse` skip the file
     if c.mode >= 0:
         inode.mode &= ~_KINDS | c.mode
     is_late = inode.changed_at(c.ctime_ns) > c.ctime_ns  # it was changed again since, or this has been told before

@@ -111,6 +111,8 @@ class Update(Command, frozen=True, array_like=True, tag=6):
     mode: int = -1
     done: bool = False
     """Nobody writes it any more, so nothing beyond its size need be promised."""
+    written: tuple[int, ...] | None = None
+    """See `Attr.written`."""
 
 
 class SetXattr(Command, frozen=True, array_like=True, tag=7):
@@ -202,6 +204,7 @@ class MakeVolume(Command, frozen=True, array_like=True, tag=16):
     gid: int
     now_ns: int
     inherited: bool = False
+    key: bytes = b""
 
 
 class VolumeTold(Command, frozen=True, array_like=True, tag=17):
@@ -463,6 +466,13 @@ def is_of_move(command: Command) -> bool:
     return isinstance(command, SetVolume | PutRows | DropRows)
 
 
+def is_of_encryption(command: Command) -> bool:
+    """Tell whether a command needs the format `schema.ENCRYPTION`: it brings an encrypted volume into the store."""
+    if isinstance(command, MakeVolume):
+        return command.record.policy.encrypt
+    return isinstance(command, SetVolume) and command.row.record.policy.encrypt
+
+
 SHARED_TAGS: Final = 38
 """Commands with tags up to this number belong to `schema.SHARED`."""
 
@@ -471,7 +481,7 @@ def needs_newest(command: Command) -> bool:
     """Tell whether a server of the format `schema.SHARED` would not understand a command, or would drop a part of it."""
     if isinstance(command, MakeVolume):
         record, policy = command.record, command.record.policy
-        return bool(policy.disks or policy.verify or policy.site_replicas or record.account or record.site)
+        return bool(policy.disks or policy.verify or policy.site_replicas or policy.encrypt or record.account or record.site)
     if isinstance(command, MakeSnapshot):
         return command.for_backup
     return cast("int", command.__struct_config__.tag) > SHARED_TAGS

@@ -63,6 +63,9 @@ class Inode(msgspec.Struct, array_like=True):
     acl: bytes = b""
     """Access ACL in the xattr's own format, "" if the mode bits say all."""
     default_acl: bytes = b""
+    written: tuple[int, ...] = ()
+    recent: tuple[int, int] | None = None
+    """Of an encrypted file: (block, command). From that block on, `written` is durable only when the OSDs have synced that command."""
 
     @property
     def is_dir(self) -> bool:
@@ -93,7 +96,7 @@ class Inode(msgspec.Struct, array_like=True):
         return Attr(
             self.ino, self.mode, self.nlink, self.uid, self.gid, self.size, self.blocks, self.rdev,
             self.atime_ns, self.mtime_ns, self.ctime_ns, self.btime_ns, self.version,
-            bare=not (self.flags & HAS_XATTRS or self.acl or self.default_acl),
+            bare=not (self.flags & HAS_XATTRS or self.acl or self.default_acl), written=self.written,
         )  # fmt: skip
 
 
@@ -146,6 +149,8 @@ class Volume(msgspec.Struct, frozen=True, array_like=True):
     quota_bytes: int = 0
     quota_files: int = 0
     transit: Transit | None = None
+    key: bytes = b""
+    """Of an encrypted volume. It is in no record, and leaves this server only for its standbys and for the target of a move."""
 
     @property
     def is_own(self) -> bool:

@@ -55,6 +55,10 @@ SHARED: Final = b"xos-mrc-4"
 core nodes of both versions follow each other during an upgrade."""
 MOVES: Final = b"xos-mrc-6"
 """Includes `FORMAT`. A store gets it with the first move of a volume (`commands.is_of_move`), which release 0.3 does not know."""
+ENCRYPTION: Final = b"xos-mrc-7"
+"""Includes `MOVES`. A store gets it with its first encrypted volume (`commands.is_of_encryption`)."""
+LATER: Final = (FORMAT, MOVES, ENCRYPTION)
+"""The formats after `SHARED`; each includes those before it."""
 OLDER: Final = {b"xos-mrc-1", b"xos-mrc-2", b"xos-mrc-3", SHARED}  # formats that we can go on with
 FORMATS: Final = b"xos-mrc-"  # of any version
 EVICTED: Final = "~"

@@ -43,7 +43,7 @@ def make_volume(state: State, c: do.MakeVolume) -> Volume:
     if past.is_taken(state.kv, record.id) or state.volume_id(record.name) is not None:
         raise FsError(errno.EEXIST, f"a volume {record.name} exists already")
     policy = record.policy
-    row = Volume(record, "new", policy.quota_bytes, policy.quota_files)
+    row = Volume(record, "new", policy.quota_bytes, policy.quota_files, key=c.key)
     ino = make_ino(record.id, ROOT_NUMBER)
     state.put_volume(row)
     state.kv.put(schema.VOLUME_NAME + record.name.encode(), schema.pack32(record.id))

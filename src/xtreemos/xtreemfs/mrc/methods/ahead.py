@@ -15,6 +15,7 @@ import msgspec
 
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.xtreemfs import protocol_ahead as pa
+from xtreemos.xtreemfs.encryption import GROUP_FILES
 from xtreemos.xtreemfs.errors import FsError, HostileRequest
 from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.lease.model import Given, How, Need
@@ -197,8 +198,7 @@ class Making:
         """Reserve numbers in parts of one layout each, so that many files made in a row are spread as the volume's policy says. None, if quotas leave little."""
         core, part = self._core, machine_ahead.BLOCK_NUMBERS // PARTS
         share = self._share(client, volume, uid)
-        count = share.files // PARTS
-        if not count:
+        if share.files < PARTS:
             return ()
         try:
             layouts = tuple(self._layout(volume, near or node, client) for _ in range(PARTS))
@@ -210,13 +210,18 @@ class Making:
         first = core.execute(do.Reserve(client, volume, epoch, layouts))
         blocks = []
         for at, layout in enumerate(layouts):
-            ino = first + at * part
+            ino, keys = first + at * part, tuple[bytes, ...]()
+            count = share.files // PARTS
+            if layout.encrypted:  # only whole groups: a key of one that reaches beyond this part would open the files of others
+                end, ino = (ino + part) // GROUP_FILES * GROUP_FILES, ino + -ino % GROUP_FILES
+                count = min(count, end - ino)
+                keys = tuple(core.keys.of_group(volume, one) for one in range(ino, ino + count, GROUP_FILES))
             now_s = int(time.time())
             since = columns_from_now(layout, now_s, core.directory.state.osds) if core.takes_since.get(client) else ()
             one = Capability(
-                core.vo, core.group, client, node, ino, "w", epoch, layout.version, share.bytes, now_s + CAPABILITY_S, since
+                core.vo, core.group, client, node, ino, "w", epoch, layout.version, layout.stored(share.bytes), now_s + CAPABILITY_S, since
             )
-            blocks.append(pa.Block(ino, count, epoch, core.signer.block(BlockCapability(one, count)), layout))
+            blocks.append(pa.Block(ino, count, epoch, core.signer.block(BlockCapability(one, count)), layout, keys))
         return tuple(blocks)
 
     def _share(self, client: str, volume: int, uid: int) -> Usage:

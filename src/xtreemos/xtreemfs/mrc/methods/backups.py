@@ -16,6 +16,7 @@ from xtreemos.xtreemfs.calls import message_of
 from xtreemos.xtreemfs.errors import FsError, Untold, VolumeUnknown
 from xtreemos.xtreemfs.model import Principal, TopFolder, VolumeRecord
 from xtreemos.xtreemfs.mrc.actors import Audit, is_core
+from xtreemos.xtreemfs.mrc.keys import key_for
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import schema
 from xtreemos.xtreemfs.mrc.machine.model import new_volume_record
@@ -80,6 +81,12 @@ class Backups:
                 f"volume {record.name} exists and belongs to {record.owner}, but its backup belongs to {manifest.owner}",
                 "remove that volume first",
             )
+        if manifest.policy.encrypt and not record.policy.encrypt:
+            raise FsError(
+                errno.EEXIST,
+                f"volume {record.name} exists without encryption, but its backup is of an encrypted volume",
+                "remove that volume first",
+            )
         if manifest.policy.disks not in ("", ANY_DISK) and not record.policy.disks:
             raise FsError(
                 errno.EEXIST,
@@ -115,7 +122,7 @@ class Backups:
             if manifest.site:
                 return await self._admin.assign(record, manifest.site, TopFolder(PRIVATE_MODE, ""))
             (owner,) = self._admin.numbers((("u", manifest.owner),))
-            row = core.execute(do.MakeVolume(record, PRIVATE_MODE, owner, owner, time.time_ns()))
+            row = core.execute(do.MakeVolume(record, PRIVATE_MODE, owner, owner, time.time_ns(), key=key_for(record)))
             await core.leasing.ordered(None)
         return await self._admin.telling.make(row) if row.state == "new" else row.record
 

@@ -14,19 +14,31 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from xtreemos.fabric.rpc import Peer, ServerCall
-from xtreemos.xtreemfs import calls, disks
+from xtreemos.foundation.releases import Feature
+from xtreemos.xtreemfs import calls, disks, encryption
 from xtreemos.xtreemfs.capability import Signer
 from xtreemos.xtreemfs.directory import Directory
 from xtreemos.xtreemfs.errors import FsError, VolumeMoving
 from xtreemos.xtreemfs.filetimes import CLOCK_SKEW_NS
 from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.lease.model import Given
-from xtreemos.xtreemfs.model import FILE_BYTES_MAX, NUMBER_BITS, Capability, Layout, Level, VolumeRecord, make_ino, volume_of
+from xtreemos.xtreemfs.model import (
+    FILE_BYTES_MAX,
+    NOBODY,
+    NUMBER_BITS,
+    Capability,
+    Layout,
+    Level,
+    VolumeRecord,
+    make_ino,
+    volume_of,
+)
 from xtreemos.xtreemfs.mrc.actors import Actors
 from xtreemos.xtreemfs.mrc.automatic import opens_volume
 from xtreemos.xtreemfs.mrc.errors import ChangeUnknown
 from xtreemos.xtreemfs.mrc.evictions import Evictions
 from xtreemos.xtreemfs.mrc.executed import Executed
+from xtreemos.xtreemfs.mrc.keys import Keys
 from xtreemos.xtreemfs.mrc.leases import Leasing
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import past, placements, quota, replies, schema
@@ -66,6 +78,8 @@ LOOKED_FREED_S: Final = 2.0
 """How long at most for those that somebody had just looked at: they may be about to open them (`lease.table_state.LOOKED_S`)."""
 
 
+_OF_TOP: Final = frozenset({"mrc.getattr", "mrc.getxattr", "mrc.listxattr", "mrc.statfs", "mrc.acquire", "mrc.unlock"})
+"""What a mount asks about the root of any volume in its own name. None of these gives a key there."""
 _ANYWHERE: Final = disks.Zones()
 _NUMBER: Final = (1 << NUMBER_BITS) - 1
 _PROOF_END: Final = Struct(">I")  # of what a proof says (see `Core.reopen`): until when it is good, seconds since 1970
@@ -124,6 +138,7 @@ class Core:
         """client -> whether it takes capabilities with `since`."""
         self.takes_copies: dict[str, bool] = {}
         """client -> whether it writes to all copies of a file."""
+        self.keys = Keys()
         self.nodes: dict[str, str] = {row.client: row.node for row in self.state.sessions()}
         """Session -> node that opened it: no other may take it over."""
         self.executed = Executed()
@@ -211,6 +226,8 @@ class Core:
         if self._is_closed():
             cred = Cred(cred.uid, cred.gid, cred.groups, cred.root, reader=True)
         top = make_ino(volume_of(ino), 1)
+        if self.keys and not (ino == top and call.method in _OF_TOP):
+            self._check_encrypted(call, who, ino, cred)
         if self.is_past(ino):
             return self._cred_then(call, who, ino, cred)
         if (
@@ -224,6 +241,22 @@ class Core:
         if inode is not None and self.held(call.peer, self.leasing.client_of(call.peer), cred, inode):
             return cred
         raise FsError(errno.EACCES, "a user who may not enter the volume gets no further")
+
+    def _check_encrypted(self, call: ServerCall, who: Who, ino: int, cred: Cred) -> None:
+        """Keep from an encrypted volume the mounts that cannot encrypt, and nodes that act for no user, whatever its modes allow."""
+        record = self.record_of(volume_of(ino))
+        if record is None or not record.policy.encrypt:
+            return
+        client = self.leasing.client_of(call.peer)
+        if client not in self.keys.takers:
+            needed = f"release {Feature.ENCRYPTION.since} on {self.node_of(call)}"
+            raise FsError(errno.ENOKEY, f"volume {record.name} is encrypted, which needs {needed}", "upgrade that node")
+        self.keys.of_volume(record.id)  # refused now, and not after a lease was given
+        actor = self.actors.get(call.peer, who)
+        if cred.uid == NOBODY and not (actor.root_of or actor.is_admin):  # a core node makes backups as an administrator without a name
+            inode = self.state.find_inode(ino)
+            if inode is None or not self.held(call.peer, client, cred, inode):
+                raise FsError(errno.EACCES, "only users of the VO enter an encrypted volume")
 
     def _is_closed(self) -> bool:
         closed_at = self.directory.state.closed_at
@@ -267,8 +300,10 @@ class Core:
         self.moving.closed.discard(row.record.id)
         if row.is_own and row.transit is None:
             self.volumes[row.record.id] = row.record
+            self.keys.note(row.record, row.key)
             return
         self.volumes.pop(row.record.id, None)
+        self.keys.forget(row.record.id)
         if row.state == "gone":
             self._gone[row.record.id] = row
         else:
@@ -328,7 +363,7 @@ class Core:
     def open_grant(self, client: str, node: str, inode: Inode, given: Given, layout: Layout | None, rights: int, *, checked: bool = True) -> Grant:
         """Return a grant with capability and layout, as far as `rights` go. Unless they were `checked` just now, the capability ends as the last one did."""
         level = max(given.level, given.shared)
-        capability = b""
+        capability = key = b""
         if layout is not None and inode.is_file and rights and level:
             mode, now_s = "w" if rights & WRITE and level == Level.WRITE else "r", int(self.directory.now())
             if self.roster.is_scoped:
@@ -338,6 +373,8 @@ class Core:
             for note in self.on_read if mode == "r" else ():
                 note(volume_of(inode.ino), node)
             ino, snapshot = self._bytes_of(inode.ino, writes=mode == "w")
+            if layout.encrypted:
+                key = encryption.file_key(self.keys.of_group(volume_of(ino), ino), ino)
             capability = self.signer.capability(
                 Capability(
                     vo=self.vo,
@@ -348,7 +385,7 @@ class Core:
                     mode="w" if mode == "w" else "r",
                     epoch=given.epoch,
                     layout_version=layout.version,
-                    quota_bytes=self._reach(inode) if mode == "w" else 0,
+                    quota_bytes=layout.stored(self._reach(inode)) if mode == "w" else 0,
                     expires_at=(now_s if checked else self._writable_at.get(client, {}).get(inode.ino, self._began_at)) + CAPABILITY_S,
                     since=columns_since(layout, inode, now_s, self.directory.state.osds) if self.takes_since.get(client) else (),
                     snapshot=snapshot,
@@ -367,6 +404,7 @@ class Core:
             int(given.shared),
             given.watched,
             self._proof(client, node, inode),
+            key=key,
         )
 
     def layout_for(self, client: str, ino: int, *, writes: bool) -> Layout | None:
@@ -700,6 +738,7 @@ class Core:
         self.moving.unreported.pop(client, None)
         self.takes_since.pop(client, None)
         self.takes_copies.pop(client, None)
+        self.keys.takers.discard(client)
         self.executed.forget(client)
         self._openers.pop(client, None)
 

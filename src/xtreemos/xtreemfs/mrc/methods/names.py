@@ -18,7 +18,7 @@ from xtreemos.xtreemfs import protocol_ahead as pa
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.lease.model import Give, Given, How, Need
-from xtreemos.xtreemfs.model import OSD_SILENT_S, Layout, Level, OsdRecord, place_of, volume_of
+from xtreemos.xtreemfs.model import OSD_SILENT_S, Layout, Level, OsdRecord, place_of, stored_length, volume_of
 from xtreemos.xtreemfs.mrc import placing
 from xtreemos.xtreemfs.mrc.answers import Allowed, Plan
 from xtreemos.xtreemfs.mrc.machine import commands as do
@@ -159,12 +159,15 @@ class Files(Changing):
     ) -> Iterator[p.Grant]:
         """Open those small files that the client holds and the asker may read, as long as their bytes fit into one batch."""
         core, room = self._core, pa.BATCH_BYTES_MAX
+        record = core.record_of(volume_of(rows[0].ino)) if rows else None
+        is_encrypted = record is not None and record.policy.encrypt
         for attr in {row.ino: row.attr for row in rows if row.attr is not None}.values():
-            if not attr.is_file or attr.size > min(file_bytes, room) or attr.ino in core.leasing.unfenced:
+            length = stored_length(attr.size) if is_encrypted else attr.size
+            if not attr.is_file or attr.size > file_bytes or length > room or attr.ino in core.leasing.unfenced:
                 continue
             inode, given = core.state.inode(attr.ino), core.leasing.table.held(client, attr.ino)
             if given.level == Level.READ and machine_rights.may(inode, cred, READ):
-                room -= attr.size
+                room -= length
                 core.allow_user(client, cred, inode, READ)
                 yield core.open_grant(
                     client, core.node_of(call), inode, given, core.layout_for(client, attr.ino, writes=False), READ
@@ -459,7 +462,16 @@ def _named(grant: p.Grant, named: bool) -> p.Grant:
     if grant.named == named:
         return grant
     return p.Grant(
-        grant.attr, grant.level, grant.epoch, grant.capability, grant.layout, grant.link, named, grant.cache, grant.shared
+        grant.attr,
+        grant.level,
+        grant.epoch,
+        grant.capability,
+        grant.layout,
+        grant.link,
+        named,
+        grant.cache,
+        grant.shared,
+        key=grant.key,
     )
 
 

@@ -153,6 +153,7 @@ class Opening:
             self._make_way(node)
         self.nodes[m.client], core.takes_since[m.client], core.takes_copies[m.client] = node, m.since, m.copies
         core.moving.followers[m.client], core.moving.boots[m.client] = m.moves is not None, m.boot[:BOOT_CHARS_MAX]
+        (core.keys.takers.add if m.encrypts else core.keys.takers.discard)(m.client)
         in_pieces = call.peer in self._claimed
         claimed = self._claimed.pop(call.peer, None) or _Claimed(node)
         async for rows in _in_steps(m.held):
@@ -506,7 +507,7 @@ class Opening:
             self._check_read(client, m.ino)
         elif Level.WRITE not in (held.level, held.shared) or held.epoch != m.epoch:
             raise FsError(errno.ESTALE, "the file was given to another client")
-        command = do.Update(m.ino, m.size, m.blocks, m.mtime_ns, m.ctime_ns, m.atime_ns, m.mode, m.done)
+        command = do.Update(m.ino, m.size, m.blocks, m.mtime_ns, m.ctime_ns, m.atime_ns, m.mode, m.done, m.written)
         if command == do.Update(m.ino):
             return core.state.inode(m.ino)
         return cast("Inode", core.execute(command, volume_of(m.ino)))

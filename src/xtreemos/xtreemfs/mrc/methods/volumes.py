@@ -26,6 +26,7 @@ from xtreemos.xtreemfs.model import COPIES_OF_NEW, Account, Principal, Share, To
 from xtreemos.xtreemfs.mrc import allowances, volatile
 from xtreemos.xtreemfs.mrc.actors import Actor, Audit
 from xtreemos.xtreemfs.mrc.automatic import for_checkpoints, is_automatic
+from xtreemos.xtreemfs.mrc.keys import is_encrypted_by_default, key_for, require_encrypting
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.model import HOME_PREFIX, VOLUME_ID_MAX, VOLUME_NAME, Usage, Volume, new_volume_record
 from xtreemos.xtreemfs.mrc.methods.core import Core
@@ -113,7 +114,9 @@ class Admin:
             if m.kind == "home":
                 await self.assign_checkpoints(call, actor, for_checkpoints(m.who, actor.user), site)
             return await self.assign(record, site, TopFolder(m.mode & 0o7777, m.group))
-        row = self._core.execute(do.MakeVolume(record, m.mode & 0o7777, actor.cred.uid, gid, time.time_ns(), bool(m.group)))
+        row = self._core.execute(
+            do.MakeVolume(record, m.mode & 0o7777, actor.cred.uid, gid, time.time_ns(), bool(m.group), key_for(record))
+        )
         await self._core.leasing.ordered(None)
         return await self.telling.make(row)
 
@@ -141,6 +144,8 @@ class Admin:
             raise NotFound(f"VO {self._core.vo} has no site {site[:64]} with heads", "see `xos site list`")
         if not (servers := sorted(state.mrcs_at(site))):
             raise TryLater(f"no head of site {site} runs a metadata server yet", "see `xos status` on a head")
+        if record.policy.encrypt:
+            require_encrypting(state, site)
         record = msgspec.structs.replace(record, site=site, mrc=servers[record.id % len(servers)], pending=top)
         await self._core.directory.put(record)
         return record
@@ -164,6 +169,8 @@ class Admin:
 
     def new_record(self, name: str, owner: str, kind: str, policy: dict[str, bool | int | str]) -> VolumeRecord:
         """Return the record of a volume that is about to be made here."""
+        if is_encrypted_by_default(name, owner, self._core.directory.state):  # the node that asks has no say
+            policy = {**policy, "encrypt": True}
         record = new_volume_record(
             name=name,
             number=self.free_id(),

@@ -15,6 +15,7 @@ from xtreemos.errors import PermissionRefused, TryLater
 from xtreemos.fabric.rpc import Handler, Peer, ServerCall
 from xtreemos.xtreemfs import authority, calls
 from xtreemos.xtreemfs import protocol_moves as pm
+from xtreemos.xtreemfs.encryption import KEY_BYTES
 from xtreemos.xtreemfs.errors import HostileRequest, MoveRefused
 from xtreemos.xtreemfs.model import Principal, VolumeRecord
 from xtreemos.xtreemfs.mrc.actors import Audit
@@ -157,12 +158,14 @@ class Arrivals:
             raise HostileRequest("the volume is removed, or its epoch is out of range")
         if any(len(client) != CLIENT_BYTES for client in m.awaited):
             raise HostileRequest("that is no session id")
+        if len(m.key) != (KEY_BYTES if m.record.policy.encrypt else 0):
+            raise HostileRequest("an encrypted volume comes with its key, and no other volume does")
         found.intake.check_whole(core.journal.store.kv, m.record)
         core.leasing.skip_epochs(m.epoch)
         record = replace(m.record, mrc=core.group, site=core.site, move=replace(move, step=move.step + 1))
         synced = tuple((osd, boot, found.since) for osd, boot in m.boots if osd in state.osds)
         policy, transit = record.policy, Transit(move.step, True, m.awaited, synced)
-        self.store(Volume(record, "arriving", policy.quota_bytes, policy.quota_files, transit))
+        self.store(Volume(record, "arriving", policy.quota_bytes, policy.quota_files, transit, m.key))
         del self._transfers[record.id]
         await core.leasing.ordered(None)
 

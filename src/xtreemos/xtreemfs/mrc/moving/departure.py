@@ -226,7 +226,7 @@ class Departures:
         # A mount that has moved its locks gives them back here. They must not pass to a mount that has not heard of the move.
         self._locking.postpone(record.ids)
         core.evictions.end_all(volume)
-        return pm.EndTransfer(row.record, core.leasing.last_epoch + EPOCHS_GAP, awaited, tuple(one[:2] for one in synced))
+        return pm.EndTransfer(row.record, core.leasing.last_epoch + EPOCHS_GAP, awaited, tuple(one[:2] for one in synced), row.key)
 
 
 def _page(rows: Iterator[Row]) -> tuple[Row, ...]:

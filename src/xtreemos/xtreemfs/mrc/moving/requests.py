@@ -23,6 +23,7 @@ from xtreemos.xtreemfs.model import Move, VolumeRecord
 from xtreemos.xtreemfs.move_orders import Order, check_order
 from xtreemos.xtreemfs.mrc.actors import Actor, Audit, is_core
 from xtreemos.xtreemfs.mrc.automatic import for_checkpoints
+from xtreemos.xtreemfs.mrc.keys import require_encrypting
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.methods.volumes import Admin
 from xtreemos.xtreemfs.mrc.moving.departure import LOOK_S, Departures, Dial
@@ -136,6 +137,8 @@ class Requests:
             raise NotFound(f"VO {self._core.vo} has no site {site[:64]} with heads", "see `xos site list`")
         if not (servers := sorted(state.mrcs_at(site))):
             raise TryLater(f"no head of site {site} runs a metadata server yet", "see `xos status` on a head")
+        if record.policy.encrypt:
+            require_encrypting(state, site)
         there = replace(record, site=site)
         if not state.osds.keys() - disks.zones_of(disks.rule_of(there, state), state.osds).closed:
             raise MoveRefused(

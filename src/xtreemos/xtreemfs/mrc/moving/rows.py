@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from xtreemos.xtreemfs import blocksets
 from xtreemos.xtreemfs.errors import HostileRequest
 from xtreemos.xtreemfs.fuse import acl
 from xtreemos.xtreemfs.model import FIRST_PRINCIPAL, VolumeRecord, make_ino, volume_of
@@ -86,7 +87,8 @@ class Intake:
         if table == schema.INODE:
             inode = _to_inode(value)
             _require(not inode.parent or volume_of(inode.parent) == self._volume, key)
-            return _encode(msgspec.structs.replace(inode, version=version))
+            _require(blocksets.is_valid(inode.written), key)
+            return _encode(msgspec.structs.replace(inode, version=version, recent=inode.recent and (inode.recent[0], version)))
         if table in (schema.NAME, schema.COOKIE):
             _require(volume_of(schema.unpack64(value[:8])) == self._volume, key)
         _require(all(0 < len(osd.encode()) <= NODE_BYTES_MAX for osd in _osds(table, value)), key)

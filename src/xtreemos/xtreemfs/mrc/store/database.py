@@ -319,12 +319,17 @@ class Store:
     @property
     def is_newest(self) -> bool:
         """Whether the store has commands that servers of the format `schema.SHARED` do not understand."""
-        return self.kv.get(schema.FORMAT_KEY) in (schema.FORMAT, schema.MOVES)
+        return apply.has_format(self.kv, schema.FORMAT)
 
     @property
     def has_moves(self) -> bool:
         """Whether the store has commands that only servers of the format `schema.MOVES` understand."""
-        return self.kv.get(schema.FORMAT_KEY) == schema.MOVES
+        return apply.has_format(self.kv, schema.MOVES)
+
+    @property
+    def has_encryption(self) -> bool:
+        """Whether the store has, or had, an encrypted volume."""
+        return apply.has_format(self.kv, schema.ENCRYPTION)
 
     def watch_by(self, watch: Watch | None) -> None:
         """Show each command to `watch` before it takes effect; None ends that."""
@@ -341,7 +346,7 @@ class Store:
         if len(payload) > logs.RECORD_BYTES_MAX:
             raise FsError(errno.E2BIG, "that is too much for one change")
         self._check_room(command, len(payload))
-        is_first = do.needs_newest(command) and not (self.has_moves if do.is_of_move(command) else self.is_newest)
+        is_first = do.needs_newest(command) and not apply.has_format(self.kv, apply.format_for(command))
         if self._watch is None:
             outcome = apply.apply(self.kv, self.seq + 1, command)
         else:
@@ -484,13 +489,13 @@ class Lock:
 
 def check_format(folder: Path, held: bytes | None) -> None:
     """Raise NewerFormat or StoreBroken unless we can go on with a store that has this format; None: it is new."""
-    if held is None or held in (schema.FORMAT, schema.MOVES) or held in schema.OLDER:
+    if held is None or held in schema.LATER or held in schema.OLDER:
         return
     number = held.removeprefix(schema.FORMATS)
     if number != held and number.isdigit():
-        formats.refuse_newer(folder / "db", int(number), int(schema.MOVES.removeprefix(schema.FORMATS)))
+        formats.refuse_newer(folder / "db", int(number), int(schema.LATER[-1].removeprefix(schema.FORMATS)))
     raise StoreBroken(
-        f"the store in {folder} has format {held!r}, this program knows {schema.MOVES!r}", "use the version that wrote it last"
+        f"the store in {folder} has format {held!r}, this program knows {schema.LATER[-1]!r}", "use the version that wrote it last"
     )
 
 
@@ -498,7 +503,7 @@ def adopt_format(folder: Path, base: Base) -> None:
     """Give a new store, or one of an older format, the format `schema.SHARED`. Raises as `check_format`."""
     held = base.get(schema.FORMAT_KEY)
     check_format(folder, held)
-    if held not in (schema.SHARED, schema.FORMAT, schema.MOVES):
+    if held not in (schema.SHARED, *schema.LATER):
         base.put(schema.FORMAT_KEY, schema.SHARED)
         base.commit()
 

@@ -46,6 +46,9 @@ class Copies(Protocol):
     def without_moves(self) -> list[str]:
         """Return the nodes among them that are not known to understand `schema.MOVES`."""
 
+    def without_encryption(self) -> list[str]:
+        """Return the nodes among them that are not known to understand `schema.ENCRYPTION`."""
+
 
 class Journal:
     """See the module. `on_broken` is called once with the error when the disk fails: the process must end then."""
@@ -79,6 +82,8 @@ class Journal:
             self.require_newest()
             if do.is_of_move(command):
                 self.require_moves()
+            if do.is_of_encryption(command):
+                self.require_encryption()
         try:
             outcome = self.store.execute(command)
         except XosError as error:
@@ -98,6 +103,13 @@ class Journal:
         """Raise TryLater while a server follows this log that would not understand the commands of `schema.MOVES`."""
         if self.copies is not None and not self.store.has_moves and (nodes := self.copies.without_moves()):
             raise TryLater(f"nodes that cannot move volumes keep this metadata: {', '.join(nodes)}", "upgrade or start them first")
+
+    def require_encryption(self) -> None:
+        """Raise TryLater while a server follows this log that would not understand the commands of `schema.ENCRYPTION`."""
+        if self.copies is not None and not self.store.has_encryption and (nodes := self.copies.without_encryption()):
+            raise TryLater(
+                f"nodes that cannot encrypt volumes keep this metadata: {', '.join(nodes)}", "upgrade or start them first"
+            )
 
     @property
     def has_outdated_copies(self) -> bool:
