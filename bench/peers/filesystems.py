@@ -464,6 +464,28 @@ class OursRemote(Ours):
         return "XtreemFS, remote: the same for a file that lies on another node"
 
 
+class OursEncrypted(Ours):
+    """The volume is encrypted."""
+
+    name = "XtreemFS, encrypted"
+    options = (*Ours.options, "--encrypt")
+
+    def facts(self) -> str:
+        """What is stored."""
+        return "XtreemFS, encrypted: the same as XtreemFS with `xos fs mkvol --encrypt`"
+
+
+class OursRemoteEncrypted(OursRemote):
+    """The file's data is encrypted, and on another node."""
+
+    name = "XtreemFS, remote, encrypted"
+    options = OursEncrypted.options
+
+    def facts(self) -> str:
+        """What is stored, and where."""
+        return "XtreemFS, remote, encrypted: the same for an encrypted file that lies on another node"
+
+
 def _run(argv: list[str], timeout_s: float) -> str:
     done = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=timeout_s, stdin=subprocess.DEVNULL)
     if done.returncode:

@@ -402,6 +402,7 @@ def run(
     width: int = 2,
     ahead: bool = False,
     copies: int = 1,
+    encrypt: bool = False,
     keep: Path | None = None,
     is_enough: Callable[[Report], bool] = lambda _report: False,
 ) -> list[Report]:
@@ -409,7 +410,7 @@ def run(
 
     `keep`: the logs of a run with problems are copied there. `is_enough` gets each report at once, and may end the series.
     """
-    policy = VolumePolicy(width=min(width, osds), object_bytes=1 << 18, ahead=ahead, copies=copies)
+    policy = VolumePolicy(width=min(width, osds), object_bytes=1 << 18, ahead=ahead, copies=copies, encrypt=encrypt)
     reports, power = [], any(kind.startswith("power") for plan in plans for kind in plan.faults)
     with CutGrid(power=power, osds=osds, mounts=mounts, policy=policy, verbose=bool(os.environ.get("FSJEPSEN_VERBOSE"))) as grid:
         for number, plan in enumerate(plans):
@@ -503,6 +504,7 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--ahead", action="store_true", help="on a volume in which names are made asynchronously")
     parser.add_argument("--how", default="lockf", choices=("lockf", "flock"))
     parser.add_argument("--copies", type=int, default=1, help="of each file, on so many servers")
+    parser.add_argument("--encrypt", action="store_true", help="on an encrypted volume")
     parser.add_argument("--warnings", action="store_true", help="show what the mounts complained of")
     parser.add_argument(
         "--keep", type=Path, default=Path(tempfile.gettempdir()) / "fsjepsen", help="logs of runs with problems are copied there"
@@ -520,7 +522,13 @@ def main(argv: list[str] | None = None) -> int:
         Plan(workload, found.seconds, found.workers, kinds, found.every_s, found.seed, found.pause_s, not found.plain, found.how)
         for workload in found.workloads
     ]
-    settings = {"osds": max(2, found.copies), "ahead": found.ahead, "copies": found.copies, "keep": found.keep}
+    settings = {
+        "osds": max(2, found.copies),
+        "ahead": found.ahead,
+        "copies": found.copies,
+        "encrypt": found.encrypt,
+        "keep": found.keep,
+    }
     reports = run_cuts(plans, found.cuts, **settings) if found.cuts else run(plans, **settings)
     for report in reports:
         if not found.cuts:

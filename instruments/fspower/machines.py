@@ -20,10 +20,10 @@ STEP_S = 300.0
 class Machines:
     """The lab, for the time of a `with`. RuntimeError: a command has failed, or something did not come about."""
 
-    def __init__(self, name: str) -> None:
-        self.name = name
+    def __init__(self, name: str, *, encrypt: bool = False) -> None:
+        self.name, self._encrypt = name, encrypt
         self.volumes: dict[str, str] = {}
-        """Core node -> path of a volume whose names it keeps; the user's home is among them."""
+        """Core node -> path of a volume whose names it keeps; the user's home is among them, unless they are to be encrypted."""
 
     def __enter__(self) -> Self:
         try:
@@ -39,10 +39,11 @@ class Machines:
 
     def _make_volumes(self) -> None:
         number = 0
-        self.volumes = {row["mrc"]: row["path"] for row in self.ask("n1", "fs volumes") if row["name"] == f"home-{USER}"}
+        if not self._encrypt:
+            self.volumes = {row["mrc"]: row["path"] for row in self.ask("n1", "fs volumes") if row["name"] == f"home-{USER}"}
         while len(self.volumes) < len(CORES):  # the name decides where it is kept
             number += 1
-            made = self.ask("n1", f"fs mkvol v{number}")
+            made = self.ask("n1", f"fs mkvol v{number}{' --encrypt' * self._encrypt}")
             self.volumes.setdefault(made["mrc"], made["path"])
 
     def lab(self, *words: str) -> None:

@@ -98,12 +98,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--programs", action="store_true", help="first each machine once under tar, git, sqlite, PostgreSQL and make"
     )
+    parser.add_argument("--encrypt", action="store_true", help="on encrypted volumes")
     parser.add_argument("--seed", type=int, default=int(time.time()) % 100_000)
     parser.add_argument("--keep", type=Path, default=Path(tempfile.gettempdir()) / "fspower", help="where logs of a failure stay")
     said = parser.parse_args(argv)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the lab goes
     keep = said.keep / str(said.seed)
-    with Machines(f"fspower-{os.getpid()}") as machines:
+    with Machines(f"fspower-{os.getpid()}", encrypt=said.encrypt) as machines:
         series = Series(machines, keep / "cut")
         cuts = [under_programs(machines, node, programs.installed()) for node in NODES if said.programs] + [
             *at_random(machines, said.cuts, said.seed)
@@ -117,9 +118,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             if outcome.problems:
                 for node, logs in machines.logs.items():
                     shutil.copytree(logs, keep / node, dirs_exist_ok=True)
-                print(
-                    f"logs are in {keep}; again: {parser.prog} --cuts {said.cuts} --seed {said.seed}{' --programs' * said.programs}"
-                )
+                options = f"{' --programs' * said.programs}{' --encrypt' * said.encrypt}"
+                print(f"logs are in {keep}; again: {parser.prog} --cuts {said.cuts} --seed {said.seed}{options}")
                 return 1
     shutil.rmtree(keep, ignore_errors=True)
     return 0
