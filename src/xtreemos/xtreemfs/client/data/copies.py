@@ -137,29 +137,59 @@ class CopiedFile:
     # -- from the nearest copy -------------------------------------------------------------------------------------------
 
     async def read(
-        self, offset: int, length: int, decode: Decode | None = None, *, may_wait: Callable[[], bool] = lambda: True
+        self,
+        offset: int,
+        length: int,
+        decode: Decode | None = None,
+        *,
+        may_wait: Callable[[], bool] = lambda: True,
+        rewrites: bool = False,
     ) -> Buffer:
         """See `StripedFile`. After a power cut of all its OSDs it waits until one copy has won, but may then read one that has lost: see `waits`.
 
-        As soon as it `may_wait` no longer, it takes any copy.
+        It does not wait once it `may_wait` no longer, nor for a caller that `rewrites` these bytes on all copies: see `_read_unjudged`.
         """
-        spare = True
+        read = partial(StripedFile.read, offset=offset, length=length, decode=decode)
         while True:
             try:
-                return (await self._ask(partial(StripedFile.read, offset=offset, length=length, decode=decode, spare=spare)))[1]
+                return (await self._ask(partial(read, spare=True)))[1]
             except (FuseError, FsError) as error:
                 first, last = offset // SUM_BYTES, (offset + length - 1) // SUM_BYTES
                 if error.errno == errno.EIO and first < last:  # the copies may be damaged in different blocks
                     cut = (first + last + 1) // 2 * SUM_BYTES
                     halves = (offset, cut - offset), (cut, offset + length - cut)
-                    return b"".join([await self.read(*half, decode, may_wait=may_wait) for half in halves])
+                    return b"".join([await self.read(*half, decode, may_wait=may_wait, rewrites=rewrites) for half in halves])
                 if error.errno != errno.EBUSY:
                     raise
-            if spare and not may_wait():
-                spare = False
-                continue
+            if rewrites or not may_wait():
+                return await self._read_unjudged(read, rewrites=rewrites)
             self.waits += 1
             await asyncio.sleep(TICK_S)
+
+    async def _read_unjudged(self, read: Callable[..., Awaitable[Buffer]], *, rewrites: bool) -> Buffer:
+        """Return bytes that hold whichever copy wins: those of a copy that has kept its power, or those that all copies have.
+
+        A caller that `rewrites` them makes them true. Others get FuseError(ESTALE): give the lease back, and read again.
+        """
+        whole: list[Buffer] = []
+        doubted: list[Buffer] = []
+
+        async def work(copy: StripedFile) -> None:
+            try:
+                whole.append(await read(copy, spare=True))
+            except (FuseError, FsError) as error:
+                if error.errno != errno.EBUSY:
+                    raise
+                doubted.append(await read(copy))
+
+        errors = [error for error in (await self._outcomes(work, self.copies, is_done=False)).values() if error is not None]
+        if whole:
+            return whole[0]
+        if not doubted:
+            raise min(errors, key=lambda error: _HOPES.get(error.errno, len(_HOPES)))
+        if rewrites or (not errors and all(bytes(other) == bytes(doubted[0]) for other in doubted[1:])):
+            return doubted[0]
+        raise FuseError(errno.ESTALE)
 
     async def stat(self) -> tuple[int, int]:
         self._asked, found = await self._ask(StripedFile.stat)

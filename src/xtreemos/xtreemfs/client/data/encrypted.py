@@ -115,7 +115,7 @@ class EncryptedFile:
         decode = partial(opened, self._inode, self._inode.written)
         try:
             if isinstance(placed, CopiedFile):
-                return await placed.read(first * STORED_BYTES, count * STORED_BYTES, decode, may_wait=lambda: False)
+                return await placed.read(first * STORED_BYTES, count * STORED_BYTES, decode, rewrites=True)
             return await placed.read(first * STORED_BYTES, count * STORED_BYTES, decode)
         except FsError as error:
             raise FuseError(error.errno) from error
