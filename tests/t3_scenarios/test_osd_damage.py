@@ -47,6 +47,7 @@ DAMAGE = {
     "tail torn off": (lambda path: os.truncate(path, 6 * SUM_BYTES + 5), ["length"], range(6, BLOCKS)),
     "longer": (lambda path: overwrite(path, len(DATA), b"of another"), ["length"], []),
     "data and sums empty": (lambda path: (os.truncate(path, 0), os.truncate(sums_of(path), 0)), [], [0]),  # as a copy that was not synced
+    "data and sums cut": (lambda path: (os.truncate(path, 2 * SUM_BYTES), os.truncate(sums_of(path), HEADER_BYTES + 8)), [], [0]),
     "gone": (lambda path: path.unlink(), [], [0]),
     "another's bytes": (lambda path: overwrite(path, 0, DATA[::-1]), [], range(BLOCKS)),
 }

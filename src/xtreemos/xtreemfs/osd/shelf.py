@@ -13,8 +13,8 @@ from typing import Final
 
 from xtreemos.xtreemfs.capability import Fence
 from xtreemos.xtreemfs.errors import FsError
-from xtreemos.xtreemfs.model import WIDTH_MAX
-from xtreemos.xtreemfs.osd.column import Column
+from xtreemos.xtreemfs.model import SUM_BYTES, WIDTH_MAX
+from xtreemos.xtreemfs.osd.column import HEADER_BYTES, Column
 from xtreemos.xtreemfs.osd.files import Disk, File
 from xtreemos.xtreemfs.osd.ledger import Ledger
 from xtreemos.xtreemfs.osd.marks import (
@@ -203,7 +203,7 @@ class Shelf:
         return [key for key in keys if self.marks.mark(key) is None]
 
     def restore_length(self, key: Key) -> bool:
-        """Give a clean column the length that it had, so that it can be opened and its sums tell what is missing. False: it has it, or is gone, sums and all."""
+        """Give a clean column the length that it had, so that it can be opened and its sums tell what is missing. False: it has that length, or its sums are lost, too."""
         mark = self.marks.mark(key)
         if mark is None or not mark.clean or mark.pack or self.disk.is_lent(data_name(key)):
             return False
@@ -211,7 +211,7 @@ class Shelf:
         if data is None:
             return False
         try:
-            if data.size()[0] == mark.length or not (data.size()[0] or self._has_sums(key)):
+            if data.size()[0] == mark.length or (data.size()[0] < mark.length and not self._has_sums(key, mark.length)):
                 return False
             data.truncate(mark.length)
             data.sync()
@@ -219,13 +219,13 @@ class Shelf:
         finally:
             data.close()
 
-    def _has_sums(self, key: Key) -> bool:
-        """Whether anything is left of a column's sums. With neither bytes nor sums all of it would read as a hole."""
+    def _has_sums(self, key: Key, length: int) -> bool:
+        """Whether a column's sums reach to this length. A block with neither bytes nor a sum would read as a hole."""
         sums = self.disk.open(sums_name(key), create=False)
         if sums is None:
             return False
         try:
-            return sums.size()[0] > 0
+            return sums.size()[0] >= HEADER_BYTES + 4 * -(-length // SUM_BYTES)
         finally:
             sums.close()
 
