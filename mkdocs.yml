@@ -111,6 +111,16 @@ nav:
       - Architecture: architecture.md
       - Methods of nodes: reference/methods.md
       - Files that a machine keeps: protocols/formats.md
+      - Claims and remaining attacks:
+          - Overview: internals/security/index.md
+          - Core nodes, heads and owners: internals/security/servers.md
+          - Members and logins: internals/security/members.md
+          - Nodes and placement: internals/security/nodes.md
+          - The sandbox: internals/security/sandbox.md
+          - Job trees, services and migration: internals/security/jobs.md
+          - Files and disks: internals/security/files.md
+          - The console: internals/security/console.md
+          - Earlier releases: internals/security/releases.md
       - Protocols of nodes and jobs:
           - Frames and calls: protocols/rpc.md
           - Messages and credentials: protocols/services.md

@@ -21,6 +21,7 @@ from kits.soak import outside_the_soak
 ROOT = Path(__file__).resolve().parent.parent
 SRC = ROOT / "src"
 REFERENCE = ROOT / "docs" / "reference"
+SECURITY_PAGES = [ROOT / "docs" / "security.md", *sorted((ROOT / "docs" / "internals" / "security").glob("*.md"))]
 sys.path.insert(0, str(ROOT / "tools"))
 import ratchet  # noqa: E402  # tools are scripts, not a package
 
@@ -277,7 +278,7 @@ def untested_claims(page: str, tests: str) -> Iterator[str]:
 
 def test_every_claim_of_security_names_its_test():
     tests = "".join(path.read_text() for path in Path(__file__).parent.rglob("test_*.py"))
-    untested = list(untested_claims((ROOT / "docs" / "security.md").read_text(), tests))
+    untested = [line for page in SECURITY_PAGES for line in untested_claims(page.read_text(), tests)]
     assert not untested, "write each restriction as a row `| who | cannot | shown by |` that names its test, or list it as not stopped"
 
 
@@ -299,8 +300,8 @@ def test_a_claim_without_a_test_is_found(line, is_found):
 
 def test_every_promise_names_a_test_outside_the_soak():
     usual = {name for path in Path(__file__).parent.glob("t[0-5]_*/**/test_*.py") for name in outside_the_soak(path.read_text())}
-    for page in ("security.md", "guarantees.md"):
-        text = (ROOT / "docs" / page).read_text()
+    for pages in (SECURITY_PAGES, [ROOT / "docs" / "guarantees.md"]):
+        text = "\n".join(page.read_text() for page in pages)
         tables = re.findall(r"\| (?:shown by|test) \|\n.*\n((?:\|.*\n)+)", text)
         assert tables
         promises = {*"".join(tables).splitlines(), *re.findall(r"^.*`test_\w+`.*", text, re.MULTILINE)}

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 REAL_TIERS = ("t3", "t5", "t6")
-CITING_PAGES = {"guard": "docs/security.md", "integrity": "docs/guarantees.md"}
+CITING_PAGES = {"guard": "docs/internals/security/*.md", "integrity": "docs/guarantees.md"}
 LEVELS = ("basic", "extended")
 
 
@@ -27,14 +27,16 @@ def is_real(item: pytest.Item) -> bool:
 
 
 @functools.cache
-def _cited(page: Path) -> frozenset[str]:
-    return frozenset(re.findall(r"\btest_\w+(?:\.py)?", page.read_text()))
+def _cited(root: Path, pattern: str) -> frozenset[str]:
+    pages = list(root.glob(pattern))
+    assert pages, f"no page matches {pattern}, so its tests would lose their mark"
+    return frozenset(name for page in pages for name in re.findall(r"\btest_\w+(?:\.py)?", page.read_text()))
 
 
 def mark_cited(item: pytest.Function) -> None:
     """Add the mark of each page that names the test or its file."""
-    for mark, page in CITING_PAGES.items():
-        if _cited(item.config.rootpath / page) & {item.originalname, item.path.name}:
+    for mark, pattern in CITING_PAGES.items():
+        if _cited(item.config.rootpath, pattern) & {item.originalname, item.path.name}:
             item.add_marker(mark)
 
 

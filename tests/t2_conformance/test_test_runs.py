@@ -26,11 +26,11 @@ FAILS_ONCE = "def test_once(): assert attempt() > 1, 'the first attempt'\n"
 @pytest.fixture
 def run(tmp_path):
     """Return a function that writes test files and runs them. It returns the exit code, the output and each file's attempts."""
-    for folder in ("docs", "tests"):
-        (tmp_path / folder).mkdir()
+    for folder in ("docs/internals/security", "tests"):
+        (tmp_path / folder).mkdir(parents=True)
     for name in ("pyproject.toml", "tests/conftest.py"):
         shutil.copy(ROOT / name, tmp_path / name)
-    (tmp_path / "docs/security.md").write_text("| a job | leave | `test_cited_guard` |")
+    (tmp_path / "docs/internals/security/sandbox.md").write_text("| a job | leave | `test_cited_guard` |")
     (tmp_path / "docs/guarantees.md").write_text("See `tests/t3_scenarios/test_cited.py`.")
 
     def run(files, *options, ci=""):

@@ -16,7 +16,7 @@ from xtreemos.vo.registry import Shelf
 from xtreemos.vo.revocation import subject_key
 
 LIMIT_DEFAULT: Final = 0
-"""A personal node gives its member powers that a login does not (docs/security.md), so an administrator must allow it."""
+"""A personal node gives its member powers that a login does not (docs/internals/security/nodes.md), so an administrator must allow it."""
 LIMIT_MAX: Final = 256
 """A member's record must fit into one message."""
 
