@@ -111,6 +111,8 @@ nav:
       - Architecture: architecture.md
       - Methods of nodes: reference/methods.md
       - Files that a machine keeps: protocols/formats.md
+      - Rare cases: internals/rare-cases.md
+      - Mixed releases: internals/mixed-releases.md
       - Claims and remaining attacks:
           - Overview: internals/security/index.md
           - Core nodes, heads and owners: internals/security/servers.md
