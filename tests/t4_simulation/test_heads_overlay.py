@@ -109,7 +109,7 @@ class World:
 
         return gather
 
-    def to_heads(self, issued, _addresses):
+    def to_heads(self, issued, _addresses, _revoked):
         return SimpleNamespace(ask=functools.partial(self.call, Caller("node", "demo", issued().credentials.name)), close=bool)
 
     async def ask(self, head, where, wanted=ALL_NODES, need=ANY_NEED, attendance=None):

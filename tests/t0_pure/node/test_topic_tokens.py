@@ -45,6 +45,7 @@ class Core:
             served_cda=AsyncMock(return_value=world.cda),
             site_of=lambda node: node.replace("n", "s"),
             admission=SimpleNamespace(refuse=lambda *_: None),
+            oldest_release=lambda: "",
         )
         self._method = TopicAuthority({"demo": runtime}).methods()["topics.token"]
 

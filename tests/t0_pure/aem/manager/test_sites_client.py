@@ -224,7 +224,7 @@ def test_an_agent_submits_at_no_site_that_the_jobs_on_excludes():
     async def attested():
         return {"a1": Attested(site="a"), "b1": Attested(site="b"), "b2": Attested(site="b")}
 
-    origins = Origins(None, SimpleNamespace(attested=attested))
+    origins = Origins(SimpleNamespace(revoked=None), SimpleNamespace(attested=attested))
     origins.port("b", {"b1": ""})
     asyncio.run(origins.check_allowed("b", "node==b2 and cpus>=2"))
     with pytest.raises(PermissionRefused):
