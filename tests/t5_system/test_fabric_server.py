@@ -351,7 +351,7 @@ def test_a_write_is_repeated_while_the_server_is_busy(run, monkeypatch, busy):
         ask, answers = grid.service.request_message, [json.dumps({"error": {"code": 429, "err_code": busy, "description": "busy"}})]
 
         async def request_message(*words, **more):
-            return SimpleNamespace(data=answers.pop()) if answers else await ask(*words, **more)
+            return SimpleNamespace(headers={}, data=answers.pop()) if answers else await ask(*words, **more)
 
         monkeypatch.setattr(grid.service, "request_message", request_message)
         assert await append(grid.service, f"jobs.submit.busy.j{busy}", b"job") > 0
