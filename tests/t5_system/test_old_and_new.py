@@ -512,3 +512,34 @@ def test_the_reply_guard_is_on_while_all_three_core_nodes_are_upgraded(release):
         old.out(job, node="n4")
     finally:
         old.lab("down")
+
+
+INCREMENT = b"""
+from xtreemos import oss
+one = oss.space("sim.n")["n"]
+with oss.transaction():
+    one.value = getattr(one, "value", 0) + 1
+print(one.value)
+"""
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("release", [Release(0, 3)], ids=str)
+def test_a_shared_object_keeps_every_change_through_an_upgrade_and_the_core_nodes_downgrade(old):
+    new, counts = Grid(old.name), []
+    old.out("cd; cat >add.py", stdin=INCREMENT)
+
+    def add_on(*nodes):
+        for node in nodes:
+            job = f"-n --node {node} -- env PYTHONPATH=/run/xos/app python3 add.py"
+            counts.extend(old.out(f"cd; xos run {job}; job=$(xos sub {job}); xos wait $job; xos logs -f $job", node="n2").split())
+
+    _upgrade(new, "n3")
+    add_on("n2", "n3")
+    _upgrade_core(new)
+    add_on("n2", "n3")
+    _upgrade(old, "n1")
+    until(lambda: not old.sh("xos nodes", node="n2").stderr, "the core node is back")
+    add_on("n2", "n3")
+    assert counts == [str(number) for number in range(1, 13)]
