@@ -445,7 +445,7 @@ class VoRuntime:
         if self.manager is not None and self.cda is not None and not self.is_out:
             folder = NodePaths(self.folder.parents[2]).run / "fit" / self.vo
             ca = self.issued.trust.document.fabric_ca
-            logs = serve_applications(self.fabric, self.cda.desk, ca, folder, lambda: self.settings().oldest_release)
+            logs = serve_applications(self.fabric, self.cda.desk, ca, folder, self.oldest_release)
             self._managing = [spawn(self._manage(self.manager), f"manager {self.vo}"), spawn(logs, f"logs {self.vo}")]
             expiry = Expiry(self.cda.desk, self.audit).run(lambda: self.fabric.state.connected and not self.clock_off_s)
             self._managing.append(spawn(expiry, f"end dates {self.vo}"))
