@@ -58,7 +58,7 @@ def _commands(page: Page, outline: Outline) -> list[Listing]:
 
 
 def _options(page: Page, outline: Outline, *, complete: bool) -> list[Listing]:
-    """An option that no section names is listed after the sections, so a new option needs no entry in the outline."""
+    """An option that no section names is listed after the sections, so the complete help omits none."""
     listings, rest = _by_section([*page.options, HELP], outline.options, complete=complete)
     general = [entry for entry in rest if entry.names[-1] in _GENERAL]
     general.sort(key=lambda entry: _GENERAL.index(entry.names[-1]))

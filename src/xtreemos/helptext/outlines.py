@@ -1,6 +1,6 @@
 """The examples and sections of the commands that have many options or subcommands.
 
-Nothing has to be entered here: the complete help lists whatever no section names under "Other options" or "Other commands".
+An outline names all options or subcommands of its command; tests/t0_pure/cli/test_help.py fails if one falls under "Other".
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ OUTLINES: Final = {
     "xos fs": Outline(
         commands=(
             Section("Copying and mounting", "cp sync import export mount umount stat"),
-            Section("Volumes", "volumes mkvol rmvol volatile quota verify async-metadata events"),
+            Section("Volumes", "volumes mkvol rmvol volatile quota encryption verify async-metadata events"),
             Section("Replicas and placement", "replicas disks site home site-replicas"),
             Section("Snapshots and backups", "snapshot snapshots restore backup backups recover rmbackups"),
             Section("Sharing with other VOs", "share unshare accept shares"),
@@ -146,7 +146,7 @@ OUTLINES: Final = {
             ("Create a volume for scratch data, without redundancy", "xos fs mkvol scratch --replicas 1"),
         ),
         (
-            Section("Access and size", "--group --mode --quota"),
+            Section("Access and size", "--group --mode --quota --encrypt"),
             Section("Replicas and placement", "--replicas --disks --site", "--spread --placement --site-replicas"),
             Section("Striping", "", "--width --object"),
             Section("Integrity", "", "--verify --sync-metadata --async-metadata"),
@@ -180,7 +180,7 @@ OUTLINES: Final = {
             Section("Members", "members invite person role group manager until suspend restore remove erase"),
             Section("Applications", "form applications approve reject"),
             Section("Other ways to log in", "provider trust robot"),
-            Section("Nodes", "node personal moved"),
+            Section("Nodes", "node personal moved oldest-release"),
             Section("Rules and limits", "policy quota budget share preempt isolate audit"),
             Section("Defaults of jobs", "defaults image checkpoint-every lost-after catalogue"),
             Section("The VO itself", "create temporary mail portal backup recover renew rescue dissolve"),
