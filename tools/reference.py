@@ -21,7 +21,7 @@ import reference_wire
 import xtreemos
 from xtreemos.aem.agent.commands import table
 from xtreemos.aem.definition import conflicts
-from xtreemos.aem.definition.table import OPTIONS, STEP_OPTIONS
+from xtreemos.aem.definition.table import OPTIONS, STANDARD_NAMES, STEP_OPTIONS
 from xtreemos.cli import help_pages
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.foundation.releases import Feature
@@ -136,7 +136,8 @@ def commands() -> str:
 
 
 def _flags(names: Iterable[str], between: str = ", ") -> str:
-    return between.join(f"`{name}`".replace(" or ", "` or `") if name.startswith(("-", "xos")) else name for name in names)
+    shown = (STANDARD_NAMES.get(name, name) for name in names)
+    return between.join(f"`{name}`".replace(" or ", "` or `") if name.startswith(("-", "xos")) else name for name in shown)
 
 
 def job_options() -> str:
@@ -145,7 +146,7 @@ def job_options() -> str:
     lines += ["| option | commands | key of a flow | with `--again` |", "|---|---|---|---|"]
     for one in OPTIONS:
         key = f"`{one.key}`" if one.key in STEP_OPTIONS else ""
-        lines.append(f"| {_flags(filter(None, (one.name, one.flag)))} | {one.only or 'run, sub'} | {key} | {'yes' * one.again} |")
+        lines.append(f"| {_flags([one.flag])} | {one.only or 'run, sub'} | {key} | {'yes' * one.again} |")
     lines += ["\n## Refused combinations\n", "| a job with | cannot have | unless it has | message |", "|---|---|---|---|"]
     for row in conflicts.CONFLICTS:
         message = _cell("; ".join(filter(None, (row.reason, row.hint))))

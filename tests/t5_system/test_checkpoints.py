@@ -262,7 +262,7 @@ def test_two_saves_of_one_job_wait_for_each_other(grid):
 
 
 def test_a_job_whose_user_names_no_time_is_saved_as_often_as_its_vo_says(grid):
-    assert grid.out("xos vo keep 1s").startswith("jobs with --keep are saved every 1")
+    assert grid.out("xos vo keep 1s").startswith("jobs with --checkpoint-every are saved every 1")
     try:
         job = grid.out("xos sub --keep -- sleep 1000").strip()
         until(lambda: job in grid.out("xos checkpoint"), "a checkpoint, long before the node would make one")

@@ -358,7 +358,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
         if self.lost_after_s is not None and not LOST_AFTER_S[0] <= self.lost_after_s <= LOST_AFTER_S[1]:
             raise BadSpec("--lost-after is not between 30s and 30d", "write for example --lost-after 2h")
         if self.keep_s and not self.keep_s >= KEEP_S_MIN:
-            raise BadSpec(f"--keep is below {KEEP_S_MIN:g}s", "write for example --keep 10m")
+            raise BadSpec(f"--checkpoint-every is below {KEEP_S_MIN:g}s", "write for example --checkpoint-every 10m")
         if self.course and not (self.detached and (self.retry or not self.course.always)):
             raise BadSpec("only a detached job waits for others, and only one with retry is kept alive")
         if self.volumes is not None:

@@ -122,7 +122,7 @@ def in_run(spec: JobSpec, run_from: int) -> JobSpec:
     if spec.course is None or not spec.always:
         return spec
     if spec.keep_s is not None and not run_from:
-        raise TryLater("--always with --keep needs a newer job manager", "have the core nodes and heads upgraded")
+        raise TryLater("--always with --checkpoint-every needs a newer job manager", "have the core nodes and heads upgraded")
     return replace(spec, course=replace(spec.course, run_from=run_from), resume="" if run_from > 1 else spec.resume)
 
 

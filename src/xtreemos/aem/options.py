@@ -97,7 +97,7 @@ def parser(name: str) -> Parser:
         if option.metavar:
             how = {"action": "append" if option.join else "store", "type": option.read, "metavar": option.metavar}
             how |= {} if option.bare is None else {"nargs": "?", "const": option.bare}
-        flags = filter(None, (option.short, option.name or option.flag))
+        flags = filter(None, (option.short, option.shown))
         made.add_argument(*flags, dest=option.field, default=argparse.SUPPRESS, help=option.help, **how)
         if option.name:
             made.add_argument(option.flag, dest=option.field, default=argparse.SUPPRESS, help=HIDDEN, **how)

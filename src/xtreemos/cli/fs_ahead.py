@@ -1,4 +1,4 @@
-"""`xos fs ahead`: whether a volume's names are changed before the metadata server has heard of them."""
+"""`xos fs async-metadata`: whether a volume's names are changed before the metadata server has heard of them."""
 
 from __future__ import annotations
 

@@ -74,7 +74,7 @@ def backup(
 
         keep = retention.Keep(keep_daily, keep_weekly, keep_monthly)
         if any(keep) and every != "night":
-            raise UsageError("the --keep options go with --every night", "`xos fs rmbackups` removes old backups once")
+            raise UsageError("the --keep-* options go with --every night", "`xos fs rmbackups` removes old backups once")
         of_vo, name = _chosen(vo, volume, everything=everything)
         if every == "never":
             plan = {"vo": of_vo, "volume": name, "location": repository.check_location(to)}

@@ -1,4 +1,4 @@
-"""`xos fs copies`: on how many object servers each file of a volume is."""
+"""`xos fs replicas`: on how many object servers each file of a volume is."""
 
 from __future__ import annotations
 

@@ -124,7 +124,7 @@ def shares(as_json: Json = False) -> None:
 
 
 def show_copies(name: urls.Name, at_least: int | None, *, as_json: bool) -> None:
-    """Carry out `xos fs copies` for what core nodes store: a space, a replicated object, or durable topics."""
+    """Carry out `xos fs replicas` for what core nodes store: a space, a replicated object, or durable topics."""
     from xtreemos import durable
     from xtreemos.groups.log import GroupLog, TooFewCopies
 

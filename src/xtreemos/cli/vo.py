@@ -382,7 +382,7 @@ def keep(
     def work() -> None:
         wanted = {"keep_s": None if time in (None, "auto") else _duration_s(time)}
         keep_s = (_cda("settings", {}, vo) if time is None else _cda("set_settings", wanted, vo)).get("keep_s")
-        _print({"keep_s": keep_s}, as_json, f"jobs with --keep are saved {f'every {span(keep_s)}' if keep_s else 'as often as their machine chooses'}")
+        _print({"keep_s": keep_s}, as_json, f"jobs with --checkpoint-every are saved {f'every {span(keep_s)}' if keep_s else 'as often as their machine chooses'}")
 
     context.guarded(work)
 
@@ -402,7 +402,7 @@ def preempt(
                 raise UsageError("a core node of the VO is of an earlier release, which has no preemption", "upgrade all core nodes")
             settings = _cda("set_settings", {"preempt_s": None if time == "off" else _duration_s(time)}, vo)
         wait_s = settings.get("preempt_s")
-        text = f"a job that has waited for {span(wait_s)} may preempt jobs with --keep" if wait_s else "no job is preempted"
+        text = f"a job that has waited for {span(wait_s)} may preempt jobs with --checkpoint-every" if wait_s else "no job is preempted"
         _print({"preempt_s": wait_s}, as_json, text)
 
     context.guarded(work)

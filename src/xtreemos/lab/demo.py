@@ -319,7 +319,7 @@ def moving(stage: Stage) -> str:
         stage.run_as_owner(node, SMALL_CAPTURE)
     stage.run("cat > count; sync count", show=False, stdin=COUNTER.encode())
     with _Shell(stage, cols=100) as shell:
-        command = "xos run --keep 5s --on 'node!=n1' -- sh count"
+        command = "xos run --checkpoint-every 5s --on 'node!=n1' -- sh count"
         stage.prompt(command)
         shell.screen.keys(command + "\r")
         first = _counts(shell.screen.wait(lambda lines: bool(_counts(lines)), "the count"))[0][0]

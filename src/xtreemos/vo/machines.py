@@ -158,14 +158,14 @@ class Machines:
         if held and held.record.owner != owner:
             raise AlreadyThere(
                 f"VO {desk.vo} has another machine named {name}",
-                f"join under another name: --name; or if that machine is lost: xos vo resource remove {name}",
+                f"join under another name: --name; or if that machine is lost: xos vo node remove {name}",
             )
         if token.record.core:
             await self._check_place(name)
         if held and held.record.core and not token.record.core:
             raise NotAllowed(
                 f"{name} is a core node of VO {desk.vo}: this token would make it a plain one",
-                "use one of `xos vo resource invite --core`, with --core",
+                "use one of `xos vo node invite --core`, with --core",
             )
         if held and (token.record.core or token.record.attested):
             await self._check_stays_head(name, "" if token.record.core else token.record.attested.site)
@@ -215,7 +215,7 @@ class Machines:
         if len(cores) >= CORES:
             raise NotAllowed(
                 f"VO {self.desk.vo} has its three core nodes: {', '.join(cores)}",
-                "join with an ordinary token, without --core; or if one of them is lost, first: xos vo resource remove NODE",
+                "join with an ordinary token, without --core; or if one of them is lost, first: xos vo node remove NODE",
             )
 
     async def _enter(self, node: Node, held: Held[Node] | None) -> None:

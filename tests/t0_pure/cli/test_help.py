@@ -6,6 +6,7 @@ import re
 import shlex
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import typer
@@ -19,6 +20,7 @@ from xtreemos.cli.__main__ import app, run
 from xtreemos.helptext import from_argparse, layout
 from xtreemos.helptext.outlines import OUTLINES
 
+ROOT = Path(__file__).parents[3]
 OPTIONS_WITHOUT_OUTLINE_MAX = 12
 """Ten, and --json and --vo."""
 PRIVATE_WORDS = re.compile(r"\b(?:wish(?:ed)?|tell figures|if that pays|go(?:es)? on|mend(?:ed)?|a resource of)\b", re.IGNORECASE)
@@ -101,6 +103,31 @@ def test_a_command_with_many_options_has_three_examples_and_sections(pages):
             named = [name for section in sections for name in section.names]
             assert len(named) == len(set(named)), words
             assert set(named) <= {name for entry in entries for name in entry.names}, words
+
+
+def test_an_outline_leaves_no_option_or_command_to_other(pages):
+    for words, outline in OUTLINES.items():
+        for sections, entries in ((outline.options, pages[words].options), (outline.commands, pages[words].commands)):
+            named = {"--json", "--vo", *(name for section in sections for name in section.names)}
+            left = [entry.label for entry in entries if named.isdisjoint(entry.names)]
+            assert not (sections and left), f"{words}: add {left} to a section in helptext/outlines.py"
+    assert not [entry.label for entry in pages["xos"].commands if not entry.section]
+
+
+def test_only_the_command_reference_has_the_aliases(pages):
+    aliases = {
+        alias if alias.startswith("-") else f"{words.removeprefix('xos ')} {alias}"
+        for words, page in pages.items()
+        for entry in (*page.options, *page.commands)
+        for alias in entry.aliases
+    }
+    pattern = re.compile(rf"(?<![\w-])(?:{'|'.join(aliases)})(?![\w-])")
+    paths = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *ROOT.glob("docs/media/demo.*"), *ROOT.glob("examples/*.py")]
+    paths += ROOT.glob("src/xtreemos/console/templates/*.html")
+    found = {str(path.relative_to(ROOT)): set(pattern.findall(path.read_text())) for path in paths}
+    assert found.pop("docs/reference/commands.md") == aliases >= {"--keep", "vo resource"}
+    del found["docs/performance.md"]  # `make bench` writes the commands that it has measured
+    assert not {path: names for path, names in found.items() if names}, "use the name that the help shows first"
 
 
 def test_every_example_is_accepted_by_its_parser(commands):

@@ -123,6 +123,13 @@ def test_edit_and_run_shows_the_users_command_and_drops_no_option(words):
     assert as_typed(definitions.spec_of(options.parse("sub", words_of(form_like(first))))) == first
 
 
+def test_the_form_shows_the_standard_name_and_sends_the_one_that_all_releases_know():
+    form = form_like(as_typed(definitions.spec_of("--keep 10m -- python3 fit.py --checkpoint-every")))
+    assert form["more"].startswith("--checkpoint-every=")
+    words = words_of(form)
+    assert [word.partition("=")[0] for word in words if "keep" in word or "checkpoint" in word] == ["--keep", "--checkpoint-every"]
+
+
 @pytest.mark.parametrize(
     "more", ["--image ./a.tar", "--ima=./a.tar", "--cwd copy", "--again", "a.jsdl", "--", "-h", "'", "--kee 10m"]
 )

@@ -269,7 +269,7 @@ async def test_again_marks_no_file_that_a_restore_may_roll_back(client):
     kept = client.child_of(job)
     kept.spec = msgspec.structs.replace(kept.spec, keep_s=10)
     await client.end(job, 137)
-    with pytest.raises(TryLater, match="a job with --keep uses the copy"):
+    with pytest.raises(TryLater, match="a job with --checkpoint-every uses the copy"):
         await client.copier.repeat([job.spec], client.hello, client.warn)
     await client.end(kept)
     await client.copier.repeat([msgspec.structs.replace(job.spec, resume=job.id)], client.hello, client.warn)

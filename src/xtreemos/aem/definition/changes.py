@@ -12,7 +12,7 @@ from xtreemos.images.model import MINE
 
 def check(asked: JobDefinition) -> None:
     """Refuse the options that would make another program of the job."""
-    if fixed := [option.flag for option in OPTIONS if not option.again and option.is_set(asked)]:
+    if fixed := [option.shown for option in OPTIONS if not option.again and option.is_set(asked)]:
         raise UsageError(
             f"--again runs the same program with the same variables: {', '.join(fixed)} cannot be changed",
             "for another one write: xos sub [OPTIONS] -- PROGRAM ARGUMENTS",

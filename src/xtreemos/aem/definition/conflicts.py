@@ -14,7 +14,7 @@ from xtreemos.errors import UsageError
 
 # Besides flags, the tables name these circumstances. The last two are known only when the agent has resolved the names.
 FOREGROUND: Final = "xos run"
-ARRAY: Final = "--count or --copies"
+ARRAY: Final = "--count or --replicas"
 OWN_INDEX: Final = "--env XOS_INDEX"
 IMAGE: Final = "an image"
 MACHINE: Final = "--node MACHINE"

@@ -35,12 +35,14 @@ def implied(job: JobDefinition, user: str, *, is_driver: bool = False) -> list[C
         "a folder that the job uses": " and ".join(f"{IDS_FACT}=='{one}'" for one in job.folder_ids),
         "--reservation": job.reservation and holds.query(user, job.reservation),
         "--image": job.image_ref and job.image_ref.query,
-        "--always with --keep": job.always and job.keep_s is not None and releases.query_for(releases.Feature.KEPT_SERVICES),
+        "--always with --checkpoint-every": job.always
+        and job.keep_s is not None
+        and releases.query_for(releases.Feature.KEPT_SERVICES),
         "--spread with --files": has_scoped_memory(job) and releases.query_for(releases.Feature.SCOPED_MEMORY),
         "xos restart": job.resume and job.keep_s is None and CHECKPOINTS,
         "xos restart --detach": job.resume and is_driver and releases.query_for(releases.Feature.JOBS_RESTORE_PARTS),
     }
     for option in _REQUIRING:
         if option.is_set(job) and not (is_driver and option.to_parts):
-            found[option.flag] = option.requires(getattr(job, option.field)) if callable(option.requires) else option.requires
+            found[option.shown] = option.requires(getattr(job, option.field)) if callable(option.requires) else option.requires
     return [Constraint(str(text), source) for source, text in found.items() if text]

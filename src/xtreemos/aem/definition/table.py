@@ -63,6 +63,11 @@ class Option:
     """The label and the hint of its own field in the console."""
 
     @property
+    def shown(self) -> str:
+        """Its name in help and messages."""
+        return self.name or self.flag
+
+    @property
     def key(self) -> str:
         """Its name in flows, forms and Python."""
         return self.flag.lstrip("-")
@@ -534,6 +539,7 @@ OPTIONS: Final = (
     Option("--vo", "vo", "the VO to use, if you are logged in to several", "VO", again=True, in_flows=False),
 )
 BY_FLAG: Final = {option.flag: option for option in OPTIONS}
+STANDARD_NAMES: Final = {option.flag: option.name for option in OPTIONS if option.name}
 CARRIED: Final = tuple(option for option in OPTIONS if option.spec)
 STEP_OPTIONS: Final = {option.key: option for option in OPTIONS if option.in_flows and option.only != "run"}
 _BY_FIELD: Final = {option.field: option for option in OPTIONS}

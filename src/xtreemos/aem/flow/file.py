@@ -208,7 +208,7 @@ class _Reader:
         try:
             chosen = options.parse("sub", [*words, *index, "--", "true"])
         except UsageError as error:
-            blamed = next((key for key in given if f"--{key}" in error.message), "")
+            blamed = next((key for key in given if STEP_OPTIONS[key].shown in error.message), "")
             raise self._bad(step, "env" if index else blamed, error.message[:300]) from error
         if chosen.each and "makes" in table:
             raise self._bad(

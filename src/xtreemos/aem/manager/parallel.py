@@ -52,7 +52,7 @@ def _unfenced(job: Job, nodes: Mapping[str, NodeView]) -> Waiting | None:
 
 def why_too_old(node: str) -> str:
     """Return the reason of a job that waits because a node has no subleases."""
-    return f"waiting: a job with --retry or --keep that spans sites needs release {releases.Feature.SPANNING_JOBS.since} on {node}"
+    return f"waiting: a job with --retry or --checkpoint-every that spans sites needs release {releases.Feature.SPANNING_JOBS.since} on {node}"
 
 
 def anchor_silence_s(job: Job | None, attempt: int, nodes: Mapping[str, NodeView], now_s: float) -> float | None:

@@ -101,7 +101,7 @@ def _check_release(request: Request, node: NodeState) -> Refusal | None:
         return Refusal(Obstacle.UNSUITABLE, "is of an earlier release, which takes no preempted jobs")
     if request.needs_sublease and node.is_remote and not has_subleases(node.facts):
         since = releases.Feature.SPANNING_JOBS.since
-        return Refusal(Obstacle.UNSUITABLE, f"needs release {since} for a job with --retry or --keep that spans sites")
+        return Refusal(Obstacle.UNSUITABLE, f"needs release {since} for a job with --retry or --checkpoint-every that spans sites")
     return None
 
 

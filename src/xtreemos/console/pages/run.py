@@ -71,8 +71,15 @@ def _other_options(text: str) -> list[str]:
     except (ValueError, options.HelpWanted) as error:
         raise UsageError("the other options are not clear", "write for example --nodes 2 --env 'NAME=a value'") from error
     if "--" in words or vars(given).keys() - {option.field for option in OTHERS}:
-        raise UsageError(f"the other options can be {', '.join(option.flag for option in OTHERS)}")
-    return words
+        raise UsageError(f"the other options can be {', '.join(option.shown for option in OTHERS)}")
+    return _renamed(words, {name: flag for flag, name in table.STANDARD_NAMES.items()})  # the agent may be of an earlier release
+
+
+def _renamed(words: list[str], names: dict[str, str]) -> list[str]:
+    """Return arguments of `xos sub` with other names for some options. The program's own arguments stay."""
+    end = words.index("--") if "--" in words else len(words)
+    parts = (word.partition("=") for word in words[:end])
+    return [*(names.get(flag, flag) + equals + value for flag, equals, value in parts), *words[end:]]
 
 
 def check_image(image: str) -> None:
@@ -115,7 +122,7 @@ def form_like(job: JobDefinition) -> Form:
         command=job.argv[2] if is_script else shlex.join(job.argv),
         cwd=job.cwd if job.cwd and job.cwd.startswith("/") else "",
         recovery=recovery,
-        more=shlex.join(more),
+        more=shlex.join(_renamed(more, table.STANDARD_NAMES)),
     )
 
 
@@ -134,7 +141,7 @@ async def _form(request: web.Request, session: Session) -> View:
 @page
 async def _preview(request: web.Request, session: Session) -> View:
     form = await form_of(request)
-    line = shlex.join(["xos", "sub", *words_of(form)])
+    line = shlex.join(["xos", "sub", *_renamed(words_of(form), table.STANDARD_NAMES)])
     answer = await session.agent.call("jobs.preview", {"words": words_of(form), "caller": session.caller()})
     why = msgspec.convert(answer, Explanation)
     count = len(why.nodes) + sum(len(group.nodes) for group in why.others if group.kind == "fits")

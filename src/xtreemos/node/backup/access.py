@@ -83,9 +83,7 @@ def require_core(paths: NodePaths, vo: str) -> str:
     """Return this node's name. UsageError: it is no core node of the VO."""
     node = load_node(paths)
     if vo not in node.vos or not carries(paths, node, vo):
-        raise UsageError(
-            f"this is no core node of VO {vo}", "volumes are backed up and recovered on one: see `xos vo resource list`"
-        )
+        raise UsageError(f"this is no core node of VO {vo}", "volumes are backed up and recovered on one: see `xos vo node list`")
     return node.name
 
 

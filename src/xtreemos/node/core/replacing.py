@@ -64,7 +64,7 @@ def lost_peer(peers: Mapping[str, ServerPeer], cores: Mapping[str, str], joining
     if away := sorted(set(cores) - {nodes[peer] for peer, server in peers.items() if server.is_heard}):
         name, vo = away[0], cores[away[0]]
         raise TryLater(
-            f"core node {name} of VO {vo} does not answer", f"start it, or if it is lost: xos vo resource remove {name} --vo {vo}"
+            f"core node {name} of VO {vo} does not answer", f"start it, or if it is lost: xos vo node remove {name} --vo {vo}"
         )
     if len(peers) < CORES:
         return None
@@ -72,12 +72,12 @@ def lost_peer(peers: Mapping[str, ServerPeer], cores: Mapping[str, str], joining
     if not others:
         raise UsageError(
             f"the grid has its three core nodes: {', '.join(sorted(nodes.values()))}",
-            "take the lost one out of each VO: xos vo resource remove NODE",
+            "take the lost one out of each VO: xos vo node remove NODE",
         )
     if peers[others[-1]].silent_s < LOST_S and nodes[others[-1]] != joining:
         raise TryLater(
             f"node {nodes[others[-1]]} still carries the fabric",
-            "give it up in each VO that has it as a core node: xos vo resource remove NODE",
+            "give it up in each VO that has it as a core node: xos vo node remove NODE",
         )
     return others[-1]
 

@@ -137,9 +137,7 @@ class _Verdict:
         if silent:
             self._add(area, severity, f"no answer from {_named(silent)} ({role})", _START)
         if len(site.heads) < site.size:
-            remedy = (
-                "invite another one with `xos vo resource invite --core`" if area == "core" else "see `xos site replace --help`"
-            )
+            remedy = "invite another one with `xos vo node invite --core`" if area == "core" else "see `xos site replace --help`"
             self._add(area, severity, f"a {role} is missing: there are {len(site.heads)} of {site.size}", remedy)
         if outdated := [node for node, answer in site.heads.items() if answer == "outdated"]:
             self._add(area, "unknown", f"the release on {_named(outdated)} ({role}) does not report its health", "upgrade it")
@@ -157,7 +155,7 @@ class _Verdict:
                 down += [node for node in site.nodes if node not in state.up and site.heads.get(node) != "silent"]
                 self._figure("nodes_up", len(own), site=name)
         if down:
-            remedy = f"{_START}; if it is gone for good: `xos vo resource remove NODE`"
+            remedy = f"{_START}; if it is gone for good: `xos vo node remove NODE`"
             self._add("nodes", "warn", f"the job manager has no reports from {_named(down)}", remedy)
         summary = f"{len(up)} of {sum(len(site.nodes) for site in sites.values())} up"
         if unknown := sites.keys() - self._states.keys():

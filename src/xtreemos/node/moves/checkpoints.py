@@ -425,7 +425,7 @@ class Checkpoints:
             raise NoCheckpoint(
                 f"it had not been saved yet, and {error.message.replace(' the checkpoint', ' its start')}",
                 f"check what the job has written so far, and run {again}, which begins anew with the files as they are; "
-                "--retry in place of --keep does that without a check",
+                "--retry in place of --checkpoint-every does that without a check",
             ) from error
 
     def _begins(self, running: Running, checkpoint: str) -> None:

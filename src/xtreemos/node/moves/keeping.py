@@ -34,7 +34,7 @@ EVERY_S = (30.0, 3600.0)
 SAME_DEATH_S = 60.0
 AT_ONCE_MAX = 2
 CHILD_NOTICE = (
-    "after the start of a child job, --keep cannot restore this job until its next checkpoint; "
+    "after the start of a child job, --checkpoint-every cannot restore this job until its next checkpoint; "
     "if its children can safely run twice, submit it with --repeatable-children"
 )
 

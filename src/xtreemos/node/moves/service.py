@@ -199,7 +199,7 @@ class MoveService(JobHook, Component):
         return checkpoints.row_of((await run_to_end(saving, f"the save of {running.key}"))[0])
 
     async def save_part(self, call: ServerCall) -> Any:
-        """`part.save {job, id}` of a user: saves a part of a parallel job of theirs. It waits for an EVENT after each of its own: `ready {can_lead}`, `held {parts, stdin}`, `noted {moment}`; answers as `job.save`, and with `usual_s`, the interval that this node would choose for `--keep`.
+        """`part.save {job, id}` of a user: saves a part of a parallel job of theirs. It waits for an EVENT after each of its own: `ready {can_lead}`, `held {parts, stdin}`, `noted {moment}`; answers as `job.save`, and with `usual_s`, the interval that this node would choose for `--checkpoint-every`.
 
         The word after `held` has the `moment` of the lowest running part, for all others; unless that is part 0, it needs `can_lead`. In a wide job, `held` has `count` and `gone` in place of `parts`.
         """

@@ -130,7 +130,7 @@ class Serving(JobHook, Component):
         why = f"service {name} does not run on node {self._jobs.node}"
         for running in sorted((one for one in self._copies(runtime.vo) if one.service == name), key=lambda one: self._open[one.key]):
             if self._open[running.key] >= EACH_MAX:
-                raise TryLater(f"job {running.job} of service {name} has {EACH_MAX} connections", "give it more --copies")
+                raise TryLater(f"job {running.job} of service {name} has {EACH_MAX} connections", "give it more replicas")
             if running.netns is not None and await self.carry(call, running.key, running.netns, ("127.0.0.1", record.port)):
                 return {}
             why = f"job {running.job} of service {name} has not opened port {record.port}"

@@ -170,7 +170,7 @@ async def tell_joined(paths: NodePaths, vo: str, *, core: bool) -> None:
             silent, since_s = missing, time.monotonic()
         if silent not in ("", told) and time.monotonic() - since_s > SILENT_S:  # one that starts anew answers soon
             say(
-                f"the grid grows when core node {silent} answers: start it, or if it is lost: xos vo resource remove {silent.split()[0]}"
+                f"the grid grows when core node {silent} answers: start it, or if it is lost: xos vo node remove {silent.split()[0]}"
             )
             told = silent
         copied = answer.get("copied", (0, 0))

@@ -155,7 +155,7 @@ def test_nobody_is_struck_off_for_a_fourth_or_while_another_core_node_is_away():
         lost_peer(servers(a="n1", b="n2", c="n3"), dict.fromkeys(("n1", "n2", "n3"), "demo"), "n5")
     with pytest.raises(TryLater, match="core node n4 of VO chem does not answer") as away:
         lost_peer(THREE, {"n1": "demo", "n4": "chem"}, "n5")
-    assert away.value.hint == "start it, or if it is lost: xos vo resource remove n4 --vo chem", "it may be out of the other VO already"
+    assert away.value.hint == "start it, or if it is lost: xos vo node remove n4 --vo chem", "it may be out of the other VO already"
     with pytest.raises(TryLater, match="core node n2 of VO demo does not answer"):
         lost_peer(servers("b", a="n1", b="n2", c="n3"), dict.fromkeys(("n1", "n2"), "demo"), "n5")
 

@@ -435,7 +435,7 @@ class Copier:
             return
         if starts and await self._users.kept_arrays([one for one in users if one.attempt and not one.has_ended]):
             raise TryLater(
-                "a killed or lost job may have left unfinished files, which cannot be marked while a job with --keep uses the copy",
+                "a killed or lost job may have left unfinished files, which cannot be marked while a job with --checkpoint-every uses the copy",
                 "`xos wait` for the other jobs first, or continue the killed job from its checkpoint with `xos restart`",
             )
         await self._note_killed(record, jobs)

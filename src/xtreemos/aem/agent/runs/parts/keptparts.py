@@ -59,7 +59,7 @@ Start = Callable[[list[JobSpec], Driver | None], ParallelRun]
 
 
 class LostUnsaved(XosError):
-    """A parallel job with `--keep` has lost a node before its first checkpoint, so its files cannot be rolled back."""
+    """A parallel job with `--checkpoint-every` has lost a node before its first checkpoint, so its files cannot be rolled back."""
 
     fault = "environment"
     code = "lost-unsaved"
@@ -67,7 +67,7 @@ class LostUnsaved(XosError):
     def __init__(self) -> None:
         super().__init__(
             "the job has lost a node before its first checkpoint, and its files cannot be rolled back",
-            "check what it has written, and run it again; with both --keep and --retry it begins anew by itself",
+            "check what it has written, and run it again; with both --checkpoint-every and --retry it begins anew by itself",
         )
 
 

@@ -58,7 +58,7 @@ class Plan:
         parts = [f"{self.well} ended well" if self.well else "", f"{self.live} did not end yet" if self.live else ""]
         notes = [f"not run again: {', '.join(part for part in parts if part)}"] if any(parts) else []
         notes += [f"also submitted again: {self.followers} that --after had skipped"] if self.followers else []
-        notes += ["jobs with --keep begin anew, and their checkpoints are removed"] if self.checkpoints else []
+        notes += ["jobs with --checkpoint-every begin anew, and their checkpoints are removed"] if self.checkpoints else []
         return "; ".join([*notes, *self.remarks])
 
 

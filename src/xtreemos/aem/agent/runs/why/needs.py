@@ -69,7 +69,7 @@ def needs_of(spec: JobSpec, options: JobDefinition | None, parent: JobSpec | Non
     within = spec.within.partition(".")[0]
     unasked = inherited if not within or (parent and parent.volumes is not None) else (given[0], f"temporary VO {within}")
     rows.append(("--within", within, inherited if parent and parent.within else given))
-    demanding = {option.flag for option in table.OPTIONS if option.requires} - {"--files"}  # which has its own row
+    demanding = {option.shown for option in table.OPTIONS if option.requires} - {"--files"}  # which has its own row
     added = [
         ("--on", text, (given[0], f"{given[1]}: {flag}")) for text, flag in implied(options or job, spec.user) if flag in demanding
     ]
