@@ -34,7 +34,7 @@ def test_a_node_outlives_a_full_disk_and_goes_on_by_itself(grid, small):
     assert grid.out("xos status", node="n2").splitlines()[1] == full
     # The restarted daemons may have freed a few blocks, for example those of a spare sandbox.
     refused = grid.sh(f"cat /dev/zero >>{STATE}/others 2>&-; xos up --tmp 1G", user=None, node="n2")
-    assert refused.stderr.decode() == f"xos: the disk is full: {STATE}/node/node.json cannot be written; make room there, then say it again\n"
+    assert refused.stderr.decode() == f"xos: the disk is full: {STATE}/node/node.json cannot be written; make room there, then try again\n"
 
     job = grid.out("xos sub --node n2 -- hostname").strip()
     grid.out(f"rm {STATE}/others", user=None, node="n2")

@@ -242,7 +242,7 @@ def test_a_node_that_drains_waits_for_jobs_of_that_vo_and_serves_the_other_and_t
     with leaving(both) as process:
         assert process.poll() is None
         both.out(f"{CAROL} xos run -- sh -c 'rm ~/hold'", user=None)
-        assert process.communicate(timeout=40)[0].endswith("this machine is no longer a resource of VO chem\n")
+        assert process.communicate(timeout=40)[0].endswith("this machine is no longer a node of VO chem\n")
     assert both.out(f"{CAROL} xos run -- sh -c 'stat -c %s ~/late'", user=None) == "5\n", "what was written there last is known"
     assert both.sh(f"{CAROL} xos wait {job}", user=None).returncode == 7
     until(lambda: both.sh("xos status", user=None, node="n2").returncode == 0, "xosd of n2 has started again")
@@ -257,7 +257,7 @@ def test_which_vo_is_left_needs_saying_only_if_there_are_several_and_a_core_node
         b"xos: this machine is in the VOs demo, chem; say which one it leaves: xos leave VO\n",
     )
     both.out(f"{CAROL} xos vo resource remove n2", user=None)
-    assert "no longer a resource" in both.out("xos leave chem --yes", user=None, node="n2")  # it has nobody to tell any more
+    assert "no longer a node" in both.out("xos leave chem --yes", user=None, node="n2")  # it has nobody to tell any more
     core = both.sh("xos leave", user=None, node="n2")
     assert core.returncode == 2
     assert b"n2 is a core node of VO demo and cannot leave" in core.stderr

@@ -122,13 +122,13 @@ def drain(
         if not _as_root("show")["drained"]:
             sys.exit("xos: another command has ended the drain")
     later = "; --wait waits for the jobs that stay" if any(row["stays"] for row in rows) else ""
-    print(f"this machine takes no jobs until you say `xos cluster drain --end`{later}")
+    print(f"this machine takes no jobs until you run `xos cluster drain --end`{later}")
 
 
 @app.command()
 def leave(force: Annotated[bool, typer.Option("--force", help="Leave although jobs of the cluster run here.")] = False) -> None:
     """As root: take this machine out of its cluster. It remains a node of the VO, and keeps the cluster's last rules."""
-    still = "; it takes no jobs until you say `xos cluster drain --end`" if _as_root("show")["drained"] else ""
+    still = "; it takes no jobs until you run `xos cluster drain --end`" if _as_root("show")["drained"] else ""
     print("node {node} has left cluster {cluster}".format(**_as_root("remove", force=force)) + still)
 
 

@@ -44,7 +44,7 @@ def table(checks: Sequence[Check], width: int) -> Text:
     for check in checks:
         said = [check.detail, *([f"costs: {check.cost}"] if check.cost else [])]
         lines = [line for text in said for line in wrap(text, max(width - margin, _TEXT_COLUMNS_MIN))]
-        lines += [f"mend:  {check.mend}"] if check.mend else []
+        lines += [f"fix:   {check.mend}"] if check.mend else []
         shown.append(check.state.ljust(_STATE_COLUMNS), _COLOURS[check.state])
         shown.append(check.name.ljust(margin - _STATE_COLUMNS) + f"\n{' ' * margin}".join(lines) + "\n")
     return shown
@@ -55,7 +55,7 @@ def summary(checks: Sequence[Check]) -> str:
     failed = dict.fromkeys(check.name for check in checks if check.state == "fail")
     warned = dict.fromkeys(check.name for check in checks if check.state == "warn")
     if failed:
-        return f"This machine cannot be a node yet: mend {', '.join(failed)}."
+        return f"This machine cannot be a node yet: fix {', '.join(failed)}."
     return f"This machine can be a node; less than all works: {', '.join(warned)}." if warned else "This machine can be a node."
 
 

@@ -30,7 +30,7 @@ def examine() -> list[Check]:
 def summary(checks: Sequence[Check]) -> str:
     """Say in one line what the rows mean."""
     failed = ", ".join(dict.fromkeys(check.name for check in checks if check.state == "fail"))
-    verdict = f"mend {failed}" if failed else "it needs neither a node nor root"
+    verdict = f"fix {failed}" if failed else "it needs neither a node nor root"
     return f"This machine is a client: {verdict}." + (" To check it as a node: xos doctor --node" if can_run_node() else "")
 
 

@@ -80,7 +80,7 @@ def copy(session: Session, order: driver.Order, *, streams: int, node: str, quie
     except FarEndLost as error:
         raise FarEndLost(error.message, RESUME) from error
     except (OSError, FarFailed) as error:
-        raise TransferIncomplete(shown(error), f"mend that, and {RESUME}") from error
+        raise TransferIncomplete(shown(error), f"fix that, and {RESUME}") from error
     finally:
         for line in tally.problems[:PROBLEMS_SHOWN]:
             fs_text.note(line)
@@ -91,7 +91,7 @@ def copy(session: Session, order: driver.Order, *, streams: int, node: str, quie
         print(f"{tally.files} file{'s' * (tally.files != 1)}{there}, {sent}", flush=True)
     if tally.problem_count:
         is_guard = not (order.to_grid or order.trust) and any(": refused: " in line for line in tally.problems)
-        hint = "--trust also takes protected names and links that lead outside" if is_guard else f"mend that, and {RESUME}"
+        hint = "--trust also takes protected names and links that lead outside" if is_guard else f"fix that, and {RESUME}"
         raise TransferIncomplete(f"{tally.problem_count} could not be copied", hint)
 
 

@@ -93,7 +93,7 @@ async def wait_empty(servers: Servers, node: str) -> int:
     try:
         return await _follow(servers, node)
     except asyncio.CancelledError:  # Ctrl-C
-        text.note(f"the files on {node} go on moving: the same command waits for that, `xos fs drain --stop` ends it")
+        text.note(f"the files on {node} keep moving: the same command waits for that, `xos fs drain --stop` ends it")
         raise
 
 

@@ -17,7 +17,7 @@ def lines(rows: list[dict[str, Any]]) -> list[str]:
     if one_left:
         found.append(f"{_files(one_left)} one copy left" + (f", being copied{left}" if is_copying else ""))
     if alone := copying.get("alone"):  # a mount process of an earlier version does not say this, nor `moving`
-        found.append(f"{_files(alone)} one copy left; copying begins when the other's machine was silent for five minutes")
+        found.append(f"{_files(alone)} one copy left; copying begins when the other's machine was unreachable for five minutes")
     if others > 0:
         found.append(f"{_files(others)} to be copied{left if not one_left and is_copying else ''}")
     if stuck:

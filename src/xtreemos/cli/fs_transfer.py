@@ -160,7 +160,7 @@ def _watch(copier: Copier, word: str) -> None:
             copier.stop()
         copy.result()
     if copier.stopped and not copier.fatal:
-        fs_text.note(f"stopped after {copier.tally.files} files; the same command goes on from there")
+        fs_text.note(f"stopped after {copier.tally.files} files; the same command resumes")
         sys.exit(STOPPED_EXIT)
 
 
@@ -176,8 +176,8 @@ def _tell(copier: Copier, word: str, took_s: float) -> None:
     copied = tally.good - min(tally.skipped, tally.good)
     print(f"{word}: {copied} files, {fs_text.size(tally.moved)}B in {took_s:.1f} s ({rate}B/s){there}{compared}", flush=True)
     if copier.fatal:
-        raise CopyIncomplete(f"given up: {copier.fatal}", "mend that; the same command then goes on from there")
+        raise CopyIncomplete(f"given up: {copier.fatal}", "fix that; the same command then resumes")
     if tally.problem_count:
         more = tally.problem_count - PROBLEMS_SHOWN
         shown = f" ({more} more are not shown)" if more > 0 else ""
-        raise CopyIncomplete(f"{tally.problem_count} could not be copied{shown}", "mend that and say the same command again")
+        raise CopyIncomplete(f"{tally.problem_count} could not be copied{shown}", "fix that and run the same command again")

@@ -348,7 +348,7 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
     if found.get("grows"):
         print("the grid grows to three core nodes: log-ins and submissions wait meanwhile, programs run on")
     if found.get("paused"):
-        print("this machine is paused: it takes no jobs until you say `xos pause --end`")
+        print("this machine is paused: it takes no jobs until you run `xos pause --end`")
     if is_reserved:
         print("this machine is reserved, so other jobs wait; root can end that with `xos reserve --end ID`")
     _print_lending(lending)
@@ -476,7 +476,7 @@ def join(
         print(f"node {status['node']} is a {'core node' if core and status['core'] else 'resource'} of VO {status['joined']}")
         _tell_local_networks(context.node_paths())
         if core and not is_candidate(context.node_paths(), status["joined"]):
-            print("it is no core node: the token is for a resource; for a core node an administrator says: xos vo node invite --core")
+            print("it is no core node: the token is for an ordinary node; for a core node an administrator runs: xos vo node invite --core")
 
     context.guarded(work)
 
@@ -583,11 +583,11 @@ async def _leave(vo: str, drain: bool, *, lossless: bool = False) -> None:
 
     answer = await context.admin_call("leave", {"vo": vo, "drain": drain, "lossless": lossless}, None)
     fs_drain.forget(vo)
-    print(f"this machine is no longer a resource of VO {vo}")
+    print(f"this machine is no longer a node of VO {vo}")
     if answer["unwritten"]:
         fs_text.note(f"not all that was written here has reached the object servers: {answer['unwritten']}")
     if not answer["told"]:
-        fs_text.note("the VO could not be told: ask an administrator to say `xos vo node remove` with this node's name")
+        fs_text.note("the VO could not be told: ask an administrator to run `xos vo node remove` with this node's name")
 
 
 def _ask(question: str, verb: str) -> None:

@@ -66,7 +66,7 @@ def pause(end: Annotated[bool, typer.Option("--end", help="Take jobs again.")] =
     for row in rows:
         print(line_of(row))
     later = "; those that stay are tried again" if any(row["stays"] for row in rows) else ""
-    print("this machine takes jobs again" if end else f"this machine takes no jobs until you say `xos pause --end`{later}")
+    print("this machine takes jobs again" if end else f"this machine takes no jobs until you run `xos pause --end`{later}")
 
 
 def line_of(row: dict[str, str]) -> str:

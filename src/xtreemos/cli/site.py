@@ -140,7 +140,7 @@ async def _serving(name: str, vo: str | None, *, renews: bool) -> dict[str, Any]
         if time.monotonic() > end_s:
             why = "; ".join(late) or "no manager runs"
             raise TryLater(
-                f"site {name} is registered, but does not serve yet: {why}", f"its heads go on trying: xos site show {name}"
+                f"site {name} is registered, but does not serve yet: {why}", f"its heads keep trying: xos site show {name}"
             )
         await asyncio.sleep(LOOK_S)
 

@@ -74,7 +74,7 @@ def troubles(found: Mapping[str, Any]) -> list[Check]:
 
 def _of_site(row: Mapping[str, Any]) -> list[str]:
     cut_s = row.get("core_cut_s")
-    cut = cut_s and f"no core node has been reachable for {cut_s:.0f} s; the site goes on, but nobody can log in"
+    cut = cut_s and f"no core node has been reachable for {cut_s:.0f} s; the site keeps working, but nobody can log in"
     return [text for text in (row.get("site_trouble"), cut) if text]
 
 

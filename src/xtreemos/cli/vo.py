@@ -365,7 +365,7 @@ def lost_after(
 
     def work() -> None:
         answer = _cda("settings", {}, vo) if time is None else _cda("set_settings", {"lost_after_s": _duration_s(time)}, vo)
-        _print({"lost_after_s": answer["lost_after_s"]}, as_json, f"jobs end as lost when their machine was silent for {span(answer['lost_after_s'] or GONE_S)}")
+        _print({"lost_after_s": answer["lost_after_s"]}, as_json, f"jobs end as lost when their machine was unreachable for {span(answer['lost_after_s'] or GONE_S)}")
 
     context.guarded(work)
 
@@ -535,7 +535,7 @@ def resource_remove(
     given = {name: True for name, value in (("force", force), ("compromised", compromised)) if value}  # earlier core nodes know neither
     answer = _cda("remove_node", {"node": node, **given}, vo)
     volumes = answer.get("volumes")  # a core node of an earlier version does not tell
-    print(f"{node} is no longer a resource of the VO")
+    print(f"{node} is no longer a node of the VO")
     if not compromised:
         print("if its keys may be stolen, repeat this with --compromised, so that its checkpoints are refused", file=sys.stderr)
     if answer.get("core"):

@@ -85,7 +85,7 @@ async def _wait_removed(vo: str) -> None:
     while vo in load_grid(paths.dir).vos:  # xosd restarts meanwhile, so it cannot tell
         if time.monotonic() > end_s:
             raise TryLater(
-                f"VO {vo} is dissolved, and this machine is still removing it", f"it goes on by itself; see {paths.log}/xosd.log"
+                f"VO {vo} is dissolved, and this machine is still removing it", f"it continues by itself; see {paths.log}/xosd.log"
             )
         await asyncio.sleep(LOOK_S)
     await wait_ready(paths)

@@ -319,7 +319,7 @@ def judge_trial_job(failure: str | None) -> Check:
         return Check(name, "warn", "skipped: only root can start a sandbox", "it is not known whether jobs start here", "sudo xos doctor")
     if failure:
         last = failure.strip().splitlines()[-1][:400]
-        return Check(name, "fail", f"failed: {last}", "this machine cannot run jobs", "mend the other rows first, then run `xos doctor` again")
+        return Check(name, "fail", f"failed: {last}", "this machine cannot run jobs", "fix the other rows first, then run `xos doctor` again")
     return ok(name, "ran in a sandbox")
 
 

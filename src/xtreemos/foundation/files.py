@@ -36,7 +36,7 @@ def as_disk_full(error: OSError) -> DiskFull | None:
     """Return what a user is told if a disk, or somebody's part of it, is full; None if the error is another one."""
     if error.errno not in (errno.ENOSPC, errno.EDQUOT):
         return None
-    return DiskFull(f"the disk is full: {error.filename or 'a file'} cannot be written", "make room there, then say it again")
+    return DiskFull(f"the disk is full: {error.filename or 'a file'} cannot be written", "make room there, then try again")
 
 
 def write_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:

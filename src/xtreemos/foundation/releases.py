@@ -53,10 +53,7 @@ class Feature(enum.Enum):
     ENCRYPTION = Release(0, 4), "reads and writes encrypted volumes, and serves their metadata"
     EXACT_TMP = Release(0, 4), "restores a job with a private /tmp, exact times and extended attributes"
     KEPT_SERVICES = Release(0, 4), "runs a job with both --always and --checkpoint-every"
-    JOBS_RESTORE_PARTS = (
-        Release(0, 4),
-        "lets a job restore parts from checkpoints other than those of a driver's --checkpoint-every",
-    )
+    JOBS_RESTORE_PARTS = Release(0, 4), "lets a job restore parts from checkpoints other than a driver's periodic ones"
     LAYERS = Release(0, 4), "reads incremental checkpoints"
     LEADING_PARTS = Release(0, 4), "saves and restores a parallel job whose part 0 has finished"
     LOG_REPLIES = Release(0, 4), "names a reply subject in every append to a group's log"

@@ -312,7 +312,7 @@ class Admin(Component):
     def _core_runtime(self, call: ServerCall) -> VoRuntime:
         runtime = self._runtime(call)
         if runtime.secrets is None:
-            raise UsageError(f"this is no core node of VO {runtime.vo}", "say it on one: see `xos vo node list`")
+            raise UsageError(f"this is no core node of VO {runtime.vo}", "run it on one: see `xos vo node list`")
         return runtime
 
     def _head_runtime(self, call: ServerCall) -> VoRuntime:

@@ -14,7 +14,7 @@ def test_missing_copies_are_told_with_the_time_left():
     assert said(lacking=0, left_s=0) == []
     assert said(one_left=1204, lacking=1204, left_s=170) == ["1,204 files have one copy left, being copied, 3 min"]
     assert said(one_left=1, lacking=4) == ["1 file has one copy left, being copied", "3 files have to be copied"]
-    assert said(alone=3) == ["3 files have one copy left; copying begins when the other's machine was silent for five minutes"]
+    assert said(alone=3) == ["3 files have one copy left; copying begins when the other's machine was unreachable for five minutes"]
     assert said(lacking=2, left_s=9) == ["2 files have to be copied, 9 s"]
 
 

@@ -164,7 +164,7 @@ def _pretend(monkeypatch, *checks):
 def test_a_failed_check_sets_the_exit_code_and_is_named(monkeypatch, capsys):
     _pretend(monkeypatch, doctor.judge_user(0), doctor.judge_crun(None))
     assert command.doctor() == 1
-    assert "mend crun" in capsys.readouterr().out
+    assert "fix crun" in capsys.readouterr().out
 
 
 def test_a_warning_does_not_set_the_exit_code(monkeypatch, capsys):
@@ -184,7 +184,7 @@ def test_what_to_type_is_one_line_to_be_copied(monkeypatch, capsys):
     _pretend(monkeypatch, Check("nft", "warn", "d " * 100, "c " * 100, mend))
     command.doctor()
     lines = capsys.readouterr().out.splitlines()
-    assert f"mend:  {mend}" in [line.strip() for line in lines]
+    assert f"fix:   {mend}" in [line.strip() for line in lines]
     assert max(len(line) for line in lines if mend not in line) <= 80
 
 

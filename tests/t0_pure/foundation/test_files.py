@@ -27,7 +27,7 @@ def test_on_a_full_disk_a_file_stays_as_it_was_and_nothing_is_left_beside_it(tmp
     with pytest.raises(OSError, match="No space left") as error:
         write_atomically(path, b"new")
     assert {one.name: one.read_bytes() for one in tmp_path.iterdir()} == {"node.json": b"old"}
-    assert as_disk_full(error.value).line() == f"the disk is full: {path} cannot be written; make room there, then say it again"
+    assert as_disk_full(error.value).line() == f"the disk is full: {path} cannot be written; make room there, then try again"
 
 
 def test_what_is_written_already_needs_no_room(tmp_path, full):

@@ -35,9 +35,7 @@ def implied(job: JobDefinition, user: str, *, is_driver: bool = False) -> list[C
         "a folder that the job uses": " and ".join(f"{IDS_FACT}=='{one}'" for one in job.folder_ids),
         "--reservation": job.reservation and holds.query(user, job.reservation),
         "--image": job.image_ref and job.image_ref.query,
-        "--always with --checkpoint-every": job.always
-        and job.keep_s is not None
-        and releases.query_for(releases.Feature.KEPT_SERVICES),
+        "--always with checkpoints": job.always and job.keep_s is not None and releases.query_for(releases.Feature.KEPT_SERVICES),
         "--spread with --files": has_scoped_memory(job) and releases.query_for(releases.Feature.SCOPED_MEMORY),
         "xos restart": job.resume and job.keep_s is None and CHECKPOINTS,
         "xos restart --detach": job.resume and is_driver and releases.query_for(releases.Feature.JOBS_RESTORE_PARTS),

@@ -198,7 +198,7 @@ def main() -> None:
         done = Done((error.message, error.hint), is_lasting=error.is_lasting)
     except OSError as error:
         name = f"{task.top}/{os.fsdecode(error.filename)}" if isinstance(error.filename, str | bytes) else "a file"
-        refusal = f"{name!a}: {error.strerror}", "mend that and try again"
+        refusal = f"{name!a}: {error.strerror}", "fix that and try again"
         done = Done(
             refusal, is_lasting=isinstance(error, PermissionError), is_outage=error.errno in OUTAGE_ERRNOS, errno=error.errno
         )

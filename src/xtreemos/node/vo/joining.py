@@ -201,7 +201,7 @@ def _late(paths: NodePaths, vo: str, copied: tuple[int, int] | None) -> tuple[st
         )
     return (
         f"this machine is a core node, but has only {copied[0]} of {copied[1]} streams of VO {vo} whole: no other core node may be lost yet",
-        f"it goes on by itself; see {paths.log}/nats-server.log",
+        f"it continues by itself; see {paths.log}/nats-server.log",
     )
 
 

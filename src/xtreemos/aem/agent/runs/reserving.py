@@ -260,7 +260,7 @@ class Reserving:
             raise PermissionRefused(f"only {user}, administrators and the machines' owners can end reservation {reservation}")
         if failures := {node: error for node, error in errors.items() if node not in refusing}:
             why = next(iter(failures.values())).message
-            raise Unreachable(f"reservation {reservation} may still be held on {', '.join(failures)}: {why}", "say it again later")
+            raise Unreachable(f"reservation {reservation} may still be held on {', '.join(failures)}: {why}", "try again later")
         return refusing
 
     async def check(self, spec: JobSpec) -> None:
