@@ -79,11 +79,15 @@ class Outcome:
 
 @dataclass(slots=True)
 class Progress:
-    """The record of a run. `group` is the process group of the case that is running, or that was when the runner was killed."""
+    """The record of a run of `make TARGET`.
+
+    `group` is the process group of the case that is running, or that was when the runner was killed.
+    """
 
     short: bool
     outcomes: dict[str, Outcome]
     group: int | None = None
+    target: str = "soak"
 
     def unfinished(self) -> list[str]:
         """Return the cases that have no verdict yet."""
@@ -97,9 +101,11 @@ class Progress:
         """Return a row for each case, and the totals."""
         width = max(map(len, self.outcomes), default=0)
         lines = [outcome.row(folder, width) for outcome in self.outcomes.values()]
-        lines.append(f"soak: {self.passed()} of {len(self.outcomes)} cases passed, at {'short' if self.short else 'full'} size")
+        lines.append(
+            f"{self.target}: {self.passed()} of {len(self.outcomes)} cases passed, at {'short' if self.short else 'full'} size"
+        )
         if self.unfinished():
-            lines.append(f"soak: continue this run with `make soak CONTINUE={os.path.relpath(folder)}`")
+            lines.append(f"{self.target}: continue this run with `make {self.target} CONTINUE={os.path.relpath(folder)}`")
         return "\n".join(lines)
 
     def save(self, folder: Path) -> None:
@@ -163,9 +169,9 @@ class Runner:
     def run(self, cases: Sequence[Case]) -> None:
         """Run the cases until a signal arrives, and record each outcome."""
         if (group := self._progress.group) and _belongs_to_run(group, self._folder):
-            print("soak: ending the case that the killed runner has left behind", flush=True)
+            print(f"{self._progress.target}: ending the case that the killed runner has left behind", flush=True)
             if not self._end(group):
-                print(f"soak: {CUT_SHORT}", flush=True)
+                print(f"{self._progress.target}: {CUT_SHORT}", flush=True)
         for case in cases:
             if self.signals:
                 return
@@ -221,15 +227,22 @@ class Runner:
         return False
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="python -m instruments.soak", description=__doc__)
+def _parser(target: str) -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*", metavar="CASE", help="the cases to run, in this order (default: all)")
     parser.add_argument("--short", action="store_true", help="fewer rounds of the same code")
     parser.add_argument("--continue", dest="earlier", metavar="FOLDER", help="continue the run in this folder, or the `latest` run")
     parser.add_argument("--list", action="store_true", help="print the cases with their commands, and run nothing")
-    parser.add_argument("--output", type=Path, default=ROOT / "build/soak", help="each run gets a new folder in this one")
+    parser.add_argument("--output", type=Path, default=ROOT / "build" / target, help="each run gets a new folder in this one")
     parser.add_argument("--grace", type=float, default=180.0, help="seconds that a stopped case has for its clean-up")
+    parser.set_defaults(target=target)
     return parser
+
+
+def latest_run(output: Path) -> Path:
+    """Return the folder of the run that was active last, or `output` if there is no run."""
+    records = sorted(output.glob(f"*/{RECORD}"), key=os.path.getmtime)
+    return records[-1].parent if records else output
 
 
 @contextlib.contextmanager
@@ -238,10 +251,9 @@ def _open_run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> I
     if not options.earlier:
         options.output.mkdir(parents=True, exist_ok=True)
         folder = Path(tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=options.output))
-        Progress(options.short, {}).save(folder)
+        Progress(options.short, {}, target=options.target).save(folder)
     elif options.earlier == "latest":
-        records = sorted(options.output.glob(f"*/{RECORD}"), key=os.path.getmtime)
-        folder = records[-1].parent if records else options.output
+        folder = latest_run(options.output)
     else:
         folder = Path(options.earlier)
     if not (folder / RECORD).exists():
@@ -257,9 +269,9 @@ def _open_run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> I
         yield folder.resolve(), progress
 
 
-def main(cases: Sequence[Case], argv: Sequence[str]) -> int:
+def main(cases: Sequence[Case], argv: Sequence[str], *, target: str = "soak") -> int:
     """Run the cases that the command line names; return the exit code."""
-    parser = _parser()
+    parser = _parser(target)
     options = parser.parse_args(argv)
     by_name = {case.name: case for case in cases}
     if unknown := [name for name in options.names if name not in by_name]:

@@ -82,6 +82,11 @@ def test_only_the_named_cases_run_at_the_chosen_size(tmp_path, options, size):
     assert log(tmp_path, "a").read_text() == f"$ echo {size}\n{size}\n"
 
 
+def test_the_summary_names_the_target_that_continues_the_run(tmp_path):
+    summary = Progress(False, {"a": Outcome("a")}, target="bench").summary(tmp_path)
+    assert "\nbench: continue this run with `make bench CONTINUE=" in summary
+
+
 def test_an_unknown_name_runs_nothing_and_lists_the_names(tmp_path):
     code, _, output = finish(start(tmp_path, [("a", "true", 1), ("b", "true", 1)], "a", "typo"))
     assert code == 2
