@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 PYTHON := .venv/bin/python
 .DEFAULT_GOAL := help
-.PHONY: help setup dev browser demo check test test-extended fresh package deb client trial vm vm-shell bench soak docs screenshots fmt clean distclean
+.PHONY: help setup dev browser demo check test test-extended fresh package deb client trial vm vm-shell bench figures soak docs screenshots fmt clean distclean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /  make \1	/p' Makefile | expand -t 20
@@ -58,33 +58,15 @@ KIND ?= package
 vm-shell: deb  ## a root shell in that virtual machine: KIND=package or checkout
 	@$(PYTHON) -m kits.guest $(SUITE) $(KIND)
 
-bench: dev  ## benchmarks side by side with peers, as ratios
-	@$(PYTHON) bench/run.py
-	@$(PYTHON) bench/fs.py
-	@$(PYTHON) bench/fs_home.py
-	@$(PYTHON) bench/fs_far.py
-	@$(PYTHON) bench/released.py
-	@$(PYTHON) bench/moves.py
-	@$(PYTHON) bench/images.py
-	@$(PYTHON) bench/shell.py
-	@$(PYTHON) bench/rootless.py
-	@$(PYTHON) bench/laptop_edit.py
-	@$(PYTHON) bench/network.py
-	@$(PYTHON) bench/laptop_idle.py
-	@$(PYTHON) bench/sharing.py
-	@$(PYTHON) bench/pilots.py
-	@$(PYTHON) bench/cluster.py
-	@$(PYTHON) bench/shared_memory.py
-	@$(PYTHON) bench/fs_size.py
-	@$(PYTHON) bench/vo.py
-	@$(PYTHON) bench/fabric_size.py
-	@$(PYTHON) bench/osd_table.py
-	@$(PYTHON) bench/selection.py
-	@$(PYTHON) bench/laptop.py
-	@$(PYTHON) bench/console_pages.py
+RUN_OPTIONS = $(if $(filter-out 0,$(SHORT) $(QUICK)),--short) $(addprefix --continue=,$(patsubst 1,latest,$(filter-out 0,$(CONTINUE)))) $(CASE)
+bench: dev  ## the published benchmarks, about 35 minutes: CASE="a b" runs some, QUICK=1 tries them, CONTINUE=1 continues the latest run
+	@exec $(PYTHON) bench/suite.py $(RUN_OPTIONS)
+
+figures: dev  ## write docs/performance.md and the README's figures from the latest `make bench`, or from RUN=FOLDER
+	@$(PYTHON) bench/figures.py $(RUN)
 
 soak: browser  ## long runs with faults: CASE="a b" runs some, SHORT=1 fewer rounds, CONTINUE=1 continues the latest run
-	@exec $(PYTHON) -m instruments.soak $(if $(filter-out 0,$(SHORT)),--short) $(addprefix --continue=,$(patsubst 1,latest,$(filter-out 0,$(CONTINUE)))) $(CASE)
+	@exec $(PYTHON) -m instruments.soak $(RUN_OPTIONS)
 
 docs: dev  ## build the site into site/, warnings are errors
 	@$(PYTHON) tools/reference.py

@@ -1,4 +1,4 @@
-"""What a contender hands to the benchmark: entries to measure, and facts for the page. Data only."""
+"""What a contender hands to the benchmark: entries to measure, and facts for the log. Data only."""
 
 from __future__ import annotations
 
@@ -13,32 +13,28 @@ Request = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """How much to measure: rounds, jobs, bytes, keystrokes a round, seconds."""
+    """How much to measure: rounds, jobs, bytes, keystrokes a round, seconds, operations of a store.
+
+    `jobs` are listed or form an array. `single_jobs` are submitted one by one, and are all that an untuned Slurm gets.
+    """
 
     rounds: int
     slow_rounds: int
     cold_rounds: int
     jobs: int
-    plain_jobs: int
+    single_jobs: int
     batch_rounds: int
     pipe_bytes: int
     pipe_rounds: int
     echo_rounds: int
     keystrokes: int
     idle_s: float
+    operations: int  # a multiple of 200, so that the threads and batches of stores.py divide it
     messages: int = 500_000  # less than our servers keep for a reader that falls behind, so that a busy machine loses none
 
 
-LISTED = 1000
-
-
-def listed(command: str, jobs: int) -> str:
-    """Label of a listing row; only the full count bears the plain name, by which the goal finds it."""
-    return command if jobs == LISTED else f"{command} ({jobs} jobs)"
-
-
-FULL = Sizes(40, 30, 15, 1000, 200, 3, 1 << 30, 3, 10, 40, 10.0)
-QUICK = Sizes(8, 3, 3, 100, 10, 1, 64 << 20, 2, 4, 25, 3.0, 100_000)
+FULL = Sizes(40, 30, 15, 1000, 200, 3, 512 << 20, 3, 10, 40, 10.0, 2000)
+QUICK = Sizes(3, 3, 3, 50, 10, 1, 32 << 20, 1, 2, 25, 1.0, 400, 100_000)
 
 
 @dataclass(slots=True)
@@ -73,10 +69,10 @@ class Contender(Protocol):
         """Return what it takes part in."""
 
     def facts(self) -> list[str]:
-        """Return lines for the page: version, what it does and does not do."""
+        """Return lines for the log: version, what it does and does not do."""
 
     def configuration(self) -> dict[str, str]:
-        """Return the configuration files by name, as printed on the page; by default there are none."""
+        """Return the configuration files by name, as printed in the log; by default there are none."""
         return {}
 
     def daemons(self) -> list[tuple[str, Driver]]:

@@ -1,4 +1,4 @@
-"""What no file system of its kind can beat on this machine, for goals that are not reached; `make bench` does not run it. Root.
+"""What no file system of its kind can beat on this machine; `make bench` does not run it. Root.
 
 `python bench/floors.py [--rounds 5]` prints two tables of medians:
 

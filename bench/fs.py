@@ -1,25 +1,22 @@
-"""The second half of `make bench`: XtreemFS beside the local file system, NFS, sshfs, GlusterFS and MooseFS, in one run over the same kind of cable.
+"""XtreemFS beside the local file system, NFS, sshfs, GlusterFS and MooseFS: `python bench/fs.py`.
 
 Every contender is set up for this run only in network namespaces joined by a cable (ours: nodes of a lab), put through the same load (`fsload.py`)
-in turns, and removed. Prints a table of rates, which also goes to build/bench/files.md; raw figures go to build/bench/fs.json. `--quick` uses small sizes.
+in turns, and removed. The exit code is 1 if a contender or a load has failed.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
+import contextlib
 import os
-import platform
-import shutil
-import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable
-from datetime import UTC, datetime
 from pathlib import Path
 
+import report
 from daemons import Costs
 from packages import install_packages
 from peers.filesystems import (
@@ -40,9 +37,8 @@ from peers.filesystems import (
     Sshfs,
 )
 from peers.nfs import Nfs
+from results import OUT, Results, recording
 
-ROOT = Path(__file__).resolve().parents[1]
-OUT = ROOT / "build" / "bench"
 LOAD_S = 1200
 GIVEN_BACK_S = 2.5
 """A virtual machine gives free memory back to its host every two seconds (free page reporting), and to get it again takes longer than to read it full from
@@ -67,81 +63,67 @@ CONTENDERS: dict[str, Callable[[], FileSystem]] = {
 
 
 def main() -> int:
-    """Measure, print, save. Exit code 1 if ours could not be measured."""
+    """Entry point."""
     options = parse()
     if os.geteuid() != 0:
         print("bench: needs root, for the network namespaces of the peers", file=sys.stderr)
         return 77
-    scale = 0.1 if options.quick else 1.0
     install_packages()
-    OUT.mkdir(parents=True, exist_ok=True)
-    work = Path(tempfile.mkdtemp(prefix=f"work-{os.getpid()}-", dir=OUT))
-    load_before = os.getloadavg()[0]
-    found: dict[str, dict[str, list[float]]] = {}
-    costs: dict[str, Costs] = {}
+    costs: dict[FileSystem, Costs] = {}
     problems: list[str] = []
-    contenders: list[FileSystem] = []
-    try:
+    with recording(options) as results, contextlib.ExitStack() as stack:
+        work = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=f"work-{os.getpid()}-", dir=OUT)))
         for name in options.only or CONTENDERS:
-            contender = CONTENDERS[name]()
+            contender = stack.enter_context(contextlib.closing(CONTENDERS[name]()))
             try:
                 contender.open(work / name)
-            except (
-                RuntimeError,
-                OSError,
-                subprocess.SubprocessError,
-            ) as error:  # a peer that cannot be set up is told and left out
+            except (RuntimeError, OSError, subprocess.SubprocessError) as error:
                 problems.append(f"{contender.name} could not be set up: {error}")
-                contender.close()
                 continue
-            contenders.append(contender)
+            print(contender.facts())
+            costs[contender] = Costs()
+        contenders = list(costs)
         for turn in range(options.rounds):
             for contender in contenders[turn:] + contenders[:turn]:
-                measure(contender, scale, options.group or FileSystem.groups, found, costs, problems)
-        facts = [contender.facts() for contender in contenders]
-    finally:
-        for contender in reversed(contenders):
-            contender.close()
-        shutil.rmtree(work, ignore_errors=True)
-    text = page(found, costs, facts, problems, (load_before, os.getloadavg()[0]), quick=options.quick)
-    print(text)
-    (OUT / "fs.json").write_text(json.dumps(found, indent=1))
-    (OUT / "files.md").write_text(text + "\n", encoding="utf-8")
-    return 0 if any(name.startswith("XtreemFS") for name in found) else 1
+                problems += measure(contender, options, results, costs[contender])
+    rows = [
+        [contender.name, name, str(count), f"{mib:,.0f}", f"{cpu_s:,.1f}"]
+        for contender, cost in costs.items()
+        for name, count, mib, cpu_s in cost.rows()
+    ]
+    print(report.table(["contender", "daemon", "processes", "MiB at the end", "CPU seconds of all loads"], rows))
+    print(*problems, sep="\n", file=sys.stderr)
+    return 1 if problems else 0
 
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="a tenth of the sizes")
-    parser.add_argument("--rounds", type=int, default=2)
-    parser.add_argument("--only", action="append", choices=list(CONTENDERS))
-    parser.add_argument("--group", action="append", choices=FileSystem.groups)
+    parser.add_argument("--scale", type=float, default=1.0, help="a factor for the sizes of `fsload.py`")
+    parser.add_argument("--quick", action="store_const", dest="scale", const=0.1, help="a tenth of the sizes")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--only", action="extend", nargs="+", choices=list(CONTENDERS))
+    parser.add_argument("--group", action="extend", nargs="+", choices=FileSystem.groups)
     return parser.parse_args()
 
 
-def measure(
-    contender: FileSystem,
-    scale: float,
-    groups: list[str] | tuple[str, ...],
-    found: dict[str, dict[str, list[float]]],
-    costs: dict[str, Costs],
-    problems: list[str],
-) -> None:
-    """One turn of one contender: every group in a fresh folder; reads once warm (just written) and once cold."""
-    rows = found.setdefault(contender.name, {})
-    cost = costs.setdefault(contender.name, Costs())
-    folder = contender.fresh_folder()
-    for group in (group for group in groups if group in contender.groups):
-        print(f"bench: {contender.name}: {group}", file=sys.stderr, flush=True)
-        began = time.monotonic()
+def measure(contender: FileSystem, options: argparse.Namespace, results: Results, cost: Costs) -> list[str]:
+    """One turn of one contender: every group in a fresh folder; reads once warm (just written) and once cold. Return the failures."""
+    folder, problems = contender.fresh_folder(), []
+    for group in (group for group in options.group or FileSystem.groups if group in contender.groups):
+        print(f"bench: {time.strftime('%H:%M:%S')} {contender.name}: {group}", file=sys.stderr, flush=True)
         try:
-            take(rows, load(contender, folder, group, scale, cost))
+            rates = load(contender, folder, group, options.scale, cost)
             if group == "read":
                 contender.forget_caches()
-                take(rows, {f"{name}, cold": rate for name, rate in load(contender, folder, group, scale, cost).items()})
+                rates |= {f"{name}, cold": rate for name, rate in load(contender, folder, group, options.scale, cost).items()}
         except (RuntimeError, subprocess.SubprocessError, ValueError) as error:
-            problems.append(f"{contender.name}: {group} failed after {time.monotonic() - began:.0f} s: {str(error)[-300:]}")
+            problems.append(f"{contender.name}: {group} failed: {str(error)[-300:]}")
+            continue
+        for phase, rate in rates.items():
+            unit = "runs/min" if group == "programs" else "MiB/s" if "MiB" in phase else "ops/s"
+            results.add("files", phase, contender.name, unit, rate)
     contender.remove_folder(folder)
+    return problems
 
 
 def load(contender: FileSystem, folder: str, group: str, scale: float, cost: Costs) -> dict[str, float]:
@@ -153,47 +135,6 @@ def load(contender: FileSystem, folder: str, group: str, scale: float, cost: Cos
     rates = contender.load(folder, group, scale, LOAD_S)
     cost.add(before, contender.daemons())
     return rates
-
-
-def take(rows: dict[str, list[float]], rates: dict[str, float]) -> None:
-    for name, rate in rates.items():
-        rows.setdefault(name, []).append(rate)
-
-
-def page(
-    found: dict[str, dict[str, list[float]]],
-    costs: dict[str, Costs],
-    facts: list[str],
-    problems: list[str],
-    loads: tuple[float, float],
-    *,
-    quick: bool,
-) -> str:
-    """The page's text: one row a phase, one column a contender; the best of the networked ones in bold."""
-    commit = subprocess.run(
-        ["git", "rev-parse", "--short", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=False
-    ).stdout.strip()
-    names = list(found)
-    phases = list(dict.fromkeys(phase for rows in found.values() for phase in rows))
-    lines = [f"Measured {datetime.now(UTC):%Y-%m-%d %H:%M} UTC at commit {commit}{' (quick run)' if quick else ''}.", ""]
-    lines += [f"- {os.cpu_count()} cores, kernel {platform.release()}, load {loads[0]:.1f} before, {loads[1]:.1f} after"]
-    lines += [f"- {fact}" for fact in facts]
-    lines += ["", "Operations (or MiB, or runs a minute) per second, medians; more is better.", ""]
-    lines += ["| phase | " + " | ".join(names) + " |", "|---|" + "---:|" * len(names)]
-    for phase in phases:
-        medians = [statistics.median(found[name][phase]) if found[name].get(phase) else None for name in names]
-        best = max((value for name, value in zip(names, medians, strict=True) if value and name != "local"), default=None)
-        cells = ["" if value is None else f"**{value:,.0f}**" if value == best else f"{value:,.0f}" for value in medians]
-        lines.append(f"| {phase} | " + " | ".join(cells) + " |")
-    lines += ["", "What the daemons took: memory after the last load, CPU seconds (user and system) while all loads ran."]
-    lines += ["", "| contender | daemon | processes | MiB | CPU s |", "|---|---|---:|---:|---:|"]
-    lines += [
-        f"| {contender} | {name} | {count} | {mib:,.0f} | {cpu_s:,.1f} |"
-        for contender, cost in costs.items()
-        for name, count, mib, cpu_s in cost.rows()
-    ]
-    lines += ["", *(f"- {problem}" for problem in problems)]
-    return "\n".join(lines).rstrip() + "\n"
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
 """`python bench/fs_far.py`: everyday work on a client that is 50 ms from its servers, on XtreemFS and on NFS.
 
-The files are made beside the servers, so the client has none of them cached. Prints each time, also as a multiple of the round trip.
-The table also goes to build/bench/far.md.
+The files are made beside the servers, so the client has none of them cached. Each round has new servers and a new client.
 """
 
 from __future__ import annotations
@@ -20,9 +19,9 @@ from pathlib import Path
 from packages import install_packages, python_with
 from peers.filesystems import CLIENT, SERVER, Ours
 from peers.nfs import Nfs
+from results import OUT, recording
 from xtreemos.lab import slowlink
 
-OUT = Path(__file__).resolve().parents[1] / "build" / "bench"
 LOAD = [sys.executable, "-I", str(Path(__file__).with_name("fs_far_load.py"))]
 LOAD_S = 600
 
@@ -71,39 +70,25 @@ def measure(name: str, delay_ms: int, numpy: str) -> tuple[str, dict[str, float]
         return contender.name, json.loads(contender.run([*LOAD, str(contender.mounted)], LOAD_S))
 
 
-def table(seconds: dict[str, dict[str, float]], trip_s: float) -> str:
-    """Format contender -> workload -> seconds."""
-    lines = [
-        "| workload | " + " | ".join(f"{name}, s | round trips" for name in seconds) + " |",
-        "|---|" + "---:|---:|" * len(seconds),
-    ]
-    for workload in next(iter(seconds.values())):
-        times = [rows[workload] for rows in seconds.values()]
-        lines.append(
-            f"| {workload} | " + " | ".join(f"{one:.2f} | {round(one / trip_s) if trip_s else ''}" for one in times) + " |"
-        )
-    return "\n".join(lines)
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", action="append", choices=list(CONTENDERS))
     parser.add_argument("--delay", type=int, default=25, metavar="MS", help="in each direction")
+    parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     if os.geteuid() != 0:
         print("bench: needs root, for the network namespaces of the peers", file=sys.stderr)
         return 77
     install_packages()
     numpy = str(next(Path(python_with("numpy")).parents[1].glob("lib/*/site-packages")))
-    names, load_before = options.only or CONTENDERS, os.getloadavg()[0]
-    with ThreadPoolExecutor() as pool:  # side by side: NFS waits for two minutes, and hardly computes
-        seconds = dict(pool.map(lambda name: measure(name, options.delay, numpy), names))
-    text = (
-        f"Round trip {2 * options.delay} ms, {os.cpu_count()} cores, load {load_before:.1f} before. "
-        f"The NFS client keeps its locks to itself.\n\n{table(seconds, options.delay / 500)}\n"
-    )
-    print(text)
-    (OUT / "far.md").write_text(text, encoding="utf-8")
+    names = options.only or CONTENDERS
+    # NFS waits for two minutes and hardly computes, so all its rounds run side by side, and beside ours.
+    with recording(options) as results, ThreadPoolExecutor(options.rounds) as pool:
+        waiting = [pool.submit(measure, "nfs", options.delay, numpy) for _ in range(options.rounds) if "nfs" in names]
+        ours = [measure("xtreemfs", options.delay, numpy) for _ in range(options.rounds) if "xtreemfs" in names]
+        for title, seconds in [*ours, *(future.result() for future in waiting)]:
+            for workload, took_s in seconds.items():
+                results.add("far", workload, title, "s", took_s)
     return 0
 
 

@@ -1,7 +1,6 @@
-"""`python bench/fs_home.py`: a day's work with small files, on the local disk, XtreemFS, MooseFS and GlusterFS, each with two replicas.
+"""`python bench/fs_home.py`: a day's work with small files, on the local disk, NFS, and with two replicas on XtreemFS, MooseFS and GlusterFS.
 
-Prints the median time of each workload as a multiple of the local disk's, and ours as a multiple of each peer's. The table also goes to
-build/bench/home.md. The inputs are this Python's standard library and numpy's wheel.
+The inputs are this Python's standard library and numpy's wheel.
 """
 
 from __future__ import annotations
@@ -10,23 +9,27 @@ import argparse
 import contextlib
 import os
 import shutil
-import statistics
 import subprocess
 import sys
 import sysconfig
 import tempfile
-from collections import defaultdict
 from pathlib import Path
 
 from fsload import INPUTS
 from packages import install_packages
-from peers.filesystems import FileSystem, GlusterReplica, LocalDisk, MooseCopied, OursCopied
+from peers.filesystems import FileSystem, GlusterReplica, LocalDisk, MooseCopied, OursCopied, OursCopiedEncrypted
+from peers.nfs import Nfs
+from results import OUT, Results, recording
 
-OUT = INPUTS.parent
 LOAD_S = 3600
-CONTENDERS = {"local": LocalDisk, "xtreemfs": OursCopied, "moose": MooseCopied, "gluster": GlusterReplica}
-Seconds = dict[str, dict[str, list[float]]]
-"""Workload -> contender -> the time of each round."""
+CONTENDERS = {
+    "local": LocalDisk,
+    "xtreemfs": OursCopied,
+    "xtreemfs-encrypted": OursCopiedEncrypted,
+    "nfs": Nfs,
+    "moose": MooseCopied,
+    "gluster": GlusterReplica,
+}
 
 
 def make_inputs() -> None:
@@ -50,34 +53,25 @@ def make_inputs() -> None:
             subprocess.run(argv, check=True, timeout=600)
 
 
-def measure(name: str, contender: FileSystem, seconds: Seconds) -> None:
+def measure(contender: FileSystem, results: Results, *, busy: bool) -> None:
     """Run one round of one contender."""
     print(f"bench: {contender.name}", file=sys.stderr, flush=True)
     folder = contender.fresh_folder()
     rates = contender.load(folder, "home", 1.0, LOAD_S)
     rates |= contender.load_elsewhere(folder, "first_import", LOAD_S)
-    rates |= contender.load(folder, "busy", 1.0, LOAD_S)
+    if busy:
+        rates |= contender.load(folder, "busy", 1.0, LOAD_S)
     contender.remove_folder(folder)
+    os.sync()  # the next contender must not wait for this one's data
     for workload, rate in rates.items():
-        seconds[workload][name].append(1 / rate)
-
-
-def table(seconds: Seconds, names: list[str]) -> str:
-    others = [name for name in names if name != "local"]
-    peers = [name for name in others if name != "xtreemfs"] if "xtreemfs" in names else []
-    heads = ["workload", "local, s", *(f"{name} / local" for name in others), *(f"xtreemfs / {name}" for name in peers)]
-    lines = ["| " + " | ".join(heads) + " |", "|---|" + "---:|" * (len(heads) - 1)]
-    for workload, rounds in seconds.items():
-        took = {name: statistics.median(rounds[name]) for name in names}
-        cells = [f"{took['local']:.2f}", *(f"{took[name] / took['local']:.1f}" for name in others)]
-        lines.append("| " + " | ".join([workload, *cells, *(f"{took['xtreemfs'] / took[name]:.2f}" for name in peers)]) + " |")
-    return "\n".join(lines)
+        results.add("home", workload, contender.name, "s", 1 / rate)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=2)
-    parser.add_argument("--only", action="append", choices=list(CONTENDERS), help="the local disk is always measured")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--busy", action="store_true", help="also make a venv beside four busy loops")
+    parser.add_argument("--only", action="extend", nargs="+", choices=list(CONTENDERS), help="the local disk is always measured")
     options = parser.parse_args()
     if os.geteuid() != 0:
         print("bench: needs root, for the network namespaces of the peers", file=sys.stderr)
@@ -86,21 +80,14 @@ def main() -> int:
     INPUTS.mkdir(parents=True, exist_ok=True)
     make_inputs()
     contenders = {name: kind() for name, kind in CONTENDERS.items() if name in ("local", *(options.only or CONTENDERS))}
-    seconds: Seconds = defaultdict(lambda: defaultdict(list))
-    load_before = os.getloadavg()[0]
-    with contextlib.ExitStack() as stack:
+    with recording(options) as results, contextlib.ExitStack() as stack:
         work = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="work-", dir=OUT)))
         for name, contender in contenders.items():
             stack.callback(contender.close)
             contender.open(work / name)
         for _round in range(options.rounds):
-            for name, contender in contenders.items():
-                measure(name, contender, seconds)
-    text = (
-        f"{os.cpu_count()} cores, load {load_before:.1f} before, {options.rounds} rounds.\n\n{table(seconds, list(contenders))}\n"
-    )
-    print(text)
-    (OUT / "home.md").write_text(text, encoding="utf-8")
+            for contender in contenders.values():
+                measure(contender, results, busy=options.busy)
     return 0
 
 

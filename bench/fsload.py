@@ -266,7 +266,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("dir", type=Path)
     parser.add_argument("--only", action="append", choices=(*GROUPS, "home", "first_import", "busy"))
-    parser.add_argument("--scale", type=float, default=1.0, help="1: the sizes of the published page")
+    parser.add_argument("--scale", type=float, default=1.0, help="a factor for all sizes")
     parser.add_argument("--behind", type=Path, help="see Load")
     args = parser.parse_args()
     load = Load(args.dir, args.scale, args.behind)

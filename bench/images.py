@@ -1,28 +1,28 @@
-"""The first and the later starts of a job in an image of 1 GB, beside Apptainer and a plain `xos run`.
+"""The first and the later starts of a job in an image, beside Apptainer and a plain `xos run`.
 
 The image has this machine's Python and compiler, and further files of /usr up to the size. A registry serves it on the loopback of n1.
 The job is a Python that imports json, asyncio, sqlite3 and ssl. Apptainer comes from conda-forge, and pulls and runs on n1 as root.
+Each round has a new lab, so that nothing is cached.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-import statistics
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 from kits import images
 from kits.grid import Grid, own_lab
+from results import OUT, Results, recording
 
-APPTAINER = Path(__file__).resolve().parents[1] / "build/bench/apptainer"
+APPTAINER = OUT / "apptainer"
 PLACE = "/var/tmp/bench"
 REF = "127.0.0.1:5000/bench/large:1"
 PYTHON = Path("/usr/bin/python3").resolve()
 JOB = "/usr/bin/python3 -c 'import json, asyncio, sqlite3, ssl'"
-STARTS = 20
-TASKS = 1000
+STARTS = 10
 
 
 def files_below(*folders: Path) -> Iterator[Path]:
@@ -45,47 +45,56 @@ def content(size_bytes: int) -> list[images.Entry]:
 
 
 def seconds(lab: Grid, script: str, **how: object) -> float:
-    """Return how long a script takes, less the way into the lab."""
-    return int(lab.out(f"began=$(date +%s%N); {script} >&2; echo $(($(date +%s%N) - began))", timeout_s=1800, **how)) / 1e9
+    """Return how long a script takes, less the way into the lab. A failed command fails the benchmark."""
+    return int(lab.out(f"set -e; began=$(date +%s%N); {script} >&2; echo $(($(date +%s%N) - began))", timeout_s=1800, **how)) / 1e9
 
 
-def measure(lab: Grid, rounds: int) -> None:
+def measure(lab: Grid, results: Results) -> None:
     imported_s = seconds(lab, f"xos image add {REF}")
     first_s = seconds(lab, f"xos run --node n2 --image {REF} -- {JOB}")
-    peer = f"PATH={APPTAINER}/bin:$PATH APPTAINER_CACHEDIR={PLACE}/cache apptainer -q exec --no-https docker://{REF} {JOB}"
-    peer_s = seconds(lab, peer, user=None)
-    print("| | XtreemOS | beside | Ratio |\n|---|---|---|---|")
-    print(
-        f"| import, once for the grid; beside Apptainer's pull and start | {imported_s:.1f} s | {peer_s:.1f} s | {imported_s / peer_s:.2f} |"
+    peer = (
+        f"PATH={APPTAINER}/bin:$PATH APPTAINER_CACHEDIR={PLACE}/cache apptainer -q exec --no-privs --no-https docker://{REF} {JOB}"
     )
-    print(f"| first start on a fresh node; beside the same | {first_s:.2f} s | {peer_s:.1f} s | {first_s / peer_s:.3f} |")
-    for title, job in (("`true`", "/bin/sh -c :"), ("Python", JOB)):
-        loops = [f"for n in $(seq {STARTS}); do xos run --node n2 {option} -- {job}; done" for option in (f"--image {REF}", "")]
-        samples = [[seconds(lab, loop) / STARTS * 1000 for loop in loops] for _ in range(1 + rounds)][1:]
-        ours, plain = map(statistics.median, zip(*samples, strict=True))
-        print(f"| later start of {title}; beside a plain `xos run` | {ours:.1f} ms | {plain:.1f} ms | {ours / plain:.2f} |")
+    results.add("images", "from the registry to the first result", "XtreemOS", "s", imported_s + first_s)
+    results.add("images", "from the registry to the first result", "Apptainer", "s", seconds(lab, peer, user=None))
+    results.add("images", "first start on a node, after the import", "XtreemOS", "s", first_s)
+    for title, job in (("a shell", "/bin/sh -c :"), ("Python", JOB)):
+        for way, option in (("XtreemOS", f"--image {REF}"), ("without an image", "")):
+            start = f"xos run --node n2 {option} -- {job}"
+            seconds(lab, f"{start}; {start}")  # warm up
+            results.add(
+                "images", f"later start of {title}", way, "s", seconds(lab, f"for n in $(seq {STARTS}); do {start}; done") / STARTS
+            )
+
+
+def count_requests(lab: Grid, tasks: int) -> None:
+    """Print how many requests an array sends to the registry."""
     log = lab.file("n1", f"{PLACE}/registry.log")
     before = log.read_text().count("GET /v2/")
-    array_s = seconds(lab, f"xos wait $(xos sub --image {REF} --count {TASKS} -- /bin/sh -c :)")
-    print(f"\n{TASKS} tasks took {array_s:.0f} s, and sent the registry {log.read_text().count('GET /v2/') - before} requests.")
+    array_s = seconds(lab, f"xos wait $(xos sub --image {REF} --count {tasks} -- /bin/sh -c :)")
+    print(f"{tasks} tasks took {array_s:.0f} s, and sent the registry {log.read_text().count('GET /v2/') - before} requests.")
 
 
 def main() -> None:
     """Entry point."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--megabytes", type=int, default=1000)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--megabytes", type=int, default=1000, help="Python needs about 60")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--tasks", type=int, default=0, help="also count the requests of an array of this size to the registry")
     chosen = parser.parse_args()
     if not APPTAINER.exists():
         subprocess.run(["micromamba", "create", "-q", "-y", "-p", APPTAINER, "-c", "conda-forge", "apptainer"], check=True)
-    with own_lab(f"images{os.getpid()}", "--nodes", "2", "--core", "1") as lab:
-        place, layer = lab.file("n1", PLACE), images.layer(content(chosen.megabytes * 10**6))
-        print(f"The image has {len(layer) // 10**6} MB.", flush=True)
-        images.write_layout(place / "oci", "1", [layer])
-        with images.registry(lab, PLACE):
-            copy = f"{images.tool('skopeo')} --insecure-policy copy -q --dest-tls-verify=false oci:{PLACE}/oci:1 docker://{REF}"
-            seconds(lab, copy, user=None)
-            measure(lab, chosen.rounds)
+    layer = images.layer(content(chosen.megabytes * 10**6))
+    copy = f"{images.tool('skopeo')} --insecure-policy copy -q --dest-tls-verify=false oci:{PLACE}/oci:1 docker://{REF}"
+    with recording(chosen, image_mb=len(layer) // 10**6) as results:
+        for _round in range(chosen.rounds):
+            with own_lab(f"images{os.getpid()}", "--nodes", "2", "--core", "1") as lab:
+                images.write_layout(lab.file("n1", PLACE) / "oci", "1", [layer])
+                with images.registry(lab, PLACE):
+                    seconds(lab, copy, user=None)
+                    measure(lab, results)
+                    if chosen.tasks:
+                        count_requests(lab, chosen.tasks)
 
 
 if __name__ == "__main__":

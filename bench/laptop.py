@@ -1,30 +1,26 @@
 """`xos fs cp` beside scp and rsync, from the lab's laptop over a slow link.
 
 Every tool copies the same random data to or from the same grid home through node n2, with its default settings. A time is that of the
-whole command. The tools take turns, each copy goes to a new place and is compared with its source, and the table has the medians.
+whole command. The tools take turns, each copy goes to a new place and is compared with its source.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-import statistics
-import sys
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from kits.grid import own_lab
 from kits.laptop import Laptop, added
+from results import recording
 
 LIMIT_S = 1800
 FILES_A_FOLDER, FILE_BYTES = 100, 4096
 OURS, SCP, RSYNC = "xos fs cp -q --node n2", "scp -q -F ssh.conf", "rsync -a -e 'ssh -F ssh.conf'"
-CASES = {  # name: ours, the peer's, the goal
-    "large-up": (f"{OURS} large home:copy", f"{SCP} large n2:copy", 3),
-    "large-down": (f"{OURS} home:large copy", f"{SCP} n2:large copy", 3),
-    "small-up": (f"{OURS} -r small home:copy", f"{RSYNC} small/ n2:copy", 1),
-    "small-down": (f"{OURS} -r home:small copy", f"{RSYNC} n2:small/ copy", 1),
+CASES = {  # name: ours, the peer's
+    "large-up": (f"{OURS} large home:copy", f"{SCP} large n2:copy"),
+    "large-down": (f"{OURS} home:large copy", f"{SCP} n2:large copy"),
+    "small-up": (f"{OURS} -r small home:copy", f"{RSYNC} small/ n2:copy"),
+    "small-down": (f"{OURS} -r home:small copy", f"{RSYNC} n2:small/ copy"),
 }
 
 
@@ -58,18 +54,18 @@ def main() -> None:
     parser.add_argument("--round-trip-ms", type=int, default=100)
     parser.add_argument("--only", nargs="+", choices=CASES, default=list(CASES))
     args = parser.parse_args()
-    with own_lab(f"bench-{os.getpid()}-laptop", "--nodes", "2", "--core", "1") as lab, added(lab) as laptop:
+    with (
+        recording(args) as results,
+        own_lab(f"bench-{os.getpid()}-laptop", "--nodes", "2", "--core", "1") as lab,
+        added(lab) as laptop,
+    ):
         laptop.login()
         prepare(laptop, mib=args.mib, files=args.files)
         laptop.delay(round_trip_ms=args.round_trip_ms)
-        print(f"{args.mib} MiB, {args.files} small files, a round trip of {args.round_trip_ms} ms\n")
-        print("| case | `xos fs cp`, s | peer | its time, s | times as fast | goal | load |\n|---|---:|---|---:|---:|---|---:|")
         for case in args.only:
-            *commands, goal = CASES[case]
-            rounds = [[took_s(laptop, case, command) for command in commands] for _ in range(args.rounds)]
-            ours, peer = map(statistics.median, zip(*rounds, strict=True))
-            verdict = f"{peer / ours:.2f} | {goal}: {'met' if peer / ours >= goal else 'missed'} | {os.getloadavg()[0]:.0f}"
-            print(f"| {case} | {ours:.1f} | {commands[1].split()[0]} | {peer:.1f} | {verdict} |", flush=True)
+            for _round in range(args.rounds):
+                for tool, command in zip(("xos fs cp", "scp" if "large" in case else "rsync"), CASES[case], strict=True):
+                    results.add("copies", case, tool, "s", took_s(laptop, case, command))
 
 
 if __name__ == "__main__":

@@ -11,7 +11,6 @@ import contextlib
 import itertools
 import json
 import os
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -21,11 +20,12 @@ from pathlib import Path
 
 from box import Box
 from peers.crun import Crun
+from results import Results, recording
 from xtreemos.foundation import tools
 from xtreemos.foundation.jobd.container import PRELOAD
 from xtreemos.lab import lab
 
-ROWS = ((0, 0), (100, 0), (1000, 0), (1000, 2), (1000, 100), (4295, 0), (4295, 2))
+PROGRAMS = ("0:0", "100:0", "1000:0", "1000:2", "1000:100", "4295:0", "4295:2")
 """The program's megabytes, and the percentage of its pages that it keeps rewriting. The first is the idle job; 4,295 MB are 4 GiB."""
 COPIES_MAX = 3.5
 """Of the program in memory: the baseline's, two of ours, and a margin."""
@@ -117,8 +117,8 @@ def ours(name: str, size_mb: int, rounds: int, python: str = sys.executable, per
     return [python, "-m", "xtreemos.lab.enter", "--name", name, "n1", "--user", "alice", "--", "bash", "-c", script]
 
 
-def repeated_checkpoints(name: str, size_mb: int, percent: int, rounds: int) -> str:
-    """Return the row of a job with `--keep`. Beside it are its pager, and the growth of its node's daemons."""
+def repeated_checkpoints(name: str, size_mb: int, percent: int, rounds: int, results: Results) -> None:
+    """Measure a job with `--keep`. Beside it are its pager, and the growth of its node's daemons."""
 
     def shell(script: str, *where: str) -> str:
         words = [sys.executable, "-m", "xtreemos.lab.enter", "--name", name, *(where or ("n1", "--user", "alice"))]
@@ -137,40 +137,39 @@ def repeated_checkpoints(name: str, size_mb: int, percent: int, rounds: int) -> 
     place = f"/xos/demo/checkpoints-alice/{job}"
     image_bytes = int(shell(f"test -d {place}.layers && stat -c %s {place}.image && xos kill {job} >/dev/null"))
     added = [new - old + image_bytes if new > old else new for old, new in itertools.pairwise(sizes.values())]
-    stored_mb = statistics.median(added[1:]) / 1e6
-    return f"| {size_mb} MB | {percent} % | {stored_mb:.0f} MB | {stored_mb / size_mb:.3f} | {beside_mb:.0f} MB |"
+    program = f"{size_mb} MB, {percent} % rewritten"
+    results.add("checkpoints", "a repeated checkpoint stores", program, "MB", *(size / 1e6 for size in added[1:]))
+    results.add("checkpoints", "peak memory beside the job", program, "MB", beside_mb)
 
 
 def main() -> None:
     """Entry point."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--only-checkpoints", action="store_true")
+    parser.add_argument("--programs", nargs="+", default=PROGRAMS, metavar="MB:PERCENT")
+    parser.add_argument("--only", choices=("checkpoints", "pauses"))
     args = parser.parse_args()
     rounds, name, peer = args.rounds, f"moves{os.getpid()}", Crun()
-    with contextlib.ExitStack() as stack:
+    with recording(args) as results, contextlib.ExitStack() as stack:
         work = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
         stack.callback(peer.close)
         peer.open(work, None)  # type: ignore[arg-type]  # only its box and its bundle are used
         assert peer.box
         stack.callback(lab.down, name)
         lab.up(name, nodes=2, sites=1, say=lambda _line: None)
-        print("| Memory | Rewritten | A repeated checkpoint stores | Ratio | Peak memory beside the job |\n|---|---|---|---|---|")
-        print(repeated_checkpoints(name, 1000, 2, rounds), end="\n\n", flush=True)
-        if args.only_checkpoints:
-            return
-        print("| Memory | Rewritten | XtreemOS | crun, copy, crun | Ratio | Ratio to idle |\n|---|---|---|---|---|---|")
-        idle_s = 0.0
-        for size_mb, percent in ROWS:
+        if args.only != "pauses":
+            repeated_checkpoints(name, 1000, 2, rounds, results)
+        for program in args.programs if args.only != "checkpoints" else ():
+            size_mb, percent = map(int, program.split(":"))
+            row = f"{size_mb:,} MB, {percent} % rewritten" if size_mb else "idle program"
             if COPIES_MAX * size_mb * 10**6 > os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"):
-                print(f"| {size_mb} MB | {percent} % | too little memory | | | |")
+                print(f"{row}: this machine has too little memory")
                 continue
             our_words, their_words = ours(name, size_mb, rounds, percent=percent), plain(peer.box, work, size_mb, rounds, percent)
             with mover(our_words, rounds) as one, mover(their_words, rounds) as other:
-                our_s, their_s = map(statistics.median, zip(*zip(one, other, strict=True), strict=True))
-            idle_s = idle_s or our_s
-            memory, ratios = f"{size_mb} MB" if size_mb else "idle", f"{our_s / their_s:.2f} | {our_s / idle_s:.1f}"
-            print(f"| {memory} | {percent} % | {our_s:.2f} s | {their_s:.2f} s | {ratios} |", flush=True)
+                for our_s, their_s in zip(one, other, strict=True):
+                    results.add("migration", row, "xos migrate", "s", our_s)
+                    results.add("migration", row, "crun and tar", "s", their_s)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,6 @@ import functools
 import json
 import os
 import re
-import statistics
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -21,11 +20,12 @@ from typing import TypeVar
 from entry import QUICK
 from packages import install_packages
 from peers.slurm import Slurm
+from results import Results, recording
 from shell import inside
 from xtreemos.lab import lab
 
 T = TypeVar("T")
-CASES = ("trips", "starts", "lammps")
+CASES = ("trips", "starts", "lammps", "small-lammps")
 ONE, OTHER = "10.78.1.11", "10.78.1.12"
 PROBE = """
 import socket, ssl, sys, time
@@ -118,15 +118,6 @@ def measure(name: str, way: str) -> list[float]:
         return list(map(float, said(inside(name, "n1", f"python3 probe.py ask {BETWEEN_NODES[way]}")).split()))
 
 
-def table(title: str, seconds: list[dict[str, float]]) -> None:
-    """Print the medians of rounds, each also divided by that of the last way."""
-    medians = {way: statistics.median(one[way] for one in seconds) for way in seconds[0]}
-    *_others, peer = medians
-    print(f"\n| {title} | Time | / {peer} |\n|---|---|---|")
-    for way, median in medians.items():
-        print(f"| {way} | {median:.3f} s | {median / medians[peer]:.2f} |", flush=True)
-
-
 @contextlib.contextmanager
 def network_for(name: str, way: str) -> Iterator[None]:
     """During the block, n1 and n2 have a private network if the way asks for one."""
@@ -148,18 +139,16 @@ def in_turns(name: str, ways: Sequence[str], rounds: int, run: Callable[[str, st
     return [{way: once(way) for way in ways} for _ in range(rounds)]
 
 
-def trips(name: str, rounds: int) -> None:
-    """Print the round trip and the throughput of each way."""
-    results = in_turns(name, [*JOBS, *BETWEEN_NODES], rounds, measure)
-    tls_us = statistics.median(one["one TLS stream"][0] for one in results)
-    print("\n| Way | Round trip | / one TLS stream | MiB/s |\n|---|---|---|---|")
-    for way in results[0]:
-        trip_us, rate = (statistics.median(one[way][at] for one in results) for at in range(2))
-        print(f"| {way} | {trip_us:.0f} us | {trip_us / tls_us:.2f} | {rate:.0f} |", flush=True)
+def trips(name: str, options: argparse.Namespace, results: Results) -> None:
+    """Measure the round trip and the throughput of each way."""
+    for one in in_turns(name, [*JOBS, *BETWEEN_NODES], options.rounds, measure):
+        for way, (trip_us, rate) in one.items():
+            results.add("network", "round trip", way, "s", trip_us / 1e6)
+            results.add("network", "throughput", way, "MiB/s", rate)
 
 
-def starts(name: str, rounds: int) -> None:
-    """Print how long `true` takes as a job of four parts, of which two are behind routers, and by Slurm with four daemons on one machine."""
+def starts(name: str, options: argparse.Namespace, results: Results) -> None:
+    """Measure how long `true` takes as a job of four parts, of which two are behind routers, and by Slurm with four daemons on one machine."""
 
     def seconds(words: list[str]) -> float:
         began, ended = map(float, said(words).split())
@@ -169,10 +158,12 @@ def starts(name: str, rounds: int) -> None:
         slurm.open(Path(work), QUICK)
         assert slurm.box is not None
         ways = {
-            "`xos run --nodes 4 --each`": inside(name, "n1", TIMED.format("xos run --nodes 4 --each -- true")),
-            "`srun -N4`": slurm.box.inside(["env", f"SLURM_CONF={work}/slurm.conf", "bash", "-ec", TIMED.format("srun -N4 true")]),
+            "xos run --nodes 4 --each": inside(name, "n1", TIMED.format("xos run --nodes 4 --each -- true")),
+            "srun -N4": slurm.box.inside(["env", f"SLURM_CONF={work}/slurm.conf", "bash", "-ec", TIMED.format("srun -N4 true")]),
         }
-        table("Four parts, start to exit", [{way: seconds(words) for way, words in ways.items()} for _ in range(5 * rounds)])
+        for _round in range(5 * options.rounds):
+            for way, words in ways.items():
+                results.add("network", "`true` in four parts, from start to exit", way, "s", seconds(words))
 
 
 def melt(name: str, way: str) -> float:
@@ -181,12 +172,12 @@ def melt(name: str, way: str) -> float:
     return float(re.findall(r"Loop time of (\S+) on 2 procs", said(inside(name, "n1", script)))[-1])
 
 
-def lammps(name: str, rounds: int, *, quick: bool) -> None:
-    """Print how long two ranks of LAMMPS take: for a Lennard-Jones liquid, and for a small one in which latency counts more."""
-    install_packages("lammps")
-    for cells, steps in ((20, 200), (10, 1500)):
-        said(inside(name, "n1", "cat >in.melt"), MELT.format(cells=cells, steps=steps // 50 if quick else steps))
-        table(f"LAMMPS, {4 * cells**3} atoms", in_turns(name, [ENCRYPTED, PRIVATE, "plain TCP"], rounds, melt))
+def lammps(name: str, options: argparse.Namespace, results: Results, *, cells: int = 20, steps: int = 200) -> None:
+    """Measure two ranks of LAMMPS for a Lennard-Jones liquid. With fewer cells, latency counts more."""
+    said(inside(name, "n1", "cat >in.melt"), MELT.format(cells=cells, steps=steps // 50 if options.quick else steps))
+    for one in in_turns(name, [ENCRYPTED, PRIVATE, "plain TCP"], options.rounds, melt):
+        for way, took_s in one.items():
+            results.add("network", f"LAMMPS, {4 * cells**3:,} atoms", way, "s", took_s)
 
 
 def main() -> None:
@@ -196,16 +187,17 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=CASES, default=CASES)
     parser.add_argument("--quick", action="store_true", help="only a few steps of LAMMPS: a test of the benchmark")
     args, name = parser.parse_args(), f"network{os.getpid()}"
-    cases = dict(zip(CASES, (trips, starts, functools.partial(lammps, quick=args.quick)), strict=True))
+    cases = dict(zip(CASES, (trips, starts, lammps, functools.partial(lammps, cells=10, steps=1500)), strict=True))
     install_packages()
-    try:
+    if any("lammps" in case for case in args.only):
+        install_packages("lammps")
+    with recording(args) as results, contextlib.ExitStack() as stack:
+        stack.callback(lab.down, name)
         lab.up(name, nodes=4, sites=1, core=1, unkind=("routers",), say=lambda _line: None)
         if args.only != ["starts"]:
             prepare(name)
         for case in args.only:
-            cases[case](name, args.rounds)
-    finally:
-        lab.down(name)
+            cases[case](name, args, results)
 
 
 if __name__ == "__main__":

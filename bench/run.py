@@ -1,26 +1,26 @@
-"""`make bench`: XtreemOS and its peers side by side in one run, as ratios.
+"""Starts, job lists, terminals, pipes, messages and objects of XtreemOS and its peers: `python bench/run.py`.
 
-Every contender is set up for this run only, measured by the same program (`inner.py`) in turns (A B C A B C ...), and removed. Prints tables,
-which also go to build/bench/jobs.md, and keeps everything measured beside them. `--quick` takes two minutes.
+Every contender is set up for this run only, measured by the same program (`inner.py`) in turns (A B C A B C ...), and removed.
+The output has the settings of every contender. The exit code is 1 if a contender or a row has failed.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
+import contextlib
+import dataclasses
 import os
 import shutil
-import signal
+import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable
-from datetime import UTC, datetime
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-import report
 from driver import Driver, MeasureFailed
 from entry import FULL, QUICK, Contender, Entry, Sizes
 from packages import install_packages
@@ -32,10 +32,8 @@ from peers.ray import Ray
 from peers.redis import Redis
 from peers.slurm import Slurm
 from peers.ssh import Ssh
-from stats import summarise, time_text
+from results import OUT, Results, recording
 
-ROOT = Path(__file__).resolve().parents[1]
-OUT = ROOT / "build" / "bench"
 WAIT_S = {"batch": 900.0, "pipe": 300.0, "told": 300.0}
 CONTENDERS: dict[str, Callable[[], Contender]] = {
     "xos": Ours,
@@ -49,55 +47,60 @@ CONTENDERS: dict[str, Callable[[], Contender]] = {
     "local": Local,
     "pools": Pools,
 }
+GROUPS = {  # the key of an entry's group: its table, its row and its unit
+    "pty": ("programs", "`true` on a terminal, from start to exit", "s"),
+    "plain": ("programs", "`true` without a terminal, from start to exit", "s"),
+    "ps": ("programs", "listing the jobs", "s"),
+    "batch-one": ("programs", "short jobs, submitted one by one", "jobs/s"),
+    "batch-array": ("programs", "short jobs, submitted as an array", "jobs/s"),
+    "echo": ("terminal", "from a keystroke to its echo", "s"),
+    "pipe-in": ("terminal", "a remote program's input", "MB/s"),
+    "pipe-out": ("terminal", "a remote program's output", "MB/s"),
+    "pipe-through": ("terminal", "through a remote `cat`, counted one way", "MB/s"),
+    "calls": ("programs", "calls of a Python function", "calls/s"),
+    "topics": ("messages", "messages, published and received", "messages/s"),
+    "stream": ("messages", "durable messages", "messages/s"),
+    "transfers": ("messages", "transactions in one group", "transactions/s"),
+    "transfers-ten": ("messages", "transactions in ten groups", "transactions/s"),
+    "tickets": ("messages", "calls of a counter", "calls/s"),
+    "handover": ("messages", "objects of 64 KiB, stored and then read by a worker", "objects/s"),
+    "kill": ("programs", "from the kill command to the end of the job's client", "s"),
+    "cold": ("programs", "the first `true` after a login, or on a new connection", "s"),
+}
 
 
 def main() -> int:
-    """Parse options, measure, report. Exit code 1 if ours could not be measured."""
+    """Entry point."""
     options = parse()
     if os.geteuid() != 0:
         print("bench: needs root, for the network namespaces of the peers", file=sys.stderr)
         return 77
-    for number in (signal.SIGTERM, signal.SIGHUP):  # so that everything is taken down then too
-        signal.signal(number, lambda got, _frame: sys.exit(128 + got))
     sizes = QUICK if options.quick else FULL
     install_packages()
-    began = datetime.now(UTC)
-    load_before = os.getloadavg()[0]
-    OUT.mkdir(parents=True, exist_ok=True)
-    remove_leftovers()
-    work = Path(tempfile.mkdtemp(prefix=f"work-{os.getpid()}-", dir=OUT))
-    contenders: list[Contender] = []
     problems: list[str] = []
-    entries: list[Entry] = []
-    daemons: list[dict[str, Any]] = []
-    try:
+    with recording(options, **dataclasses.asdict(sizes)) as results, contextlib.ExitStack() as stack:
+        remove_leftovers()
+        work = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=f"work-{os.getpid()}-", dir=OUT)))
+        contenders = []
         for key in options.only or CONTENDERS:
-            start_contender(CONTENDERS[key](), work / key, sizes, contenders, problems)
-        daemons = weigh(contenders, sizes)
-        entries = [
-            entry for contender in contenders for entry in contender.entries() if not options.group or entry.group in options.group
-        ]
-        for group in report.GROUPS:
-            measure([entry for entry in entries if entry.group == group.key])
-    finally:
-        for contender in reversed(contenders):
-            close(contender, problems)
-        shutil.rmtree(work, ignore_errors=True)
-    loads = (load_before, os.getloadavg()[0])
-    text = page(entries, daemons, contenders, problems, began, loads, quick=options.quick)
-    print(text)
-    save(entries, daemons, problems, began)
-    (OUT / "jobs.md").write_text(text + "\n", encoding="utf-8")
-    return 0 if any(entry.label.startswith(report.OURS) and entry.samples for entry in entries) else 1
+            contender = CONTENDERS[key]()
+            stack.callback(contender.close)
+            if start(contender, work / key, sizes, problems):
+                contenders.append(contender)
+        if not options.group or "idle" in options.group:
+            weigh(contenders, sizes, results)
+        entries = [entry for contender in contenders for entry in contender.entries()]
+        for group in (group for group in GROUPS if group in (options.group or GROUPS)):
+            measure([entry for entry in entries if entry.group == group], results, problems)
+    print(*problems, sep="\n", file=sys.stderr)
+    return 1 if problems else 0
 
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="small sizes, about two minutes")
-    parser.add_argument("--only", action="append", choices=list(CONTENDERS), help="only this contender (may be repeated)")
-    parser.add_argument(
-        "--group", action="append", choices=[group.key for group in report.GROUPS], help="only this table (may be repeated)"
-    )
+    parser.add_argument("--quick", action="store_true", help="small sizes")
+    parser.add_argument("--only", action="extend", nargs="+", choices=list(CONTENDERS), help="only these contenders")
+    parser.add_argument("--group", action="extend", nargs="+", choices=["idle", *GROUPS], help="only these rows")
     return parser.parse_args()
 
 
@@ -108,43 +111,41 @@ def remove_leftovers() -> None:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def start_contender(contender: Contender, work: Path, sizes: Sizes, started: list[Contender], problems: list[str]) -> None:
-    """Open one contender. If it cannot be had, say why on the page and go on with the others."""
+def start(contender: Contender, work: Path, sizes: Sizes, problems: list[str]) -> bool:
+    """Open one contender and print its settings. If it cannot be opened, note why, so that the others are still measured."""
     began = time.perf_counter()
     work.mkdir()
     try:
         contender.open(work, sizes)
     except (RuntimeError, OSError, subprocess.SubprocessError, MeasureFailed) as error:
         problems.append(f"{contender.name}: not measured: {' '.join(str(error).split())[-500:]}")
-        print(f"bench: {problems[-1]}", flush=True)
-        close(contender, problems)
-        return
-    started.append(contender)
-    print(f"bench: {contender.name} is ready after {time.perf_counter() - began:.1f} s", flush=True)
+        return False
+    print(f"bench: {contender.name} is ready after {time.perf_counter() - began:.1f} s", *contender.facts(), sep="\n", flush=True)
+    for name, text in contender.configuration().items():
+        print(f"--- {name}\n{text}")
+    return True
 
 
-def close(contender: Contender, problems: list[str]) -> None:
-    """Close one contender; trouble there must not keep the others from being closed, and is told."""
-    try:
-        contender.close()
-    except (RuntimeError, OSError, subprocess.SubprocessError) as error:
-        problems.append(f"{contender.name}: could not be taken down: {' '.join(str(error).split())[-300:]}")
-        print(f"bench: {problems[-1]}", file=sys.stderr, flush=True)
+def weigh(contenders: list[Contender], sizes: Sizes, results: Results) -> None:
+    """Measure the memory and the CPU time of the daemons, before anything else has run. A login's agent is not counted."""
+    places = dict(place for contender in contenders for place in contender.daemons())
+    skip = [str(Path(__file__).parent), "inner.py", "boxinit"]
+
+    def look(driver: Driver) -> list[dict[str, Any]]:
+        return driver.ask("daemons", wait_s=sizes.idle_s + 30, seconds=sizes.idle_s, skip=skip)["rows"]
+
+    for _round in range(sizes.batch_rounds):
+        with ThreadPoolExecutor() as pool:
+            found = dict(zip(places, pool.map(look, places.values()), strict=True))
+        for where, rows in found.items():
+            print(f"bench: {where}:", ", ".join(f"{row['name']} {row['pss_bytes'] / 1e6:.1f} MB" for row in rows))
+            daemons = [row for row in rows if row["name"] != "agent"]
+            results.add("idle", "memory (PSS)", where, "MB", sum(row["pss_bytes"] for row in daemons) / 1e6)
+            results.add("idle", "share of one core", where, "%", 100 * sum(row["cpu"] for row in daemons))
 
 
-def weigh(contenders: list[Contender], sizes: Sizes) -> list[dict[str, Any]]:
-    """Memory and idle CPU of every daemon, before anything else has run on them."""
-    found = []
-    for contender in contenders:
-        for where, driver in contender.daemons():
-            skip = [str(Path(__file__).parent), "inner.py", "boxinit"]
-            answer = driver.ask("daemons", wait_s=sizes.idle_s + 30, seconds=sizes.idle_s, skip=skip)
-            found += [{"where": where, **row} for row in answer["rows"]]
-    return found
-
-
-def measure(entries: list[Entry]) -> None:
-    """All rounds of one table, contenders taking turns; the order rotates, so that nobody always follows the same one."""
+def measure(entries: list[Entry], results: Results, problems: list[str]) -> None:
+    """All rounds of one row, contenders taking turns; the order rotates, so that nobody always follows the same one."""
     for entry in entries:
         attempt(entry, entry.before, keep=False)
         if entry.group not in {"cold", "batch-one", "batch-array", "pipe-in", "pipe-out", "pipe-through"}:
@@ -156,8 +157,13 @@ def measure(entries: list[Entry]) -> None:
                 attempt(entry, entry.ask, keep=True)
     for entry in entries:
         attempt(entry, entry.after, keep=False)
-        done = time_text(summarise(entry.samples).median) if entry.samples else f"failed: {entry.failure}"
-        print(f"bench: {entry.group:13} {entry.label:32} {done}", flush=True)
+        table, row, unit = GROUPS[entry.group]
+        amount = entry.amount / 1e6 if unit == "MB/s" else entry.amount
+        if entry.failure:
+            problems.append(f"{entry.group}: {entry.label}: {entry.failure}")
+        else:
+            results.add(table, row, entry.label, unit, *(amount / took_s if amount else took_s for took_s in entry.samples))
+        print(f"bench: {time.strftime('%H:%M:%S')} {entry.group:13} {entry.label:36} {entry.failure or 'done'}", flush=True)
 
 
 def attempt(entry: Entry, request: dict[str, Any] | None, *, keep: bool) -> None:
@@ -170,64 +176,11 @@ def attempt(entry: Entry, request: dict[str, Any] | None, *, keep: bool) -> None
         entry.failure = entry.failure or str(error)
         return
     if keep:
-        entry.samples += answer["samples"] if "samples" in answer else [answer["s"]]
+        entry.samples.append(statistics.median(answer["samples"]) if "samples" in answer else answer["s"])
 
 
 def ask(driver: Driver, request: dict[str, Any]) -> dict[str, Any]:
     return driver.ask(**request, wait_s=WAIT_S.get(request["op"], 120.0))
-
-
-def page(
-    entries: list[Entry],
-    daemons: list[dict[str, Any]],
-    contenders: list[Contender],
-    problems: list[str],
-    began: datetime,
-    loads: tuple[float, float],
-    *,
-    quick: bool,
-) -> str:
-    """All tables of a run, and the settings of every contender."""
-    commit = subprocess.run(
-        ["git", "rev-parse", "--short", "HEAD"], check=False, cwd=ROOT, capture_output=True, text=True, timeout=10
-    )
-    lines = [
-        f"Measured {began:%Y-%m-%d %H:%M} UTC at commit {commit.stdout.strip() or 'unknown'}" + (" (quick run)." if quick else "."),
-        "",
-    ]
-    lines += [f"- {text}" for text in report.machine()]
-    lines += [
-        f"- one-minute load average {loads[0]:.1f} before, {loads[1]:.1f} after (other work on the machine makes every row worse)"
-    ]
-    lines += [f"- {text}" for contender in contenders for text in contender.facts()]
-    lines += [f"- **{text}**" for text in problems]
-    lines += [
-        "",
-        "## Goals",
-        "",
-        report.table(["goal", "limit", "measured", ""], report.goals_rows(entries)),
-    ]
-    for group in report.GROUPS:
-        rows = report.group_rows(group, entries)
-        if rows:
-            lines += ["", f"## {group.title}", "", group.text, "", report.table(report.heads(group), rows)]
-    if daemons:
-        head = ["where", "process", "memory (PSS)", "CPU, idle"]
-        lines += ["", "## Daemons at rest", "", report.table(head, report.daemon_rows(daemons))]
-    lines += ["", "## Configurations", ""]
-    for contender in contenders:
-        for name, text in contender.configuration().items():
-            lines += [f"### {contender.name}: {name}", "", "```", *text.splitlines(), "```", ""]
-    return "\n".join(lines)
-
-
-def save(entries: list[Entry], daemons: list[dict[str, Any]], problems: list[str], began: datetime) -> None:
-    """Every sample, for later comparison: build/bench/DATE.json, and last.json beside it."""
-    rows = [{"group": e.group, "label": e.label, "amount": e.amount, "samples": e.samples, "failure": e.failure} for e in entries]
-    record = {"began": began.isoformat(), "machine": report.machine(), "entries": rows, "daemons": daemons, "problems": problems}
-    text = json.dumps(record, indent=1)
-    for name in (f"{began:%Y%m%dT%H%M%S}.json", "last.json"):
-        (OUT / name).write_text(text + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -5,7 +5,8 @@ then, and a third user submits a few jobs of six units. A unit is a CPU in Slurm
 whose nodes book only the cores that they really have. The jobs sleep, and both systems get the same jobs at the same time.
 
 Each job writes when it was submitted and when it started, so neither system is measured by its own records. The measurement
-begins when Slurm has charged the flood to its user, which it does once a minute.
+begins when Slurm has charged the flood to its user, which it does once a minute. A round is a window of 40 s, in which the light
+user submits ten jobs and the third user one.
 """
 
 from __future__ import annotations
@@ -24,13 +25,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-import report
 from driver import Driver, MeasureFailed
 from entry import QUICK
 from packages import install_packages
 from peers.ours import XOS
 from peers.slurm_fair import FairSlurm
-from stats import summarise, three, time_text
+from results import Results, recording
 from xtreemos.lab import lab, product, store
 
 NODES, UNITS, LARGE_UNITS = 3, 8, 6
@@ -157,48 +157,40 @@ def utilization(starts: list[Start], began_at: float, window_s: float) -> float:
     return unit_s / (NODES * UNITS * window_s)
 
 
-def tables(results: dict[str, dict[str, list[Start]]], began_at: float, window_s: int) -> str:
-    """Return the figures of both systems, ours first, and the goals."""
-    rows, means, used = [], [], []
-    for name, starts in results.items():
-        light, large = ([one.started_at - one.submitted_at for one in starts[user]] for user in (LIGHT, LARGE))
-        means.append(statistics.mean(light))
-        used.append(utilization([one for user in USERS for one in starts[user]], began_at, window_s))
-        waits = (means[-1], summarise(light).median, max(light), statistics.mean(large), max(large))
-        rows.append([name, *map(time_text, waits), f"{100 * used[-1]:.1f} %"])
-    wait, use = means[0] / means[1], used[0] / used[1]
-    goals = [
-        ["mean wait of the light user / Slurm", "<= 1 x", f"{three(wait)} x", "met" if wait <= 1 else "not met"],
-        ["utilization / Slurm", ">= 1 x", f"{three(use)} x", "met" if use >= 1 else "not met"],
-    ]
-    heads = ["", "light user waits: mean", "median", "longest", "large jobs wait: mean", "longest", "utilization"]
-    return f"{report.table(heads, rows)}\n\n{report.table(['goal', 'limit', 'measured', ''], goals)}"
+def record(results: Results, name: str, starts: dict[str, list[Start]], began_at: float, rounds: int) -> None:
+    """Add the figures of one system. A wait belongs to the round in which its job was to be submitted."""
+    for user, row in ((LIGHT, "mean wait of the light user"), (LARGE, "wait of a large job")):
+        waits = [one.started_at - one.submitted_at for one in sorted(starts[user])]
+        count = len(waits) // rounds
+        results.add("sharing", row, name, "s", *(statistics.mean(waits[at : at + count]) for at in range(0, len(waits), count)))
+    every = [one for user in USERS for one in starts[user]]
+    for number in range(rounds):
+        results.add("sharing", "utilization", name, "%", 100 * utilization(every, began_at + number * LARGE_EVERY_S, LARGE_EVERY_S))
 
 
 def main() -> None:
     """Entry point."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=int, default=160, help=f"the length of the measurement, at least {LARGE_EVERY_S}")
+    parser.add_argument("--rounds", type=int, default=4)
     parser.add_argument("--seed", type=int, default=1, help="chooses the times of the submissions")
     options = parser.parse_args()
-    if options.seconds < LARGE_EVERY_S:
-        parser.error(f"--seconds must be at least {LARGE_EVERY_S}")
+    window_s = options.rounds * LARGE_EVERY_S
     install_packages()
     slurm = FairSlurm(nodes=NODES, cpus=UNITS, users=USERS)
-    with contextlib.ExitStack() as stack:
+    with recording(options) as results, contextlib.ExitStack() as stack:
         systems = [open_ours(stack), open_slurm(slurm, stack)]
         for system in systems:
             system.prepare()
         for system in systems:
-            system.submit(HEAVY, 0, count=(options.seconds + 2 * WAIT_S_MAX) * NODES * UNITS // JOB_S_MEAN)
+            system.submit(HEAVY, 0, count=(window_s + 2 * WAIT_S_MAX) * NODES * UNITS // JOB_S_MEAN)
         until(lambda: all(len(system.starts(HEAVY)) > 2 * NODES * UNITS for system in systems), "the flood runs")
         until(lambda: (shares := slurm.fair_shares())[HEAVY] < min(shares[LIGHT], shares[LARGE]), "Slurm has charged the flood")
-        plan, began_at = arrivals(options.seed, options.seconds), time.time()
+        plan, began_at = arrivals(options.seed, window_s), time.time()
         with ThreadPoolExecutor(len(systems)) as pool:
-            playing = {system.name: pool.submit(play, system, plan, began_at, options.seconds) for system in systems}
-            results = {name: future.result() for name, future in playing.items()}
-        print(f"Slurm's fair share factors at the end: {slurm.fair_shares()}; load average: {os.getloadavg()[0]:.1f}\n")
-    print(tables(results, began_at, options.seconds))
+            playing = {system.name: pool.submit(play, system, plan, began_at, window_s) for system in systems}
+            for name, future in playing.items():
+                record(results, name, future.result(), began_at, options.rounds)
+        print(f"Slurm's fair share factors at the end: {slurm.fair_shares()}")
 
 
 if __name__ == "__main__":

@@ -475,6 +475,13 @@ class OursEncrypted(Ours):
         return "XtreemFS, encrypted: the same as XtreemFS with `xos fs mkvol --encrypt`"
 
 
+class OursCopiedEncrypted(OursCopied):
+    """Each file is encrypted, and on two nodes."""
+
+    name = "XtreemFS, 2 copies, encrypted"
+    options = ("--encrypt",)
+
+
 class OursRemoteEncrypted(OursRemote):
     """The file's data is encrypted, and on another node."""
 

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
 from driver import Driver
-from entry import Entry, Sizes, listed
+from entry import Entry, Sizes
 from peers.pools import calls_entry
 from peers.ray import handover_entry
 from peers.ssh import pipe_entries
 from peers.stores import store_entries, stream_entry
 
-LAB = "bench"
+LAB = f"bench{os.getpid()}"
 CORE = 1  # nodes that carry the fabric; the others join a server that is already there
 TARGET = "n2"
 XOS = str(Path(sys.executable).with_name("xos"))
@@ -56,7 +57,14 @@ class Ours:
         rows = [
             Entry("pty", "xos run", driver, {"op": "run", "argv": true, "pty": True}, size.rounds),
             Entry("plain", "xos run", driver, {"op": "run", "argv": true}, size.rounds),
-            Entry("batch-one", "xos sub", driver, batch([*sub, "--", "true"], size.jobs), size.batch_rounds, amount=size.jobs),
+            Entry(
+                "batch-one",
+                "xos sub",
+                driver,
+                batch([*sub, "--", "true"], size.single_jobs),
+                size.batch_rounds,
+                amount=size.single_jobs,
+            ),
             Entry(
                 "echo",
                 "xos run",
@@ -69,7 +77,7 @@ class Ours:
             Entry("kill", "xos kill", driver, self._kill(run), size.slow_rounds),
             Entry(
                 "ps",
-                listed("xos ps", size.jobs),
+                "xos ps",
                 driver,
                 {"op": "run", "argv": ["xos", "ps", "--all"], "lines_min": size.jobs},
                 size.slow_rounds,
@@ -81,7 +89,7 @@ class Ours:
             *store_entries("xos, shared objects", self.far, "xos", size, counter="xos, replicated object"),
             handover_entry("xos, shared objects", self.far, "xos", size),
         ]
-        rows.append(Entry("batch-array", "xos sub, array", driver, batch(array, 1), size.batch_rounds, amount=size.jobs))
+        rows.append(Entry("batch-array", "xos sub --count", driver, batch(array, 1), size.batch_rounds, amount=size.jobs))
         rows.append(calls_entry("xos, Grid.map", driver, "xos", size))
         return rows + pipe_entries("xos run", driver, lambda *command: [*run, *command], size)
 
@@ -106,7 +114,7 @@ class Ours:
         return {}
 
     def daemons(self) -> list[tuple[str, Driver]]:
-        return [("XtreemOS, n1 (core node, one session)", self.roots[0]), ("XtreemOS, n2", self.roots[1])]
+        return [("XtreemOS, core node", self.roots[0]), ("XtreemOS, other node", self.roots[1])]
 
     def close(self) -> None:
         for driver in self.drivers:

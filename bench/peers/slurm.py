@@ -8,7 +8,7 @@ from pathlib import Path
 
 from box import Box
 from driver import Driver
-from entry import Entry, Sizes, listed
+from entry import Entry, Sizes
 
 COMMON = """\
 ClusterName=peer
@@ -103,13 +103,12 @@ class Slurm:
     def entries(self) -> list[Entry]:
         size, driver = self.sizes, self.drivers[0]
         rounds = size.rounds if self.tuned else size.slow_rounds
-        jobs, batch_rounds = (size.jobs, size.batch_rounds) if self.tuned else (size.plain_jobs, 1)
+        jobs, batch_rounds = (size.jobs, size.batch_rounds) if self.tuned else (size.single_jobs, 1)
         submit = ["sbatch", "-Q", "-o", "/dev/null"]
         job = str(self.work / "job.sh")
         done = {"done": ["squeue", "-h"], "done_when": "empty"}
         title = f"Slurm, {self.kind}"
-        note = "" if jobs == size.jobs else f" ({jobs} jobs)"
-        one = {"op": "batch", "submit": [*submit, job], "repeat": jobs, **done}
+        one = {"op": "batch", "submit": [*submit, job], "repeat": size.single_jobs, **done}
         array = {"op": "batch", "submit": [*submit, f"--array=1-{jobs}", job], "repeat": 1, **done}
         rows = [
             Entry(
@@ -120,8 +119,8 @@ class Slurm:
                 rounds,
             ),
             Entry("plain", f"srun, {self.kind}", driver, {"op": "run", "argv": ["srun", "-n1", "true"]}, rounds),
-            Entry("batch-one", f"{title}{note}", driver, one, batch_rounds, amount=jobs),
-            Entry("batch-array", f"{title}{note}", driver, array, batch_rounds, amount=jobs),
+            Entry("batch-one", title, driver, one, batch_rounds, amount=size.single_jobs),
+            Entry("batch-array", title, driver, array, batch_rounds, amount=jobs),
         ]
         if self.tuned:
             rows += self._tuned_only(driver)
@@ -153,7 +152,7 @@ class Slurm:
             ),
             Entry(
                 "ps",
-                listed("squeue", size.jobs),
+                "squeue",
                 driver,
                 {"op": "run", "argv": ["squeue", "-h", "-r"], "lines_min": size.jobs},
                 size.slow_rounds,

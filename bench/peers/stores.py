@@ -15,7 +15,7 @@ def store_entries(
     label: str, driver: Driver, url: str, sizes: Sizes, *, counter: str = "", python: str = sys.executable
 ) -> list[Entry]:
     """Return a row for each load. `counter`: the label of the counter's row, if it is another."""
-    count, labels = sizes.jobs * 10, {"transfers": label, "transfers-ten": label, "tickets": counter or label}
+    count, labels = sizes.operations, {"transfers": label, "transfers-ten": label, "tickets": counter or label}
     return [
         Entry(
             load,
@@ -31,6 +31,6 @@ def store_entries(
 
 def stream_entry(label: str, driver: Driver, url: str, sizes: Sizes) -> Entry:
     """Return the row of a store that keeps messages."""
-    count = sizes.jobs * 10
+    count = 5 * sizes.operations
     ask = {"op": "told", "argv": [sys.executable, str(STORES), "stream", url, str(count)]}
     return Entry("stream", label, driver, ask, sizes.batch_rounds, amount=count)

@@ -1,73 +1,139 @@
-"""The benchmark's arithmetic and tables: what is printed is what was measured."""
+"""The benchmarks' records, tables and generated pages, with made-up samples: what is published is what was measured."""
 
 from __future__ import annotations
 
+import argparse
 import importlib
 import json
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 
-BENCH = str(Path(__file__).resolve().parents[2] / "bench")
+from instruments.soak.runner import Outcome, Progress
+
+ROOT = Path(__file__).resolve().parents[2]
+BENCH = str(ROOT / "bench")
+MODULES = ("figures", "report", "results", "stats", "suite")
+NAMES = ("starts", "files")
+README = "Before. A start takes <!-- figures: start -->long<!-- end -->. After.\n"
 
 
 @pytest.fixture
-def report(monkeypatch: pytest.MonkeyPatch) -> Any:
+def bench(monkeypatch):
     monkeypatch.syspath_prepend(BENCH)
-    names = ("report", "entry", "stats", "driver")
-    for name in names:
+    for name in MODULES:
         monkeypatch.delitem(sys.modules, name, raising=False)
-    import report as module
-
-    yield module
-    for name in names:
-        sys.modules.pop(name, None)
+    yield SimpleNamespace(**{name: importlib.import_module(name) for name in MODULES})
+    for name in MODULES:
+        del sys.modules[name]
 
 
-def entry(report: Any, group: str, label: str, samples: list[float], amount: int = 0) -> Any:
-    return report.Entry(group, label, None, {}, len(samples), amount=amount, samples=samples)
+@pytest.fixture
+def made(bench, tmp_path):
+    """A run that is fit to be published, and a checkout with small templates. `publish` saves the run first."""
+    run = {name: bench.results.Results(f"bench/{name}.py", "2030-01-02", "an abacus", loads=[0.01, 0.02]) for name in NAMES}
+    run["starts"].add("starts", "true", "xos", "s", 0.017, 0.015, 0.0205)
+    run["starts"].add("starts", "true", "ssh", "s", 0.034, 0.030, 1.2)
+    for row, ours, local in (("tar", 4, 0.5), ("pip", 6, 3)):
+        run["files"].add("files", row, "ours", "s", *[ours] * 3)
+        run["files"].add("files", row, "local", "s", *[local] * 3)
+    progress = Progress(False, {name: Outcome(name, "passed") for name in NAMES})
+    for folder in ("run", "docs", "bench"):
+        (tmp_path / folder).mkdir()
+    (tmp_path / "README.md").write_text(README)
+    (tmp_path / "readme.md.j2").write_text('{% set start %}{{ median("starts", "true", "xos") }}{% endset %}')
+    (tmp_path / "performance.md.j2").write_text('{{ hardware }}: {{ times("files", "ours", "local") }}\n')
+
+    def publish(source="run"):
+        progress.save(tmp_path / "run")
+        for name, results in run.items():
+            (tmp_path / f"run/{name}.json").write_bytes(msgspec.json.encode(results))
+        bench.figures.publish(tmp_path / source, NAMES, tmp_path, tmp_path)
+
+    return SimpleNamespace(run=run, progress=progress, publish=publish, root=tmp_path)
 
 
-def test_percentile_interpolates_between_neighbours(report: Any) -> None:
-    assert report.summarise([3.0, 1.0, 2.0]).median == 2.0
-    assert report.summarise([1.0, 2.0]).median == 1.5
-    assert report.summarise([float(n) for n in range(101)]).p95 == 95.0
+def cells(table):
+    return [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()[2:] if line.startswith("|")]
 
 
-def test_ratio_is_ours_over_theirs_and_ours_stands_first(report: Any) -> None:
-    rows = report.group_rows(
-        report.GROUPS[0],
-        [entry(report, "pty", "ssh, multiplexed", [0.010]), entry(report, "pty", "xos run", [0.015])],
-    )
-    assert [row[0] for row in rows] == ["xos run", "ssh, multiplexed"]
-    assert rows[1][-1] == "1.50 x"
+@pytest.mark.parametrize(("value", "text"), [(0, "0"), (0.012345, "0.0123"), (9.996, "10.0"), (17, "17.0"), (23458, "23,500")])
+def test_a_number_has_three_significant_figures(bench, value, text):
+    assert bench.stats.three(value) == text
 
 
-def test_rates_compare_jobs_a_second_even_if_the_counts_differ(report: Any) -> None:
-    group = next(group for group in report.GROUPS if group.key == "batch-one")
-    ours = entry(report, "batch-one", "xos sub", [10.0], amount=1000)
-    theirs = entry(report, "batch-one", "Slurm, plain (200 jobs)", [200.0], amount=200)
-    rows = report.group_rows(group, [theirs, ours])
-    assert rows[0][1] == "100 jobs/s"
-    assert rows[1][-1] == "100 x"
+def test_a_line_has_the_median_the_range_in_the_same_unit_the_rounds_and_the_ratio(bench, made):
+    assert cells(bench.report.listed(made.run["starts"].figures)) == [
+        ["true", "xos", "17.0 ms", "15.0 to 20.5", "3", ""],
+        ["", "ssh", "34.0 ms", "30.0 to 1,200", "3", "0.500"],
+    ]
 
 
-def test_a_goal_without_figures_is_not_measured_rather_than_met(report: Any) -> None:
-    assert {row[3] for row in report.goals_rows([])} == {"-"}
-    measured = [entry(report, "echo", "xos run", [0.002]), entry(report, "echo", "ssh", [0.001])]
-    assert next(row for row in report.goals_rows(measured) if row[0].startswith("keystroke"))[2:] == ["2.00 x", "not met"]
+def test_a_template_selects_orders_and_names_rows_and_columns(bench, made):
+    picked = bench.figures.Figures(made.run).pick("files", {"pip": "install"}, {"local": "disk", "ours": "volume"})
+    table = bench.report.crossed(picked)
+    assert table.split()[:6] == ["|", "measurement", "|", "disk", "|", "volume"]
+    assert cells(table) == [["install", "3.00 s (3.00 to 3.00)", "6.00 s (6.00 to 6.00)"]]
+    assert table.endswith("of 3 rounds.")
 
 
-def test_a_failed_contender_is_shown_with_its_reason(report: Any) -> None:
-    failed = entry(report, "pty", "crun run", [])
-    failed.failure = "no | such thing"
-    rows = report.group_rows(report.GROUPS[0], [failed])
-    assert "no | such thing" in rows[0][1]
-    assert "\\|" in report.table(report.heads(report.GROUPS[0]), rows)
+def test_a_run_is_published_and_the_kept_results_give_the_same_pages(made):
+    paths = [made.root / path for path in ("README.md", "docs/performance.md", "bench/published.json")]
+    made.publish()
+    texts = [path.read_text() for path in paths]
+    assert texts[:2] == [README.replace("long", "17.0 ms"), "an abacus: 2.00 to 8.00\n"]
+    paths[0].write_text(README)
+    paths[1].unlink()
+    made.publish("bench/published.json")
+    assert [path.read_text() for path in paths] == texts
+
+
+@pytest.mark.parametrize(
+    ("spoil", "reason"),
+    [
+        (lambda made: setattr(made.progress, "short", True), "a quick run"),
+        (lambda made: made.progress.outcomes.update(files=Outcome("files", "FAILED")), "files: FAILED"),
+        (lambda made: made.progress.outcomes.pop("files"), "files: there are no results"),
+        (lambda made: setattr(made.run["files"], "loads", [0.5, 0.0]), "files: the machine was not idle"),
+        (lambda made: setattr(made.run["files"], "loads", [0.0, 0.5]), "files: the machine was not idle"),
+        (lambda made: setattr(made.run["files"], "hardware", "a slide rule"), "different machines"),
+        (lambda made: made.run["files"].figures[0].samples.pop(), "fewer than 3 rounds"),
+        (lambda made: made.run["starts"].figures.pop(0), "no contender 'xos'"),
+        (lambda made: made.run["files"].figures.pop(), "no row 'pip'"),
+        (lambda made: made.run["files"].figures.clear(), "no table 'files'"),
+        (lambda made: (made.root / "readme.md.j2").write_text(""), "markers differ"),
+    ],
+)
+def test_an_unfit_run_is_refused_and_nothing_is_written(bench, made, spoil, reason):
+    spoil(made)
+    with pytest.raises(bench.figures.Refused, match=reason):
+        made.publish()
+    assert (made.root / "README.md").read_text() == README
+    assert not [*made.root.glob("docs/*"), *made.root.glob("bench/*")]
+
+
+def test_a_script_records_its_rounds_and_a_failed_one_leaves_no_earlier_record(bench, tmp_path, monkeypatch):
+    path = tmp_path / "case.json"
+    monkeypatch.setenv("BENCH_RESULTS", str(path))
+    monkeypatch.setattr(sys, "argv", ["/somewhere/case.py", "--rounds", "2"])
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    monkeypatch.setattr(bench.results, "settled_load", iter([0.01, 0.5, 0.0]).__next__)
+    with bench.results.recording(argparse.Namespace(rounds=2), jobs=5) as results:
+        for sample in (1.23456, 2):
+            results.add("table", "row", "xos", "s", sample)
+    kept = json.loads(path.read_text())
+    assert (kept["command"], kept["sizes"], kept["loads"]) == ("bench/case.py --rounds 2", {"rounds": 2, "jobs": 5}, [0.01, 0.5])
+    assert [figure["samples"] for figure in kept["figures"]] == [[1.235, 2]]
+    with pytest.raises(TimeoutError), bench.results.recording(argparse.Namespace()):
+        raise TimeoutError
+    assert not path.exists()
 
 
 def test_cpu_is_counted_between_looks_and_memory_as_of_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
