@@ -199,7 +199,7 @@ class FsGrid:
     """See the module. `mounts`: one for each, on nodes c1, c2, ..., or with `together` beside the OSDs; OSDs and MRCs are on nodes n1, n2, ...
 
     `volume`: made at the first MRC and mounted; "": none is made, and the folder of all volumes is mounted, as on a node at /xos/VO.
-    `passthrough`: on n1 files of that node of so many bytes are read by the kernel itself (its MRC takes all mounts for its own node's); None: none are.
+    `passthrough`: on n1 files of that node of so many bytes are read by the kernel itself, as in release 0.3 (its MRC takes all mounts for its own node's); None: none are.
     """
 
     def __init__(
@@ -221,7 +221,7 @@ class FsGrid:
         self._policy = policy or VolumePolicy()
         self._verbose = verbose
         self._letter = "n" if together else "c"
-        self._passthrough = "off" if passthrough is None else str(passthrough)
+        self._passthrough = [] if passthrough is None else ["--passthrough", str(passthrough)]
         self.directory = self.folder / "dir"
         nodes = [f"n{number}" for number in range(1, max(osds, mrcs) + 1)]
         self.mrcs = [self._server("mrc", node, "--folder", str(self.folder / f"mrc-{node}")) for node in nodes[:mrcs]]
@@ -261,10 +261,10 @@ class FsGrid:
         path, control, passthrough = (
             self.folder / node,
             self.folder / f"{node}.control",
-            self._passthrough if node == "n1" else "off",
+            self._passthrough if node == "n1" else [],
         )
         words = ["xtreemos.xtreemfs.client", str(path), "--vo", VO, "--node", node, "--directory", str(self.directory),
-                 "--volume", self.volume, "--root", "--allow-devices", "--control", str(control), "--passthrough", passthrough]  # fmt: skip
+                 "--volume", self.volume, "--root", "--allow-devices", "--control", str(control), *passthrough]  # fmt: skip
         return MountProcess(node, path, words + ["--verbose"] * self._verbose, self.folder / f"{node}.log", control)
 
     def add_mount(self, *words: str) -> MountProcess:

@@ -36,7 +36,7 @@ class Node:
         self.paths.snapshot.write_text(
             json.dumps({"users": [{"user": one.user, "vo": VO, "uid": one.uid} for one in (ALICE, BOB)]})
         )
-        words = [__name__, str(self.top), "--vo", VO, "--node", name, "--directory", str(grid.directory), "--passthrough", "off",
+        words = [__name__, str(self.top), "--vo", VO, "--node", name, "--directory", str(grid.directory),
                  "--control", str(run / "mount.sock"), "--users", str(run / "users.sock"), "--snapshot", str(self.paths.snapshot),
                  "--tickets", str(run / "tickets")]  # fmt: skip
         self.mount = MountProcess(name, self.top, words, grid.folder / f"{name}.log", run / "mount.sock")

@@ -1,4 +1,4 @@
-"""Claims about passthrough: the kernel reads a file of the own node's OSD by itself, and nobody anywhere sees anything but one file."""
+"""Claims about passthrough, which mounts of release 0.3 begin: the kernel reads a file of the own node's OSD by itself, and nobody anywhere sees anything but one file."""
 
 from __future__ import annotations
 
@@ -467,9 +467,16 @@ def test_a_mount_that_was_killed_is_no_reader_any_more_when_it_is_back():
             reader.close()
 
 
-def test_in_a_volume_that_verifies_reads_damage_on_the_local_disk_is_noticed():
-    data = os.urandom(100 * SMALL)
-    with FsGrid(osds=2, together=True, passthrough=SMALL, policy=VolumePolicy(copies=2, verify=True)) as grid:
+def test_a_volume_that_verifies_reads_is_not_handed_over():
+    with FsGrid(together=True, passthrough=SMALL, policy=VolumePolicy(verify=True)) as grid:
+        assert len(fill(grid.paths[0] / "f").read_bytes()) == 10 * SMALL
+        assert numbers(grid.mounts[0])["opened"] == 0
+
+
+def test_damage_on_the_local_disk_is_noticed_when_a_large_file_is_read():
+    """With the default options of mount and volume."""
+    data = os.urandom(9 << 20)
+    with FsGrid(osds=2, together=True, policy=VolumePolicy(copies=2)) as grid:
         path = grid.paths[0] / "f"
         path.write_bytes(data)
         grid.mounts[0].ask("fs.sync")
@@ -478,6 +485,6 @@ def test_in_a_volume_that_verifies_reads_damage_on_the_local_disk_is_noticed():
             file.write(bytes([data[0] ^ 1]))
         os.setxattr(path, "user.xtreemfs.lease", b"none")
         with path.open("rb") as file:
-            assert through(path) != "yes"
-            assert file.read() == data
-        assert grid.mounts[0].ask("fs.status")["passthrough"]["opened"] == 0
+            assert file.read(16) == data[:16]
+            assert file.read() == data[16:]
+            assert through(path) == "no"

@@ -409,6 +409,33 @@ go_on()
         pytest.fail(f"{error}\n{grid.mounts[0].ask('fs.status')}\n{grid.mounts[0].text()[-2000:]}")
 
 
+def test_a_mount_without_passthrough_keeps_the_files_that_it_inherits_and_hands_over_no_others(grid, job):
+    """As after an upgrade from release 0.3."""
+    program = job("""
+import ctypes
+libc = ctypes.CDLL(None); libc.mmap.restype = ctypes.c_void_p
+def opened(name):
+    with open(name, "wb") as file: file.write(b"old " * 500_000); file.flush(); os.fsync(file.fileno())
+    return os.open(name, os.O_RDONLY)
+f = opened("f"); closed = opened("closed"), os.open("closed", os.O_RDWR)
+place = libc.mmap(None, ctypes.c_size_t(4096), 3, mmap.MAP_SHARED, closed[1], ctypes.c_long(0))
+said({os.getxattr(name, "user.xtreemfs.passthrough") for name in ("f", "closed")}); [os.close(fd) for fd in closed]
+go_on()
+g = os.open("f", os.O_RDWR); os.pwrite(g, b"mine", 0); said(os.pread(f, 4, 0))
+again = os.open("closed", os.O_RDONLY); said(os.pread(again, 4, 0)); ctypes.memmove(place, b"kept", 4); said(os.pread(again, 4, 0))
+later = opened("later"); said(os.getxattr("later", "user.xtreemfs.passthrough"))
+""")
+    assert program.until_waiting() == ["{b'yes'}"]
+    mounted = grid.mounts[0]
+    mounted.words += ["--passthrough", "off"]
+    try:
+        mounted.kill_and_restart(signal.SIGHUP)
+        assert program.goes_on() == ["b'mine'", "b'old '", "b'kept'", "b'no'"]
+    finally:
+        del mounted.words[-2:]
+        mounted.kill_and_restart(signal.SIGHUP)
+
+
 def test_locks_are_held_all_the_time_and_given_back_at_close(grid, job):
     program = job("""
 f = open("f", "w"); fcntl.lockf(f, fcntl.LOCK_EX, 10); g = open("g", "w"); fcntl.flock(g, fcntl.LOCK_EX)

@@ -101,9 +101,9 @@ def test_names_are_asynchronous_in_homes_and_new_volumes_unless_one_asks_for_mor
 def test_the_owner_says_whether_every_read_is_verified(grid):
     grid.out("xos fs mkvol tools-verify --verify")
     try:
-        assert "all reads are checked" in grid.out("xos fs verify tools-verify")
+        assert grid.out("xos fs verify tools-verify").strip().endswith("all reads are checked against checksums")
         assert "bob does not own tools-verify" in refused(grid, "xos fs verify tools-verify off", 77, user="bob")
-        grid.out("xos fs verify tools-verify off; until xos fs verify tools-verify | grep -q 'not checked'; do sleep 0.1; done")
+        grid.out("xos fs verify tools-verify off; until xos fs verify tools-verify | grep -q except; do sleep 0.1; done")
     finally:
         grid.out("xos fs rmvol tools-verify --force --yes")
 

@@ -1,4 +1,4 @@
-"""`xos fs verify`: whether every read in a volume is checked against checksums."""
+"""`xos fs verify`: makes nodes of release 0.3 check every read in a volume against checksums, as newer nodes always do."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from xtreemos.xtreemfs.errors import VolumeUnknown
 
 app = typer.Typer()
 
-HELP = "Check every read against checksums. By default the kernel reads large files of the machine's own disk directly, which is faster."
+HELP = "Make nodes of release 0.3 check every read against checksums. Newer nodes always do."
 
 
 @app.command()
@@ -21,7 +21,7 @@ def verify(
     wanted: Annotated[Literal["on", "off"] | None, typer.Argument(metavar="[on|off]", help=f"on: {HELP}")] = None,
     vo: Vo = None,
 ) -> None:
-    """Show or set (its owner or an administrator) whether every read in a volume is checked against checksums."""
+    """Show or set (its owner or an administrator) whether nodes of release 0.3 check every read in a volume."""
 
     async def work() -> None:
         is_on = wanted == "on"
@@ -31,7 +31,7 @@ def verify(
             is_on = found[0].get("verify", False)
         else:
             raise VolumeUnknown(f"there is no volume {volume[:64]!r}", "`xos fs volumes` lists them")
-        reads = "all reads are checked" if is_on else "direct reads of large local files are not checked"
-        print(f"in volume {volume} {reads} against checksums")
+        exception = "" if is_on else ", except those of large local files on nodes of release 0.3 or older"
+        print(f"in volume {volume} all reads are checked against checksums{exception}")
 
     context.guarded(lambda: context.run(work()))

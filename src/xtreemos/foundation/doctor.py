@@ -62,7 +62,7 @@ def judge_kernel(release: str) -> Check:
     if version < (5, 14):
         return Check("kernel", "fail", f"{release} is too old", "no cgroup.kill: jobs cannot be ended for certain", "boot a kernel >= 5.14")
     if version < (6, 9):
-        return Check("kernel", "warn", release, "no FUSE passthrough: local replicas are read more slowly", "boot a kernel >= 6.9")
+        return Check("kernel", "warn", release, "open files do not survive a restart of the file system", "boot a kernel >= 6.9")
     if version < (7, 2, 3) and not any(mended <= version < (*mended[:2], math.inf) for mended in RESEND_MENDED):
         cost = "`xos up --restart` may crash the machine if somebody ends a program that waits for a file (CVE-2026-64265, CVE-2026-80860)"
         return Check("kernel", "warn", release, cost, "boot 6.12.111, 6.18.51, 7.2.3 or newer, or a distribution's kernel that has both mends")

@@ -342,7 +342,7 @@ class VolumePolicy(msgspec.Struct, frozen=True, kw_only=True):
     spread: Literal["owner", "site", "node"] = "owner"
     """Where the further copies are if that can be: with other owners (and other sites), at other sites, or on any other node."""
     verify: bool = False
-    """Every read is checked against checksums: no kernel reads an OSD's file directly."""
+    """Mounts of release 0.3 check every read against checksums, as newer ones always do."""
     disks: str = ""
     """A query that every machine with bytes of the volume must match (`xtreemfs.disks`). "": the VO's default for homes, else any."""
     site_replicas: bool = False

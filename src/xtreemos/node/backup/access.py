@@ -103,7 +103,7 @@ def opened(paths: NodePaths, vo: str) -> Iterator[Access]:
         _mount("--make-rslave", "/")
         argv = [*tools.ending_with_us("KILL"), sys.executable, "-m", "xtreemos.xtreemfs.client", str(access.top), "--backup"]
         argv += ["--vo", vo, "--node", access.node, "--directory", str(paths.admin_socket), "--control", str(access.socket)]
-        argv += ["--credential", str(paths.private / "vo" / vo), "--passthrough", "off"]
+        argv += ["--credential", str(paths.private / "vo" / vo)]
         with open(log, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as stderr:
             process = subprocess.Popen(  # in a session of its own: after Ctrl-C it is needed to remove the snapshot
                 argv,

@@ -22,7 +22,6 @@ from xtreemos.xtreemfs.client.backups import BackupService, ManifestIdentities
 from xtreemos.xtreemfs.client.cache.inodes import INODES_MAX
 from xtreemos.xtreemfs.client.control import Control
 from xtreemos.xtreemfs.client.data.osds import Dialer
-from xtreemos.xtreemfs.client.data.passthrough import SMALLEST_BYTES
 from xtreemos.xtreemfs.client.identity import Identities, PlainIdentities, StandIns
 from xtreemos.xtreemfs.client.jobs.service import JobService
 from xtreemos.xtreemfs.client.jobs.writers import Writers
@@ -75,8 +74,8 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--read-only", action="store_true")
     parser.add_argument("--allow-devices", action="store_true", help="honour device files and set-user-id bits")
     parser.add_argument(
-        "--passthrough", default=str(SMALLEST_BYTES), metavar="BYTES|off",
-        help="files of this node's OSD of at least so many bytes are read by the kernel itself (default: %(default)s)",
+        "--passthrough", default="off", metavar="BYTES|off",
+        help="for tests: as in release 0.3, the kernel reads files of this node's OSD from this size on, without checksums",
     )  # fmt: skip
     parser.add_argument(
         "--inodes", type=int, default=INODES_MAX, metavar="COUNT",

@@ -70,7 +70,7 @@ _NODES: Final = ("nodeid", "newdir", "oldnodeid", "nodeid_out")  # where request
 class Guard:
     """Stands before the operations of one mount, and shuts out users whose last ticket has ended or was withdrawn.
 
-    Users who never had a ticket are strangers, not shut out. Files that the kernel reads at the OSD itself (passthrough) stay open to programs that have
+    Users who never had a ticket are strangers, not shut out. Files that the kernel reads at the OSD itself (passthrough, inherited from release 0.3) stay open to programs that have
     them open. A user who is shut out may still have files open, mapped and locked: nothing is asked for on their behalf, what they store through a mapping is
     not written until they may use the file again, and others get their locks.
 

@@ -23,7 +23,7 @@ from xtreemos.xtreemfs.client.callers import caller_of
 from xtreemos.xtreemfs.client.core import Core
 from xtreemos.xtreemfs.client.data.file import RELOCATE_S, FileData
 from xtreemos.xtreemfs.client.data.osds import Dialer
-from xtreemos.xtreemfs.client.data.passthrough import SMALLEST_BYTES, Passthrough
+from xtreemos.xtreemfs.client.data.passthrough import Passthrough
 from xtreemos.xtreemfs.client.identity import Identities
 from xtreemos.xtreemfs.client.outages import Outages
 from xtreemos.xtreemfs.client.session.ahead_rules import AheadRules
@@ -55,7 +55,7 @@ class Client(Core):
         identities: Identities,
         dialer: Dialer,
         *,
-        passthrough_bytes: int | None = SMALLEST_BYTES,
+        passthrough_bytes: int | None = None,
         stable_numbers: bool = False,
         control: Path | None = None,
         **more: Any,

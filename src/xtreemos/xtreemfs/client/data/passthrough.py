@@ -1,4 +1,7 @@
-"""Files of this node's own OSD, handed to the kernel: it reads and maps them past us, at the speed of the disk (FUSE passthrough).
+"""Files of this node's own OSD that the kernel reads and maps past us (FUSE passthrough).
+
+No node's mount begins that, because such reads bypass the checksums. Mounts up to release 0.3 did so for files of 8 MiB or more, and a
+process that takes over from one inherits those files until they are closed and unmapped. Tests stand in for such a mount by `smallest_bytes`.
 
 A file of one column is byte for byte the OSD's file. When such a file is opened for reading and is open in no other way here, the OSD lends a
 descriptor, the MRC is told (`Through`: from then on whoever writes the file anywhere writes through, so its bytes are at the OSD before the
@@ -37,7 +40,6 @@ from xtreemos.xtreemfs.model import Level, volume_of
 
 log = logging.getLogger(__name__)
 
-SMALLEST_BYTES = 8 << 20  # of a file, by default: to hand it over and end that costs as much as a few MiB read through us
 AGREE_S = 1.0  # an open waits so long for OSD and MRC, then it goes on without
 CLOSED_S = 0.1  # after a close the kernel has let go of a file that is not mapped
 LOOK_S = 2.0  # between looks whether a closed file is still mapped
@@ -64,14 +66,14 @@ class Lent(NamedTuple):
 
 
 class Passthrough:
-    """Of one mount. `smallest_bytes` of a file, None: never."""
+    """The passthrough files of one mount. `smallest_bytes`: the size from which it hands files over; None: it only inherits them."""
 
-    def __init__(self, core: Core, smallest_bytes: int | None = SMALLEST_BYTES) -> None:
+    def __init__(self, core: Core, smallest_bytes: int | None = None) -> None:
         self._core = core
         self._smallest_bytes = smallest_bytes
         self._locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
-        self.refused = "off" if smallest_bytes is None else ""
-        """Why nothing is handed over; "": it is."""
+        self.refused = ""
+        """Why the kernel takes no files, if it has refused one."""
         self.open = 0
         self.opened = 0
         self.mapped: dict[int, Inode] = {}
