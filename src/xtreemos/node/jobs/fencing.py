@@ -76,6 +76,7 @@ class Fencing(JobHook):
         `spares_locks`: no other attempt can be waiting for a file lock yet.
         `is_manager_down`: the fabric answers and no manager does, so no other attempt begins.
         `yields`: the node itself has no outage, so its other programs must not wait behind these attempts.
+        Nor must they wait behind an attempt whose successor is due.
         """
         attempts = self._find(keys)
         if not self.can_freeze:
@@ -214,7 +215,7 @@ class Fencing(JobHook):
             for one in attempts:
                 if one.task in answer["locking"]:
                     found[one.job, one.attempt] = LOCKING
-                elif yields and container_of(one) in answer["obstructing"]:
+                elif (yields or one.task in offered) and container_of(one) in answer["obstructing"]:
                     found[one.job, one.attempt] = WAITED_FOR
         return found
 

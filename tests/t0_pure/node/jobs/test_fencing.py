@@ -1,26 +1,41 @@
 """Which frozen jobs a node kills because they are in the way of other programs."""
 
 import asyncio
+import time
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.node.jobs import fencing
 
 KEY = ("job", 1)
 
 
 @pytest.mark.parametrize(
-    ("reported", "yields", "killed"),
-    [("obstructing", False, {}), ("obstructing", True, {KEY: fencing.WAITED_FOR}), ("locking", False, {KEY: fencing.LOCKING})],
+    ("reported", "expired_s", "how", "killed"),
+    [
+        ("obstructing", 60, {}, {}),
+        ("obstructing", 60, {"yields": True}, {KEY: fencing.WAITED_FOR}),
+        ("obstructing", 600, {}, {KEY: fencing.WAITED_FOR}),
+        ("obstructing", 600, {"is_manager_down": True}, {}),
+        ("obstructing", 600, {"spares_locks": True}, {}),
+        ("nothing", 600, {}, {}),
+        ("locking", 600, {}, {KEY: fencing.LOCKING}),
+    ],
 )
-def test_a_frozen_job_that_holds_up_others_survives_an_outage_of_its_node(tmp_path, monkeypatch, reported, yields, killed):
+def test_a_frozen_job_that_holds_up_others_survives_an_outage_until_its_next_attempt_is_due(
+    tmp_path, monkeypatch, reported, expired_s, how, killed
+):
     (tmp_path / "fs/demo").mkdir(parents=True)
     (tmp_path / "fs/demo/mount.sock").touch()
     monkeypatch.setattr(fencing, "ask_mount", AsyncMock(return_value={"obstructing": [], "locking": [], reported: ["job.1"]}))
     monkeypatch.setattr(fencing, "DRAIN_S", 0.0)
-    jobs = Mock(live={}, paths=Mock(run=tmp_path))
+    jobs = Mock(live={}, paths=Mock(run=tmp_path), spec_of=lambda _running: Mock(lost_after_s=300))
     node = fencing.Fencing(jobs, has_freezer=True)
     asyncio.run(node.recover(Mock(), "life"))
-    jobs.live["job.1"] = Mock(job="job", attempt=1, array="", container="job.1", task="job.1", lease=Mock(threads=[]))
-    assert asyncio.run(node.freeze([KEY], yields=yields)) == killed
+    lease = Mock(threads=[], ends_s=boot_clock_s() - expired_s)
+    jobs.live["job.1"] = Mock(
+        job="job", attempt=1, array="", container="job.1", task="job.1", lease=lease, exit=None, started_at=time.time() - 3600
+    )
+    assert asyncio.run(node.freeze([KEY], **how)) == killed
