@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from xtreemos.aem.definition import legacy
 from xtreemos.aem.manager.model import LEASE_S, Cause
-from xtreemos.aem.manager.silence import SAFE_S, retry_after_s
+from xtreemos.aem.manager.silence import RETRY_S_MAX, SAFE_S, retry_after_s
 from xtreemos.errors import RemoteError, TryLater, XosError
 from xtreemos.fabric.rpc import NoConnection, NoSuchMethod
 from xtreemos.foundation.clocks import boot_clock_s
@@ -76,7 +76,7 @@ class Fencing(JobHook):
         `spares_locks`: no other attempt can be waiting for a file lock yet.
         `is_manager_down`: the fabric answers and no manager does, so no other attempt begins.
         `yields`: the node itself has no outage, so its other programs must not wait behind these attempts.
-        Nor must they wait behind an attempt whose successor is due.
+        Nor must they wait behind a detached attempt whose successor is due, once it has been frozen for RETRY_S_MAX.
         """
         attempts = self._find(keys)
         if not self.can_freeze:
@@ -215,7 +215,7 @@ class Fencing(JobHook):
             for one in attempts:
                 if one.task in answer["locking"]:
                     found[one.job, one.attempt] = LOCKING
-                elif (yields or one.task in offered) and container_of(one) in answer["obstructing"]:
+                elif (yields or (one.task in offered and _is_overdue(one))) and container_of(one) in answer["obstructing"]:
                     found[one.job, one.attempt] = WAITED_FOR
         return found
 
@@ -242,6 +242,11 @@ class Fencing(JobHook):
             if not running.lease.threads:
                 running.lease.settle()
         self._publish()
+
+
+def _is_overdue(running: Running) -> bool:
+    """A node cannot tell its own outage from a reboot of the core, which a job must survive. A foreground job may have no successor."""
+    return running.detached and boot_clock_s() - running.lease.ends_s > RETRY_S_MAX
 
 
 def _by_container(attempts: Iterable[Running]) -> dict[str, list[Running]]:

@@ -16,12 +16,15 @@ KEY = ("job", 1)
     ("reported", "expired_s", "how", "killed"),
     [
         ("obstructing", 60, {}, {}),
+        ("obstructing", 120, {"lost_after_s": 30}, {}),  # the core reboots
+        ("obstructing", 700, {"lost_after_s": 3600}, {}),
+        ("obstructing", 700, {"detached": False}, {}),
         ("obstructing", 60, {"yields": True}, {KEY: fencing.WAITED_FOR}),
-        ("obstructing", 600, {}, {KEY: fencing.WAITED_FOR}),
-        ("obstructing", 600, {"is_manager_down": True}, {}),
-        ("obstructing", 600, {"spares_locks": True}, {}),
-        ("nothing", 600, {}, {}),
-        ("locking", 600, {}, {KEY: fencing.LOCKING}),
+        ("obstructing", 700, {}, {KEY: fencing.WAITED_FOR}),
+        ("obstructing", 700, {"is_manager_down": True}, {}),
+        ("obstructing", 700, {"spares_locks": True}, {}),
+        ("nothing", 700, {}, {}),
+        ("locking", 700, {}, {KEY: fencing.LOCKING}),
     ],
 )
 def test_a_frozen_job_that_holds_up_others_survives_an_outage_until_its_next_attempt_is_due(
@@ -31,11 +34,14 @@ def test_a_frozen_job_that_holds_up_others_survives_an_outage_until_its_next_att
     (tmp_path / "fs/demo/mount.sock").touch()
     monkeypatch.setattr(fencing, "ask_mount", AsyncMock(return_value={"obstructing": [], "locking": [], reported: ["job.1"]}))
     monkeypatch.setattr(fencing, "DRAIN_S", 0.0)
-    jobs = Mock(live={}, paths=Mock(run=tmp_path), spec_of=lambda _running: Mock(lost_after_s=300))
+    how = dict(how)
+    spec, detached = Mock(lost_after_s=how.pop("lost_after_s", 300)), how.pop("detached", True)
+    jobs = Mock(live={}, paths=Mock(run=tmp_path), spec_of=lambda _running: spec)
     node = fencing.Fencing(jobs, has_freezer=True)
     asyncio.run(node.recover(Mock(), "life"))
     lease = Mock(threads=[], ends_s=boot_clock_s() - expired_s)
     jobs.live["job.1"] = Mock(
         job="job", attempt=1, array="", container="job.1", task="job.1", lease=lease, exit=None, started_at=time.time() - 3600
     )
+    jobs.live["job.1"].detached = detached
     assert asyncio.run(node.freeze([KEY], **how)) == killed
