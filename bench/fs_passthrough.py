@@ -1,4 +1,4 @@
-"""An object on the own node: the local file beside a mount without and with passthrough, in one run; `make bench` does not run it.
+"""An object on the own node: the local file beside a mount without and (as in release 0.3) with passthrough, in one run; `make bench` does not run it.
 
 `python bench/fs_passthrough.py [rounds]` as root, with the suite installed: a file of 512 MiB is read in sequence (MiB/s) and in random blocks of 4 KiB
 (per second), each with empty page caches of the whole machine and again, and opened and closed (microseconds). Prints one line for each.

@@ -75,7 +75,7 @@ def line_of(row: dict[str, str]) -> str:
 
 
 async def move_away(vo: str) -> None:
-    """Have the jobs of a VO move before its files do: what a program reads directly from this disk stays while it is open."""
+    """Have the jobs of a VO move before its files do: a replica that the kernel reads by passthrough stays while it is open."""
     from xtreemos.cli import fs_text
     from xtreemos.fabric.rpc import NoSuchMethod
 
