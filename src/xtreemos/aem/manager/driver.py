@@ -369,34 +369,34 @@ class _Leader:
         tasks.create_task(self._sites.serve(incoming))
         return None
 
-    async def _hear(self, pattern: str, read: Callable[[Incoming], Event | None]) -> None:
+    async def _hear(self, pattern: str, read: Callable[[Incoming], Event | None], pace: Callable[[Incoming], Awaitable[None]] | None = None) -> None:
+        """`pace` is awaited after each message, and holds the next one back."""
         listening = await self._port.listen(pattern)
         try:
             while True:
-                event = read(await listening.next())
-                if event is not None:
+                incoming = await listening.next()
+                if (event := read(incoming)) is not None:
                     self._push(event)
+                if pace is not None:
+                    await pace(incoming)
         finally:
             await listening.close()
 
     async def _hear_questions(self, tasks: asyncio.TaskGroup) -> None:
         """Unlike reports, questions may wait: no node counts as lost for that."""
-        listening = await self._port.listen(subjects.QUESTIONS_FILTER)
         count = size_bytes = 0
-        try:
-            while True:
-                incoming = await listening.next()
-                if (event := self._routed(incoming, tasks)) is not None:
-                    self._push(event)
-                if self._turn_begun.is_set():
-                    self._turn_begun.clear()
-                    count = size_bytes = 0
-                count, size_bytes = count + 1, size_bytes + len(incoming.data)
-                if count >= QUESTIONS_MAX or size_bytes >= QUESTIONS_BYTES_MAX:
-                    self._wake.set()
-                    await self._turn_begun.wait()
-        finally:
-            await listening.close()
+
+        async def pace(incoming: Incoming) -> None:
+            nonlocal count, size_bytes
+            if self._turn_begun.is_set():
+                self._turn_begun.clear()
+                count = size_bytes = 0
+            count, size_bytes = count + 1, size_bytes + len(incoming.data)
+            if count >= QUESTIONS_MAX or size_bytes >= QUESTIONS_BYTES_MAX:
+                self._wake.set()
+                await self._turn_begun.wait()
+
+        await self._hear(subjects.QUESTIONS_FILTER, lambda incoming: self._routed(incoming, tasks), pace)
 
     async def _name_nodes(self, machine: Machine) -> None:
         """Answer from the table of nodes. That changes no job, so it need not wait for a turn and for the log."""
