@@ -105,9 +105,16 @@ class Reaching(JobHook, Component):
 
     async def prepare(self, start: Start) -> None:
         vo, user = start.spec.vo, start.spec.user
-        if listing := self._listing.get(vo):
+        if (listing := self._listing.get(vo)) and self._lacks_a_name(vo, user):
             await asyncio.wait([listing], timeout=realhosts.ANSWER_S)
         start.mount(*self._hosts(vo, user if (vo, user) in self._shadowed else ""))
+
+    def _lacks_a_name(self, vo: str, user: str) -> bool:
+        """Tell whether a service that the user may be allowed to call is not in the jobs' files yet. Only then a start waits for the resolver."""
+        if vo not in self._listed:  # xosd has just started, and would write the files of running jobs without any service
+            return True
+        listed = {one.name for one in self._listed[vo].values()}
+        return any(one.name not in listed and (one.user == user or one.share != "owner") for one in self._known[vo].values())
 
     async def _list(self, vo: str) -> None:
         """Put a VO's services into its jobs' files, once it is known which of their names are those of real hosts."""
