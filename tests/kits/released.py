@@ -22,7 +22,7 @@ import pytest
 from kits.grid import LABS, ROOT, Grid, until
 from kits.sites import wait_on_fabric
 from kits.years import switch_on
-from xtreemos.fabric import jwt
+from xtreemos.fabric import jwt, subjects
 from xtreemos.foundation.criu import fitness
 from xtreemos.foundation.releases import Feature, Release, can, parse
 
@@ -129,7 +129,9 @@ def wait_serving(grid: Grid, node: str) -> None:
 def is_guarded(grid: Grid, node: str) -> bool:
     """Tell whether the server of a core node has an account with the reply guard."""
     tokens = [path.read_text() for path in grid.file(node, "/var/lib/xtreemos/node/fabric/jwt").glob("*.jwt")]
-    return any("mappings" in jwt.decode(token).nats for token in tokens if token)  # empty while the server writes it
+    return any(
+        subjects.SUBMIT_FILTER in jwt.decode(token).nats.get("mappings", ()) for token in tokens if token
+    )  # empty while written
 
 
 def check_snapshot(grid: Grid, node: str) -> None:

@@ -25,7 +25,7 @@ from xtreemos.infra.log.service import LogService
 from xtreemos.infra.sieves import Sieves
 from xtreemos.vo import topiclinks
 from xtreemos.vo.model import TopicLinks
-from xtreemos.vo.topicrights import OF_SIEVES, permissions
+from xtreemos.vo.topicrights import OF_SIEVES, permissions, restrictions
 
 NO_LINKS = TopicLinks()
 WAIT_S = 60.0
@@ -55,17 +55,18 @@ class TopicsGrid(NatsGrid):
             revocations={"*": void_at} if void_at else None,
             exports=topiclinks.exports(links),
             imports=topiclinks.imports(links, self.account.public)[3 if account else 0 :],  # another VO has no logs here
+            mappings=topiclinks.MAPPINGS,
         )
         await (await self.system_account()).push_account(token, copies=len(self.servers))
         self.void = void_at
 
-    def shown(self, user: str = "alice", *, named=(), publish=free, listen=free, account: KeyPair | None = None, rights=None) -> Credentials:
+    def shown(self, user: str = "alice", *, named=(), publish=free, listen=free, account: KeyPair | None = None, rights=None, is_open=free) -> Credentials:
         """What a member shows to the servers."""
         key, now = KeyPair.generate(KeyKind.USER), max(int(time.time()), self.void + 1)
         rights = rights or permissions(named, publish, listen)
-        signer = account or self.topics
+        signer, tags = account or self.topics, restrictions(named, is_open)
         token = jwt.mint_user(
-            signer, account=signer.public, user=key.public, name=user, now=now, expires_at=now + 3600, permissions=rights
+            signer, account=signer.public, user=key.public, name=user, now=now, expires_at=now + 3600, tags=tags, permissions=rights
         )
         return Credentials(token, key)
 

@@ -149,6 +149,22 @@ async def test_no_answer_reaches_a_log_or_a_core_node(grid, *_folder):
         assert [(await read_next(core, stream, "log.payroll.>", at)).seq for at in (1, first + 1)] == [first, second]
 
 
+@on_groups()
+async def test_no_answer_appears_as_a_topic_of_another_vo(grid, *_folder):
+    """A core node answers, a log stream by way of the guard, and the stream of a durable subscription."""
+    async with member(grid, "carol") as carol, connected(grid, "alice") as alice, connected(grid, "bob") as bob:
+        await carol(names.ask_topic(GREEDY, "open"), {})
+        await carol(names.ask_topic("sim.archive", "kept-open"), {"pattern": "sim.t"})
+        forged, answers = await alice.listen("$vo.>"), await alice.listen("chat")
+        await alice.confirm()
+        for topic in (names.ask_topic(GREEDY, "open"), names.log_topic(GREEDY), "sim.t") * 2:
+            for reply in ("$vo.chem.sim.t", "chat"):
+                await bob.publish(topic, b"{}", reply=reply)
+            await answers.next(WAIT_S)
+        with pytest.raises(TimeoutError):
+            await forged.next(0.2)
+
+
 async def store(fabric, data):
     """Append until the stream confirms it, and return the place."""
     while True:

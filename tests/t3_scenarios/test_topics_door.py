@@ -149,6 +149,32 @@ async def test_no_answer_is_put_on_a_topic_that_is_closed_to_the_asker(grid, pat
 
 
 @on_grid()
+async def test_a_program_gets_no_reply_subject_on_a_restricted_topic_from_a_request_on_another(grid, path):
+    """bob connects to the server himself, so no door screens what he sends. alice may publish everywhere."""
+    rules = {"named": ["payroll"], "is_open": lambda word: word != "payroll"}
+
+    async def vouch(_uid, _refused):
+        return "alice", grid.shown(**rules)
+
+    shown = grid.shown("bob", publish=rules["is_open"], **rules)
+    async with (
+        grid.door(path, vouch),
+        topics.topic(">") as everything,
+        await Fabric.connect(grid.settings("service", "bob"), lambda: shown) as bob,
+    ):
+        replies = {"payroll.may": "", "$g.payroll.to.ab.1": "", "chat.bob": "chat.bob", "_INBOX.bob": "_INBOX.bob"}
+        for reply, seen in replies.items():
+            for headers in (None, {"A": "b"}):
+                await bob.publish("echo", b"1000", reply=reply, headers=headers)
+                assert ((message := await anext(everything)).reply, message.value) == (seen, 1000)
+        reader, writer = await program(path)
+        writer.write(b"PUB echo payroll.may 0\r\n\r\nPUB payroll.ask payroll.may 0\r\n\r\nPING\r\n")
+        assert (await reader.readuntil(b"PONG")).count(b"-ERR 'Permissions Violation") == 1
+        assert ((message := await anext(everything)).topic, message.reply) == ("payroll.ask", "payroll.may")
+        writer.close()
+
+
+@on_grid()
 async def test_a_token_with_as_many_long_words_as_rules_can_name_is_taken(grid, path):
     async def vouch(_uid, _refused):
         return "bob", grid.shown("bob", named=[f"{number:064}" for number in range(24)], publish=lambda word: not word, listen=lambda word: not word)

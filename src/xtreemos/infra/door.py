@@ -27,6 +27,7 @@ from xtreemos.foundation.guestsockets import GuestSocket, start_interrupting, st
 from xtreemos.foundation.listener import accept_each
 from xtreemos.foundation.peers import peer_ids
 from xtreemos.infra import wire
+from xtreemos.infra.replies import Deliveries, Restrictions
 from xtreemos.infra.screen import SIEVES_TOPICS, BadMessage, Screen
 
 log = logging.getLogger("xtreemos.infra.door")
@@ -98,7 +99,7 @@ class Side(asyncio.BufferedProtocol):
         self._held = bytearray()
         self._news = asyncio.Event()
         self._other: Side | None = None
-        self._screen: Screen | None = None
+        self._screen: Screen | Deliveries | None = None
         self._why_still: set[str] = set()
         self.ended = asyncio.Event()
 
@@ -172,7 +173,7 @@ class Side(asyncio.BufferedProtocol):
         del self._held[: end + 1]
         return found
 
-    def join(self, other: Side, screen: Screen | None = None, first: bytes = b"") -> None:
+    def join(self, other: Side, screen: Screen | Deliveries | None = None, first: bytes = b"") -> None:
         """Copy everything to `other` from now on, beginning with the line `first` that was read already."""
         self._other, self._screen = other, screen
         self._pass(other, first + self._held)
@@ -316,9 +317,10 @@ class Door:
                 proof = await self._keeper.call("prove", {"uid": uid, "nonce": info["nonce"], "refused": refused})
                 server.write(wire.connect_line(greeting, token=proof["token"], signature=proof["signature"], name=f"topics of {proof['user']}"))
                 if await self._is_taken(server, program):
-                    server.join(program)
+                    restrictions = Restrictions(wire.tags(proof["token"]))
+                    server.join(program, Deliveries(restrictions) if restrictions else None)
                     allowed, denied = wire.publish_rights(proof["token"])
-                    screen = None if allowed == [SIEVES_TOPICS] else Screen(allowed, denied)
+                    screen = None if allowed == [SIEVES_TOPICS] else Screen(allowed, denied, restrictions)
                     program.join(server, screen, b"" if greeting else first)
                     return server
                 refused = proof["token"]

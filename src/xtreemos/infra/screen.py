@@ -15,6 +15,7 @@ from typing import Final
 
 from xtreemos.errors import UsageError
 from xtreemos.infra.kept.model import overlap
+from xtreemos.infra.replies import SHORT_PAYLOADS, Restrictions
 from xtreemos.infra.wire import LINE_BYTES_MAX
 
 PAYLOAD_BYTES_MAX: Final = 1 << 20
@@ -23,9 +24,8 @@ SIEVES_TOPICS: Final = "$g.*.fit.>"
 _SUBJECTS = rb"[ \t]+([^ \t\r\n]+)[ \t]+(?:([^ \t\r\n]+)[ \t]+)?"
 _PUB = re.compile(rb"PUB" + _SUBJECTS + rb"()([0-9]{1,9})[ \t]*\r?\n", re.IGNORECASE)
 _HPUB = re.compile(rb"HPUB" + _SUBJECTS + rb"([0-9]{1,9})[ \t]+([0-9]{1,9})[ \t]*\r?\n", re.IGNORECASE)
-_SHORT_PAYLOADS = b"|".join(rb"%d\r\n.{%d}" % (size, size) for size in range(128))
 _PLAIN_RUN = re.compile(
-    rb"(?:PUB [^$\s]\S* (?:" + _SHORT_PAYLOADS + rb")\r\n)*", re.DOTALL
+    rb"(?:PUB [^$\s]\S* (?:" + SHORT_PAYLOADS + rb")\r\n)*", re.DOTALL
 )  # `*+` ends inside a message in Python 3.11.2
 """Short messages with nothing to check, which come by the hundred thousand: one match skips a whole run of them."""
 _SERVERS_HEADERS = re.compile(rb"nats-trace-dest|nats-request-info", re.IGNORECASE)
@@ -65,9 +65,10 @@ def _after_plain(data: bytes, at: int) -> int:
 class Screen:
     """The bytes of one program on their way to the server."""
 
-    def __init__(self, allowed: Sequence[str], denied: Sequence[str]) -> None:
+    def __init__(self, allowed: Sequence[str], denied: Sequence[str], restrictions: Restrictions) -> None:
         """`allowed` and `denied` are the patterns on which the program's token lets it publish."""
         self._may_reply_to = functools.lru_cache(64)(lambda reply: may_reply_to(reply.decode(errors="replace"), allowed, denied))
+        self._restrictions = restrictions or None
         self._held = b""
         """The beginning of a line, or of a message whose headers are not complete."""
         self._left = 0
@@ -84,14 +85,14 @@ class Screen:
             if found is None:
                 end = self._other_line(data, at)
             else:
-                _subject, reply, head, size = found.groups()
+                subject, reply, head, size = found.groups()
                 body, head_bytes = found.end(), int(head or 0)
                 end = body + int(size) + 2
                 if head_bytes > min(int(size), PAYLOAD_BYTES_MAX):
                     raise BadMessage("the headers of a message are longer than it may be")
                 if body + head_bytes > len(data):
                     end = 0
-                elif (reply or head) and (instead := self._instead(reply, data[body : body + head_bytes])) is not None:
+                elif (reply or head) and (instead := self._instead(subject, reply, data[body : body + head_bytes])) is not None:
                     passed += [data[begin:at], instead]
                     begin = end
             if not end:
@@ -111,9 +112,11 @@ class Screen:
             raise BadMessage("a line that begins a message cannot be read")
         return end
 
-    def _instead(self, reply: bytes | None, headers: bytes) -> bytes | None:
+    def _instead(self, subject: bytes, reply: bytes | None, headers: bytes) -> bytes | None:
         """Return what is sent in place of a message; None if it passes."""
         if reply and not reply.startswith(_INBOX) and not self._may_reply_to(reply):
+            return _refused(reply)
+        if reply and self._restrictions is not None and not self._restrictions.admits(subject, reply):
             return _refused(reply)
         found = _SERVERS_HEADERS.search(headers)
         return _refused(found[0]) if found else None

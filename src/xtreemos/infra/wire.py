@@ -1,6 +1,6 @@
 """What the door changes in NATS's text protocol while a program is let in: two lines, `INFO` on its way out and `CONNECT` on its way in.
 
-After them the program and the server speak with each other, and the door only screens the program's bytes (`screen`). Pure.
+After them the program and the server speak with each other, and the door only screens their bytes (`screen`, `replies`). Pure.
 Source: the client protocol of NATS (docs.nats.io, "Client Protocol").
 """
 
@@ -74,9 +74,17 @@ def connect_line(greeting: bytes, *, token: str, signature: str, name: str) -> b
 
 def publish_rights(token: str) -> tuple[list[str], list[str]]:
     """Return the patterns on which a user's token allows and denies publishing. The server has checked the token."""
-    claims = json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))
-    rights = claims["nats"].get("pub") or {}
+    rights = _claims(token).get("pub") or {}
     return rights.get("allow") or [">"], rights.get("deny") or []
+
+
+def tags(token: str) -> list[str]:
+    """Return the tags of a user's token."""
+    return _claims(token).get("tags") or []
+
+
+def _claims(token: str) -> Any:
+    return json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["nats"]
 
 
 def refusal(text: str) -> bytes:

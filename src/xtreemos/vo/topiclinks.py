@@ -24,6 +24,8 @@ SHARES_MAX: Final = 64
 """Of each half."""
 LIMITS: Final = dataclasses.replace(jwt.NO_JETSTREAM, exports=-1, imports=-1)
 """Of the account. Shares and subscriptions have bounds of their own."""
+MAPPINGS: Final = {f"{subjects.OTHERS}.>": f"$O.{subjects.OTHERS}.>"}
+"""The servers map an answer, but not an imported message. So no answer appears as a topic of another VO: no token may use `$O.>`."""
 OFFERS: Final = "xos_offers"
 """Field of an export: activations by the account that each is for. The servers pass over it."""
 

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from xtreemos.fabric.jwt import Permissions
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
 from xtreemos.fabric.subjects import GROUPS, INBOX, OTHERS
+from xtreemos.infra import replies
 from xtreemos.infra.log import names
 from xtreemos.infra.screen import SIEVES_TOPICS
 from xtreemos.vo.founding import VoSecrets
@@ -62,6 +63,12 @@ def permissions(named: Iterable[str], may_publish: Judge, may_listen: Judge) -> 
         sub_deny=(*sub_deny, *SERVERS_OWN) if sub_allow else (EVERYTHING,),  # an empty list of what is allowed allows everything
         subscriptions_max=SUBSCRIPTIONS_MAX,
     )
+
+
+def restrictions(named: Iterable[str], is_open: Judge) -> list[str]:
+    """Return the tags by which a member's proxy knows the restricted topics (`infra.replies`). `is_open`: all members may publish there."""
+    tags = [(replies.OPEN if is_open(word) else replies.RESTRICTED) + word for word in sorted(named)]
+    return tags if is_open(ANOTHER) else [*tags, replies.UNNAMED_RESTRICTED]
 
 
 def _patterns(words: list[str], may: Judge) -> tuple[tuple[str, ...], tuple[str, ...]]:

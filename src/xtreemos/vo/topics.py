@@ -31,7 +31,7 @@ from xtreemos.vo.client import CdaClient, Issued
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NotAllowed, Revoked
 from xtreemos.vo.model import CREDENTIAL_S_MAX, Issue, User
-from xtreemos.vo.topicrights import OF_SIEVES, account_key, permissions
+from xtreemos.vo.topicrights import OF_SIEVES, account_key, permissions, restrictions
 
 log = logging.getLogger(__name__)
 
@@ -40,6 +40,8 @@ RENEW_AT: Final = 0.5
 RENEW_AGAIN_S: Final = 60.0
 LATE_S: Final = 3600
 """For this time after its end, a token still shows that its node has acted for its user."""
+NOBODY: Final = "nobody"
+"""A name that no member can have."""
 
 ByTicket = Callable[[str, str, str], Awaitable[dict[str, Any] | None]]
 """(user, NATS key, the last token for that user or "") -> `{token, expires_at}`; None if no ticket of that user is accepted."""
@@ -88,9 +90,9 @@ async def issue_token(desk: Desk, caller: Caller, name: str, key: str) -> dict[s
     await desk.show_topics()
     issued_at = max(now, await desk.registry.topics_void_at() + 1)
     signer, expires_at = account_key(desk.keys.secrets), min(issue.expires_at, issued_at + CREDENTIAL_S_MAX)
-    rights = await _rights(desk, user)
+    rights, tags = await _rights(desk, user)
     token = jwt.mint_user(
-        signer, account=signer.public, user=key, name=user.name, now=issued_at, expires_at=expires_at, permissions=rights
+        signer, account=signer.public, user=key, name=user.name, now=issued_at, expires_at=expires_at, tags=tags, permissions=rights
     )
     return {"token": token, "expires_at": expires_at}
 
@@ -134,25 +136,30 @@ async def _issues(desk: Desk, caller: Caller) -> tuple[Issue, ...]:
     return held.record.issues if held is not None else ()
 
 
-async def _rights(desk: Desk, user: User) -> jwt.Permissions:
+async def _rights(desk: Desk, user: User) -> tuple[jwt.Permissions, list[str]]:
+    """Return the permissions and the tags of a member's token."""
     held = await desk.registry.rules.get("vo")
     if held is None or not held.record.text.strip():
-        return permissions((), lambda _word: True, lambda _word: True)
+        return permissions((), lambda _word: True, lambda _word: True), []
     from xtreemos.vo import policy  # Cedar costs 15 MB: a core node of a VO without rules needs none of it
 
     rules, hour = policy.load_vo(held.record.text), time.localtime(desk.clock())
 
-    def judge(action: policy.Action) -> Callable[[str], bool]:
+    def judge(action: policy.Action, name: str, roles: tuple[str, ...], groups: tuple[str, ...]) -> Callable[[str], bool]:
         def may(word: str) -> bool:
             request = policy.Request(
-                user=user.name, vo=desk.vo, action=action, node="", roles=user.roles, groups=user.groups, core=True, topic=word,
+                user=name, vo=desk.vo, action=action, node="", roles=roles, groups=groups, core=True, topic=word,
                 hour=hour.tm_hour, weekday=hour.tm_wday + 1,
             )  # fmt: skip
             return policy.decide(request, policy.no_rules("user"), rules, policy.no_rules("site")).allowed
 
         return may
 
-    return permissions(rules.topics, judge("publish"), judge("listen"))
+    who = user.name, user.roles, user.groups
+    # Judging every member would take too long. These two stand for those whom a rule omits, and for those whose group it names.
+    others = [judge("publish", NOBODY, ("member",), groups) for groups in {(), tuple(sorted(rules.groups))}]
+    tags = restrictions(rules.topics, lambda word: all(may(word) for may in others))
+    return permissions(rules.topics, judge("publish", *who), judge("listen", *who)), tags
 
 
 @dataclass

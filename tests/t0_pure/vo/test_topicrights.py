@@ -146,6 +146,21 @@ async def test_members_get_tokens_and_the_rules_stand_in_them(world):
 
 
 @in_loop
+async def test_a_token_names_the_topics_that_are_closed_to_other_members(world):
+    alice, key = await entered(world, "alice")
+    await world.cda.call("set_groups", ROOT, {"user": "alice", "groups": ["staff"]})
+    forbid = 'forbid (principal, action == Action::"{}", resource) when {{ context.topic == Topic::"{}" && principal in Group::"guests" }};'
+    only_sim = 'forbid (principal, action == Action::"publish", resource) unless { context.topic == Topic::"sim" };'
+    for text, tags in (
+        ("", []),
+        (CLOSED + forbid.format("publish", "news") + forbid.format("listen", "sim"), ["restricted:news", "restricted:payroll", "open:sim"]),
+        (only_sim, ["open:sim", "unnamed:restricted"]),
+    ):
+        await world.cda.call("set_rules", ROOT, {"text": text})
+        assert (await rights(world, alice, key))[0].nats["tags"] == tags
+
+
+@in_loop
 async def test_tokens_are_for_members_and_for_keys_of_the_callers_own(world):
     (alice, key), (_bob, other) = await entered(world, "alice"), await entered(world, "bob")
     with pytest.raises(XosError, match="none of these credentials"):

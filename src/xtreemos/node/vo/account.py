@@ -42,6 +42,7 @@ class VoAccount:
             revocations=revocations,
             exports=topiclinks.exports(links),
             imports=topiclinks.imports(links, self._trust().document.nats_account),
+            mappings=topiclinks.MAPPINGS,
         )
         await self._system.push_account(token)
 
