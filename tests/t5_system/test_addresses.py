@@ -71,6 +71,30 @@ def test_programs_end_on_a_machine_that_is_taken_out(grid, is_cut):
     until(lambda: grid.sh("r -- true").returncode == 0, "n2 takes programs")
 
 
+@pytest.mark.timeout(300)
+def test_ssh_refuses_the_host_certificate_of_a_removed_node_and_accepts_its_successors(grid):
+    """An sshd that ssh itself starts has the former key of n2, and admits nobody."""
+    folder = grid.out("mktemp -d").strip()
+    [certificate] = grid.file("n2", "/var/lib/xtreemos/node/ssh/demo").glob("*-cert.pub")
+    for name, path in (("key", certificate.with_name(certificate.name.removesuffix("-cert.pub"))), ("cert", certificate)):
+        grid.out(f"umask 077; cat >{folder}/{name}", stdin=path.read_bytes())
+    grid.out(f"xos ssh-config >{folder}/config")
+    former = f"/usr/sbin/sshd -i -f /dev/null -h {folder}/key -c {folder}/cert -o AuthorizedKeysFile=none"
+    ssh = f"ssh -F {folder}/config -o 'ProxyCommand={former}' n2 true"
+    assert b"Permission denied" in grid.sh(ssh).stderr, "ssh has accepted the host"
+    grid.out("xos vo resource remove n2")
+    try:
+        until(lambda: b"REVOKED HOST KEY" in grid.sh(ssh).stderr, "ssh refuses the host")
+    finally:
+        until(lambda: b"was taken out of the VO" in grid.sh("xos status", node="n2").stdout, "n2 knows of its removal")
+        token = grid.out("xos vo resource invite --site s1 --owner org1").split()[-1]
+        grid.out(f"xos join {token} --yes", user=None, node="n2")
+        until(lambda: grid.sh("r -- true").returncode == 0, "n2 takes programs")
+    until(lambda: grid.sh(f"ssh -F {folder}/config n2 hostname").stdout == b"n2\n", "ssh reaches the successor")
+    refused = grid.sh(f"{ssh}; rm -r {folder}").stderr
+    assert (b"REVOKED HOST KEY" in refused, b"Permission denied" in refused) == (True, False)
+
+
 @pytest.mark.soak
 def test_a_running_node_refuses_the_token_of_a_namesake_of_its_vo(grid):
     own = parse_token(grid.out("xos vo resource invite").split()[-1])

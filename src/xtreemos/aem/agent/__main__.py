@@ -161,7 +161,7 @@ class Agent:
         self.shells = self._desk()
         self._named = True
         self.home_problem = ""
-        self.ssh = SshAgent(session, directory, self._before_ssh)
+        self.ssh = SshAgent(session, directory, self._before_ssh, self.registry.learn_removals)
         self._ending = Ending(session, self.ghosts, is_cut=self._is_cut, say=self._say, leave=self._leave_vo, end=self._end)
         self._stop = asyncio.Event()
         self._beside = Tasks(self._failed)

@@ -84,7 +84,7 @@ def test_a_client_that_names_no_host_goes_to_the_only_node_with_that_address_and
 
 
 def test_a_client_that_names_no_host_goes_where_the_relayed_connection_leads_that_it_holds(tmp_path):
-    agent = SshAgent(Mock(cda=Mock(call=AsyncMock(return_value={"nodes": []}))), tmp_path, AsyncMock())
+    agent = SshAgent(Mock(cda=Mock(call=AsyncMock(return_value={"nodes": []}))), tmp_path, AsyncMock(), AsyncMock())
     with socket.socket(socket.AF_UNIX) as handed:
         agent.note_relayed(handed, "n3")
         assert asyncio.run(agent.reached_by(os.getpid())) == {"n3"}

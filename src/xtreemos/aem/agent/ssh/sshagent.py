@@ -12,12 +12,14 @@ import contextlib
 import logging
 import os
 import socket
+import subprocess
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from xtreemos.aem.agent import sshhost
 from xtreemos.aem.agent.login.session import Session
 from xtreemos.aem.agent.ssh import sshclients, sshwire
 from xtreemos.aem.cluster_login import CLUSTER
@@ -30,12 +32,14 @@ from xtreemos.foundation.paths import SSHD_PORT
 from xtreemos.foundation.peers import peer_ids
 from xtreemos.names import check_full_node, unix_name
 from xtreemos.vo.errors import BadCredential
+from xtreemos.vo.model import SKEW_S
 from xtreemos.vo.ssh import key_blob, parse
 
 log = logging.getLogger(__name__)
 
 ALL_NODES: Final = 10_000
 CLIENTS_MAX: Final = 64
+PROBE_S: Final = 5.0
 
 
 class _Pool(Protocol):
@@ -49,10 +53,17 @@ class _Cda(Protocol):
 class SshAgent:
     """The socket and the files of one session."""
 
-    def __init__(self, session: Session, directory: Path, before_login: Callable[[str | None, int], Awaitable[None]]) -> None:
+    def __init__(
+        self,
+        session: Session,
+        directory: Path,
+        before_login: Callable[[str | None, int], Awaitable[None]],
+        learn_removals: Callable[[], Awaitable[None]],
+    ) -> None:
         """`before_login(node, pid)` is awaited before a log-in of that process to that node is signed. None: the client does not name it; see `reached_by`."""
         vo = session.entry.vo
         self._before_login = before_login
+        self._learn_removals = learn_removals
         self._session = session
         self.socket = directory / f"ssh-{vo}.sock"
         self.known_hosts = directory / f"ssh-{vo}.known_hosts"
@@ -117,12 +128,21 @@ class SshAgent:
                     await self._before_login(None, pid)
                 elif host_key is not None and (node := self._node_of(host_key)) is not None:
                     await self._before_login(node, pid)
-                writer.write(sshwire.text(sshwire.answer(message, identity)))
+                is_revoked = message.startswith(sshhost.QUESTION) and await self._is_revoked(message.removeprefix(sshhost.QUESTION))
+                writer.write(sshwire.text(sshhost.YES if is_revoked else sshwire.answer(message, identity)))
                 await writer.drain()
         except (asyncio.IncompleteReadError, ConnectionError):
             return  # the client is done
         finally:
             writer.close()
+
+    async def _is_revoked(self, host_key: bytes) -> bool:
+        """Tell whether a host certificate is that of a removed node. One that ssh might read and we cannot counts as revoked."""
+        node = self._node_of(host_key)
+        if node is None:
+            return True
+        await self._learn_removals()
+        return self._session.revoked.is_revoked("", node, parse(host_key).valid_after + SKEW_S, "node")
 
     def note_relayed(self, sock: socket.socket, node: str) -> None:
         """A client is handed this connection to the sshd of `node`."""
@@ -162,9 +182,21 @@ class SshAgent:
             log.info("ssh-config: only the nodes that answer: %s", error)
             addresses = {one.node: [one.address] for one in found}
         relayed = {one.node for one in found if one.relays}
+        nodes, asks = hosts(found, addresses), await asyncio.to_thread(_has_known_hosts_command)
         return snippet(
-            self.user, self._session.entry.vo, hosts(found, addresses), self.socket, self.known_hosts, relayed, clusters=clusters
+            self.user, self._session.entry.vo, nodes, self.socket, self.known_hosts, relayed, clusters=clusters, asks=asks
         )
+
+
+def _has_known_hosts_command() -> bool:
+    """OpenSSH before 8.5 would refuse the whole configuration. `IgnoreUnknown` is no remedy, because it overrides the user's own."""
+    words = ["ssh", "-G", "-F", os.devnull, "-o", "KnownHostsCommand=none", "localhost"]
+    try:
+        said = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, check=False, timeout=PROBE_S).stderr
+    except (OSError, subprocess.TimeoutExpired) as error:
+        log.info("ssh-config: the version of ssh is not known: %s", error)
+        return True
+    return b"knownhostscommand" not in said.lower()
 
 
 async def _addresses(cda: _Cda) -> dict[str, list[str]]:
@@ -186,8 +218,12 @@ def snippet(
     relayed: Collection[str] = (),
     *,
     clusters: Collection[str] = (),
+    asks: bool = True,
 ) -> str:
-    """Return an ssh_config part. `nodes` maps a name to (address, port); the `relayed` ones can only call out. Pure."""
+    """Return an ssh_config part. `nodes` maps a name to (address, port); the `relayed` ones can only call out. Pure.
+
+    `asks`: ssh asks the agent whether a host's certificate is revoked.
+    """
     lines = [f"# From `xos ssh-config` for {user}; print it again when machines were added or moved."]
     proxy = f'    ProxyCommand "{sys.executable}" -I -m xtreemos.aem.agent.sshdoor "{agent.with_name(f"agent-{vo}.sock")}"'
     for name in sorted(map(check_full_node, clusters)):
@@ -218,4 +254,6 @@ def snippet(
             "    ForwardAgent no",
             "    ConnectTimeout 10",
         ]
+        if asks:
+            lines += [f'    KnownHostsCommand "{sys.executable}" -I -m {sshhost.__name__} "{agent}" %t %K']
     return "\n".join(lines) + "\n"
