@@ -62,7 +62,14 @@ def test_a_dissolved_vo_leaves_a_users_files_but_neither_a_namesake_nor_a_nodes_
         return VoEntry(vo=vo, root_sha256=root, document=b"", endpoints=[], fabric=[], grid="g")
 
     save_grid(tmp_path, GridFile(vos={"chem": entry("chem"), "demo": entry("demo", root)}, default_vo="demo"))
-    for name in ("agent-demo.log", "ssh-demo.known_hosts", "needs-al@demo.json", "needs-al@chem.json", *["node"] * is_node):
+    for name in (
+        "agent-demo.log",
+        "ssh-demo.known_hosts",
+        "ssh-demo.conf",
+        "needs-al@demo.json",
+        "needs-al@chem.json",
+        *["node"] * is_node,
+    ):
         (tmp_path / name).touch()
     forget_dissolved(entry("demo"), grid=tmp_path, directory=tmp_path, settings=tmp_path)
     assert list(load_grid(tmp_path).vos) == left

@@ -6,6 +6,7 @@ import asyncio
 import os
 import socket
 import struct
+import subprocess
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -107,6 +108,27 @@ def test_the_snippet_names_every_node_and_trusts_only_the_vos_hosts():
     assert "    Port 7623" in lines
     assert '    IdentityAgent "/run/a b/ssh.sock"' in lines
     assert {"    StrictHostKeyChecking yes", "    IdentityFile none", "    ForwardAgent no"} <= set(lines)
+
+
+@pytest.mark.parametrize("has_old_ssh", [False, True])
+def test_only_a_machine_without_an_old_ssh_reads_the_option_that_asks_about_revoked_hosts(tmp_path, monkeypatch, has_old_ssh):
+    if has_old_ssh:
+        (tmp_path / "ssh").write_text("#!/bin/sh\necho 'Bad configuration option: knownhostscommand' >&2; exit 255\n")
+        (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", f"/usr/bin:{tmp_path}")
+    session = Mock(**{"entry.vo": "demo", "credentials.name": "alice", "credentials.vo": "demo"})
+    agent = SshAgent(session, tmp_path / "a b", AsyncMock(), AsyncMock())
+    cda = Mock(call=AsyncMock(return_value={"nodes": [{"node": "n1", "addresses": ["192.0.2.1"]}]}))
+    printed = asyncio.run(agent.configuration(Mock(ask=AsyncMock(return_value=[])), cda))
+    assert "KnownHostsCommand" not in printed, "a machine with an old ssh may share the home"
+    (tmp_path / "config").write_text(printed)
+
+    def asks(host):
+        return b"knownhostscommand" in subprocess.check_output(["ssh", "-G", "-F", tmp_path / "config", host])
+
+    assert (asks("n1"), asks("unrelated")) == (not has_old_ssh, False)
+    (tmp_path / "a b/ssh-demo.conf").unlink()
+    assert not asks("n1"), "the configuration is valid on a machine without a session"
 
 
 def test_sshd_offers_no_way_around_the_sandbox():

@@ -25,6 +25,7 @@ def forget_dissolved(entry: VoEntry, *, grid: Path, directory: Path, settings: P
         for path in (
             *directory.glob(f"agent-{vo}.log*"),
             directory / f"ssh-{vo}.known_hosts",
+            directory / f"ssh-{vo}.conf",
             *settings.glob(f"needs-*@{vo}.json"),
         ):
             path.unlink(missing_ok=True)

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -93,6 +94,7 @@ class SshAgent:
         listener.listen(CLIENTS_MAX)
         self._listener = listener
         asyncio.get_running_loop().add_reader(listener.fileno(), self._accept)
+        self._clients.start(self._write_host_check(), "ssh's check of hosts")
 
     async def close(self) -> None:
         """Stop listening; clients are dropped."""
@@ -171,6 +173,10 @@ class SshAgent:
         lines = [f"@cert-authority *.{vo} {line}\n" for line in document.ssh_host_ca]
         write_atomically(self.known_hosts, "".join(lines).encode())
 
+    async def _write_host_check(self) -> None:
+        line = f'KnownHostsCommand "{sys.executable}" -I -m {sshhost.__name__} "{self.socket}" %t %K\n'
+        write_atomically(_host_check_of(self.socket), line.encode() if await asyncio.to_thread(_has_known_hosts_command) else b"")
+
     async def configuration(self, pool: _Pool, cda: _Cda, clusters: Collection[str] = ()) -> str:
         """Return the snippet, with every node of the VO: those that answer now, and those that the VO knows beside."""
         found = await pool.ask("", ALL_NODES, GATHER_S, LISTING)
@@ -182,21 +188,35 @@ class SshAgent:
             log.info("ssh-config: only the nodes that answer: %s", error)
             addresses = {one.node: [one.address] for one in found}
         relayed = {one.node for one in found if one.relays}
-        nodes, asks = hosts(found, addresses), await asyncio.to_thread(_has_known_hosts_command)
+        await self._write_host_check()
         return snippet(
-            self.user, self._session.entry.vo, nodes, self.socket, self.known_hosts, relayed, clusters=clusters, asks=asks
+            self.user, self._session.entry.vo, hosts(found, addresses), self.socket, self.known_hosts, relayed, clusters=clusters
         )
 
 
+def _host_check_of(agent: Path) -> Path:
+    """Return the file with the option by which ssh asks this agent about revoked hosts.
+
+    OpenSSH before 8.5 refuses a whole configuration with that option, for every host, and `IgnoreUnknown` would override the user's own.
+    Machines can share a home, so the printed configuration only includes this file, which each machine has for itself.
+    """
+    return agent.with_suffix(".conf")
+
+
 def _has_known_hosts_command() -> bool:
-    """OpenSSH before 8.5 would refuse the whole configuration. `IgnoreUnknown` is no remedy, because it overrides the user's own."""
-    words = ["ssh", "-G", "-F", os.devnull, "-o", "KnownHostsCommand=none", "localhost"]
+    """Tell whether every ssh here knows the option: a shell may find a newer one than an editor does."""
+    programs = {
+        os.path.realpath(found) for folder in (*os.get_exec_path(), "/usr/bin") if (found := shutil.which("ssh", path=folder))
+    }
+    words = ["-G", "-F", os.devnull, "-o", "KnownHostsCommand=none", "localhost"]
     try:
-        said = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, check=False, timeout=PROBE_S).stderr
+        return bool(programs) and not any(
+            subprocess.run([ssh, *words], stdin=subprocess.DEVNULL, capture_output=True, check=False, timeout=PROBE_S).returncode
+            for ssh in programs
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
-        log.info("ssh-config: the version of ssh is not known: %s", error)
-        return True
-    return b"knownhostscommand" not in said.lower()
+        log.warning("ssh does not ask about revoked hosts, because its version is not known: %s", error)
+        return False
 
 
 async def _addresses(cda: _Cda) -> dict[str, list[str]]:
@@ -218,12 +238,8 @@ def snippet(
     relayed: Collection[str] = (),
     *,
     clusters: Collection[str] = (),
-    asks: bool = True,
 ) -> str:
-    """Return an ssh_config part. `nodes` maps a name to (address, port); the `relayed` ones can only call out. Pure.
-
-    `asks`: ssh asks the agent whether a host's certificate is revoked.
-    """
+    """Return an ssh_config part. `nodes` maps a name to (address, port); the `relayed` ones can only call out. Pure."""
     lines = [f"# From `xos ssh-config` for {user}; print it again when machines were added or moved."]
     proxy = f'    ProxyCommand "{sys.executable}" -I -m xtreemos.aem.agent.sshdoor "{agent.with_name(f"agent-{vo}.sock")}"'
     for name in sorted(map(check_full_node, clusters)):
@@ -253,7 +269,6 @@ def snippet(
             "    CheckHostIP no",
             "    ForwardAgent no",
             "    ConnectTimeout 10",
+            f'    Include "{_host_check_of(agent)}"',
         ]
-        if asks:
-            lines += [f'    KnownHostsCommand "{sys.executable}" -I -m {sshhost.__name__} "{agent}" %t %K']
     return "\n".join(lines) + "\n"
