@@ -432,6 +432,16 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
         return not (self.retry or self.detached or self.part or self.ancestors)
 
     @property
+    def names_shared_files(self) -> bool:
+        """Whether its `--files`, folder, input or arguments name grid files outside its user's home."""
+        home = filescope.home_of(self.user)
+        if self.volumes is not None:
+            return any(name != home for name in self.volumes)
+        words = "/ ".join((self.cwd or "", self.input.path if self.input else "", *self.argv, ""))
+        grid = f"{GRID_FILES}/{self.vo}/"
+        return grid in words.replace(f"{grid}{home}/", "")
+
+    @property
     def drives_parts(self) -> bool:
         """Whether it is the driver of a detached parallel job, and the manager knows that."""
         return self.course is not None and self.course.parts is not None

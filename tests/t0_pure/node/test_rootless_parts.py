@@ -18,6 +18,7 @@ from xtreemos.foundation.rootless.bundles import in_user_namespace, plain_order
 from xtreemos.foundation.rootless.trees import ProcessTrees
 from xtreemos.foundation.sandbox import Bind, SandboxSpec, SystemTree, bundle_config
 from xtreemos.foundation.tools import ToolMissing
+from xtreemos.names import ENV_FAR_END
 from xtreemos.node.rootless import life
 from xtreemos.node.rootless.services import check_installed
 from xtreemos.node.rootless.settings import check_folder
@@ -70,6 +71,27 @@ def test_a_process_number_that_was_used_again_is_in_no_job(tmp_path):
 def test_a_job_that_would_silently_get_less_is_placed_elsewhere(wanted, facts, is_taken):
     node = NodeState("box_a", 2, Resources(2, 1 << 30, 4), facts={"rootless": "plain", **facts})
     assert (fits(wanted, node) is None) == is_taken
+
+
+@pytest.mark.parametrize(
+    ("options", "is_taken"),
+    [
+        ({"cwd": "/home/alice.demo/work"}, True),
+        ({"cwd": "/xos/demo/home-alice/work"}, True),
+        ({"volumes": {"home-alice": "rw"}}, True),
+        ({"volumes": {"home-alice": "rw", "project": "ro"}}, False),
+        ({"cwd": "/xos/demo/project"}, False),
+        ({"argv": ["sh", "-c", "sort </xos/demo/project/in"]}, False),
+        ({"env": {ENV_FAR_END: "digest"}}, False),
+        ({"cwd": "/xos/demo/project", "node": "box_a"}, True),
+        ({"cwd": "/xos/demo/project", "where": "rootless"}, True),
+    ],
+)
+def test_a_job_that_names_a_shared_volume_gets_the_node_only_by_asking_for_it(options, is_taken):
+    node = NodeState("box_a", 2, Resources(2, 1 << 30, 4), facts={"rootless": "namespace", "grid_home": True})
+    request = Request.of(JobSpec(**{"job": "j" + "a" * 12, "vo": "demo", "user": "alice", "argv": ["true"], **options}))
+    assert (fits(request, node) is None) == is_taken
+    assert fits(request, node._replace(facts={})) is None
 
 
 @pytest.mark.parametrize("option", [{}, {"keep_s": 0}, {"service": "web"}, {"display": True}])

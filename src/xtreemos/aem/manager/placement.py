@@ -289,8 +289,8 @@ class Job:
         request = self.request
         if self.is_apart:
             request = request._replace(wall_s=request.wall_s or math.inf, data=None, may_overrun=None)
-        elif request.wall_s is not None or request.data is not None or request.needs_root:
-            request = request._replace(wall_s=None, data=None, needs_root="", is_pinned=False)
+        elif request.wall_s is not None or request.data is not None or request.needs_root or request.uses_shared_files:
+            request = request._replace(wall_s=None, data=None, needs_root="", uses_shared_files=False, is_pinned=False)
         apart = self.row.job if self.excluded else "" if self.row.guest is None else self.row.guest.site
         return self.row.user, request, self.parts, apart, self.is_foreground
 

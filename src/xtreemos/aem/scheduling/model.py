@@ -141,6 +141,8 @@ class Request(NamedTuple):
     """The longest time that the job has run before a pilot ended under it (`pilots.py`)."""
     needs_root: str = ""
     """See `needs_root`."""
+    uses_shared_files: bool = False
+    """The job names files that may belong to a group or to another member. A file transfer may be asked for any file."""
     is_pinned: bool = False
     """The job states a `--time`, and its options keep it from migrating (`lookahead.py`)."""
     is_preempted: bool = False
@@ -169,6 +171,7 @@ class Request(NamedTuple):
             data=spec.data,
             gpu_query=spec.gpu_query,
             needs_root=needs_root(spec),
+            uses_shared_files=spec.names_shared_files or (spec.volumes is None and ENV_FAR_END in spec.env),
             is_pinned=spec.wall_s is not None and _is_pinned(spec),
             may_overrun=True if (spec.course and spec.course.parts) or (spec.part and spec.part.has_pinned_driver) else None,
             needs_sublease=spec.subleased and spec.part is not None and not spec.part.is_charged,
