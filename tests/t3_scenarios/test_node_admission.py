@@ -64,6 +64,9 @@ def test_a_foreground_job_leaves_waiting_jobs_the_room_that_they_need_unless_it_
     assert "keeps its free room for jobs that wait" in str(kit.jobs.refusal(small, order=Order.YIELDS))
     assert kit.jobs.refusal(small, order=Order.TURN) is kit.jobs.refusal(small) is None
     assert kit.jobs.refusal(job("c"), order=Order.YIELDS) is None, "the waiting jobs cannot use the free slots"
+    part = job("c", memory_bytes=100 << 20, part=Part(small.job, 0, 2))
+    assert "keeps its free room for jobs that wait" in str(kit.jobs.refusal(part, order=Order.YIELDS))
+    assert kit.jobs.refusal(part, order=Order.TURN) is kit.jobs.refusal(part) is None
 
 
 @pytest.mark.parametrize(("of_driver", "is_late", "users"), [(False, False, ["alice"]), (True, True, ["alice"]), (True, False, [])])

@@ -190,6 +190,29 @@ def test_a_node_is_held_for_a_wide_job_until_its_parts_have_started(grid):
     check_that_n2_is_held(grid, large_memory(grid))
 
 
+def test_a_foreground_one_leaves_the_room_that_is_held_for_a_large_job(grid):
+    large = large_memory(grid)
+    try:
+        on_n1 = grid.out(f"xos sub --node n1 {large} -- sleep 600").strip()
+        until(lambda: grid.row(on_n1)["state"] == "running", "n1 is full")
+        wide = grid.out(f"xos sub --nodes 2 {large} -- date +%s%N", user="bob").strip()
+        rival = grid.out(f"xos sub --node n2 {large} -- true").strip()
+        until(lambda: "it is held for a parallel job of bob" in grid.out(f"xos ps {rival}"), "n2 is held")
+        script = f"""
+            until [ -s waits ] || [ $SECONDS -gt 30 ]; do
+                xos run -n --nodes 1 --on node==n2 {large} -- date +%s%N >started 2>waits
+            done & stream=$!
+            until [ -s waits ] || ! kill -0 $stream; do sleep 0.1; done
+            xos kill -9 {on_n1} >/dev/null; wait $stream; cat started waits
+        """
+        started, *said = run(grid, script).splitlines()
+        assert int(grid.out(f"xos wait {wide}; xos logs {wide}", user="bob")) < int(started)
+        assert "; waiting" in said[0]
+    finally:
+        grid.kill_all()
+        grid.kill_all("bob")
+
+
 def test_a_job_lends_its_booking_to_the_parts_that_it_starts(grid):
     large = large_memory(grid)
     assert grid.out(f"xos run --node n2 {large} -- {BOTH} {large} -- hostname") == "p0\n"

@@ -1058,13 +1058,14 @@ class Machine:
             self._put(job, node, among)
 
     def _put(self, job: Job, node: NodeView, among: int) -> None:
+        held: Mapping[str, Job] = {}
         if job.parts is not None:
             nodes = self._live_nodes()
             held = self._holding.against(job, nodes)
             self._starting.book(job, node, {**self._shortlist(job, job.part, nodes, held).nodes, node.name: node}, held, self._now_s)
             self._sites.origin.slices.use_room(job)
         if job.is_foreground:
-            self._turns.grant(job, node)
+            self._turns.grant(job, node, (name for name in held if job not in self._nodes[name].parts))
             self._holding.granted(job, node)
             return
         choice = 0 if job.request.node else among

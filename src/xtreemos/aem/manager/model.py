@@ -494,6 +494,8 @@ class Turn(msgspec.Struct, frozen=True, kw_only=True):
     """False: the manager knows no node that the job could wait for, so it will give it no turn."""
     why: str = ""
     """Whose turn it is, as the end of a reason for waiting."""
+    held: tuple[str, ...] = ()
+    """In the turn of a parallel job, whose agent chooses the nodes: those on which its parts must leave the room to other jobs."""
 
 
 class Capacity(msgspec.Struct, frozen=True, array_like=True):

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -37,6 +38,8 @@ class _Entry:
     asked_s: float
     node: NodeView | None = None
     """Where room is kept for it."""
+    held: tuple[str, ...] = ()
+    """See `Turn.held`."""
 
     @property
     def until_s(self) -> float:
@@ -85,9 +88,10 @@ class Turns:
             entry.node.release(entry.job)
             self._starting.release(entry.job)
 
-    def grant(self, job: Job, node: NodeView) -> None:
-        """Keep room for a job that the queue has served."""
-        self._entries[job.user, job.row.job].node = node
+    def grant(self, job: Job, node: NodeView, held: Iterable[str]) -> None:
+        """Keep room for a job that the queue has served. For `held` see `Turn`."""
+        entry = self._entries[job.user, job.row.job]
+        entry.node, entry.held = node, tuple(held)
         node.keep(job)
 
     def expire(self, now_s: float) -> None:
@@ -102,7 +106,7 @@ class Turns:
 
     def _turn(self, entry: _Entry) -> Turn:
         if entry.node is not None:
-            return Turn(node=entry.node.name)
+            return Turn(node=entry.node.name, held=entry.held)
         job = entry.job
         return Turn(is_queued=self._queue.waits_for_room(job), why=self._queue.whose_turn(job) + self._holding.why(job))
 

@@ -325,9 +325,11 @@ class Ledger:
         )
         spare = self._spare_slots(spec, order) if needs_slot else 0
         refusal = fits(request, state._replace(capacity=state.capacity + Resources(slots=spare)) if spare else state)
-        is_exempt = (
-            request.is_beside or request.reservation or spec.part or (self._is_interactive(spec) and request.resources == ONE_SLOT)
-        )
+        is_exempt = request.is_beside or bool(request.reservation)
+        if spec.part is not None:  # once a parallel job has its turn, all its parts must start
+            is_exempt = is_exempt or request.depth > 0 or order is not Order.YIELDS
+        else:
+            is_exempt = is_exempt or (self._is_interactive(spec) and request.resources == ONE_SLOT)
         if refusal is not None and refusal.is_busy:
             refusal = self._why_ancestors_block(spec) or refusal
         if refusal is None and needs_slot and not is_exempt:

@@ -49,6 +49,22 @@ def test_a_job_takes_any_room_if_the_manager_is_old_or_has_no_node_for_it():
     assert search(Turn(is_queued=False), REFUSALS)[0] is Order.OUTSIDE
 
 
+def test_a_part_yields_before_its_jobs_turn_and_on_held_nodes_during_it():
+    async def ask(_wish):
+        return Turn(node="n1", held=("n3",))
+
+    async def run():
+        queueing, part = Queueing(), msgspec.structs.replace(SPEC, part=Part(SPEC.job, 0, 2))
+        queueing.use(ask)
+        whole = Place(queueing, part, may_wait=True, parts=2)
+        orders = [whole.order_of_part("n2")]
+        await whole.wait_for_parts([], 0, is_for_room=True)
+        orders += [whole.order_of_part("n2"), whole.order_of_part("n3")]
+        return [Place(queueing, part, may_wait=False, of_whole=order).order for order in orders]
+
+    assert asyncio.run(run()) == [Order.YIELDS, Order.TURN, Order.YIELDS]
+
+
 def test_the_waiting_line_says_whose_turn_it_is():
     patience = Patience(0.0, 15.0)
     assert patience.lasts(REFUSALS[:1], 0.0)

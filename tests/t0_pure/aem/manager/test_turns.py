@@ -22,13 +22,13 @@ class OneNode(Bench):
         super().__init__()
         self.size = size
 
-    def report(self, *, ended=(), foreground=None, used=NOTHING):
+    def report(self, *, ended=(), foreground=None, used=NOTHING, node="n1"):
         self.now_s += 0.001
         capacity = Capacity(self.size.slots - used.slots, ledger=ReportedLedger(2, self.size, used), foreground=foreground or {})
         ends = [Ended(job_name(number), 1, Cause.EXITED, exit={"code": 0}) for number in ended]
-        live = [Live(row.job, 1, 1.0) for row in self.rows.values() if row.state is State.PLACED]
+        live = [Live(row.job, 1, 1.0) for row in self.rows.values() if row.state is State.PLACED and row.node == node]
         live = [one for one in live if one.job not in map(job_name, ended)]
-        report = Report(node="n1", store="s", clock_id="boot", clock_s=self.now_s, capacity=capacity, live=live, ended=ends)
+        report = Report(node=node, store="s", clock_id="boot", clock_s=self.now_s, capacity=capacity, live=live, ended=ends)
         return self.on(Reported(report, "reply"))
 
     def wish(self, user, job="fg", **fields):
@@ -94,6 +94,16 @@ def test_a_foreground_job_does_not_take_the_room_that_a_large_job_waits_for():
     assert turns_in(bench.wish("bob", resources=Resources(0, G, 1))) == []
     bench.report(ended=[1])
     assert bench.states() == list("ep")
+
+
+def test_the_turn_of_a_parallel_job_names_the_nodes_that_are_held_against_it():
+    bench = OneNode()
+    for node in ("n1", "n2"):
+        bench.report(node=node)
+    bench.submit(1, user="bob", memory_bytes=2 * G, node="n1")
+    bench.submit(2, memory_bytes=8 * G, node="n1")
+    bench.submit(3, user="bob", memory_bytes=G, node="n1")
+    assert turns_in(bench.wish("bob", resources=Resources(0, G, 1), parts=1)) == [Turn(node="n2", held=("n1",))]
 
 
 def test_foreground_jobs_pass_a_hold_only_while_they_would_all_fit_beside_the_large_job():

@@ -463,6 +463,7 @@ class AgentCore:
         avoid: frozenset[str],
         say: Say,
         offer: Candidate | None = None,
+        order: Order = Order.OUTSIDE,
         *,
         wait_for_room: bool = True,
     ) -> Placement:
@@ -470,14 +471,14 @@ class AgentCore:
 
         Waits for its turn while every matching node is full, and up to LOST_S for nodes that are away (the user is told); gives up
         at once when none matches or all refuse. Without `wait_for_room` it raises the refusal of a full node.
-        `offer`: a fresh answer of the node that `spec` names, which saves the first query.
+        `offer`: a fresh answer of the node that `spec` names, which saves the first query. `order`: see `Place.order_of_part`.
 
         Raises:
             NoNode, or what the last node said. Definite: not started.
         """
         if (run := self.runs.get(spec.job)) is not None and (before := self._before.pop(run, None)):
             await before(spec, say)
-        place = Place(self.queueing, spec, may_wait=wait_for_room)
+        place = Place(self.queueing, spec, may_wait=wait_for_room, of_whole=order)
         try:
             return await self._search(spec, attempt, avoid, say, place, offer=offer, wait_for_room=wait_for_room)
         except RemoteError as error:

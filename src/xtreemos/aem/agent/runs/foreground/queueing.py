@@ -64,8 +64,14 @@ class Queueing:
 class Place:
     """The place of one job in the order of service. `leave` it when the search ends."""
 
-    def __init__(self, queueing: Queueing, spec: JobSpec, *, may_wait: bool, parts: int = 0) -> None:
-        """Single parts, programs beside a job and jobs in a reservation stand outside the order. `parts`: `spec` stands for so many."""
+    def __init__(
+        self, queueing: Queueing, spec: JobSpec, *, may_wait: bool, parts: int = 0, of_whole: Order = Order.OUTSIDE
+    ) -> None:
+        """Single parts, programs beside a job and jobs in a reservation have no place of their own.
+
+        `parts`: `spec` stands for so many. `of_whole`: what a single part tells its node, see `order_of_part`.
+        """
+        self._of_whole = of_whole
         self._queueing = queueing
         self._spec = spec
         self._is_ordered = may_wait and not ((spec.part and not parts) or spec.into or spec.reservation)
@@ -87,7 +93,18 @@ class Place:
     @property
     def order(self) -> Order:
         """What the job tells a node on which no room is kept for it."""
-        return Order.YIELDS if self._is_ordered and self._turn.is_queued and self._queueing.is_usable else Order.OUTSIDE
+        if not self._is_ordered:
+            return self._of_whole
+        return Order.YIELDS if self._turn.is_queued and self._queueing.is_usable else Order.OUTSIDE
+
+    @property
+    def held(self) -> tuple[str, ...]:
+        """The nodes that a parallel job should avoid in its turn."""
+        return self._turn.held
+
+    def order_of_part(self, node: str) -> Order:
+        """Return what a part of this parallel job tells a node."""
+        return Order.TURN if self.node and node not in self.held else self.order
 
     def miss(self, refusals: Refusals) -> None:
         """End a turn that the node has not honoured."""

@@ -37,6 +37,7 @@ from xtreemos.aem.jobspec import NARROW_PARTS_MAX, RETRY_MAX, WIDE_FACT, JobSpec
 from xtreemos.aem.manager.model import NoManager, PartsEnd
 from xtreemos.aem.roster import Move, Roster, roster_in
 from xtreemos.aem.scheduling.fit import explain, fits
+from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.lookahead import lent_for_its_time, needed_s, offered_s
 from xtreemos.aem.scheduling.model import NodeState, Request, Scorer
 from xtreemos.aem.status import NOT_RESTORED, JobStatus
@@ -65,7 +66,7 @@ NOT_THERE = frozenset({*AWAY, "node-leaves", "not-matching"})
 CONFINED = "no core node was reachable, so only the nodes of its own site counted"
 UNREADABLE = Wait("its checkpoint or its files, which cannot be read")
 Follow = Callable[[JobSpec, Placement], RemoteRun]
-PlacePart = Callable[[JobSpec, int, frozenset[str], Any, Candidate], Awaitable[Placement]]
+PlacePart = Callable[[JobSpec, int, frozenset[str], Any, Candidate, Order], Awaitable[Placement]]
 
 
 def _range_of(candidate: Candidate) -> str:
@@ -505,8 +506,9 @@ class ParallelRun:
         while True:
             why, found = "", list[Candidate]()
             try:
-                found = await self._find(request, refused, len(full))
-                choice = choose(self._pool, request, found, len(self._specs), refused, full)
+                doubtful = [*full, *turn.held]
+                found = await self._find(request, refused, len(doubtful))
+                choice = choose(self._pool, request, found, len(self._specs), refused, doubtful)
             except (NoNode, Unreachable) as missing:
                 is_refused = not all(map(_passes_in_queue, errors.values()))  # for another reason than room or a budget
                 absent = self._former.missing(request, found, errors)
@@ -528,7 +530,7 @@ class ParallelRun:
             else:
                 if isinstance(choice, TooFewFree):
                     why = choice.text
-                elif not (refusals := await self._start_parts(request, found, choice, refused)):
+                elif not (refusals := await self._start_parts(request, found, choice, refused, turn)):
                     return True
                 elif await self._waits_for_checkpoint(refusals, turn):
                     refused.clear()  # the outage may have caused other refusals too
@@ -603,7 +605,7 @@ class ParallelRun:
         return found
 
     async def _start_parts(
-        self, request: Request, found: Sequence[Candidate], nodes: Sequence[str], refused: Iterable[str]
+        self, request: Request, found: Sequence[Candidate], nodes: Sequence[str], refused: Iterable[str], turn: queueing.Place
     ) -> dict[str, XosError]:
         """Start one part on each node, or none. Return the nodes' refusals, or nothing if all parts have started.
 
@@ -619,7 +621,7 @@ class ParallelRun:
         async def start(at: int) -> None:
             nonlocal has_failed
             offer = offers[nodes[at]]
-            while not has_failed and (error := await self._start_part(self._specs[at], offer)) is not None:
+            while not has_failed and (error := await self._start_part(self._specs[at], offer, turn)) is not None:
                 refusals[offer.node] = error
                 if error.definite and (spare := next(others, None)):
                     offer = spare
@@ -637,13 +639,13 @@ class ParallelRun:
             self._beside.start(self._hear(index, run), f"part {index} of {self.token}")
         return {}
 
-    async def _start_part(self, wish: JobSpec, offer: Candidate) -> XosError | None:
+    async def _start_part(self, wish: JobSpec, offer: Candidate, turn: queueing.Place) -> XosError | None:
         """Start one part, or return its node's refusal."""
         spec = self._own(msgspec.structs.replace(wish, node=offer.node))
         if offer.is_remote and Request.of(spec).needs_sublease:  # it must not migrate to an older node of that site either
             spec = msgspec.structs.replace(spec, where=both(spec.where, releases.query_for(releases.Feature.SPANNING_JOBS)))
         try:
-            placed = await self._place(spec, 1, frozenset(), self.say, offer)
+            placed = await self._place(spec, 1, frozenset(), self.say, offer, turn.order_of_part(offer.node))
         except XosError as error:
             if error.code in keep.NO_NODE_HELPS:
                 raise
