@@ -192,6 +192,7 @@ class _Core(AgentCore):
                 notice,
                 was_lost=was_lost,
                 is_confined=lambda: session.issued.is_proxy,
+                node=kin.parent.node,
             )
 
     async def with_files(self, spec: JobSpec, node: str) -> JobSpec:

@@ -8,12 +8,13 @@ from types import SimpleNamespace
 import pytest
 
 from xtreemos.aem.agent.ghost.ports import Ended
-from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun, parts_of
+from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun, choose, parts_of
 from xtreemos.aem.discovery.attendance import Absent
-from xtreemos.aem.discovery.nodes import Candidate
+from xtreemos.aem.discovery.nodes import SCORERS, Candidate
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling import family
-from xtreemos.aem.scheduling.model import Resources
+from xtreemos.aem.scheduling.model import Request, Resources
+from xtreemos.aem.scheduling.rank import rank
 from xtreemos.aem.scheduling.wire import ReportedLedger
 from xtreemos.node.jobs.refusals import FolderMissing, NodeFull, OwnerRefuses, ProgramMissing
 
@@ -96,6 +97,19 @@ def test_the_manager_hears_once_whether_the_parts_found_no_room_were_refused_wer
 
     assert asyncio.run(asyncio.wait_for(main(), 30)) == (code or 75)
     assert sorted(heard) == [report, *([("started", "", 0.0)] if end else [])]
+
+
+@pytest.mark.parametrize(
+    ("driver_node", "nodes"), [("n3", ["n1", "n3"]), ("n5", ["n4", "n5"]), ("n6", ["n1", "n2"]), ("", ["n1", "n2"])]
+)
+def test_a_part_runs_on_the_node_of_its_driver_unless_that_would_split_the_job_between_networks(driver_node, nodes):
+    networks = {"n1": 1, "n2": 1, "n3": 1, "n4": 2, "n5": 2, "n6": 3}
+    found = {node: Candidate(node, f"10.0.{at}.1", 0, free=1, running=int(node == driver_node)) for node, at in networks.items()}
+
+    def ordered(free, _avoid, request, scorers):
+        return [found[one.node] for one in rank(request, [one.state() for one in free], (*scorers, *SCORERS), ())]
+
+    assert choose(SimpleNamespace(ordered=ordered), Request(), list(found.values()), 2, {}, (), driver_node) == nodes
 
 
 def test_a_part_is_placed_in_the_slot_and_on_the_cores_that_its_parent_lends():

@@ -80,10 +80,11 @@ def of_one_range(candidates: Sequence[Candidate]) -> list[Candidate]:
     return [one for one in candidates if _range_of(one) == largest]
 
 
-def neighbours_first(request: Request, candidates: Sequence[Candidate], count: int) -> list[Scorer]:
+def neighbours_first(request: Request, candidates: Sequence[Candidate], count: int, driver_node: str = "") -> list[Scorer]:
     """Return the scorers for a job of `count` parts. Pure.
 
     After the owners' hours, they prefer nodes that others reach directly, then the network in which most nodes can start a part now.
+    There they prefer the node of the job's driver, whose failure ends the attempt anyway.
     """
     network = {one.node: one.address.rpartition(".")[0] for one in candidates}
     relayed = {one.node for one in candidates if one.relays}
@@ -96,9 +97,12 @@ def neighbours_first(request: Request, candidates: Sequence[Candidate], count: i
         return -min(size[network[node.name]], count)
 
     def same_network(_request: Request, node: NodeState) -> str:
-        return network[node.name]
+        return "" if network[node.name] == network.get(driver_node) else network[node.name]
 
-    nearby: list[Scorer] = [no_relay, network_with_most_free_nodes, same_network]
+    def node_of_the_driver(_request: Request, node: NodeState) -> float:
+        return node.name != driver_node
+
+    nearby: list[Scorer] = [no_relay, network_with_most_free_nodes, same_network, node_of_the_driver]
     return [lent_for_its_time, *nearby] if request.may_overrun else nearby
 
 
@@ -121,6 +125,7 @@ def choose(
     count: int,
     refused: Mapping[str, str],
     full: Sequence[str] = (),
+    driver_node: str = "",
 ) -> list[str] | TooFewFree:
     """Return the nodes for `count` parts in the order in which to start them, or why the job has to wait.
 
@@ -148,7 +153,7 @@ def choose(
     }
     if len(free := of_one_range([one for one in usable if one.node not in busy])) < count:
         return TooFewFree(f"the job wants {count} nodes at once, and {len(free)} can take it now ({explain(busy.items())})")
-    ranked = [one.node for one in pool.ordered(free, frozenset(), request, neighbours_first(request, free, count))]
+    ranked = [one.node for one in pool.ordered(free, frozenset(), request, neighbours_first(request, free, count, driver_node))]
     was_full = {node: at for at, node in enumerate(full)}
     chosen = sorted(ranked, key=lambda node: was_full.get(node, -1))[:count]
     doubtful = [node for node in reversed(chosen) if node in was_full or node in misfits]
@@ -226,6 +231,7 @@ class Driver:
     """Earlier parts have run in this attempt, so a return to the queue would end its output."""
     is_confined: Callable[[], bool] = bool
     """Tells whether only a head has certified the job, so that its parts stay at that site."""
+    node: str = ""
 
     async def diverts(self, event: RunEvent, *, is_advice: bool = False) -> bool:
         """Keep a message of the grid out of the file of `-o`; tell whether the job's log has it now."""
@@ -307,6 +313,7 @@ class ParallelRun:
         line: queueing.Queueing | None = None,
     ) -> None:
         self._driver = driver
+        self._driver_node = driver.node if driver else ""
         self._line = line or queueing.Queueing()
         self._records: dict[int, dict[str, Any]] = {}
         self._how: dict[str, Any] = {}
@@ -508,7 +515,7 @@ class ParallelRun:
             try:
                 doubtful = [*full, *turn.held]
                 found = await self._find(request, refused, len(doubtful))
-                choice = choose(self._pool, request, found, len(self._specs), refused, doubtful)
+                choice = choose(self._pool, request, found, len(self._specs), refused, doubtful, self._driver_node)
             except (NoNode, Unreachable) as missing:
                 is_refused = not all(map(_passes_in_queue, errors.values()))  # for another reason than room or a budget
                 absent = self._former.missing(request, found, errors)
@@ -598,7 +605,8 @@ class ParallelRun:
 
         limit = len(self._specs) + len(self._specs) // PARTS_PER_SPARE + SOME + len(refused) + full_count
         wait_s = GATHER_S + (limit / ANSWERS_PER_S if self._is_wide else 0)
-        found = full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, Need.of(request, limit), suffices))
+        need = msgspec.structs.replace(Need.of(request, limit), prefer=(self._driver_node,) if self._driver_node else ())
+        found = full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, need, suffices))
         is_selective = request.is_pinned or request.needs_sublease
         if limit <= len(found) and (len(of_one_range(found)) < limit or (is_selective and not suffices(found))):
             return full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, Need(), suffices))
