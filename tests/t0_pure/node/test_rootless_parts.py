@@ -7,9 +7,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from xtreemos.aem.discovery import nodes
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.manager import placement
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.model import NodeState, Request, Resources, needs_root
+from xtreemos.aem.scheduling.rank import rank
 from xtreemos.errors import UsageError
 from xtreemos.foundation.cgroups import Limits
 from xtreemos.foundation.paths import NodePaths
@@ -73,25 +76,25 @@ def test_a_job_that_would_silently_get_less_is_placed_elsewhere(wanted, facts, i
     assert (fits(wanted, node) is None) == is_taken
 
 
+@pytest.mark.parametrize("scorers", [nodes.SCORERS, placement.SCORERS], ids=["agent", "manager"])
 @pytest.mark.parametrize(
-    ("options", "is_taken"),
+    ("options", "first"),
     [
-        ({"cwd": "/home/alice.demo/work"}, True),
-        ({"cwd": "/xos/demo/home-alice/work"}, True),
-        ({"volumes": {"home-alice": "rw"}}, True),
-        ({"volumes": {"home-alice": "rw", "project": "ro"}}, False),
-        ({"cwd": "/xos/demo/project"}, False),
-        ({"argv": ["sh", "-c", "sort </xos/demo/project/in"]}, False),
-        ({"env": {ENV_FAR_END: "digest"}}, False),
-        ({"cwd": "/xos/demo/project", "node": "box_a"}, True),
-        ({"cwd": "/xos/demo/project", "where": "rootless"}, True),
+        ({"cwd": "/home/alice.demo/work"}, "box_a"),
+        ({"cwd": "/xos/demo/home-alice/work"}, "box_a"),
+        ({"volumes": {"home-alice": "rw"}}, "box_a"),
+        ({"volumes": {"home-alice": "rw", "project": "ro"}}, "n1"),
+        ({"cwd": "/xos/demo/project"}, "n1"),
+        ({"argv": ["sh", "-c", "sort </xos/demo/project/in"]}, "n1"),
+        ({"env": {ENV_FAR_END: "digest"}}, "n1"),
     ],
 )
-def test_a_job_that_names_a_shared_volume_gets_the_node_only_by_asking_for_it(options, is_taken):
-    node = NodeState("box_a", 2, Resources(2, 1 << 30, 4), facts={"rootless": "namespace", "grid_home": True})
+def test_a_job_that_names_a_volume_prefers_a_full_node_but_still_fits_one_without_root(options, first, scorers):
+    idle = NodeState("box_a", 2, Resources(2, 1 << 30, 4), facts={"rootless": "namespace", "grid_home": True})
+    busy = NodeState("n1", 2, Resources(2, 1 << 30, 4), Resources(slots=3))
     request = Request.of(JobSpec(**{"job": "j" + "a" * 12, "vo": "demo", "user": "alice", "argv": ["true"], **options}))
-    assert (fits(request, node) is None) == is_taken
-    assert fits(request, node._replace(facts={})) is None
+    assert rank(request, [idle, busy], scorers)[0].node == first
+    assert fits(request, idle) is None
 
 
 @pytest.mark.parametrize("option", [{}, {"keep_s": 0}, {"service": "web"}, {"display": True}])

@@ -36,6 +36,7 @@ from xtreemos.aem.scheduling.rank import (
     books_its_gpus,
     by_name,
     fewest_jobs_per_core,
+    full_node_for_shared_files,
     most_room_for_expected_needs,
     rank,
     stores_its_data,
@@ -89,6 +90,7 @@ DIALS_MAX = 32  # on a busy machine, hundreds of TLS handshakes at once would al
 _ADDRESS = re.compile(r"[A-Za-z0-9_.:-]{1,255}")
 SCORERS: tuple[Scorer, ...] = (
     books_its_gpus,
+    full_node_for_shared_files,
     at_the_own_site,
     most_room_for_expected_needs,
     at_the_site_of_its_data,

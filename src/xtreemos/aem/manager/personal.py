@@ -29,10 +29,9 @@ class PersonalNodes:
         return ChainMap(own, cast("dict[str, NodeView]", shared))
 
     def is_misfit(self, job: Job) -> bool:
-        """Tell whether a job needs root or shared files, or more time than one of its user's pilots has."""
+        """Tell whether a job needs root, or more time than one of its user's pilots has."""
         nodes = filter(self._is_live, self._nodes.get(job.user, {}).values())
-        needs_full_node = job.request.needs_root or job.request.uses_shared_files
-        return any(needs_full_node or pilots.check_time(job.request, node.state()) for node in nodes)
+        return any(job.request.needs_root or pilots.check_time(job.request, node.state()) for node in nodes)
 
     def job_count(self, user: str) -> int:
         """Return how many jobs are placed on a member's nodes. They are not in the member's account."""

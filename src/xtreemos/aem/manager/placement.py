@@ -48,6 +48,7 @@ from xtreemos.aem.scheduling.rank import (
     best,
     books_its_gpus,
     deciding_scorer,
+    full_node_for_shared_files,
     judge,
     most_free_cores,
     most_free_slots,
@@ -66,6 +67,7 @@ Matches = Callable[[str, dict[str, Any]], bool]
 MATCHED_MAX: Final = 1024
 SCORERS: Final[tuple[Scorer, ...]] = (
     books_its_gpus,
+    full_node_for_shared_files,
     most_room_for_expected_needs,
     at_the_site_of_its_data,
     most_free_slots,

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Sequence
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from xtreemos.aem.scheduling import rootless
 from xtreemos.aem.scheduling.attributes import ATTRIBUTES
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.model import NOTHING, NodeState, Refusal, Request, Scorer
@@ -59,6 +60,11 @@ def deciding_scorer(first: Verdict, second: Verdict, scorers: Sequence[Scorer]) 
 def books_its_gpus(request: Request, node: NodeState) -> float:
     """Prefer the nodes that give a job cards of its own. One of an earlier release shows all its cards to every job."""
     return request.resources.gpus > 0 and gpus.CARDS not in node.facts
+
+
+def full_node_for_shared_files(request: Request, node: NodeState) -> float:
+    """Prefer the nodes that can use a group's files. It is no condition: a node without root can use the user's own and public ones."""
+    return request.uses_shared_files and rootless.LEVEL in node.facts
 
 
 def most_room_for_expected_needs(request: Request, node: NodeState) -> float:

@@ -42,7 +42,7 @@ def wants_personal(node: str | None, where: str | None) -> bool:
 
 
 def check_rootless(request: Request, node: NodeState) -> Refusal | None:
-    """Refuse options that need root, limits that nothing would enforce, and jobs that count on files which the node may lack."""
+    """Refuse options that need root, limits that nothing would enforce, and jobs that count on the grid home where the node has another."""
     if LEVEL not in node.facts:
         return None
     if request.needs_root:
@@ -53,6 +53,4 @@ def check_rootless(request: Request, node: NodeState) -> Refusal | None:
         return Refusal(Obstacle.UNSUITABLE, "runs without root, and cannot enforce --cpus or --memory")
     if not node.facts.get(GRID_HOME) and not _chooses(request):
         return Refusal(Obstacle.UNSUITABLE, "lacks the grid home, and takes only jobs that ask for it by --node")
-    if request.uses_shared_files and not _chooses(request):
-        return Refusal(Obstacle.UNSUITABLE, "cannot use a group's files, and takes jobs in shared volumes only by --node")
     return None
