@@ -11,7 +11,7 @@ from xtreemos.aem.agent.ghost.ports import Ended
 from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun, choose, parts_of
 from xtreemos.aem.discovery.attendance import Absent
 from xtreemos.aem.discovery.nodes import SCORERS, Candidate
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import Data, JobSpec
 from xtreemos.aem.scheduling import family
 from xtreemos.aem.scheduling.model import Request, Resources
 from xtreemos.aem.scheduling.rank import rank
@@ -110,6 +110,25 @@ def test_a_part_runs_on_the_node_of_its_driver_unless_that_would_split_the_job_b
         return [found[one.node] for one in rank(request, [one.state() for one in free], (*scorers, *SCORERS), ())]
 
     assert choose(SimpleNamespace(ordered=ordered), Request(), list(found.values()), 2, {}, (), driver_node) == nodes
+
+
+@pytest.mark.parametrize(("driver", "preferred"), [(None, ("n2",)), (Driver("jbbbbbbbbbbbb", 1, None, node="n1"), ("n1", "n2"))])
+def test_the_search_for_parts_prefers_the_nodes_of_the_driver_and_of_the_data(driver, preferred):
+    spec = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["true"], data=Data(nodes=("n2",)))
+    parts = parts_of(spec, SimpleNamespace(nodes=2, each=True, lose_part=False))
+
+    async def main():
+        asked = asyncio.get_running_loop().create_future()
+
+        async def ask(_where, _count, _wait_s, need, _suffices):
+            asked.set_result(need)
+            await asyncio.Event().wait()
+
+        pool = SimpleNamespace(ask=ask)
+        ParallelRun(parts, 2, pool=pool, place=None, follow=None, own=lambda wish: wish, no_stdin=True, driver=driver)
+        return await asked
+
+    assert asyncio.run(asyncio.wait_for(main(), 30)).prefer == preferred
 
 
 def test_a_part_is_placed_in_the_slot_and_on_the_cores_that_its_parent_lends():

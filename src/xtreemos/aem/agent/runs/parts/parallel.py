@@ -30,7 +30,7 @@ from xtreemos.aem.agent.runs.parts.partwaits import relay_waits
 from xtreemos.aem.agent.runs.parts.wide import Announcer
 from xtreemos.aem.definition.legacy import is_driver
 from xtreemos.aem.definition.model import JobDefinition
-from xtreemos.aem.discovery.need import SOME, Need
+from xtreemos.aem.discovery.need import PREFERRED_MAX, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
 from xtreemos.aem.discovery.personal import full_nodes
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX, RETRY_MAX, WIDE_FACT, JobSpec, Part, both, parallel_fact
@@ -605,7 +605,9 @@ class ParallelRun:
 
         limit = len(self._specs) + len(self._specs) // PARTS_PER_SPARE + SOME + len(refused) + full_count
         wait_s = GATHER_S + (limit / ANSWERS_PER_S if self._is_wide else 0)
-        need = msgspec.structs.replace(Need.of(request, limit), prefer=(self._driver_node,) if self._driver_node else ())
+        need = Need.of(request, limit)
+        if self._driver_node:
+            need = msgspec.structs.replace(need, prefer=(self._driver_node, *need.prefer[: PREFERRED_MAX - 1]))
         found = full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, need, suffices))
         is_selective = request.is_pinned or request.needs_sublease
         if limit <= len(found) and (len(of_one_range(found)) < limit or (is_selective and not suffices(found))):
