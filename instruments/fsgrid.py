@@ -28,6 +28,7 @@ import msgspec
 
 from xtreemos.fabric import rpc
 from xtreemos.foundation.reaping import is_ending, stat_fields
+from xtreemos.foundation.releases import Feature
 from xtreemos.xtreemfs import calls, protocol
 from xtreemos.xtreemfs.fuse.keeping import ENV, Keeper
 from xtreemos.xtreemfs.model import VolumePolicy, VolumeRecord
@@ -284,6 +285,7 @@ class FsGrid:
     def start(self) -> Self:
         """Start everything, make the volume, mount it."""
         self.directory.mkdir(parents=True, exist_ok=True)
+        (self.directory / "settings.json").write_bytes(msgspec.json.encode({"oldest_release": str(Feature.ENCRYPTION.since)}))
         for osd in self.osds:
             Path(osd.words[osd.words.index("--disk") + 1]).mkdir(exist_ok=True)
         for server in (*self.osds, *self.mrcs):

@@ -19,8 +19,26 @@ async def code_of(call):
     return refusal.value.code
 
 
+def admit_only_new(grid):
+    (grid.folder / "dir" / "settings.json").write_text('{"oldest_release": "0.4"}')
+    grid.server.core.directory.look()
+
+
+def test_no_volume_is_encrypted_while_the_vo_admits_older_nodes(tmp_path):
+    async def work(grid):
+        alice = await grid.client(encrypts=True)
+        with pytest.raises(XosError, match="still admits") as refusal:
+            await alice.mkvol("sealed", policy={"encrypt": True})
+        assert "xos vo oldest-release 0.4" in refusal.value.hint
+        admit_only_new(grid)
+        assert (await alice.mkvol("sealed", policy={"encrypt": True})).policy.encrypt
+
+    run(tmp_path, work)
+
+
 def test_keys_go_only_to_users_who_may_open_the_file_on_mounts_that_encrypt(tmp_path):
     async def work(grid):
+        admit_only_new(grid)
         alice, bob, nobody = [await grid.client(ticket, encrypts=True) for ticket in (b"local:alice", b"local:bob", b"")]
         old = await grid.client()
         top = make_ino((await alice.mkvol("sealed", policy={"encrypt": True})).id, 1)
@@ -49,6 +67,7 @@ def test_keys_go_only_to_users_who_may_open_the_file_on_mounts_that_encrypt(tmp_
 
 def test_the_keys_of_reserved_numbers_open_no_other_file(tmp_path):
     async def work(grid):
+        admit_only_new(grid)
         alice, other = [await grid.client(encrypts=True) for _ in range(2)]
         top = make_ino((await alice.mkvol("sealed", policy={"encrypt": True})).id, 1)
         before = (await other.create(top, "before")).entry
@@ -66,6 +85,7 @@ def test_the_keys_of_reserved_numbers_open_no_other_file(tmp_path):
 
 def test_new_homes_follow_the_default_of_the_vo_and_checkpoints_follow_their_home(tmp_path):
     async def work(grid):
+        admit_only_new(grid)
         alice, bob = [await grid.client(ticket, encrypts=True) for ticket in (b"local:alice", b"local:bob")]
         await alice.mkvol("", "home")
         directory = grid.server.core.directory

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from xtreemos import __version__
+from xtreemos.errors import UsageError
 
 
 class Release(NamedTuple):
@@ -101,6 +102,13 @@ def admits(oldest: str, release: Release | None) -> bool:
 def is_assured(oldest: str, feature: Feature) -> bool:
     """Tell whether every release that a VO admits has a feature. The weaker path for those that lack it is then closed."""
     return can(parse(oldest), feature)
+
+
+def require_assured(oldest: str, feature: Feature, subject: str) -> None:
+    """Raise UsageError unless the feature `is_assured`. `subject` names, in the plural, the things that need it."""
+    if not is_assured(oldest, feature):
+        why = f"{subject} need release {feature.since} on all nodes, and the VO still admits earlier ones"
+        raise UsageError(why, f"an administrator must first run: xos vo oldest-release {feature.since}")
 
 
 def query_for(feature: Feature) -> str:

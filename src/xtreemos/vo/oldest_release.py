@@ -18,6 +18,7 @@ from xtreemos.vo.model import PublicNode
 
 FIRST: Final = releases.Feature.OLDEST_RELEASE.since
 NAMED_MAX: Final = 20
+_ENCRYPTION: Final = releases.Feature.ENCRYPTION
 
 
 def older_than(oldest: str, nodes: Iterable[PublicNode]) -> list[PublicNode]:
@@ -31,9 +32,19 @@ def suggested(oldest: str, nodes: Collection[PublicNode]) -> str:
     return own if nodes and (least is None or least < releases.CURRENT) and not older_than(own, nodes) else ""
 
 
+async def _check_nothing_encrypted(desk: Desk) -> None:
+    """Raise NotAllowed if the VO has encrypted volumes, or would get some."""
+    storage, why = await desk.registry.storage.get("vo"), f"nodes before release {_ENCRYPTION.since} cannot use encrypted volumes"
+    if storage is not None and storage.record.encrypt_homes:
+        raise NotAllowed(f"{why}, and new homes are encrypted", "first: xos fs encryption --homes off")
+    if volumes := await desk.registry.encrypted_volumes():
+        raise NotAllowed(f"{why}, and the VO has these: {first_names(volumes, NAMED_MAX)}", "upgrade the older nodes instead")
+
+
 async def check_setting(desk: Desk, oldest: str, *, force: bool) -> None:
     """Raise UsageError or NotAllowed unless the VO can take this setting. Core nodes and heads enforce it, so `force` skips none of them."""
     if not oldest:
+        await _check_nothing_encrypted(desk)
         return
     wanted = releases.parse(oldest)
     if wanted is None or str(wanted) != oldest or not FIRST <= wanted <= releases.CURRENT:

@@ -200,6 +200,12 @@ class AccountState(Record, frozen=True, kw_only=True):
         return old if old is not None and same and old.guarded == self.guarded else self
 
 
+class VolumeTraits(msgspec.Struct, frozen=True):
+    """The part of `xtreemfs.model.VolumePolicy` that the VO's services read."""
+
+    encrypt: bool = False
+
+
 class VolumePlace(msgspec.Struct, frozen=True):
     """What the VO's services need to know of a volume: which node's metadata server has it. The whole record is `xtreemfs.model.VolumeRecord`."""
 
@@ -208,6 +214,7 @@ class VolumePlace(msgspec.Struct, frozen=True):
     removed: bool = False
     temporary: str = ""
     site: str = ""
+    policy: VolumeTraits = VolumeTraits()
 
 
 class ServerPlace(msgspec.Struct, frozen=True):
@@ -286,6 +293,11 @@ class Registry:
                 servers.add(entry.key.partition(".")[2])
         places = [msgspec.json.decode(entry.value, type=VolumePlace) for entry in await self._pub.entries("volume.*")]
         return sorted(place.name for place in places if place.site == site and place.mrc in servers and not place.removed)
+
+    async def encrypted_volumes(self) -> list[str]:
+        """Return the names of the encrypted volumes, sorted."""
+        places = [msgspec.json.decode(entry.value, type=VolumePlace) for entry in await self._pub.entries("volume.*")]
+        return sorted(place.name for place in places if place.policy.encrypt and not place.removed)
 
     async def has_site_server(self, head: str) -> bool:
         """Tell whether a head has ever registered a metadata server."""

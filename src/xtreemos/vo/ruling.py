@@ -11,7 +11,7 @@ import msgspec
 
 from xtreemos.errors import TryLater
 from xtreemos.fabric.caller import Caller
-from xtreemos.foundation import attested
+from xtreemos.foundation import attested, releases
 from xtreemos.names import KEEP_S_MIN, LOST_AFTER_S, SHARES, check_user
 from xtreemos.vo import isolation, oldest_release, policy_text, rule_versions, stored_secrets
 from xtreemos.vo.desk import Desk, Method, kinds
@@ -136,7 +136,8 @@ def table(desk: Desk) -> dict[str, Method]:
             raise NotAllowed("a job is saved once a second at most")
         if wanted.preempt_s is not None and not 1 <= wanted.preempt_s <= LOST_AFTER_S[1]:
             raise NotAllowed("the wait before a preemption is 1 second at least and 30 days at most")
-        await oldest_release.check_setting(desk, wanted.oldest_release, force=force)
+        if "oldest_release" in changes:
+            await oldest_release.check_setting(desk, wanted.oldest_release, force=force)
         stored = await desk.registry.settings.change("vo", lambda old: msgspec.structs.replace(old or JobSettings(), **changes))
         if "oldest_release" in changes and not await stored_secrets.settle(desk):  # a downgrade may follow at once
             raise TryLater("the oldest release is set, but some stored secrets are not converted yet", "repeat the command")
@@ -148,8 +149,10 @@ def table(desk: Desk) -> dict[str, Method]:
         return msgspec.structs.asdict(held.record if held else StorageSettings())
 
     async def set_storage(caller: Caller, params: StorageParams) -> dict[str, Any]:
-        """Take new settings for files; answers as `storage`. Raises BadQuery."""
+        """Take new settings for files; answers as `storage`. Raises BadQuery, UsageError."""
         held = await storage(caller, NoParams())
+        if params.encrypt_homes is True:
+            releases.require_assured(await desk.registry.oldest_release(), releases.Feature.ENCRYPTION, "encrypted homes")
         for user, quota in params.member_quotas.items():
             if quota is not None and await desk.registry.users.get(check_user(user)) is None:
                 raise NoSuchMember(f"the VO has no member {user}", "`xos vo members` lists them")

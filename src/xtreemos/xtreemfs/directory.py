@@ -20,7 +20,7 @@ import msgspec
 
 from xtreemos.errors import TryLater
 from xtreemos.foundation.files import write_atomically
-from xtreemos.vo.model import StorageSettings, TemporaryVo
+from xtreemos.vo.model import JobSettings, StorageSettings, TemporaryVo
 from xtreemos.xtreemfs import moves
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import MrcRecord, OsdRecord, VolumeRecord
@@ -190,7 +190,7 @@ def _written_over(record: VolumeRecord, held: VolumeRecord) -> VolumeRecord:
 
 
 class FolderDirectory:
-    """A directory in a folder: `KEY.json` per record, `members.json`, `groups.json`, `accepted.json`, `heads.json`, `storage.json`. For one machine's processes of one user."""
+    """A directory in a folder: `KEY.json` per record, `members.json`, `groups.json`, `accepted.json`, `heads.json`, `storage.json`, `settings.json`. For one machine's processes of one user."""
 
     def __init__(self, folder: Path, *, vo: str, node: str) -> None:
         self.vo = vo
@@ -273,6 +273,8 @@ class FolderDirectory:
             if name in {"members.json", "groups.json", "accepted.json", "heads.json"}:
                 table = msgspec.json.decode(text, type=dict[str, tuple[str, ...]])
                 state = msgspec.structs.replace(state, **{name.removesuffix(".json"): table})
+            elif name == "settings.json":
+                state = msgspec.structs.replace(state, oldest_release=msgspec.json.decode(text, type=JobSettings).oldest_release)
             elif name == "storage.json":
                 state = msgspec.structs.replace(state, storage=msgspec.json.decode(text, type=StorageSettings))
             else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
@@ -22,6 +23,7 @@ from xtreemos.vo.revocation import RevocationSet
 from xtreemos.xtreemfs import ticket
 from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.errors import TicketRefused
+from xtreemos.xtreemfs.model import VolumePolicy, VolumeRecord
 from xtreemos.xtreemfs.nodedirectory import applied
 
 OWN, OWNER = str(CURRENT), ed25519.Ed25519PrivateKey.generate()
@@ -100,6 +102,23 @@ def test_a_node_that_is_too_old_neither_joins_nor_renews_until_it_is_upgraded(wo
     assert not oldest_release.older_than(OWN, run(world.registry.public_nodes.all()))
     call(world, "set_settings", oldest_release="")
     assert join(world, "n5").name == "n5"
+
+
+def test_encryption_and_older_nodes_exclude_each_other(world):
+    with pytest.raises(UsageError, match="encrypted homes need release"):
+        call(world, "set_storage", encrypt_homes=True)
+    call(world, "set_settings", oldest_release=OWN)
+    call(world, "set_storage", encrypt_homes=True)
+    with pytest.raises(NotAllowed, match="new homes are encrypted"):
+        call(world, "set_settings", oldest_release="")
+    call(world, "set_storage", encrypt_homes=False)
+    record = VolumeRecord(name="sealed", id=7, mrc="n1", owner="alice", policy=VolumePolicy(encrypt=True))
+    run(world.pub.put("volume.sealed", msgspec.json.encode(record)))
+    with pytest.raises(NotAllowed, match="the VO has these: sealed"):
+        call(world, "set_settings", oldest_release="", force=True)
+    assert call(world, "set_settings", keep_s=60.0)["oldest_release"] == OWN
+    run(world.pub.put("volume.sealed", msgspec.json.encode(msgspec.structs.replace(record, removed=True))))
+    assert call(world, "set_settings", oldest_release="")["oldest_release"] == ""
 
 
 def test_a_jobs_credentials_sign_no_ticket_for_all_nodes_once_old_releases_are_out():

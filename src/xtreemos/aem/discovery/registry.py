@@ -47,7 +47,17 @@ NEWS_S: Final = 10.0
 """An agent that has not heard for so long which nodes were removed asks before it trusts a connection."""
 
 CHANGING_METHODS: Final = frozenset(
-    {"attest_node", "set_standing_on", "offer_image", "set_default_image", "close", "reopen", "set_budget", "set_defaults"}
+    {
+        "attest_node",
+        "set_standing_on",
+        "offer_image",
+        "set_default_image",
+        "close",
+        "reopen",
+        "set_budget",
+        "set_defaults",
+        "set_settings",
+    }
 )
 """The CDA's methods after which a view must `forget`."""
 COPY_S: Final = 5.0

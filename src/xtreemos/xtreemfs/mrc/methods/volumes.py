@@ -15,7 +15,7 @@ import msgspec
 
 from xtreemos.errors import NotFound, PermissionRefused, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
-from xtreemos.foundation import filescope
+from xtreemos.foundation import filescope, releases
 from xtreemos.foundation.attested import checked_disks
 from xtreemos.names import check_vo
 from xtreemos.vo.errors import VoClosing
@@ -180,6 +180,8 @@ class Admin:
             now_s=int(time.time()),
             policy=_policy({"ahead": True, **policy}, len(self._core.directory.state.osds)),
         )
+        if record.policy.encrypt:  # an older node would fail in it, and would save its jobs without encryption
+            releases.require_assured(self._core.directory.state.oldest_release, releases.Feature.ENCRYPTION, "encrypted volumes")
         # Without an account the volume would have no bound until the next round of `Accounts`.
         if quota := self._core.directory.state.storage.quota_of(owner):
             record = msgspec.structs.replace(record, account=allowances.allowed(Account(), quota, self.charged(owner)))
