@@ -88,6 +88,17 @@ class EncryptedFile:
             await asyncio.wait(earlier)
         return is_last
 
+    async def is_first_hole(self, placed: Placed, offset: int, data: Buffer) -> bool:
+        """Tell whether a piece only clears the first block, which is a hole already. A file that was empty then stays sparse. FuseError."""
+        if offset or len(data) != PLAIN_BYTES or blocksets.has(self._inode.written, 0) or any(data):
+            return False
+        try:
+            return not any(await self._old(placed, 0, 1))
+        except FuseError as error:
+            if error.errno != errno.EIO:
+                raise
+            return False  # the piece replaces the damaged block
+
     async def write(self, placed: Placed, offset: int, data: Buffer, rights: RightsNow, *, is_last: bool, sync: bool) -> None:
         """Write a piece in its turn. FuseError."""
         end = offset + len(data)
@@ -139,7 +150,7 @@ class EncryptedFile:
     async def truncate(self, placed: Placed, size: int) -> None:
         """Set the file's length. A crash can leave old bytes behind the end, so those are cleared before the file grows, too. FuseError."""
         before = self._inode.size
-        if size > before > 0:
+        if size > before:
             await self._clear(placed, before, (before // PLAIN_BYTES + 1) * PLAIN_BYTES)
         if size < before:
             await self._unlist(blocks_in(size), blocksets.END)

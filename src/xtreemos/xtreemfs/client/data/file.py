@@ -585,7 +585,7 @@ class FileData(FileReader):
             if self.encrypted is not None:
                 self.dirty.cut_at(BUCKET_BYTES)
         before = self.dirty.cost_bytes
-        if offset > size > 0 and self.encrypted is not None:  # see `EncryptedFile.truncate`
+        if offset > size and self.encrypted is not None:  # see `EncryptedFile.truncate`
             self.dirty.write(size, bytes(min(offset - size, PLAIN_BYTES - size % PLAIN_BYTES)))
         full = self.dirty.write(offset, data)
         store.count(self.dirty.cost_bytes - before)
@@ -735,6 +735,8 @@ class FileData(FileReader):
     async def _send_encrypted(self, encrypted: EncryptedFile, extent: Extent, *, sync: bool) -> None:
         async def send() -> None:
             is_last = await encrypted.take_turn(extent.start, len(extent.data), self.shortening.settled_bytes)
+            if not is_last and await encrypted.is_first_hole(self.striped, extent.start, extent.data):
+                return
             rights = partial(self._rights_for, extent)
             await encrypted.write(self.striped, extent.start, extent.data, rights, is_last=is_last, sync=sync)
             if extent in self.dirty.flying:

@@ -98,18 +98,47 @@ async def change(chance, data, model):
             model[begin : begin + len(text)] = text
 
 
+def empty_file(chance, osds=("a",)):
+    """Return the servers and the data of a new file."""
+    servers, ino = Servers(chance, Layout(1, 16 << 10, (Replica(osds),), encrypted=True)), make_ino(1, 2)
+    leases = SimpleNamespace(rights=lambda _inode: Rights(b"", b""), tell=servers.tell)
+    inode = Inode(ino, Attr(ino, 0o100644, 1, *[0] * 10))
+    inode.layout, inode.key = servers.layout, KEY
+    return servers, inode.data_in(Limits(servers, leases, Ledger()))
+
+
+@pytest.mark.parametrize("is_left", [True, False])
+@pytest.mark.parametrize("size", [100, PLAIN_BYTES, 5 * PLAIN_BYTES])
+@pytest.mark.parametrize("how", ["truncate", "write"])
+def test_an_empty_file_grows_by_zeros_whatever_a_dead_writer_has_left(how, size, is_left):
+    async def main():
+        servers, data = empty_file(random.Random(0))
+        if is_left:  # a first block without a trailer: the file's size is 0
+            servers.columns["a"] += encryption.encrypt(KEY, 0, b"x" * PLAIN_BYTES)
+        if how == "truncate":
+            await data.truncate(size)
+            data.inode.resize(size)
+        else:
+            data.write(size, b"end")
+            data.inode.note_write(size + 3, 1)
+        assert await data.read(None, 0, size) == bytes(size)
+        await data.flush()
+        assert servers.contents()[:size] == bytes(size)
+        assert not data.errors
+        if size > PLAIN_BYTES and not is_left:
+            assert not any(servers.columns["a"][:STORED_BYTES]), "a hole stays one"
+
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize("seed", range(12))
 def test_an_encrypted_file_reads_as_its_model_and_opens_after_a_death_at_any_request(seed, monkeypatch):
     monkeypatch.setattr(file, "BUCKET_BYTES", 3 * PLAIN_BYTES)
 
     async def main():
         chance, model = random.Random(seed), bytearray()
-        layout = Layout(1, 16 << 10, (Replica(("a", "b")[: 1 + seed % 2]),), encrypted=True)
-        servers, ino = Servers(chance, layout), make_ino(1, 2)
-        leases = SimpleNamespace(rights=lambda _inode: Rights(b"", b""), tell=servers.tell)
-        inode = Inode(ino, Attr(ino, 0o100644, 1, *[0] * 10))
-        inode.layout, inode.key = layout, KEY
-        data = inode.data_in(Limits(servers, leases, Ledger()))
+        servers, data = empty_file(chance, ("a", "b")[: 1 + seed % 2])
+        layout, inode = servers.layout, data.inode
         for _step in range(150):
             await change(chance, data, model)
             if chance.random() < 0.6:
