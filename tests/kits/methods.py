@@ -523,6 +523,7 @@ MRC = (
     Row("mrc.updates",          "P 0 + 0 + 0 0 0 0", lambda s: p.Updates((_update(s),)), leased=True, shows=lambda s: "[0]"),
     Row("mrc.relocate",         "P S + S + S S S S", lambda s: protocol_copies.Relocate(s.file, s.epoch), leased=True, then="ENOTEMPTY"),
     Row("mrc.strike",           "P 0 + 0 + 0 0 0 0", lambda s: protocol_copies.Strike(("nowhere",), ((s.file, s.epoch),)), leased=True, shows=lambda s: str(s.file)),
+    Row("mrc.suspect",          "P E + E + E E E E", lambda s: protocol_repair.Suspect(s.file, "nowhere", 0), leased=True),
     Row("mrc.tell",             "P 0 + 0 + 0 0 0 0", _tell, leased=True, shows=lambda s: "[0]"),
     Row("mrc.replay",           "P 0 + 0 + 0 0 0 0", _replay, shows=lambda s: "[0]"),
     Row("mrc.release",          "P S + S + S S S S", lambda s: p.Release(s.file, 0, update=_update(s)), leased=True),
@@ -587,6 +588,7 @@ OSD = (
     Row("osd.judged",           "C X C C C C C K +", lambda s: protocol_copies.Judged("n1", "no boot")),
     Row("osd.empty",            "C X C C C C C K +", lambda s: protocol_repair.OsdEmpty(())),
     Row("osd.heal",             "C X C C C C C K +", lambda s: protocol_repair.OsdHeal((), s.rights, s.file, -1, 0, 0), then="EINVAL: no column"),
+    Row("osd.condemn",          "C X C C C C C K +", lambda s: protocol_repair.OsdCondemn(s.file, -1, 0, ()), then="EINVAL: no column"),
     Row("osd.pull",             "C X C C C C C K +", lambda s: protocol_repair.OsdPull("n2", s.rights, s.file, -1, 0, 0), then="EINVAL: no column"),
     Row("osd.columns",          "C X C C C C C C +", lambda s: p.OsdColumns()),
     Row("osd.scrub",            "C X C C C + C C +", lambda s: p.OsdScrub(), then="EBUSY: a scrub is running already"),
@@ -713,7 +715,7 @@ FOR_PERSONAL = {
     "cda": {"cda.personal_invite": "+", "cda.personal_remove": "M"},
     "subjects": {"personalbeat.box_dave": "+"},
     "osd": {"osd.status": "+", "osd.reads": "0", "osd.writes": "0"}
-    | {f"osd.{name}": "K" for name in ("fence", "delete", "oldblocks", "judged", "empty", "heal", "pull")},
+    | {f"osd.{name}": "K" for name in ("fence", "delete", "oldblocks", "judged", "empty", "heal", "condemn", "pull")},
     "mrc": {"mrc.struck": "P", "mrc.repairs": "P"},
     "mrc directly": {"mrc.names": "+"},
 }

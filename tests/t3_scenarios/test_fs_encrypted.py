@@ -5,18 +5,26 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import json
 import os
+from array import array
 from pathlib import Path
 
 import pytest
 
 from instruments.fsgrid import USER, FsGrid, wait_for
 from kits.fsgrid import lose_power, on_mounts, patiently, power_grid
+from kits.mrc import Client
+from xtreemos.errors import XosError
 from xtreemos.fabric import rpc
 from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs import protocol as p
-from xtreemos.xtreemfs.model import PLAIN_BYTES, VolumePolicy
+from xtreemos.xtreemfs.model import PLAIN_BYTES, SUM_BYTES, VolumePolicy
+from xtreemos.xtreemfs.osd.blocks import sums_of
+from xtreemos.xtreemfs.osd.column import HEADER_BYTES
+from xtreemos.xtreemfs.osd.model import Key, data_name, sums_name
 from xtreemos.xtreemfs.protocol_copies import SetCopies
+from xtreemos.xtreemfs.protocol_repair import Suspect
 from xtreemos.xtreemfs.protocol_snapshots import MakeSnapshot
 
 pytestmark = on_mounts(timeout_s=120)
@@ -120,13 +128,95 @@ def test_a_changed_moved_blanked_or_cut_block_is_read_from_the_other_replica_or_
             assert read_anew(plain / "file") != text, "checksums do not notice it"
         order = f"{how} {(guarded / 'other').stat().st_ino}"
         for node in ("n1", "n2"):
+            name = f"{how}-{node}"  # a file of its own, because the forged replica then counts as damaged for a while
+            (folders["guarded"][0] / name).write_bytes(text)
+            assert read_anew(guarded / name) == text
             with forging(grid, order, node):
-                assert read_anew(guarded / "file") == text
+                assert read_anew(guarded / name) == text
         with forging(grid, order, "n1", "n2"), pytest.raises(OSError, match="Input/output"):
             read_anew(guarded / "file")
     with forging(grid, "blanked", "n1", "n2"), (guarded / "file").open("rb") as file:
         assert (os.lseek(file.fileno(), 0, os.SEEK_DATA), os.lseek(file.fileno(), 0, os.SEEK_HOLE)) == (0, len(text))
     assert "was changed or is missing on n" in grid.mounts[1].text()
+
+
+def column_of(grid, node, path):
+    (found,) = (grid.folder / f"disk-{node}").rglob(Path(data_name(Key(path.stat().st_ino, 0))).name)
+    return found
+
+
+def plant(column, at, data):
+    """Change bytes within one checksum block of a column, and make its checksum fit."""
+    with column.open("r+b") as file, column.with_name(Path(sums_name(Key(int(column.stem, 16), 0))).name).open("r+b") as sums:
+        os.pwrite(file.fileno(), data, at)
+        block = os.pread(file.fileno(), SUM_BYTES, at - at % SUM_BYTES)
+        os.pwrite(sums.fileno(), array("I", sums_of(block, 0)).tobytes(), HEADER_BYTES + at // SUM_BYTES * 4)
+
+
+def synced(path, data):
+    with path.open("r+b" if path.exists() else "wb", 0) as file:
+        file.write(data)
+        os.fsync(file.fileno())
+
+
+@pytest.mark.integrity
+def test_forged_blocks_are_healed_from_the_other_replica_once_a_reader_has_met_them(grid):
+    here, there = (folder / "file" for folder in volume(grid, "healed"))
+    synced(here, text := os.urandom(1_000_000))
+    first, second = (column_of(grid, node, here) for node in ("n1", "n2"))
+    stored = first.read_bytes()
+    plant(first, 5_000, b"forged")
+    plant(second, 900_000, b"forged")
+    assert read_anew(there) == text
+
+    def is_healed():
+        assert read_anew(there) == text
+        return first.read_bytes() == second.read_bytes() == stored
+
+    wait_for(is_healed, "both replicas", 40)
+
+
+def test_a_reader_that_accuses_the_good_replica_has_no_block_of_it_replaced(grid):
+    here, there = (folder / "file" for folder in volume(grid, "accused"))
+    synced(here, os.urandom(1_000_000))
+    good, forged = (column_of(grid, node, here) for node in ("n1", "n2"))
+    stored, ino = good.read_bytes(), there.stat().st_ino
+    plant(forged, 5_000, b"forged")
+
+    async def accuse(osd):
+        with contextlib.closing(await rpc.connect_unix(grid.mrc_socket)) as peer:
+            await (client := Client(peer)).open(f"local:{USER}".encode(), encrypts=True)
+            with pytest.raises(XosError, match="not open there"):
+                await client.call("mrc.suspect", Suspect(ino, osd, 0), type(None))
+            await client.acquire(ino, 1, "r")
+            await client.call("mrc.suspect", Suspect(ino, osd, 0), type(None))
+            await client.call("mrc.release", p.Release(ino, 0), type(None))
+        return f"of file {ino:x} is damaged" in grid.osds[int(osd[1]) - 1].text()
+
+    assert not asyncio.run(accuse("n1"))
+    assert asyncio.run(accuse("n2"))
+    wait_for(lambda: forged.read_bytes() == stored, "the healing", 40)
+    assert good.read_bytes() == stored
+
+
+@pytest.mark.integrity
+def test_a_torn_page_costs_the_synced_bytes_of_its_block_only_if_no_replica_has_it_whole(grid):
+    """After a power cut an OSD takes torn bytes as they are. Here only the first sector of an unsynced write has reached the disk."""
+    text, found = os.urandom(1_000_000), {}
+    for name, policy in {"torn-plain": {"copies": 1, "encrypt": False}, "torn-one": {"copies": 1}, "torn-two": {}}.items():
+        here, there = (folder / "file" for folder in volume(grid, name, **policy))
+        synced(here, text)
+        column = column_of(grid, json.loads(os.getxattr(here, "xtreemfs.layout"))["replicas"][0][0], here)
+        before = column.read_bytes()
+        synced(here, b"new")
+        plant(column, 512, before[512:4096])
+        try:
+            found[name] = read_anew(there)
+        except OSError as error:
+            found[name] = error.errno
+            with there.open("rb", 0) as file:
+                assert os.pread(file.fileno(), 100, 500_000) == text[500_000:500_100]
+    assert found == {"torn-plain": b"new" + text[3:], "torn-one": errno.EIO, "torn-two": b"new" + text[3:]}
 
 
 def test_holes_take_no_space_and_a_quota_counts_the_size_that_programs_see(grid):

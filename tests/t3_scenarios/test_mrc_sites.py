@@ -28,7 +28,7 @@ from xtreemos.xtreemfs.mrc.server import Options, Server
 from xtreemos.xtreemfs.osd import server as osd_server
 from xtreemos.xtreemfs.protocol_backup import Manifest, Recreate, Recreated
 from xtreemos.xtreemfs.protocol_copies import SetSiteReplicas
-from xtreemos.xtreemfs.protocol_repair import OsdDrain, OsdEmpty, OsdHeal, OsdPull
+from xtreemos.xtreemfs.protocol_repair import OsdCondemn, OsdDrain, OsdEmpty, OsdHeal, OsdPull
 from xtreemos.xtreemfs.protocol_standby import Follow
 
 SITES = {"n1": "", "n2": "a", "n3": "a", "n4": "b"}
@@ -145,6 +145,7 @@ def test_an_object_server_believes_a_head_only_about_the_volumes_of_its_site(tmp
                 ("osd.delete", p.OsdDelete((make_ino(0, 7),))),
                 ("osd.fence", p.OsdFence(own, 0, (0,), more=(p.FenceRow(foreign, 1 << 60, 0),))),
                 ("osd.empty", OsdEmpty(((foreign, 1, 9),))),
+                ("osd.condemn", OsdCondemn(foreign, 0, 9, (0,))),
                 ("osd.pull", OsdPull("n3", signed[own], foreign, 0, 9, 9)),
                 ("osd.pull", OsdPull("n3", shown, own, 0, 9, 9)),
                 ("osd.heal", OsdHeal((), signed[own], foreign, 0, 9, 9)),

@@ -40,6 +40,7 @@ class BadBlock(Exception):  # not an error of ours: the reader knows the replica
 
     def __init__(self, block: int) -> None:
         super().__init__(f"encrypted block {block} was changed or is missing")
+        self.block = block
 
 
 def new_volume_key() -> bytes:

@@ -7,6 +7,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from xtreemos.xtreemfs.model import SUM_BYTES
 from xtreemos.xtreemfs.protocol import Message, Rights, Who
 
 COPIER: Final = "repair"
@@ -119,6 +120,29 @@ class OsdHeal(Message, frozen=True, array_like=True):
     """OSDs with replicas that were struck out. They are asked last, and only blocks that fit the stored checksums are taken from them."""
     outdated_rights: Rights | None = None
     """To read there: an unfinished copy may have left the next layout version."""
+
+
+class Suspect(Message, frozen=True, array_like=True):
+    """`mrc.suspect` -> None: from a client that has an encrypted file open, and got a block that does not decrypt.
+
+    The metadata server reads the PIECE_BYTES of the stored form that hold byte `at` from the replica on `osd`, and believes only those.
+    """
+
+    ino: int
+    osd: str
+    at: Annotated[int, msgspec.Meta(ge=0)]
+
+
+class OsdCondemn(Message, frozen=True, array_like=True):
+    """`osd.condemn` (MRC) -> None: treat checksum blocks of a column as damaged, although they fit their checksums.
+
+    Nothing is done if the column has had a writer with an epoch above `epoch`, or if its checksums count for nothing just now.
+    """
+
+    ino: int
+    column: int
+    epoch: int
+    blocks: Annotated[tuple[Annotated[int, msgspec.Meta(ge=0)], ...], msgspec.Meta(max_length=PIECE_BYTES // SUM_BYTES)]
 
 
 class Healed(Message, frozen=True, array_like=True):

@@ -11,10 +11,11 @@ from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs.directory import Directory, State
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import Layout
+from xtreemos.xtreemfs.osd.blocks import sums_of
 from xtreemos.xtreemfs.osd.model import DamageRow
-from xtreemos.xtreemfs.protocol import FenceRow, OsdDelete, OsdFence, OsdStatus, OsdWritten
+from xtreemos.xtreemfs.protocol import FenceRow, OsdData, OsdDelete, OsdFence, OsdRead, OsdStatus, OsdWritten
 from xtreemos.xtreemfs.protocol_copies import Judged, OldBlocks
-from xtreemos.xtreemfs.protocol_repair import Healed, OsdEmpty, OsdHeal, OsdPull, Pulled
+from xtreemos.xtreemfs.protocol_repair import Healed, OsdCondemn, OsdEmpty, OsdHeal, OsdPull, Pulled
 from xtreemos.xtreemfs.striping import OsdConnections
 
 CALL_S: Final = 10.0
@@ -87,6 +88,17 @@ class Osds:
     async def heal(self, osd: str, message: OsdHeal) -> Healed:
         """Have an OSD check a part of a column, and replace its damaged blocks. XosError."""
         return calls.answer_of(await self._call(osd, "osd.heal", message, PULL_S), Healed)
+
+    async def read(self, osd: str, message: OsdRead) -> bytes:
+        """Return bytes of a column; fewer at its end. XosError."""
+        found = calls.answer_of(await self._call(osd, "osd.read", message), OsdData)
+        if len(found.data) > message.length or sums_of(found.data, message.at) != found.sums:
+            raise FsError(errno.EBADMSG, f"bytes from {osd} were changed on their way")
+        return found.data
+
+    async def condemn(self, osd: str, message: OsdCondemn) -> None:
+        """Have an OSD treat blocks as damaged. XosError."""
+        await self._call(osd, "osd.condemn", message)
 
     async def damaged(self, osd: str) -> list[DamageRow]:
         """Return what of an OSD's columns did not fit its sums. XosError."""

@@ -399,6 +399,12 @@ class Column:
         self.blocks = self.data.size()[1]
         return True
 
+    def condemn(self, block: int) -> None:
+        """Give a block a checksum that it does not fit, so that it counts as damaged."""
+        if length := self._covered(block, self.length):
+            crc = crc32(self.data.pread(length, block * SUM_BYTES) or b"")
+            self._store(block, array("I", [next(wrong for wrong in (1, 2) if not fits(wrong, crc, length))]))
+
     def holes(self, at: int, length: int) -> list[bool]:
         """Tell for each block of a range that begins with a whole one whether nobody has written it."""
         return [self.trusted and sum_ == HOLE for sum_ in self._load_now(at // SUM_BYTES, -(-length // SUM_BYTES))]

@@ -20,7 +20,7 @@ from xtreemos.xtreemfs.errors import FsError, HostileRequest
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, SUM_BYTES, WIDTH_MAX
 from xtreemos.xtreemfs.osd.blocks import Buffer, sums_of
 from xtreemos.xtreemfs.osd.column import Column
-from xtreemos.xtreemfs.osd.healing import Heal, Rebuilds
+from xtreemos.xtreemfs.osd.healing import Heal, Rebuilds, condemn
 from xtreemos.xtreemfs.osd.lending import Lending
 from xtreemos.xtreemfs.osd.model import Key
 from xtreemos.xtreemfs.osd.past import Spoils
@@ -34,6 +34,7 @@ from xtreemos.xtreemfs.protocol_repair import (
     STEP_BYTES,
     Hashes,
     Healed,
+    OsdCondemn,
     OsdEmpty,
     OsdHashes,
     OsdHeal,
@@ -98,7 +99,13 @@ class Copying:
 
     def handlers(self) -> Mapping[str, Handler]:
         """Return method -> handler."""
-        return {"osd.hashes": self._hashes, "osd.pull": self._pull, "osd.heal": self._heal, "osd.empty": self._empty}
+        return {
+            "osd.hashes": self._hashes,
+            "osd.pull": self._pull,
+            "osd.heal": self._heal,
+            "osd.condemn": self._condemn,
+            "osd.empty": self._empty,
+        }
 
     async def close(self) -> None:
         """End the connections to others."""
@@ -194,6 +201,14 @@ class Copying:
             return await Heal(self._store, (sources, outdated), message, self._rebuilds, pace).run()
         finally:
             self._healing.discard(key)
+
+    async def _condemn(self, call: ServerCall) -> None:
+        """For metadata servers only."""
+        message = message_of(call.params, OsdCondemn)
+        self._service.only_mrc(call.caller, (message.ino,))
+        if not 0 <= message.column < WIDTH_MAX:
+            raise HostileRequest(f"there is no column {message.column}")
+        await condemn(self._store, message)
 
     async def _empty(self, call: ServerCall) -> list[int]:
         message = message_of(call.params, OsdEmpty)

@@ -24,7 +24,7 @@ from xtreemos.xtreemfs.osd.past import GROUP, Layer
 from xtreemos.xtreemfs.osd.shelf import Shelf
 from xtreemos.xtreemfs.osd.sources import Sources, runs
 from xtreemos.xtreemfs.osd.store import Entry, Store
-from xtreemos.xtreemfs.protocol_repair import PIECE_BYTES, STEP_BYTES, Healed, OsdHashes, OsdHeal
+from xtreemos.xtreemfs.protocol_repair import PIECE_BYTES, STEP_BYTES, Healed, OsdCondemn, OsdHashes, OsdHeal
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +45,24 @@ def _agreed(offers: list[_Offer]) -> _Offer | None:
     """Return the block that all current replicas have offered, with their largest epoch; None if they differ."""
     current = [offer for offer in offers if offer.is_current]
     return max(current) if len({offer[:2] for offer in current}) == 1 else None
+
+
+async def condemn(store: Store, m: OsdCondemn) -> None:
+    """Carry out `osd.condemn`. The blocks are then listed, refused to readers and copies, and healed like any damaged ones. FsError."""
+    key = Key(m.ino, m.column)
+    async with store.entry(key) as entry, entry.lock:
+        column, shelf = entry.column, entry.shelf
+        if column is None or shelf is None or not column.trusted or store.fence(key.ino, column).epoch > m.epoch:
+            return
+        if not (blocks := [block for block in m.blocks if block * SUM_BYTES < column.length]):
+            return
+        with store.disk_errors.translated(key, sync=True):
+            if is_packed(column):
+                column = await store.unpack(entry, shelf, is_clean=True)
+            for block in blocks:
+                await store.thread(column.condemn, block)
+            await store.thread(column.sync)
+        await store.damage.report(shelf, DamageRow(*key, blocks[0], "damaged", int(store.now()), len(blocks)))
 
 
 class Heal:

@@ -20,7 +20,7 @@ from xtreemos.xtreemfs.blocksets import BlockSet
 from xtreemos.xtreemfs.client.cache.attributes import Attributes, Changed
 from xtreemos.xtreemfs.client.data.copies import CopiedFile
 from xtreemos.xtreemfs.client.data.dirty import Buffer
-from xtreemos.xtreemfs.client.data.limits import Limits
+from xtreemos.xtreemfs.client.data.limits import FileLeases, Limits
 from xtreemos.xtreemfs.client.data.osds import SMALL_BYTES, Part
 from xtreemos.xtreemfs.client.data.pulses import TICK_S
 from xtreemos.xtreemfs.client.session.connection import within
@@ -39,13 +39,14 @@ ASK_S: Final = 2.0  # an OSD that takes longer to say whether it has lost power 
 Placed = StripedFile | CopiedFile
 
 
-def opened(inode: Attributes, written: BlockSet, at: int, stored: Buffer, osds: Sequence[str]) -> Buffer:
+def opened(inode: Attributes, leases: FileLeases, written: BlockSet, at: int, stored: Buffer, osds: Sequence[str]) -> Buffer:
     """Return the bytes of the stored blocks that begin at byte `at` of a replica. FsError(EIO): they must not be believed."""
     try:
         return encryption.decrypt(_key_of(inode), at // STORED_BYTES, stored, written)
     except encryption.BadBlock as bad:
         if blocksets.first_outside(written, inode.written) is None:  # otherwise the file was cut meanwhile
             log.warning("inode %x: %s on %s", inode.ino, bad, " or ".join(osds))
+            leases.suspect(inode, osds[0], bad.block * STORED_BYTES, at + len(stored))
         raise FsError(errno.EIO, f"{bad} on {' or '.join(osds)}") from bad
 
 
@@ -123,7 +124,7 @@ class EncryptedFile:
 
     async def _old(self, placed: Placed, first: int, count: int) -> Buffer:
         """Read blocks under the lease. After a power cut the MRC waits for that lease, so its holder must not wait for the MRC."""
-        decode = partial(opened, self._inode, self._inode.written)
+        decode = partial(opened, self._inode, self._store.leases, self._inode.written)
         try:
             if isinstance(placed, CopiedFile):
                 return await placed.read(first * STORED_BYTES, count * STORED_BYTES, decode, rewrites=True)

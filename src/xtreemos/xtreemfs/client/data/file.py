@@ -237,7 +237,7 @@ class FileReader:
             async with self._truncating:
                 written, truncations = inode.written, self.truncations
             try:
-                plain = await self._read_current(*stored_range(offset, length), partial(opened, inode, written))
+                plain = await self._read_current(*stored_range(offset, length), partial(opened, inode, self._store.leases, written))
                 return memoryview(plain)[skipped : skipped + length]
             except FsError:
                 if truncations == self.truncations:

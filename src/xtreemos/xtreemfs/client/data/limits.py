@@ -109,6 +109,9 @@ class FileLeases(Protocol):
     async def strike(self, inode: Attributes, osds: tuple[str, ...], *, damaged: bool = False) -> Layout:
         """Have the file's copies on these OSDs struck out; return the layout that is left when that is durable. FuseError."""
 
+    def suspect(self, inode: Attributes, osd: str, begin: int, end: int) -> None:
+        """Have the MRC check stored bytes of the replica on an OSD, of which the first do not decrypt. Does not wait."""
+
     async def relocate(self, inode: Attributes) -> None:
         """Have an empty file placed on other OSDs. FuseError."""
 

@@ -100,6 +100,10 @@ class Grants:
     async def strike(self, inode: Attributes, osds: tuple[str, ...], *, damaged: bool = False) -> Layout:
         return await self._strikes.out(inode, osds, damaged=damaged)
 
+    def suspect(self, inode: Attributes, osd: str, begin: int, end: int) -> None:
+        if inode.layout is not None and len(inode.layout.replicas) > 1:
+            self._strikes.suspect(inode.ino, osd, begin, end)
+
     async def relocate(self, inode: Attributes) -> None:
         session = self._session_of(inode.ino)
         message = Relocate(inode.ino, session.holder.epoch(inode.ino))

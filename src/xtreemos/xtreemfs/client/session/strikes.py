@@ -1,11 +1,12 @@
-"""Has copies of files struck out by the metadata server: those of many files that fail at the same moment by one message."""
+"""Has copies of files struck out by the metadata server: those of many files that fail at the same moment by one message. Also reports suspect ones."""
 
 from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from xtreemos.fabric.rpc import Peer
 from xtreemos.xtreemfs.client.cache.attributes import Attributes
@@ -14,6 +15,12 @@ from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import Layout, Level
 from xtreemos.xtreemfs.protocol import Grant
 from xtreemos.xtreemfs.protocol_copies import STRUCK_MAX, Strike
+from xtreemos.xtreemfs.protocol_repair import PIECE_BYTES, Suspect
+
+log = logging.getLogger(__name__)
+
+SUSPECTS_MAX: Final = 1024
+"""Reports that wait to be sent. Further ones are dropped, and are made again by a later read."""
 
 
 class Row(NamedTuple):
@@ -30,6 +37,27 @@ class Strikes:
         """`start` does something on the side."""
         self._session_of, self._start = session_of, start
         self._due: dict[tuple[Session, Strike], list[Row]] = {}
+        self._suspects: set[Suspect] = set()
+        self._reporting = asyncio.Lock()
+
+    def suspect(self, ino: int, osd: str, begin: int, end: int) -> None:
+        """Report stored bytes of a replica, in the background and one report at a time."""
+        for at in range(begin - begin % PIECE_BYTES, end, PIECE_BYTES):
+            if (report := Suspect(ino, osd, at)) not in self._suspects and len(self._suspects) < SUSPECTS_MAX:
+                self._suspects.add(report)
+                self._start(self._report(report))
+
+    async def _report(self, report: Suspect) -> None:
+        async def message(_peer: Peer) -> Suspect:
+            return report
+
+        try:
+            async with self._reporting:
+                await self._session_of(report.ino).tell("mrc.suspect", message, type(None))
+        except FuseError as error:
+            log.info("the replica of inode %x on %s is not reported: %s", report.ino, report.osd, error)
+        finally:
+            self._suspects.remove(report)
 
     async def out(self, inode: Attributes, osds: tuple[str, ...], *, damaged: bool = False) -> Layout:
         """Have the copies of a file on these OSDs struck out; return what is left when that is durable. `damaged`: see `Strike`.

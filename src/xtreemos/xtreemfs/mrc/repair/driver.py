@@ -27,6 +27,7 @@ from xtreemos.xtreemfs.mrc.repair.backlog import Backlog
 from xtreemos.xtreemfs.mrc.repair.balance import Balance, Move
 from xtreemos.xtreemfs.mrc.repair.copier import Busy, Copier
 from xtreemos.xtreemfs.mrc.repair.damaged import Damaged
+from xtreemos.xtreemfs.mrc.repair.forged import Forged
 from xtreemos.xtreemfs.mrc.repair.missing import Missing
 from xtreemos.xtreemfs.mrc.repair.paths import printable
 from xtreemos.xtreemfs.mrc.repair.returning import Returning
@@ -80,6 +81,7 @@ class Repairing:
         """Files that may need repair; WINDOW of them are judged in a turn."""
         self.backlog = Backlog(lambda placement, after, limit: placements.files(core.journal.store.kv, placement, after, limit))
         self.damaged = Damaged(osds, self._is_at)
+        self._forged = Forged(core, osds)
         self._running: dict[int, Row] = {}
         """Files that are being repaired."""
         self._survey, self._surveying = Survey(), asyncio.Lock()
@@ -109,7 +111,7 @@ class Repairing:
 
     def handlers(self) -> dict[str, Handler]:
         """Return method -> handler."""
-        return {"mrc.repairs": self._repairs}
+        return {"mrc.repairs": self._repairs, "mrc.suspect": self._forged.suspect}
 
     # -- the object servers ----------------------------------------------------------------------------------------------
 

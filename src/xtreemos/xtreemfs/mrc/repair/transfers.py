@@ -81,7 +81,12 @@ class Transfers:
             more = tuple(replica.osds[column] for replica in others) if is_alone or snapshot else ()
             while True:
                 order = OsdPull(
-                    source.osds[column], self._rights(file, here), file.inode.ino, column, file.layout.version + 1, epoch
+                    source.osds[column],
+                    rights_to_copy(self._core, file, here),
+                    file.inode.ino,
+                    column,
+                    file.layout.version + 1,
+                    epoch,
                 )
                 fields = {"at": at, "make": size > 0, "snapshot": snapshot, "keep": keep, "since": since, "others": more}
                 length_max = size + STEP_BYTES if is_held and not snapshot else 0
@@ -125,9 +130,11 @@ class Transfers:
         rows, found = tuple((source.osds[column], source.past) for source in sources), Healed(0, 0, 0, 0)
         steps = 0
         while found.layer >= 0:
-            order = OsdHeal(rows, self._rights(file, here), ino, column, file.layout.version, epoch, snapshots)
+            order = OsdHeal(rows, rights_to_copy(self._core, file, here), ino, column, file.layout.version, epoch, snapshots)
             if outdated:
-                order = msgspec.structs.replace(order, outdated=outdated, outdated_rights=self._rights(file, here, ahead=1))
+                order = msgspec.structs.replace(
+                    order, outdated=outdated, outdated_rights=rights_to_copy(self._core, file, here, ahead=1)
+                )
             step = await self._osds.heal(here, msgspec.structs.replace(order, layer=found.layer, at=found.at, bad=found.bad))
             reason, unchecked = found.reason or printable(step.reason, REASON_CHARS), found.unchecked or step.unchecked
             found, steps = msgspec.structs.replace(step, reason=reason, unchecked=unchecked), steps + 1
@@ -145,22 +152,23 @@ class Transfers:
             except XosError as error:
                 log.info("a part of a replica of inode %x may be left on %s: %s", file.inode.ino, osd, error.line())
 
-    def _rights(self, file: File, node: str, *, ahead: int = 0) -> Rights:
-        """Return what an OSD shows to another one to read a file, with its layout version or one so far `ahead`."""
-        core, now_s = self._core, int(self._core.directory.now())
-        largest = msgspec.structs.replace(file.inode, size=past.largest_size(core.journal.store.kv, file.inode))
-        capability = Capability(
-            vo=core.vo,
-            mrc=core.group,
-            client=COPIER,
-            node=node,
-            ino=file.inode.ino,
-            mode="r",
-            epoch=0,
-            layout_version=file.layout.version + ahead,
-            quota_bytes=0,
-            expires_at=now_s + RIGHTS_S,
-            since=placing.columns_since(file.layout, largest, now_s, core.directory.state.osds),
-        )
-        session = SessionToken(core.vo, core.group, COPIER, node, (now_s + RIGHTS_S) * 1000)
-        return Rights(core.signer.capability(capability), core.signer.session(session))
+
+def rights_to_copy(core: Core, file: File, node: str, *, ahead: int = 0) -> Rights:
+    """Return what a server on `node` shows to an OSD to read a file, with its layout version or one so far `ahead`."""
+    now_s = int(core.directory.now())
+    largest = msgspec.structs.replace(file.inode, size=past.largest_size(core.journal.store.kv, file.inode))
+    capability = Capability(
+        vo=core.vo,
+        mrc=core.group,
+        client=COPIER,
+        node=node,
+        ino=file.inode.ino,
+        mode="r",
+        epoch=0,
+        layout_version=file.layout.version + ahead,
+        quota_bytes=0,
+        expires_at=now_s + RIGHTS_S,
+        since=placing.columns_since(file.layout, largest, now_s, core.directory.state.osds),
+    )
+    session = SessionToken(core.vo, core.group, COPIER, node, (now_s + RIGHTS_S) * 1000)
+    return Rights(core.signer.capability(capability), core.signer.session(session))
