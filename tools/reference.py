@@ -41,6 +41,7 @@ SETTINGS = {
     "XOS_COPY_MAX": "How much `--cwd copy` sends at once (default: 1G), with 10,000 files for each GiB. Results may be ten times as much.",
     "XOS_CPUS": "Set in a job that has a limit of cores: that limit, rounded up.",
     "XOS_ENV_EXCLUDE": "[Variables that jobs do not inherit](../use/programs.md#secrets-in-variables): names, patterns such as `AWS_*`, or `secrets`.",
+    "XOS_FILE_WORK": "Set for the jobs that transfer files: the volumes that they work in, by which the agent limits their nodes.",
     "XOS_FAR_END": "Set for the job that copies files: the modules that its client needs, and their digest.",
     "XOS_IMAGE": "The [image](../use/images.md) of jobs that have no `--image`.",
     "XOS_LINK": "Set by `xos fs cp` for its jobs: which of four TCP connections to the node, 0 to 3, carries a job's streams.",

@@ -11,6 +11,7 @@ import re
 from xtreemos.errors import UsageError
 
 ENV_EXCLUDE = "XOS_ENV_EXCLUDE"  # the setting that keeps variables out of jobs
+ENV_FILE_WORK = "XOS_FILE_WORK"  # the volumes that a job of the grid's own works in; see transfer/launch.py
 ENV_FAR_END = "XOS_FAR_END"  # marks the job that copies files; see transfer/sealed.py
 FIRST_GRID_UID = 1879048192
 LAST_GRID_UID = 2147483647 - 1

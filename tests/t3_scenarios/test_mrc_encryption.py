@@ -83,6 +83,19 @@ def test_the_keys_of_reserved_numbers_open_no_other_file(tmp_path):
     run(tmp_path, work)
 
 
+def test_a_node_that_looks_at_files_without_opening_them_gets_no_key(tmp_path):
+    async def work(grid):
+        admit_only_new(grid)
+        alice, elsewhere = [await grid.client(encrypts=True) for _ in range(2)]
+        top = make_ino((await alice.mkvol("sealed", policy={"encrypt": True})).id, 1)
+        made = (await alice.create(top, "a")).entry
+        seen = [await elsewhere.acquire(top, 1, ""), await elsewhere.lookup(top, "a"), await elsewhere.getattr(made.attr.ino)]
+        assert made.key not in msgspec.msgpack.encode(seen)
+        assert made.key in msgspec.msgpack.encode(await elsewhere.acquire(made.attr.ino, 1, "r"))
+
+    run(tmp_path, work)
+
+
 def test_new_homes_follow_the_default_of_the_vo_and_checkpoints_follow_their_home(tmp_path):
     async def work(grid):
         admit_only_new(grid)

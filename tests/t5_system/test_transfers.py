@@ -65,6 +65,27 @@ def test_a_tree_goes_up_to_another_volume_and_down_again(laptop, grid):
         grid.out("xos fs rmvol t5-cp --force --yes")
 
 
+def test_an_encrypted_volume_is_transferred_only_by_a_node_that_has_its_keys_or_was_named(laptop, grid):
+    """n2 only lends its disk, and the standing `--on` keeps all jobs off the core node n1."""
+    grid.out("xos vo oldest-release 0.4 && xos fs mkvol t5-sealed --encrypt")
+    try:
+        laptop.out("mkdir cases && echo secret > cases/a && xos fs cp cases/a t5-sealed: && xos vo standing-on 'node!=n1'")
+        for command in (
+            "fs cp t5-sealed:a fetched",
+            "fs mount t5-sealed: 'my grid'",
+            "fs sync . t5-sealed:cases",
+            "run --cwd copy -- true",
+        ):
+            done = laptop.sh(f"cd cases; xos {command}")
+            assert done.returncode, command
+            assert b"name another node that you trust" in done.stderr, done
+        laptop.out("xos fs cp --node n2 t5-sealed:a fetched && xos fs mount --node n2 t5-sealed: 'my grid'")
+        assert laptop.out("cat fetched 'my grid/a' && xos fs umount 'my grid' >&2") == "secret\nsecret\n"
+    finally:
+        laptop.sh("xos vo standing-on --clear")
+        grid.out("xos fs rmvol t5-sealed --force --yes && xos vo oldest-release any")
+
+
 def test_another_members_home_is_closed_to_copies_and_mounts(laptop, grid):
     grid.out("true", user="bob")
     assert "no volume n1" in refused(laptop, "xos fs cp /etc/passwd n1:", 1)

@@ -263,6 +263,7 @@ def mount(
     read_only: Annotated[bool, typer.Option("--read-only", help="Refuse changes.")] = False,
     everything: Annotated[bool, typer.Option("--all", help="Mount all volumes of the VO, a folder each.")] = False,
     program: Annotated[str, typer.Option("--with", metavar="sshfs|rclone", help="By default sshfs, if it is installed.")] = "",
+    node: fs_remote.Node = "",
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
@@ -274,20 +275,20 @@ def mount(
 
     def work() -> None:
         if volume is None:
-            if everything or program:
+            if everything or program or node:
                 raise UsageError("say where to mount it", "xos fs mount DIR")
             _list_mounts(as_json)
             return
         place = grid_paths.parse(volume)
         if folder is None and (place or (_is_root_of_node() and not everything)):
             raise UsageError("say where to mount it", f"xos fs mount {volume if place else 'VOLUME'} DIR")
-        if (everything and folder) or (program and folder and not place):
-            raise UsageError("--all takes no volume, and --with takes it as VOLUME:", "see `xos fs mount --help`")
+        if (everything and folder) or ((program or node) and folder and not place):
+            raise UsageError("--all takes no volume, and --with and --node take it as VOLUME:", "see `xos fs mount --help`")
         if place or folder is None:
             if root or owner:
                 raise UsageError("--root and --as are for root of a node", "xos fs mount --root VOLUME DIR")
             place = place or grid_paths.GridPath("" if everything else grid_paths.HOME)
-            fs_remote.mount(vo, place, folder or Path(volume), read_only=read_only, program=program)
+            fs_remote.mount(vo, place, folder or Path(volume), read_only=read_only, program=program, node=node)
             return
         if os.geteuid() != 0:
             raise PermissionRefused(context.ROOT_NEEDED, f"without root, add a colon: xos fs mount {volume}: {folder}")

@@ -55,13 +55,13 @@ def order_of(session: Session, paths: list[str], *, recursive: bool, trust: bool
 def copy(session: Session, order: driver.Order, *, streams: int, node: str, quiet: bool) -> None:
     """Copy, and report the result. Raises TransferIncomplete if anything is missing."""
     tally, began_s = Tally(), time.monotonic()
-    links = itertools.cycle(LINK_NAMES)
+    links, paths = itertools.cycle(LINK_NAMES), (*order.sources, order.target)
 
     async def start(beside: str) -> FarEnd:
         options = [f"--node={node or beside}"] if node or beside else []
         options += [f"--env={LINK_VARIABLE}={next(links)}", *KEEP_BUFFERS]
         return await launch.start(
-            order.modules, vo=session.vo, options=options, say=(lambda _line: None) if beside else fs_text.note
+            order.modules, vo=session.vo, options=options, paths=paths, say=(lambda _line: None) if beside else fs_text.note
         )
 
     async def watch(show: Callable[[], None]) -> None:

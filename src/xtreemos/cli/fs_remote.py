@@ -35,11 +35,11 @@ def session_of(vo: str | None, places: Iterable[model.GridPath] = ()) -> Session
     return Session(me["vo"], me["user"])
 
 
-def mount(vo: str | None, place: model.GridPath, folder: Path, *, read_only: bool, program: str) -> None:
+def mount(vo: str | None, place: model.GridPath, folder: Path, *, read_only: bool, program: str, node: str) -> None:
     """Mount without root, and report it."""
     from xtreemos.remotefs import mounts
 
-    made = mounts.mount(session_of(vo, [place]), place, folder, read_only=read_only, program=program)
+    made = mounts.mount(session_of(vo, [place]), place, folder, read_only=read_only, program=program, node=node)
     print(f"{made.path} is mounted at {made.dir}")
     if made.mounter == "rclone-nfs":
         fs_text.note("rclone's NFS port on loopback has no authentication: every account of this machine can use these files")

@@ -38,7 +38,7 @@ def project_links() -> dict[str, str]:
 def store_of(user: str, vo: str) -> Iterator[Store]:
     """Yield the store of the user who is logged in."""
     folder = GRID_FILES / vo / volume_of(user)
-    with blocking.started(launch.start(far.MODULES, vo=vo, idle_s=IDLE_S)) as link:
+    with blocking.started(launch.start(far.MODULES, vo=vo, paths=[str(folder)], idle_s=IDLE_S)) as link:
         yield Store(folder, files=FarVolume(folder, link))
 
 

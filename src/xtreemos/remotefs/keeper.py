@@ -28,7 +28,7 @@ END_S: Final = 5.0
 
 
 def _start(mount: Mount) -> subprocess.Popen[bytes]:
-    connect = shlex.join(Session(mount.vo, mount.user).command([SFTP_SERVER], options=mount.limits))
+    connect = shlex.join(Session(mount.vo, mount.user).working_at(mount.path).command([SFTP_SERVER], options=mount.limits))
     if mount.mounter != "sshfs":
         Path(mount.cache).mkdir(mode=0o700, parents=True, exist_ok=True)
     return subprocess.Popen(

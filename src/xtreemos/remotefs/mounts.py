@@ -94,7 +94,7 @@ def find(folder: Path) -> Mount | None:
     return known.get(os.path.join(os.path.realpath(parent), name)) or known.get(os.path.realpath(folder)) if known else None
 
 
-def mount(session: Session, place: GridPath, folder: Path, *, read_only: bool = False, program: str = "") -> Mount:
+def mount(session: Session, place: GridPath, folder: Path, *, read_only: bool = False, program: str = "", node: str = "") -> Mount:
     """Mount a folder of the grid at an empty local folder, which is created if need be. Returns when the mount answers.
 
     Raises:
@@ -103,7 +103,8 @@ def mount(session: Session, place: GridPath, folder: Path, *, read_only: bool = 
     """
     mounter = mounters.choose(program)
     path = session.path_of(place)
-    limits = session.check([SFTP_SERVER], package="openssh-sftp-server (on RHEL: openssh-server)", cwd=path).limits
+    pinned, package = (f"--node={node}",) if node else (), "openssh-sftp-server (on RHEL: openssh-server)"
+    limits = (*session.working_at(path).check([SFTP_SERVER], package=package, cwd=path, options=pinned).limits, *pinned)
     _records().mkdir(mode=0o700, exist_ok=True)
     with (_records() / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import subprocess
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Final, NamedTuple
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple, Self
 
 from xtreemos.errors import EXIT_PERMISSION, JSON_ERRORS, NotFound, PermissionRefused, RemoteError, TryLater, Unreachable, XosError
 from xtreemos.foundation.tools import ToolMissing
@@ -31,6 +31,12 @@ class Session:
 
     vo: str
     user: str
+    paths: tuple[str, ...] | None = None
+    """Where its programs work; see `launch.command`."""
+
+    def working_at(self, path: str) -> Self:
+        """Return the session for programs that work only at a path of the nodes, and in the home."""
+        return replace(self, paths=(path,))
 
     def path_of(self, place: GridPath) -> str:
         """Return the absolute path of a place on the nodes."""
@@ -38,7 +44,7 @@ class Session:
 
     def command(self, program: Sequence[str], *, cwd: str = "home", options: Sequence[str] = ()) -> list[str]:
         """Return the command that runs a program of the nodes. Start it with `environment()`."""
-        return launch.command(program, vo=self.vo, cwd=cwd, options=options)
+        return launch.command(program, vo=self.vo, cwd=cwd, options=options, paths=self.paths)
 
     def check(self, program: Sequence[str], *, package: str, cwd: str = "home", options: Sequence[str] = ()) -> Checked:
         """Run a program of the nodes without input.
@@ -50,7 +56,7 @@ class Session:
             done = self._run(self.command(program, cwd=cwd, options=[*limits, *options]))
             if done.returncode != EXIT_PERMISSION:
                 break
-        if done.returncode == _NOT_FOUND_EXIT:
+        if done.returncode == _NOT_FOUND_EXIT and launch.ONLY_TRUSTED.encode() not in done.stderr:
             nodes = " ".join(["no node of VO", self.vo, *(["with", *options] if options else [])])
             raise ToolMissing(f"{nodes} has {program[0]}", f"ask the owner of a node to install {package}")
         if done.returncode:

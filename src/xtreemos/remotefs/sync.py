@@ -141,7 +141,7 @@ def remember(session: Session, local: Path, place: GridPath, ignore: Sequence[st
         if real.is_relative_to(old.local) or Path(old.local).is_relative_to(real):
             raise UsageError(f"{old.local} is synchronized with {old.path} already", f"to end that: {_forgetting(old)}")
     else:
-        _make_roots(session, pair, place)
+        _make_roots(session.working_at(pair.path), pair, place)
     write_atomically(pair.state / "pair.json", formats.to_json(pair))
     return pair
 
@@ -156,9 +156,10 @@ def _check_unison(session: Session, *, cwd: str = "home", options: Sequence[str]
 
 
 def _make_roots(session: Session, pair: Pair, place: GridPath) -> None:
-    _check_unison(session, cwd=session.path_of(GridPath(place.volume, "", place.vo)))
+    pinned = ["--node", pair.node] if pair.node else []
+    _check_unison(session, cwd=session.path_of(GridPath(place.volume, "", place.vo)), options=pinned)
     look = ["sh", "-c", '! test -d "$1" || stat -Lc %a "$1"', "sh", pair.path]
-    mode = re.fullmatch(rb"[0-7]?([0-7]{3})\n", session.check(look, package="coreutils").output)
+    mode = re.fullmatch(rb"[0-7]?([0-7]{3})\n", session.check(look, package="coreutils", options=pinned).output)
     try:
         was_private = os.path.isdir(pair.local) and not os.stat(pair.local).st_mode & 0o077
         os.makedirs(pair.local, exist_ok=True)
@@ -173,7 +174,7 @@ def _make_roots(session: Session, pair: Pair, place: GridPath) -> None:
     except OSError as error:
         raise UsageError(f"{pair.local} cannot be synchronized: {error.strerror}", "name a folder that you can write") from error
     script = 'mkdir -p "$1" && { test -e "$2" || touch "$2"; } && sync "$1"'
-    session.check(["sh", "-c", script, "sh", pair.path, f"{pair.path}/{MARK}"], package="coreutils")
+    session.check(["sh", "-c", script, "sh", pair.path, f"{pair.path}/{MARK}"], package="coreutils", options=pinned)
 
 
 def forget(pair: Pair) -> None:
@@ -294,6 +295,7 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, quick: b
         raise UsageError(f"{pair.local} is synchronized as {pair.user}@{pair.vo}", f"log in as that user, or: {_forgetting(pair)}")
     if not os.path.exists(os.path.join(pair.local, MARK)):
         raise _vanished(pair, pair.local)
+    session = session.working_at(pair.path)
     options = ["--env", f"UNISON={session.path_of(GridPath(inside=ARCHIVES))}", "--env", f"UNISONLOCALHOSTNAME={_HOST}"]
     pinned = ["--node", node or pair.node] if node or pair.node else []
     limits = _check_unison(session, options=pinned).limits

@@ -19,8 +19,8 @@ from typing import Final
 
 from xtreemos.errors import EXIT_PERMISSION, PermissionRefused
 from xtreemos.foundation import tools
-from xtreemos.foundation.paths import agent_dir
-from xtreemos.names import FAIL_FAST
+from xtreemos.foundation.paths import GRID_FILES, agent_dir
+from xtreemos.names import ENV_FILE_WORK, FAIL_FAST
 from xtreemos.transfer import sealed
 from xtreemos.transfer.errors import FarEndLost
 from xtreemos.transfer.farend import FarEnd, Say
@@ -39,6 +39,12 @@ LIMITS: Final = (
     ("--time", "1m", "--memory", "128M", "--cpus", "0.25"),
 )
 """Tried in turn while rules refuse the job. The first ones book nothing, so they fit on busy nodes and keep no job waiting."""
+ALL_VOLUMES: Final = "*"
+ONLY_TRUSTED: Final = (
+    "with encrypted volumes, files are transferred only by this machine, core nodes and heads: "
+    "name another node that you trust with --node, or with `xos vo standing-on node==NAME`"
+)
+"""The hint of the agent if none of these nodes takes the job."""
 _ALWAYS: Final = tuple(
     f"xtreemos.{name}" for name in ("errors", "foundation.beneath", "transfer.errors", "transfer.wire", "transfer.serving")
 )
@@ -51,10 +57,26 @@ def is_far_end(command: str) -> bool:
     return command.startswith(" ".join(ARGV[:2]))
 
 
-def command(argv: Sequence[str], *, vo: str | None, cwd: str = "home", options: Sequence[str] = ()) -> list[str]:
-    """Return the `xos run` of a program of the nodes. Start it with `environment()`."""
+def volumes_in(paths: Sequence[str] | None, vo: str | None) -> str:
+    """Return the value of ENV_FILE_WORK for work at these paths of the nodes: the names of the VO's volumes, or ALL_VOLUMES."""
+    top = f"{GRID_FILES}/{vo}/"
+    names = {ALL_VOLUMES} if paths is None else set()
+    for path in paths or ():
+        if (inside := f"{path}/").startswith(top):
+            names.add(inside.removeprefix(top).partition("/")[0].strip(".") or ALL_VOLUMES)
+    return ",".join(sorted(names))
+
+
+def command(
+    argv: Sequence[str], *, vo: str | None, cwd: str = "home", options: Sequence[str] = (), paths: Sequence[str] | None = None
+) -> list[str]:
+    """Return the `xos run` of a program of the nodes. Start it with `environment()`.
+
+    The program works in the home and at `paths`; None: anywhere. The agent keeps it off the nodes that must not get their keys.
+    """
     native = tools.native("xos")
     xos = [str(native)] if native else [sys.executable, "-P", "-m", "xtreemos.cli"]
+    options = [f"--env={ENV_FILE_WORK}={volumes_in(paths, vo)}", *options]
     return [*xos, "run", *(("--vo", vo) if vo else ()), "-T", "-x", "--cwd", cwd, "--image", "node", *options, "--", *argv]
 
 
@@ -104,7 +126,13 @@ async def spawn(
 
 
 async def start(
-    modules: Sequence[str], *, vo: str | None = None, options: Sequence[str] = (), idle_s: int = IDLE_S, say: Say = log.info
+    modules: Sequence[str],
+    *,
+    vo: str | None = None,
+    options: Sequence[str] = (),
+    paths: Sequence[str] | None = None,
+    idle_s: int = IDLE_S,
+    say: Say = log.info,
 ) -> FarEnd:
     """Start a far end in the user's grid home. A time limit may end it at any moment: then start another one.
 
@@ -112,6 +140,7 @@ async def start(
         modules: the modules with its `OPERATIONS`, and all of ours that they import.
         vo: the session to use; None is the default one.
         options: further options of `xos run`, such as `--node`.
+        paths: see `command`.
         idle_s: it ends after so long without traffic.
         say: receives the lines about waiting for a node.
 
@@ -120,7 +149,7 @@ async def start(
     """
     announced = f"--env={sealed.VARIABLE}={sealed.announcement((*_ALWAYS, *modules), idle_s)}"
     for limits in LIMITS:
-        argv = command(ARGV, vo=vo, options=[announced, *limits, *options])
+        argv = command(ARGV, vo=vo, options=[announced, *limits, *options], paths=paths)
         try:
             return await spawn(argv, program(tuple(modules), idle_s), env=environment(), say=say)
         except PermissionRefused:

@@ -38,6 +38,7 @@ from xtreemos.aem.agent.runs.parts.driveroutput import sync_output
 from xtreemos.aem.agent.runs.parts.parallel import Driver, charged
 from xtreemos.aem.agent.runs.submission import submitting
 from xtreemos.aem.agent.runs.submission.detached import Detached
+from xtreemos.aem.agent.runs.submission.filework import FileWork
 from xtreemos.aem.agent.runs.submission.folders import ImpliedFolders
 from xtreemos.aem.agent.temporary import AskCda, Holder
 from xtreemos.aem.definition.model import JobDefinition
@@ -180,6 +181,7 @@ class _Core(AgentCore):
         self.own_job = spec
         self.own_line = session.limits.line or (spec.job,)  # as `bounds_of`: a core node of release 0.2 certifies no line
         self._folders = ImpliedFolders(spec.vo, spec.user, pool, kin.parent.node, kin.parent)
+        self._file_work = FileWork(spec.user, pool, registry, kin.parent.node, is_job=True)
         self.queueing.use(detached.turn)
         self._tickets = tickets
         if spec.course is not None and spec.course.parts is not None:

@@ -245,6 +245,16 @@ class RegistryView:
         answer = await self._call("cda.site_list") or {"sites": ()}
         return [head for row in answer["sites"] if row["site"] in (CORE_SITE, self.site) for head in row["heads"]]
 
+    async def heads(self) -> dict[str, list[str]]:
+        """Return the heads of each site, and the core nodes as those of CORE_SITE. Only a login may ask. Raises XosError."""
+        if (answer := await self._call("cda.site_list")) is None:
+            return {CORE_SITE: await self.core_nodes()}
+        return {row["site"]: list(row["heads"]) for row in answer["sites"]}
+
+    async def encrypts_homes(self) -> bool:
+        """Tell whether new homes are encrypted. Raises XosError."""
+        return bool((await self._cda.call("storage", {})).get("encrypt_homes"))
+
     @property
     def site(self) -> str:
         """The site whose fabric the session uses."""

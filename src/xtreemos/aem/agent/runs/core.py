@@ -45,6 +45,7 @@ from xtreemos.aem.agent.runs.reserving import Reserving
 from xtreemos.aem.agent.runs.software.imaging import Imaging
 from xtreemos.aem.agent.runs.submission import exposed, startable
 from xtreemos.aem.agent.runs.submission.description import describe
+from xtreemos.aem.agent.runs.submission.filework import FileWork, is_confined
 from xtreemos.aem.agent.runs.submission.folders import ImpliedFolders
 from xtreemos.aem.agent.runs.submission.within import entered
 from xtreemos.aem.agent.runs.why import stalls
@@ -68,6 +69,7 @@ from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.frames import Frame, Kind
 from xtreemos.names import unix_name
+from xtreemos.transfer.launch import ONLY_TRUSTED
 from xtreemos.vo.client import Issued
 
 log = logging.getLogger(__name__)
@@ -140,6 +142,7 @@ class AgentCore:
         self.queueing = Queueing()
         self.unable = executing.Unable()
         self._folders = ImpliedFolders(vo, user, pool, local.name if local else "")
+        self._file_work = FileWork(user, pool, registry, local.name if local else "")
         self.imaging = Imaging(vo, user, pool, tickets, registry)
         self.local = local
         self.tickets = tickets
@@ -177,6 +180,7 @@ class AgentCore:
         if self.registry and is_new and (defaults := await self.registry.defaults(other_user)).stated():
             standing = standing if other_user else await self.registry.standing_on()
             chosen = with_defaults(chosen, defaults, self.own_job, standing=standing)
+        chosen = await self._file_work.resolved(chosen)
         if chosen.files is None and self.tickets and (scope := self.tickets.token_scope) is not None:
             chosen = dataclasses.replace(chosen, files=filescope.text_of(scope))
         if chosen.nodes and chosen.node and self.registry:
@@ -481,9 +485,11 @@ class AgentCore:
         place = Place(self.queueing, spec, may_wait=wait_for_room, of_whole=order)
         try:
             return await self._search(spec, attempt, avoid, say, place, offer=offer, wait_for_room=wait_for_room)
-        except RemoteError as error:
+        except (RemoteError, NoNode) as error:
             if error.code == "folder-missing" and self.local is not None and not self.local.name:
                 raise RemoteError(error.to_wire() | {"hint": folder_hint(spec.cwd or "/")}) from error
+            if error.code != "folder-missing" and is_confined(spec):
+                raise RemoteError(error.to_wire() | {"hint": ONLY_TRUSTED}) from error
             raise
         finally:
             place.leave()

@@ -178,7 +178,7 @@ class Copier:
     async def _start(self, say: Say) -> FarEnd:
         if self._is_closed:
             raise CopyFailed("no files are copied, because the session has ended", "log in again")
-        return await launch.start(far.MODULES, vo=self._core.vo, idle_s=int(IDLE_S) + 60, say=say)
+        return await launch.start(far.MODULES, vo=self._core.vo, paths=(), idle_s=int(IDLE_S) + 60, say=say)
 
     async def close(self, *, for_good: bool = False) -> None:
         """End the far end. `for_good`: the session ends, so jobs must end without waiting for their results."""
