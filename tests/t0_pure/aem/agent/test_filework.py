@@ -9,9 +9,12 @@ import pytest
 
 from xtreemos.aem.agent.runs.submission.filework import FileWork
 from xtreemos.aem.definition.model import JobDefinition
+from xtreemos.aem.discovery import registry as registry_module
+from xtreemos.aem.discovery.nodes import NoNode
 from xtreemos.errors import Unreachable
 from xtreemos.foundation import query
 from xtreemos.transfer import launch
+from xtreemos.xtreemfs.errors import NoFilesHere
 
 NODES = ("core1", "head1", "head2", "here", "lender")
 ANY = set(NODES)
@@ -89,3 +92,44 @@ def test_a_site_without_its_core_still_transfers_and_silence_counts_as_encrypted
 def test_a_home_that_the_transfer_creates_follows_the_default_of_the_vo():
     assert allowed([PLAIN], encrypts_homes=True) == {"core1"}
     assert allowed([PLAIN]) == ANY
+
+
+def in_a_core(heads, call, here=""):
+    """Return a function that gives the query of a transfer in the home, in a VO that may have encrypted volumes."""
+    registry = SimpleNamespace(site="core", oldest_release="0.4", standing_on=lambda: asyncio.sleep(0, ""), heads=heads)
+    work = FileWork("alice", SimpleNamespace(call=call), registry, here)
+
+    async def where():
+        return (await asyncio.wait_for(work.resolved(JobDefinition(argv=["true"], env=["XOS_FILE_WORK="])), 3)).where
+
+    return where
+
+
+def test_a_plain_transfer_waits_neither_for_a_silent_core_node_nor_for_the_registry(monkeypatch):
+    monkeypatch.setattr(registry_module, "FRESH_S", -1.0)
+    answers = [{"core": ["silent", "core2"]}]
+
+    async def heads():
+        if not answers:
+            raise Unreachable("the registry has no majority")
+        return answers.pop()
+
+    async def call(node, *_more):
+        return await asyncio.Future() if node == "silent" else [HOME]
+
+    async def twice(where):
+        return [await where(), await where()]
+
+    assert asyncio.run(twice(in_a_core(heads, call))) == [None, None]
+
+
+def test_only_the_core_nodes_can_say_that_a_grid_has_no_volumes():
+    async def unknown():
+        raise Unreachable("down")
+
+    async def call(*_more):
+        raise NoFilesHere("no files of the grid")
+
+    assert asyncio.run(in_a_core(lambda: asyncio.sleep(0, {"core": ["core1"]}), call, "box_alice")()) is None
+    with pytest.raises(NoNode):
+        asyncio.run(in_a_core(unknown, call, "box_alice")())
