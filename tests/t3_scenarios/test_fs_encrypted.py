@@ -7,6 +7,7 @@ import contextlib
 import errno
 import json
 import os
+import time
 from array import array
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from xtreemos.fabric import rpc
 from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.model import PLAIN_BYTES, SUM_BYTES, VolumePolicy
+from xtreemos.xtreemfs.mrc.repair.forged import PAUSE_S
 from xtreemos.xtreemfs.osd.blocks import sums_of
 from xtreemos.xtreemfs.osd.column import HEADER_BYTES
 from xtreemos.xtreemfs.osd.model import Key, data_name, sums_name
@@ -193,7 +195,9 @@ def test_a_reader_that_accuses_the_good_replica_has_no_block_of_it_replaced(grid
             await client.call("mrc.release", p.Release(ino, 0), type(None))
         return f"of file {ino:x} is damaged" in grid.osds[int(osd[1]) - 1].text()
 
-    assert not asyncio.run(accuse("n1"))
+    began_s = time.monotonic()
+    assert not any(asyncio.run(accuse("n1")) for _ in range(5))
+    assert time.monotonic() - began_s >= 5 * PAUSE_S, "false reports cannot keep the MRC reading"
     assert asyncio.run(accuse("n2"))
     wait_for(lambda: forged.read_bytes() == stored, "the healing", 40)
     assert good.read_bytes() == stored

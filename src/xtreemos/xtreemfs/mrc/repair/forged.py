@@ -6,8 +6,11 @@ and never has a good block replaced. The object servers heal the blocks without 
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import logging
+from collections.abc import Iterable
+from typing import Final
 
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.fabric.rpc import ServerCall
@@ -23,6 +26,9 @@ from xtreemos.xtreemfs.protocol import OsdRead
 from xtreemos.xtreemfs.protocol_repair import PIECE_BYTES, OsdCondemn, Suspect
 
 log = logging.getLogger(__name__)
+
+PAUSE_S: Final = 0.2
+"""A node whose report has led to nothing is not heard for so long, which bounds the reads that it can cause."""
 
 
 def _halves(piece: Piece) -> tuple[Piece, ...]:
@@ -40,6 +46,8 @@ class Forged:
         self._core, self._osds = core, osds
         self._checked: set[str] = set()
         """The OSDs whose blocks are being checked; each has one check at a time."""
+        self._reporting: set[str] = set()
+        """Likewise the nodes that have reported."""
 
     async def suspect(self, call: ServerCall) -> None:
         """For a client that has the file open."""
@@ -50,19 +58,30 @@ class Forged:
         file = placements.find(core.journal.store.kv, m.ino) if volume_of(m.ino) in core.volumes else None
         if file is None or not file.is_live or not file.layout.encrypted or len(file.layout.replicas) < 2:
             return
+        node = call.caller.name
         replica = next((at for at, one in enumerate(file.layout.replicas) if m.osd in one.osds), None)
-        if replica is None or m.osd in self._checked:
+        if replica is None or m.osd in self._checked or node in self._reporting:
             return
         begin = m.at - m.at % PIECE_BYTES
         length = min(PIECE_BYTES, blocks_in(file.inode.size) * STORED_BYTES - begin)
-        self._checked.add(m.osd)
+        self._reporting.add(node)
         try:
-            for piece in file.layout.pieces(begin, max(0, length), replica):
-                await self._check(file, piece)
-        except XosError as error:
-            log.info("the blocks of inode %x on %s are not checked: %s", m.ino, m.osd, error.line())
+            if not await self._check_all(file, m.osd, file.layout.pieces(begin, max(0, length), replica)):
+                await asyncio.sleep(PAUSE_S)
         finally:
-            self._checked.remove(m.osd)
+            self._reporting.remove(node)
+
+    async def _check_all(self, file: File, osd: str, pieces: Iterable[Piece]) -> bool:
+        """Tell whether any block was condemned."""
+        self._checked.add(osd)
+        try:
+            found = [await self._check(file, piece) for piece in pieces]
+        except XosError as error:
+            log.info("the blocks of inode %x on %s are not checked: %s", file.inode.ino, osd, error.line())
+            return False
+        finally:
+            self._checked.remove(osd)
+        return any(found)
 
     def _is_still(self, file: File) -> bool:
         """Tell whether the metadata is as it was read, and describes the replicas: no writer has the file, or has died with it."""
@@ -72,11 +91,11 @@ class Forged:
         now = placements.find(core.journal.store.kv, ino)
         return now is not None and (now.layout, now.inode.attr()) == (file.layout, file.inode.attr())
 
-    async def _check(self, file: File, piece: Piece) -> None:
-        """Have those checksum blocks of a piece condemned that do not decrypt, and that another replica can supply. XosError."""
+    async def _check(self, file: File, piece: Piece) -> bool:
+        """Have those checksum blocks of a piece condemned that do not decrypt, and that another replica can supply; False if none. XosError."""
         core, ino = self._core, file.inode.ino
         if not self._is_still(file):
-            return
+            return False
         epoch = core.leasing.new_epoch()  # the OSD ignores the order if a later writer has come
         await core.leasing.ordered(None)
         bad = {block for block, is_good in (await self._judged(file, piece, piece.osd)).items() if not is_good}
@@ -87,9 +106,11 @@ class Forged:
                     supplied |= {block for block, is_good in (await self._judged(file, piece, osd)).items() if is_good}
                 except XosError as error:
                     log.info("the blocks of inode %x on %s are not compared: %s", ino, osd, error.line())
-        if bad & supplied and self._is_still(file):
-            log.warning("inode %x has blocks on %s that fit their checksums and do not decrypt", ino, piece.osd)
-            await self._osds.condemn(piece.osd, OsdCondemn(ino, piece.column, epoch, tuple(sorted(bad & supplied))))
+        if not (bad & supplied and self._is_still(file)):
+            return False
+        log.warning("inode %x has blocks on %s that fit their checksums and do not decrypt", ino, piece.osd)
+        await self._osds.condemn(piece.osd, OsdCondemn(ino, piece.column, epoch, tuple(sorted(bad & supplied))))
+        return True
 
     async def _judged(self, file: File, piece: Piece, osd: str) -> dict[int, bool]:
         """Tell for each checksum block that an OSD has of a piece whether all of it decrypts; known damage is left out. XosError."""
