@@ -27,6 +27,7 @@ _JOB = re.compile(JOB_PATTERN)
 _CHECKPOINT = re.compile(r"[cj][a-z2-7]{12}")
 _RESERVATION = re.compile(r"r[a-z2-7]{12}")
 _ARRAY = re.compile(r"(j[a-z2-7]{9})(?:\.([0-9]{1,5}))?")
+_NUMBER = re.compile(r"[0-9]{1,19}")
 _BASE32 = "abcdefghijklmnopqrstuvwxyz234567"
 SHARES = (0.001, 10_000.0)
 """The least and the greatest share of a member or group."""
@@ -246,9 +247,13 @@ def array_of(job: str) -> str:
 def split_name(text: str) -> tuple[str, str]:
     """Understand what a user calls a job: (its id, "") for an id or a task as `ARRAY.7`, ("", its name) for a whole array.
 
+    A `job_number` stands for its `name_of_number`.
+
     Raises:
         BadName: it is none of them.
     """
+    if _NUMBER.fullmatch(text) and (int(text) >> 45 == 0 or int(text) >> 60 == 1):
+        text = name_of_number(int(text))
     found = _ARRAY.fullmatch(text)
     if found is None:
         return check_job(text), ""

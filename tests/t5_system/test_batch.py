@@ -46,6 +46,24 @@ squeue -h -n fit""",
     ]  # fmt: skip
 
 
+def test_xos_takes_the_numbers_of_sbatch_and_squeue_the_names_of_the_vo(batch):
+    lines = batch(
+        "slurm",
+        r"""
+id=$(sbatch --parsable -W -a 1,5 --wrap 'test -e again || exit $SLURM_ARRAY_TASK_ID')
+xos wait ${id}_5 2>/dev/null; echo $?
+touch again; $(scontrol requeue ${id}_5 2>&1 | grep -o 'xos sub --again [0-9_]*') >/dev/null; xos wait ${id}_5; echo $?
+big=$(sbatch --parsable -J big -c 900 --wrap true)
+until [ "$(squeue -h -j $big -o %r)" = BadConstraints ]; do sleep 0.1; done
+export USER=local LOGNAME=local
+for name in local alice alice@demo alice.demo; do squeue -h -u $name -n big -o %j; done
+scancel -u bob 2>&1 | grep -o 'not your user name'
+xos kill $big; xos wait $big 2>/dev/null; squeue -h -j $big
+sbatch -D /home/local --wrap true 2>&1 | grep -o 'submit from /home/alice.demo'""",
+    )
+    assert lines == ["5", "0", *["big"] * 4, "not your user name", "submit from /home/alice.demo"]
+
+
 def test_a_job_of_slurm_s_waits_for_another(batch):
     first = "id=$(sbatch --parsable --wrap 'until test -e go; do sleep 0.05; done; exit 1')"
     assert batch(

@@ -126,3 +126,9 @@ def test_a_small_terminal_of_the_console_submits_a_larger_job(grid):
     script = "sbatch -Q -W --mem=600M -o /dev/null --wrap 'python3 -c \"bytearray(400 << 20)\"'"
     done = grid.sh(f"xos run --memory 200M --env=XOS_INTERACTIVE=1 -- bash -c {shlex.quote(script)}")
     assert (done.returncode, done.stderr) == (0, b"")
+
+
+def test_a_session_names_mail_as_ignored_and_runs_the_script(grid, ssh):
+    done = grid.sh(ssh("sbatch -W --mail-type=END -o /dev/null --wrap true && squeue -u bob@demo"), user="bob")
+    assert done.returncode == 0, done.stderr
+    assert b"ignored: --mail-type (a job or an ssh session" in done.stderr

@@ -5,20 +5,20 @@ The one table of states: every interface (Slurm, PBS, Grid Engine, PSI/J, DRMAA)
 
 from __future__ import annotations
 
-import functools
-import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
 from xtreemos.aem.definition import wrappers
-from xtreemos.errors import UsageError
+from xtreemos.aem.definition.labels import ARRAY_CHARS_MAX, LABEL_NOTE, Label, ranges, task_number
 from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_NODE_MEMORY, REASON_TIME
-from xtreemos.names import ARRAY_TASKS_MAX, job_number, task_id, task_index
+from xtreemos.names import job_number, task_id, task_index
 
-ARRAY_CHARS_MAX = 100
-"""Longer lists of task numbers do not fit into what the VO's manager keeps of a command line (`NAME_CHARS_MAX`)."""
+__all__ = [
+    "ARRAY_CHARS_MAX", "EVALUATE", "LABEL_NOTE", "SCRIPT_VARIABLE", "Job", "Label", "State", "chosen", "job_of", "ranges", "state_of",
+    "task_number",
+]  # fmt: skip
 
 
 class State(StrEnum):
@@ -57,11 +57,6 @@ _CANCELLING = frozenset({1, 2, 9, 15})
 SCRIPT_VARIABLE = wrappers.SCRIPT_VARIABLE
 EVALUATE = wrappers.EVALUATE
 """How the shell of a foreground job gets its script: its standard input belongs to the program."""
-_LABEL = re.compile(
-    rf"sh (?:-s|-c {re.escape(EVALUATE)}) (slurm|srun|pbs|sge|psij|drmaa|saga|bes|python) (-|\d+(?:[-:,]\d+)*) (.+)"
-)
-LABEL_NOTE = "label"
-"""The note in which a parallel job keeps its label, because its command line begins with that of its driver."""
 
 
 def state_of(row: Mapping[str, Any]) -> State:
@@ -76,64 +71,6 @@ def state_of(row: Mapping[str, Any]) -> State:
     if record.get("signal"):
         return State.CANCELLED if record["signal"] in _CANCELLING else State.FAILED
     return _OUTCOMES.get(row.get("outcome") or "", State.LOST)
-
-
-@dataclass(frozen=True, slots=True)
-class Label:
-    """What a job is called: the words behind `sh -s`, which `xos ps` shows and which every interface finds again there.
-
-    `kind`: the interface that it was submitted by; `tasks`: the numbers of an array's tasks as `1-9:2,20`, "" if it is none.
-    """
-
-    kind: str
-    name: str
-    tasks: str = ""
-
-    def words(self) -> list[str]:
-        """Return the job's command line; its shell reads the rest from standard input."""
-        return ["sh", "-s", self.kind, self.tasks or "-", " ".join(self.name.split()) or "-"]
-
-    @classmethod
-    def read(cls, command: str) -> Label:
-        """Find the label in a command line as the VO's manager keeps it, cut at its end; other programs are called by their own names."""
-        found = _LABEL.fullmatch(command)
-        if found is None:
-            return cls("", command.partition(" ")[0].rpartition("/")[2])
-        return cls(found[1], found[3], found[2].strip("-"))
-
-
-@functools.lru_cache(64)
-def ranges(tasks: str) -> tuple[range, ...]:
-    """Understand the numbers of an array's tasks: `0-9`, `1-9:2`, `3,5,8-10`.
-
-    Raises:
-        UsageError: it is no such list, names a task twice, or is too long.
-    """
-    found = []
-    try:
-        for part in tasks.split(","):
-            if not re.fullmatch(r"[0-9]{1,15}(-[0-9]{1,15})?(:[0-9]{1,15})?", part):
-                raise ValueError(part)  # as a step of 0 does
-            span, _, step = part.partition(":")
-            first, dash, last = span.partition("-")
-            found.append(range(int(first), int(last if dash else first) + 1, int(step or 1)))
-    except ValueError:
-        raise UsageError(f"{tasks!r} is no list of task numbers", "write for example 0-9, 1-9:2 or 3,5,8") from None
-    if sum(map(len, found)) > ARRAY_TASKS_MAX or len(tasks) > ARRAY_CHARS_MAX:
-        raise UsageError(f"an array has at most {ARRAY_TASKS_MAX} tasks, and the list of them {ARRAY_CHARS_MAX} characters", "write ranges: 1-500:5")
-    numbers = [number for one in found for number in one]
-    if not all(found) or len(set(numbers)) != len(numbers):
-        raise UsageError(f"{tasks!r} names a task twice, or none")
-    return tuple(found)
-
-
-def task_number(tasks: str, index: int) -> int:
-    """Return the number that the user gave to an array's task `index`."""
-    for one in ranges(tasks):
-        if index < len(one):
-            return one[index]
-        index -= len(one)
-    raise UsageError(f"array {tasks} has no task {index}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,8 +128,7 @@ def job_of(row: Mapping[str, Any]) -> Job:
     record = row.get("exit") or {}
     state = state_of(row)
     notes = row.get("notes") or {}
-    label = Label.read(notes.get(LABEL_NOTE) or row.get("wrapper") or "")
-    label, part = label if label.kind else Label.read(row.get("command") or ""), record.get("part", row.get("part"))
+    label, part = Label.of(notes, row.get("wrapper") or "", row.get("command") or ""), record.get("part", row.get("part"))
     if label.kind not in ("", "srun") and row.get("detached") is False:  # a part has the label of its job, but an id of its own
         label = Label(label.kind, label.name)
         part = 0 if part is None and state.is_end else part  # nodes of an earlier release do not record the numbers of parts

@@ -56,6 +56,7 @@ FAILED = Job(
 )
 KILLED = Job(task_id(ARRAY, 2), State.CANCELLED, Label("slurm", "fit", "1-5:2"), "alice", "n2", signal=15, **TIMES)
 JOBS = [RUNNING, FAILED, KILLED]
+WIDE = "the job wants 2 nodes at once, and 0 can take it now"
 ENV = {"HOME": "/home/alice", "USER": "alice", "A": "mine"}
 NOW = time.mktime((2027, 3, 10, 12, 0, 0, 0, 0, -1))
 NODES = [{"node": f"n{at}", "cpus": 8, "memory": 1 << 30, "running": at == 2, "serves": at != 4} for at in (1, 2, 3, 4)]
@@ -285,9 +286,41 @@ def test_a_list_of_hosts_survives_its_short_form(hosts):
 # ---- squeue, sacct, scancel, sinfo
 
 
+def is_alice(name):
+    return name in ("alice", "alice.demo")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [slurm_looking.squeue, slurm_looking.sacct, slurm_looking.scancel, pbs_looking.qstat, gridengine.qstat, gridengine.qdel],
+)
+def test_a_user_filter_takes_the_own_names_and_refuses_others(command):
+    assert command(["-u", "alice"], lambda: JOBS, is_me=is_alice) != command(["-u", "alice"], list, is_me=is_alice)
+    for users in ("bob", "alice,bob"):
+        with pytest.raises(UsageError, match="bob is not your user name") as refused:
+            command(["-u", users], list, is_me=is_alice)
+        assert "xos ps -a" in refused.value.hint
+
+
+@pytest.mark.parametrize(
+    ("why", "word"),
+    [
+        ("no node matches 16 cores (n1, n2: it has 2 cores, 16 are wanted)", "BadConstraints"),
+        ("node n2 has 4G of memory, 64G are wanted", "BadConstraints"),
+        (f"{WIDE} (n1: it has 2 cores, 16 are wanted; n2: it has 4G of memory, 64G are wanted)", "BadConstraints"),
+        (f"{WIDE} (n1: it has 2 cores, 16 are wanted; n2: it has booked 8 of 16 cores, 16 more are wanted)", "Resources"),
+        ("the only node that matches is full (n1: it has 2 cores, 16 are wanted; n2: it has no free job slot)", "Resources"),
+        ("no node that matches takes jobs now", "ReqNodeNotAvail"),
+        ("for job jaaaaaaaaaaaa", "Dependency"),
+    ],
+)
+def test_a_job_that_no_node_can_run_is_told_from_one_that_waits_for_room(why, word):
+    assert tables.reason(replace(RUNNING, state=State.WAITING, reason=f"waiting: {why}")) == word
+
+
 def test_what_clients_read_of_squeue():
     def look(*options):
-        return [" ".join(line.split()) for line in slurm_looking.squeue(options, lambda: JOBS).lines]
+        return [" ".join(line.split()) for line in slurm_looking.squeue(options, lambda: JOBS, is_me=is_alice).lines]
 
     assert look("--noheader", "-o", "%i %t", "-t", "all", "-p", "Q", "-u", "alice.demo") == [
         f"{NUMBER} R",
@@ -306,7 +339,6 @@ def test_what_clients_read_of_squeue():
         f"{NUMBERS}_5|CANCELLED",
     ]  # Snakemake
     assert look()[1:] == [f"{NUMBER} grid my job alice R 1:01:40 1 n1"]
-    assert look("-u", "bob", "-h") == []
     assert look("-n", "other,my job", "-h", "-o", "%j") == ["my job"]
 
 
@@ -411,7 +443,7 @@ def test_scancel_ends_only_batch_jobs_that_pass_every_filter():
     service = Job(array_id(b"service1"), State.RUNNING, Label("", "fit"), "alice", "n1")
 
     def plan(*options):
-        return slurm_looking.scancel(options, lambda: [long, debug, unrecorded, service])
+        return slurm_looking.scancel(options, lambda: [long, debug, unrecorded, service], is_me=is_alice)
 
     assert plan("-Q", str(NUMBER), f"{NUMBERS}_[4-5]").jobs == [long, debug]
     assert plan("-u", "alice", "-p", "debug").jobs == [debug]
@@ -434,13 +466,15 @@ def test_scancel_ends_no_more_than_slurm_would():
     )
 
     def plan(line, **variables):
-        return slurm_looking.scancel(line.split(), lambda: [one, other], variables)
+        return slurm_looking.scancel(line.split(), lambda: [one, other], variables, lambda name: name == "ann.lee")
 
     assert plan("-u ann.lee").jobs == [one, other]
-    assert plan("-u ann.roe").jobs == plan("--me", SLURM_CLUSTERS="other").jobs == []
+    assert plan("--me", SLURM_CLUSTERS="other").jobs == []
     assert plan("-n b", SCANCEL_NAME="a").jobs == plan("-t PD", SCANCEL_STATE="R").jobs == []
     assert plan("-n a,b").jobs == [other]
     assert plan(f"-s USR1 {NUMBER}", SCANCEL_BATCH="true").scope == plan(f"-s USR1 {NUMBER}.batch").scope == "script"
+    with pytest.raises(UsageError, match="not your user name"):
+        plan("--me", SCANCEL_USER="ann.roe")
     with pytest.raises(UsageError, match="--interactive is not possible"):
         plan("--me", SCANCEL_INTERACTIVE="true")
 
@@ -591,7 +625,6 @@ def test_what_clients_read_of_grid_engine_s_qstat():
     lines = gridengine.qstat([], lambda: JOBS).lines
     assert [line.split()[0] for line in lines[2:]] == [str(NUMBER)]
     assert lines[2].split()[4] == "r"
-    assert gridengine.qstat(["-u", "bob"], lambda: JOBS).lines == []
 
 
 # ---- what they have in common

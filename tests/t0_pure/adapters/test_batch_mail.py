@@ -39,3 +39,11 @@ def test_an_outage_costs_a_script_only_its_mail(attempt):
 @pytest.mark.parametrize("error", [Unreachable("no answer"), NoManager("no answer")])
 def test_a_script_that_may_have_been_accepted_is_not_submitted_again(error):
     assert mail.dropped(ORDER, error) is None
+
+
+def test_an_ssh_session_is_told_in_its_own_terms_that_the_mail_is_ignored():
+    with pytest.raises(XosError) as refused:
+        asyncio.run(submitting.needs_webhook(None, "bob", ["mail"]))
+    [note] = mail.dropped(ORDER, refused.value).notes
+    assert note.startswith("ignored: --mail-type (a job or an ssh session")
+    assert "--notify" not in refused.value.line()

@@ -36,6 +36,7 @@ from xtreemos.errors import Unreachable, UsageError, XosError
 from xtreemos.foundation import documents, signals, stdout
 from xtreemos.jobs.client import Jobs
 from xtreemos.jobs.model import Job, State
+from xtreemos.names import unix_name
 
 UNKNOWN_JOB: Final = 153  # as PBS exits
 _TO_ALL: Final = frozenset({signal.SIGKILL, signals.STOP, signals.CONT})
@@ -51,6 +52,13 @@ exit 0
 """Runs beside a job, sends signal $1 to the running steps of job $2, and prints the mask of the signals that its script catches."""
 _ENDING: Final = frozenset({signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM})
 _WITHOUT_MANAGER: Final = frozenset({"squeue", "scancel", "qdel"})
+
+
+def _account() -> str:
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):
+        return str(os.getuid())
 
 
 class Call:
@@ -74,14 +82,16 @@ class Call:
             self.say(f"warning: {line}")
 
     def mine(self) -> list[Job]:
-        """Return one's jobs, as those of the account here: `-u $USER` means oneself, whatever one is called in the VO."""
-        try:
-            user = getpass.getuser()
-        except (KeyError, OSError):
-            user = str(os.getuid())
-        return [
-            replace(job, user=user, notes={**job.notes, "uid": str(os.getuid())}) for job in slurm_looking.whole_jobs(self.known)
-        ]
+        """Return one's jobs, as those of the account here, because programs look for `$USER` in a listing."""
+        user = _account()
+        return [replace(job, user=user) for job in slurm_looking.whole_jobs(self.known)]
+
+    def is_me(self, name: str) -> bool:
+        """Tell whether a name is that of the account here, or the caller's name in the VO."""
+        if name in (_account(), os.environ.get("USER"), str(os.getuid())):
+            return True
+        me = self.jobs.ask("whoami")
+        return name in (me["user"], f"{me['user']}@{me['vo']}", unix_name(me["user"], me["vo"]))
 
     def nodes(self, where: str | None = None) -> list[dict[str, object]]:
         """Return the rows of the nodes that match."""
@@ -245,22 +255,22 @@ COMMANDS: Final[dict[str, Callable[[Call], int]]] = {
     "sbatch": _sbatch,
     "salloc": _foreground,
     "srun": _foreground,
-    "scancel": lambda call: _cancel(call, slurm_looking.scancel(call.words, call.mine, os.environ), 1),
-    "squeue": lambda call: call.show(slurm_looking.squeue(call.words, call.mine, os.environ, time.time())),
-    "sacct": lambda call: call.show(slurm_looking.sacct(call.words, call.mine, os.environ, time.time())),
+    "scancel": lambda call: _cancel(call, slurm_looking.scancel(call.words, call.mine, os.environ, call.is_me), 1),
+    "squeue": lambda call: call.show(slurm_looking.squeue(call.words, call.mine, os.environ, time.time(), call.is_me)),
+    "sacct": lambda call: call.show(slurm_looking.sacct(call.words, call.mine, os.environ, time.time(), call.is_me)),
     "sinfo": lambda call: call.show(slurm_nodes.sinfo(call.words, call.all_nodes, time.time())),
     "scontrol": _scontrol,
     "sacctmgr": lambda call: call.show(slurm_accounts.sacctmgr(call.words)),
     "sshare": lambda call: call.show(slurm_accounts.sshare(call.words)),
     "qsub": _qsub_of_pbs,
-    "qstat": lambda call: call.show(pbs_looking.qstat(call.words, call.mine)),
+    "qstat": lambda call: call.show(pbs_looking.qstat(call.words, call.mine, call.is_me)),
     "qdel": lambda call: _cancel(call, pbs_looking.qdel(call.words, call.mine), UNKNOWN_JOB),
     "pbsnodes": lambda call: call.show(pbs_looking.pbsnodes(call.words, call.all_nodes)),
 }
 GRID_ENGINE: Final[dict[str, Callable[[Call], int]]] = {
     "qsub": _qsub_of_grid_engine,
-    "qstat": lambda call: call.show(gridengine.qstat(call.words, call.mine)),
-    "qdel": lambda call: _cancel(call, gridengine.qdel(call.words, call.mine), UNKNOWN_JOB),
+    "qstat": lambda call: call.show(gridengine.qstat(call.words, call.mine, call.is_me)),
+    "qdel": lambda call: _cancel(call, gridengine.qdel(call.words, call.mine, call.is_me), UNKNOWN_JOB),
 }
 
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from xtreemos.adapters.batch import words
 from xtreemos.adapters.batch.moments import posix_at
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, number, obeyed, refused
-from xtreemos.adapters.batch.slurm_looking import BATCH_KINDS, Cancellation, Listing, by_id, endable, is_user
+from xtreemos.adapters.batch.slurm_looking import BATCH_KINDS, Cancellation, IsMe, Listing, by_id, check_users, endable, nobody
 from xtreemos.adapters.batch.words import NO_GRID, PARTITION, Grid, Order, clock_s, size_bytes
 from xtreemos.aem.definition import prologue
 from xtreemos.errors import UsageError
@@ -172,16 +172,26 @@ def submitted(order: Order, job_number: int) -> str:
     return job if order.parsable else f'Your job{"-array" if tasks else ""} {job} ("{order.wanted.name}") has been submitted'
 
 
-def qstat(arguments: Sequence[str], look: Callable[[], Iterable[Job]]) -> Listing:
+def _users(chosen: Chosen, is_me: IsMe) -> list[str]:
+    """Return the names of `-u`, which all mean the caller. Raises UsageError."""
+    users = chosen.items("-u")
+    if "*" in users:
+        chosen.remark("-u '*' means only your own jobs here")
+    check_users((name for name in users if name != "*"), is_me)
+    return users
+
+
+def qstat(arguments: Sequence[str], look: Callable[[], Iterable[Job]], is_me: IsMe = nobody) -> Listing:
     """Return what `qstat` prints: nothing if there is no job. Raises UsageError."""
     chosen = QSTAT.parse(arguments)
-    states, users, queues = chosen.get("-s", "prs"), chosen.items("-u") or ["*"], chosen.items("-q")
+    _users(chosen, is_me)
+    states, queues = chosen.get("-s", "prs"), chosen.items("-q")
     if chosen.words or states.strip("prsa"):
         raise UsageError("qstat takes no jobs, and -s only the letters p, r, s and a")
     shown = "".join({"p": "q", "a": "qrs"}.get(letter, letter) for letter in states)
     rows = []
     for job in look():
-        if job.state.is_end or STATES[job.state][0] not in shown or ("*" not in users and not is_user(job, users)):
+        if job.state.is_end or STATES[job.state][0] not in shown:
             continue
         queue = job.notes.get("partition", PARTITION)
         if queues and "cpus" in job.notes and not any(fnmatch.fnmatchcase(queue, one) for one in queues):
@@ -196,10 +206,10 @@ def qstat(arguments: Sequence[str], look: Callable[[], Iterable[Job]]) -> Listin
     return Listing([head, "-" * len(head), *rows] if rows else [], chosen.notes())
 
 
-def qdel(arguments: Sequence[str], look: Callable[[], Iterable[Job]]) -> Cancellation:
+def qdel(arguments: Sequence[str], look: Callable[[], Iterable[Job]], is_me: IsMe = nobody) -> Cancellation:
     """Decide which jobs `qdel` ends: `12`, the tasks `12.3` or `12.1-9:2`, jobs by name, or those of `-u USER`. Raises UsageError."""
     chosen, jobs = QDEL.parse(arguments), list(look())
-    names, users, tasks = [one for text in chosen.words for one in text.split(",") if one], chosen.items("-u"), chosen.only("-t")
+    names, users, tasks = [one for text in chosen.words for one in text.split(",") if one], _users(chosen, is_me), chosen.only("-t")
     if not names and (chosen.words or chosen.has("-t") or not users):
         raise UsageError("no job given", "write: qdel JOB...")
     meant = {}
@@ -213,5 +223,5 @@ def qdel(arguments: Sequence[str], look: Callable[[], Iterable[Job]]) -> Cancell
             meant[name] = [job for job in jobs if job.label.kind in BATCH_KINDS and fnmatch.fnmatchcase(job.name, name)]
     found, errors = endable(meant)
     errors += [f"Unknown Job Id {name}" for name in names if not meant[name]]
-    is_meant = [job for job in found.values() if not chosen.has("-u") or "*" in users or is_user(job, users)]
+    is_meant = list(found.values()) if users or not chosen.has("-u") else []
     return Cancellation(is_meant, errors, chosen.notes())

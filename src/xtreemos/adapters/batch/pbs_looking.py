@@ -14,7 +14,7 @@ from xtreemos.adapters.batch import hostlists
 from xtreemos.adapters.batch.injob import clock, moment
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, obeyed, refused
 from xtreemos.adapters.batch.pbs import VERSION
-from xtreemos.adapters.batch.slurm_looking import BATCH_KINDS, Cancellation, Listing, by_id, endable, is_user
+from xtreemos.adapters.batch.slurm_looking import BATCH_KINDS, Cancellation, IsMe, Listing, by_id, check_users, endable, nobody
 from xtreemos.adapters.batch.slurm_nodes import DOWN, Node
 from xtreemos.adapters.batch.tables import figure
 from xtreemos.adapters.batch.words import PARTITION
@@ -85,17 +85,16 @@ def _queue(job: Job) -> str:
 
 def _passes(chosen: Chosen) -> Callable[[Job], bool]:
     """Return the test of the filters of `qstat`."""
-    users, arrays_only = chosen.items("-u"), chosen.has("-J")
+    arrays_only = chosen.has("-J")
     letters = "RS" * chosen.has("-r") + "Q" * chosen.has("-i") + "F" * chosen.has("-H")
     letters = (letters or "QRS") + "F" * (chosen.has("-x") and not letters)
-    return lambda job: (
-        STATES[job.state] in letters and (not users or is_user(job, users)) and (job.task is not None or not arrays_only)
-    )
+    return lambda job: STATES[job.state] in letters and (job.task is not None or not arrays_only)
 
 
-def qstat(words: Sequence[str], look: Callable[[], Iterable[Job]]) -> Listing:
+def qstat(words: Sequence[str], look: Callable[[], Iterable[Job]], is_me: IsMe = nobody) -> Listing:
     """Return what `qstat` prints. Raises UsageError."""
     chosen, jobs = QSTAT.parse(words), list(look())
+    check_users(chosen.items("-u"), is_me)
     ids = {name: _id(name) for name in chosen.words if name[:1].isdigit()}
     queues = {name.partition("@")[0] for name in chosen.words if name not in ids}
     if chosen.uses("-Q", "-q"):

@@ -66,7 +66,9 @@ def scontrol(words: Sequence[str], caller: Mapping[str, str], grid: Grid) -> Con
         jobs = _jobs(grid, [one for word in plain[1:] for one in word.split(",")])
         for job in jobs:
             if job.state is not State.RUNNING or "requeue" not in job.notes:
-                hint = "only running jobs of sbatch without --no-requeue can be requeued; see also `xos sub --again`"
+                hint = "only running jobs of sbatch without --no-requeue can be requeued"
+                if job.state.is_end and job.state is not State.DONE:
+                    hint += f"; repeat this one with `xos sub --again {tables.job_id(job)}`"
                 raise UsageError(f"Requested operation is presently disabled for job {tables.job_id(job)}", hint)
         return Control(Listing([], chosen.notes()), jobs)
     if plain[:1] != ["show"] or len(plain) not in (2, 3):

@@ -19,6 +19,9 @@ from xtreemos.jobs.model import Job, State
 BATCH_KINDS: Final = frozenset({"slurm", "srun", "pbs", "sge", "drmaa", "psij"})
 """The interfaces whose jobs `scancel` and `qdel` may end."""
 NO_JSON: Final = "use `xos ps --json`"
+OF_OTHERS: Final = "an administrator lists other users' jobs with `xos ps -a`, and ends them with `xos kill --all JOB`"
+IsMe = Callable[[str], bool]
+"""Tells whether a user name is one of the caller's."""
 _WINDOW: Final = (("--starttime", 0.0), ("--endtime", math.inf))
 CLOCKS_S: Final = 5.0
 """`--endtime now` must include a job that was just submitted from a machine whose clock is slightly ahead."""
@@ -136,17 +139,23 @@ def named(jobs: Iterable[Job], ids: Sequence[str]) -> list[Job]:
     return [job for job in jobs if job.id in meant]
 
 
-def is_user(job: Job, names: Sequence[str]) -> bool:
-    """Tell whether a job is of one of these users, who may be called `alice`, `alice.VO`, or by the number in the note `uid`."""
-    own = (job.user, job.user.partition(".")[0], job.notes.get("uid"))  # `ann.roe` is not `ann.lee`
-    return any(name in own or name.partition(".")[0] == job.user for name in names)
+def nobody(_name: str) -> bool:
+    """The `IsMe` of a caller without names."""
+    return False
+
+
+def check_users(names: Iterable[str], is_me: IsMe) -> None:
+    """Raise UsageError unless all these names are the caller's: the commands see no other user's jobs."""
+    for name in names:
+        if not is_me(name):
+            raise UsageError(f"{name[:80]} is not your user name, and this command sees only your own jobs", OF_OTHERS)
 
 
 def _ids(texts: Iterable[str]) -> list[str]:
     return [one for text in texts for one in re.findall(r"(?:\[[^][]*\]|[^,\s])+", text)]
 
 
-def _filtered(chosen: Chosen, jobs: Iterable[Job], *, if_unrecorded: bool) -> list[Job]:
+def _filtered(chosen: Chosen, jobs: Iterable[Job], is_me: IsMe, *, if_unrecorded: bool) -> list[Job]:
     """Apply the filters that all three commands share. `if_unrecorded`: whether a batch job without notes passes those that need some."""
     found = list(jobs)
     if chosen.has("--name"):
@@ -156,7 +165,8 @@ def _filtered(chosen: Chosen, jobs: Iterable[Job], *, if_unrecorded: bool) -> li
         found = [job for job in found if job.name in names]
     if chosen.has("--user"):
         users = _ids(chosen.all("--user"))
-        found = [job for job in found if is_user(job, users)]
+        check_users(users, is_me)
+        found = found if users else []
     if chosen.has("--nodelist"):
         hosts = set(hostlists.expand(",".join(chosen.all("--nodelist"))))
         found = [job for job in found if not hosts.isdisjoint(hostlists.expand(job.node))]
@@ -176,10 +186,10 @@ def _is_unrecorded(job: Job) -> bool:
     return job.label.kind in BATCH_KINDS and "cpus" not in job.notes
 
 
-def _selected(chosen: Chosen, look: Callable[[], Iterable[Job]], states: Sequence[str]) -> list[Job]:
+def _selected(chosen: Chosen, look: Callable[[], Iterable[Job]], states: Sequence[str], is_me: IsMe) -> list[Job]:
     has_state = tables.state_filter(states)
     jobs = named(look(), _ids(chosen.all("--jobs"))) if any(chosen.all("--jobs")) else look()
-    return _filtered(chosen, filter(has_state, jobs), if_unrecorded=True)
+    return _filtered(chosen, filter(has_state, jobs), is_me, if_unrecorded=True)
 
 
 def _no_arguments(chosen: Chosen) -> Chosen:
@@ -189,7 +199,11 @@ def _no_arguments(chosen: Chosen) -> Chosen:
 
 
 def squeue(
-    words: Sequence[str], look: Callable[[], Iterable[Job]], caller: Mapping[str, str] | None = None, now_at: float = 0.0
+    words: Sequence[str],
+    look: Callable[[], Iterable[Job]],
+    caller: Mapping[str, str] | None = None,
+    now_at: float = 0.0,
+    is_me: IsMe = nobody,
 ) -> Listing:
     """Return what `squeue` prints. Raises UsageError."""
     variables = {
@@ -198,7 +212,7 @@ def squeue(
     variables |= {"SQUEUE_FORMAT2": "--Format", "SQUEUE_NAMES": "--name"}
     chosen = _no_arguments(SQUEUE.parse(words, environment=SQUEUE.from_environment(variables, caller or {})))
     states = _ids(chosen.all("--states")[-1:]) or (["PD"] if chosen.has("--start") else [])
-    jobs = _selected(chosen, look, states)
+    jobs = _selected(chosen, look, states, is_me)
     for order in reversed(chosen.items("--sort")):
         name = tables.LETTERS.get(order.lstrip("+-"))
         if name is None:
@@ -214,14 +228,18 @@ def squeue(
 
 
 def sacct(
-    words: Sequence[str], look: Callable[[], Iterable[Job]], caller: Mapping[str, str] | None = None, now_at: float = 0.0
+    words: Sequence[str],
+    look: Callable[[], Iterable[Job]],
+    caller: Mapping[str, str] | None = None,
+    now_at: float = 0.0,
+    is_me: IsMe = nobody,
 ) -> Listing:
     """Return what `sacct` prints. Raises UsageError."""
     chosen = _no_arguments(SACCT.parse(words))
     if chosen.has("--helpformat"):
         return Listing(sorted(tables.SACCT_TITLES.values()))
     start, end = (slurm_at(chosen.get(key), now_at, is_past=True) if chosen.has(key) else at for key, at in _WINDOW)
-    jobs = _selected(chosen, look, _ids(chosen.all("--state")) or ["all"])
+    jobs = _selected(chosen, look, _ids(chosen.all("--state")) or ["all"], is_me)
     jobs = [
         job for job in jobs if (job.submitted_at or job.started_at or 0) <= end + CLOCKS_S and (job.ended_at or math.inf) >= start
     ]
@@ -263,7 +281,9 @@ def endable(meant: Mapping[str, Sequence[Job]]) -> tuple[dict[str, Job], list[st
     return jobs, [f"error: {text} is no batch job; end it with `xos kill {job.id}`" for text, job in others.items()]
 
 
-def scancel(words: Sequence[str], look: Callable[[], Iterable[Job]], caller: Mapping[str, str] | None = None) -> Cancellation:
+def scancel(
+    words: Sequence[str], look: Callable[[], Iterable[Job]], caller: Mapping[str, str] | None = None, is_me: IsMe = nobody
+) -> Cancellation:
     """Decide which jobs `scancel` means: live batch jobs that pass every filter. Raises UsageError."""
     same_name = ("ACCOUNT", "BATCH", "FULL", "INTERACTIVE", "NAME", "PARTITION", "QOS", "STATE", "USER", "WCKEY")
     variables = {f"SCANCEL_{name}": f"--{name.lower()}" for name in same_name} | {"SLURM_CLUSTERS": "--clusters"}
@@ -284,7 +304,9 @@ def scancel(words: Sequence[str], look: Callable[[], Iterable[Job]], caller: Map
     meant = by_id(jobs, ids) if ids else {"": [job for job in jobs if job.label.kind in BATCH_KINDS]}
     candidates, errors = endable(meant)
     errors += [f"error: Kill job error on job id {text}: Invalid job id specified" for text in ids if not meant[text]]
-    found = _filtered(chosen, filter(has_state, candidates.values()), if_unrecorded=False)
+    if not all(meant[text] for text in ids):
+        chosen.remark(f"only your own jobs are known here; {OF_OTHERS}")
+    found = _filtered(chosen, filter(has_state, candidates.values()), is_me, if_unrecorded=False)
     if ids and len(found) < len(candidates):
         chosen.remark(f"{len(candidates) - len(found)} of the named jobs do not match the filters, and go on")
     return Cancellation(found, errors, chosen.notes(), signal, scope, quiet)

@@ -33,7 +33,15 @@ _OTHER_STATES = (
     "RQ REQUEUED RS RESIZING RV REVOKED SI SIGNALING SE SPECIAL_EXIT SO STAGE_OUT ST STOPPED"
 )
 """Valid in a filter, but no job is ever in one of them."""
-_WAITS = {"waiting: for job": "Dependency", "its start time": "BeginTime", "--at-once": "JobArrayTaskLimit"}
+_TOO_SMALL = r"has (?!booked)[^;()]* (?:cores|of memory), [^;()]* are wanted"
+_WAITS = {
+    "waiting: for job": "Dependency",
+    "its start time": "BeginTime",
+    "--at-once": "JobArrayTaskLimit",
+    "no node that matches takes jobs now|is not here": "ReqNodeNotAvail",
+    rf"no node matches|^waiting: node \S+ {_TOO_SMALL}|can take it now \((?:[^;:()]*: it {_TOO_SMALL};?)+\)": "BadConstraints",
+}
+"""Patterns of the manager's reasons, with Slurm's word for each."""
 
 
 def job_id(job: Job) -> str:
@@ -49,7 +57,7 @@ def exit_code(job: Job) -> str:
 
 def reason(job: Job) -> str:
     """Return Slurm's word for why a job waits or has ended. It is only displayed, so it may rest on the manager's wording."""
-    waits = (word for text, word in _WAITS.items() if job.state is State.WAITING and text in job.reason)
+    waits = (word for pattern, word in _WAITS.items() if job.state is State.WAITING and re.search(pattern, job.reason))
     return next(waits, STATES[job.state][2])
 
 

@@ -189,9 +189,8 @@ class JobsApi:
             await submitting.submit(self._detached, spec, warn)
         secrets = self.secrets_warning(spec, caller)
         of_nodes = await startable.warnings([spec], self._core.pool, self._core.registry)
-        for line in filter(
-            None, (*of_nodes, submitting.output_warning(copy.options if copy else options, spec), options.remark, secrets)
-        ):
+        of_files = submitting.folder_warning(spec) or submitting.output_warning(copy.options if copy else options, spec)
+        for line in filter(None, (*of_nodes, of_files, options.remark, secrets)):
             await warn(line)
         return Submitted(spec.tasks(), (await self.submit_specs(notices)).errors)
 

@@ -11,17 +11,18 @@ from xtreemos.aem.agent.commands.since import since_at
 from xtreemos.aem.agent.runs.control.finding import combine
 from xtreemos.aem.agent.runs.control.locating import claims_of
 from xtreemos.aem.agent.runs.control.logs import Lines
-from xtreemos.aem.agent.runs.control.named import ids_of, mark_arrays, resolve
+from xtreemos.aem.agent.runs.control.named import ids_of, mark_arrays, meaning_of, resolve
 from xtreemos.aem.agent.runs.submission.silence import SAY_EVERY_S, Silence
 from xtreemos.aem.definition import changes
 from xtreemos.aem.manager.model import UNREADABLE_END
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, UsageError
 from xtreemos.foundation.clocks import span
-from xtreemos.names import BadName, array_of, split_name, task_id
+from xtreemos.names import BadName, array_of, job_number, split_name, task_id
 
 FIRST = "jabcdefghiaaa"
 ARRAY = "jabcdefghi"
+SINGLE = "jbbbbbbbbbaaa"
 PLAIN = "jzzzzzzzzzzzz"
 TASKS = [task_id(FIRST, index) for index in range(3)]
 
@@ -47,15 +48,39 @@ def test_a_job_an_array_and_a_task_are_told_apart_by_their_names():
             split_name(bad)
 
 
-def test_names_become_the_ids_that_every_command_takes():
-    async def tasks_of(array):
-        return TASKS if array == ARRAY else []
+class Known:
+    """The array of `sbatch -a 1-5:2`, and a single job."""
 
-    named = asyncio.run(resolve([f"{ARRAY}.1", ARRAY, PLAIN], tasks_of, "demo"))
+    async def tasks(self, array):
+        return {ARRAY: TASKS, array_of(SINGLE): [SINGLE]}.get(array, [])
+
+    async def statuses_of(self, jobs):
+        return [row(job, wrapper=f"sh -s slurm {'1-5:2' if job in TASKS else '-'} fit") for job in jobs]
+
+
+def test_the_numbers_of_sbatch_name_jobs_arrays_and_tasks():
+    array, single = job_number(FIRST), job_number(SINGLE)
+    words = [str(array), f"{array}_5", f"{array}_1", str(job_number(TASKS[1])), str(single)]
+    assert [(one.jobs, one.array) for one in asyncio.run(resolve(words, Known(), "demo"))] == [
+        (tuple(TASKS), ARRAY),
+        *(((job,), "") for job in (TASKS[2], TASKS[0], TASKS[1], SINGLE)),
+    ]
+    rows = asyncio.run(Known().statuses_of([*TASKS, SINGLE]))
+    assert [one.job for one in rows if meaning_of(f"{array}_3", "demo").covers(one)] == [TASKS[1]]
+    for word in ("7", "7_1", f"{array}_2", f"{single}_0"):
+        with pytest.raises(NotFound, match=f"no job {word} of yours"):
+            asyncio.run(resolve([word], Known(), "demo"))
+    for word in (str(1 << 45), str(1 << 61), f"{array}_", f"{job_number(TASKS[1])}_1"):
+        with pytest.raises(BadName):
+            meaning_of(word, "demo")
+
+
+def test_names_become_the_ids_that_every_command_takes():
+    named = asyncio.run(resolve([f"{ARRAY}.1", ARRAY, PLAIN], Known(), "demo"))
     assert [one.jobs for one in named] == [(TASKS[1],), tuple(TASKS), (PLAIN,)]
     assert ids_of(named) == [TASKS[1], TASKS[0], TASKS[2], PLAIN]
     with pytest.raises(NotFound, match="no array jnosuchnos"):
-        asyncio.run(resolve(["jnosuchnos"], tasks_of, "demo"))
+        asyncio.run(resolve(["jnosuchnos"], Known(), "demo"))
 
 
 def test_rows_of_an_array_say_so():

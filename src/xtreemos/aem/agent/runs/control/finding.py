@@ -9,10 +9,9 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from xtreemos import urls
 from xtreemos.aem.agent.ghost.ports import Run
 from xtreemos.aem.agent.runs.control import locating
-from xtreemos.aem.agent.runs.control.named import Named, ids_of, mark_arrays, resolve
+from xtreemos.aem.agent.runs.control.named import Named, ids_of, mark_arrays, meaning_of, resolve
 from xtreemos.aem.agent.runs.control.proofs import Proofs, Weight, sifted
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
@@ -24,7 +23,7 @@ from xtreemos.aem.manager.model import JobUnknown, NoManager
 from xtreemos.aem.status import OF_LISTING, JobStatus, has_lost_data, is_success
 from xtreemos.errors import NotFound, PermissionRefused, Unreachable, UsageError, XosError
 from xtreemos.foundation.cancelling import cancel_all
-from xtreemos.names import array_of, check_job, is_job, split_name
+from xtreemos.names import array_of, check_job, is_job
 
 LIST_S: Final = 5.0
 RETRY_S: Final = 0.2
@@ -273,7 +272,7 @@ class JobFinder:
 
     async def resolve(self, names: Iterable[str]) -> list[Named]:
         """Translate names into job ids: an id, a task as `ARRAY.7`, or a whole array."""
-        return await resolve(names, self._detached.tasks, self._core.vo)
+        return await resolve(names, self._detached, self._core.vo)
 
     async def named(self, names: Iterable[str], attendance: Attendance | None = None) -> list[JobStatus]:
         """Return the jobs with these names, including those that have ended. Raises JobUnknown."""
@@ -293,13 +292,12 @@ class JobFinder:
 
     async def of_others(self, name: str) -> list[JobStatus]:
         """Return another user's detached job, task or array as an administrator's listing has it; [] if there is none."""
-        job, array = split_name(urls.short(name, "jobs", lambda: self._core.vo))
-        found = mark_arrays(await self._detached.of_others(array or array_of(job)))
-        return [status for status in found if not job or status.job == job]
+        meant = meaning_of(name, self._core.vo)
+        return list(filter(meant.covers, mark_arrays(await self._detached.of_others(meant.array or array_of(meant.job)))))
 
     async def why_not_signalled(self, name: str) -> PermissionRefused | None:
         """Return the error for another user's foreground job that an administrator's listing has; None if there is none."""
-        job, _array = split_name(urls.short(name, "jobs", lambda: self._core.vo))
+        job = meaning_of(name, self._core.vo).job
         for status in await self.statuses(all_users=True, jobs=[job]) if job else ():
             if status.job == job and status.user != self._core.user and not status.detached:
                 return PermissionRefused(

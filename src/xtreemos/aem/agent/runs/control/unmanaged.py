@@ -15,10 +15,9 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos import urls
 from xtreemos.aem.agent.runs.control import locating
 from xtreemos.aem.agent.runs.control.finding import LIST_S, combine, mark_parents, subtrees, until_manager_answers
-from xtreemos.aem.agent.runs.control.named import mark_arrays
+from xtreemos.aem.agent.runs.control.named import mark_arrays, meaning_of
 from xtreemos.aem.agent.runs.control.signalling import JobEnded, Signalled
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.submission.detached import Detached
@@ -26,7 +25,6 @@ from xtreemos.aem.manager.model import STOPPING_SIGNALS, NoManager
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import XosError
 from xtreemos.foundation.cancelling import Tasks, side_by_side
-from xtreemos.names import BadName, array_of, split_name
 
 log = logging.getLogger(__name__)
 
@@ -66,15 +64,9 @@ class Unmanaged:
         found.sort(key=lambda status: (status.started_at or 0.0, status.job))
         return self._named(found, names, descendants=descendants) if names else found
 
-    def _split(self, name: str) -> tuple[str, str]:
-        try:
-            return split_name(urls.short(name, "jobs", lambda: self._core.vo))
-        except ValueError as error:
-            raise BadName(str(error)) from error
-
     def _named(self, found: list[JobStatus], names: Iterable[str], *, descendants: bool) -> list[JobStatus]:
-        wanted = {job or array for job, array in map(self._split, names)}
-        named = [status for status in found if status.job in wanted or array_of(status.job) in wanted]
+        wanted = [meaning_of(name, self._core.vo) for name in names]
+        named = [status for status in found if any(one.covers(status) for one in wanted)]
         return subtrees(found, (status.job for status in named)) if descendants else named
 
     async def _claims(self) -> list[JobStatus]:
@@ -107,7 +99,7 @@ class Unmanaged:
         found = await self.running()
         for name in names:
             try:
-                targets, (job, _array) = self._named(found, [name], descendants=descendants), self._split(name)
+                targets, job = self._named(found, [name], descendants=descendants), meaning_of(name, self._core.vo).job
                 if not targets:
                     is_over = job in self._cancelled and self._cancelled[job][0].node in self._heard and not descendants
                     raise JobEnded(f"job {name} has already ended") if is_over else outage

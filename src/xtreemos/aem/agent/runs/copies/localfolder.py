@@ -25,10 +25,16 @@ def folder_hint(folder: str) -> str:
     return f"write {home}" if is_too_wide(folder) else f"write --cwd copy to send this folder along, or {home}"
 
 
+def is_local(spec: JobSpec) -> bool:
+    """Tell whether a job's working folder is neither in the grid's files, nor in an owner's folder, nor one that every node has."""
+    folder = spec.cwd or "/"
+    if is_everywhere(folder, spec.user, spec.vo) or is_in(folder, spec.folders):
+        return False
+    return folder not in ("/", *NEVER_COPIED[:2]) and not f"{folder}/".startswith(_ON_NODES)
+
+
 def check(spec: JobSpec, here: str) -> None:
     """Refuse a detached job that would start in or below the caller's local folder, and so be lost. Raises UsageError."""
     folder = spec.cwd or "/"
-    if not f"{folder}/".startswith(f"{here}/") or is_everywhere(folder, spec.user, spec.vo) or is_in(folder, spec.folders):
-        return
-    if folder not in ("/", *NEVER_COPIED[:2]) and not f"{folder}/".startswith(_ON_NODES):
+    if f"{folder}/".startswith(f"{here}/") and is_local(spec):
         raise UsageError(f"the nodes do not have the folder {readable(folder)}", folder_hint(folder))

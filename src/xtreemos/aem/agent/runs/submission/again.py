@@ -106,7 +106,7 @@ async def plan(detached: Detached, chosen: JobDefinition, vo: str, parent: str |
         NotFound: there is no such job, or the VO's log has dropped what it was.
     """
     changes.check(chosen)
-    named = await resolve(chosen.argv, detached.tasks, vo)
+    named = await resolve(chosen.argv, detached, vo)
     statuses = {status.job: status for status in await detached.statuses_of(ids_of(named))}
     jobs = ids_of(_without_added(one, statuses) for one in named)
     had_failure = any(status.has_failed or REPEATS_NOTE in status.notes for status in statuses.values())

@@ -16,6 +16,7 @@ import msgspec
 from xtreemos.aem import folders, jsdl
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.control.named import resolve
+from xtreemos.aem.agent.runs.copies import localfolder
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.agent.runs.submission.detached import Detached
@@ -32,8 +33,8 @@ from xtreemos.aem.manager.model import PARTS, NoManager
 from xtreemos.errors import NoMail, NoMailNow, NotFound, Unreachable, UsageError
 from xtreemos.foundation import documents, filescope, releases
 from xtreemos.foundation.cancelling import Tasks
-from xtreemos.foundation.words import bytes_of
-from xtreemos.names import job_id, task_index
+from xtreemos.foundation.words import bytes_of, readable
+from xtreemos.names import job_id, member_of, task_index, unix_name
 
 WARN_AFTER_S = SUBMIT_S_MAX + 7  # by then, a submission that was never sent has failed
 NOTICES_MAX = 8
@@ -119,6 +120,17 @@ def output_warning(chosen: JobDefinition, spec: JobSpec) -> str:
     )
 
 
+def folder_warning(spec: JobSpec) -> str:
+    """Return the warning for a working folder that jobs are not known to see on any node; "" for any other."""
+    has_other_folders = spec.image or spec.within or member_of(spec.node or "")
+    if has_other_folders or folders.is_in(spec.cwd or "/", localfolder.NEVER_COPIED) or not localfolder.is_local(spec):
+        return ""
+    return (
+        f"{readable(spec.cwd or '')} is not in your grid home or a volume, and the job fails unless a node has that folder; "
+        f"submit from /home/{unix_name(spec.user, spec.vo)}, or start jobs there with `export XOS_CWD=home`"
+    )
+
+
 async def _queues_parts(detached: Detached) -> bool:
     """Tell whether the manager lets a parallel job wait for its nodes. Otherwise the driver waits by itself."""
     try:
@@ -156,7 +168,7 @@ async def _awaited(words: Iterable[str], spec: JobSpec, detached: Detached) -> C
             name, when = word, "ok"
         if when not in ("ok", "any", "failed", "started", "each"):
             raise UsageError(f"--after {word}: a job is awaited as JOB, JOB:ok or JOB:any, or with :failed, :started or :each")
-        jobs = (await resolve([name], detached.tasks, spec.vo))[0].jobs
+        jobs = (await resolve([name], detached, spec.vo))[0].jobs
         if when == "each" and (task_index(jobs[0]) or len(jobs) < spec.count):
             raise UsageError(f"--after {word}: {name} is no array of at least {spec.count} tasks")
         paired += jobs[:1] if when == "each" else []
@@ -219,7 +231,9 @@ def is_by_vo(targets: Sequence[str]) -> bool:
 async def needs_webhook(registry: RegistryView | None, user: str, targets: Sequence[str]) -> bool:
     """Tell whether the VO posts `--notify me` in place of mailing it. Raises NoMail if it can do neither. A job passes no `registry`."""
     if registry is None:
-        raise NoMail("a job cannot use --notify me", "give the option to that job itself")
+        raise NoMail(
+            "a job or an ssh session cannot order notifications from the VO", "submit on a machine where you have run `xos login`"
+        )
     try:
         channel = await registry.notification_channel(user)
     except Unreachable as error:

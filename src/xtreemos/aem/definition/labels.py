@@ -1,0 +1,87 @@
+"""The interface, name and task numbers of a batch job, which its command line carries. Pure."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from xtreemos.aem.definition.wrappers import EVALUATE
+from xtreemos.errors import UsageError
+from xtreemos.names import ARRAY_TASKS_MAX
+
+ARRAY_CHARS_MAX = 100
+"""Longer lists of task numbers do not fit into what the VO's manager keeps of a command line (`NAME_CHARS_MAX`)."""
+_LABEL = re.compile(
+    rf"sh (?:-s|-c {re.escape(EVALUATE)}) (slurm|srun|pbs|sge|psij|drmaa|saga|bes|python) (-|\d+(?:[-:,]\d+)*) (.+)"
+)
+LABEL_NOTE = "label"
+"""The note in which a parallel job keeps its label, because its command line begins with that of its driver."""
+
+
+@dataclass(frozen=True, slots=True)
+class Label:
+    """What a job is called: the words behind `sh -s`, which `xos ps` shows and which every interface finds again there.
+
+    `kind`: the interface that it was submitted by; `tasks`: the numbers of an array's tasks as `1-9:2,20`, "" if it is none.
+    """
+
+    kind: str
+    name: str
+    tasks: str = ""
+
+    def words(self) -> list[str]:
+        """Return the job's command line; its shell reads the rest from standard input."""
+        return ["sh", "-s", self.kind, self.tasks or "-", " ".join(self.name.split()) or "-"]
+
+    @classmethod
+    def read(cls, command: str) -> Label:
+        """Find the label in a command line as the VO's manager keeps it, cut at its end; other programs are called by their own names."""
+        found = _LABEL.fullmatch(command)
+        if found is None:
+            return cls("", command.partition(" ")[0].rpartition("/")[2])
+        return cls(found[1], found[3], found[2].strip("-"))
+
+    @classmethod
+    def of(cls, notes: Mapping[str, str], wrapper: str, command: str) -> Label:
+        """Return the label of a job that has these fields in its status."""
+        label = cls.read(notes.get(LABEL_NOTE) or wrapper)
+        return label if label.kind else cls.read(command)
+
+
+@functools.lru_cache(64)
+def ranges(tasks: str) -> tuple[range, ...]:
+    """Understand the numbers of an array's tasks: `0-9`, `1-9:2`, `3,5,8-10`.
+
+    Raises:
+        UsageError: it is no such list, names a task twice, or is too long.
+    """
+    found = []
+    try:
+        for part in tasks.split(","):
+            if not re.fullmatch(r"[0-9]{1,15}(-[0-9]{1,15})?(:[0-9]{1,15})?", part):
+                raise ValueError(part)  # as a step of 0 does
+            span, _, step = part.partition(":")
+            first, dash, last = span.partition("-")
+            found.append(range(int(first), int(last if dash else first) + 1, int(step or 1)))
+    except ValueError:
+        raise UsageError(f"{tasks!r} is no list of task numbers", "write for example 0-9, 1-9:2 or 3,5,8") from None
+    if sum(map(len, found)) > ARRAY_TASKS_MAX or len(tasks) > ARRAY_CHARS_MAX:
+        raise UsageError(
+            f"an array has at most {ARRAY_TASKS_MAX} tasks, and the list of them {ARRAY_CHARS_MAX} characters",
+            "write ranges: 1-500:5",
+        )
+    numbers = [number for one in found for number in one]
+    if not all(found) or len(set(numbers)) != len(numbers):
+        raise UsageError(f"{tasks!r} names a task twice, or none")
+    return tuple(found)
+
+
+def task_number(tasks: str, index: int) -> int:
+    """Return the number that the user gave to an array's task `index`."""
+    for one in ranges(tasks):
+        if index < len(one):
+            return one[index]
+        index -= len(one)
+    raise UsageError(f"array {tasks} has no task {index}")
