@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import functools
+import itertools
 import re
 from typing import Any, NoReturn
 
@@ -14,6 +15,7 @@ from xtreemos.aem.definition import conflicts, table, values
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.errors import UsageError
 from xtreemos.images.model import MINE, NODE
+from xtreemos.names import array_of, is_job
 
 OPTIONS_KEPT = 32
 HIDDEN = argparse.SUPPRESS
@@ -153,7 +155,28 @@ def own_words(name: str, words: list[str]) -> list[str]:
 
 def _own_and_other(name: str, words: list[str]) -> tuple[list[str], list[str]]:
     ours, rest = split(parser(name), words)
-    return _split_names(parser(name), ours, rest) if "--again" in ours else (ours, rest)
+    if "--again" in ours:
+        return _split_names(parser(name), ours, rest)
+    while rest and words[len(ours)] != "--" and (count := _count_further_awaited(parser(name), ours, rest)):
+        words = [*ours[:-1], " ".join([ours[-1], *rest[:count]]), *rest[count:]]
+        ours, rest = split(parser(name), words)
+    return ours, rest
+
+
+def _count_further_awaited(parser: argparse.ArgumentParser, ours: list[str], rest: list[str]) -> int:
+    """Count the words at the start of `rest` that continue the list of a final `--after`, as in an unquoted `--after $tasks`.
+
+    A program's name can have the form of a job id (`jupyterlaunch`). Such a word therefore counts as a job only if a `--` marks
+    the program, or if it is a task of the same array as the word before it.
+    """
+    if ours[-2:-1] != ["--after"] and not "".join(ours[-1:]).startswith("--after="):
+        return 0
+    jobs = list(itertools.takewhile(is_job, (word.partition(":")[0] for word in rest)))
+    options, program = split(parser, rest[len(jobs) :])
+    if len(jobs) + len(options) + len(program) < len(rest):  # `split` has dropped a `--`
+        return len(jobs)
+    array = array_of(ours[-1].removeprefix("--after=").partition(":")[0])
+    return len(list(itertools.takewhile(lambda job: array_of(job) == array, jobs)))
 
 
 def parse(name: str, words: list[str]) -> JobDefinition:

@@ -63,6 +63,30 @@ def test_help_is_an_answer():
         parse("run", ["--help"])
 
 
+T0, T1, OTHER = "jih2k4m6npaaa", "jih2k4m6npaab", "jzzzzzzzzzaaa"
+
+
+@pytest.mark.parametrize(
+    ("words", "after", "argv"),
+    [
+        ([T0, T1, "--", "echo", "hi"], [f"{T0},{T1}"], ["echo", "hi"]),
+        ([T0, T1, "echo", "hi"], [f"{T0},{T1}"], ["echo", "hi"]),
+        ([f"{T0}\n{T1}", "echo"], [f"{T0},{T1}"], ["echo"]),
+        ([T0, OTHER, "--env", "A=1", "-o", "out", "--", "echo"], [f"{T0},{OTHER}"], ["echo"]),
+        ([OTHER, T0, f"{T1}:any", "--", "echo"], [f"{OTHER},{T0}:any,{T1}:any"], ["echo"]),
+        ([T0, T1, "--after", T0, T1, "echo"], [f"{T0},{T1}"] * 2, ["echo"]),
+        ([f"{T0},{T1}:any", "echo"], [f"{T0},{T1}:any"], ["echo"]),
+        ([T0, "jupyterlaunch", "--port", "1"], [T0], ["jupyterlaunch", "--port", "1"]),
+        ([T0, T1, "jupyterlaunch", "a", "--", "b"], [f"{T0},{T1}"], ["jupyterlaunch", "a", "--", "b"]),
+        ([T0, "--", T1, "--", "a"], [T0], [T1, "--", "a"]),
+    ],
+)
+def test_after_takes_the_ids_that_an_array_has_printed(words, after, argv):
+    for spelling in (["--after", *words], [f"--after={words[0]}", *words[1:]]):
+        chosen = parse("sub", spelling)
+        assert (chosen.after, chosen.argv) == (after, argv)
+
+
 def test_only_a_detached_job_waits_for_others():
     assert parse("sub", ["--after", "a", "--after", "b:any", "--always", "prog", "--after", "c"]).after == ["a", "b:any"]
     with pytest.raises(UsageError, match="--after"):

@@ -405,8 +405,9 @@ OPTIONS: Final = (
         "--after",
         "after",
         "start after this job or array has succeeded (:ok, the default), has ended in any way (:any), has failed (:failed) or "
-        "has started (:started); with :each, every task waits for the success of the task with its index; may be repeated",
+        "has started (:started); with :each, every task waits for the success of the task with its index; takes several jobs, and may be repeated",
         "JOB[:any]",
+        read=values.awaited_jobs,
         only="sub",
         join=list,
         in_flows=False,

@@ -13,6 +13,7 @@ from xtreemos.aem.jobspec import ENV_TOLD
 from xtreemos.errors import UsageError
 from xtreemos.foundation import gpus, query, signals
 from xtreemos.images.model import NODE
+from xtreemos.names import array_of, is_job
 
 DURATION = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)?")
 _UNITS_S = {"ms": 0.001, "s": 1.0, "": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
@@ -138,3 +139,16 @@ def size_text(size: int) -> str:
 def time_text(at: float) -> str:
     """Write a value of `--begin`."""
     return datetime.fromtimestamp(at, UTC).isoformat()
+
+
+def awaited_jobs(text: str) -> str:
+    """Return the jobs of an `--after` with commas in place of white space.
+
+    The shell appends the condition in `$tasks:any` to the last id only, so that condition also applies to the array's ids before it.
+    """
+    words = text.split() or [text]
+    for at in reversed(range(len(words) - 1)):
+        following, colon, condition = words[at + 1].partition(":")
+        if is_job(words[at]) and is_job(following) and array_of(words[at]) == array_of(following):
+            words[at] += colon + condition
+    return ",".join(words)
