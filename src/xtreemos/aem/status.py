@@ -23,6 +23,8 @@ ExitRecord = dict[str, Any]
 """How an attempt ended, as jobd wrote it: `code`, `signal`, `reason`, times and usage. It is passed on unchanged."""
 
 UNSAVED: Final = "cannot be saved: "
+RESUMES_ONLY: Final = "can resume only on "
+"""Begins a `stays` that only limits the choice of nodes."""
 """The beginning of `stays` for a job whose checkpoints fail, although it may be able to migrate."""
 
 # fmt: off
@@ -220,7 +222,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
 
     def hindrance(self, cannot_move: str) -> str:
         """Return `stays` as a predicate; "" if nothing hinders the job."""
-        return f"{cannot_move}: {self.stays}" if self.stays and not self.stays.startswith(UNSAVED) else self.stays
+        return f"{cannot_move}: {self.stays}" if self.stays and not self.stays.startswith((UNSAVED, RESUMES_ONLY)) else self.stays
 
     def having(self, **fields: Any) -> JobStatus:
         """Return a copy in which these fields are known, with these values."""

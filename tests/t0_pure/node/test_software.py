@@ -83,6 +83,12 @@ def test_the_distribution_matters_only_where_a_job_does_not_find_its_own_softwar
     assert why or places <= here.places
 
 
+def test_a_checkpoint_without_a_capture_names_the_distribution_that_would_help():
+    bare, other = replace(PLAIN, software=Software("aa")), replace(PLAIN, machine=NEW, software=Software("bb"))
+    assert software.remedy(bare, other) == "the job's software was not stored, so start a node with debian-12"
+    assert [software.remedy(bare, bare), software.remedy(PLAIN, other), software.remedy(CAPTURED, other)] == ["", "", ""]
+
+
 def test_a_capture_is_looked_up_in_the_users_own_volume_only():
     assert software.on_capture(SPEC, Software("aa", DIGEST)).image.volume == "images-alice"
     with pytest.raises(BadImage):

@@ -147,7 +147,7 @@ def group_others(
 
     `waits`: the job is queued. Nodes do not know what room the manager keeps, and a parallel job needs several of them at once.
     """
-    unused = "it has room at this moment, which the job has not been given" if waits else "it fits and has room now"
+    unused = "it has free capacity, but the job waits for the reason above" if waits else "it fits and has room now"
     reasons: dict[str, tuple[str, str | Refused]] = {}
     for one in verdicts:
         if one.refusal is not None:

@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 from xtreemos.aem.jobspec import JobSpec, from_wire, to_wire
 from xtreemos.aem.scheduling.foreground import Order
+from xtreemos.aem.status import RESUMES_ONLY
 from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall, params_as
@@ -236,7 +237,7 @@ class JobService(Component):
         rows = [self.jobs.usage(one) for one in theirs]
         if theirs and call.params.get("moves") and self.moves is not None:
             obstacles = zip(rows, await self.moves.obstacles(theirs), strict=True)
-            rows = [row if row.exit else row.having(movable=not why, stays=why) for row, why in obstacles]
+            rows = [row if row.exit else row.having(movable=not why or why.startswith(RESUMES_ONLY), stays=why) for row, why in obstacles]
         since_at, proving = call.params.get("since_at"), params_as(call, history.Proving)
         proof_of = functools.partial(self.jobs.store.proof, call.caller.vo, call.caller.name)
         if not isinstance(since_at, int | float):

@@ -17,9 +17,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from xtreemos.aem.status import RESUMES_ONLY
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation import filescope, tools
 from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.facts import os_name
 from xtreemos.images import stamps
 from xtreemos.images.model import DIGEST, volume_of
 from xtreemos.node.jobs.local import LocalJobs
@@ -86,6 +88,8 @@ class Captures:
         self._stored: dict[tuple[str, str], _Capture] = {}
         self._informed: set[str] = set()
         """The attempts that wait for a first capture in the background, or have been told of its failure."""
+        self._failed: set[tuple[str, str]] = set()
+        """The users, with their VOs, whose last finished capture has failed."""
         self._cleaning: dict[tuple[str, str], asyncio.Task[None]] = {}
         self._turns = asyncio.Semaphore(AT_ONCE_MAX)
         self._beside = Tasks()
@@ -120,6 +124,12 @@ class Captures:
         """Return this node's software for a job, with the latest capture if that is of the present software."""
         found, now = self._stored.get((running.vo, running.user)), self.fingerprint.value
         return Software(now, found.digest if found and found.fingerprint == now and not self.obstacle(running) else "")
+
+    def restriction(self, running: Running) -> str:
+        """Return the warning for a job whose checkpoints lack this node's software because the capture has failed; "" for other jobs."""
+        if running.key in self._informed and (running.vo, running.user) in self._failed:
+            return f"{RESUMES_ONLY}{os_name()}: storing its software failed"
+        return ""
 
     def begin(self, running: Running, fresh_s: float) -> bool:
         """Begin a capture for a job's user, unless one is under way or has ended within `fresh_s`; return whether it has begun."""
@@ -202,8 +212,10 @@ class Captures:
                 raise NotCaptured("its process has named no image")
             capture.digest, capture.trouble = digest, ""
             self._stored[whose.vo, whose.user] = capture
+            self._failed.discard((whose.vo, whose.user))
         except (XosError, OSError) as error:
             capture.trouble = error.message if isinstance(error, XosError) else str(error)
+            self._failed.add((whose.vo, whose.user))
             log.warning("the software is not stored for %s: %s", whose.user, capture.trouble)
             self._clean_up_later(whose)
         finally:

@@ -536,7 +536,8 @@ class Saver:
         why = fitness.misfit(machine, here.machine) or folders_misfit(image.folders, here.folders)
         why = why or jobranges.misfit(image.ranges, self.jobs.ranges, is_part=running.part is not None)
         if why or lacking:
-            raise CannotRestore(why or f"its programs have another {lacking[0]}, or none", is_lasting=True)
+            hint = "" if running.arrives else software.remedy(image, here)
+            raise CannotRestore(why or f"its programs have another {lacking[0]}, or none", hint, is_lasting=True)
         if CONTAINERS in places - here.places:
             if running.arrives:
                 raise CannotRestore("the job may run containers, which that node does not allow", is_lasting=True)

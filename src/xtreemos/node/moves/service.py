@@ -139,7 +139,8 @@ class MoveService(JobHook, Component):
 
     async def obstacles(self, attempts: Sequence[Running]) -> list[str]:
         """Say for each why it cannot move, "" if nothing is known."""
-        return [why or self.keeping.trouble(one) for one, why in zip(attempts, await self.saver.obstacles(attempts), strict=True)]
+        obstacles = zip(attempts, await self.saver.obstacles(attempts), strict=True)
+        return [why or self.keeping.trouble(one) or self.saver.captures.restriction(one) for one, why in obstacles]
 
     def methods(self) -> dict[str, Handler]:
         """Return the table for the connections of users and nodes."""

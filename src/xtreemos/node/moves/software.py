@@ -76,3 +76,10 @@ def as_seen(image: Image, here: Image) -> tuple[fitness.Machine, frozenset[str]]
 def _is_software(place: str) -> bool:
     path = place.partition(" ")[2]
     return path.endswith("resolv.conf") or any(f"{path}/".startswith(f"{folder}/") for folder in SYSTEM)
+
+
+def remedy(saved: Image, here: Image) -> str:
+    """Return the hint for a checkpoint that needs another distribution because it has no capture; "" for other checkpoints. Pure."""
+    if saved.spec.image or (saved.software and saved.software.digest) or saved.machine.os in (here.machine.os, IN_IMAGE):
+        return ""
+    return f"the job's software was not stored, so start a node with {saved.machine.os}"

@@ -101,7 +101,7 @@ def why_none(status: JobStatus, name: str) -> NotFound | None:
     if status.is_unproven:
         return NotFound(f"job {name} is {status.reason}", "its real node may be unreachable")
     if status.state in ("queued", "starting"):
-        state = "is waiting for a node" if status.preemption else "has not started yet"
+        state = "is waiting for a node" if status.preemption or status.losses else "has not started yet"
         return NotFound(f"job {name} {state}", status.reason or f"wait for it: xos logs -f {name}")
     if not status.node and (status.losses or status.before):
         earlier = f"`xos logs --earlier {name}` shows its earlier output, if that was saved"
