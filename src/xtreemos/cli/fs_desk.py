@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from xtreemos.cli import context
-from xtreemos.errors import Unreachable, UsageError
+from xtreemos.errors import PermissionRefused, RemoteError, Unreachable, UsageError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import ClientCall, Peer
 from xtreemos.foundation.ownaccount import own_vo
@@ -51,6 +51,8 @@ class Place:
     """Socket of the caller's session, for a user who is logged in to the VO."""
     is_mounted: bool = True
     """Whether the caller can enter the VO's files on this machine: as root, or with an account of the grid."""
+    root_agent: Path | None = None
+    """Socket of the session of a node's root. Root asks as the machine first, because operators' commands need no login."""
 
     @property
     def mountpoint(self) -> Path:
@@ -89,9 +91,17 @@ class Place:
     async def ask(
         self, method: str, params: Mapping[str, Any] | None = None, *, socket: str = "users", wait_s: float = CALL_S
     ) -> Any:
-        """Make one call. RemoteError carries the words and exit code of the process that refused."""
-        async with self.peer(socket) as peer:
-            return await peer.call(method, dict(params or {}), timeout_s=wait_s)
+        """Make one call. RemoteError carries the words and exit code of the process that refused.
+
+        If the call is not permitted to root, and root is logged in, the call is repeated as that member.
+        """
+        try:
+            async with self.peer(socket) as peer:
+                return await peer.call(method, dict(params or {}), timeout_s=wait_s)
+        except RemoteError as error:
+            if error.code != PermissionRefused.code or socket != "users" or self.root_agent is None:
+                raise
+        return await replace(self, agent=self.root_agent, root_agent=None).ask(method, params, wait_s=wait_s)
 
 
 def choose(vo: str | None) -> Place:
@@ -112,9 +122,9 @@ def choose(vo: str | None) -> Place:
             raise UsageError(f"this machine is in several VOs: {', '.join(here)}", "say which with --vo")
         named = here[0]
     place = Place(check_vo(named), folder / named)
-    if named in here and os.geteuid() == 0:
-        return place
     agent = context.agent_socket(named)
+    if named in here and os.geteuid() == 0:
+        return replace(place, root_agent=agent if agent.exists() else None)
     if agent.exists():
         return replace(place, agent=agent, is_mounted=named in here and bool(_of_account([named])))
     if named not in here:

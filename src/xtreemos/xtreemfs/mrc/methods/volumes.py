@@ -195,7 +195,7 @@ class Admin:
         actor = self._core.actors.get(call.peer, who)
         if not actor.user or actor.guest_of:
             self._audit(str(call.caller), call.method, f"{actor.user or 'nobody'} may not do this")
-            raise PermissionRefused("that takes a user of the VO", "log in first, from an account other than root")
+            raise PermissionRefused("only a member of the VO may do this", "log in first: xos login USER@VO")
         return actor
 
     def ask_rules(self, call: ServerCall, actor: Actor, m: p.MakeVolume) -> bool:
