@@ -126,7 +126,7 @@ def test_a_kept_pipeline_goes_on_from_its_checkpoint_and_neither_loses_nor_repea
     said = grid.out("cd moves/kept; touch end; until [ -s code ]; do sleep 0.05; done; cat err")
     assert grid.out("cd moves/kept; echo $(cat code out log)") == "0" + " 1 2 3 4 5 6 7 8 9" * 2 + "\n", said
     assert grid.out("cat moves/kept/secret.last") == secret
-    assert "it goes on as it was" in said
+    assert "the job resumes from the checkpoint made" in said
     assert "at the checkpoint; what was written since is in" in said
     until(lambda: grid.out("xos checkpoint --json") == "[]\n", "its checkpoint has gone with it")
 

@@ -18,7 +18,7 @@ cp -a {FOLDER}/. /run/small; mount --move /run/small {FOLDER}; kill -KILL $pid""
 BACK = f"""set -e; {SERVER}; kill -STOP $pid
 rm -f {FOLDER}/others {FOLDER}/nats.conf; cp -a {FOLDER} /run/back; umount -l {FOLDER}
 rm -rf {FOLDER}/alone; cp -a /run/back/. {FOLDER}; rm -rf /run/back; kill -KILL $pid"""
-IS_FULL = rf"the disk of the fabric on n1 is full: \d+ MB free at {FOLDER}; log-ins and new detached jobs wait"
+IS_FULL = rf"the disk of the message service on n1 is full: \d+ MB free at {FOLDER}; log-ins and new detached jobs wait"
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def test_a_full_disk_under_the_fabric_is_told_and_heals_by_itself(grid, small, r
 
     grid.out(f"rm {FOLDER}/others", user=None)
     until(lambda: not grid.sh("xos wait $(xos sub -- true)").returncode, "detached jobs run again")
-    until(lambda: "disk of the fabric" not in grid.out("xos status"), "there is nothing to tell")
+    until(lambda: "disk of the message service" not in grid.out("xos status"), "there is nothing to tell")
     most = re.search(r"max_file: (\d+)", grid.file("n1", f"{FOLDER}/nats.conf").read_text())
     assert int(most[1]) < SMALL_BYTES
     grid.home("n2", "go").touch()

@@ -112,7 +112,7 @@ def power_cut(grid: Grid, job: str, node: str) -> None:
     """Cut a node's power, wait until a detached job has been restored, and bring the node back."""
     grid.lab("kill", node)
     try:
-        until(lambda: b"goes on as it was" in grid.sh(f"timeout 5 xos logs {job}").stderr, "the restore", BACK_S)
+        until(lambda: b"resumes from the checkpoint" in grid.sh(f"timeout 5 xos logs {job}").stderr, "the restore", BACK_S)
     except AssertionError:
         print(grid.sh(f"xos stat {job}; xos logs {job} 2>&1; xos checkpoint 2>&1").stdout.decode())
         raise
@@ -165,7 +165,7 @@ def test_the_last_part_of_a_kept_job_goes_on_after_a_power_cut_and_outwaits_a_sp
     three.out(f"xos vo budget alice 1000; xos vo budget alice {budget}")
     three.lab("kill", node := nodes()[0])
     try:
-        until(lambda: three.row(job)["state"] == "queued" or "goes on as it was" in three.out(f"xos stat {job}"), "the loss", BACK_S)
+        until(lambda: three.row(job)["state"] == "queued" or "resumes from the checkpoint" in three.out(f"xos stat {job}"), "the loss", BACK_S)
         print(three.out(f"xos stat {job}"))
     finally:
         three.lab("start", node)
@@ -181,7 +181,7 @@ def test_the_last_part_goes_on_in_the_foreground_without_the_input_of_part_0(thr
     node = three.out(f"mkdir fore; cd fore; ({line}) >/dev/null 2>&1 & {ready}").strip()
     wait_checkpoint(three, time.time() + 5)
     three.out(f"kill -9 {three.pid(node, 'jobd')}", user=None, node=node)
-    script = "until grep -q 'goes on as it was' err || [ -s code ]; do sleep 0.1; done; touch end"
+    script = "until grep -q 'resumes from the checkpoint' err || [ -s code ]; do sleep 0.1; done; touch end"
     said = three.out(f"cd fore; {script}; until [ -s code ]; do sleep 0.1; done; cat err", timeout_s=BACK_S)
     assert three.out("cd fore; echo $(cat code; sort out)") == "0 3000000 late p0 p1\n", said
 

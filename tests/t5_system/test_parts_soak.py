@@ -135,7 +135,7 @@ def test_a_shell_with_a_remote_shell_in_another_part_moves_and_is_restarted_in_a
         shell.sendcontrol("d")
         shell.answer()
         shell.sendline(f"xos restart {said}")
-        shell.expect_exact("goes on as it was")
+        shell.expect_exact("resumes from the checkpoint")
         shell.sendline("four")
         shell.expect_exact("heard four")
         assert "JOB=" not in shell.before, "it began anew"

@@ -116,7 +116,7 @@ def compare_runs(laptop: Laptop, name: str, command: str, text: str) -> None:
     victim = max(row["node"] for row in grid.ps() if row.get("part_of") and not row["exit"])  # never the core node, n1
     grid.lab("kill", victim)
     try:
-        run.wait_until(lambda: "goes on as it was" in grid.out(f"xos stat {run.job}"), "the restore")
+        run.wait_until(lambda: "resumes from the checkpoint" in grid.out(f"xos stat {run.job}"), "the restore")
         run.finish()
     finally:
         grid.lab("start", victim)

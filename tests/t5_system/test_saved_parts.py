@@ -36,7 +36,7 @@ def test_parts_that_were_saved_while_they_talked_go_on_without_losing_or_repeati
         xos restart $saved 2>&1 | grep -o "still runs"
         finish
         xos checkpoint | grep -c -e $saved -e $(cat up1)
-        xos restart $saved </dev/null >out 2>err; echo $(sort out) $(grep -c "goes on as it was" err)
+        xos restart $saved </dev/null >out 2>err; echo $(sort out) $(grep -c "resumes from the checkpoint" err)
         rm /xos/demo/checkpoints-alice/$saved.image
         xos checkpoint 2>err | grep $saved || grep -o "$saved is incomplete" err | cut -d' ' -f3
         xos checkpoint --remove $saved; ls /xos/demo/checkpoints-alice | grep $saved || echo gone
@@ -113,7 +113,7 @@ def check_kept(grid, secrets):
 def test_kept_parts_go_on_together_when_one_is_lost_and_no_output_is_lost_or_repeated(grid, parent):
     secrets = start_kept(grid, f"{parent} xos run --keep 1s")
     grid.out(f"kill -9 {grid.pid('n2', 'jobd')}", user=None, node="n2")
-    script = "until grep -q 'goes on as it was' err || [ -s code ]; do sleep 0.05; done; touch ../kept.end"
+    script = "until grep -q 'resumes from the checkpoint' err || [ -s code ]; do sleep 0.05; done; touch ../kept.end"
     said = grid.out(f"cd moves/kept; {script}; until [ -s code ]; do sleep 0.05; done; cat err", timeout_s=100)
     assert (
         grid.out("cd moves/kept; echo $(cat code; sort out)") == "0 p0 begins p0 ends p0 goes on p1 begins p1 ends p1 goes on\n"
@@ -153,9 +153,9 @@ def test_a_detached_parallel_job_is_restarted_detached_with_its_input_and_its_ou
         until made >>seen; [ $(sort -u seen | wc -l) -gt 3 ]; do sleep 0.2; done
         xos restart $job 2>&1 | grep -o 'still runs'
         xos kill $job; xos wait $job 2>/dev/null || new=$(xos restart $job)
-        until xos stat $new | grep -q 'goes on as it was\|failed'; do sleep 0.2; done
+        until xos stat $new | grep -q 'resumes from the checkpoint\|failed'; do sleep 0.2; done
         xos restart $job 2>&1 | grep -o "$new still runs" | cut -d' ' -f2-
-        touch go; xos wait $new; cat out; xos logs $new 2>&1 | grep -c 'goes on as it was'
+        touch go; xos wait $new; cat out; xos logs $new 2>&1 | grep -c 'resumes from the checkpoint'
         xos logs $new 2>&1 | grep -c "job $job has the earlier output"
     """
     assert run(grid, script).splitlines() == ["still runs", "still runs", "begins", "whole", "1", "1"]
@@ -189,8 +189,8 @@ def test_a_detached_kept_parallel_job_goes_on_from_its_checkpoint(grid, lost):
     node = node if lost == "its driver" else {"n1": "n2", "n2": "n1"}[node]
     until(lambda: grid.sh(f"test -e ~/.xos-output/{job}.1.stdout.interim").returncode == 0, "the output so far is saved", 60)
     grid.out(f"kill -9 {grid.pid(node, 'jobd')}", user=None, node=node)
-    until(lambda: b"goes on as it was" in grid.sh(f"xos logs {job}").stderr, "the restore", 90)
-    assert any("goes on as it was" in text for _at, text in json.loads(grid.out(f"xos stat --json {job}"))["notices"])
+    until(lambda: b"resumes from the checkpoint" in grid.sh(f"xos logs {job}").stderr, "the restore", 90)
+    assert any("resumes from the checkpoint" in text for _at, text in json.loads(grid.out(f"xos stat --json {job}"))["notices"])
     assert "p0 begins" in grid.out(f"xos logs {job}")
     grid.out(f"touch moves/kept.end; xos wait {job}")
     check_kept(grid, secrets)

@@ -190,12 +190,12 @@ def test_the_disk_of_a_program_that_was_given_up_while_it_started_is_not_forgott
     assert node.left() == []
 
 
-@pytest.mark.log_warnings("nearly full")
+@pytest.mark.log_warnings("too little free space")
 def test_where_room_is_scarce_disks_that_are_only_kept_go_at_once(paths, monkeypatch):
     node = Node(paths)
     node.run("alice")
     monkeypatch.setattr("xtreemos.node.jobs.scratch.shutil.disk_usage", lambda _folder: SimpleNamespace(free=4 * SIZE))
-    assert (node.run("bob"), node.scratch.trouble) == ({}, "the disk of this node is nearly full")
+    assert (node.run("bob"), node.scratch.trouble) == ({}, "this node has too little free space for a /tmp on disk")
     node.live.clear()
     node.start()
     assert node.run("bob")

@@ -198,8 +198,8 @@ def test_a_suspended_member_gets_up_and_cannot_sit_down(node):
 def test_nobody_sits_where_the_owner_has_not_said_so(node):
     done = node.sh("su - dora", user=None)
     assert done.returncode != 0
-    assert b"lets nobody of the grid sit down" in done.stderr
+    assert b"has not enabled interactive logins" in done.stderr
     other = "export XOS_AGENT_DIR=$(mktemp -d) HOME=$(mktemp -d); xos login dora@demo --password-stdin && xos shell; xos logout"
     done = node.sh(f"cd /; setpriv --reuid 65534 --regid 65534 --clear-groups bash -c '{other}'", user=None, stdin=f"{PASSWORD}\n".encode())
-    assert b"lets nobody of the grid sit down" in done.stderr, done
+    assert b"has not enabled interactive logins" in done.stderr, done
     assert node.out("xos shell -- -c 'id -un'") == "alice\n"  # she has her account already, and needs no seat

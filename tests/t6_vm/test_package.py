@@ -231,7 +231,7 @@ def test_a_checkpoint_restarts_with_its_memory_and_open_limits(node):
     node.out(f"xos kill -9 {job}; xos wait {job} || test $? = 137; {RUN} -- touch on")
     again = node.out(f"xos restart {checkpoint}").split()[-1]
     assert node.out(f"xos wait {again}; xos logs --stdout {again}").split() == ["ready", word, word, "4096", "1"]
-    assert re.fullmatch(r"xos: it goes on as it was .* ago", node.out(f"xos logs --stderr {again}"))
+    assert re.fullmatch(r"xos: the job resumes from the checkpoint made .* ago", node.out(f"xos logs --stderr {again}"))
 
 
 @pytest.mark.integrity

@@ -176,7 +176,11 @@ async def volumes_with_use(vo: str | None) -> list[dict[str, Any]]:
 
 @app.command()
 def volumes(as_json: Json = False, vo: Vo = None) -> None:
-    """List the volumes of the VO with their owners, usage, quotas and locations."""
+    """List the volumes of the VO with their owners, usage, quotas and locations.
+
+    WIDTH is the number of nodes over which a new file is striped; `near` stores it on the node that creates it, and `spread` evenly.
+    MRC is the node whose metadata server has the volume.
+    """
 
     async def work() -> None:
         text.list_volumes(await volumes_with_use(vo), as_json)
@@ -193,7 +197,10 @@ def quota(
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Show or set the quota of a volume, or of a user in it. Setting is for its owner and administrators."""
+    """Show or set the quota of a volume, or of a user in it. Setting is for its owner and administrators.
+
+    Each column MOST is the limit for the column before it.
+    """
 
     async def work() -> None:
         rows = await _ask(vo, "volstat", name=volume, user=user or "")

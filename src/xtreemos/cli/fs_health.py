@@ -69,18 +69,20 @@ def screen(report: Report, *, with_paths: bool) -> str:
 def _scrub(disk: Disk) -> str:
     if not disk.scrubbed_at or disk.unscrubbed_s is None:
         return "?" if disk.scrubbed_at is None else "never"
-    return _ago(disk.unscrubbed_s)
+    return f"{_span(disk.unscrubbed_s)} ago"
 
 
 def _backups(report: Report) -> str:
     if report.oldest_backup_s is None:
         return "there are no volumes to back up"
-    return f"longest time without a backup: since {_ago(report.oldest_backup_s)}; volumes that have none: {report.volumes_without_backup}"
+    return (
+        f"longest time without a backup: {_span(report.oldest_backup_s)}; volumes that have none: {report.volumes_without_backup}"
+    )
 
 
-def _ago(seconds: int) -> str:
+def _span(seconds: int) -> str:
     hours = seconds // 3600
-    return f"{hours} h ago" if hours < 48 else f"{hours // 24} days ago"
+    return f"{hours} h" if hours < 48 else f"{hours // 24} days"
 
 
 @app.command()

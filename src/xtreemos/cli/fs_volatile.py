@@ -71,7 +71,7 @@ def _volume(vo: str | None, quota_bytes: int) -> Iterator[Path]:
     folder = Path(context.run(ask(vo, "mkvol", name=name, mode=0o700, policy=policy, group=""))["path"])
     try:
         if not folder.is_dir():
-            raise UsageError(f"{GRID_FILES} has no volumes here", "sit down at a machine of the grid, or come by ssh")
+            raise UsageError(f"{GRID_FILES} has no volumes here", "log in to a node of the grid, for example by ssh")
         with (folder / f"{LOCK}.new").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             Path(lock.name).rename(folder / LOCK)  # nobody finds it unlocked

@@ -27,6 +27,8 @@ def health(
 ) -> None:
     """Check the whole VO: core nodes, heads, nodes, queue, files, certificates, backups and stores.
 
+    Heads are the nodes that run the job manager of a site, if the site has its own.
+
     The exit code is 0 if there is no problem, 1 if there is one or a part does not answer, and 69 if no node can be asked.
     """
     ignored = set(ignore or ())

@@ -54,13 +54,13 @@ def judge(node: str, own: str, folder: str, room: Room, health: Mapping[str, str
     waits = not stores or (room.is_full and servers == 1)
     then = f"; {WAIT}" if waits else "; the other core nodes go on"
     if room.is_full:
-        what = f"the disk of the fabric on {node} is full: {free}{then}"
+        what = f"the disk of the message service on {node} is full: {free}{then}"
     elif diskroom.is_stuck(health.get(own, "")):
-        what = f"the disk of the fabric on {node} was full, and its server starts anew{then}"
+        what = f"the disk of the message service on {node} was full, and its server starts anew{then}"
     elif room.is_low:
-        return Told(f"the disk of the fabric on {node} has little room: {free}; when it is full, {WAIT}")
+        return Told(f"the disk of the message service on {node} has little room: {free}; when it is full, {WAIT}")
     elif not stores and (others := sorted(name for name, ailment in health.items() if diskroom.is_stuck(ailment))):
-        what = f"the disk of the fabric on {' and '.join(others)} is full{then}"
+        what = f"the disk of the message service on {' and '.join(others)} is full{then}"
     elif health and not stores:
         what = f"only {' and '.join(sorted(map(node_of, health)))} of {servers} core nodes {'is' if len(health) == 1 else 'are'} on{then} for another one"
     else:
@@ -93,7 +93,7 @@ class FabricDisk:
                 if self.told.operators or room.is_low or looks % LOOKS == 0:
                     await self._look(config, room)
             except OSError as error:  # the disk itself fails, or is not there: the server's log says it, too
-                log.warning("the disk of the fabric cannot be looked at: %s", error)
+                log.warning("the disk of the message service cannot be looked at: %s", error)
 
     async def _look(self, config: ServerConfig, room: Room) -> None:
         servers = max(1, len(config.peers))

@@ -80,7 +80,7 @@ class CoreService(Component):
         self.fabric_disk = FabricDisk(
             node.paths, node.config.name, lambda: start.server_config(node.paths, node.config, grid), self.system
         )
-        node.spawn(self.fabric_disk.watch(), "disk of the fabric")
+        node.spawn(self.fabric_disk.watch(), "disk of the message service")
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
         if runtime.secrets is not None:

@@ -111,7 +111,7 @@ class _Verdict:
         cores_up, head_count = up.pop(CORE_SITE), sum(site.size for name, site in sites.items() if name != CORE_SITE)
         return {
             "core": f"{cores_up} of {sites[CORE_SITE].size} up",
-            "heads": f"{sum(up.values())} of {head_count} up" if up else "no site has heads",
+            "heads": f"{sum(up.values())} of {head_count} up" if up else "none needed: no site has a job manager of its own",
             "nodes": self._nodes(),
             "queue": self._queue(),
             "files": self._files(),

@@ -145,7 +145,7 @@ class Scratch(JobHook, Component):
         _set_aside(self._folder, uid)
         granted = self._granted(wanted)
         if not granted:
-            raise loopdisk.NoLoopDisk("the disk of this node is nearly full")
+            raise loopdisk.NoLoopDisk("this node has too little free space for a /tmp on disk")
         place.mkdir(exist_ok=True)
         loopdisk.make_disk(self._folder / f"{uid}.img", place, granted)
         for name, _target in PLACES:

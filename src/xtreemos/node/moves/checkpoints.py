@@ -547,7 +547,8 @@ def _goes_on(label: Label) -> str:
     if not label.size_bytes:
         return "it had not been saved yet, and begins anew"
     age_s = time.time() - label.made_at
-    return f"it goes on as it was {span(age_s)} ago" if age_s < 24 * 3600 else f"it goes on as it was on {moment(label.made_at)}"
+    when = f"{span(age_s)} ago" if age_s < 24 * 3600 else f"on {moment(label.made_at)}"
+    return f"the job resumes from the checkpoint made {when}"
 
 
 def _reset_time_used(path: Path) -> None:

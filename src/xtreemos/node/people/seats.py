@@ -64,7 +64,7 @@ class Vo(Gated, Protocol):
 
 
 class NobodySits(PermissionRefused):
-    """The owner of this machine lets nobody of the grid sit down at it. Root allows it in PAM, on Debian by `pam-auth-update --enable xtreemos`."""
+    """The owner of this machine has not enabled interactive logins. Root enables them in PAM, on Debian by `pam-auth-update --enable xtreemos`."""
 
     code = "nobody-sits"
 
@@ -175,7 +175,7 @@ class Seats:
         """
         if not self.is_open:
             raise NobodySits(
-                "the owner of this machine lets nobody of the grid sit down at it",
+                "the owner of this machine has not enabled interactive logins",
                 f"use `xos run` or ssh; as root: {pam_hint()}",
             )
         return await self.check_member(account, address)
@@ -240,7 +240,7 @@ class Seats:
         now = time.monotonic()
         self._passes = {key: until for key, until in self._passes.items() if until > now}
         if len(self._passes) >= PASSES_MAX:
-            raise TryLater("too many people sit down at once")
+            raise TryLater("too many people are logging in at once")
         await self._start_agent(account, str(call.params.get("session", "")), given=True)
         self._passes[by, account.uid] = time.monotonic() + PASS_S
         return {"account": account.unix_name}

@@ -42,7 +42,7 @@ def test_only_a_new_start_helps_who_could_not_write():
 
 
 ROOMY, SMALL, FILLED = Room(100 * GB, 50 * GB), Room(100 * GB, 300 * MB), Room(100 * GB, 12 * MB)
-IS_FULL = "the disk of the fabric on n1 is full: 12 MB free at /f"
+IS_FULL = "the disk of the message service on n1 is full: 12 MB free at /f"
 
 
 @pytest.mark.parametrize(
@@ -50,14 +50,14 @@ IS_FULL = "the disk of the fabric on n1 is full: 12 MB free at /f"
     [
         (ROOMY, {"n1": ""}, 1, Told()),
         (ROOMY, {}, 1, Told()),  # it is just starting
-        (SMALL, {"n1": ""}, 1, Told(f"the disk of the fabric on n1 has little room: 300 MB free at /f; when it is full, {WAIT}")),
+        (SMALL, {"n1": ""}, 1, Told(f"the disk of the message service on n1 has little room: 300 MB free at /f; when it is full, {WAIT}")),
         (FILLED, {"n1": FULL}, 1, Told(f"{IS_FULL}; {WAIT}", f"{IS_FULL}; {WAIT}")),
         (FILLED, {"n1": OFF, "n2": "", "n3": ""}, 3, Told(f"{IS_FULL}; the other core nodes go on")),
         (FILLED, {"n1": OFF, "n2": OFF, "n3": ""}, 3, Told(f"{IS_FULL}; {WAIT}", f"{IS_FULL}; {WAIT}")),
         (ROOMY, {"n1": "", "n2": OFF, "n3": ""}, 3, Told()),  # n2 says it itself
-        (ROOMY, {"n1": "", "n2": OFF, "n3": OFF}, 3, Told(*[f"the disk of the fabric on n2 and n3 is full; {WAIT}"] * 2)),
+        (ROOMY, {"n1": "", "n2": OFF, "n3": OFF}, 3, Told(*[f"the disk of the message service on n2 and n3 is full; {WAIT}"] * 2)),
         (ROOMY, {"n1": ""}, 3, Told(*[f"only n1 of 3 core nodes is on; {WAIT} for another one"] * 2)),
-        (ROOMY, {"n1": FULL}, 1, Told(*[f"the disk of the fabric on n1 was full, and its server starts anew; {WAIT}"] * 2)),
+        (ROOMY, {"n1": FULL}, 1, Told(*[f"the disk of the message service on n1 was full, and its server starts anew; {WAIT}"] * 2)),
     ],
 )  # fmt: skip
 def test_one_line_says_what_is_wrong_and_users_hear_it_if_they_have_to_wait(room, health, servers, told):

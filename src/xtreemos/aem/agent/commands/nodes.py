@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 def parser() -> options.Parser:
     """Declare the options."""
     made = options.command_parser(
-        "nodes", "List the nodes of the VO. The VO attests site, owner and labels; each node reports its other attributes itself."
+        "nodes",
+        "List the nodes of the VO. The VO attests site, owner and labels; each node reports its other attributes itself. "
+        "TAKES is the number of further jobs that a node accepts.",
     )
     made.add_argument(
         "--all",
