@@ -263,6 +263,28 @@ def test_which_vo_is_left_needs_saying_only_if_there_are_several_and_a_core_node
     assert b"n2 is a core node of VO demo and cannot leave" in core.stderr
 
 
+def test_jobs_that_a_removed_node_ends_are_lost_and_start_again(both):
+    """The machine joins again before the manager has given it up, and before the slow program has ended."""
+    join(both)
+
+    def carol(command):
+        return both.out(f"{CAROL} {command}", user=None)
+
+    def row(job):
+        return json.loads(carol(f"xos stat --json {job}"))
+
+    traps = ("-", '"exit 0"', '"sleep 8; exit 0"')
+    jobs = [carol(f"xos sub --retry --node n2 -- sh -c 'trap {trap} TERM; echo up; sleep 200 & wait'").strip() for trap in traps]
+    until(lambda: all(b"up" in both.sh(f"{CAROL} xos logs {job}", user=None).stdout for job in jobs), "the jobs run")
+    carol("xos vo node remove n2")
+    until(lambda: any(one["out"] for one in status(both)["vos"]), "n2 knows")
+    join(both)
+    for job in jobs:
+        found = until(lambda job=job: (now := row(job))["attempt"] + bool(now.get("exit")) > 1 and now, "the attempt ends")
+        assert [one["what"] for one in found.get("before", ())] == ["node n2 was removed from the VO"], found
+    carol(f"xos kill -9 {' '.join(jobs)}")
+
+
 def damage(grid):
     """Have n2 start with keys of chem that cannot be read."""
     grid.file("n2", "/var/lib/xtreemos/node/vo/chem/node.secret").write_bytes(b"?")

@@ -61,7 +61,7 @@ def limit_code(record: ExitRecord) -> int:
 
 
 def with_lost_data(record: ExitRecord, reason: str) -> ExitRecord:
-    """Return the record of an attempt whose written data or output was lost. Earlier releases see a failure in its exit code."""
+    """Return the record of an attempt whose written data or output was lost, or that its node has evicted. Earlier releases see a failure in its exit code."""
     return record | {"code": EXIT_TRY_LATER, "signal": None, "reason": reason, "data_lost": True}
 
 

@@ -408,7 +408,7 @@ class Admin(Component):
             if call.params.get("drain"):
                 await self._drain(vo)
             else:
-                await eviction.end_jobs(features.jobs, vo)
+                await eviction.end_jobs(features.jobs, vo, f"node {node.config.name} left the VO")
             if is_lossless := call.params.get("lossless"):
                 await purging.wait_output_saved(node.paths, vo)
             elif node.config.rootless is not None and node.config.files == "grid" and not runtime.is_out:
@@ -433,7 +433,7 @@ class Admin(Component):
         """End the jobs of a dissolved VO, and serve it no more."""
         self._features.availability.leaving.add(vo)
         await self._features.jobs.wait_life()
-        await eviction.end_jobs(self._features.jobs, vo)
+        await eviction.end_jobs(self._features.jobs, vo, f"VO {vo} was dissolved")
         self._forget(vo)
 
     def _forget(self, vo: str) -> None:

@@ -968,7 +968,8 @@ class Machine:
 
     def _lose_to_silence(self, job: Job, node: NodeView) -> None:
         away = f"has been away for {span(self._patience_s(job))}"
-        self._lose(job, f"node {node.name} {'died or was cut off' if job.row.retry else away}")
+        what = "was removed from the VO" if self._is_removed(node.name) else "died or was cut off" if job.row.retry else away
+        self._lose(job, f"node {node.name} {what}")
         if job.row.state is State.QUEUED and node.freezes and not node.member:
             self._write(job, left_on=node.name)
 

@@ -5,19 +5,20 @@ from __future__ import annotations
 import asyncio
 import signal
 
+from xtreemos.node.jobs import eviction_mark
 from xtreemos.node.jobs.local import LocalJobs
 
 TERM_S = 10.0  # programs of a VO that this node leaves have so long to end by themselves
 
 
-async def end_jobs(jobs: LocalJobs, vo: str) -> None:
-    """End every job of a VO that runs here."""
+async def end_jobs(jobs: LocalJobs, vo: str, why: str) -> None:
+    """End every job of a VO that runs here. The attempts count as lost for the reason `why`, however their programs exit."""
     try:
         async with asyncio.timeout(TERM_S):
-            await _signal_all(jobs, vo, signal.SIGTERM)
+            await _signal_all(jobs, vo, signal.SIGTERM, why)
             await wait_ended(jobs, vo)
     except TimeoutError:
-        await _signal_all(jobs, vo, signal.SIGKILL)
+        await _signal_all(jobs, vo, signal.SIGKILL, why)
         await wait_ended(jobs, vo)
 
 
@@ -27,6 +28,10 @@ async def wait_ended(jobs: LocalJobs, vo: str) -> None:
         await jobs.wait_change()
 
 
-async def _signal_all(jobs: LocalJobs, vo: str, number: int) -> None:
-    for running in [one for one in jobs.live.values() if one.vo == vo and one.verdict is None]:
+async def _signal_all(jobs: LocalJobs, vo: str, number: int, why: str) -> None:
+    doomed = [one for one in jobs.live.values() if one.vo == vo and one.verdict is None]
+    for running in doomed:  # all before the first signal, because a job may end with another one
+        running.evict(why)
+        eviction_mark.write(jobs.paths.jobs, running)
+    for running in doomed:
         await jobs.signal(running, number, tree=True)

@@ -43,7 +43,7 @@ from xtreemos.foundation.jobranges import DEFAULTS, Ranges
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.proctree import Usage, usage_below
 from xtreemos.images.model import remark_on_missing_program
-from xtreemos.node.jobs import auxiliary, notices
+from xtreemos.node.jobs import auxiliary, eviction_mark, notices
 from xtreemos.node.jobs import folders as jobs_folders
 from xtreemos.node.jobs.detached.groupcommit import DEFER_S, GroupCommit
 from xtreemos.node.jobs.detached.nodestore import AttemptState, NodeStore, Offer, plan_recovery
@@ -200,7 +200,7 @@ class LocalJobs:
                 continue
             known_here = self.live.get(row["job"])
             if known_here is None:
-                self.live[row["job"]] = running_of(row, *key, self._adopt_net)
+                self._adopt(running_of(row, *key, self._adopt_net))
             elif known_here.started.is_set():  # its start may not have been answered
                 known_here.begins_as(str(row["state"]))
         for running in [one for one in self.live.values() if one.started.is_set() and split_key(one.key) not in known]:
@@ -220,6 +220,13 @@ class LocalJobs:
             for end in lost:
                 self.live.pop(f"{end.job}.{end.attempt}", None)
                 self._tell()
+
+    def _adopt(self, running: Running) -> None:
+        """Take over an attempt from an earlier daemon, and finish its eviction if that daemon had begun one."""
+        self.live[running.key] = running
+        if why := eviction_mark.read(self.paths.jobs, running.key):
+            running.evict(why)
+            self._beside.start(self.end(running), f"end {running.key}")
 
     async def _go_on_with_held(self) -> None:
         """Let restored jobs run that an earlier daemon had written down as started."""
@@ -288,6 +295,8 @@ class LocalJobs:
         reported, recorded = record, None
         if running.is_attempt:
             record = await self.hooks.review(running, record)
+        if running.eviction and running.is_cut_short_by_eviction(reported, record):
+            record = with_lost_data(record, running.eviction)
         if record.get("code") == 0 and str(record.get("reason")).startswith(REASON_OUTPUT):
             record = with_lost_data(record, record["reason"])
         if running.spare and _may_leave_data(running, record):

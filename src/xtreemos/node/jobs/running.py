@@ -82,6 +82,9 @@ class Running:
     """The `code` and `signal` of that program."""
     why: str = ""
     """Why it has to end, if it has."""
+    eviction: str = ""
+    """Why the node ends it for a reason of its own, such as the node's removal. The attempt then counts as lost."""
+    exited_before_eviction: bool = False
 
     own_streams: bool = False
     """It has its caller's very descriptors."""
@@ -310,6 +313,17 @@ class Running:
         """Note why it has to end, unless a reason is known; return a line for the log."""
         self.why = self.why or why
         return f"{self.key} of {self.user} has to end: {self.why}"
+
+    def evict(self, why: str) -> None:
+        """Set `eviction`, unless the attempt has to end for another reason."""
+        if not (self.why or self.eviction):
+            self.eviction, self.exited_before_eviction = why, self.exit is not None
+
+    def is_cut_short_by_eviction(self, reported: dict[str, Any], reviewed: dict[str, Any]) -> bool:
+        """Tell whether the eviction has ended the program, or the delivery of its data. A move or a limit may have come first."""
+        if not self.eviction or reported.get("reason"):
+            return False
+        return not self.exited_before_eviction or bool(self.late_signal and reviewed.get("signal") == self.late_signal)
 
     def told(self, result: Any) -> Any:
         """Return jobd's last word about it, with the reason if we know one."""

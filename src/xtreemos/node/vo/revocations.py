@@ -71,7 +71,8 @@ class Revocations:
         node = self._node
         if runtime.is_out:
             self._availability.leaving.add(runtime.vo)
-            node.spawn(end_jobs(self._jobs, runtime.vo), f"end the programs of {runtime.vo}")
+            why = f"node {node.config.name} was removed from the VO"
+            node.spawn(end_jobs(self._jobs, runtime.vo, why), f"end the programs of {runtime.vo}")
         if runtime.secrets is not None and runtime.is_out:
             node.gate.remove(runtime.vo)
             runtime.stop_managing()
