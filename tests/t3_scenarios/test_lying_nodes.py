@@ -44,7 +44,8 @@ from xtreemos.vo.credentials import Issuer, SessionKeys
 from xtreemos.vo.model import DefaultLimits, Node, Revocation, Session
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.tls import Gate
-from xtreemos.xtreemfs.dialing import dial_tls
+from xtreemos.xtreemfs.dialing import TlsDialer, dial_tls
+from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.model import OsdRecord
 
 pytestmark = pytest.mark.guard
@@ -296,6 +297,23 @@ async def test_a_removed_node_is_not_taken_for_a_head_or_a_file_server(grid):
                 await dial()
             machine.certify(S1)
             (await dial()).close()
+
+
+@in_a_grid
+async def test_an_open_connection_to_a_file_server_ends_with_the_removal_of_its_node(grid):
+    listeners, at = [], int(time.time()) - 30
+    directory = mock.Mock(state=State(), on_change=listeners.append)
+    dialer, peers = TlsDialer(directory), []
+    for name, age_s in (("n1", 60), ("n1", 0), ("n2", 60)):  # the removed machine, its successor, and a bystander
+        machine = await grid.add(name, S1)
+        machine.certify(S1, age_s=age_s)
+        peers.append(await dialer.dial(OsdRecord(node=name, address=f"127.0.0.1:{machine.port}"), grid.alice.identity))
+    [on_change] = listeners
+    on_change(State(revoked={"revoked.node.n1": Revocation(at=at, until=1 << 40).to_bytes()}))
+    await asyncio.wait_for(asyncio.shield(peers[0].lost), 5)
+    assert [peer.is_lost for peer in peers] == [True, False, False]
+    for peer in peers:
+        peer.close()
 
 
 JOB = "jbbbbbbbbbbbb"

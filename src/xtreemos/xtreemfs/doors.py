@@ -35,7 +35,9 @@ WithdrawnCall = Callable[[str, str], None]
 class Withdrawn:
     """One per process. `known` is what admission asks; `on_new` hears of each new one."""
 
-    def __init__(self, servers: Iterable[Server], on_new: WithdrawnCall = lambda _kind, _name: None) -> None:
+    def __init__(self, servers: Iterable[Server], on_new: WithdrawnCall = lambda _kind, _name: None, *, own: str = "") -> None:
+        """`own`: this node's name. Its removal ends all connections of other nodes, because clients before release 0.4 would keep theirs."""
+        self._own = own
         self._withdrawals = Withdrawals()
         self.known = self._withdrawals.known
         self._servers = servers
@@ -50,7 +52,7 @@ class Withdrawn:
 
     def _hang_up(self, node: str) -> None:
         for peer in [peer for server in self._servers for peer in server.peers]:
-            if peer.caller.kind in ("node", "personal") and peer.caller.name == node:
+            if peer.caller.kind in ("node", "personal") and node in (peer.caller.name, self._own):
                 log.info("revoked: connection of %s ends", peer.caller)
                 peer.close()
 
@@ -75,7 +77,7 @@ class Doors:
         self._credential = CredentialFolder(credential) if credential is not None else None
         self._gate = Gate()
         self._servers: list[Server] = []
-        self._withdrawn = Withdrawn(self._servers, on_withdrawn)
+        self._withdrawn = Withdrawn(self._servers, on_withdrawn, own=directory.node)
 
     @property
     def has_identity(self) -> bool:

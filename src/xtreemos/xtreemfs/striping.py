@@ -23,7 +23,7 @@ from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import ConnectionLost, NoConnection, Peer
 from xtreemos.vo.tls import Identity
 from xtreemos.xtreemfs.calls import answer_of, params
-from xtreemos.xtreemfs.dialing import dial_tls
+from xtreemos.xtreemfs.dialing import TlsDialer
 from xtreemos.xtreemfs.directory import Directory
 from xtreemos.xtreemfs.errors import FsError, errno_of
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, SUM_BYTES, Layout, Piece
@@ -75,6 +75,7 @@ class OsdConnections:
     def __init__(self, directory: Directory, identity: Callable[[], Identity] | None = None, *, call_s: float = CALL_S) -> None:
         self._directory = directory
         self._identity = identity
+        self._tls = TlsDialer(directory)
         self._call_s = call_s
         self._peers: dict[str, Peer] = {}
         self._making: dict[str, asyncio.Task[Peer]] = {}
@@ -120,7 +121,7 @@ class OsdConnections:
             raise FsError(errno.EHOSTUNREACH, f"the OSD on {node} is on another node, and this process has no certificate")
         if not record.address:
             raise FsError(errno.EHOSTUNREACH, f"the OSD on {node} has no address", "see `xos fs osds`")
-        return await dial_tls(record, self._identity(), self._directory.state.revoked)
+        return await self._tls.dial(record, self._identity())
 
     async def close(self) -> None:
         """End all connections."""

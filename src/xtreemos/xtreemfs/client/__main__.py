@@ -33,7 +33,7 @@ from xtreemos.xtreemfs.client.takeover import SessionFile, take_away_dead
 from xtreemos.xtreemfs.client.volumes import VolumeService
 from xtreemos.xtreemfs.client.waiting import Waiting
 from xtreemos.xtreemfs.credential import CredentialFolder
-from xtreemos.xtreemfs.dialing import dial_tls
+from xtreemos.xtreemfs.dialing import TlsDialer, dial_tls
 from xtreemos.xtreemfs.directory import Directory
 from xtreemos.xtreemfs.errors import VolumeUnknown
 from xtreemos.xtreemfs.fuse.errors import MountFailed
@@ -87,13 +87,14 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
 
 def make_dialer(node: str, credential: CredentialFolder | None, directory: Directory | None = None) -> Dialer:
     """Return how to reach servers: those of this node (without a credential all) by Unix socket, others by TLS."""
+    tls = None if directory is None else TlsDialer(directory)
 
     async def dial(record: MrcRecord | OsdRecord) -> Peer:
         if record.socket and (record.node == node or credential is None):
             return await rpc.connect_unix(Path(record.socket))
         if credential is None or not record.address:
             raise Unreachable(f"there is no way from here to node {record.node}", "does this mount have a credential?")
-        return await dial_tls(record, credential.identity, {} if directory is None else directory.state.revoked)
+        return await (dial_tls(record, credential.identity, {}) if tls is None else tls.dial(record, credential.identity))
 
     return dial
 

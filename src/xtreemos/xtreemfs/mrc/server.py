@@ -22,7 +22,7 @@ from xtreemos.names import member_of
 from xtreemos.vo.audit import Audit, Refusals
 from xtreemos.xtreemfs.calls import parts_of
 from xtreemos.xtreemfs.capability import Signer
-from xtreemos.xtreemfs.dialing import dial_tls
+from xtreemos.xtreemfs.dialing import TlsDialer
 from xtreemos.xtreemfs.directory import Directory, State
 from xtreemos.xtreemfs.doors import Doors
 from xtreemos.xtreemfs.errors import FsError, HostileRequest, MoveRefused
@@ -172,6 +172,7 @@ class Server:
     def _wire(self, verify: VerifyTicket | None) -> None:
         store, directory = self.store, self._directory
         self.journal = Journal(store, self._on_broken)
+        self._tls = TlsDialer(directory)
         osds = Osds(OsdConnections(directory, self._doors.identity if self._doors.has_identity else None), directory)
         absences = Absences(Reading(store.kv, store.seq), int(time.time()))
         self.worker = Worker(osds, absences)
@@ -267,7 +268,7 @@ class Server:
         if not self._doors.has_identity:
             return await rpc.connect_unix(Path(place.socket))
         record = MrcRecord(node=place.node, address=place.address, keys=())
-        return await dial_tls(record, self._doors.identity(), self.core.directory.state.revoked)
+        return await self._tls.dial(record, self._doors.identity())
 
     def _was_replaced(self, error: Replaced) -> None:
         self.journal.stop(error)

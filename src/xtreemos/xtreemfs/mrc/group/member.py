@@ -14,7 +14,7 @@ from xtreemos.errors import PermissionRefused
 from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import Peer, ServerCall
 from xtreemos.vo.audit import Audit
-from xtreemos.xtreemfs.dialing import dial_tls
+from xtreemos.xtreemfs.dialing import TlsDialer
 from xtreemos.xtreemfs.directory import Directory
 from xtreemos.xtreemfs.doors import Doors, serve_until
 from xtreemos.xtreemfs.model import MrcRecord, Standby
@@ -71,13 +71,14 @@ class Member:
         lock = Lock(options.folder)
         audit = Audit(options.folder / "audit.jsonl")
         doors = Doors(directory, audit, socket=options.socket, listen=options.listen, credential=options.credential)
+        tls = TlsDialer(directory)
 
         async def dial(record: MrcRecord) -> Peer:
             if options.site and record.node not in directory.state.heads.get(options.site, ()):  # it would choose our key
                 raise PermissionRefused(f"{record.node} is no longer a head of site {options.site}")
             if record.socket and (record.node == directory.node or not doors.has_identity):
                 return await rpc.connect_unix(Path(record.socket))
-            return await dial_tls(record, doors.identity(), directory.state.revoked)
+            return await tls.dial(record, doors.identity())
 
         place = Standby(node=directory.node, address=options.address or options.listen, socket=str(options.socket))
         following = Following(directory, self._group, options.folder, place, dial)
