@@ -65,6 +65,18 @@ def test_others_connect_only_if_it_is_shared_and_cannot_take_its_name(grid):
     assert b"is the name of a node" in grid.sh(f"xos sub --name n2 {WEB}").stderr
 
 
+def test_an_administrator_who_releases_another_members_name_is_told_and_so_is_the_member(grid):
+    job = grid.out("xos sub --name bobs --port 8080 -- sleep 300", user="bob").strip()
+    try:
+        until(lambda: any(one["nodes"] for one in json.loads(grid.out("xos services --json")) if one["name"] == "bobs"), "it runs")
+        assert b"service bobs belonged to bob" in grid.sh("xos services --remove bobs").stderr
+        until(lambda: "released the name bobs" in grid.out(f"xos stat {job}", user="bob"), "the owner can see why")
+        details = [one["detail"] for node in ("n1", "n2") for one in grid.audit(node, "cda.release_service")]
+        assert ("bob", "bobs") in [(one.get("subject"), one.get("service")) for one in details]
+    finally:
+        grid.out(f"xos kill -9 {job}", user="bob")
+
+
 def test_a_log_out_on_another_machine_takes_no_service_from_this_session(grid):
     grid.out(f"xos sub --node n1 --name wiki {WEB}; r -- true")
     grid.sh("xos logout", node="n2")

@@ -69,19 +69,23 @@ def table(desk: Desk) -> dict[str, Method]:
         return msgspec.structs.asdict(await shelf.change(name, decide))
 
     async def release(caller: Caller, params: NameParams) -> dict[str, Any]:
-        """Make a name free: the caller's own, or for an administrator any. Its jobs run on, and get no new connections."""
+        """Make a name free: the caller's own, or for an administrator any. Its jobs run on, and get no new connections. Answers `{user}`, who had it."""
         held, member = await shelf.get(check_service(params.name)), await desk.registry.public_users.get(caller.name)
         is_admin = caller.has_role("admin") and member is not None and "admin" in member.record.roles
         if held is None or not (held.record.user == caller.name or is_admin):
             raise NotAllowed(f"you have no service {params.name}", "see `xos services`")
         await shelf.delete(params.name, held)
-        return {}
+        return {"user": held.record.user}
 
     return {
         "services": Method(kinds("user"), NoParams, services, audited=False),
         "claim_service": Method(kinds("user"), ClaimParams, claim),
-        "release_service": Method(kinds("user"), NameParams, release),
+        "release_service": Method(kinds("user"), NameParams, release, detail=_released),
     }
+
+
+def _released(params: NameParams, answer: dict[str, Any]) -> dict[str, str]:
+    return {"subject": answer["user"], "service": params.name}
 
 
 async def _isolated_in(desk: Desk, caller: Caller, params: ClaimParams) -> str:

@@ -152,7 +152,7 @@ def test_only_a_log_in_with_the_role_frees_the_service_name_of_another(world, lo
     run(world.cda.call("claim_service", bob, {"name": "wiki", "port": 80, "share": "owner", "job": B}))
     with pytest.raises(NotAllowed, match="you have no service wiki"):
         run(world.cda.call("release_service", job, {"name": "wiki"}))
-    assert run(world.cda.call("release_service", world.caller(login.credentials), {"name": "wiki"})) == {}
+    assert run(world.cda.call("release_service", world.caller(login.credentials), {"name": "wiki"})) == {"user": "bob"}
 
 
 VOLUMES = {"results": "rw", "data": "ro"}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import functools
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any
@@ -56,6 +57,16 @@ class Serving(JobHook, Component):
     def methods(self) -> dict[str, Handler]:
         """Return the table for the TLS listener."""
         return {"service.connect": guarded(frozenset({"user", "node"}), after(self._jobs.wait_life, self._connect))}
+
+    async def serve_vo(self, runtime: VoRuntime) -> None:
+        runtime.tell_released(functools.partial(self._note_release, runtime.vo))
+
+    def _note_release(self, vo: str, name: str) -> None:
+        """Tell the jobs of a service that lose its name. The VO's record of the name is still there."""
+        for running in self._jobs.live.values():
+            if (running.vo, running.service) == (vo, name) and running.exit is None and self._has_name(running):
+                what = f"you or an administrator released the name {name}, so this job gets no new connections"
+                self._jobs.say(running, f"{what}; submit the service again to get the name back")
 
     def _copies(self, vo: str) -> list[Running]:
         """Return the jobs that may get connections. A name counts only for jobs of the user and the isolated VO that have it."""

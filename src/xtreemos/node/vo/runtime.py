@@ -227,6 +227,7 @@ class VoRuntime:
         """The public bucket, without the keys of the nodes that `nodes` lacks."""
         self.temporary = TemporaryView(time.monotonic)
         self.watchers: set[Callable[[str, bytes | None], None]] = {self.temporary.hear}
+        self._on_released: Callable[[str], None] = lambda _name: None
         self.synced = asyncio.Event()
         self._attested_changed = asyncio.Event()
         """Set when this node's record in the registry was written: its site, owner or labels may differ from its certificate's."""
@@ -278,6 +279,10 @@ class VoRuntime:
     def tell(self, *, users: Callable[[str | None], None], revoked: Callable[[str, Revocation], Awaitable[None]], renewed: Callable[[], None]) -> None:
         """Call these when a public record changes (with its key; None: all were read), when something is revoked, and when this node has new credentials."""
         self._on_users, self._on_revoked, self._on_renewed = users, revoked, renewed
+
+    def tell_released(self, released: Callable[[str], None]) -> None:
+        """Call this with the name of each service that is released from now on."""
+        self._on_released = released
 
     def go_by(self, endpoints: list[str], fabric: list[str]) -> None:
         """Look for the VO's core nodes at these places."""
@@ -579,6 +584,8 @@ class VoRuntime:
                     if is_whole:
                         self._excerpt.deactivate()
                 else:
+                    if isinstance(event, Deleted) and event.key.startswith("service.") and event.key in self.public:
+                        self._on_released(event.key.removeprefix("service."))
                     self._apply(event)
                 if self._excerpt_server is not None:
                     self._excerpt_server.note(event)

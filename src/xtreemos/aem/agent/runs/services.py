@@ -122,9 +122,9 @@ class Services:
         """Return if a service takes a connection of this user. It may just be starting. Raises XosError."""
         await self._dialer.knock(name, PATIENCE_S)
 
-    async def release(self, name: str) -> None:
-        """Release a service's name. Its jobs keep running."""
-        await self._cda("release_service", {"name": name})
+    async def release(self, name: str) -> str:
+        """Release a service's name; its jobs keep running. Return who had the name, or "" from a core node before release 0.4."""
+        return str((await self._cda("release_service", {"name": name})).get("user", ""))
 
     @contextlib.asynccontextmanager
     async def forwarded(self, name: str, wanted_port: int = 0, *, warn: Warn) -> AsyncIterator[int]:
