@@ -9,8 +9,9 @@ from kits.mrc import run
 from xtreemos.errors import XosError
 from xtreemos.vo.model import StorageSettings
 from xtreemos.xtreemfs import encryption
-from xtreemos.xtreemfs.model import make_ino
+from xtreemos.xtreemfs.model import VolumePolicy, make_ino
 from xtreemos.xtreemfs.protocol_ahead import AskAhead, AskSmallFiles, GoAhead, SmallFiles
+from xtreemos.xtreemfs.protocol_backup import Manifest, Recreate, Recreated
 
 
 async def code_of(call):
@@ -110,5 +111,23 @@ def test_new_homes_follow_the_default_of_the_vo_and_checkpoints_follow_their_hom
             await alice.mkvol("checkpoints-alice"),
         ]
         assert [record.policy.encrypt for record in made] == [True, True, False, False]
+
+    run(tmp_path, work)
+
+
+def test_the_recovery_of_an_encrypted_home_replaces_a_plain_one_only_if_that_is_empty(tmp_path):
+    async def work(grid):
+        alice = await grid.client()
+        plain = await alice.mkvol("", "home")
+        top = make_ino(plain.id, 1)
+        order = Recreate(Manifest(name="home-alice", owner="alice", kind="home", policy=VolumePolicy(encrypt=True)))
+        await alice.create(top, "new")
+        with pytest.raises(XosError, match="exists without encryption") as refusal:
+            await alice.call("mrc.recreate", order, Recreated)
+        assert "--homes on" in refusal.value.hint
+        await alice.unlink(top, "new")
+        made = (await alice.call("mrc.recreate", order, Recreated)).record
+        assert (made.policy.encrypt, made.id != plain.id) == (True, True)
+        assert (await alice.mkvol("", "home")).id == made.id
 
     run(tmp_path, work)

@@ -155,7 +155,9 @@ class BackupService:
         await self._wait(manifest.name, lambda now: now.id == known.id and now.pending is None)
         check_site(directory.state, manifest.name, site)  # a log-in may have been faster, and an older server ignores the site
         made = await self._recreate_at(known.mrc, manifest)
-        if made.record.id != known.id:
+        if made.record.policy.encrypt and not known.policy.encrypt:  # the server has replaced an empty home
+            await self._wait(manifest.name, lambda now: now.id == made.record.id)
+        elif made.record.id != known.id:
             raise TryLater(f"volume {manifest.name} was removed in the same moment", "repeat the command")
         self._map(known.mrc, manifest.principals, made.principals)
 

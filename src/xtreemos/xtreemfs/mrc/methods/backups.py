@@ -27,6 +27,13 @@ from xtreemos.xtreemfs.mrc.methods.volumes import Admin
 PRIVATE_MODE = 0o700
 
 
+def _home_remedy(name: str) -> str:
+    return (
+        f"have its member copy any files out of it; then run `xos fs encryption --homes on` and `xos fs rmvol --force {name}`, "
+        "which deletes those files, and repeat this command"
+    )
+
+
 class Backups:
     """The methods; `handlers` is their table."""
 
@@ -74,6 +81,7 @@ class Backups:
         m = message_of(call.params, pb.Recreate)
         self._require_core(call)
         manifest = m.manifest
+        await self._remove_unused_plain_home(manifest)
         record = await self._volume_for(manifest)
         if (record.owner, record.kind) != (manifest.owner, manifest.kind):
             raise FsError(
@@ -85,7 +93,7 @@ class Backups:
             raise FsError(
                 errno.EEXIST,
                 f"volume {record.name} exists without encryption, but its backup is of an encrypted volume",
-                "remove that volume first",
+                _home_remedy(record.name) if record.kind == "home" else "remove that volume first",
             )
         if manifest.policy.disks not in ("", ANY_DISK) and not record.policy.disks:
             raise FsError(
@@ -104,6 +112,21 @@ class Backups:
         numbers = self._admin.numbers(tuple((row.kind, row.name) for row in manifest.principals))
         principals = tuple(Principal(row.kind, number, row.name) for row, number in zip(manifest.principals, numbers, strict=True))
         return await self._core.leasing.ordered(pb.Recreated(record, principals))
+
+    async def _remove_unused_plain_home(self, manifest: pb.Manifest) -> None:
+        """Make way for an encrypted home. By hand that fails, because a member gets a new plain home within seconds."""
+        core = self._core
+        row = core.state.find_volume(core.state.volume_id(manifest.name) or 0)
+        if row is None or row.state != "live" or manifest.kind != "home" or not manifest.policy.encrypt or core.site or manifest.site:
+            return
+        record = row.record
+        if record.policy.encrypt or record.snapshots or (record.owner, record.kind) != (manifest.owner, manifest.kind):
+            return
+        try:
+            await self._admin.remove_checked(row, force=False)
+        except FsError as error:
+            if error.errno != errno.ENOTEMPTY:  # `recreate` refuses a home with files
+                raise
 
     async def _volume_for(self, manifest: pb.Manifest) -> VolumeRecord:
         core = self._core

@@ -262,17 +262,20 @@ class Admin:
         row = self.owned(call, m.who, m.name, for_jobs=bool(filescope.SHARED_MEMORY.fullmatch(m.name)))
         if (vo := self._core.directory.state.temporary.get(m.name)) is not None and vo.id == row.record.temporary:
             raise UsageError(f"volume {m.name} belongs to a temporary VO", f"end both: xos vo temporary --end {m.name}")
-        async with told_or(
-            not_removed(m.name)
-        ):  # by telling DIR what it knows: nothing goes here that others would be shown for long
+        await self.remove_checked(row, force=m.force)
+
+    async def remove_checked(self, row: Volume, *, force: bool) -> None:
+        """As `remove`, but only while the directory answers. Without `force` it raises ENOTEMPTY if a client may have files in it."""
+        # By telling DIR what it knows: nothing goes here that others would be shown for long.
+        async with told_or(not_removed(row.record.name)):
             await self.telling.change(row.record.id)
-        if not m.force:  # a client may have created files that it has not reported yet
+        if not force:  # a client may have created files that it has not reported yet
             await self._core.withdraw_all(row.record.id, folders_only=True)
             sessions = self._core.state.sessions()
             dead = {one.client for one in sessions} - {one.client for one in without_dead(sessions)}
             if any(row.record.id in volumes for client, volumes in self._core.moving.unreported.items() if client not in dead):
                 raise FsError(errno.ENOTEMPTY, "an unreachable node may have created files in it")
-        await self.remove(row, force=m.force)
+        await self.remove(row, force=force)
 
     async def remove(self, row: Volume, *, force: bool) -> None:
         """Remove a volume, without asking who wants it. Untold: it is gone, and the directory hears of that later."""
