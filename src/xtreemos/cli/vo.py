@@ -27,6 +27,7 @@ from xtreemos.cli import (
     vo_policy,
     vo_portal,
     vo_quota,
+    vo_removal,
     vo_share,
     vo_temporary,
 )
@@ -545,3 +546,5 @@ def resource_remove(
             f"out of reach with it, as their names were kept there: {', '.join(volumes)}\n"
             f"they are back when the machine joins again as {node}, with its disk; or give one up: xos fs rmvol --force NAME"
         )
+    vo_removal.note_forgotten(node, answer.get("attested"))
+    context.run(vo_removal.note_only_replicas(node, vo))

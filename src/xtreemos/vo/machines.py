@@ -359,7 +359,7 @@ class Machines:
         return {"credentials": credentials.to_bytes(), "document": desk.keys.secrets.document, "core": node.core}
 
     async def remove_node(self, caller: Caller, params: RemoveParams) -> dict[str, Any]:
-        """Take a node out of the VO: by an administrator, or the node itself (`xos leave`). Answers `{node, core, volumes}`: those that were kept there."""
+        """Take a node out of the VO: by an administrator, or the node itself (`xos leave`). Answers `{node, core, volumes, attested?}`: the volumes that were kept there, and the values that are forgotten."""
         desk, name = self.desk, names.check_node(params.node)
         if caller.kind == "node" and caller.name != name:
             raise NotAllowed(f"{caller} may only leave by itself")
@@ -370,7 +370,7 @@ class Machines:
         if held is None:
             hint = f"for a personal node: xos vo personal remove {name}" if names.member_of(name) else "see `xos nodes`"
             raise NoSuchMember(f"VO {desk.vo} has no node {name}", hint)
-        core = held.record.core
+        core, forgotten = held.record.core, held.record.attested
         if core and not params.force:
             await self._check_spared(name)
         await self._strike_head(name, may_end_site=params.force or caller.kind == "node")
@@ -387,7 +387,7 @@ class Machines:
         await desk.registry.audit_heads.delete(name)  # a machine that joins under the name again begins its own audit
         volumes = await desk.registry.forget_file_servers(name)  # after the node itself: who is no node is not let write them anew
         await desk.publish_account()
-        return {"node": name, "core": core, "volumes": volumes}
+        return {"node": name, "core": core, "volumes": volumes} | ({"attested": forgotten.row()} if forgotten else {})
 
     async def _headed(self, name: str) -> Held[sites.Site] | None:
         """Return the site of which a node is a head."""

@@ -88,7 +88,7 @@ def test_a_machine_that_joins_again_keeps_its_values_and_a_namesake_inherits_non
         await join(world, GIVEN, owner)
         assert attested_in((await join(world, {}, owner)).x509[0]) == AT_S1
         assert attested_in((await join(world, {"site": "s3"}, owner)).x509[0]) == Attested(site="s3")
-        await world.cda.call("remove_node", ROOT, {"node": "n1"})
+        assert (await world.cda.call("remove_node", ROOT, {"node": "n1"}))["attested"] == Attested(site="s3").row()
         assert attested_in((await join(world, {})).x509[0]) == (await published(world)).attested == Attested()
 
     asyncio.run(main())
