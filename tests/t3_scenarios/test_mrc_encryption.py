@@ -124,7 +124,7 @@ def test_the_recovery_of_an_encrypted_home_replaces_a_plain_one_only_if_that_is_
         await alice.create(top, "new")
         with pytest.raises(XosError, match="exists without encryption") as refusal:
             await alice.call("mrc.recreate", order, Recreated)
-        assert "--homes on" in refusal.value.hint
+        assert "--homes on" in refusal.value.__cause__.hint
         await alice.unlink(top, "new")
         made = (await alice.call("mrc.recreate", order, Recreated)).record
         assert (made.policy.encrypt, made.id != plain.id) == (True, True)

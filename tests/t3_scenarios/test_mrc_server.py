@@ -899,6 +899,9 @@ def test_a_home_is_made_once_on_demand(tmp_path):
             await a.mkvol("home-bob")
         with pytest.raises(RemoteError, match="no name for a volume"):
             await a.mkvol("../x")
+        for word in ("home", "none"):
+            with pytest.raises(RemoteError, match="another meaning"):
+                await a.mkvol(word)
 
     run(tmp_path, work)
 

@@ -141,7 +141,10 @@ def _check_restore(lab, *, back_up: str, restore: str) -> None:
 @pytest.mark.timeout(400)
 def test_a_core_node_that_lost_its_fabric_s_data_goes_on_from_the_backup(lab):
     lab.out("xos vo group alice before")
-    _check_restore(lab, back_up="xos vo backup demo", restore=f"xos down; rm -r {STATE}/fabric/alone; xos up; xos vo recover demo")
+    noticed = """timeout 30 sh -c 'until xos status | grep -q "lost its registry"; do sleep 0.2; done'"""
+    restore = f"xos down; rm -r {STATE}/fabric/alone; xos up; {noticed} && xos vo recover demo"
+    _check_restore(lab, back_up="xos vo backup demo", restore=restore)
+    until(lambda: "lost its registry" not in lab.out("xos status", user=None), "the status is well again")
     assert "before" in lab.out("xos vo members --json", node="n2")
 
 

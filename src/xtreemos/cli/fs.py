@@ -59,7 +59,7 @@ app.add_typer(fs_volatile.app)
 
 @app.command()
 def mkvol(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="a-z, 0-9, . _ -, not beginning with home-.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="a-z, 0-9, . _ -, not beginning with home-, and neither home nor none.")],
     width: Annotated[int, typer.Option(metavar="N", help="The stripe width: the number of object servers over which each new file is striped.")] = 1,
     object_size: Annotated[str, typer.Option("--object", metavar="SIZE", help="The stripe size.")] = "4M",
     placement: Annotated[str, typer.Option(metavar="near|spread", help="New files: on the writer's node, or evenly.")] = "near",

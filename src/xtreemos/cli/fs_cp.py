@@ -6,12 +6,14 @@ import asyncio
 import contextlib
 import itertools
 import os
+import re
 import sys
 import time
 from collections.abc import Callable, Iterator
 
 from xtreemos.cli import fs_text
-from xtreemos.errors import UsageError
+from xtreemos.errors import PermissionRefused, UsageError
+from xtreemos.foundation import filescope
 from xtreemos.foundation.carrying import LINK_NAMES, LINK_VARIABLE
 from xtreemos.remotefs import model
 from xtreemos.remotefs.cp import driver
@@ -48,8 +50,20 @@ def order_of(session: Session, paths: list[str], *, recursive: bool, trust: bool
             return typed if os.path.isabs(typed) else os.path.join(os.getcwd(), typed)
         return session.path_of(place) + ("/." if typed.rstrip("/").endswith(("/.", ":.")) else "/" * typed.endswith("/"))
 
+    for place in filter(None, places):
+        _check_token(session, session.path_of(place))
     *sources, target = map(absolute, paths, places)
     return driver.Order(tuple(sources), target, from_grid[0], to_grid, recursive, trust)
+
+
+def _check_token(session: Session, path: str) -> None:
+    """Refuse a volume that a robot's token does not name. The nodes would only say that it does not exist."""
+    named = re.match(rf"/xos/{re.escape(session.vo)}/({filescope.VOLUME_NAME})(/|$)", os.path.normpath(path))
+    if session.files is not None and named and named[1] not in session.files:
+        raise PermissionRefused(
+            f"your token does not allow volume {named[1]}; it allows {', '.join(sorted(session.files)) or 'no volume'}",
+            "ask an administrator for a token with other --files",
+        )
 
 
 def copy(session: Session, order: driver.Order, *, streams: int, node: str, quiet: bool) -> None:

@@ -64,6 +64,8 @@ def disks(
             raise UsageError("--homes is the default of the VO, and takes no volume")
         found = await ask(vo, "disks", name=volume, **({} if query is None else {"disks": checked(query)}))
         text.show(found, as_json, describe(found))
+        if cores := found.get("core_nodes"):
+            text.note(f"core nodes store no files of a site's volume unless its own query allows them: {', '.join(cores)}")
         for line in warnings(found):
             text.note(line)
 

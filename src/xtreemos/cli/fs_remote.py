@@ -32,7 +32,7 @@ def session_of(vo: str | None, places: Iterable[model.GridPath] = ()) -> Session
     named = {place.vo for place in places}
     agent_commands.ensure_agent(["xos"])
     me = asyncio.run(context.agent_call("whoami", vo=vo or context.vo_option() or (named.pop() if len(named) == 1 else None)))
-    return Session(me["vo"], me["user"])
+    return Session(me["vo"], me["user"], files=me.get("files"))
 
 
 def mount(vo: str | None, place: model.GridPath, folder: Path, *, read_only: bool, program: str, node: str) -> None:

@@ -66,6 +66,7 @@ def troubles(found: Mapping[str, Any]) -> list[Check]:
         rows.append(Check("console", "fail", found["console"]))
     rows += [Check(f"VO {row['vo']}", "warn", f"VO {row['vo']}: {row['ends']}") for row in found["vos"] if row.get("ends")]
     rows += [Check(f"VO {row['vo']}", "warn", f"VO {row['vo']}: {line}") for row in found["vos"] for line in row.get("names", ())]
+    rows += [_no_registry(row["vo"]) for row in found["vos"] if row.get("lacks_registry") and not found.get("grows")]
     rows += [_closing(row["vo"], row["closing_until"]) for row in found["vos"] if row.get("closing_until")]
     rows += [Check("site", "warn", f"VO {row['vo']}: {text}") for row in found["vos"] for text in _of_site(row)]
     rows += [Check("fabric", "warn", ailment) for ailment in found.get("ailments", ())]
@@ -76,6 +77,11 @@ def _of_site(row: Mapping[str, Any]) -> list[str]:
     cut_s = row.get("core_cut_s")
     cut = cut_s and f"no core node has been reachable for {cut_s:.0f} s; the site keeps working, but nobody can log in"
     return [text for text in (row.get("site_trouble"), cut) if text]
+
+
+def _no_registry(vo: str) -> Check:
+    detail = f"VO {vo}: the core nodes have lost its registry, so nobody can log in or submit jobs"
+    return Check(f"VO {vo}", "fail", detail, "", f"if this lasts, run on a core node: xos vo recover {vo}")
 
 
 def _closing(vo: str, until: int) -> Check:

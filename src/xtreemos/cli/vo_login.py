@@ -294,6 +294,8 @@ def robot_token(
     answer = context.run(ask_new(asker(vo), "add_robot_token", params))
     text.show(answer, as_json, answer["token"])
     text.note(f"token {answer['id']} is valid until {moment(answer['expires_at'])}, and is not shown again")
+    if missing := answer.get("missing"):
+        text.note(f"--files names volumes that do not exist: {', '.join(missing)}; `xos fs volumes` lists the volumes")
 
 
 @robot.command("ls")

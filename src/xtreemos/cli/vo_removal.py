@@ -18,7 +18,9 @@ def note_forgotten(node: str, attested: Mapping[str, Any] | None) -> None:
     if attested:
         options = [f"--{name} {attested[name]}" for name in ("site", "owner") if attested[name]]
         options += [f"--label {label}" for label in attested["labels"]]
-        text.note(f"the VO forgets the site, owner and labels of {node}; to join with them again: xos vo node invite {' '.join(options)}")
+        text.note(
+            f"the VO forgets the site, owner and labels of {node}; to join with them again: xos vo node invite {' '.join(options)}"
+        )
 
 
 async def note_only_replicas(node: str, vo: str | None) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple, Self
 
 from xtreemos.errors import EXIT_PERMISSION, JSON_ERRORS, NotFound, PermissionRefused, RemoteError, TryLater, Unreachable, XosError
@@ -33,6 +33,8 @@ class Session:
     user: str
     paths: tuple[str, ...] | None = None
     """Where its programs work; see `launch.command`."""
+    files: Mapping[str, str] | None = field(default=None, compare=False)
+    """The volumes to which the token of the log-in is limited."""
 
     def working_at(self, path: str) -> Self:
         """Return the session for programs that work only at a path of the nodes, and in the home."""

@@ -82,7 +82,7 @@ class Robots:
         return {"user": (await enrol(self.desk, caller, params.user, ROBOT)).name}
 
     async def add_robot_token(self, _caller: Caller, params: TokenParams) -> dict[str, Any]:
-        """Make a token; answers `{user, id, token, expires_at}`. The token is never shown again."""
+        """Make a token; answers `{user, id, token, expires_at, missing?}`, with the volumes of `files` that do not exist. The token is never shown again."""
         desk, shelf = self.desk, robot_tokens(self.desk, await self._robot(params.user))
         if not (LIFE_S_MIN <= params.life_s <= LIFE_S_MAX and LIFE_S_MIN <= params.session_s <= SESSION_S_MAX):
             raise UsageError("a token lasts from 5 minutes to 366 days, and a session from 5 minutes to 7 days", "")
@@ -92,6 +92,8 @@ class Robots:
         if limits is not None and not releases.is_assured(await desk.registry.oldest_release(), _LIMITS):
             why = f"nodes before release {_LIMITS.since} refuse a token with limits, and VO {desk.vo} still admits them"
             raise UsageError(why, f"first: xos vo oldest-release {_LIMITS.since}")
+        named = set(limits.volumes or ()) - {filescope.home_of(params.user)} if limits else set()  # the home comes by itself
+        missing = [name for name in sorted(named) if await desk.registry.volume(name) is None]
         token = RobotToken(
             id=desk.rng(8).hex(),
             secret_sha256=token_hash(secret, limits),
@@ -102,7 +104,8 @@ class Robots:
         )
         await shelf.create(token.id, token, ttl_s=params.life_s + LISTED_S)
         text = f"xos-robot.{token.id}.{secret.hex()}"
-        return {"user": params.user, "id": token.id, "token": text, "expires_at": token.expires_at}
+        answer = {"user": params.user, "id": token.id, "token": text, "expires_at": token.expires_at}
+        return answer | {"missing": missing} if missing else answer
 
     async def robots(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer `{robots: [{user, state, tokens: [{id, expires_at, session_s, note, files, allow}]}]}`."""
@@ -134,12 +137,16 @@ class Robots:
         return name
 
 
+def _token_id(_params: object, answer: dict[str, Any]) -> dict[str, str]:
+    return {"token": answer["id"]}
+
+
 def table(desk: Desk) -> dict[str, Method]:
     """Rows of the CDA's table."""
     robots, admin = Robots(desk), kinds("user", "local")
     return {
         "add_robot": Method(admin, UserParams, robots.add_robot, admin=True),
-        "add_robot_token": Method(admin, TokenParams, robots.add_robot_token, admin=True),
-        "revoke_robot_token": Method(admin, RevokeParams, robots.revoke_robot_token, admin=True),
+        "add_robot_token": Method(admin, TokenParams, robots.add_robot_token, admin=True, detail=_token_id),
+        "revoke_robot_token": Method(admin, RevokeParams, robots.revoke_robot_token, admin=True, detail=_token_id),
         "robots": Method(admin, NoParams, robots.robots, admin=True, audited=False),
     }

@@ -216,7 +216,7 @@ class SiteMethods:
         elif max(counts):
             remedies[f"detached jobs that have not ended: {max(counts)}"] = "wait for the jobs"
         if volumes := await self._desk.registry.volumes_at(site.name, set(site.heads) - {staying}):
-            remedies[f"the metadata of volumes: {', '.join(volumes)[:400]}"] = "copy the volumes elsewhere and remove them"
+            remedies[f"the metadata of volumes: {', '.join(volumes)[:400]}"] = "move each volume with `xos fs site VOLUME core`"
         if remedies and not force:
             raise NotAllowed(
                 f"site {site.name} would lose {', and '.join(remedies)}",

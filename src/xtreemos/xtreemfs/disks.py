@@ -103,10 +103,15 @@ def barred(text: str, osds: Mapping[str, OsdRecord]) -> frozenset[str]:
 
 
 def describe(volume: VolumeRecord, state: State, now_s: float) -> dict[str, Any]:
-    """Return the query in force for a volume, the object servers that match it, and those of them that take new files now."""
+    """Return the query in force for a volume, the object servers that match it, and those of them that take new files now.
+
+    `core_nodes`, if there are any, have the volume's site but are left out.
+    """
     text, zones = query_of(volume, state), zones_of(rule_of(volume, state), state.osds)
     nodes = sorted(node for node in state.osds.keys() - zones.closed if not state.osds[node].leaving)
-    return {
+    site = rule_of(volume, state).site
+    cores = sorted(node for node, osd in state.osds.items() if site and osd.core and osd.attested.site == site)
+    return ({"core_nodes": cores} if cores else {}) | {
         "volume": volume.name,
         "disks": text,
         "is_default": bool(chosen_query(volume, state)) and not volume.policy.disks,

@@ -162,3 +162,11 @@ def test_limits_that_cannot_be_enforced_are_refused_and_the_others_are_listed(wo
 
 def test_every_method_that_is_open_to_such_tokens_exists():
     assert set(limited._NEEDS) <= {row.method for rows in methods.TABLES.values() for row in rows}
+
+
+def test_a_new_token_names_its_missing_volumes_and_the_audit_names_the_token(world):
+    run(world.pub.put("volume.data", b'{"name": "data", "id": 1, "mrc": "n1", "owner": "alice"}'))
+    made = call(world, "add_robot_token", user="ci", files=f"{FILES},home:rw")
+    assert made["missing"] == ["results"]
+    call(world, "revoke_robot_token", user="ci", id=made["id"])
+    assert [row["detail"]["token"] for row in world.audited() if row["what"].endswith("_robot_token")] == [made["id"]] * 2

@@ -220,3 +220,10 @@ def test_fuzz_a_malformed_answer_is_the_far_ends_fault(index, value):
     for read in (lambda: model.entry_of(row), lambda: model.entry_of(value), lambda: model.results_of({"results": [value]}, 1)):
         with contextlib.suppress(FarEndMisbehaves):
             read()
+
+
+def test_a_volume_that_a_robots_token_lacks_is_refused_by_naming_the_limit():
+    robot = Session("demo", "ci", files={"results": "rw"})
+    assert order_of(robot, ["f", "results:f"], recursive=False, trust=False).to_grid
+    with pytest.raises(XosError, match="your token does not allow volume home-ci; it allows results"):
+        order_of(robot, ["f", "home:"], recursive=False, trust=False)

@@ -446,6 +446,7 @@ class Agent:
             "grid": str(self.core.grid),
             "sid": credentials.sid,
             "roles": ["limited" if role.startswith(limits.ROLE) else role for role in credentials.roles],
+            "files": limits.limits_in(credentials.roles).volumes,
             "expires_at": credentials.expires_at,
             "ends_at": self.session.ends_at,
             "over": self.session.is_over,

@@ -38,12 +38,13 @@ from xtreemos.errors import NotFound, RemoteError, TryLater, XosError, errors_in
 from xtreemos.fabric import guard, jwt, subjects
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.connection import Fabric, Settings
+from xtreemos.fabric.errors import ApiError
 from xtreemos.fabric.kv import KEYS_PER_RETRY, Bucket, Deleted, Entry, WatchEvent, ensure_bucket, open_bucket, with_deletions
 from xtreemos.fabric.lease import Lease
 from xtreemos.fabric.link import Credentials as FabricCredentials
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
 from xtreemos.fabric.rpc import NoConnection
-from xtreemos.fabric.stream import Synced, copies_possible, stream_info
+from xtreemos.fabric.stream import NOT_FOUND, Synced, copies_possible, stream_info
 from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.foundation import attested, query
 from xtreemos.foundation.attested import Attested
@@ -228,6 +229,8 @@ class VoRuntime:
         self.temporary = TemporaryView(time.monotonic)
         self.watchers: set[Callable[[str, bytes | None], None]] = {self.temporary.hear}
         self._on_released: Callable[[str], None] = lambda _name: None
+        self.lacks_registry = False
+        """Whether the core nodes' fabric has answered that the VO's public bucket does not exist."""
         self.synced = asyncio.Event()
         self._attested_changed = asyncio.Event()
         """Set when this node's record in the registry was written: its site, owner or labels may differ from its certificate's."""
@@ -523,6 +526,8 @@ class VoRuntime:
                         await self._watch_public(revocations)
             except* XosError as group:
                 log.warning("VO %s: %s; again", self.vo, group.exceptions[0])
+                is_missing = any(isinstance(one, ApiError) and one.err_code in NOT_FOUND for one in errors_in(group))
+                self.lacks_registry = is_missing and self.site == CORE_SITE
                 if self.member and any(isinstance(one, XosError) and one.code == Revoked.code for one in errors_in(group)):
                     await self.turned_away()
                 await asyncio.sleep(random.uniform(0.5, 1.5))
@@ -579,7 +584,7 @@ class VoRuntime:
                 if isinstance(event, Synced) or is_revocation(event.key):
                     await revocations.put(event)
                 if isinstance(event, Synced):
-                    synced = True
+                    synced, self.lacks_registry = True, False
                     self.synced.set()
                     if is_whole:
                         self._excerpt.deactivate()

@@ -18,7 +18,11 @@ if TYPE_CHECKING:
 def parser() -> options.Parser:
     """Declare the options."""
     made = options.command_parser("services", "List the services of the VO, and the nodes on which they run.")
-    made.add_argument("--remove", metavar="NAME", help="release the name of a service, as an administrator also of another member's; its jobs run until you kill them")
+    made.add_argument(
+        "--remove",
+        metavar="NAME",
+        help="release the name of a service, as an administrator also of another member's; its jobs run until you kill them",
+    )
     return made
 
 
@@ -26,7 +30,9 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     """List the services, or release a name."""
     if args.remove:
         if (owner := await api.services.release(args.remove)) not in ("", api.user):
-            await call.warn(f"service {args.remove} belonged to {owner}; its jobs get no new connections until {owner} submits it again")
+            await call.warn(
+                f"service {args.remove} belonged to {owner}; its jobs get no new connections until {owner} submits it again"
+            )
         return 0
     found = await api.services.listing(attendance := Attendance())
     if absent := await api.absent(attendance):

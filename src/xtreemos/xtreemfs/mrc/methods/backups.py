@@ -117,7 +117,14 @@ class Backups:
         """Make way for an encrypted home. By hand that fails, because a member gets a new plain home within seconds."""
         core = self._core
         row = core.state.find_volume(core.state.volume_id(manifest.name) or 0)
-        if row is None or row.state != "live" or manifest.kind != "home" or not manifest.policy.encrypt or core.site or manifest.site:
+        if (
+            row is None
+            or row.state != "live"
+            or manifest.kind != "home"
+            or not manifest.policy.encrypt
+            or core.site
+            or manifest.site
+        ):
             return
         record = row.record
         if record.policy.encrypt or record.snapshots or (record.owner, record.kind) != (manifest.owner, manifest.kind):

@@ -94,6 +94,8 @@ class Admin:
             raise VoClosing.of(self._core.vo, "volumes")
         if known is not None and not known.removed:
             raise FsError(errno.EEXIST, f"a volume {name} exists already")
+        if name in ("home", filescope.NOTHING):
+            raise UsageError(f"a volume cannot be called {name}, which has another meaning in --files", "choose another name")
         if (user := filescope.reserved_for(name)) not in ("", actor.user):
             self._audit(str(call.caller), call.method, f"{actor.user} asks for the volume {name} of {user}")
             raise PermissionRefused(f"the name {name} is reserved for a member called {user}", "choose another name")
