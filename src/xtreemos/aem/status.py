@@ -23,9 +23,9 @@ ExitRecord = dict[str, Any]
 """How an attempt ended, as jobd wrote it: `code`, `signal`, `reason`, times and usage. It is passed on unchanged."""
 
 UNSAVED: Final = "cannot be saved: "
-RESUMES_ONLY: Final = "can resume only on "
-"""Begins a `stays` that only limits the choice of nodes."""
 """The beginning of `stays` for a job whose checkpoints fail, although it may be able to migrate."""
+RESUMES_ONLY: Final = "can resume only on "
+"""The beginning of a `stays` that only limits the choice of nodes."""
 
 # fmt: off
 OF_NODE: Final = (
