@@ -280,8 +280,11 @@ def test_jobs_that_a_removed_node_ends_are_lost_and_start_again(both):
     until(lambda: any(one["out"] for one in status(both)["vos"]), "n2 knows")
     join(both)
     for job in jobs:
-        found = until(lambda job=job: (now := row(job))["attempt"] + bool(now.get("exit")) > 1 and now, "the attempt ends")
-        assert [one["what"] for one in found.get("before", ())] == ["node n2 was removed from the VO"], found
+        found = until(lambda job=job: ((now := row(job)).get("before") or now.get("exit")) and now, "the attempt ends")
+        # On a slow machine the manager gives n2 up between its joining and its first report.
+        causes = (["node n2 was removed from the VO"], ["node n2 died or was cut off"])
+        assert [one["what"] for one in found.get("before", ())] in causes, found
+    until(lambda: all(row(job)["state"] == "running" for job in jobs), "the jobs run again", 90)
     carol(f"xos kill -9 {' '.join(jobs)}")
 
 

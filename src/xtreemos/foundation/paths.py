@@ -91,6 +91,11 @@ class NodePaths:
         return self.run / "nested-groups"
 
     @property
+    def renewal_lock(self) -> Path:
+        """Is locked while a command replaces xosd and the file system's processes."""
+        return below(self.run, "renewal.lock")
+
+    @property
     def jobd_socket(self) -> Path:
         """Where jobd listens, for uid 0 only."""
         return self.run / "jobd.sock"

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import itertools
 import json
 import logging
 import os
 import select
 import signal
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -31,6 +33,29 @@ SERVED_S: Final = 30.0  # until an object or metadata server that was started an
 ATTEMPTS_PER_STATUS: Final = 30  # xosd is asked only about a server that is late
 WRITE_BACK_S: Final = 5.0
 HANDS_OVER: Final = (6, 9)  # Linux; an older one cannot send a new mount process what the last one has not answered
+
+
+@contextlib.contextmanager
+def holding_jobs_back(paths: NodePaths, config: NodeConfig) -> Iterator[None]:
+    """Keep detached jobs off the node while the caller renews it, and until the new mount processes listen.
+
+    Xosd is back first, and would start jobs on files that are about to go away. The lock ends with a command that is killed.
+    """
+    mounts = [paths.mount_socket(vo) for vo in config.vos if config.files == "grid" and paths.mount_socket(vo).exists()]
+    with open(os.open(paths.renewal_lock, os.O_RDONLY | os.O_CREAT, 0o600), "rb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        yield
+        asyncio.run(_wait_all_served(paths, mounts, END_S))
+
+
+def is_renewing(paths: NodePaths) -> bool:
+    """Tell whether a command is in `holding_jobs_back`."""
+    try:
+        with paths.renewal_lock.open("rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:  # most often there is no such file
+        return isinstance(error, BlockingIOError)
+    return False
 
 
 def renew(paths: NodePaths, *kinds: str, number: int = signal.SIGTERM) -> None:
@@ -87,10 +112,14 @@ def _running(paths: NodePaths, kind: str) -> list[int]:
 
 async def _write_back(paths: NodePaths, servers: list[Path], mounts: list[Path]) -> None:
     """Have mount processes send what programs wrote until now, once the servers listen. One of an older version does not by itself."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(SERVED_S):
-            await asyncio.gather(*(_wait_served(paths, server) for server in servers))
+    await _wait_all_served(paths, servers, SERVED_S)
     await asyncio.gather(*(tell(mount, "fs.flush", limit_s=WRITE_BACK_S) for mount in mounts))
+
+
+async def _wait_all_served(paths: NodePaths, servers: list[Path], limit_s: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(limit_s):
+            await asyncio.gather(*(_wait_served(paths, server) for server in servers))
 
 
 async def _unserved_vos(paths: NodePaths) -> set[str]:

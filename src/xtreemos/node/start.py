@@ -38,7 +38,7 @@ from xtreemos.node.files.space import Gives, takes_back, with_gives, withdraw_sp
 from xtreemos.node.images import service as images
 from xtreemos.node.jobs import addressing, scratch
 from xtreemos.node.people.sshd import hang_up_all
-from xtreemos.node.renewing import end_process, renew, renew_files, renew_idle_jobd, stop_service
+from xtreemos.node.renewing import end_process, holding_jobs_back, renew, renew_files, renew_idle_jobd, stop_service
 from xtreemos.node.sites import files as head_files
 from xtreemos.node.supervisor import supervise, unit
 from xtreemos.node.vo import archive
@@ -218,15 +218,16 @@ def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
     if config.core:
         write_config(server_config(paths, config, load_grid(paths.private)))
     refresh_services(paths, config)
-    restart = restart and supervisor_pid(paths) is not None
-    if restart:
-        renew(paths, "xosd")
-        renew_idle_jobd(paths)
-    elif supervisor_pid(paths) is None:
-        _start_supervisor(paths)
-    status = asyncio.run(wait_ready(paths))
-    if restart:
-        renew_files(paths, config)
+    if restart and supervisor_pid(paths) is not None:
+        with holding_jobs_back(paths, config):
+            renew(paths, "xosd")
+            renew_idle_jobd(paths)
+            status = asyncio.run(wait_ready(paths))
+            renew_files(paths, config)
+    else:
+        if supervisor_pid(paths) is None:
+            _start_supervisor(paths)
+        status = asyncio.run(wait_ready(paths))
     for row in addressing.examine(paths, config)[1]:
         if row.state != "ok":
             say(f"{row.detail}; {row.mend}")

@@ -140,6 +140,22 @@ def test_mounts_are_written_back_before_their_processes_are_replaced_and_stay_wh
     assert done == [*servers, *([["demo"], ("mount", signal.SIGHUP), ("images", signal.SIGTERM)] if hands_over else [])]
 
 
+def test_jobs_are_held_back_during_a_restart_and_until_the_new_mount_process_listens(monkeypatch, paths):
+    seen = []
+
+    async def wait_served(_paths, server):
+        seen.append((server, renewing.is_renewing(paths)))
+
+    monkeypatch.setattr(renewing, "_wait_served", wait_served)
+    paths.mount_socket("demo").parent.mkdir(parents=True)
+    paths.mount_socket("demo").touch()
+    assert not renewing.is_renewing(paths)
+    with renewing.holding_jobs_back(paths, load_node(paths)):
+        assert renewing.is_renewing(paths)
+    assert seen == [(paths.mount_socket("demo"), True)]
+    assert not renewing.is_renewing(paths)
+
+
 def test_a_restart_does_not_wait_for_the_file_servers_of_a_vo_that_cannot_be_served(monkeypatch, paths):
     monkeypatch.setattr(renewing, "ATTEMPTS_PER_STATUS", 1)
     paths.run.mkdir(parents=True)

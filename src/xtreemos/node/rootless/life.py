@@ -31,7 +31,7 @@ from xtreemos.node.config import NodeConfig, load_node, save_node
 from xtreemos.node.jobs.folders import UNSAVED
 from xtreemos.node.jobs.output.copier import streams_of
 from xtreemos.node.kept import refuse_newer
-from xtreemos.node.renewing import end_process, renew, renew_files
+from xtreemos.node.renewing import end_process, holding_jobs_back, renew, renew_files
 from xtreemos.node.rootless import namespace, services, trial
 from xtreemos.node.rootless.settings import FOLDER_VARIABLE, Rootless, check_folder
 from xtreemos.node.slurm.exchange import kept_output
@@ -198,9 +198,10 @@ def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
         _launch(paths, [])
     elif restart:
         services.check_installed(paths)
-        renew(paths, "xosd")
-        asyncio.run(start.wait_ready(paths))
-        renew_files(paths, config)
+        with holding_jobs_back(paths, config):
+            renew(paths, "xosd")
+            asyncio.run(start.wait_ready(paths))
+            renew_files(paths, config)
     _wait_serving(paths)
     return status(paths)
 

@@ -42,6 +42,7 @@ from xtreemos.node.jobs.reservations import Reservations
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.visits import Visits
 from xtreemos.node.mail import notifying
+from xtreemos.node.renewing import is_renewing
 from xtreemos.node.vo.runtime import VoRuntime
 
 RECONNECT_S = 10.0  # a fabric restarts in this time, as it does after its disk was full
@@ -95,7 +96,7 @@ class Launcher(JobHook, Component):
             fence=self._fencing,
             capacity=functools.partial(self._capacity, vo),
             facts=lambda: (int(self._machine.read_s), dict(jobs.facts(vo))),
-            draining=lambda: self._availability.takes_none(vo) or self._availability.is_closing(vo),
+            draining=lambda: self._availability.takes_none(vo) or self._availability.is_closing(vo) or is_renewing(jobs.paths),
             clock_s=clocks.boot_clock_s,
             wall_at=time.time,
             told_time=runtime.hear_time,
