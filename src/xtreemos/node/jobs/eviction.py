@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import signal
 
 from xtreemos.node.jobs import eviction_mark
@@ -14,12 +15,16 @@ TERM_S = 10.0  # programs of a VO that this node leaves have so long to end by t
 async def end_jobs(jobs: LocalJobs, vo: str, why: str) -> None:
     """End every job of a VO that runs here. The attempts count as lost for the reason `why`, however their programs exit."""
     try:
-        async with asyncio.timeout(TERM_S):
-            await _signal_all(jobs, vo, signal.SIGTERM, why)
-            await wait_ended(jobs, vo)
-    except TimeoutError:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(TERM_S):
+                await _signal_all(jobs, vo, signal.SIGTERM, why)
+                await wait_ended(jobs, vo)
         await _signal_all(jobs, vo, signal.SIGKILL, why)
         await wait_ended(jobs, vo)
+    finally:  # if `xos leave` is given up, a marked job must not run on: its own end would count as lost
+        for running in jobs.live.values():
+            if running.vo == vo and running.eviction and running.exit is None:
+                jobs.begin_ending(running)
 
 
 async def wait_ended(jobs: LocalJobs, vo: str) -> None:

@@ -226,7 +226,7 @@ class LocalJobs:
         self.live[running.key] = running
         if why := eviction_mark.read(self.paths.jobs, running.key):
             running.evict(why)
-            self._beside.start(self.end(running), f"end {running.key}")
+            self.begin_ending(running)
 
     async def _go_on_with_held(self) -> None:
         """Let restored jobs run that an earlier daemon had written down as started."""
@@ -816,6 +816,10 @@ class LocalJobs:
         if running.key in self._restoring:
             with contextlib.suppress(RemoteError, Unreachable):  # the restore has ended, or jobd has
                 await (await self.jobd()).call("signal", {"job": running.key, "signal": signal.SIGKILL}, timeout_s=10)
+
+    def begin_ending(self, running: Running) -> None:
+        """As `end`, in the background."""
+        self._beside.start(self.end(running), f"end {running.key}")
 
     async def end(self, running: Running) -> None:
         """Hang a program up and kill it, as soon as it runs. Jobd may be away for a moment: it is asked until it answers."""

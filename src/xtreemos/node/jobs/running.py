@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from signal import SIGKILL
+from signal import SIGKILL, SIGTERM
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -26,6 +26,7 @@ from xtreemos.vo.model import AWAY_S_MAX
 if TYPE_CHECKING:
     from xtreemos.fabric.rpc import ClientCall, ServerCall
 
+DYING_S = 120.0  # a program that outlives SIGTERM for longer has not taken it as a request to end
 SANDBOX = 0  # attempts of jobs count from 1
 UNREAD_MAX = 8  # ended jobs of one member, see `AwayBounds.backlog_bytes`
 IMAGE_FILE = "software-image"  # in the folder of an attempt that runs in an image; it names the slot
@@ -85,6 +86,8 @@ class Running:
     eviction: str = ""
     """Why the node ends it for a reason of its own, such as the node's removal. The attempt then counts as lost."""
     exited_before_eviction: bool = False
+    killed_s: float | None = None
+    """When it was last sent TERM or KILL, by the boot clock."""
 
     own_streams: bool = False
     """It has its caller's very descriptors."""
@@ -156,7 +159,9 @@ class Running:
         self.waits_for = awaited
 
     def note_signal(self, number: object) -> None:
-        """See `late_signal`."""
+        """See `late_signal` and `killed_s`."""
+        if number in (SIGTERM, SIGKILL):
+            self.killed_s = boot_clock_s()
         if self.exit is not None and isinstance(number, int) and number in SENT:
             self.late_signal = int(number)
 
@@ -315,8 +320,9 @@ class Running:
         return f"{self.key} of {self.user} has to end: {self.why}"
 
     def evict(self, why: str) -> None:
-        """Set `eviction`, unless the attempt has to end for another reason."""
-        if not (self.why or self.eviction):
+        """Set `eviction`, unless the attempt has to end for another reason, or its user has just killed it."""
+        is_killed = self.killed_s is not None and boot_clock_s() - self.killed_s < DYING_S
+        if not (self.why or self.eviction or is_killed):
             self.eviction, self.exited_before_eviction = why, self.exit is not None
 
     def is_cut_short_by_eviction(self, reported: dict[str, Any], reviewed: dict[str, Any]) -> bool:
