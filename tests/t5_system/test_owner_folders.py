@@ -1,5 +1,6 @@
 """The folders of a node's owner, and members who run as local accounts. Real NFS is tested in `t6_vm`."""
 
+import json
 import os
 
 import pytest
@@ -213,6 +214,7 @@ def test_the_owner_ends_a_mapping_with_all_processes_of_the_member(lab):
     assert owner(lab, f"xos account unmap --force alice@demo >&2; {processes}") == ""
     assert "ends your use of berta" in lab.out(f"xos logs {job} 2>&1")
     assert "owner ended your use" in lab.out(f"xos wait {job}; xos stat {job}")
+    assert json.loads(lab.out(f"xos stat --json {job}"))["outcome"] == "lost"
     assert lab.out("xos run --node n2 id -un") == "alice\n"
 
 

@@ -27,6 +27,7 @@ from xtreemos.foundation.sandbox import Bind, SandboxSpec
 from xtreemos.names import is_local_person
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
+from xtreemos.node.jobs import eviction_mark
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import OwnerRefuses
@@ -164,7 +165,8 @@ class MappedAccounts(Component, JobHook):
 
         async def kill(running: Running) -> None:
             self._jobs.say(running, f"the owner of node {self._jobs.node} ends your use of {mapping.account}, and with it this job")
-            running.must_end(REASON_UNMAPPED)
+            running.evict(REASON_UNMAPPED)
+            eviction_mark.write(self._jobs.paths.jobs, running)
             await self._jobs.end(running)
             while running.exit is None and self._jobs.live.get(running.key) is running:
                 await asyncio.sleep(POLL_S)
