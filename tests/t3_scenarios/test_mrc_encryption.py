@@ -5,11 +5,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from kits.mrc import run
+from kits.mrc import run, until
 from xtreemos.errors import XosError
 from xtreemos.vo.model import StorageSettings
 from xtreemos.xtreemfs import encryption
 from xtreemos.xtreemfs.model import VolumePolicy, make_ino
+from xtreemos.xtreemfs.protocol import Release
 from xtreemos.xtreemfs.protocol_ahead import AskAhead, AskSmallFiles, GoAhead, SmallFiles
 from xtreemos.xtreemfs.protocol_backup import Manifest, Recreate, Recreated
 
@@ -121,11 +122,16 @@ def test_the_recovery_of_an_encrypted_home_replaces_a_plain_one_only_if_that_is_
         plain = await alice.mkvol("", "home")
         top = make_ino(plain.id, 1)
         order = Recreate(Manifest(name="home-alice", owner="alice", kind="home", policy=VolumePolicy(encrypt=True)))
-        await alice.create(top, "new")
+        ino = (await alice.create(top, "new")).entry.attr.ino
         with pytest.raises(XosError, match="exists without encryption") as refusal:
             await alice.call("mrc.recreate", order, Recreated)
         assert "--homes on" in refusal.value.__cause__.hint
+        alice.pin.add(ino)
         await alice.unlink(top, "new")
+        with pytest.raises(XosError, match="exists without encryption"):  # the file is still open
+            await alice.call("mrc.recreate", order, Recreated)
+        await alice.call("mrc.release", Release(ino, 0))
+        await until(lambda: not grid.server.core.state.orphans())
         made = (await alice.call("mrc.recreate", order, Recreated)).record
         assert (made.policy.encrypt, made.id != plain.id) == (True, True)
         assert (await alice.mkvol("", "home")).id == made.id

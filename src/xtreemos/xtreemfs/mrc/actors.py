@@ -252,6 +252,11 @@ class Actors:
             raise FsError(errno.EACCES, why, "name the volume in --files")
         return found
 
+    def has_job_of(self, user: str) -> bool:
+        """Tell whether a connection acts for a job of a member."""
+        actors = (actor for table in self._tables.values() for actor in table.values())
+        return any(actor.user == user and actor.is_job and actor.expires_at > self._clock() for actor in actors)
+
     def may_write(self, peer: Peer, actor: Actor, volume: int) -> bool:
         """Tell whether an actor's tickets allow changes in a volume."""
         return filescope.mode_in(self.scope(peer, actor), self._name_of(volume)) == "rw"

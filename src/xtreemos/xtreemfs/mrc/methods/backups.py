@@ -14,7 +14,7 @@ from xtreemos.xtreemfs import disks
 from xtreemos.xtreemfs import protocol_backup as pb
 from xtreemos.xtreemfs.calls import message_of
 from xtreemos.xtreemfs.errors import FsError, Untold, VolumeUnknown
-from xtreemos.xtreemfs.model import Principal, TopFolder, VolumeRecord
+from xtreemos.xtreemfs.model import Principal, TopFolder, VolumeRecord, volume_of
 from xtreemos.xtreemfs.mrc.actors import Audit, is_core
 from xtreemos.xtreemfs.mrc.keys import key_for
 from xtreemos.xtreemfs.mrc.machine import commands as do
@@ -29,7 +29,7 @@ PRIVATE_MODE = 0o700
 
 def _home_remedy(name: str) -> str:
     return (
-        f"have its member copy any files out of it; then run `xos fs encryption --homes on` and `xos fs rmvol --force {name}`, "
+        f"have its member end all jobs and copy any files out of it; then run `xos fs encryption --homes on` and `xos fs rmvol --force {name}`, "
         "which deletes those files, and repeat this command"
     )
 
@@ -130,10 +130,21 @@ class Backups:
         if record.policy.encrypt or record.snapshots or (record.owner, record.kind) != (manifest.owner, manifest.kind):
             return
         try:
-            await self._admin.remove_checked(row, force=False)
+            await self._admin.remove_checked(row, force=False, is_used=lambda: self._is_used(record.id))
         except FsError as error:
             if error.errno != errno.ENOTEMPTY:  # `recreate` refuses a home with files
                 raise
+
+    def _is_used(self, volume: int) -> bool:
+        """Tell whether a home without names has data, or may get some: in a snapshot, an open file, a silent mount, or from a job."""
+        state, row = self._core.state, self._core.state.find_volume(volume)
+        return (
+            row is None
+            or bool(row.record.snapshots)
+            or any(volume_of(ino) == volume for ino in state.orphans())
+            or any(state.writing(volume))
+            or self._core.actors.has_job_of(row.record.owner)
+        )
 
     async def _volume_for(self, manifest: pb.Manifest) -> VolumeRecord:
         core = self._core

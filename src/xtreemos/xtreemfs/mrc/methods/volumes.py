@@ -266,8 +266,11 @@ class Admin:
             raise UsageError(f"volume {m.name} belongs to a temporary VO", f"end both: xos vo temporary --end {m.name}")
         await self.remove_checked(row, force=m.force)
 
-    async def remove_checked(self, row: Volume, *, force: bool) -> None:
-        """As `remove`, but only while the directory answers. Without `force` it raises ENOTEMPTY if a client may have files in it."""
+    async def remove_checked(self, row: Volume, *, force: bool, is_used: Callable[[], bool] = lambda: False) -> None:
+        """As `remove`, but only while the directory answers. Without `force` it raises ENOTEMPTY if a client may have files in it.
+
+        `is_used` is a further reason for that refusal. Nothing waits between its answer and the removal.
+        """
         # By telling DIR what it knows: nothing goes here that others would be shown for long.
         async with told_or(not_removed(row.record.name)):
             await self.telling.change(row.record.id)
@@ -277,6 +280,8 @@ class Admin:
             dead = {one.client for one in sessions} - {one.client for one in without_dead(sessions)}
             if any(row.record.id in volumes for client, volumes in self._core.moving.unreported.items() if client not in dead):
                 raise FsError(errno.ENOTEMPTY, "an unreachable node may have created files in it")
+            if is_used():
+                raise FsError(errno.ENOTEMPTY, "it is in use")
         await self.remove(row, force=force)
 
     async def remove(self, row: Volume, *, force: bool) -> None:
