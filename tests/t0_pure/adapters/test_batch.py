@@ -294,12 +294,18 @@ def is_alice(name):
     "command",
     [slurm_looking.squeue, slurm_looking.sacct, slurm_looking.scancel, pbs_looking.qstat, gridengine.qstat, gridengine.qdel],
 )
-def test_a_user_filter_takes_the_own_names_and_refuses_others(command):
+def test_a_user_filter_takes_the_own_names_and_warns_of_others(command):
     assert command(["-u", "alice"], lambda: JOBS, is_me=is_alice) != command(["-u", "alice"], list, is_me=is_alice)
-    for users in ("bob", "alice,bob"):
+    own, both = (command(["-u", users], lambda: JOBS, is_me=is_alice) for users in ("alice", "alice,bob"))
+    assert "bob is not your user name" in both.notes[-1]
+    if isinstance(own, slurm_looking.Listing):
+        assert both.lines == own.lines
+        assert command(["-u", "bob"], lambda: JOBS, is_me=is_alice) == command(["-u", "bob"], list, is_me=is_alice)
+    else:
+        assert both.jobs == own.jobs
         with pytest.raises(UsageError, match="bob is not your user name") as refused:
-            command(["-u", users], list, is_me=is_alice)
-        assert "xos ps -a" in refused.value.hint
+            command(["-u", "bob"], lambda: JOBS, is_me=is_alice)
+        assert "`xos kill JOB`" in refused.value.hint
 
 
 @pytest.mark.parametrize(

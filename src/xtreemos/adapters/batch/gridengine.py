@@ -14,7 +14,7 @@ from typing import Any, Final
 from xtreemos.adapters.batch import words
 from xtreemos.adapters.batch.moments import posix_at
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, number, obeyed, refused
-from xtreemos.adapters.batch.slurm_looking import BATCH_KINDS, Cancellation, IsMe, Listing, by_id, check_users, endable, nobody
+from xtreemos.adapters.batch.slurm_looking import BATCH_KINDS, Cancellation, IsMe, Listing, by_id, endable, includes_caller, nobody
 from xtreemos.adapters.batch.words import NO_GRID, PARTITION, Grid, Order, clock_s, size_bytes
 from xtreemos.aem.definition import prologue
 from xtreemos.errors import UsageError
@@ -172,26 +172,25 @@ def submitted(order: Order, job_number: int) -> str:
     return job if order.parsable else f'Your job{"-array" if tasks else ""} {job} ("{order.wanted.name}") has been submitted'
 
 
-def _users(chosen: Chosen, is_me: IsMe) -> list[str]:
-    """Return the names of `-u`, which all mean the caller. Raises UsageError."""
-    users = chosen.items("-u")
+def _means_caller(chosen: Chosen, users: Sequence[str], is_me: IsMe, *, cancels: bool = False) -> bool:
+    """As `includes_caller`, with `*` for all users."""
     if "*" in users:
         chosen.remark("-u '*' means only your own jobs here")
-    check_users((name for name in users if name != "*"), is_me)
-    return users
+    return includes_caller(chosen, users, lambda name: name == "*" or is_me(name), cancels=cancels)
 
 
 def qstat(arguments: Sequence[str], look: Callable[[], Iterable[Job]], is_me: IsMe = nobody) -> Listing:
     """Return what `qstat` prints: nothing if there is no job. Raises UsageError."""
     chosen = QSTAT.parse(arguments)
-    _users(chosen, is_me)
+    users = chosen.items("-u")
+    is_meant = not users or _means_caller(chosen, users, is_me)
     states, queues = chosen.get("-s", "prs"), chosen.items("-q")
     if chosen.words or states.strip("prsa"):
         raise UsageError("qstat takes no jobs, and -s only the letters p, r, s and a")
     shown = "".join({"p": "q", "a": "qrs"}.get(letter, letter) for letter in states)
     rows = []
     for job in look():
-        if job.state.is_end or STATES[job.state][0] not in shown:
+        if not is_meant or job.state.is_end or STATES[job.state][0] not in shown:
             continue
         queue = job.notes.get("partition", PARTITION)
         if queues and "cpus" in job.notes and not any(fnmatch.fnmatchcase(queue, one) for one in queues):
@@ -209,7 +208,7 @@ def qstat(arguments: Sequence[str], look: Callable[[], Iterable[Job]], is_me: Is
 def qdel(arguments: Sequence[str], look: Callable[[], Iterable[Job]], is_me: IsMe = nobody) -> Cancellation:
     """Decide which jobs `qdel` ends: `12`, the tasks `12.3` or `12.1-9:2`, jobs by name, or those of `-u USER`. Raises UsageError."""
     chosen, jobs = QDEL.parse(arguments), list(look())
-    names, users, tasks = [one for text in chosen.words for one in text.split(",") if one], _users(chosen, is_me), chosen.only("-t")
+    names, users, tasks = [one for text in chosen.words for one in text.split(",") if one], chosen.items("-u"), chosen.only("-t")
     if not names and (chosen.words or chosen.has("-t") or not users):
         raise UsageError("no job given", "write: qdel JOB...")
     meant = {}
@@ -223,5 +222,5 @@ def qdel(arguments: Sequence[str], look: Callable[[], Iterable[Job]], is_me: IsM
             meant[name] = [job for job in jobs if job.label.kind in BATCH_KINDS and fnmatch.fnmatchcase(job.name, name)]
     found, errors = endable(meant)
     errors += [f"Unknown Job Id {name}" for name in names if not meant[name]]
-    is_meant = list(found.values()) if users or not chosen.has("-u") else []
-    return Cancellation(is_meant, errors, chosen.notes())
+    is_meant = not chosen.has("-u") or _means_caller(chosen, users, is_me, cancels=True)
+    return Cancellation(list(found.values()) if is_meant else [], errors, chosen.notes())

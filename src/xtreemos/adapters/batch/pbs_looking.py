@@ -14,7 +14,7 @@ from xtreemos.adapters.batch import hostlists
 from xtreemos.adapters.batch.injob import clock, moment
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, obeyed, refused
 from xtreemos.adapters.batch.pbs import VERSION
-from xtreemos.adapters.batch.slurm_looking import BATCH_KINDS, Cancellation, IsMe, Listing, by_id, check_users, endable, nobody
+from xtreemos.adapters.batch.slurm_looking import BATCH_KINDS, Cancellation, IsMe, Listing, by_id, endable, includes_caller, nobody
 from xtreemos.adapters.batch.slurm_nodes import DOWN, Node
 from xtreemos.adapters.batch.tables import figure
 from xtreemos.adapters.batch.words import PARTITION
@@ -83,25 +83,27 @@ def _queue(job: Job) -> str:
     return job.notes.get("partition", PARTITION)
 
 
-def _passes(chosen: Chosen) -> Callable[[Job], bool]:
+def _passes(chosen: Chosen, is_me: IsMe) -> Callable[[Job], bool]:
     """Return the test of the filters of `qstat`."""
-    arrays_only = chosen.has("-J")
+    users, arrays_only = chosen.items("-u"), chosen.has("-J")
+    is_meant = not users or includes_caller(chosen, users, is_me)
     letters = "RS" * chosen.has("-r") + "Q" * chosen.has("-i") + "F" * chosen.has("-H")
     letters = (letters or "QRS") + "F" * (chosen.has("-x") and not letters)
-    return lambda job: STATES[job.state] in letters and (job.task is not None or not arrays_only)
+    return lambda job: is_meant and STATES[job.state] in letters and (job.task is not None or not arrays_only)
 
 
 def qstat(words: Sequence[str], look: Callable[[], Iterable[Job]], is_me: IsMe = nobody) -> Listing:
     """Return what `qstat` prints. Raises UsageError."""
     chosen, jobs = QSTAT.parse(words), list(look())
-    check_users(chosen.items("-u"), is_me)
     ids = {name: _id(name) for name in chosen.words if name[:1].isdigit()}
     queues = {name.partition("@")[0] for name in chosen.words if name not in ids}
     if chosen.uses("-Q", "-q"):
         return Listing(_queue_lines([job for job in jobs if not job.state.is_end], queues), chosen.notes())
     meant = by_id(jobs, ids.values())
     named = {job.id for found in meant.values() for job in found}
-    found = [job for job in filter(_passes(chosen), jobs) if not chosen.words or job.id in named or queues & {"", _queue(job)}]
+    found = [
+        job for job in filter(_passes(chosen, is_me), jobs) if not chosen.words or job.id in named or queues & {"", _queue(job)}
+    ]
     is_full = chosen.has("-f")
     if chosen.choice("-F", ("", "json", "JSON")):
         report = {"pbs_version": "xos", "pbs_server": PARTITION, "Jobs": {job_name(job): attributes(job) for job in found}}

@@ -19,7 +19,7 @@ from xtreemos.jobs.model import Job, State
 BATCH_KINDS: Final = frozenset({"slurm", "srun", "pbs", "sge", "drmaa", "psij"})
 """The interfaces whose jobs `scancel` and `qdel` may end."""
 NO_JSON: Final = "use `xos ps --json`"
-OF_OTHERS: Final = "an administrator lists other users' jobs with `xos ps -a`, and ends them with `xos kill --all JOB`"
+OF_OTHERS: Final = "an administrator lists other users' jobs with `xos ps -a`, and ends them with `xos kill JOB`"
 IsMe = Callable[[str], bool]
 """Tells whether a user name is one of the caller's."""
 _WINDOW: Final = (("--starttime", 0.0), ("--endtime", math.inf))
@@ -144,29 +144,35 @@ def nobody(_name: str) -> bool:
     return False
 
 
-def check_users(names: Iterable[str], is_me: IsMe) -> None:
-    """Raise UsageError unless all these names are the caller's: the commands see no other user's jobs."""
-    for name in names:
-        if not is_me(name):
-            raise UsageError(f"{name[:80]} is not your user name, and this command sees only your own jobs", OF_OTHERS)
+def includes_caller(chosen: Chosen, names: Sequence[str], is_me: IsMe, *, cancels: bool = False) -> bool:
+    """Tell whether one of these names is the caller's, and warn of the others: the commands see no other user's jobs.
+
+    Raises:
+        UsageError: a command that `cancels` names only other users, so its success would be untrue.
+    """
+    others = [name for name in names if not is_me(name)]
+    if others:
+        why = f"{others[0][:80]} is not your user name, and this command sees only your own jobs"
+        if cancels and len(others) == len(names):
+            raise UsageError(why, OF_OTHERS)
+        chosen.remark(f"{why}; {OF_OTHERS}")
+    return len(others) < len(names)
 
 
 def _ids(texts: Iterable[str]) -> list[str]:
     return [one for text in texts for one in re.findall(r"(?:\[[^][]*\]|[^,\s])+", text)]
 
 
-def _filtered(chosen: Chosen, jobs: Iterable[Job], is_me: IsMe, *, if_unrecorded: bool) -> list[Job]:
-    """Apply the filters that all three commands share. `if_unrecorded`: whether a batch job without notes passes those that need some."""
+def _filtered(chosen: Chosen, jobs: Iterable[Job], is_me: IsMe, *, cancels: bool) -> list[Job]:
+    """Apply the filters that all three commands share. A batch job without notes passes those that need some, unless the command `cancels`."""
     found = list(jobs)
     if chosen.has("--name"):
         whole = {" ".join(name.split()) for name in chosen.all("--name")}
         listed = {" ".join(name.split()) for name in chosen.items("--name")}
         names = whole if whole <= {job.name for job in found} else listed  # a name may contain commas
         found = [job for job in found if job.name in names]
-    if chosen.has("--user"):
-        users = _ids(chosen.all("--user"))
-        check_users(users, is_me)
-        found = found if users else []
+    if chosen.has("--user") and not includes_caller(chosen, _ids(chosen.all("--user")), is_me, cancels=cancels):
+        found = []
     if chosen.has("--nodelist"):
         hosts = set(hostlists.expand(",".join(chosen.all("--nodelist"))))
         found = [job for job in found if not hosts.isdisjoint(hostlists.expand(job.node))]
@@ -175,10 +181,10 @@ def _filtered(chosen: Chosen, jobs: Iterable[Job], is_me: IsMe, *, if_unrecorded
         if not chosen.has(key) or (key == "--clusters" and values & {"all", "-1"}):
             continue
         unsure = {job.id for job in found if _is_unrecorded(job)}
-        if unsure and not if_unrecorded:
+        if unsure and cancels:
             chosen.remark(f"{len(unsure)} jobs are left alone, because their {name} was not recorded; name them by their ids")
         text = tables.COLUMNS[name].text
-        found = [job for job in found if (if_unrecorded if _is_unrecorded(job) else not values.isdisjoint(text(job).split(",")))]
+        found = [job for job in found if (not cancels if _is_unrecorded(job) else not values.isdisjoint(text(job).split(",")))]
     return found
 
 
@@ -189,7 +195,7 @@ def _is_unrecorded(job: Job) -> bool:
 def _selected(chosen: Chosen, look: Callable[[], Iterable[Job]], states: Sequence[str], is_me: IsMe) -> list[Job]:
     has_state = tables.state_filter(states)
     jobs = named(look(), _ids(chosen.all("--jobs"))) if any(chosen.all("--jobs")) else look()
-    return _filtered(chosen, filter(has_state, jobs), is_me, if_unrecorded=True)
+    return _filtered(chosen, filter(has_state, jobs), is_me, cancels=False)
 
 
 def _no_arguments(chosen: Chosen) -> Chosen:
@@ -306,7 +312,7 @@ def scancel(
     errors += [f"error: Kill job error on job id {text}: Invalid job id specified" for text in ids if not meant[text]]
     if not all(meant[text] for text in ids):
         chosen.remark(f"only your own jobs are known here; {OF_OTHERS}")
-    found = _filtered(chosen, filter(has_state, candidates.values()), is_me, if_unrecorded=False)
+    found = _filtered(chosen, filter(has_state, candidates.values()), is_me, cancels=True)
     if ids and len(found) < len(candidates):
         chosen.remark(f"{len(candidates) - len(found)} of the named jobs do not match the filters, and go on")
     return Cancellation(found, errors, chosen.notes(), signal, scope, quiet)
