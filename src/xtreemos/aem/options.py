@@ -138,11 +138,26 @@ def split(parser: argparse.ArgumentParser, words: list[str]) -> tuple[list[str],
     return words[:at], words[at:]
 
 
+def _job_names(word: str) -> list[str]:
+    """Split a quoted list of jobs, such as "$tasks". An empty word stays, so that it is refused."""
+    return word.split() or [word]
+
+
+class JobList(argparse.Action):
+    """Stores the arguments that name jobs."""
+
+    def __call__(
+        self, _parser: argparse.ArgumentParser, namespace: argparse.Namespace, words: Any, _option: str | None = None
+    ) -> None:
+        """Store each name by itself."""
+        setattr(namespace, self.dest, [name for word in words for name in _job_names(word)])
+
+
 def _split_names(parser: argparse.ArgumentParser, ours: list[str], rest: list[str]) -> tuple[list[str], list[str]]:
     """Split options from names of jobs, which have none of their own: so options may stand behind them, too."""
     names = []
     while rest:
-        names.append(rest[0])
+        names += _job_names(rest[0])
         more, rest = split(parser, rest[1:])
         ours = ours + more
     return ours, names

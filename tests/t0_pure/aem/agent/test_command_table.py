@@ -88,3 +88,12 @@ def test_the_command_line_loads_no_command_until_one_is_named():
     program = "import sys, xtreemos.cli.__main__; print(*(name for name in sys.modules if '.agent.commands.' in name or '.agent.runs' in name))"
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
     assert loaded.split() == [table.__name__]
+
+
+@pytest.mark.parametrize("name", ["wait", "kill", "logs", "ps", "top"])
+def test_a_quoted_list_of_jobs_names_each_of_them(name):
+    assert list(table.COMMANDS[name].parse(["a\nb", "c", ""]).jobs) == ["a", "b", "c", ""]
+
+
+def test_again_takes_a_quoted_list_of_jobs():
+    assert table.COMMANDS["sub"].parse(["--again", "a\nb"]).argv == ["a", "b"]

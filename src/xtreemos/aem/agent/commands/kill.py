@@ -41,7 +41,7 @@ def parser() -> options.Parser:
         "Send a signal to jobs, by default TERM. Only a job's main process receives it; KILL goes to all of its processes.",
         usage="xos kill [-SIGNAL | -s SIGNAL] [--all] [--tree] JOB...\n       xos kill -l [SIGNAL]",
     )
-    made.add_argument("jobs", nargs="*", metavar="JOB", help="a job id, an array, or one task as ARRAY.7")
+    made.add_argument("jobs", nargs="*", action=options.JobList, metavar="JOB", help="a job id, an array, or one task as ARRAY.7")
     made.add_argument(
         "-s",
         "-n",

@@ -22,7 +22,7 @@ def parser() -> options.Parser:
         "Print the output of detached jobs, which is kept for 30 days. Each line of an array begins with the index of its task.",
         json=False,
     )
-    made.add_argument("jobs", nargs="+", metavar="JOB", help="a job id, an array, or one task as ARRAY.7")
+    made.add_argument("jobs", nargs="+", action=options.JobList, metavar="JOB", help="a job id, an array, or one task as ARRAY.7")
     made.add_argument("-f", "--follow", action="store_true", help="keep printing new output until the jobs have ended")
     made.add_argument(
         "--earlier",

@@ -28,7 +28,13 @@ DAY_S: Final = 24 * 3600.0
 def parser() -> options.Parser:
     """Declare the options."""
     made = options.command_parser("ps", "List your jobs. An array is one row, unless you name it.")
-    made.add_argument("jobs", nargs="*", metavar="JOB", help="list only this job, array, or task (ARRAY.7), even if it has ended")
+    made.add_argument(
+        "jobs",
+        nargs="*",
+        action=options.JobList,
+        metavar="JOB",
+        help="list only this job, array, or task (ARRAY.7), even if it has ended",
+    )
     made.add_argument(
         "-a",
         "--all",

@@ -23,7 +23,7 @@ def parser() -> options.Parser:
         "The results of jobs with --cwd copy are fetched. "
         "Inside a job, `xos wait` without arguments waits for all children of that job.",
     )
-    made.add_argument("jobs", nargs="*", metavar="JOB", help="a job id, an array, or one task as ARRAY.7")
+    made.add_argument("jobs", nargs="*", action=options.JobList, metavar="JOB", help="a job id, an array, or one task as ARRAY.7")
     return made
 
 
