@@ -170,7 +170,7 @@ OUTDATE = "for file in /usr/lib/*/libexpat.so.1.*; do cp -p $file $file.new; mv 
 def try_neighbours(first: Machine, _other: Machine, machine: Machine) -> None:
     """Lend a machine that has a firewall, and a program that starts services anew when their libraries have changed."""
     token = first.run("xos vo resource invite").split()[-1]
-    says("a purged machine joins again", machine.run(f"apt install -y ./xtreemos_*.deb; xos join {token} --yes"), "node n2 is a resource")
+    says("a purged machine joins again", machine.run(f"apt install -y ./xtreemos_*.deb; xos join {token} --yes"), "node n2 has joined")
     for name, (start, stop) in FIREWALLS.items():
         row = re.search(rf"^\| {name} \| `(.*?)` \| `(.*?)` \|$", OWNERS.read_text(encoding="utf-8"), re.MULTILINE)
         assert row is not None, f"the page for owners says nothing of {name}"

@@ -67,7 +67,7 @@ def test_programs_end_on_a_machine_that_is_taken_out(grid, is_cut):
     until(lambda: not grid.sh(search, user=None, node="n2").stdout, "it ends", 4 * WAIT_S)
     assert "was taken out of the VO" in grid.out("xos status", node="n2")
     token = grid.out("xos vo resource invite --site s1 --owner org1").split()[-1]  # as the shared lab had it
-    assert grid.out(f"xos join {token} --yes", user=None, node="n2") == "node n2 is a resource of VO demo\n"
+    assert grid.out(f"xos join {token} --yes", user=None, node="n2") == "node n2 has joined VO demo\n"
     until(lambda: grid.sh("r -- true").returncode == 0, "n2 takes programs")
 
 

@@ -29,7 +29,7 @@ def test_a_node_outlives_a_full_disk_and_goes_on_by_itself(grid, small):
         grid.out(KILL.format(name), user=None, node="n2")
     until(lambda: all(grid.pid("n2", name) not in (0, before[name]) for name in SERVICES), "all are started again")
     up = grid.sh("xos up", user=None, node="n2", timeout_s=90)
-    full = f"the disk of {STATE} is full: 0 MB are free; make room there; the node goes on by itself"
+    full = f"the disk of {STATE} is full: 0 MB are free; make room there; the node then recovers automatically"
     assert (up.returncode, up.stderr.decode()) == (0, f"xos: {full}\n")
     assert grid.out("xos status", node="n2").splitlines()[1] == full
     # The restarted daemons may have freed a few blocks, for example those of a spare sandbox.

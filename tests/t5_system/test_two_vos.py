@@ -215,7 +215,7 @@ def test_who_joins_behind_a_firewall_hears_at_once_that_others_cannot_reach_the_
         done = both.sh(f"xos join {token} --yes", user=None, node="n2")
     finally:
         both.out(WALL_DOWN, user=None, node="n2")
-    assert (done.returncode, done.stdout) == (0, b"node n2 is a resource of VO chem\n")
+    assert (done.returncode, done.stdout) == (0, b"node n2 has joined VO chem\n")
     assert b"others cannot reach this machine, so it calls out" in done.stderr
     until(lambda: both.sh(f"{CAROL} xos run --node n2 -- true", user=None).returncode == 0, "n2 takes programs")
 

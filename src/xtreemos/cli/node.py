@@ -473,7 +473,7 @@ def join(
         if start.is_node(context.node_paths()):
             _settle_address(context.node_paths(), given)
         status = start.join(context.node_paths(), text, name=chosen, address=given or own_address(), core=core, gives=gives)
-        print(f"node {status['node']} is a {'core node' if core and status['core'] else 'resource'} of VO {status['joined']}")
+        print(f"node {status['node']} {'is a core node of' if core and status['core'] else 'has joined'} VO {status['joined']}")
         _tell_local_networks(context.node_paths())
         if core and not is_candidate(context.node_paths(), status["joined"]):
             print("it is no core node: the token is for an ordinary node; for a core node an administrator runs: xos vo node invite --core")

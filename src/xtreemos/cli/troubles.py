@@ -35,7 +35,7 @@ def full_disks(paths: NodePaths) -> list[Check]:
     for folder in (paths.dir, paths.log, paths.run):
         if folder.is_dir() and (room := _no_room(folder)):
             what = f"the disk of {folder} is full: {room}"
-            rows.setdefault(folder.stat().st_dev, Check("disk", "fail", what, "", "make room there; the node goes on by itself"))
+            rows.setdefault(folder.stat().st_dev, Check("disk", "fail", what, "", "make room there; the node then recovers automatically"))
     return list(rows.values())
 
 

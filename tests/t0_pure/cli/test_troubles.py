@@ -23,7 +23,7 @@ def test_the_clock_comes_first_then_the_policy_then_what_cannot_start():
     assert [text.split(":")[0] for text in said] == ["the clock of n1 is 90 s behind", "nobody may do anything here", "mrc.demo cannot start"]
 
 
-@pytest.mark.parametrize(("free", "said"), [(2 << 20, ["the disk of {} is full: 2 MB are free; make room there; the node goes on by itself"]), (2 << 30, [])])
+@pytest.mark.parametrize(("free", "said"), [(2 << 20, ["the disk of {} is full: 2 MB are free; make room there; the node then recovers automatically"]), (2 << 30, [])])
 def test_a_full_disk_is_named_once_whether_or_not_the_daemon_answers(tmp_path, monkeypatch, free, said):
     monkeypatch.setattr(module.diskroom, "look", lambda _folder: Room(8 << 30, free))
     (tmp_path / "log").mkdir()
