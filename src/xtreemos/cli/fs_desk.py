@@ -124,8 +124,7 @@ def choose(vo: str | None) -> Place:
     place = Place(check_vo(named), folder / named)
     agent = context.agent_socket(named)
     if named in here and os.geteuid() == 0:
-        is_own = agent.exists() and agent.parent.lstat().st_uid == os.getuid()  # any user can create the folder in /tmp
-        return replace(place, root_agent=agent if is_own else None)
+        return replace(place, root_agent=agent if agent.exists() else None)
     if agent.exists():
         return replace(place, agent=agent, is_mounted=named in here and bool(_of_account([named])))
     if named not in here:

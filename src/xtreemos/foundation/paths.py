@@ -187,7 +187,7 @@ def user_state_dir() -> Path:
 
 
 def agent_dir() -> Path:
-    """Folder of the session agent's sockets for the calling user; the caller checks owner and mode.
+    """Folder of the session agent's sockets for the calling user. It is never one that another user has created in /tmp.
 
     Cron, `su` and services do not know XDG_RUNTIME_DIR: they find the session in /run/user/UID all the same. `native/ghost.c` has the same rule.
     """
@@ -200,5 +200,10 @@ def agent_dir() -> Path:
     if runtime and os.path.isdir(runtime):
         return Path(runtime) / "xtreemos"
     usual = Path(f"/run/user/{os.getuid()}/xtreemos")
-    other = Path(platform.temporary_root(), f"xtreemos-{os.getuid()}")  # per-uid, 0700, owner checked by whoever opens it
-    return usual if os.path.isdir(usual) or (os.path.isdir(usual.parent) and not os.path.isdir(other)) else other
+    other = Path(platform.temporary_root(), f"xtreemos-{os.getuid()}")
+    if os.path.isdir(usual):
+        return usual
+    try:
+        return other if other.lstat().st_uid == os.getuid() else usual
+    except OSError:
+        return usual if os.path.isdir(usual.parent) else other

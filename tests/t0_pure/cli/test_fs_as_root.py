@@ -41,9 +41,3 @@ def test_root_with_a_login_acts_as_the_member_where_the_machine_may_not(monkeypa
 def test_other_refusals_stand(monkeypatch, tmp_path, refusal, is_logged_in):
     with pytest.raises(RemoteError, match="no"):
         ask_as_root(monkeypatch, tmp_path, refusal, is_logged_in=is_logged_in)
-
-
-def test_root_does_not_use_a_session_in_another_user_s_folder(monkeypatch, tmp_path):
-    monkeypatch.setattr(fs_desk.os, "getuid", lambda: tmp_path.stat().st_uid + 1)
-    with pytest.raises(RemoteError, match="no"):
-        ask_as_root(monkeypatch, tmp_path, PermissionRefused("no"), is_logged_in=True)

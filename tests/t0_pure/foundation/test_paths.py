@@ -1,7 +1,8 @@
-"""The ports of a node."""
+"""The ports of a node, and the folder of a session."""
 
 from dataclasses import astuple
 
+from xtreemos.foundation import paths
 from xtreemos.foundation.paths import NATS_PORT, NODE_PORTS, ROUTE_PORT, RPC_PORT, SSHD_PORT, standby_ports, vo_ports
 
 
@@ -23,3 +24,14 @@ def test_names_of_other_core_nodes_have_ports_that_no_vo_needs():
         assert len({RPC_PORT, NATS_PORT, ROUTE_PORT, *own, *others}) == 3 + len(own) + len(others)
         assert set(others) <= set(NODE_PORTS)
         assert vos > 12 or all(len(standby_ports(place, vos)) >= 3 for place in range(vos))
+
+
+def test_the_agents_folder_is_never_one_that_another_user_has_created(monkeypatch, tmp_path):
+    stranger = tmp_path.stat().st_uid + 54321
+    for name in ("XOS_AGENT_DIR", "XDG_RUNTIME_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(paths.platform, "temporary_root", lambda: str(tmp_path))
+    monkeypatch.setattr(paths.os, "getuid", lambda: stranger)
+    assert paths.agent_dir() == tmp_path / f"xtreemos-{stranger}"
+    paths.agent_dir().mkdir()
+    assert str(paths.agent_dir()) == f"/run/user/{stranger}/xtreemos"

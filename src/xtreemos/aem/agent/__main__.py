@@ -577,8 +577,11 @@ class Agent:
 def prepare_directory() -> Path:
     """Return the folder of the agent's sockets, made 0700; refuses one that is somebody else's."""
     directory = agent_dir()
-    with contextlib.suppress(FileExistsError):
-        directory.mkdir(mode=0o700, parents=True)
+    try:
+        with contextlib.suppress(FileExistsError):
+            directory.mkdir(mode=0o700, parents=True)
+    except PermissionError as error:
+        raise PermissionRefused(f"{directory} cannot be created", "set XOS_AGENT_DIR to a private folder of yours") from error
     status = directory.lstat()
     if directory.is_symlink() or status.st_uid != os.getuid() or status.st_mode & 0o077:
         raise PermissionRefused(f"{directory} is not a private folder of yours", "remove it, or set XOS_AGENT_DIR")
