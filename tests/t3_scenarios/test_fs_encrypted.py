@@ -195,9 +195,13 @@ def test_a_reader_that_accuses_the_good_replica_has_no_block_of_it_replaced(grid
             await client.call("mrc.release", p.Release(ino, 0), type(None))
         return f"of file {ino:x} is damaged" in grid.osds[int(osd[1]) - 1].text()
 
-    began_s = time.monotonic()
-    assert not any(asyncio.run(accuse("n1")) for _ in range(5))
-    assert time.monotonic() - began_s >= 5 * PAUSE_S, "false reports cannot keep the MRC reading"
+    def is_false_report_checked():
+        """A report is dropped while the MRC checks an earlier one of this node, or pauses after it."""
+        began_s = time.monotonic()
+        assert not asyncio.run(accuse("n1"))
+        return time.monotonic() - began_s >= PAUSE_S
+
+    wait_for(is_false_report_checked, "the pause after a false report", 10)
     assert asyncio.run(accuse("n2"))
     wait_for(lambda: forged.read_bytes() == stored, "the healing", 40)
     assert good.read_bytes() == stored

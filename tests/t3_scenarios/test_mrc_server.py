@@ -1171,7 +1171,7 @@ def test_a_forged_ticket_is_refused_and_audited(tmp_path):
         assert nobody.uid == 65534
         with pytest.raises(RemoteError, match="does not own the volume"):
             await bad.act(b"", root_of=volume.id)
-        with pytest.raises(RemoteError, match="takes a user"):
+        with pytest.raises(RemoteError, match="only a member of the VO"):
             await bad.mkvol("theirs")
         assert (await good.act(b"alice's", root_of=volume.id)).uid > 0
 
