@@ -356,7 +356,7 @@ def test_a_job_is_saved_beside_a_mounted_disk_and_goes_on_where_init_is_another_
         program='ls /usr/src/disk; echo $XOS_JOB >job; until [ -e go ]; do sleep 0.05; done; hostname'
         xos sub --node n2 -- sh -c "$program" >/dev/null; job=$(job_of)
         first=$(xos checkpoint $job); xos migrate $job n1 >&2; second=$(xos checkpoint $job); touch go; xos wait $job
-        for saved in $first $second; do again=$(xos restart --node n1 $saved); xos wait $again; xos logs $again 2>&1 | grep -v 'as it was'; done
+        for saved in $first $second; do again=$(xos restart --node n1 $saved); xos wait $again; xos logs $again 2>&1 | grep -v 'resumes from'; done
     """
     with rebuilt(grid, "n1"):
         assert run(grid, script) == "lost+found\nn1\n" * 2

@@ -119,7 +119,8 @@ def test_a_signal_reaches_the_whole_tree_of_one_task_and_no_other(kit, client):
 
 
 def test_a_signal_by_number_is_for_the_program_of_one_task_alone(kit, client):
-    catch = "trap 'echo $me' USR1; echo $me ready; while :; do sleep 0.05; done"
+    # Dash starts a foreground command by vfork, and does not stop while it waits for a stopped child there.
+    catch = "trap 'echo $me' USR1; echo $me ready; while :; do sleep 0.05 & wait $!; done"
     array = open_array(kit, client, f"me=child; ({catch}) & me=parent; {catch}")
     start_tasks(kit, client, array, "one1.1", "one2.1")
     until(lambda: all(output(kit, name).count("ready") == 2 for name in ("one1.1", "one2.1")))
