@@ -245,7 +245,7 @@ def test_no_word_is_wrong_after_the_restore_of_a_program_that_remaps_discards_an
         node.wait(f"xos logs {job} | grep -q .")
         checkpoint = node.out(f"xos checkpoint {job}").split()[-1]
         job = node.out(f"xos kill -9 {job}; xos wait {job} || test $? = 137; xos restart {checkpoint}").split()[-1]
-        node.wait(f"xos logs --stderr {job} 2>&1 | grep -q 'it goes on' && pgrep -x churn && ! pgrep -x criu")
+        node.wait(f"xos logs --stderr {job} 2>&1 | grep -q 'resumes from' && pgrep -x churn && ! pgrep -x criu")
         node.out(f"xos kill -USR1 {job}")
         node.wait(f"test $(xos logs --stdout {job} | wc -l) -ge 2")
         assert node.out(f"xos logs --stdout {job}") == "n1\nn1"
