@@ -119,6 +119,13 @@ def test_an_unfit_run_is_refused_and_nothing_is_written(bench, made, spoil, reas
     assert not [*made.root.glob("docs/*"), *made.root.glob("bench/*")]
 
 
+def test_the_pages_are_those_of_the_published_run(bench):
+    run, _faults = bench.figures.load(ROOT / bench.figures.PUBLISHED)
+    assert not list(bench.figures.faults_of(run, [case.name for case in bench.suite.CASES]))
+    for path, text in bench.figures.pages(run, (ROOT / "README.md").read_text()).items():
+        assert (ROOT / path).read_text() == text, "edit bench/templates, and run `make figures RUN=bench/published.json`"
+
+
 def test_a_script_records_its_rounds_and_a_failed_one_leaves_no_earlier_record(bench, tmp_path, monkeypatch):
     path = tmp_path / "case.json"
     monkeypatch.setenv("BENCH_RESULTS", str(path))
