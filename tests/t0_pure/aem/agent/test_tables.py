@@ -75,6 +75,12 @@ def test_the_numbers_of_sbatch_name_jobs_arrays_and_tasks():
             meaning_of(word, "demo")
 
 
+def test_a_task_number_is_counted_through_all_ranges_of_its_array():
+    member = row(FIRST, wrapper="sh -s slurm 3,5-9:2,20 fit")
+    places = [meaning_of(f"{job_number(FIRST)}_{task}", "demo").place(member) for task in (3, 5, 9, 20, 6)]
+    assert places == [0, 1, 3, 4, None]
+
+
 def test_names_become_the_ids_that_every_command_takes():
     named = asyncio.run(resolve([f"{ARRAY}.1", ARRAY, PLAIN], Known(), "demo"))
     assert [one.jobs for one in named] == [(TASKS[1],), tuple(TASKS), (PLAIN,)]

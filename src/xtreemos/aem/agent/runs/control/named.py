@@ -48,8 +48,12 @@ class Meaning(NamedTuple):
         from xtreemos.aem.definition import labels  # a plain start does not need it
 
         tasks = labels.Label.of(member.notes, member.wrapper, member.command).tasks
-        numbers = [number for span in labels.ranges(tasks) for number in span] if tasks else []
-        return numbers.index(self.task) if self.task in numbers else None
+        before = 0
+        for span in labels.ranges(tasks) if tasks else ():
+            if self.task is not None and self.task in span:
+                return before + span.index(self.task)
+            before += len(span)
+        return None
 
 
 def meaning_of(given: str, vo: str) -> Meaning:
