@@ -455,7 +455,7 @@ class _Sifted:
         self._link.read()
         self._take()
         if time.monotonic() > self._heard_at + SIEVE_SILENT_S:
-            raise TimeoutError("the sieve is silent")
+            raise TimeoutError("the process that filters the topic does not answer")
 
     def _take(self) -> None:
         skip = len(self._topics.out) + 1

@@ -239,7 +239,7 @@ class Grid:
     def out(self, script: str, **how) -> str:
         """Run a bash script that must succeed; return what it printed."""
         done = self.sh(script, **how)
-        if b"agent failed inside" in done.stderr:
+        if b"agent had an internal error" in done.stderr:
             log = "from xtreemos.foundation.paths import agent_dir; print(agent_dir())"
             print(self.sh(f"tail -n 40 $({sys.executable} -c '{log}')/agent-*.log", **how).stdout.decode(errors="replace"))
         assert done.returncode == 0, done

@@ -67,7 +67,7 @@ def test_a_writer_that_waits_for_a_dead_machine_learns_meanwhile_that_its_server
         grid.mounts[1].pause()
         grid.osds[1].pause()
         with (here / "f").open("r+b", buffering=0) as file:  # when the reader's lease has ended
-            assert "the OSD on n2 is silent" in grid.mounts[0].text()
+            assert "the OSD on n2 is unreachable" in grid.mounts[0].text()
             file.write(b"new")
             os.fsync(file.fileno())
         assert copies_of(here / "f") == ["n1"]

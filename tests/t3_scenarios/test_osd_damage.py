@@ -53,7 +53,7 @@ DAMAGE = {
 }
 
 
-@pytest.mark.log_warnings("is damaged|that is mended")
+@pytest.mark.log_warnings("is damaged|it is repaired")
 @pytest.mark.parametrize("is_open", [False, True], ids=["", "open"])
 @pytest.mark.parametrize("what", DAMAGE)
 def test_a_scrub_mends_a_damaged_column_or_tells_what_is_lost_of_it(tmp_path, what, is_open):

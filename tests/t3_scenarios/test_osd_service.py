@@ -89,7 +89,7 @@ def write_of(shown, at=0, data=b"x"):
         "empty",
     ],
 )
-@pytest.mark.log_warnings("do the nodes' clocks agree")
+@pytest.mark.log_warnings("the nodes' clocks agree")
 def test_a_write_without_the_right_is_refused_audited_and_leaves_nothing(tmp_path, hasty, shown, why):
     async def use(osds):
         with pytest.raises(RemoteError, match=why) as caught:
@@ -103,7 +103,7 @@ def test_a_write_without_the_right_is_refused_audited_and_leaves_nothing(tmp_pat
     with_osds(tmp_path, use)
 
 
-@pytest.mark.log_warnings("do the nodes' clocks agree")
+@pytest.mark.log_warnings("the nodes' clocks agree")
 def test_an_osd_says_once_that_its_clock_and_an_mrcs_differ_by_more_than_a_minute(tmp_path, caplog):
     async def use(osds):
         for _again in range(3):

@@ -184,7 +184,7 @@ def test_a_sync_after_an_osd_lost_its_memory_tells_so_once(tmp_path):
     with_osds(tmp_path, use, *NAMES)
 
 
-@pytest.mark.log_warnings("do the nodes' clocks agree")
+@pytest.mark.log_warnings("the nodes' clocks agree")
 def test_rights_are_asked_for_at_each_request(tmp_path):
     async def use(osds):
         file = osds.file()

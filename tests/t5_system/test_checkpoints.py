@@ -160,9 +160,9 @@ def test_a_killed_job_keeps_its_checkpoint_and_goes_on_with_its_old_program_and_
         xos logs $again 2>&1 | sed "s|/[^ ]*/||g"; xos stat $again | grep -c '^notice .*\(not rolled back\|old versions\)'
         """,
     ).splitlines()
-    assert said[0] == "xos: the job's last checkpoint is kept; go on from it with `xos restart JOB`", said
+    assert said[0] == "xos: the job's last checkpoint is kept; resume from it with `xos restart JOB`", said
     assert (said[1], said[-1]) == ("A1 B A2", "2"), said
-    assert "xos: script, sim have changed since the checkpoint; the job goes on with the old versions" in said
+    assert "xos: script, sim have changed since the checkpoint; the job resumes with the old versions" in said
     assert any(line.startswith("xos: shared is not rolled back") for line in said), said
 
 
@@ -201,7 +201,7 @@ def test_again_runs_a_kept_task_from_its_beginning_under_its_id_and_leaves_the_r
         until xos checkpoint | grep -q $job; do sleep 0.2; done; xos checkpoint | grep -c ' sh script$'
         xos kill $job; xos wait $job 2>/dev/null || echo good >input
         xos sub --again $job | sed s/$job/same/; xos wait $job; cat input
-        xos logs $job >said 2>&1; cat said out | grep -o 'begins\|goes on\|anew' | sort -u
+        xos logs $job >said 2>&1; cat said out | grep -o 'begins\|resum\|anew' | sort -u
     """
     assert run(grid, script).split() == ["1", "same", "good", "bad", "begins"]
 

@@ -158,4 +158,4 @@ def test_input_that_is_not_kept_is_said_and_never_made_up(ghost, tmp_path):
     assert wire.decode(played.agent.recv(16)) == wire.InputKept(is_kept=False)
     played.new_line(How.ANEW | How.INPUT_GOES_BACK)
     played.process.wait(WAIT_S)
-    assert (played.end()[0], played.said) == (75, b"xos: the program cannot go on: its standard input is used up\n")
+    assert (played.end()[0], played.said) == (75, b"xos: the program cannot resume: its standard input is used up\n")

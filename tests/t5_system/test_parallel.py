@@ -51,7 +51,7 @@ def test_mpi_starts_a_rank_on_each_booked_core(grid, launcher):
         ("--each", "echo $XOS_PART", "0 1 rc=0"),
         ("--each", "[ $XOS_PART = 0 ] || exit 4; sleep 1000", "rc=4 xos: part p1 on node n2 has ended with exit code 4; the job ends"),
         ("--each --lose-part", "[ $XOS_PART = 0 ] || exit 4; until [ -e told ]; do sleep 0.05; done; echo 0",
-         "0 rc=0 xos: part p1 on node n2 has ended with exit code 4; the job goes on"),
+         "0 rc=0 xos: part p1 on node n2 has ended with exit code 4; the job continues"),
     ],
 )  # fmt: skip
 def test_a_job_has_one_exit_code_and_ends_or_goes_on_with_a_part_as_asked(grid, options, program, printed):

@@ -194,7 +194,7 @@ def test_a_preempted_job_goes_on_without_a_repeated_line_and_one_with_a_lock_is_
             until(lambda: both.row(victim)["state"] == "running", "the start of the victim")
             newcomer = both.out(f"{sub} -- sleep 600", user="bob").strip()
             until(lambda: "preempted on n2 for bob" in both.row(victim)["reason"], "the preemption", 150)
-            assert "will go on from its checkpoint" in both.out(f"xos why {victim}")
+            assert "will resume from its checkpoint" in both.out(f"xos why {victim}")
             until(lambda: "jobs of alice, who was far above" in both.out(f"xos why {newcomer}", user="bob"), "bob's start")
             so_far = both.out(f"xos logs --stdout {victim}")
             assert "-inputs-" in both.out("ls ~/.snapshots")

@@ -411,7 +411,7 @@ class Ghost:
             take_descriptors()
             self.streams.begin_line(int.from_bytes(body[:2], "little"), body[2], number, self.held_fds[0])
         elif tag == b"D" and not self.streams.begin_line(body[0], body[1], number, self.held_fds[0]):
-            self.give_up("the program cannot go on: its standard input is used up")
+            self.give_up("the program cannot resume: its standard input is used up")
 
     def on_message(self, message: bytes) -> None:
         tag, body = message[:1], message[1:]

@@ -138,7 +138,7 @@ def ended_well(record: Mapping[str, Any]) -> bool:
 
 def how_to_go_on(checkpoint: str, *, detach: bool = False) -> str:
     """Return the message about the checkpoint of a job that has not ended well."""
-    return f"the job's last checkpoint is kept; go on from it with `xos restart {checkpoint}{' --detach' * detach}`"
+    return f"the job's last checkpoint is kept; resume from it with `xos restart {checkpoint}{' --detach' * detach}`"
 
 
 def unreadable(why: str) -> str:

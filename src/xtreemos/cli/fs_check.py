@@ -155,7 +155,7 @@ def tell_scrub(answer: dict[str, Any]) -> int:
     if answer["torn"]:
         print(f"{sum(row['count'] for row in answer['torn'])} blocks were torn by a crash before they were synced; they were taken as they are")
     if answer["mended"]:
-        print(f"{len(answer['mended'])} columns had a damaged header or another length; that is mended")
+        print(f"{len(answer['mended'])} columns had a damaged header or another length; they are repaired")
     if files:
         fs_text.note("a block is healed if another replica has it intact; `xos fs health` counts the files that stay damaged, and names them to their owners and to administrators with --paths")
         return EXIT_FAILURE
@@ -235,7 +235,7 @@ async def check(vo: str | None, *, repair: bool) -> int:
             if repair:
                 await _stand_alone(place)
                 with paused(context.node_paths(), f"mrc.{place.vo}"):
-                    fs_text.note(f"the metadata server is stopped while its store is mended: {MEANWHILE}")
+                    fs_text.note(f"the metadata server is stopped while its store is repaired: {MEANWHILE}")
                     await _offline(folder, servers, report, repair=True)
                 report.begin("starting the metadata server")
                 await _wait_serving(place)
@@ -427,7 +427,7 @@ def _verdict(report: Report, *, repair: bool) -> int:
     found = report.store + len(report.findings)
     left = found - lost - away
     if repair and report.mended:
-        print(f"{report.mended} problems, mended")
+        print(f"{report.mended} problems, repaired")
     if found == 0:
         print("sound")
         return 0
@@ -439,7 +439,7 @@ def _verdict(report: Report, *, repair: bool) -> int:
         fs_text.note(f"{left} findings could not be settled yet; `xos fs fsck` tells whether they are later")
     elif left:
         fs_text.note(
-            f"{left} problems; `xos fs fsck --repair` mends them. It stops the metadata server for about as long as this check "
+            f"{left} problems; `xos fs fsck --repair` fixes them. It stops the metadata server for about as long as this check "
             f"took ({math.ceil(report.took_s)} s): {MEANWHILE}"
         )
     return EXIT_FAILURE

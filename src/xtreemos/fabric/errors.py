@@ -34,7 +34,7 @@ class NoResponders(Unreachable):
 
 
 class CannotStore(Unreachable):
-    """The fabric stores nothing now, for a disk under it is full. It goes on by itself when there is room."""
+    """The fabric cannot store anything, because one of its disks is full. It recovers by itself when there is free space."""
 
     code = "cannot-store"
 

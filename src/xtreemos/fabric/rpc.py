@@ -577,7 +577,7 @@ class Peer:
             error = TryLater(f"a disk of the machine that was asked for {call.method} is full", "try again when there is room")
         elif not isinstance(error, XosError):
             log.error("%s: %s failed", self.label, call.method, exc_info=error)
-            error = InternalError(f"{call.method} failed inside: {type(error).__name__}", "please report it with the node's log")
+            error = InternalError(f"{call.method} had an internal error: {type(error).__name__}", "please report it with the node's log")
         self._answer_error(call, error)
 
     def _answer(self, call: Call, result: Any) -> None:

@@ -65,7 +65,7 @@ def judge_kernel(release: str) -> Check:
         return Check("kernel", "warn", release, "open files do not survive a restart of the file system", "boot a kernel >= 6.9")
     if version < (7, 2, 3) and not any(mended <= version < (*mended[:2], math.inf) for mended in RESEND_MENDED):
         cost = "`xos up --restart` may crash the machine if somebody ends a program that waits for a file (CVE-2026-64265, CVE-2026-80860)"
-        return Check("kernel", "warn", release, cost, "boot 6.12.111, 6.18.51, 7.2.3 or newer, or a distribution's kernel that has both mends")
+        return Check("kernel", "warn", release, cost, "boot 6.12.111, 6.18.51, 7.2.3 or newer, or a distribution's kernel that has both fixes")
     return ok("kernel", release)
 
 

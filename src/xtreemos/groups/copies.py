@@ -52,7 +52,7 @@ class Copy:
             except LogGap:
                 was_away = True
             except ConnectionError as error:
-                say(f"{error}; this copy goes on trying")
+                say(f"{error}; this copy keeps trying")
                 time.sleep(AGAIN_S)
 
     def withdraw_refusal(self, log: GroupLog) -> None:

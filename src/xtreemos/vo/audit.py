@@ -252,7 +252,7 @@ class Audit:
             try:
                 self._rotate(AuditRecord(records[0].at, records[0].vo, "this node", CONTINUED, True))
             except OSError as error:
-                log.warning("%s goes on growing, because no new segment can be begun: %s", self.path, error)
+                log.warning("%s keeps growing, because no new segment can be begun: %s", self.path, error)
                 self._full_bytes = self.size + self._segment_bytes // 32
         lines, seq, head = [], self._seq, self.head
         for record in records:

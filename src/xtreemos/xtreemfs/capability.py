@@ -206,7 +206,7 @@ def check_rights(capability: Capability, session: SessionToken, *, node: str | N
     late_s = now_s - session.expires_at_ms / 1000
     if late_s >= SKEW_S:
         why = f"the client's session ended {late_s:.0f} s ago, says the MRC on {session.mrc[:64]}"
-        raise SessionEnded(why, "if this goes on: do the nodes' clocks agree?")
+        raise SessionEnded(why, "if this persists, check that the nodes' clocks agree")
     if now_s >= capability.expires_at + SKEW_S:
         raise CapabilityRefused("the capability has expired", "ask the MRC for a new one")
     if write and capability.mode != "w":

@@ -38,7 +38,7 @@ class Housekeeping:
                 self.errors += 1
                 if clock() - begun_s > PAUSE_S_MAX:  # it had recovered
                     pause_s = PAUSE_S
-                log.exception("%s failed inside; it goes on in %g s", what, pause_s)
+                log.exception("%s had an internal error; it is retried in %g s", what, pause_s)
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 2, PAUSE_S_MAX)
 

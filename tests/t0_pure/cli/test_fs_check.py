@@ -56,5 +56,5 @@ def test_who_is_to_mend_is_told_for_how_long_and_that_programs_do_not_wait_for_e
         report._began_s -= 41.5
         assert fs_check._verdict(report, repair=False) == 1
     said = capsys.readouterr().err
-    assert "2 problems; `xos fs fsck --repair` mends them" in said
+    assert "2 problems; `xos fs fsck --repair` fixes them" in said
     assert "(42 s): programs that need it wait up to 15 s, then get errors" in said

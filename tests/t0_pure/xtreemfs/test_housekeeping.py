@@ -9,7 +9,7 @@ from kits.virtualtime import run_virtual
 from xtreemos.xtreemfs.housekeeping import PAUSE_S, PAUSE_S_MAX, Housekeeping
 
 
-@pytest.mark.log_warnings("the one that fails failed inside")
+@pytest.mark.log_warnings("the one that fails had an internal error")
 def test_a_loop_that_fails_is_begun_again_after_pauses_that_grow():
     async def scene():
         loop, begun, rounds = asyncio.get_running_loop(), [], []
@@ -38,7 +38,7 @@ def test_a_loop_that_fails_is_begun_again_after_pauses_that_grow():
     assert errors == len(begun)
 
 
-@pytest.mark.log_warnings("it failed inside")
+@pytest.mark.log_warnings("it had an internal error")
 def test_a_loop_that_had_recovered_is_begun_again_soon():
     async def scene():
         loop, begun = asyncio.get_running_loop(), []

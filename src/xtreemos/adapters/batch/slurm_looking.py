@@ -314,5 +314,5 @@ def scancel(
         chosen.remark(f"only your own jobs are known here; {OF_OTHERS}")
     found = _filtered(chosen, filter(has_state, candidates.values()), is_me, cancels=True)
     if ids and len(found) < len(candidates):
-        chosen.remark(f"{len(candidates) - len(found)} of the named jobs do not match the filters, and go on")
+        chosen.remark(f"{len(candidates) - len(found)} of the named jobs do not match the filters, and are not cancelled")
     return Cancellation(found, errors, chosen.notes(), signal, scope, quiet)

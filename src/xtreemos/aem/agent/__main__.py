@@ -486,7 +486,7 @@ class Agent:
 
     async def _isolate(self) -> Any:
         """Isolate the VO, unless a core node would not obey. The answer also names the `old_nodes` that are up."""
-        await self.registry.check_cores_know("cda.isolation", "go on sharing volumes and topics")
+        await self.registry.check_cores_know("cda.isolation", "keep sharing volumes and topics")
         old = sorted(one.node for one in await self.pool.ask(None, ALL_NODES, GATHER_S, LISTING) if ISOLATION_FACT not in one.facts)
         return {**await self.session.cda.call("set_isolation", {"isolated": True}), "old_nodes": old}
 

@@ -498,7 +498,7 @@ class NodePool:
             silent = list(attendance.absent(()).names)
             values = await self._registry(silent) if silent and attested.named(asked) else {}
         except XosError as error:
-            log.info("nobody says which nodes are silent: %s", error)
+            log.info("no core node reports which nodes are unreachable: %s", error)
             return []
         return [node for node in silent if attested.allows(asked, node, values.get(node, Attested()))]
 

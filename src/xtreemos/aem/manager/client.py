@@ -284,7 +284,7 @@ class JobsClient:
         try:
             result = await self._ask("wait", {"jobs": jobs, "wait_s": WAIT_S, "every": every}, once_s=WAIT_S + ASK_ONCE_S)
         except NoManager:  # whoever waits, waits: the caller's deadline is his own
-            reason = f"{self._no_answer}; submitted jobs are safe and go on"
+            reason = f"{self._no_answer}; submitted jobs are safe and keep running"
             result = {"ended": [], "silent": [{"node": "", "job": jobs[0], "count": len(jobs), "reason": reason}]}
         if hear is not None:
             await hear(result.get("silent", []))

@@ -151,7 +151,7 @@ class JobUnknown(NotFound):
 
 
 class NoManager(TryLater):
-    """The VO's job manager does not answer; jobs already submitted are safe and go on. Try again in some seconds."""
+    """The VO's job manager does not answer; jobs already submitted are safe and keep running. Try again in some seconds."""
 
     code = "no-job-manager"
     definite = False

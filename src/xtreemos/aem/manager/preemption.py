@@ -112,7 +112,7 @@ class Preemption:
     def why(self, job: Job) -> str:
         """Return what a job's reason for waiting gains."""
         if job.row.preempted_on:
-            return f"; {job.row.preemption}, and will go on from its checkpoint"
+            return f"; {job.row.preemption}, and will resume from its checkpoint"
         if (exchange := next((one for one in self._exchanges.values() if one.job is job), None)) is not None:
             return f"; jobs of {exchange.giver} there are being preempted for it"
         if not self._since_s or (since_s := self._since_s.get(job.line())) is None:

@@ -78,7 +78,7 @@ class Carrier:
 
     def _lose(self) -> None:
         assert self._orders is not None
-        print("jobd: the carrier has died or does not answer; the next one goes on", file=sys.stderr, flush=True)
+        print("jobd: the carrier has died or does not answer; a new one takes over", file=sys.stderr, flush=True)
         self._loop.unregister(self._orders.fileno())
         self._orders.close()
         self._orders = None

@@ -92,7 +92,7 @@ class Busy(TryLater):
 
 
 class NotSaved(TryLater):
-    """The job's state could not be written down; the text says why. The job goes on as it was."""
+    """The job's state could not be written down; the text says why. The job keeps running."""
 
     code = "not-saved"
 

@@ -105,7 +105,7 @@ class Member:
         epoch, missed = 0, 0
         while (view := self._look()).epoch and missed < BEATS_MISSED_MAX:
             if not epoch:
-                say(f"{self._group}: this member waits until the primary is silent")
+                say(f"{self._group}: this member waits until the primary is unreachable")
             epoch, self._heard = view.epoch, 0
             with self._news:
                 is_new = self._news.wait_for(lambda: self._view is None or self._view.epoch != epoch, BEAT_S)  # noqa: B023  # called at once
@@ -143,7 +143,7 @@ class Member:
                 self._caller = Caller(GroupLog(self._group))
             return self._caller.call(body) == (True, True)
         except (TimeoutError, ConnectionError) as error:
-            say(f"{error}; this member goes on trying")
+            say(f"{error}; this member keeps trying")
             return False
 
     def _look(self, condition: Callable[[View], bool] = lambda _view: True) -> View:

@@ -52,7 +52,7 @@ def judge(node: str, own: str, folder: str, room: Room, health: Mapping[str, str
     """
     stores, free = diskroom.can_store(health, servers), f"{room.free >> 20} MB free at {folder}"
     waits = not stores or (room.is_full and servers == 1)
-    then = f"; {WAIT}" if waits else "; the other core nodes go on"
+    then = f"; {WAIT}" if waits else "; the other core nodes keep working"
     if room.is_full:
         what = f"the disk of the message service on {node} is full: {free}{then}"
     elif diskroom.is_stuck(health.get(own, "")):

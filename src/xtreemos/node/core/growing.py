@@ -252,7 +252,7 @@ async def give_place_up(
         try:
             if can_spare(await system.peers(), own):
                 break
-            log.info("this node was taken out; its server keeps its vote, as another one is silent")
+            log.info("this node was taken out; its server keeps its vote, as another one is unreachable")
         except XosError as error:
             log.info("this node was taken out; whether its server is needed is not known: %s", error)
         await asyncio.sleep(LOOK_S)

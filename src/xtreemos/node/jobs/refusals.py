@@ -96,7 +96,7 @@ class NoSuchJob(NotFound):
 
 
 class CannotRestore(TryLater):
-    """The node cannot go on with what was saved of a job; the text says why. Nothing of it ran there, and another node may be able to."""
+    """The node cannot restore the job's checkpoint; the text says why. Nothing of it ran there, and another node may be able to."""
 
     code = "cannot-restore"
 

@@ -196,7 +196,7 @@ class Captures:
     def announcement(self, running: Running) -> str:
         """Return the line that tells a user what takes the time."""
         return (
-            f"storing the software of node {self._jobs.node} in volume {volume_of(running.user)}, so that job {running.job} can go on "
+            f"storing the software of node {self._jobs.node} in volume {volume_of(running.user)}, so that job {running.job} can resume "
             "where the software differs; the first time this can take minutes, and the job runs meanwhile"
         )
 

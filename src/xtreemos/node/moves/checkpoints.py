@@ -319,7 +319,7 @@ class Checkpoints:
                     raise
                 if (await in_volume(whose, found[0].describe, label.id)).machine.os != fitness.this_machine().os:
                     raise CannotRestore(f"it has other software, and {error.message}", is_lasting=True) from error
-                running.notes.append(f"it goes on with the software of node {self._jobs.node}, since {error.message}")
+                running.notes.append(f"it resumes with the software of node {self._jobs.node}, since {error.message}")
 
     async def _locate(self, whose: Whose, running: Running, spec: JobSpec) -> tuple[Shelf, bytes] | None:
         """Find the checkpoint from which an attempt goes on. Raises NoCheckpoint."""
@@ -401,7 +401,7 @@ class Checkpoints:
             began = await self._saver.moments.take(whose, running.container, None, name=spec.job)
             await self.store(await self.shelf(whose), running, spec.job, replace(self._saver.describe(running, spec), moment=began))
         elif running.attempt > 1:
-            running.notes.append("it has no checkpoint to go on from, and begins anew with the files as they are")
+            running.notes.append("it has no checkpoint to resume from, and begins anew with the files as they are")
             try:
                 await self.remove(whose, spec.job, up_to=running.attempt)
             except XosError as error:

@@ -120,7 +120,7 @@ async def check_unchanged(image: Image, bundle: Path) -> None:
     if changed := next((one.path for one in files if one not in now or not is_usable(one, *now[one])), b""):
         raise CannotRestore(
             f"{changed.decode(errors='replace')} has changed since the checkpoint, and an owner's folder is not rolled back",
-            "run the job anew, or go on with the file as it is by `xos restart --force`",
+            "submit the job again, or resume with the file as it is by `xos restart --force`",
             is_lasting=True,
         )
 

@@ -125,7 +125,7 @@ def used(restore_log: str) -> list[str]:
         return []
     named = first_names(paths, NAMED_MAX)
     verb, old = ("have", "versions") if paths[1:] else ("has", "version")
-    return [f"{named} {verb} changed since the checkpoint; the job goes on with the old {old}"]
+    return [f"{named} {verb} changed since the checkpoint; the job resumes with the old {old}"]
 
 
 def is_about_software(complaint: str) -> bool:

@@ -59,7 +59,7 @@ class NoCheckpoint(NotFound):
 
 
 class ShelfAway(TryLater):
-    """The volume of the user's checkpoints, or one that a restore rolls back, cannot be read or written; the text has the file system's word. Jobs go on."""
+    """The volume of the user's checkpoints, or one that a restore rolls back, cannot be read or written; the text has the file system's error. Jobs keep running."""
 
     code = "checkpoints-away"
 

@@ -198,7 +198,7 @@ class Supervisor:
                 self._poll.unregister(pidfd)
                 os.close(pidfd)
                 del self._adopted[pidfd]
-            self._exited(name, f"was killed, and the kernel holds pid {entries[name].pid}: the next one goes on")
+            self._exited(name, f"was killed, and the kernel holds pid {entries[name].pid}: a new process takes over")
         self._ending = ending - self._ending
 
     def _exited(self, name: str, how: str) -> None:

@@ -290,4 +290,4 @@ class Core:
     def _done(self, task: asyncio.Future[object]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("something on the side failed inside", exc_info=error)
+            log.error("a background task had an internal error", exc_info=error)

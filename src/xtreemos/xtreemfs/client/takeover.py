@@ -214,7 +214,7 @@ async def hand_over(client: Client, kernel: Kernel) -> None:
     for step, limit_s in (write_back, (kernel.finish, ANSWER_S), write_back):  # most of it while programs go on
         with contextlib.suppress(XosError):  # was logged, and programs that have the file open hear of it
             await within(limit_s, step())
-    log.info("the next process goes on with the mount")
+    log.info("the next process takes over the mount")
     os._exit(0)
 
 

@@ -36,7 +36,7 @@ Work = tuple[bytes, bytes]
 
 
 class CopyIncomplete(XosError):
-    """Not everything was copied; the lines before say what. The same command again goes on where this one stopped."""
+    """Not everything was copied; the lines before say what. The same command continues where this one stopped."""
 
     fault = "environment"
     code = "copy-incomplete"

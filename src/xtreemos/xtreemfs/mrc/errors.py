@@ -8,7 +8,7 @@ from xtreemos.errors import XosError
 class LogDamaged(XosError):
     """The MRC's log is damaged in the middle: commands that were acknowledged cannot be read. It does not start.
 
-    The line names file, byte and command. `python -m xtreemos.xtreemfs.mrc.fsck FOLDER --repair` goes on without what came after.
+    The line names file, byte and command. `python -m xtreemos.xtreemfs.mrc.fsck FOLDER --repair` drops the commands after the damage.
     """
 
     fault = "environment"

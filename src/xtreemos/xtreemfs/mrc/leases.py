@@ -207,7 +207,7 @@ class Leasing:
             pending.fail(error)
         except Exception as error:  # a bug in one operation must not stop the table, in whose midst we are
             log.exception("operation %d failed", op)
-            pending.fail(InternalError(f"the operation failed inside: {type(error).__name__}", "please report it with the node's log"))
+            pending.fail(InternalError(f"the operation had an internal error: {type(error).__name__}", "please report it with the node's log"))
         pending.executed(plan)
         self.feed(table.Done(op, plan.gives))
         for event in plan.after:

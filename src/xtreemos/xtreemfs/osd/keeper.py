@@ -163,7 +163,7 @@ class Scrub:
         return restored
 
     def _mended(self, key: Key, what: Literal["header", "length"]) -> None:
-        log.warning("column %d of file %x had a wrong %s; that is mended", key.column, key.ino, what)
+        log.warning("column %d of file %x had a wrong %s; it is repaired", key.column, key.ino, what)
         self.mended.append(DamageRow(*key, 0, what, int(self._store.now())))
 
     async def _blocks(self, entry: Entry) -> list[int]:

@@ -129,7 +129,7 @@ def mend_marks(disk: Disk, table: Table, now_s: int) -> int:
             if isinstance(found, Mark) and not is_sound(column_of(key), found):
                 rows[key] = instead(key)
     if rows:
-        log.warning("%d rows of a disk's table were damaged and are mended: a scrub tells what is lost", len(rows))
+        log.warning("%d rows of a disk's table were damaged and are repaired: a scrub reports any lost data", len(rows))
         table.commit(rows | (_no_checkpoints(table) if any(row[:1] == b"m" for row in rows) else {}))
     return len(rows)
 

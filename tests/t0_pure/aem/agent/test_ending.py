@@ -109,7 +109,7 @@ def test_a_session_is_logged_out_at_its_end_of_which_its_programs_have_had_notic
     done = run_virtual(life_of(ends_s=7 * day_s, prolonged_at_s=6.5 * day_s))
     end_s = 13.5 * day_s
     assert [round((end_s - at_s) / hour_s) for at_s, _what in done] == [7.5 * 24, 24, 1, 0, 0]
-    assert done[1][1] == f"xos: your session ends {end_s - SKEW_S}, and this program with it; to go on: xos login alice@demo"
+    assert done[1][1] == f"xos: your session ends {end_s - SKEW_S}, and this program with it; to continue: xos login alice@demo"
     assert [what for _at_s, what in done[3:]] == ["log-out", "end"]
     assert done[3][0] < end_s, "while its credentials are good"
 

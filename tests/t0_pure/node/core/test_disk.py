@@ -52,7 +52,7 @@ IS_FULL = "the disk of the message service on n1 is full: 12 MB free at /f"
         (ROOMY, {}, 1, Told()),  # it is just starting
         (SMALL, {"n1": ""}, 1, Told(f"the disk of the message service on n1 has little room: 300 MB free at /f; when it is full, {WAIT}")),
         (FILLED, {"n1": FULL}, 1, Told(f"{IS_FULL}; {WAIT}", f"{IS_FULL}; {WAIT}")),
-        (FILLED, {"n1": OFF, "n2": "", "n3": ""}, 3, Told(f"{IS_FULL}; the other core nodes go on")),
+        (FILLED, {"n1": OFF, "n2": "", "n3": ""}, 3, Told(f"{IS_FULL}; the other core nodes keep working")),
         (FILLED, {"n1": OFF, "n2": OFF, "n3": ""}, 3, Told(f"{IS_FULL}; {WAIT}", f"{IS_FULL}; {WAIT}")),
         (ROOMY, {"n1": "", "n2": OFF, "n3": ""}, 3, Told()),  # n2 says it itself
         (ROOMY, {"n1": "", "n2": OFF, "n3": OFF}, 3, Told(*[f"the disk of the message service on n2 and n3 is full; {WAIT}"] * 2)),

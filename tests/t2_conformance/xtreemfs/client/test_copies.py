@@ -23,7 +23,7 @@ from xtreemos.xtreemfs.osd.blocks import sums_of
 from xtreemos.xtreemfs.protocol import OsdRead, OsdStatus, OsdSync, OsdTruncate, OsdWrite, OsdWrites, OsdWritten, Rights
 from xtreemos.xtreemfs.striping import Answer, Buffer, OsdConnections, StripedFile
 
-pytestmark = pytest.mark.log_warnings("is silent")
+pytestmark = pytest.mark.log_warnings("is unreachable")
 NODES = ("n1", "n2", "n3")
 SIZE = 200_000
 CALL_S = 15.0

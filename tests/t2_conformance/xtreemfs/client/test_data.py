@@ -238,7 +238,7 @@ def test_small_writes_that_are_refused_since_their_volume_was_removed_are_answer
     asyncio.run(scene())
 
 
-@pytest.mark.log_warnings("sending to the OSDs failed inside")
+@pytest.mark.log_warnings("sending to the OSDs had an internal error")
 def test_a_failure_of_our_own_with_one_small_file_leaves_nobody_waiting():
     async def scene() -> None:
         made, store, osd = files(3)

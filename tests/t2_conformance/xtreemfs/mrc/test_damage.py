@@ -283,7 +283,7 @@ def test_the_program_mends_a_folder_with_damaged_rows(tmp_path, capsys, seed):
     base.commit()
     base.close()
     assert __main__.main([str(tmp_path), "--repair"]) == 0
-    assert "mended" in capsys.readouterr().out
+    assert "repaired" in capsys.readouterr().out
     assert __main__.main([str(tmp_path)]) == 0
     assert capsys.readouterr().out == "sound\n"
 

@@ -213,7 +213,7 @@ def test_a_damaged_old_block_is_an_error_and_no_other_bytes():
     asyncio.run(work())
 
 
-@pytest.mark.log_warnings("damaged and are mended|is damaged")
+@pytest.mark.log_warnings("damaged and are repaired|is damaged")
 @pytest.mark.parametrize("row", [b"o", b"b"])
 def test_a_damaged_row_is_an_error_and_no_other_bytes(row):
     async def work():

@@ -112,7 +112,7 @@ class CommandRun:
             record["code"] = await self._call.fail(error)
         except Exception:
             log.exception("command %s failed", self._name)
-            await self._call.fail(InternalError("the session's agent failed inside", "see its log"))
+            await self._call.fail(InternalError("the session's agent had an internal error", "see its log"))
         except asyncio.CancelledError:
             record = {"code": None, "signal": self._killed_by or int(signal.SIGINT), "core": False}
         await self._events.put(Ended(record))

@@ -430,8 +430,8 @@ class _Ghost:
         except XosError as error:
             self._on(gm.Failed(error.exit_code, f"xos: {error.line()}"))
         except Exception:
-            log.exception("ghost %d: failed inside", self._pid)
-            self._on(gm.Failed(1, "xos: the session's agent failed inside; see its log"))
+            log.exception("ghost %d: had an internal error", self._pid)
+            self._on(gm.Failed(1, "xos: the session's agent had an internal error; see its log"))
 
     # -- the run ---------------------------------------------------------------------------------------------------------
 

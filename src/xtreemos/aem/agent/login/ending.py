@@ -64,7 +64,7 @@ class Ending:
             if now != stage and now is not None:
                 made = self._session.credentials
                 self._say(
-                    f"xos: your session ends {moment(self._session.ends_at)}, and this program with it; to go on: xos login {made.name}@{made.vo}"
+                    f"xos: your session ends {moment(self._session.ends_at)}, and this program with it; to continue: xos login {made.name}@{made.vo}"
                 )
             stage = now
             await asyncio.sleep(min(LOOK_S, max(0.0, self._session.left_s)))

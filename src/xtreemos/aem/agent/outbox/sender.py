@@ -74,7 +74,7 @@ class Sender:
                 self._obstacle = error.message
             except Exception:  # the session and its terminals must outlive a bug here, which each log-in would meet again
                 log.exception("the outbox was not sent")
-                self._obstacle = "the session's agent failed inside; see its log"
+                self._obstacle = "the session's agent had an internal error; see its log"
             is_stuck = self._obstacle or self._obstacles
             pause_s = min(pause_s * 2, OFFLINE_PAUSE_S_MAX if self._obstacle else PAUSE_S_MAX) if is_stuck else 0.5
             with contextlib.suppress(TimeoutError):  # a command that found no agent may have added an entry

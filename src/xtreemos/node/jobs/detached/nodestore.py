@@ -77,7 +77,7 @@ Origin = Literal["run", "sub"]
 
 
 class StoreBroken(XosError):
-    """The node's job store cannot be used; see the disk. Jobs that run go on, new ones are refused."""
+    """The node's job store cannot be used; see the disk. Running jobs continue, and new ones are refused."""
 
     fault = "environment"
     code = "job-store-broken"

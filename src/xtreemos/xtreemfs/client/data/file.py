@@ -683,7 +683,7 @@ class FileData(FileReader):
         self._pieces.discard(task)
         self._sending.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("sending to the OSDs failed inside", exc_info=error)
+            log.error("sending to the OSDs had an internal error", exc_info=error)
             self.fail(errno.EIO)
         if not self.dirty:
             self._note_stake()

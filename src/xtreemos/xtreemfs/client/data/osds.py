@@ -198,7 +198,7 @@ class Parcels:
     def _arrived(self, osd: str, lane: _Lane, task: asyncio.Task[None]) -> None:
         lane.flying.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("sending to the OSD on %s failed inside", osd, exc_info=error)
+            log.error("sending to the OSD on %s had an internal error", osd, exc_info=error)
         self._go(osd, lane)
 
     async def _carry(self, osd: str, parcels: list[Parcel]) -> None:

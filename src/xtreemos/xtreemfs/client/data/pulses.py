@@ -69,7 +69,7 @@ class Pulses:
                 ticks += 1
                 if ticks == SILENT_TICKS:
                     log.warning(
-                        "the OSD on %s is silent: what it has of files with other copies is given up when they are written", node
+                        "the OSD on %s is unreachable: its replica of a replicated file is dropped when the file is written", node
                     )
                     self._silent.add(node)
                     self.silences += 1

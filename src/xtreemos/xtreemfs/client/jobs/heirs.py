@@ -41,7 +41,7 @@ def tag(owner: int) -> int:
 
 
 class LocksStay(XosError):
-    """A job's locks on the grid's files cannot be handed on; the text says why. The job goes on where it is."""
+    """A job's locks on the grid's files cannot be handed on; the text says why. The job keeps running where it is."""
 
     fault = "environment"
     code = "locks-stay"

@@ -37,7 +37,7 @@ GAP_SUFFIX: Final = ".gap"
 
 
 class FilesNotKept(XosError):
-    """The files of a job cannot be kept as they are, so no checkpoint of it is made; the text says why. The job goes on."""
+    """The files of a job cannot be kept as they are, so no checkpoint of it is made; the text says why. The job keeps running."""
 
     fault = "environment"
     code = "files-not-kept"

@@ -276,7 +276,7 @@ class Outbox:
         self._sender, self._wanted = None, False
         self._syncing = {ino for ino in self._syncing if self.ahead.find(ino) is not None}
         if not sender.cancelled() and (error := sender.exception()) is not None:
-            log.error("telling %s of changes failed inside", self._link.label, exc_info=error)
+            log.error("telling %s of changes had an internal error", self._link.label, exc_info=error)
         if len(self.ahead) and not sender.cancelled():
             self._send_soon()
 

@@ -633,7 +633,7 @@ class Session:
     def _finished(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("session with %s: a step failed inside", self.link.label, exc_info=error)
+            log.error("session with %s: a step had an internal error", self.link.label, exc_info=error)
             self.link.drop()  # what it should have told is told by opening the session again
 
     # ------------------------------------------------------------------------------------------------------------ steps

@@ -19,7 +19,7 @@ def main(argv: list[str] | None = None) -> int:
         prog="xtreemos.xtreemfs.mrc.fsck", description="Check the store of an MRC that is not running."
     )
     parser.add_argument("folder", type=Path, help="the MRC's --folder")
-    parser.add_argument("--repair", action="store_true", help="mend what is found")
+    parser.add_argument("--repair", action="store_true", help="repair the problems that are found")
     found = parser.parse_args(sys.argv[1:] if argv is None else argv)
     if not (found.folder / "db").is_dir():
         parser.error(f"{found.folder} holds no MRC's store")

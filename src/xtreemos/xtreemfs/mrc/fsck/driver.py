@@ -72,7 +72,7 @@ def _open_damaged(folder: Path, known: Mapping[int, VolumeRecord]) -> Store:
     disk = FolderDisk(folder / "log")
     torn = logs.salvage(disk)
     if torn is not None:
-        print(f"the log goes on before command {torn.seq}; as it was it is kept in {kept}")
+        print(f"the log is truncated before command {torn.seq}; the original is kept in {kept}")
         return _doubted(open_store(folder))
     for name in disk.names():  # it can be read and does not fit: what the store's last commit has is all there is
         disk.remove(name)
@@ -136,7 +136,7 @@ def _mend_committed(folder: Path, known: Mapping[int, VolumeRecord]) -> None:
         count = rules.repair(base, print, known)
         count_on(base, given)
         if count:
-            print(f"{count} problems of the last commit, mended")
+            print(f"{count} problems of the last commit, repaired")
         base.commit()
     finally:
         base.close()
@@ -164,12 +164,12 @@ def run(folder: Path, *, repair: bool) -> int:
                 print(f"a torn tail of {store.torn.bytes} bytes was cut off the log (a crash; nothing acknowledged was in it)")
             if repair:
                 count = rules.repair(store.kv, print)
-                print(f"{count} problems, all mended" if count else "sound")
+                print(f"{count} problems, all repaired" if count else "sound")
                 return 0
             problems = rules.check(store.kv)
             for problem in problems:
                 print(problem.text)
-            print(f"{len(problems)} problems; --repair mends them" if problems else "sound")
+            print(f"{len(problems)} problems; --repair fixes them" if problems else "sound")
             return 1 if problems else 0
         finally:
             store.close()

@@ -85,7 +85,7 @@ class Trail:
     def check_room(self) -> None:
         """StoreBroken: the disk is too full to follow."""
         if self._disk.free_bytes() < self._reserve_bytes:
-            raise StoreBroken("the disk is too full for a copy of names", "make room: it goes on by itself")
+            raise StoreBroken("the disk is too full for a replica of the metadata", "free some space; replication then resumes by itself")
 
     def follow(self, safe: int) -> bool:
         """Bring commands up to `safe` into the store, APPLIED_AT_ONCE at most; return whether there are more.

@@ -120,7 +120,7 @@ class Moves:
             log.info("the move of volume %d waits (%s): %s", volume, action, error)
             await asyncio.sleep(AGAIN_S)
         except Exception:  # the other volumes go on
-            log.exception("the move of volume %d failed inside (%s); it is tried again", volume, action)
+            log.exception("the move of volume %d had an internal error (%s); it is tried again", volume, action)
             await asyncio.sleep(OUTAGE_S)
 
     async def _do(self, action: Action, row: Volume, told: VolumeRecord | None) -> None:

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from xtreemos.xtreemfs.mrc.errors import LogDamaged, StoreBroken
 from xtreemos.xtreemfs.mrc.store.disk import Disk, File
 
-REPAIR: Final = "`python -m xtreemos.xtreemfs.mrc.fsck FOLDER --repair` goes on from before the damage, and keeps the log as it was"
+REPAIR: Final = "`python -m xtreemos.xtreemfs.mrc.fsck FOLDER --repair` truncates the log before the damage, and keeps the original"
 SEGMENT_BYTES: Final = 16 << 20
 RECORD_BYTES_MAX: Final = 1 << 20
 PREFIX: Final = "log."

@@ -36,7 +36,7 @@ def check_finished(listed: Sequence[JobStatus], parents: Collection[str], saved_
         counts = [f"{len(jobs)} {state}" for jobs, state in ((live, "not ended"), (failed, "failed")) if jobs]
         repeat = f"`xos sub --again {' '.join(failed[:NAMED_MAX])}` and " if failed else ""
         raise UsageError(
-            f"the restarted job would go on without the results of child jobs from before its checkpoint ({', '.join(counts)})",
+            f"the restarted job would resume without the results of child jobs from before its checkpoint ({', '.join(counts)})",
             f"run {repeat}`xos wait {' '.join([*failed, *live][:NAMED_MAX])}`, then restart the job; "
             "if it does not need those results, use `xos restart --force`",
         )

@@ -378,7 +378,7 @@ class RemoteRun:
             self._events.put_nowait(Ended(record, is_given_up=self._placement is not None))
         except Exception:
             log.exception("following %s failed", self.spec.job)
-            await self._end_with(1, f"xos: job {self.spec.job}: the agent failed inside; see its log")
+            await self._end_with(1, f"xos: job {self.spec.job}: the agent had an internal error; see its log")
 
     async def _place_from(self, spec: JobSpec, attempt: int, avoid: frozenset[str]) -> Placement:
         """Start an attempt. If its node is lost during the start, that uses up a retry, and the next attempt is started."""
@@ -632,7 +632,7 @@ class RemoteRun:
         name = readable(spec.argv[0])
         await self._events.put(
             Message(
-                f"xos: {why}; {name} goes on elsewhere"
+                f"xos: {why}; {name} resumes elsewhere"
                 if is_kept
                 else f"xos: {why}; starting {name} again elsewhere (attempt {self._losses + 1})"
             )
@@ -648,7 +648,7 @@ class RemoteRun:
         self._signal_count = 0
         self._tell_again()
         note = stranded_note(await self._stranded(self.placement.node, lost), lost) if is_down and self._stranded else ""
-        await self._events.put(Message(f"xos: {'goes on' if is_kept else 'started again'} on node {self.placement.node}{note}"))
+        await self._events.put(Message(f"xos: {'resumed' if is_kept else 'started again'} on node {self.placement.node}{note}"))
         return True
 
     async def _place_after_loss(self, spec: JobSpec, attempt: int, lost: str) -> Placement:

@@ -206,7 +206,7 @@ class KeptParallelRun:
             saving.cancel()
             if not self._goes_on():
                 if run.has_lost_part and not self._has_input():
-                    await self._say("the job cannot go on: its standard input is used up")
+                    await self._say("the job cannot resume: its standard input is used up")
                 return record
             await self._settle(run)
             if self._lacks_checkpoint():  # if the volume does not answer, the restore waits for it and finds out
@@ -221,7 +221,7 @@ class KeptParallelRun:
             if not specs[0].resume:
                 self.retried_at = time.time()
             how = (
-                "go on from their checkpoint"
+                "resume from their checkpoint"
                 if self._saved or specs[0].resume
                 else "begin anew, and their files are not rolled back"
             )

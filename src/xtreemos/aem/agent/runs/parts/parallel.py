@@ -702,7 +702,7 @@ class ParallelRun:
         if self._outcome is None and index and has_failed:
             await self._events.put(
                 Message(
-                    f"xos: part p{index} on node {run.node} {_ending(record)}; the job {'goes on' if self._lose_part else 'ends'}"
+                    f"xos: part p{index} on node {run.node} {_ending(record)}; the job {'continues' if self._lose_part else 'ends'}"
                 )
             )
         if self._outcome is None and has_failed:  # its node may be unable to say so
