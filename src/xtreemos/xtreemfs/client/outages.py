@@ -80,11 +80,16 @@ class Outages:
         return "other" if outage.kind == "mrc" else "osd", outage.node
 
     def stalled_osd(self, ino: int, for_s: float) -> str:
-        """Return an OSD of a file if each replica has one that has left a call unanswered for more than `for_s`, else ""."""
+        """Return an OSD of a file if each replica has one that has left a call unanswered for more than `for_s`, else "".
+
+        A replica that has refused a write, as a full one does, is left out: the write waits for the others.
+        """
         inode = self._core.inodes.get(ino)
         if inode is None or inode.layout is None:
             return ""
-        stalled_s, osd = min(max((self._core.osds.stalled_s(osd), osd) for osd in one.osds) for one in inode.layout.replicas)
+        refusing = inode.data.refusing if inode.data is not None else ()
+        awaited = [one.osds for one in inode.layout.replicas if one.osds not in refusing]
+        stalled_s, osd = min((max((self._core.osds.stalled_s(osd), osd) for osd in osds) for osds in awaited), default=(0.0, ""))
         return osd if stalled_s > for_s else ""
 
     def idle_s(self, ino: int, age_s: float) -> float:

@@ -91,6 +91,8 @@ class CopiedFile:
         self.width = self._asked.width
         self.waits = 0
         """How often a read has waited for the MRC to compare the copies after a power cut."""
+        self.refusing: Collection[tuple[str, ...]] = ()
+        """The OSDs of the replicas that have failed an operation which still waits for a silent replica."""
 
     # -- what the OSDs have said -----------------------------------------------------------------------------------------
 
@@ -343,11 +345,14 @@ class CopiedFile:
                     if are_silent or ticks > SLOW_TICKS:
                         break
                 elif are_silent:  # whichever returns first will do
+                    self.refusing = [copy.osds for copy, task in tasks.items() if task.done()]
                     tasks |= {copy: asyncio.ensure_future(work(copy)) for copy in copies if copy not in tasks}
         except BaseException:
             for task in tasks.values():
                 self._pulses.leave(task)
             raise
+        finally:
+            self.refusing = ()
         for copy in late:
             self._pulses.leave(tasks.pop(copy))
         return {copy: _error_of(tasks[copy]) if copy in tasks else FuseError(errno.ETIMEDOUT) for copy in copies}

@@ -15,7 +15,7 @@ import contextlib
 import errno
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, Literal
 
@@ -675,8 +675,13 @@ class FileData(FileReader):
         """The file's size without the unsent bytes at its end."""
         return min(self.inode.size, max(self.shortening.settled_bytes, self.on_osds_bytes)) if self.dirty else self.inode.size
 
+    @property
+    def refusing(self) -> Collection[tuple[str, ...]]:
+        """See `CopiedFile`."""
+        return self._striped.refusing if isinstance(self._striped, CopiedFile) else ()
+
     def note_stalled(self) -> None:
-        """No replica has answered for `RELOCATE_S`. A file that is still empty there moves to other OSDs."""
+        """Each replica has refused, or has not answered for `RELOCATE_S`. A file that is still empty there moves to other OSDs."""
         self._relocation.begin(self, self._store, errno.ETIMEDOUT)
 
     def _sent(self, task: asyncio.Future[None]) -> None:
