@@ -87,6 +87,8 @@ def behind_routers(page: str) -> list[Command]:
     for command in found:
         if re.fullmatch(r"xos lab (up .*|list)|xos nodes", command.text) and len(command.expected) > 1:
             command.expected = ["..."]
+        elif any("has no program gcc" in line for line in command.expected):  # the other software stays on n2
+            command.text, command.expected = command.text.replace("n3", "n2"), [line.replace("n3", "n2") for line in command.expected]
     return found
 
 

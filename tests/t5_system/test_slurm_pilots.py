@@ -205,4 +205,4 @@ def test_without_a_sandbox_the_output_outlives_the_pilot_on_the_cluster(hpc):
         job = hpc.grid.out(f"{SUB} -- seq 100000").strip()
         hpc.grid.out(f"xos wait {job}", timeout_s=PILOT_S)
         until(lambda: not hpc.queue(), "the idle pilot ends", PILOT_S)
-        assert hpc.grid.out(f"xos logs {job}") == hpc.out("cat ~/xos-output/*") == hpc.out("seq 100000")
+        assert hpc.grid.out(f"xos logs {job}") == hpc.out(f"cat ~/xos-output/{job}.*") == hpc.out("seq 100000")
