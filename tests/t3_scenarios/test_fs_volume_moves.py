@@ -332,13 +332,14 @@ def test_a_move_is_refused_during_a_backup_and_undone_when_it_is_cancelled(grid,
 
 @pytest.mark.soak
 def test_a_node_that_is_unreachable_keeps_its_locks_unless_the_move_is_forced(grid, name):
+    second = grid.add_mount("--node", "n1")  # later, the new process would wait for the frozen mount when it closes its copy of `file`
     with (grid.paths[0] / name / "f").open("wb", buffering=0) as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         file.write(b"synced")
         os.fsync(file.fileno())
         grid.mounts[0].pause()
         try:
-            (grid.add_mount("--node", "n1").path / name).stat()  # a new session of the same node does not make the frozen one dead
+            (second.path / name).stat()  # a new session of the same node does not make the frozen one dead
             for force in (True, False):  # its session has not expired yet when the first move is asked for
                 grid.begin(name, "a", force=force)
                 assert "are unreachable, and may have unsent changes" in grid.settle(name).move.failure

@@ -113,16 +113,21 @@ def test_fifty_jobs_that_each_want_all_nodes_all_end(four):
     assert four.out(script, timeout_s=600) == "p3\n" * 50
 
 
-@pytest.mark.soak(case="routers")
-def test_a_job_ends_with_the_reason_when_a_node_is_cut_off_in_a_barrier(four):
-    program = "from mpi4py import MPI\nopen('in-barrier', 'w')\nwhile True: MPI.COMM_WORLD.Barrier()"
-    four.out(f'rm -f code in-barrier; (XOS_LOST_AFTER=30 {THREE} nice mpirun.openmpi -N 1 /usr/bin/python3 -c "{program}" 2>err; echo $? >code) </dev/null &>/dev/null &')
-    until(lambda: four.home("n1", "in-barrier").exists(), "it runs", 200)
+def cut_n4_until_the_job_ends(four: Grid) -> None:
     four.lab("cut", "n4")
     try:
         until(lambda: four.home("n1", "code").exists(), "it ends", 200)
     finally:
         four.lab("heal", "n4")
+    until(lambda: four.sh("xos run --node n4 -- true").returncode == 0, "n4 takes jobs again", 100)
+
+
+@pytest.mark.soak(case="routers")
+def test_a_job_ends_with_the_reason_when_a_node_is_cut_off_in_a_barrier(four):
+    program = "from mpi4py import MPI\nopen('in-barrier', 'w')\nwhile True: MPI.COMM_WORLD.Barrier()"
+    four.out(f'rm -f code in-barrier; (XOS_LOST_AFTER=30 {THREE} nice mpirun.openmpi -N 1 /usr/bin/python3 -c "{program}" 2>err; echo $? >code) </dev/null &>/dev/null &')
+    until(lambda: four.home("n1", "in-barrier").exists(), "it runs", 200)
+    cut_n4_until_the_job_ends(four)
     assert four.out("cat code") == "75\n"
     assert "part p2 on node n4 was lost" in four.out("cat err")
 
@@ -150,12 +155,9 @@ while os.environ["XOS_PART"] != "0" and not os.path.getsize("heard"):
 """
     start = THREE.removesuffix("--") + "--each --lose-part -- python3 lose.py"
     four.out(f"cat >lose.py; rm -f code waits; ({start} >heard 2>err; echo $? >code) </dev/null &>/dev/null &", stdin=program.encode())
-    until(lambda: four.home("n1", "waits").exists(), "it runs", 200)
-    four.lab("cut", "n4")
-    try:
-        until(lambda: four.home("n1", "code").exists(), "it ends", 200)
-    finally:
-        four.lab("heal", "n4")
+    until(lambda: four.home("n1", "waits").exists() or four.home("n1", "code").exists(), "it runs", 200)
+    assert four.home("n1", "waits").exists(), four.out("cat err")
+    cut_n4_until_the_job_ends(four)
     assert four.out("cat code heard").split() == ["0", "ConnectionResetError", "ConnectionRefusedError", "p0", "p1"]
 
 
