@@ -95,6 +95,7 @@ def test_the_jobs_of_a_login_on_a_node_outlive_their_tickets_and_certificates(la
     code = grid.file("n1", "/tmp/code")
     assert until(lambda: code.exists() and code.read_text(), "the job ends", 120) == "0\n", grid.out("cat /tmp/said")
     assert grid.out(f"xos wait {parent} && cat plain.copy child.copy", timeout_s=120) == "early\nlate\n" * 2
+    until(lambda: grid.sh("xos run --node n2 -- true").returncode == 0, "n2 has accepted the jump of the grid's time", 120)
     laptop.login()
 
 
