@@ -605,7 +605,8 @@ class Link:
         if head == "Authorization Violation":
             raise PermissionError(rest or text)
         if text.startswith("Permissions Violation"):
-            what = text.rpartition(" to ")[2].strip('"')
+            subject = text.rpartition(" of " if " with Reply of " in text else " to ")[2].strip('"')
+            what = subject.removeprefix("_R_.refused.")  # `infra.screen` reports a forbidden reply subject in this way
             self._refused = f"the VO's rules do not let you {'publish' if 'Publish' in text else 'listen'} to {what}"
         elif text in PASSING or head == "Authorization Pending":
             raise ConnectionError(rest or text)

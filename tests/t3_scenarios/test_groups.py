@@ -214,7 +214,6 @@ async def closed(grid, _uid, _refused):
     return "bob", grid.shown("bob", named=["pay", "news"], listen=lambda word: word != "pay", publish=lambda word: word != "news")
 
 
-@pytest.mark.soak(case="groups")
 @pytest.mark.log_warnings("the fabric refused")
 @on_groups(vouch=closed)
 async def test_groups_are_closed_by_the_rules_for_topics(grid, folder):
