@@ -1,8 +1,10 @@
 """`pip install` with the distribution's own crun, with conda-forge's Python, and for arm64. These tests use package registries."""
 
 import contextlib
+import ctypes
 import json
 import os
+import resource
 import shutil
 import subprocess
 import sys
@@ -42,13 +44,25 @@ def place():
     shutil.rmtree(ROOT / "build" / NAME, ignore_errors=True)
 
 
-def check_jobs_run(place: Path) -> None:
+def grant_locked_memory() -> None:
+    """Let every change of RLIMIT_MEMLOCK succeed without an effect: crun 1.8 raises that limit, which root in a container may not do."""
+    seccomp = ctypes.CDLL("libseccomp.so.2")
+    seccomp.seccomp_init.restype = ctypes.c_void_p
+    allow, succeed, no_new_privileges, differs, equals = 0x7FFF0000, 0x50000, 3, 1, 4  # from seccomp.h
+    rules = ctypes.c_void_p(seccomp.seccomp_init(allow))
+    arguments = (ctypes.c_uint64 * 6)(1 | equals << 32, resource.RLIMIT_MEMLOCK, 0, 2 | differs << 32, 0, 0)
+    assert seccomp.seccomp_attr_set(rules, no_new_privileges, 0) == 0
+    assert seccomp.seccomp_rule_add_array(rules, succeed, seccomp.seccomp_syscall_resolve_name(b"prlimit64"), 2, arguments) == 0
+    assert seccomp.seccomp_load(rules) == 0
+
+
+def check_jobs_run(place: Path, **how) -> None:
     xos = place / "bin/xos"
-    rows = {row["name"]: row for row in json.loads(run("sh", "-c", f"{xos} doctor --json; true"))}
+    rows = {row["name"]: row for row in json.loads(run("sh", "-c", f"{xos} doctor --json; true", **how))}
     assert rows["trial job"]["state"] == "ok", rows["trial job"]
     with contextlib.ExitStack() as stack:
         stack.callback(run, xos, "lab", "down", "--name", NAME)
-        run(xos, "lab", "up", "--nodes", "1", "--name", NAME)
+        run(xos, "lab", "up", "--nodes", "1", "--name", NAME, **how)
         said = run(xos, "lab", "exec", "--name", NAME, "n1", "--user", "alice", "--", "bash", "-ec", JOBS)
     assert said.split() == ["ABC", "terminal", "detached", "again", "again", "again"]
 
@@ -60,7 +74,7 @@ def test_jobs_run_with_the_distributions_crun(wheel, place, tmp_path):
     with environment_with(wheel, place):
         (place / "bin/nats-server").symlink_to(Path(sys.prefix) / "bin/nats-server")
         shutil.copytree(tmp_path / "usr/bin", place / "tools/bin", symlinks=True)
-        check_jobs_run(place)
+        check_jobs_run(place, preexec_fn=grant_locked_memory)
 
 
 @pytest.mark.skipif(not shutil.which("micromamba"), reason="needs micromamba")

@@ -319,7 +319,10 @@ def judge_trial_job(failure: str | None) -> Check:
         return Check(name, "warn", "skipped: only root can start a sandbox", "it is not known whether jobs start here", "sudo xos doctor")
     if failure:
         last = failure.strip().splitlines()[-1][:400]
-        return Check(name, "fail", f"failed: {last}", "this machine cannot run jobs", "fix the other rows first, then run `xos doctor` again")
+        fix = "fix the other rows first, then run `xos doctor` again"
+        if "setrlimit (RLIM_MEMLOCK)" in last:  # crun 1.8 raises this limit before it loads the job's device filter
+            fix = "this crun needs the capability CAP_SYS_RESOURCE; install the XtreemOS package, which includes a newer crun"
+        return Check(name, "fail", f"failed: {last}", "this machine cannot run jobs", fix)
     return ok(name, "ran in a sandbox")
 
 

@@ -235,3 +235,8 @@ def test_a_mistake_in_the_settings_fails(monkeypatch, capsys, tmp_path, settings
     assert command.doctor(json=True) == (1 if said else 0)
     failed = [row["detail"] for row in json.loads(capsys.readouterr().out) if row["state"] == "fail"]
     assert [said in detail for detail in failed] == ([True] if said else [])
+
+
+def test_an_old_crun_that_may_not_raise_its_limit_is_named():
+    check = doctor.judge_trial_job("the container of trial.1 did not start: setrlimit (RLIM_MEMLOCK): Operation not permitted")
+    assert (check.state, "newer crun" in check.mend) == ("fail", True)
