@@ -273,7 +273,7 @@ def _check_oldest_release(old: Grid, new: Grid) -> None:
 
     def held_back() -> str:
         """The job manager applies the setting with the node's next report. An old session adds no condition of its own."""
-        job = old.out("xos sub -n --node n2 -- true", node="n2").strip()
+        job = old.out("xos sub --node n2 -- true", node="n2").strip()
         return job if "is older than release" in new.sh(f"xos ps {job} --json", node="n3").stdout.decode() else ""
 
     job = until(held_back, "n2 gets no detached job")

@@ -27,6 +27,11 @@ def pids(pattern: str) -> str:
     return f"$(pgrep -f '{pattern[:-1]}[{pattern[-1]}]')"
 
 
+def start_n2(grid) -> None:
+    grid.lab("start", "n2")
+    until(lambda: grid.sh("xos run --node n2 -- true").returncode == 0, "n2 takes jobs again", 120)
+
+
 @pytest.mark.parametrize("victim", ["command", "agent", "far-end", "node"])
 def test_a_killed_copy_sends_at_most_one_piece_a_stream_again(laptop, victim):
     grid = laptop.grid
@@ -46,7 +51,7 @@ def test_a_killed_copy_sends_at_most_one_piece_a_stream_again(laptop, victim):
             laptop.out(f"kill -9 {pids('fs cp --streams' if victim == 'command' else 'xtreemos.aem.agent')}")
         code = copy.wait(300)
     if victim == "node":
-        grid.lab("start", "n2")
+        start_n2(grid)
     assert bool(code) == (victim == "command")
     if code:
         laptop.out(command, timeout_s=300)
@@ -65,7 +70,7 @@ def test_a_mount_outlives_its_agent_and_its_node(laptop):
     try:
         until(lambda: laptop.sh("cat grid/home-alice/kept", timeout_s=180).stdout == b"one\n", "another node serves it", 180)
     finally:
-        grid.lab("start", "n2")
+        start_n2(grid)
     laptop.offline()
     laptop.out("xos fs umount grid")
     until(lambda: not laptop.out(f"echo {pids('sftp-server')}").strip(), "nothing waits for the network")
