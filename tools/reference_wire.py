@@ -13,6 +13,7 @@ import io
 import pkgutil
 import re
 import tokenize
+import types
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
@@ -177,7 +178,7 @@ def _row(name: str, who: str, takes: str, told: str) -> str:
 
 def described(name: str, handler: object) -> str:
     """Return a handler's own docstring. Raises TypeError for a mock or a partial, which would give that of its class."""
-    if not (inspect.isroutine(handler) and handler.__doc__):
+    if not (isinstance(handler, types.FunctionType | types.MethodType) and handler.__doc__):
         raise TypeError(f"the handler of cda.{name} is not a function with a docstring: {handler!r}")
     return handler.__doc__
 

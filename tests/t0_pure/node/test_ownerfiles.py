@@ -97,7 +97,7 @@ def test_a_word_that_is_left_out_is_named_and_the_others_count(paths, monkeypatc
         ("3\n", '"many"\n', "line 4: Expected `int`"),
         ("}", "", "line 4: Input data was truncated"),
         ("3\n", '3,\n"site": "Büro"', "line 5: this line is no UTF-8"),
-        ("3\n", '3, "x": ' + "[" * 100_000, "line 1: it is nested too deeply"),
+        ("3\n", '3, "x": ' + "[" * 500_000, "line 1: it is nested too deeply"),
         ('"n1"', '"N 1"', "'N 1' is not a valid node name"),
     ],
     ids=lambda text: text[:20],

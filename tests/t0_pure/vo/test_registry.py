@@ -58,7 +58,7 @@ def test_a_revocation_reaches_a_watching_node_and_one_that_starts_later(world):
             await world.cda.call("revoke_session", ROOT, {"sid": got.sid})
             assert await asyncio.wait_for(told.get(), 5) == f"revoked.sid.{got.sid}"
             assert early.covers(caller, got.issued_at)
-        async with following(world, late, told):
+        async with following(world, late, told := asyncio.Queue()):
             await asyncio.wait_for(told.get(), 5)
         return late.covers(caller, got.issued_at)
 

@@ -1,6 +1,7 @@
 """What the agent does for each ended job of a listing."""
 
 import cProfile
+import types
 
 from xtreemos.aem.agent.runs.control import finding, locating
 from xtreemos.aem.status import OF_NODE, JobStatus
@@ -19,6 +20,6 @@ def test_a_node_adds_to_an_ended_job_only_what_the_manager_does_not_report():
 
 def test_an_ended_job_takes_few_python_calls():
     views, rows = ([one | {"job": f"j{number}"} for number in range(100)] for one in (VIEW, ROW))
-    with cProfile.Profile(builtins=False) as profile:
+    with cProfile.Profile() as profile:
         finding.combine(map(JobStatus.from_manager, views), locating.claims_of("n2", rows))
-    assert sum(one.callcount for one in profile.getstats()) < 25 * len(views)
+    assert sum(one.callcount for one in profile.getstats() if isinstance(one.code, types.CodeType)) < 25 * len(views)
