@@ -332,7 +332,8 @@ def test_a_move_is_refused_during_a_backup_and_undone_when_it_is_cancelled(grid,
 
 @pytest.mark.soak
 def test_a_node_that_is_unreachable_keeps_its_locks_unless_the_move_is_forced(grid, name):
-    second = grid.add_mount("--node", "n1")  # later, the new process would wait for the frozen mount when it closes its copy of `file`
+    # A process that starts later would wait for the frozen mount when it closes its copy of `file`.
+    second = grid.add_mount("--node", "n1")
     with (grid.paths[0] / name / "f").open("wb", buffering=0) as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         file.write(b"synced")
