@@ -745,7 +745,7 @@ static void on_message(size_t n)
     case 'A': on_accepted(data, n); break;
     case 'D':
         if (held_fd >= 0 && !begin_line((unsigned char)data[0], data[1], number_at(3), held_fd))
-            give_up("the program cannot go on: its standard input is used up");
+            give_up("the program cannot resume: its standard input is used up");
         break;
     case 'd': on_wide_line(data); break;
     case 'J': end_loan(LOAN_BYTES), tell('J', NULL, 0); break;
