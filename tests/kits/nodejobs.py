@@ -161,8 +161,11 @@ class NodeKit(JobHook):
         async def no_images(_start, image):
             raise AssertionError(f"this node has no image process for {image}")
 
+        async def follows(_running):
+            return True
+
         return MoveService(
-            self.jobs, vos, lambda _vo: True, cut_off=parts.cut_off, quiet=quiet, gate=Gate(), show=no_images, has_files=False
+            self.jobs, vos, follows, cut_off=parts.cut_off, quiet=quiet, gate=Gate(), show=no_images, has_files=False
         )
 
     def admit(self, _spec: Any) -> None:

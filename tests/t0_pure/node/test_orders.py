@@ -76,3 +76,19 @@ def test_a_signal_during_a_long_launch_is_acknowledged_and_takes_effect_afterwar
     held = jobs._held[JOB, 1] = nodejobs._Held(object(), "alice", leased=False, launched=True)
     asyncio.run(jobs._launch((JOB, 1), held, held.submission))
     assert effects == [expected]
+
+
+@pytest.mark.parametrize(("answers_at_s", "expected"), [(0, (True, 6)), (9, (True, 9)), (99, (False, 16))])
+def test_a_migration_waits_for_a_silent_manager_until_the_lease_ends(answers_at_s, expected):
+    now_s = 6
+
+    async def wait_reported(timeout_s):
+        nonlocal now_s
+        now_s += timeout_s if now_s < answers_at_s else 0
+        if now_s >= answers_at_s:
+            jobs._hear(now_s)
+
+    jobs = NodeJobs(None, "n1", "demo", None, None, SimpleNamespace(clock_s=lambda: now_s), clock_id="boot", contact=None)
+    jobs.wait_reported, jobs._manager_moves = wait_reported, True
+    jobs._hear(0)
+    assert (asyncio.run(jobs.wait_may_move()), now_s) == expected

@@ -8,7 +8,7 @@ import logging
 import math
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -54,6 +54,9 @@ COMPARE_AGAIN_S = 60.0
 PAUSED_STALL_S = 10.0
 """How long a large job stays paused for a target that answers no ping. A small job is cheaper to move again."""
 
+ManagerFollows = Callable[[Running], Awaitable[bool]]
+"""Tells whether the manager of a detached job would follow it now: see `Launcher.may_move`."""
+
 
 class Quiet(Protocol):
     """Keeps connections away from a job while it migrates: see `Serving.quiet`."""
@@ -73,9 +76,9 @@ class _Move:
 
 
 class Leaving:
-    """Moves jobs of this node. `manager_follows(running)`: whether the manager of a detached job would follow it now."""
+    """Moves jobs of this node."""
 
-    def __init__(self, saver: Saver, vos: Mapping[str, VoRuntime], manager_follows: Callable[[Running], bool], quiet: Quiet) -> None:
+    def __init__(self, saver: Saver, vos: Mapping[str, VoRuntime], manager_follows: ManagerFollows, quiet: Quiet) -> None:
         self._saver = saver
         self._node = saver.jobs.node
         self._vos = vos
@@ -232,7 +235,7 @@ class Leaving:
                     await _send(call, self._saver.folder(running), held.image)
                     is_early = ahead is not None and await _may_end_early(held)
                     to = MovedTo(node, str((await call.result())["store"]), str(copy["arrives"]))
-                    self._check_followed(running)
+                    await self._check_followed(running)
                     self._check_same_parts(running, held.image)
                     await asyncio.shield(held.leave(to, is_early=is_early))
                 pause_s = time.monotonic() - began_s
@@ -278,8 +281,8 @@ class Leaving:
         if (self._saver.roster(running) or Roster()).living != (image.roster or Roster()).living:
             raise Unsettled("another part of its job has just begun or ended", "try again")
 
-    def _check_followed(self, running: Running) -> None:
-        if running.detached and not self._manager_follows(running):
+    async def _check_followed(self, running: Running) -> None:
+        if running.detached and not await self._manager_follows(running):
             raise NotMoved(
                 "the VO's job manager does not answer, or is of an earlier version or of this node's former site",
                 "try again, unless the job began before its node changed sites: such a job can never move",
@@ -289,7 +292,7 @@ class Leaving:
 
     async def _introduce(self, running: Running, node: str) -> None:
         """Have the agent of a foreground job give the other node a ticket for the job's files."""
-        self._check_followed(running)
+        await self._check_followed(running)
         if running.detached or running.follower is None:
             return
         ready = self._asked[running.job, node] = asyncio.Event()

@@ -30,7 +30,7 @@ from xtreemos.node.moves.handing import Handing, Stays
 from xtreemos.node.moves.keeping import Keeping
 from xtreemos.node.moves.layers import support
 from xtreemos.node.moves.layers.chains import Chains
-from xtreemos.node.moves.leaving import Leaving, Quiet
+from xtreemos.node.moves.leaving import Leaving, ManagerFollows, Quiet
 from xtreemos.node.moves.precopy.channel import Inlets
 from xtreemos.node.moves.preempting import Preempting
 from xtreemos.node.moves.saving import CutOff, Saver
@@ -50,13 +50,13 @@ def _telling(call: ServerCall) -> Tell:
 
 
 class MoveService(JobHook, Component):
-    """Of one node. `manager_follows`: see `Leaving`; `evicts`, `stays`: see `Handing`; `show`: see `software.Show`."""
+    """Of one node. `evicts`, `stays`: see `Handing`; `show`: see `software.Show`."""
 
     def __init__(
         self,
         jobs: LocalJobs,
         vos: Mapping[str, VoRuntime],
-        manager_follows: Callable[[Running], bool],
+        manager_follows: ManagerFollows,
         *,
         cut_off: CutOff,
         quiet: Quiet,

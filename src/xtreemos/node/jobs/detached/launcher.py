@@ -152,9 +152,9 @@ class Launcher(JobHook, Component):
         key = running.job, running.attempt
         return next((left for left in self._former_of(running.vo) if key in left.held), self.by_vo[running.vo])
 
-    def may_move(self, running: Running) -> bool:
+    async def may_move(self, running: Running) -> bool:
         """Tell whether a job's manager would follow it to another node. A former manager does not know this site's nodes."""
-        return self.holder_of(running) is self.by_vo[running.vo] and self.by_vo[running.vo].may_move
+        return self.holder_of(running) is self.by_vo[running.vo] and await self.by_vo[running.vo].wait_may_move()
 
     def is_to_preempt(self, running: Running) -> bool:
         """Tell whether the present manager of a job's VO wants it saved and ended."""

@@ -331,7 +331,17 @@ class NodeJobs:
     @property
     def may_move(self) -> bool:
         """Whether the manager is there, and would follow a job that moves."""
-        return self._manager_moves and self._hooks.clock_s() - self._contact_s < model.AWAY_S
+        return self._manager_moves and not self._is_manager_silent
+
+    @property
+    def _is_manager_silent(self) -> bool:
+        return self._hooks.clock_s() - self._contact_s >= model.AWAY_S
+
+    async def wait_may_move(self) -> bool:
+        """Return `may_move`. A silent manager is awaited until the lease ends, because a slow disk or a failover delays its answers."""
+        while self._is_manager_silent and not self._has_lease_expired:
+            await self.wait_reported(model.BEAT_S)
+        return self.may_move
 
     def is_to_preempt(self, key: Key) -> bool:
         """Tell whether the manager is there, and still wants one of its attempts saved and ended."""
