@@ -167,6 +167,8 @@ class Leaving:
         tell: Tell | None,
     ) -> dict[str, Any]:
         """`software`: what the nodes are told in place of what `describe` says. `captures`: see `Arriving.take`."""
+        if running.detached:
+            await self._check_followed(running)  # a wait during the turn would delay the job's checkpoints and connections
         if running.exit is not None:
             raise NotMoved(f"job {running.job} {GONE_MEANWHILE}", "see `xos ps -a`")
         async with self._saver.saving_turn(running, drop=spec.drop_connections), self.pool(running.vo) as pool:
@@ -291,8 +293,9 @@ class Leaving:
             raise NotMoved("nobody is attached to it", f"first: xos attach {running.job}")
 
     async def _introduce(self, running: Running, node: str) -> None:
-        """Have the agent of a foreground job give the other node a ticket for the job's files."""
+        """Give the other node the job's files: through the manager, or by a ticket from the agent of a foreground job."""
         await self._check_followed(running)
+        await announce_move(self._vos[running.vo], running, node)  # a manager that was silent may have missed the first announcement
         if running.detached or running.follower is None:
             return
         ready = self._asked[running.job, node] = asyncio.Event()
