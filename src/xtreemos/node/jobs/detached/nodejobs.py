@@ -359,7 +359,7 @@ class NodeJobs:
 
     def wanted(self) -> tuple[Wanted, ...]:
         """Return the jobs that wait for room here: those in the node's own line, then those of which the manager has just told."""
-        told = self._wanted if self._wanted and self._hooks.clock_s() - self._contact_s < model.AWAY_S else ()
+        told = self._wanted if self._wanted and not self._is_manager_silent else ()
         if not self._pending:
             return told
         first = next((held.submission for key in self._pending if (held := self._held.get(key))), None)
