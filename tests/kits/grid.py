@@ -282,6 +282,10 @@ class Grid:
         """The row of one job; {} if it is not listed."""
         return next((row for row in self.ps() if row["job"] == job), {})
 
+    def wait_takes_jobs(self, node: str, timeout_s: float = 120.0) -> None:
+        """Wait until a node that was down or paused runs a job."""
+        until(lambda: not self.sh(f"xos run -n --node {node} -- true").returncode, f"{node} takes jobs", timeout_s)
+
     def kill_all(self, user: str = USER) -> None:
         """End whatever a test left running or waiting."""
         self.sh("for j in $(xos ps | awk 'NR>1 {print $1}'); do xos kill -9 $j; done", user=user)

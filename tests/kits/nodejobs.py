@@ -162,7 +162,7 @@ class NodeKit(JobHook):
             raise AssertionError(f"this node has no image process for {image}")
 
         async def follows(_running):
-            return True
+            pass
 
         return MoveService(
             self.jobs, vos, follows, cut_off=parts.cut_off, quiet=quiet, gate=Gate(), show=no_images, has_files=False

@@ -56,7 +56,7 @@ def test_a_dissolved_vo_leaves_only_its_audit_also_on_a_node_that_was_off(grid):
         grid.lab("start", "n2")
     assert ended.returncode == 0, ended
     until(lambda: VO not in grid.file("n2", f"{STATE}/grid.json").read_text(), "n2 hears of the end", 90)
-    until(lambda: grid.sh("xos run --node n2 -- true").returncode == 0, "n2 serves the other VO")
+    grid.wait_takes_jobs("n2")
     for node in ("n1", "n2"):
         assert traces(grid, node, VO, accounts=accounts, words=("thesis-7f3a",)) == [], node
         assert "vo.dissolved" in grid.out(f"xos vo audit {VO}", user=None, node=node)

@@ -72,7 +72,7 @@ def test_a_job_does_not_move_to_other_service_addresses_and_a_changed_range_wait
     assert b"still uses its former service_addresses" in two.sh("xos up 2>&1", user=None, node="n2").stdout
     left = as_owner(two, "n2", "xos down >/dev/null; nft list ruleset; ip xfrm policy; ip -o link; xos up >/dev/null")
     assert not any(word in left for word in ("xtreemos", "block", "xj"))
-    until(lambda: two.sh("xos run --node n2 -- true").returncode == 0, "n2 is back", 100)
+    two.wait_takes_jobs("n2")
     job = two.out("xos sub --node n1 -- sleep 1000").strip()
     until(lambda: two.row(job)["state"] == "running", "it runs")
     refused = two.sh(f"xos migrate {job} n2")

@@ -44,7 +44,7 @@ def cut_during_move(grid: Grid, job: str, victim: str, after_s: float) -> None:
         grid.lab("kill", victim)
         print(f"{victim} was cut after {after_s:.2f} s: {moving.result().stdout or moving.result().stderr!r}")
     grid.lab("start", victim)
-    until(lambda: not grid.sh(f"xos run -n --node {victim} -- true").returncode, "the node is back", BACK_S)
+    grid.wait_takes_jobs(victim, BACK_S)
 
 
 @pytest.mark.timeout(600 + 60 * MOVES)
@@ -81,7 +81,7 @@ def end_by_fault(grid: Grid, job: str, node: str, *, cuts_power: bool) -> None:
     else:
         grid.out(f"kill -9 {grid.pid(node, 'xosd')}", user=None, node=node)
         grid.sh(f"timeout 5 xos kill -9 {job}")
-    until(lambda: not grid.sh(f"xos run -n --node {node} -- true").returncode, "the node is back", BACK_S)
+    grid.wait_takes_jobs(node, BACK_S)
     grid.sh(f"xos kill -9 {job}; xos wait {job}", timeout_s=BACK_S)
 
 

@@ -119,7 +119,7 @@ def cut_n4_until_the_job_ends(four: Grid) -> None:
         until(lambda: four.home("n1", "code").exists(), "it ends", 200)
     finally:
         four.lab("heal", "n4")
-    until(lambda: four.sh("xos run --node n4 -- true").returncode == 0, "n4 takes jobs again", 100)
+    four.wait_takes_jobs("n4")
 
 
 @pytest.mark.soak(case="routers")

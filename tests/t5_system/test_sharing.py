@@ -118,7 +118,7 @@ def test_booked_cores_are_a_jobs_own_also_after_a_restart_of_the_daemon_and_furt
         assert both.out(f"{whole} yes | {whole} head -1") == "y\n"
     finally:
         as_root(both, "xos up --overbook 16")
-        until(lambda: both.sh("xos run --node n2 -- true").returncode == 0, "n2 takes jobs")
+        both.wait_takes_jobs("n2")
 
 
 def test_the_owners_memory_limit_bounds_bookings_and_use(grid):

@@ -29,7 +29,7 @@ def pids(pattern: str) -> str:
 
 def start_n2(grid) -> None:
     grid.lab("start", "n2")
-    until(lambda: grid.sh("xos run --node n2 -- true").returncode == 0, "n2 takes jobs again", 120)
+    grid.wait_takes_jobs("n2")
 
 
 @pytest.mark.parametrize("victim", ["command", "agent", "far-end", "node"])
@@ -64,7 +64,10 @@ def test_a_mount_outlives_its_agent_and_its_node(laptop):
     grid.out("xos pause", user=None)
     laptop.out("xos fs mount --all grid; echo one > grid/home-alice/kept; sync grid/home-alice/kept")
     grid.out("xos pause --end", user=None)
-    assert laptop.out(f"kill -9 {pids('xtreemos.aem.agent')}; cat grid/home-alice/kept") == "one\n"
+    agent = laptop.out(f"echo {pids('xtreemos.aem.agent')}").strip()
+    laptop.out(f"kill -9 {agent}")
+    until(lambda: laptop.sh(f"kill -0 {agent}").returncode, "the agent has ended")
+    assert laptop.out("cat grid/home-alice/kept") == "one\n"
     assert [row["node"] for row in json.loads(laptop.out("xos ps --json")) if "sftp" in row["command"]] == ["n2"]
     grid.lab("kill", "n2")
     try:

@@ -436,7 +436,7 @@ class Features:
         self.moves = MoveService(
             jobs,
             node.vos,
-            self.detached.may_move,
+            self.detached.check_manager,
             gate=node.gate,
             is_to_preempt=self.detached.is_to_preempt,
             cut_off=self.parts.cut_off,

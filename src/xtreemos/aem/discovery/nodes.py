@@ -424,8 +424,6 @@ class NodePool:
         self._cut_short: set[str] = set()
         """Queries whose known answers are only the first WANTED, or only those of some sites."""
         self._late: dict[str, Absent] = {}
-        self._partial: set[str] = set()
-        """Queries whose known answers lack those of late nodes."""
         self._all_known: dict[tuple[str, Need], tuple[float, asyncio.Task[list[Candidate]]]] = {}
         self._peers: dict[str, Peer] = {}
         self._dials = asyncio.Semaphore(DIALS_MAX)
@@ -532,12 +530,11 @@ class NodePool:
     ) -> list[Candidate]:
         """Return the matching nodes that `candidates` has left out, the best first: all that fit, and up to WANTED of the others.
 
-        A large fabric names only some, and late nodes are left out, unless `every` one is wanted.
+        A large fabric names only some, and late or new nodes are left out, unless `every` one is wanted.
         The nodes are asked at most once in CANDIDATES_S, however many equal jobs wait. Raises Unreachable.
         """
         query, now_s = where or "", time.monotonic()
-        has_more = query in self._cut_short and (not every or len(self._addresses) >= SOME or bool(self.late(query)))
-        if request.node is not None or not (has_more or (every and query in self._partial)):
+        if request.node is not None or not (every or query in self._cut_short):
             return []
         self._all_known = {other: known for other, known in self._all_known.items() if now_s - known[0] <= CANDIDATES_S}
         need = ANY_NEED if every else Need.of(request)
@@ -666,7 +663,6 @@ class NodePool:
         wanted = BURST_WANTED if is_for_bursts(query) else WANTED
         answers = await self._answers(query, wanted, GATHER_S, Need(prefer=tuple(warm)), Attendance())
         late = self.late(query)
-        (self._partial.add if late and answers else self._partial.discard)(query)
         if len(answers) >= wanted or self._has_sites():
             self._cut_short.add(query)
         else:

@@ -54,8 +54,8 @@ COMPARE_AGAIN_S = 60.0
 PAUSED_STALL_S = 10.0
 """How long a large job stays paused for a target that answers no ping. A small job is cheaper to move again."""
 
-ManagerFollows = Callable[[Running], Awaitable[bool]]
-"""Tells whether the manager of a detached job would follow it now: see `Launcher.may_move`."""
+CheckManager = Callable[[Running], Awaitable[None]]
+"""See `Launcher.check_manager`."""
 
 
 class Quiet(Protocol):
@@ -78,11 +78,11 @@ class _Move:
 class Leaving:
     """Moves jobs of this node."""
 
-    def __init__(self, saver: Saver, vos: Mapping[str, VoRuntime], manager_follows: ManagerFollows, quiet: Quiet) -> None:
+    def __init__(self, saver: Saver, vos: Mapping[str, VoRuntime], check_manager: CheckManager, quiet: Quiet) -> None:
         self._saver = saver
         self._node = saver.jobs.node
         self._vos = vos
-        self._manager_follows = manager_follows
+        self._check_manager = check_manager
         self._quiet = quiet
         self._asked: dict[tuple[str, str], asyncio.Event] = {}
         """(job, node) -> set when the job's agent is ready to follow it there."""
@@ -284,11 +284,8 @@ class Leaving:
             raise Unsettled("another part of its job has just begun or ended", "try again")
 
     async def _check_followed(self, running: Running) -> None:
-        if running.detached and not await self._manager_follows(running):
-            raise NotMoved(
-                "the VO's job manager does not answer, or is of an earlier version or of this node's former site",
-                "try again, unless the job began before its node changed sites: such a job can never move",
-            )
+        if running.detached:
+            await self._check_manager(running)
         if not running.detached and running.follower is None:
             raise NotMoved("nobody is attached to it", f"first: xos attach {running.job}")
 

@@ -30,7 +30,7 @@ from xtreemos.node.moves.handing import Handing, Stays
 from xtreemos.node.moves.keeping import Keeping
 from xtreemos.node.moves.layers import support
 from xtreemos.node.moves.layers.chains import Chains
-from xtreemos.node.moves.leaving import Leaving, ManagerFollows, Quiet
+from xtreemos.node.moves.leaving import CheckManager, Leaving, Quiet
 from xtreemos.node.moves.precopy.channel import Inlets
 from xtreemos.node.moves.preempting import Preempting
 from xtreemos.node.moves.saving import CutOff, Saver
@@ -56,7 +56,7 @@ class MoveService(JobHook, Component):
         self,
         jobs: LocalJobs,
         vos: Mapping[str, VoRuntime],
-        manager_follows: ManagerFollows,
+        check_manager: CheckManager,
         *,
         cut_off: CutOff,
         quiet: Quiet,
@@ -72,7 +72,7 @@ class MoveService(JobHook, Component):
         self._has_files = has_files
         self.saver = Saver(jobs, cut_off, service_at)
         self.trust = Trust(jobs.paths, jobs.node, vos)
-        self.leaving = Leaving(self.saver, vos, manager_follows, quiet)
+        self.leaving = Leaving(self.saver, vos, check_manager, quiet)
         self._support = support.Support(self.saver, self.leaving.pool)
         self._chains = Chains(self.saver, self._support)
         self.checkpoints = Checkpoints(

@@ -42,6 +42,7 @@ from xtreemos.node.jobs.reservations import Reservations
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.visits import Visits
 from xtreemos.node.mail import notifying
+from xtreemos.node.moves.model import NotMoved
 from xtreemos.node.renewing import is_renewing
 from xtreemos.node.vo.runtime import VoRuntime
 
@@ -152,9 +153,16 @@ class Launcher(JobHook, Component):
         key = running.job, running.attempt
         return next((left for left in self._former_of(running.vo) if key in left.held), self.by_vo[running.vo])
 
-    async def may_move(self, running: Running) -> bool:
-        """Tell whether a job's manager would follow it to another node. A former manager does not know this site's nodes."""
-        return self.holder_of(running) is self.by_vo[running.vo] and await self.by_vo[running.vo].wait_may_move()
+    async def check_manager(self, running: Running) -> None:
+        """Raise NotMoved unless a job's manager would follow it to another node. A former manager does not know this site's nodes."""
+        detached = self.by_vo[running.vo]
+        if self.holder_of(running) is not detached:
+            raise NotMoved("the job began before its node changed sites", "such a job cannot migrate")
+        if await detached.wait_may_move():
+            return
+        if detached.is_manager_silent:
+            raise NotMoved("the VO's job manager does not answer", "try again")
+        raise NotMoved("the VO's job manager runs an earlier release", "upgrade the core nodes")
 
     def is_to_preempt(self, running: Running) -> bool:
         """Tell whether the present manager of a job's VO wants it saved and ended."""

@@ -331,15 +331,16 @@ class NodeJobs:
     @property
     def may_move(self) -> bool:
         """Whether the manager is there, and would follow a job that moves."""
-        return self._manager_moves and not self._is_manager_silent
+        return self._manager_moves and not self.is_manager_silent
 
     @property
-    def _is_manager_silent(self) -> bool:
+    def is_manager_silent(self) -> bool:
+        """Whether the manager has not answered for `AWAY_S`."""
         return self._hooks.clock_s() - self._contact_s >= model.AWAY_S
 
     async def wait_may_move(self) -> bool:
         """Return `may_move`. A silent manager is awaited until the lease ends, because a slow disk or a failover delays its answers."""
-        while self._is_manager_silent and not self._has_lease_expired:
+        while self.is_manager_silent and not self._has_lease_expired:
             await self.wait_reported(model.BEAT_S)
         return self.may_move
 
@@ -359,7 +360,7 @@ class NodeJobs:
 
     def wanted(self) -> tuple[Wanted, ...]:
         """Return the jobs that wait for room here: those in the node's own line, then those of which the manager has just told."""
-        told = self._wanted if self._wanted and not self._is_manager_silent else ()
+        told = self._wanted if self._wanted and not self.is_manager_silent else ()
         if not self._pending:
             return told
         first = next((held.submission for key in self._pending if (held := self._held.get(key))), None)
