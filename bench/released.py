@@ -29,6 +29,9 @@ GIB = "dd if=/dev/zero bs=1M count=1024 status=none"
 SINK = "dd of=/dev/null bs=1M status=none"
 RUN = "xos run --node n2 --"
 SUBMISSIONS = f"xos wait $(for n in $(seq {STARTS}); do xos sub --node n2 -- true; done)"
+IN_NEW_FOLDER = "cd $(mktemp -dp ~)"
+WRITING_ARRAY = f"{IN_NEW_FOLDER}; xos wait $(xos sub --count 1000 -o out.%a -- echo result)"
+WRITING_JOB = f"{IN_NEW_FOLDER}; xos wait $(xos sub --node n2 -- sh -c 'for n in $(seq 5000); do echo $n >$n; done')"
 
 
 def used_ms(name: str, node: str = "n2") -> float:
@@ -87,6 +90,8 @@ MEASURES: dict[str, Callable[[Path, str], float]] = {
     "CPU time of a submitted job, on both nodes": partial(both_ms, SUBMISSIONS, STARTS),
     "time of a start": partial(wait_ms, ""),
     "time of a start in a new sandbox": partial(wait_ms, "--memory 1G"),
+    "an array of 1,000 tasks that write by -o": partial(pipe_ms, WRITING_ARRAY),
+    "a detached job that writes 5,000 files": partial(pipe_ms, WRITING_JOB),
     MOVE: pause_ms,
     "1 GiB to a program": partial(pipe_ms, f"{GIB} | {RUN} {SINK}"),
     "1 GiB from a program": partial(pipe_ms, f"{RUN} {GIB} | {SINK}"),

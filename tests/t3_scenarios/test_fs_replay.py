@@ -73,6 +73,9 @@ class Job:
     def drain(self, wait_s=60, since_at=0):
         return self._mount.ask("fs.drain", {"job": self.name, "wait_s": wait_s, "since_at": since_at})
 
+    def sync(self):
+        return self._mount.ask("fs.drain", {"job": self.name, "wait_s": 60, "sync_as": 0})
+
 
 @contextlib.contextmanager
 def jobs_on(grid, mount, *names):
@@ -182,6 +185,33 @@ def test_a_job_hears_that_the_only_osd_has_lost_its_unsynced_bytes_with_the_powe
 
         wait_for(has_heard, "the loss")
         assert other.drain() == WHOLE
+
+
+def test_the_sync_of_a_job_covers_every_kind_of_change_and_the_files_of_a_killed_mount_process():
+    with power_grid(policy=VolumePolicy(ahead=True)) as grid, contextlib.ExitStack() as stack:
+        mount, large = grid.mounts[0], b"x" * 300_000
+        mount.begin_keeping()
+        early, late, loser = stack.enter_context(jobs_on(grid, mount, "early.1", "late.1", "loser.1"))
+        late.do("[Path(name).write_bytes(b'x' * 300_000) for name in ('cut', 'dated')]")
+        assert late.sync() == WHOLE
+        early.do("Path('early').write_bytes(b'x' * 300_000)")
+        assert early.drain() == WHOLE
+        mount.kill_and_restart(signal.SIGKILL)
+        assert early.sync() == WHOLE
+        late.do(
+            "os.truncate('cut', 5); os.utime('dated', (7, 7)); os.mkdir('d'); Path('d/small').write_text('1')",
+            "os.copy_file_range(os.open('early', os.O_RDONLY), os.open('copy', os.O_CREAT | os.O_WRONLY), 300_000)",
+            "Path('gone').write_text('1'); os.unlink('gone')",
+        )
+        assert late.sync() == WHOLE
+        loser.do("Path('lost').write_text('1')")
+        assert loser.drain() == WHOLE
+        mount.kill_and_restart(signal.SIGKILL)
+        lose_power(grid, grid.osds[0])
+        assert loser.sync()["lost"], "the mount's directory has not reported the reboot, but the sync finds the loss"
+        (mount.path / "lost").unlink()
+        assert tree(mount.path) == {"early": large, "cut": b"xxxxx", "dated": large, "copy": large, "d/small": b"1"}
+        assert (mount.path / "dated").stat().st_mtime == 7
 
 
 @pytest.mark.soak

@@ -31,7 +31,7 @@ RESTORE_TRIES: Final = 10
 GONE_MEANWHILE: Final = "has moved or ended meanwhile"
 """The end of a node's refusal to save or move a job. Agents know it by these words, because it has no code of its own."""
 UNSYNCED: Final = "unsynced"
-"""In the exit record of a part whose files may not be on the disks. No checkpoint may count it as finished."""
+"""Release 0.4 adds this to the exit record of a part whose sync has failed. No checkpoint may count it as finished."""
 AGAIN_S: Final = 10.0
 """After a save has failed, or a checkpoint could not be read."""
 BACKOFF_S_MAX: Final = 3600.0

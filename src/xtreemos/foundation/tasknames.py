@@ -13,6 +13,8 @@ from typing import Final
 from xtreemos.foundation.grouppaths import path_of_process
 from xtreemos.foundation.reaping import stat_fields
 
+ALL_JOBS: Final = "all"
+"""A node without root has no control groups, so its mount counts the changes of all programs under this name."""
 TRIES: Final = 4
 _SHARED: Final = ".0"
 _PARENT: Final = 1  # of `stat_fields`
@@ -28,6 +30,11 @@ def container_in(task: str) -> str:
     return task.partition("+")[0]
 
 
+def is_shared(name: str) -> bool:
+    """Tell whether a name is that of an array's container."""
+    return name.endswith(_SHARED)
+
+
 def covers(name: str, task: str) -> bool:
     """Tell whether a name is that of a task or of its container."""
     return name in (task, container_in(task))
@@ -40,7 +47,7 @@ def task_of(thread: int) -> str:
             if (group := path_of_process(thread)) is None:
                 return ""
             chain = [0, thread]
-            while group.job.endswith(_SHARED) and (parent := _parent_of(chain[-1])) and path_of_process(parent) == group:
+            while is_shared(group.job) and (parent := _parent_of(chain[-1])) and path_of_process(parent) == group:
                 chain.append(parent)
             return task_name(group.job, chain[-2])
     return ""
@@ -53,7 +60,7 @@ def main_process_of(thread: int) -> int:
     chain = [thread, thread]
     while (parent := _parent_of(chain[-1])) and path_of_process(parent) == group:
         chain.append(parent)
-    reaper = chain[-2 if group.job.endswith(_SHARED) else -1]
+    reaper = chain[-2 if is_shared(group.job) else -1]
     return int(Path(f"/proc/{reaper}/task/{reaper}/children").read_text().partition(" ")[0] or 0)
 
 

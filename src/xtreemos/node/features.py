@@ -37,6 +37,7 @@ from xtreemos.node.files.folder_homes import FolderHomes, ensure_home
 from xtreemos.node.files.home_rule import HomeRule
 from xtreemos.node.files.lostlocks import LostLocks
 from xtreemos.node.files.outages import FileOutages
+from xtreemos.node.files.results import Results
 from xtreemos.node.files.scoped import ScopedVolumes
 from xtreemos.node.files.servers import Files
 from xtreemos.node.files.service import FileService
@@ -193,7 +194,7 @@ class Features:
             AwaitedTickets(jobs),
             self.clocks,
             *([LostLocks(jobs, node.vos)] if self._has_grid_files else []),  # names the cause before a loss of data does
-            *([FileOutages(node, jobs, self.files, self.clocks)] if self._has_grid_files else []),
+            *([FileOutages(node, jobs, self.files, self.clocks), Results(node, jobs, self.files)] if self._has_grid_files else []),
             self.moves.keeping,  # adds a line to a job's output before the job's end is reported
             *([Spreading(jobs)] if self._has_grid_files else []),  # removes a volume while the job's ticket holds
             SavedOutput(jobs, has_files=self._has_grid_files),  # may delay that report, which ends the node's access to the home

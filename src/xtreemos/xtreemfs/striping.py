@@ -14,7 +14,7 @@ import asyncio
 import errno
 import os
 from collections import Counter
-from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeVar
 
@@ -362,6 +362,11 @@ class StripedFile:
                 lost.append(self.osds[column])
         if lost:
             raise FsError(errno.EIO, f"the OSD on {lost[0]} went down since the last sync: what was written meanwhile may be lost")
+
+    def inherit_unsynced(self, boots: Mapping[str, str]) -> None:
+        """Count all columns as changed in these boots of the OSDs. The file's length tells nothing, since a loss shortens it."""
+        for column in range(self.width):
+            self._unsynced[column] = boots.get(self.osds[column], self._unsynced.get(column, ""))
 
     def keep_loss(self) -> None:
         """A sync has failed with EIO, and its caller may never hear of that: the next one fails, too."""

@@ -92,3 +92,13 @@ def test_a_migration_waits_for_a_silent_manager_until_the_lease_ends(answers_at_
     jobs.wait_reported, jobs._manager_moves = wait_reported, True
     jobs._hear(0)
     assert (asyncio.run(jobs.wait_may_move()), now_s) == expected
+
+
+def test_an_attempt_that_waits_for_its_sync_leaves_its_slot_to_the_next_one():
+    hooks = SimpleNamespace(clock_s=float, capacity=lambda: Capacity(1, 1.0, 1))
+    jobs, waiting = NodeJobs(None, "n1", "demo", None, None, hooks, clock_id="boot", contact=None), (job_name(2), 1)
+    jobs._held = {key: nodejobs._Held(None, "alice", leased=False, launched=key != waiting) for key in ((JOB, 1), waiting)}
+    jobs._pending.append(waiting)
+    assert jobs._next_batch() == []
+    jobs.exited(JOB, 1)
+    assert jobs._next_batch() == [waiting]

@@ -17,7 +17,7 @@ from xtreemos.aem.status import ExitRecord, with_lost_data
 from xtreemos.aem.verdict import plain
 from xtreemos.errors import XosError
 from xtreemos.node.component import Component
-from xtreemos.node.files.outages import NAME_CHARS_MAX
+from xtreemos.node.files.results import NAME_CHARS_MAX
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import Running

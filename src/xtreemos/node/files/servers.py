@@ -125,6 +125,7 @@ def services(paths: NodePaths, config: NodeConfig, env: dict[str, str]) -> list[
             ]
             rows.append({**row("osd", "osd", *disks, *words), "renews": True})  # the owner has decided anew
         words = ["--control", str(run / "mount.sock"), "--users", str(run / "users.sock"), "--snapshot", str(paths.snapshot)]
+        words += ["--all-jobs-as-one"] if config.rootless else []
         rows.append({**row("mount", "client", str(GRID_FILES / vo), *words, "--tickets", str(run / "tickets")), "keeps": True})
     return rows
 
@@ -288,9 +289,9 @@ class Files:
         if self._owed.get(whose) is record:  # else a newer one has come meanwhile
             del self._owed[whose]
 
-    async def call(self, vo: str, method: str, params: dict[str, Any]) -> Any:
+    async def call(self, vo: str, method: str, params: dict[str, Any], *, timeout_s: float | None = HOME_S) -> Any:
         """Call a method of a VO's mount process. Raises RemoteError, Unreachable."""
-        return await (await self._peer(vo)).call(method, params, timeout_s=HOME_S)
+        return await (await self._peer(vo)).call(method, params, timeout_s=timeout_s)
 
     async def _peer(self, vo: str) -> Peer:
         peer = self._peers.get(vo)

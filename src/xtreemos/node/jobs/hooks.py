@@ -146,6 +146,9 @@ class JobHook:
     async def resume(self, running: Running) -> None:
         """A restored attempt is about to continue on this node."""
 
+    def exited(self, running: Running) -> None:
+        """An attempt's processes have exited, so its slot is free. Its review follows."""
+
     async def review(self, running: Running, record: ExitRecord) -> ExitRecord:  # noqa: ARG002
         """Return the exit record of an attempt whose processes have exited. Nobody hears of the end until this returns."""
         return record
@@ -204,6 +207,10 @@ class HookChain(JobHook):
     async def resume(self, running: Running) -> None:
         for hook in self._overriding["resume"]:
             await hook.resume(running)
+
+    def exited(self, running: Running) -> None:
+        for hook in self._overriding["exited"]:
+            hook.exited(running)
 
     async def review(self, running: Running, record: ExitRecord) -> ExitRecord:
         for hook in self._overriding["review"]:

@@ -96,7 +96,7 @@ async def wait_reviewed(running: Running, call: rpc.ServerCall) -> None:
         try:
             await asyncio.wait((reviewed, frame), return_when=asyncio.FIRST_COMPLETED)
             if frame.done() and isinstance(body := frame.result().body, dict) and body.get("type") == "signal":
-                running.note_signal(body.get("signal"))
+                running.note_signal(None if body.get("keeps_data") else body.get("signal"))
         finally:
             reviewed.cancel()
             frame.cancel()

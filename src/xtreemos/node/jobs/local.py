@@ -294,6 +294,7 @@ class LocalJobs:
     async def _ended(self, running: Running, record: dict[str, Any]) -> None:
         reported, recorded = record, None
         if running.is_attempt:
+            self.hooks.exited(running)
             record = await self.hooks.review(running, record)
         if running.eviction and running.is_cut_short_by_eviction(reported, record):
             record = with_lost_data(record, running.eviction)

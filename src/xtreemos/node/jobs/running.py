@@ -141,6 +141,8 @@ class Running:
     away_s: float = 0.0
     """How long it asks to be kept without its agent; 0: as `orphans` does by itself."""
 
+    is_of_former_jobd: bool = False
+    """It had ended before the present jobd started, perhaps before a reboot."""
     waits_for: str = ""
     """See `JobStatus.waits_for`."""
     late_signal: int = 0
@@ -391,6 +393,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         left=" ".join(row.get("left") or ()),
         program_exit=row.get("program_exit"),
         own_streams=row.get("stdio") == "fds",
+        is_of_former_jobd=row.get("stdio", "") is None,
         has_display=bool(meta.get("display")),
         part=msgspec.convert(meta.get("part"), Part | None),
         service=str(meta.get("service", "")),

@@ -16,11 +16,12 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
 from msgspec.structs import replace
 
+from xtreemos.aem.durability import needs_sync
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.keep import GONE_MEANWHILE
 from xtreemos.aem.roster import Roster, Unsettled
@@ -341,8 +342,11 @@ class Saver:
 
         With `wait_s`, raise TryLater unless all of the job's data reaches the file servers in that time.
         """
+        asked: dict[str, Any] = {"job": running.container, "wait_s": wait_s, "since_at": running.started_at}
+        if wait_s and needs_sync(running):  # the job's next node will not know of these files
+            asked["sync_as"] = self.whose_job(running).uid
         try:
-            said = await ask_mount(self.jobs.paths, running.vo, "fs.drain", job=running.container, wait_s=wait_s, since_at=running.started_at)
+            said = await ask_mount(self.jobs.paths, running.vo, "fs.drain", **asked)
         except RemoteError as error:
             if error.code == rpc.NoSuchMethod.code:  # the mount process is still of an earlier release
                 return

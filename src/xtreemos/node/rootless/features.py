@@ -9,6 +9,7 @@ from xtreemos.node.admin import GuestSocket
 from xtreemos.node.component import Component, PerVo
 from xtreemos.node.features import Features
 from xtreemos.node.files.folder_homes import FolderHomes
+from xtreemos.node.files.results import Results
 from xtreemos.node.files.scoped import ScopedVolumes
 from xtreemos.node.files.shared import SharedVolumes
 from xtreemos.node.folders.service import OwnerFolders
@@ -45,6 +46,7 @@ class RootlessFeatures(Features):
             self.availability,
             self.policy,
             self.service,
+            *([Results(node, jobs, self.files)] if self._has_grid_files else []),
             SavedOutput(jobs, has_files=self._has_grid_files, kept=kept_output() if role and not role.pilot else None),
             *allocation.features(node, jobs, self.detached, self.availability),
             self.fencing,

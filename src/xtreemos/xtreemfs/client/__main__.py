@@ -70,6 +70,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--users", type=Path, help="Unix socket for everybody of this machine: volumes, quotas")
     parser.add_argument("--as", dest="owner", default="", help="with --root: by the ticket of this user, who owns the volume")
     parser.add_argument("--backup", action="store_true", help="act as root of all volumes by the authority of a core node")
+    parser.add_argument("--all-jobs-as-one", action="store_true", help="for a node whose jobs have no control groups")
     parser.add_argument("--near", help="node whose OSD is preferred for new files, by default this one")
     parser.add_argument("--read-only", action="store_true")
     parser.add_argument("--allow-devices", action="store_true", help="honour device files and set-user-id bits")
@@ -219,7 +220,7 @@ async def _serve(found: argparse.Namespace, place: _Place, client: Client, house
     )
     operations = Operations(client)
     if found.users and found.control:
-        client.stakes.publish(Writers(found.control))
+        client.stakes.publish(Writers(found.control), all_jobs_as_one=found.all_jobs_as_one)
     jobs = JobService(operations, found.control, housekeeping).methods() if found.users and found.control else {}
     guard = _guard(client, operations)
     try:

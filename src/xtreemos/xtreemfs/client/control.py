@@ -4,8 +4,8 @@ Methods (parameters and answers are maps): `fs.status` {} -> counts; `fs.flush` 
 OSDs and told, but for `failed` files, some of which have their `names` here; `fs.sync` {} -> the same, and on their disks; `fs.forget` {"uid": n or
 None}: tickets are asked for anew; `fs.stop` {}: writes back, unmounts and ends; `fs.unmount` {"lazy"} -> as `fs.sync`, and "mounted": see `_unmount`;
 `fs.part` {} -> as `fs.sync`, and everything that is held of the metadata servers is given back; `fs.waiting` {"paused"} -> {"jobs"}: see
-`Waiting.jobs` and `lock_waits`; `fs.drain` {"job", "wait_s", "since_at"} -> {"settled", "lost", "name", "refused"?}: see `_drain`.
-No method waits for an absent server for longer than a program outside jobs does.
+`Waiting.jobs` and `lock_waits`; `fs.drain` {"job", "wait_s", "since_at", "sync_as"?} -> {"settled", "lost", "name", "refused"?}: see `_drain`.
+No other method waits for an absent server for longer than a program outside jobs does.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.jobs.lockwaits import lock_waits
+from xtreemos.xtreemfs.client.jobs.results import ResultSync
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.client.session.connection import within
@@ -166,17 +167,27 @@ class Control:
         return {"failed": len(failed), "names": [self._client.inodes.path_of(inode.ino) for inode in failed[:NAMES_MAX]]}
 
     async def _drain(self, call: ServerCall) -> dict[str, Any]:
-        """Wait up to `wait_s` for a job's unsent changes; say whether it has lost any that it made after `since_at`."""
+        """Wait up to `wait_s` for a job's unsent changes; say whether it has lost any that it made after `since_at`.
+
+        With `sync_as`, the uid of the job's user, its changes are also made durable.
+        """
         stakes, job, is_settled = self._client.stakes, call.params["job"], True
+        since_at, uid = call.params.get("since_at", 0.0), call.params.get("sync_as")
+
+        async def settle() -> None:
+            if uid is not None:
+                await ResultSync(self._client, job, uid=uid, since_at=since_at).run()
+            await stakes.drain(job)
+
         try:
-            await within(call.params["wait_s"], stakes.drain(job))
+            await within(call.params["wait_s"], settle())
         except FuseError as error:
             if error.errno != errno.ETIMEDOUT:
                 raise
             is_settled = False
-        loss = stakes.loss_of(job, call.params.get("since_at", 0.0))
+        loss = stakes.loss_of(job, since_at)
         answer = {"settled": is_settled, "lost": loss is not None, "name": loss.name if loss is not None else ""}
-        refused = stakes.refusals.report(job, call.params.get("since_at", 0.0))
+        refused = stakes.refusals.report(job, since_at)
         return {**answer, "refused": refused} if refused else answer
 
     async def _forget(self, call: ServerCall) -> None:

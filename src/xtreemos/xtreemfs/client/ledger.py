@@ -9,6 +9,7 @@
     proof   what an MRC that has started again wants to see of an open file (`Grant.proof`)
     stake   a job may have unsent changes in an inode (`stakes`)
     loss    a job has lost changes
+    unsynced a job's changes of a file may not be on the disks (`unsynced`)
     locker  the job that takes locks through an open file
 
 Rows have one size; the kind is its last byte and is written last (and cleared first), so that a row that is there is whole, wherever
@@ -54,6 +55,7 @@ class _Kind(IntEnum):
     STAKE = 8
     LOSS = 9
     LOCKER = 10
+    UNSYNCED = 11
 
 
 @functools.lru_cache(maxsize=1024)
@@ -170,6 +172,14 @@ class Ledger:
         """The job has none any more."""
         self._remove(_Kind.STAKE, job_key(job) ^ ino)
 
+    def note_unsynced(self, key: int, ino: int) -> None:
+        """The job with this `job_key` has changed a file, which is not synced yet."""
+        self._add(_Kind.UNSYNCED, key ^ ino, ino)
+
+    def end_unsynced(self, key: int, ino: int) -> None:
+        """The job's changes of the file are durable."""
+        self._remove(_Kind.UNSYNCED, key ^ ino)
+
     def note_loss(self, key: int, written_at: float, name: str) -> None:
         """The job with this `job_key` has lost a change of that time. For a moment its earlier loss is there, too."""
         earlier = self._slots.pop((_Kind.LOSS, key), 0)
@@ -254,10 +264,17 @@ class Ledger:
 
     def stakes(self) -> dict[int, set[int]]:
         """Return the inodes in which each job has a stake, by `job_key`."""
-        stakes: dict[int, set[int]] = {}
-        for row in self._all(_Kind.STAKE):
-            stakes.setdefault(row[0] ^ row[1], set()).add(row[1])
-        return stakes
+        return self._by_job(_Kind.STAKE)
+
+    def unsynced(self) -> dict[int, set[int]]:
+        """Return the unsynced files of each job, by `job_key`."""
+        return self._by_job(_Kind.UNSYNCED)
+
+    def _by_job(self, kind: _Kind) -> dict[int, set[int]]:
+        inos: dict[int, set[int]] = {}
+        for row in self._all(kind):
+            inos.setdefault(row[0] ^ row[1], set()).add(row[1])
+        return inos
 
     def files(self) -> list[tuple[int, int, int, int]]:
         """Return rows of (handle, inode, flags of the open, uid that opened it)."""

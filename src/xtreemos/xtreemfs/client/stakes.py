@@ -14,16 +14,17 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final, NamedTuple
 
-from xtreemos.foundation.tasknames import container_in, covers, task_of
+from xtreemos.foundation.tasknames import ALL_JOBS, container_in, covers, task_of
 from xtreemos.xtreemfs.client.cache.inodes import Inode, Inodes
 from xtreemos.xtreemfs.client.data.file import FileData
 from xtreemos.xtreemfs.client.jobs.outputs import RefusedOutputs
 from xtreemos.xtreemfs.client.jobs.roll import job_of
-from xtreemos.xtreemfs.client.jobs.writers import Writers
+from xtreemos.xtreemfs.client.jobs.writers import DURABLE_S, Writers
 from xtreemos.xtreemfs.client.ledger import Ledger, job_key
 from xtreemos.xtreemfs.client.session.ahead import Made
 from xtreemos.xtreemfs.client.session.outbox import Bar, What
 from xtreemos.xtreemfs.client.session.session import Session
+from xtreemos.xtreemfs.client.unsynced import Change, UnsyncedFiles
 from xtreemos.xtreemfs.directory import Directory, State
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import CHECKPOINTS_PREFIX, Level, volume_of
@@ -32,8 +33,8 @@ from xtreemos.xtreemfs.protocol import LockRow
 log = logging.getLogger(__name__)
 
 SWEEP_S: Final = 5.0
-DURABLE_S: Final = 60.0
-"""An OSD whose heartbeat is so much later than a write has synced it by itself."""
+INHERITED_S: Final = 2 * DURABLE_S
+"""The unsynced files of an earlier mount process stay listed for so long."""
 LOSSES_MAX: Final = 10_000
 """Jobs whose losses are remembered."""
 
@@ -78,14 +79,17 @@ class Stakes:
         self._inherited = ledger.stakes()
         """Job's key -> the files that it had open under an earlier mount process."""
         self._losses = {key: Loss(at, name) for key, at, name in ledger.inherit_losses(time.time())}
+        self.unsynced = UnsyncedFiles(ledger)
+        self._began_s = time.monotonic()
+        self._all_jobs_as_one = False
         self.refusals = RefusedOutputs()
         self._writers: Writers | None = None
         self._on_lost_lock: Callable[[int, str], None] = lambda _key, _path: None
         directory.on_change(self._look_for_reboots)
 
-    def publish(self, writers: Writers) -> None:
-        """Mark the jobs that have stakes from now on."""
-        self._writers = writers
+    def publish(self, writers: Writers, *, all_jobs_as_one: bool = False) -> None:
+        """Mark the jobs that have stakes from now on. `all_jobs_as_one`: see `ALL_JOBS`."""
+        self._writers, self._all_jobs_as_one = writers, all_jobs_as_one
         for job in self._active:
             writers.add(container_in(job))
 
@@ -98,8 +102,7 @@ class Stakes:
     def opened(self, thread: int, ino: int, fh: int) -> None:
         """A thread opens a file for writing. Its job is not cached: it may be about to enter one."""
         job = self._threads[thread] if thread in self._threads else self.task_of(thread)
-        self._note(job, ino)
-        if job:
+        if job := self.note(job, ino):
             self._handles[fh] = job, ino
             self._opens.update({(job, ino), (container_in(job), ino)})
 
@@ -114,13 +117,13 @@ class Stakes:
     def changed(self, thread: int, ino: int) -> str:
         """A thread changes an inode; return its job. Thread 0 is the kernel, which writes the pages of mappings back."""
         if not thread:
-            jobs = self._written.get(ino, {})
-            jobs.update({job: time.time() for job in jobs if (job, ino) in self._opens})
+            for mapper in [job for job in self._written.get(ino, ()) if (job, ino) in self._opens]:
+                self._note_time(mapper, ino)
             return ""
         job = self._threads.get(thread)
         if job is None:
             job = self._threads[thread] = self.task_of(thread)
-        self._note(job, ino)
+        self.note(job, ino)
         return job
 
     def job_of(self, thread: int) -> str:
@@ -131,15 +134,21 @@ class Stakes:
         """As `job_of`, but the tasks of a shared sandbox have different names."""
         return self.helpers.get(thread) or task_of(thread)
 
-    def _note(self, job: str, ino: int) -> None:
+    def note(self, job: str, ino: int) -> str:
+        """A job, or with "" another program, changes an inode. Return the name under which the change counts."""
         if ino in self._barred and self._is_held(ino):
             del self._barred[ino]
-        if not job:
-            return
-        self._written.setdefault(ino, {})[job] = time.time()
-        self._activate(job, ino)
-        if (container := container_in(job)) != job:
-            self._activate(container, ino)
+        if job := ALL_JOBS if self._all_jobs_as_one else job:
+            self._note_time(job, ino)
+            self._activate(job, ino)
+            if (container := container_in(job)) != job:
+                self._activate(container, ino)
+        return job
+
+    def _note_time(self, job: str, ino: int) -> None:
+        now_at = self._written.setdefault(ino, {})[job] = time.time()
+        if (inode := self._inodes.get(ino)) is not None and inode.attr.is_file:
+            self.unsynced.add(job, ino, now_at)
 
     def _activate(self, job: str, ino: int) -> None:
         active = self._active.setdefault(job, set())
@@ -195,7 +204,7 @@ class Stakes:
 
     def lost_change(self, job: str, ino: int, name: bytes) -> None:
         """A job's asynchronous change of an inode, or of a name in that directory, is lost."""
-        if job:
+        if job := ALL_JOBS if self._all_jobs_as_one else job:
             self._lose_for(job, Loss(self._written.get(ino, {}).get(job, time.time()), self._inodes.path_of(ino, name)))
 
     def _lose_for(self, job: str, loss: Loss) -> None:
@@ -291,7 +300,8 @@ class Stakes:
     def _files_of(self, job: str) -> set[int]:
         """Return the inodes in which a job may have unsent changes; "" stands for all programs outside jobs."""
         if not job:
-            return self._ledger.dirty().difference(*self._active.values(), *self._notes.values())
+            of_jobs = () if self._all_jobs_as_one else self._active.values()
+            return self._ledger.dirty().difference(*of_jobs, *self._notes.values())
         return set(filter(self._is_busy, self._inos_of(job)))
 
     def bar_of(self, ino: int) -> Bar | None:
@@ -316,13 +326,15 @@ class Stakes:
         for ino, jobs in list(self._written.items()):
             durable_at = self._durable_at(ino)
             for job in [job for job, at in jobs.items() if at < durable_at and ino not in self._active.get(job, ())]:
-                del jobs[job]
+                self.unsynced.remove(Change(job, ino, jobs.pop(job)))
             if not jobs:
                 del self._written[ino]
         self._inherited = {key: busy for key, inos in self._inherited.items() if (busy := set(filter(self._is_busy, inos)))}
         if not self._written:
             self._rebooted.clear()
-        if self._writers is not None:
+        if self.unsynced.has_inherited and time.monotonic() > self._began_s + INHERITED_S:
+            self.unsynced.expire_inherited()
+        if self._writers is not None and not self.unsynced.has_inherited:  # the ledger does not say in which sandbox a task runs
             recent = set(map(container_in, set(self._active).union(self.refusals.jobs, *self._written.values())))
             self._writers.keep_only(lambda job: job in recent or job_key(job) in self._losses or job_key(job) in self._inherited)
 
@@ -344,7 +356,7 @@ class Stakes:
     def _durable_at(self, ino: int) -> float:
         """Return the time before which all sent bytes of an inode are on the disks."""
         inode = self._inodes.get(ino)
-        if ino in self._checks:
+        if ino in self._checks or self.unsynced.is_syncing(ino):
             return 0.0
         if inode is None or inode.layout is None or inode.data is None or not inode.data.busy:
             return time.time()

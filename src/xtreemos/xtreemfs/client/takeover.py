@@ -249,6 +249,7 @@ def restore(client: Client, operations: Operations) -> None:
     """Have open, locked and lost what the ledger says."""
     ledger = client.ledger
     client.inodes.adopted.update(ledger.inodes())
+    client.stakes.unsynced.note_boots({node: osd.boot for node, osd in client.directory.state.osds.items()})
     for ino in {volume_of(ino): ino for ino in client.inodes.adopted}.values():
         with contextlib.suppress(FuseError):  # its volume is gone
             client.session_of(ino)  # others wait for what the dead process had, also if nobody here uses the mount

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from signal import SIGTERM
 from types import SimpleNamespace
 
 import pytest
@@ -11,7 +12,7 @@ from xtreemos.aem.agent.ghost.ports import Ended
 from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun, choose, parts_of
 from xtreemos.aem.discovery.attendance import Absent
 from xtreemos.aem.discovery.nodes import SCORERS, Candidate
-from xtreemos.aem.jobspec import Data, JobSpec
+from xtreemos.aem.jobspec import Anchor, Data, JobSpec
 from xtreemos.aem.scheduling import family
 from xtreemos.aem.scheduling.model import Request, Resources
 from xtreemos.aem.scheduling.rank import rank
@@ -47,6 +48,53 @@ def test_a_part_that_fails_fails_the_job_although_the_last_one_ends_well_while_i
         return event.exit
 
     assert asyncio.run(asyncio.wait_for(main(), 30)) == {"code": 1}
+
+
+@pytest.mark.parametrize(
+    ("end", "user_signal", "how", "code"),
+    [
+        ({"signal": SIGTERM}, 0, "ended", 0),
+        ({"code": 75, "lost": True}, 0, "lost", 75),
+        ({"signal": SIGTERM}, SIGTERM, "ended", None),
+    ],
+    ids=["synced", "lost", "killed"],
+)
+def test_the_success_of_part_0_counts_only_once_the_other_parts_have_synced(end, user_signal, how, code):
+    async def main():
+        ends, signals, heard = [asyncio.Queue(), asyncio.Queue()], asyncio.Queue(), []
+
+        async def ask(*_words):
+            return [Candidate(node, "192.0.2.1", 0, free=1) for node in ("n1", "n2")]
+
+        async def nothing(*_words, **_named):
+            return None
+
+        async def signal(number, *, keeps_data, **_how):
+            signals.put_nowait((number, keeps_data))
+
+        async def send(said):
+            heard.append(said.how)
+
+        def follow(spec, _placement):
+            return SimpleNamespace(node=spec.node, spec=spec, token=spec.job, read=ends[spec.part.index].get, signal=signal)
+
+        driver = Driver("jbbbbbbbbbbbb", 1, send)
+        spec = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["true"], anchor=Anchor(driver.job, 1))
+        parts = parts_of(spec, SimpleNamespace(nodes=2, each=False, lose_part=False))
+        pool = SimpleNamespace(ask=ask, call=nothing, ordered=lambda found, *_how: found)
+        run = ParallelRun(parts, 2, pool=pool, place=nothing, follow=follow, own=lambda wish: wish, no_stdin=True, driver=driver)
+        await run.wait_started()
+        ends[0].put_nowait(Ended({"code": 0}))
+        assert await signals.get() == (SIGTERM, True)
+        if user_signal:
+            await run.signal(user_signal)
+            assert await signals.get() == (user_signal, False)
+        ends[1].put_nowait(Ended(end))
+        while not isinstance(event := await run.read(), Ended):
+            pass
+        return set(heard) - {"started"}, event.exit["code"]
+
+    assert asyncio.run(asyncio.wait_for(main(), 30)) == ({how}, code)
 
 
 @pytest.mark.parametrize(

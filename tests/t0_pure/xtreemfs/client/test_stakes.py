@@ -5,9 +5,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from xtreemos.foundation.tasknames import ALL_JOBS
 from xtreemos.xtreemfs.client.cache.inodes import Inodes
+from xtreemos.xtreemfs.client.jobs.writers import Writers, is_writer
 from xtreemos.xtreemfs.client.ledger import Ledger
 from xtreemos.xtreemfs.client.stakes import Stakes
+from xtreemos.xtreemfs.client.unsynced import UnsyncedFiles
 from xtreemos.xtreemfs.model import Attr, make_ino
 
 OWN, OTHERS, SHELLS = (make_ino(1, number) for number in (2, 3, 4))
@@ -46,3 +49,29 @@ def test_a_job_whose_changes_are_sent_has_no_part_in_later_losses_or_bars(mount)
         stakes.lost_bytes(ino)
     assert (stakes.bar_of(OWN), stakes.loss_of("old.1", 0), list(ledger.stakes().values())) == (None, None, [{OTHERS}])
     assert stakes.loss_of("other.1", 0) is not None
+
+
+def test_a_file_stays_unsynced_for_a_job_that_changes_it_during_the_sync_and_for_the_next_mount_process():
+    ledger = Ledger()
+    unsynced = UnsyncedFiles(ledger)
+    for task, ino in (("array.0+7", OWN), ("array.0+7", SHELLS), ("array.0+8", OTHERS)):
+        unsynced.add(task, ino, 1.0)
+    synced = unsynced.of("array.0+7", 0.0)
+    unsynced.add("array.0+7", OWN, 2.0)
+    for change in synced:
+        unsynced.remove(change)
+    assert [[change.ino for change in unsynced.of("array.0", since_at)] for since_at in (0.0, 2.0)] == [[OWN, OTHERS], [OWN]]
+    successor = UnsyncedFiles(ledger)
+    with successor.syncing([OWN]):
+        successor.expire_inherited()
+    assert (successor.inherited("array.0+7"), list(ledger.unsynced().values())) == ({OWN}, [{OWN}])
+
+
+def test_without_control_groups_every_change_and_loss_counts_for_all_jobs(mount, tmp_path):
+    stakes, _inodes, _ledger = mount
+    stakes.publish(Writers(tmp_path / "mount.sock"), all_jobs_as_one=True)
+    stakes.note("", SHELLS)
+    stakes.lost_bytes(SHELLS)
+    assert is_writer(tmp_path / "mount.sock", ALL_JOBS)
+    assert stakes.unsynced.has(ALL_JOBS, SHELLS)
+    assert stakes.loss_of(ALL_JOBS, 0) is not None

@@ -209,6 +209,10 @@ class Launcher(JobHook, Component):
         for detached in (*self.by_vo.values(), *self._former.values()):
             await detached.recover(known, life)
 
+    def exited(self, running: Running) -> None:
+        if running.detached and running.vo in self.by_vo:
+            self.holder_of(running).exited(running.job, running.attempt)
+
     async def ended(self, running: Running, cause: Cause) -> None:
         if running.vo in self._visits:
             self._visits[running.vo].note(running.user, time.time())

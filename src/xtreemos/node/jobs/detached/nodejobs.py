@@ -143,6 +143,8 @@ class _Held:
     leased: bool
     handed: bool = False
     launched: bool = False
+    has_exited: bool = False
+    """Its slot is free, while its end waits for its results."""
     is_given_up: bool = False
     started_at: float | None = None
     settled: asyncio.Event = field(default_factory=asyncio.Event)
@@ -383,6 +385,12 @@ class NodeJobs:
         self.wake()
         await self._idle.wait()
 
+    def exited(self, job: str, attempt: int) -> None:
+        """An attempt's processes have exited: the next attempt in the line may start."""
+        if held := self._held.get((job, attempt)):
+            held.has_exited = True
+            self._wake_launch.set()
+
     async def ended(self, job: str, attempt: int, exit_: dict[str, Any], cause: Cause = Cause.EXITED) -> None:
         """An attempt ended, as jobd says; returns when that is on disk (only then may jobd forget it). May be repeated."""
         why = self._went_down if cause is Cause.LOST and not has_lost_data(exit_) else str(exit_.get("reason") or "")
@@ -433,7 +441,7 @@ class NodeJobs:
         if self._hooks.clock_s() - orders.seen_s > model.LEASE_S:
             answers = [Answer(s.job, s.attempt, Said.EXPIRED, "it was too long on its way") for s in orders.starts]
         elif offers:
-            free = max(0, self._hooks.capacity().slots - len(self._held))
+            free = max(0, self._hooks.capacity().slots - len(self._held) + len(self._exited()))
             new = {(o.job, o.attempt) for o in offers} - self._held.keys()
             arriving = {key for key, submission in submissions.items() if submission.arrives}
             answers, handed = await self._commit.do(self._accept, offers, new, free, arriving)
@@ -555,8 +563,11 @@ class NodeJobs:
 
     # ---- launching
 
+    def _exited(self) -> set[Key]:
+        return {key for key, held in self._held.items() if held.has_exited}
+
     def _running_count(self) -> int:
-        return sum(1 for held in self._held.values() if held.launched)
+        return len([held for held in self._held.values() if held.launched and not held.has_exited])
 
     async def _launch_forever(self) -> None:
         while True:
@@ -583,7 +594,7 @@ class NodeJobs:
         line = self._launchable()
         users = [self._held[key].user for key in line]
         if len(line) > free and len(set(users)) > 1:
-            running = (held.user for held in self._held.values() if held.launched)
+            running = (held.user for held in self._held.values() if held.launched and not held.has_exited)
             batch = [line[place] for place in next_on_node(users, running, free)]
         else:
             batch = line[:free]
@@ -712,6 +723,8 @@ class NodeJobs:
         capacity = self._hooks.capacity()
         slots = capacity.slots if offers else 0
         ahead = min(slots, AHEAD_MAX)
+        if slots:  # the manager counts an attempt until its end. The bound keeps an outage from piling up unsynced results
+            slots += min(len(self._exited() - {(end.job, end.attempt) for end in ended}), AHEAD_MAX)
         return Report(
             node=self._node,
             store=self._store.store_id,

@@ -15,7 +15,7 @@ import contextlib
 import errno
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Literal
 
@@ -852,6 +852,12 @@ class FileData(FileReader):
     def note_writers(self, *, alone: bool) -> None:
         """Whether nobody else has written it: else a sync is for all of it."""
         self.others_wrote |= not alone
+
+    def inherit_unsynced(self, boots: Mapping[str, str]) -> None:
+        """An earlier mount process has written the file, while the OSDs had these boots."""
+        striped = self.striped
+        for copy in striped.copies if isinstance(striped, CopiedFile) else [striped]:
+            copy.inherit_unsynced(boots)
 
     def note_told(self, *, at_close: bool = False) -> None:
         """Somebody has heard of all failures; `at_close`: the next program that syncs it has not, and may answer for what others wrote (a database's checkpoint)."""

@@ -13,10 +13,12 @@ from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 log = logging.getLogger(__name__)
 
 SUFFIX: Final = ".writes"
+DURABLE_S: Final = 60.0
+"""An OSD whose heartbeat is so much later than a write has synced it by itself."""
 
 
 def writer_mark(control: Path, job: str) -> Path:
-    """Return the file that exists while a job may have unsent or lost changes in the mount with this control socket."""
+    """Return the file that exists while a job may have unsynced or lost changes in the mount with this control socket."""
     return folder_beside(control) / f"{job}{SUFFIX}"
 
 

@@ -288,6 +288,7 @@ class Attrs:
             session.cancel(op)
             return False
         inode.mark_dirty()
+        client.stakes.changed(q.pid, ino)
         now = session.clock.now_ns(inode.ctime_ns)
         inode.set_times(now if q.atime_now else q.atime_ns, now if q.mtime_now else q.mtime_ns, now)
         session.end(op, dirty=True)

@@ -664,9 +664,9 @@ class Files:
             inode.unborn.prepare_sync(inode.ino)
         try:
             if is_datasync and data.is_unsynced:
-                await self.client.updates.sync_beside(inode, lambda: _sync_bytes(inode, data))
+                await self.client.updates.sync_beside(inode, lambda: sync_bytes(inode, data))
             else:
-                await _sync_bytes(inode, data)
+                await sync_bytes(inode, data)
                 await self.client.updates.surely(inode)
         except asyncio.CancelledError:
             if handle.errors_synced == data.errors or (thread and is_ending(thread)):
@@ -691,7 +691,8 @@ class Files:
         await self.client.recall.invalidate(inode.ino, Level.NONE, (), again=False)
 
 
-async def _sync_bytes(inode: Inode, data: FileData) -> None:
+async def sync_bytes(inode: Inode, data: FileData) -> None:
+    """Make a file's bytes and its directory entry durable. Raises as `FileData.sync`."""
     await data.write_back(sync=True)
     if inode.unborn is not None:
         inode.unborn.hurry()  # beside the sync of the OSDs, if their write has not included it

@@ -446,6 +446,7 @@ class Leases:
             if size < inode.size:
                 inode.kernel.length.note_cut(now_s())
             await truncate_all_or_none(data, size, alone=not go.direct)
+            self.client.stakes.changed(q.pid, inode.ino)
             inode.resize(size)
             inode.kernel.length.cut(size, q.pid, run_ns(q.pid))
             inode.note_write(

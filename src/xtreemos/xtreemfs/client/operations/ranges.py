@@ -61,6 +61,7 @@ class Holes:
 
         async def work(go: h.Go) -> None:
             self.handles.check_locks(handle)
+            self.client.stakes.changed(q.pid, inode.ino)
             if go.direct:
                 await data.learn_size()
             end = q.offset + q.length
@@ -182,6 +183,7 @@ class Copies:
             self.handles.check_locks(handle)
             data = self.client.data_of(inode)
             length = await data.room_for(at, len(part))
+            self.client.stakes.changed(q.pid, inode.ino)
             self.files.take(inode, at, part[:length], lost_bits=self.handles.lost_bits(inode, q, able=q.uid == 0))
             await self.client.pages.supersede(inode, Lacking([(at, at + length)]))
             return length

@@ -268,20 +268,25 @@ class RemoteRun:
         """Whether the ghost could give another attempt its input."""
         self._can_replay = is_kept
 
-    async def signal(self, number: int, *, group: bool = False) -> None:
-        """Send a signal to the program, or to its whole process group; before it runs, a signal that ends programs calls it off."""
+    async def signal(self, number: int, *, group: bool = False, keeps_data: bool = False) -> None:
+        """Send a signal to the program, or to its whole process group; before it runs, a signal that ends programs calls it off.
+
+        With `keeps_data`, the node still waits for the job's written data, and the node of a required part is awaited in an outage.
+        """
         if self._placement is None or self._is_placing:
             if number in ENDING_SIGNALS:
                 self._killed_by = number
                 self._task.cancel()
             return
-        if number in ENDING_SIGNALS:
+        if number in ENDING_SIGNALS and not (keeps_data and self.spec.part and not self.spec.part.lose_part):
             self._ending_signal = number, time.monotonic()
             if self.outage:
                 self._give_up(number)
                 return
         self._signal_count += 1
         event = {"type": "signal", "signal": number, "number": self._signal_count, "tree": False, "group": group}
+        if keeps_data:
+            event["keeps_data"] = True
         self._signals.append(event)
         if not self._away:
             self.placement.call.send_event(event)

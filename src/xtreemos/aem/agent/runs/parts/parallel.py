@@ -33,6 +33,7 @@ from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.need import PREFERRED_MAX, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
 from xtreemos.aem.discovery.personal import full_nodes
+from xtreemos.aem.durability import needs_sync
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX, RETRY_MAX, WIDE_FACT, JobSpec, Part, both, parallel_fact
 from xtreemos.aem.manager.model import NoManager, PartsEnd
 from xtreemos.aem.roster import Move, Roster, roster_in
@@ -692,6 +693,8 @@ class ParallelRun:
         self._records[index] = record
         has_failed = record.get("code") != 0
         ends_job = (has_failed or not self._each) if not index else has_failed and not self._lose_part
+        if ends_job and self._awaits_results and (record.get("lost") or record.get("reason")):
+            self._reason = self._outcome = None  # the results of this part's ranks may be lost, so the success of part 0 is void
         if ends_job and self._reason is None:  # before anything is awaited: the other parts may end well meanwhile
             self._reason = record
             if record.get("lost") and self._outcome is None:
@@ -711,6 +714,11 @@ class ParallelRun:
             self._beside.start(self._announcer.note_when_drained(index, run.token, run.node), f"drain {run.token}")
         if ends_job or not self._living:
             await self._end({"code": 0} if self._reason is None else self._reason, signal.SIGTERM)
+
+    @property
+    def _awaits_results(self) -> bool:
+        """Whether part 0 has succeeded, and the other parts must sync their files before the job does."""
+        return self._outcome is not None and keep.ended_well(self._outcome) and 0 in self._runs and needs_sync(self._runs[0].spec)
 
     async def _tell_gone(self, index: int) -> None:
         if self._is_wide:
@@ -745,7 +753,7 @@ class ParallelRun:
     async def _signal_all(self, number: int, *, group: bool = False) -> None:
         for index, run in self._runs.items():
             if index in self._living or not self._living:
-                await run.signal(number, group=group)
+                await run.signal(number, group=group, keeps_data=self._awaits_results)
 
     # -- what the ghost side calls ---------------------------------------------------------------------------------------
 
@@ -761,6 +769,9 @@ class ParallelRun:
             if number in ENDING_SIGNALS:
                 self._starting.cancel()
                 await self._end({"code": None, "signal": number, "core": False}, signal.SIGKILL)
+        elif self._awaits_results and self._living and number in ENDING_SIGNALS:
+            self._outcome = {"code": None, "signal": number, "core": False}
+            await self._signal_all(number)
         elif self._each or number == signal.SIGKILL:
             await self._signal_all(number, group=group)
         else:

@@ -1,0 +1,28 @@
+"""Decides which jobs succeed only once their results are on the disks. Pure."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from xtreemos.aem.jobspec import Anchor, Part
+
+
+class Job(Protocol):
+    """The fields that a job's specification and a node's attempt have in common."""
+
+    @property
+    def detached(self) -> bool: ...
+
+    @property
+    def anchor(self) -> Anchor | None: ...
+
+    @property
+    def keep_s(self) -> float | None: ...
+
+    @property
+    def part(self) -> Part | None: ...
+
+
+def needs_sync(job: Job) -> bool:
+    """Tell whether the grid acts on a job's success: it is detached, works for a detached job, or has checkpoints to delete."""
+    return job.detached or job.anchor is not None or (job.part or job).keep_s is not None

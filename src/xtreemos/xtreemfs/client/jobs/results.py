@@ -1,0 +1,101 @@
+"""Syncs the files that one job has changed, as if the job had called `fsync` on each. Losses reach `Stakes` as from any sync."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+from collections.abc import Awaitable
+from typing import Final
+
+from xtreemos.foundation.cancelling import side_by_side
+from xtreemos.xtreemfs.client.cache.attributes import Changed
+from xtreemos.xtreemfs.client.mount import Client
+from xtreemos.xtreemfs.client.operations.files import sync_bytes
+from xtreemos.xtreemfs.client.unsynced import Change
+from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.fuse.model import Request
+from xtreemos.xtreemfs.model import Level
+
+log = logging.getLogger(__name__)
+
+AT_ONCE_MAX: Final = 32  # files of one job
+AGAIN_S: Final = 1.0
+GONE: Final = frozenset({errno.ENOENT, errno.ESTALE})
+"""The file was removed, or has moved to new replicas, which were synced when they were made."""
+
+
+class ResultSync:
+    """One request to sync the changes that a job has made since a time. `uid` is the job's local user."""
+
+    def __init__(self, client: Client, job: str, *, uid: int, since_at: float) -> None:
+        self._client, self._unsynced = client, client.stakes.unsynced
+        self._job, self._uid, self._since_at = job, uid, since_at
+
+    async def run(self) -> None:
+        """Return when the changes so far are durable, or one is lost. After a cancellation, the finished files stay synced.
+
+        A refused sync, as of a file that its user may no longer read, is retried until `Stakes` knows that the OSDs have synced
+        the file by themselves.
+        """
+        unsynced = self._unsynced
+        while inos := list(unsynced.inherited(self._job)):
+            with unsynced.syncing(inos):
+                await side_by_side(self._adopt, inos, AT_ONCE_MAX)
+            if unsynced.inherited(self._job):
+                await asyncio.sleep(AGAIN_S)
+        changes = unsynced.of(self._job, self._since_at)
+        while changes and self._client.stakes.loss_of(self._job, self._since_at) is None:
+            if failed := await self._sync_all(changes):
+                await asyncio.sleep(AGAIN_S)
+            changes = [change for change in failed if unsynced.has(change.job, change.ino)]
+
+    async def _sync_all(self, changes: list[Change]) -> list[Change]:
+        """Return the changes whose sync has failed."""
+        left, failed = iter(changes), []
+
+        async def work(_worker: int) -> None:
+            for change in left:
+                if await _is_done(change.ino, self._sync(change.ino)):
+                    self._unsynced.remove(change)
+                else:
+                    failed.append(change)
+
+        with self._unsynced.syncing([change.ino for change in changes]):
+            await side_by_side(work, range(min(len(changes), AT_ONCE_MAX)), AT_ONCE_MAX)
+        return failed
+
+    async def _sync(self, ino: int) -> None:
+        inode = self._client.inodes.get(ino)
+        if inode is None or not inode.attr.nlink:  # the mount forgets no inode that has unsynced changes
+            return
+        if inode.data is not None and (inode.data.is_unsynced or inode.unborn is not None):
+            inode.opened.note_sync(self._uid)
+            if inode.unborn is not None:
+                inode.unborn.prepare_sync(ino)
+            await sync_bytes(inode, inode.data)
+        if inode.changed & ~Changed.ATIME:
+            await self._client.updates.surely(inode)
+
+    async def _adopt(self, ino: int) -> None:
+        """Turn a file that the job changed under an earlier mount process into an ordinary unsynced file."""
+        if await _is_done(ino, self._mark_unsynced(ino)):
+            self._unsynced.end_inherited(self._job, ino)
+
+    async def _mark_unsynced(self, ino: int) -> None:
+        client = self._client
+        inode = client.inodes.get(ino)
+        if inode is None or inode.layout is None:
+            inode = await client.grants.acquire(client.session_of(ino), ino, Request(0, 0, self._uid, self._uid, 0), Level.READ, "")
+        client.data_of(inode).inherit_unsynced(self._unsynced.boots)
+        client.stakes.note(self._job, ino)
+
+
+async def _is_done(ino: int, work: Awaitable[None]) -> bool:
+    """Await work on a file; tell whether it has succeeded, or is needless."""
+    try:
+        await work
+    except FuseError as error:
+        log.debug("inode %x is not synced for its job: %r", ino, error)
+        return error.errno in GONE
+    return True
