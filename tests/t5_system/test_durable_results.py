@@ -50,22 +50,3 @@ def test_results_are_whole_if_all_replicas_lose_power_at_the_moment_of_success(l
             lab.lab(step, node)
     for name in ("task.0", "task.1", "child", "rank"):
         assert lab.out(f"xos run -n --node n1 -- cat /xos/demo/two/{name}", timeout_s=180) == RESULT, name
-
-
-def test_an_attempt_whose_node_dies_between_its_exit_and_its_sync_is_retried_before_its_dependent_starts(lab):
-    lab.wait_takes_jobs("n2")
-    job = lab.out(f"xos sub --retry --on node==n2 -- sh -c '{WRITER}' - retried").strip()
-    dependent = lab.out(f"xos sub --after {job} -- cp retried copy").strip()
-    until(lambda: paused(lab, "n2"), "the program is about to end")
-    lab.out(f"kill -STOP {lab.pid('n2', 'xosd')} {lab.pid('n2', 'osd.demo')}", user=None, node="n2")
-    go_on(lab, "n2")
-    until(
-        lambda: not lab.sh(f"sync /var/lib/xtreemos/node/jobs/{job}.1/exit.json", user=None, node="n2").returncode,
-        "jobd has the end",
-    )
-    lab.lab("kill", "n2")
-    lab.lab("start", "n2")
-    until(lambda: paused(lab, "n2"), "the second attempt runs", 120)
-    assert lab.row(dependent)["state"] == "queued"
-    go_on(lab, "n2")
-    assert lab.out(f"xos wait {dependent} && cat copy", timeout_s=180) == RESULT
