@@ -50,6 +50,7 @@ for line in sys.stdin:
 """
 WITHOUT_REPLAY = Release(0, 3)
 WHOLE = {"settled": True, "lost": False, "name": ""}
+SYNCED = WHOLE | {"syncs": True}
 
 
 class Job:
@@ -193,17 +194,17 @@ def test_the_sync_of_a_job_covers_every_kind_of_change_and_the_files_of_a_killed
         mount.begin_keeping()
         early, late, loser = stack.enter_context(jobs_on(grid, mount, "early.1", "late.1", "loser.1"))
         late.do("[Path(name).write_bytes(b'x' * 300_000) for name in ('cut', 'dated')]")
-        assert late.sync() == WHOLE
+        assert late.sync() == SYNCED
         early.do("Path('early').write_bytes(b'x' * 300_000)")
         assert early.drain() == WHOLE
         mount.kill_and_restart(signal.SIGKILL)
-        assert early.sync() == WHOLE
+        assert early.sync() == SYNCED
         late.do(
             "os.truncate('cut', 5); os.utime('dated', (7, 7)); os.mkdir('d'); Path('d/small').write_text('1')",
             "os.copy_file_range(os.open('early', os.O_RDONLY), os.open('copy', os.O_CREAT | os.O_WRONLY), 300_000)",
             "Path('gone').write_text('1'); os.unlink('gone')",
         )
-        assert late.sync() == WHOLE
+        assert late.sync() == SYNCED
         loser.do("Path('lost').write_text('1')")
         assert loser.drain() == WHOLE
         mount.kill_and_restart(signal.SIGKILL)
@@ -212,6 +213,15 @@ def test_the_sync_of_a_job_covers_every_kind_of_change_and_the_files_of_a_killed
         (mount.path / "lost").unlink()
         assert tree(mount.path) == {"early": large, "cut": b"xxxxx", "dated": large, "copy": large, "d/small": b"1"}
         assert (mount.path / "dated").stat().st_mtime == 7
+
+
+def test_the_sync_of_a_job_does_not_wait_for_a_file_that_another_node_has_removed():
+    with FsGrid(mounts=2) as grid, jobs_on(grid, grid.mounts[0], "producer.1") as (producer,):
+        producer.do("Path('taken').write_bytes(b'x' * 300_000)")
+        (column,) = grid.folder.rglob("*.sums")
+        (grid.paths[1] / "taken").unlink()
+        wait_for(lambda: not column.exists(), "the deletion of its bytes")
+        assert producer.sync() == SYNCED
 
 
 @pytest.mark.soak

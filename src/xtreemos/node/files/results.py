@@ -149,7 +149,11 @@ class Results(JobHook, Component):
         if needs_sync(running):
             asked["sync_as"] = self._jobs.accounts.uid_for(running.user, running.vo)
         try:
-            return dict(await self._files.call(vo, "fs.drain", asked, timeout_s=None))
+            answer = await self._files.call(vo, "fs.drain", asked, timeout_s=None)
+            if "sync_as" in asked and not (answer.get("syncs") or answer["lost"]):  # a mount of release 0.4 syncs only by user
+                await self._files.call(vo, "fs.presync", {"uid": asked["sync_as"]}, timeout_s=None)
+                answer = await self._files.call(vo, "fs.drain", asked, timeout_s=None)
+            return dict(answer)
         except RemoteError as error:
             if error.code == NoSuchMethod.code:
                 return None
@@ -162,4 +166,7 @@ class Results(JobHook, Component):
 
 def _is_dismissed(running: Running, record: ExitRecord) -> bool:
     """Tell whether a part has ended as parts do after a success of part 0. The ranks that it has hosted may have written results."""
-    return running.part is not None and running.part.index > 0 and record.get("signal") == signal.SIGTERM and needs_sync(running)
+    part = running.part
+    if part is None or not part.index or part.each or part.is_late or running.why or running.lease.is_revoked:
+        return False
+    return record.get("signal") in (signal.SIGTERM, signal.SIGKILL) and needs_sync(running)

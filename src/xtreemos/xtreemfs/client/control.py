@@ -4,7 +4,7 @@ Methods (parameters and answers are maps): `fs.status` {} -> counts; `fs.flush` 
 OSDs and told, but for `failed` files, some of which have their `names` here; `fs.sync` {} -> the same, and on their disks; `fs.forget` {"uid": n or
 None}: tickets are asked for anew; `fs.stop` {}: writes back, unmounts and ends; `fs.unmount` {"lazy"} -> as `fs.sync`, and "mounted": see `_unmount`;
 `fs.part` {} -> as `fs.sync`, and everything that is held of the metadata servers is given back; `fs.waiting` {"paused"} -> {"jobs"}: see
-`Waiting.jobs` and `lock_waits`; `fs.drain` {"job", "wait_s", "since_at", "sync_as"?} -> {"settled", "lost", "name", "refused"?}: see `_drain`.
+`Waiting.jobs` and `lock_waits`; `fs.drain` {"job", "wait_s", "since_at", "sync_as"?} -> {"settled", "lost", "name", "refused"?, "syncs"?}: see `_drain`.
 No other method waits for an absent server for longer than a program outside jobs does.
 """
 
@@ -187,6 +187,8 @@ class Control:
             is_settled = False
         loss = stakes.loss_of(job, since_at)
         answer = {"settled": is_settled, "lost": loss is not None, "name": loss.name if loss is not None else ""}
+        if uid is not None:
+            answer["syncs"] = True
         refused = stakes.refusals.report(job, since_at)
         return {**answer, "refused": refused} if refused else answer
 

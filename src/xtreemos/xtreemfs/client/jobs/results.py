@@ -10,6 +10,7 @@ from typing import Final
 
 from xtreemos.foundation.cancelling import side_by_side
 from xtreemos.xtreemfs.client.cache.attributes import Changed
+from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.operations.files import sync_bytes
 from xtreemos.xtreemfs.client.unsynced import Change
@@ -22,7 +23,6 @@ log = logging.getLogger(__name__)
 AT_ONCE_MAX: Final = 32  # files of one job
 AGAIN_S: Final = 1.0
 GONE: Final = frozenset({errno.ENOENT, errno.ESTALE})
-"""The file was removed, or has moved to new replicas, which were synced when they were made."""
 
 
 class ResultSync:
@@ -56,7 +56,7 @@ class ResultSync:
 
         async def work(_worker: int) -> None:
             for change in left:
-                if await _is_done(change.ino, self._sync(change.ino)):
+                if await self._is_done(change.ino, self._sync(change.ino)):
                     self._unsynced.remove(change)
                 else:
                     failed.append(change)
@@ -79,23 +79,34 @@ class ResultSync:
 
     async def _adopt(self, ino: int) -> None:
         """Turn a file that the job changed under an earlier mount process into an ordinary unsynced file."""
-        if await _is_done(ino, self._mark_unsynced(ino)):
+        if await self._is_done(ino, self._mark_unsynced(ino)):
             self._unsynced.end_inherited(self._job, ino)
 
     async def _mark_unsynced(self, ino: int) -> None:
         client = self._client
         inode = client.inodes.get(ino)
         if inode is None or inode.layout is None:
-            inode = await client.grants.acquire(client.session_of(ino), ino, Request(0, 0, self._uid, self._uid, 0), Level.READ, "")
+            inode = await self._fetch(ino)
         client.data_of(inode).inherit_unsynced(self._unsynced.boots)
         client.stakes.note(self._job, ino)
 
+    async def _fetch(self, ino: int) -> Inode:
+        """Ask the MRC for a file's present attributes and layout."""
+        asker = Request(0, 0, self._uid, self._uid, 0)
+        return await self._client.grants.acquire(self._client.session_of(ino), ino, asker, Level.READ, "")
 
-async def _is_done(ino: int, work: Awaitable[None]) -> bool:
-    """Await work on a file; tell whether it has succeeded, or is needless."""
-    try:
-        await work
-    except FuseError as error:
-        log.debug("inode %x is not synced for its job: %r", ino, error)
-        return error.errno in GONE
-    return True
+    async def _is_done(self, ino: int, work: Awaitable[None]) -> bool:
+        """Await work on a file; tell whether the work has succeeded, or the file has been removed."""
+        try:
+            await work
+        except FuseError as error:
+            log.debug("inode %x is not synced for its job: %r", ino, error)
+            return await self._is_removed(ino)
+        return True
+
+    async def _is_removed(self, ino: int) -> bool:
+        """Only the MRC can tell: an OSD's ESTALE may also mean that the layout or the lease has changed."""
+        try:
+            return not (await self._fetch(ino)).attr.nlink
+        except FuseError as error:
+            return error.errno in GONE

@@ -747,8 +747,10 @@ class ParallelRun:
             await self._driver.report(**(self._how or {"how": "ended", "reason": str(outcome.get("reason") or "")}), **self.usage())
 
     async def _kill_late(self) -> None:
-        await asyncio.sleep(LAST_S)
-        await self._signal_all(signal.SIGKILL)
+        """Kill the remaining parts. A further signal ends a node's wait for their data, unless the job has succeeded."""
+        for _ in range(2):
+            await asyncio.sleep(LAST_S)
+            await self._signal_all(signal.SIGKILL)
 
     async def _signal_all(self, number: int, *, group: bool = False) -> None:
         for index, run in self._runs.items():
