@@ -66,8 +66,12 @@ BOB
 
 # An image, a snapshot, a checkpoint, a flow that is in its second step, and a service that runs: tests/kits/released.py checks them.
 kept=$(mktemp -d)
-cc -Os -static -nostdlib -fno-stack-protector -s -o "$kept/remember" tests/released/remember.c
-on n1 --user alice -- sh -c 'mkdir saved && cat >saved/remember && chmod +x saved/remember' <"$kept/remember"
+give_program() { # give_program FOLDER [OPTION OF CC]
+	cc -Os -static -nostdlib -fno-stack-protector -s "${@:2}" -o "$kept/remember" tests/released/remember.c
+	on n1 --user alice -- sh -c "mkdir $1 && cat >$1/remember && chmod +x $1/remember" <"$kept/remember"
+}
+give_program layered -DPAGES=10240
+give_program saved
 PYTHONPATH=tests .venv/bin/python - "$kept" <<'IMAGE'
 import sys
 from pathlib import Path
@@ -121,6 +125,44 @@ mkdir ~/wiki && cd ~/wiki
 echo 'served since the released version' >page
 xos sub -n --name wiki --port 8080 --copies 1 -- python3 -m http.server --bind 127.0.0.1 8080
 until xos run -n -- bash -c ': </dev/tcp/wiki/8080' && xos services | grep -q ' n[12]'; do sleep 0.1; done
+ALICE
+
+# An encrypted volume, a volume that has moved to the site, and a checkpoint of several layers.
+on n1 --user alice -- timeout 600 bash -e <<'ALICE'
+xos vo oldest-release 0.4
+xos fs mkvol sealed --encrypt
+seq -f CLASSIFIED%g 1000 >/xos/demo/sealed/dossier
+sync /xos/demo/sealed/dossier
+
+xos fs mkvol moved --quota 1G
+cd /xos/demo/moved
+echo 'before the move' >text
+setfacl -m u:bob.demo:r text
+stat -c %i text >inode
+xos fs snapshot moved before
+xos fs site moved lyon
+echo 'after the move' >>text
+until getfattr -n user.xtreemfs.copies text | grep -q n3; do sleep 1; done
+
+cd ~/layered
+job=$(xos sub -n --node n2 --checkpoint-every 3s -- ./remember)
+echo "$job" >job
+place=/xos/demo/checkpoints-alice/$job
+wait_saved() {
+	touch /tmp/before
+	until [ "$place.image" -nt /tmp/before ]; do sleep 0.2; done
+}
+until [ -d "$place.layers" ]; do sleep 0.2; done
+wait_saved
+echo 'only in a later layer' >word.new
+mv word.new word
+until xos logs "$job" | grep -q ready; do sleep 0.1; done
+rm word
+wait_saved # this checkpoint may have begun before the word was read
+wait_saved
+xos kill -9 "$job"
+xos wait "$job" || [ $? = 137 ]
+[ "$(ls "$place.layers" | wc -l)" -ge 3 ]
 ALICE
 
 on n2 -- bash -e <<'OWNER'

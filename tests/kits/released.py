@@ -20,6 +20,7 @@ import msgspec
 import pytest
 
 from kits.grid import LABS, ROOT, Grid, until
+from kits.moves import layers_of
 from kits.sites import wait_on_fabric
 from kits.years import switch_on
 from xtreemos.fabric import jwt, subjects
@@ -30,6 +31,7 @@ KEPT = ROOT / "tests/released"
 COMMITS = dict(line.split() for line in (KEPT / "commits").read_text().splitlines())
 ALL = sorted(filter(None, map(parse, COMMITS)), reverse=True)
 """The releases, newest first."""
+LAST_WITHOUT_INIT = Release(0, 3)  # later checkpoints contain the init of their sandbox
 RESUMED_S = 120.0  # a job that ran when the grid was shut down counts as lost first
 
 
@@ -184,19 +186,56 @@ def check_usage(grid: Grid, node: str, before: dict) -> None:
     assert json.loads(grid.out(f"{command} --here", user=None, node="n2"))["total"]["booked_core_hours"] == booked
 
 
-def check_checkpoint(grid: Grid, node: str, maker: Maker) -> None:
-    """The program prints a word that only its saved memory has. Skips if this machine's processor, kernel or system is unfit."""
-    [row] = json.loads(grid.out("xos checkpoint --json", node=node))
-    here = this_maker()
-    if why := fitness.misfit(maker.machine, here.machine):
-        pytest.skip(f"this machine cannot restore the kept checkpoint: {why}")
+def check_encrypted_volume(grid: Grid, node: str) -> None:
+    """The volume's key still opens its file. The disks have neither that file nor a new one in plain text, unlike a home's file."""
+    script = (
+        "cd /xos/demo/sealed; seq -f CLASSIFIED%g 1000 | cmp - dossier && cp dossier copy && sync copy && xos fs encryption sealed"
+    )
+    assert grid.out(script, node=node) == "volume sealed is encrypted\n"
+    search = "grep -rhoaE 'CLASSIFIED|written by the released version' /var/lib/xtreemos/node/fs/demo/osd | sort -u"
+    found = {line for disk in ("n1", "n2", "n3") for line in grid.out(search, user=None, node=disk).splitlines()}
+    assert found == {"written by the released version"}
+
+
+def check_moved_volume(grid: Grid, node: str) -> None:
+    """The site serves the volume with its inode numbers, ACLs and snapshot. The volume can move back to the core nodes, and again."""
+    script = "cd /xos/demo/moved; stat -c %i text | cmp - inode && cat text .snapshots/before/text && getfacl -c text | grep -c bob"
+    wait_on_fabric(grid, "n3", "lyon")
+    for target, site in (("", "lyon"), ("core", "core"), ("lyon", "lyon")):
+        assert json.loads(grid.out(f"xos fs site moved {target} --json", node=node, timeout_s=RESUMED_S))["site"] == site
+        assert grid.out(script, node=node).splitlines() == ["before the move", "after the move", "before the move", "1"]
+
+
+def _supply_init(maker: Maker) -> None:
+    """Make sure that this checkout has the init which a checkpoint of release 0.2 or 0.3 only names."""
     earlier = ROOT / "build/bin/earlier"
-    if here.toolchain == maker.toolchain:
+    if this_maker().toolchain == maker.toolchain:
         assert _sha256(earlier / "init-0.3") == maker.init_sha256, "native/earlier/init-0.3.c has changed"
     else:  # the machine that made the checkpoint would have kept its init at the upgrade
         (earlier / "init-released").write_bytes(lzma.decompress((KEPT / "init-0.3.xz").read_bytes()))
-    script = f"cd saved; test ! -e word && touch go && job=$(xos restart {row['id']}) && xos wait $job && xos logs $job"
-    assert grid.out(script, node=node) == "ready\nonly in memory\n"
+
+
+def _restore(grid: Grid, node: str, kept: KeptGrid, *, folder: str, checkpoint: str) -> str:
+    """Return the output of a restored `remember`. Skips if this machine's processor, kernel or system is unfit."""
+    if why := fitness.misfit(kept.maker().machine, fitness.this_machine()):
+        pytest.skip(f"this machine cannot restore the kept checkpoint: {why}")
+    if kept.release <= LAST_WITHOUT_INIT:
+        _supply_init(kept.maker())
+    script = f"cd {folder}; test ! -e word && touch go && job=$(xos restart {checkpoint}) && xos wait $job && xos logs $job"
+    return grid.out(script, node=node)
+
+
+def check_checkpoint(grid: Grid, node: str, kept: KeptGrid) -> None:
+    """The program prints a word that only its saved memory has."""
+    oldest = min(json.loads(grid.out("xos checkpoint --json", node=node)), key=lambda row: row["made_at"])
+    assert _restore(grid, node, kept, folder="saved", checkpoint=oldest["id"]) == "ready\nonly in memory\n"
+
+
+def check_layers(grid: Grid, node: str, kept: KeptGrid) -> None:
+    """The program finds the pages of its checkpoint's first layer, and prints a word of a later layer."""
+    job = grid.out("cat layered/job", node=node).strip()
+    assert len(layers_of(grid, job)) >= 3
+    assert _restore(grid, node, kept, folder="layered", checkpoint=job) == "ready\nonly in a later layer\n"
 
 
 if __name__ == "__main__":

@@ -432,8 +432,14 @@ def test_the_kept_grid_works_with_one_of_its_nodes_upgraded(release, node):
                 released.check_site(grid, here)
                 released.check_image(grid, here)
                 released.check_usage(grid, here, old.usage())
+            if can(release, Feature.ENCRYPTION):
+                released.check_encrypted_volume(grid, here)
+            if can(release, Feature.VOLUME_MOVES):
+                released.check_moved_volume(grid, here)
         released.check_flow(new, node)
-        released.check_checkpoint(new, node, old.maker())
+        released.check_checkpoint(new, node, old)
+        if can(release, Feature.LAYERS):
+            released.check_layers(new, node, old)
 
 
 @pytest.mark.soak(case="full-queue")

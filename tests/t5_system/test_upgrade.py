@@ -22,6 +22,8 @@ LATER_VOLUMES = {
     "checkpoints-alice": Feature.CHECKPOINTS,
     "images-alice": Feature.IMAGES,
     "local": Feature.SITES,
+    "sealed": Feature.ENCRYPTION,
+    "moved": Feature.VOLUME_MOVES,
 }
 LATER_S = 400 * DAY_S  # nodes are certified for 30 days, servers of the fabric for 365
 
@@ -101,7 +103,22 @@ def test_the_snapshot_has_the_files_as_they_were(upgraded):
 
 @needs(Feature.CHECKPOINTS)
 def test_the_checkpoint_is_restored_with_its_memory(upgraded):
-    released.check_checkpoint(upgraded, "n2", upgraded.maker())
+    released.check_checkpoint(upgraded, "n2", upgraded)
+
+
+@needs(Feature.LAYERS)
+def test_the_incremental_checkpoint_is_restored_from_its_layers(upgraded):
+    released.check_layers(upgraded, "n2", upgraded)
+
+
+@needs(Feature.ENCRYPTION)
+def test_the_encrypted_volume_is_readable_and_stays_encrypted(upgraded):
+    released.check_encrypted_volume(upgraded, "n2")
+
+
+@needs(Feature.VOLUME_MOVES)
+def test_the_moved_volume_is_at_its_site_and_can_move_again(upgraded):
+    released.check_moved_volume(upgraded, "n2")
 
 
 @needs(Feature.FLOWS)
@@ -189,6 +206,8 @@ def test_all_is_there_when_its_certificates_have_ended(upgraded):
     _check_vo(upgraded)
     if can(upgraded.release, Feature.SNAPSHOTS):
         released.check_snapshot(upgraded, "n1")
+    if can(upgraded.release, Feature.ENCRYPTION):
+        released.check_encrypted_volume(upgraded, "n1")
     assert (
         upgraded.out("echo new > new; xos run --node n2 -- cat new; xos wait $(xos sub --node n2 -- true); echo $?") == "new\n0\n"
     )
