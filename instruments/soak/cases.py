@@ -149,6 +149,7 @@ CASES = (
     Case("fscrowd", f"{FSGRID} --mounts 3 --ahead -- {PYTHON} -m instruments.fscrowd {THREE} --rounds <60|2>", 40, 10),
     Case("fsdiff", f"truth=$(mktemp -d) && MAX_EXAMPLES=<300|10> {FSGRID} --mounts 3 -- {FSDIFF}", 60, 15),
     Case("fsdiff-ahead", f"truth=$(mktemp -d) && MAX_EXAMPLES=<300|10> {FSGRID} --mounts 3 --ahead -- {FSDIFF}", 60, 15),
+    Case("permissions", f"XOS_SIM_FIRST={DAY}0000 XOS_PERMISSION_SEEDS=<1000|30> {T3}/test_fs_permissions.py", 90, 15),
     Case("fs-ahead-crash", f"XOS_CRASH_SEEDS=<100|4> XOS_SIM_FIRST={DAY}000 {T3}/test_fs_ahead_crash.py", 90, 15),
     Case("fs-moments", f"XOS_MOMENT_SEEDS=<100|2> {T3}/test_moments.py", 120, 15),
     Case("fsjepsen", JEPSEN, 40, 15),

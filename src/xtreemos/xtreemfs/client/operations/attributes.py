@@ -322,8 +322,7 @@ class Attrs:
         now = session.clock.now_ns()
         atime, mtime = _given(q.atime_ns, now=q.atime_now), _given(q.mtime_ns, now=q.mtime_now)
         flags = (ATIME_NOW if q.atime_now else 0) | (MTIME_NOW if q.mtime_now else 0)
-        over = Changed.MODE if q.mode is not None or uid >= 0 or gid >= 0 else 0
-        over |= (Changed.MTIME if mtime != -1 or q.mtime_now else 0) | (Changed.ATIME if atime != -1 or q.atime_now else 0)
+        over = (Changed.MTIME if mtime != -1 or q.mtime_now else 0) | (Changed.ATIME if atime != -1 or q.atime_now else 0)
         asked_at = client.grants.count
         grant = await self.change_attributes(
             session,
@@ -353,7 +352,7 @@ class Attrs:
     async def change_attributes(
         self, session: Session, q: m.Request, ino: int, method: str, make: Callable[[p.Who], msgspec.Struct], over: int = 0
     ) -> p.Grant:
-        """Have the MRC change attributes of an inode; `over`: bits of `Changed` for what it sets.
+        """Have the MRC change attributes of an inode; `over`: bits of `Changed` for the times that it sets.
 
         Others may see that before we have the answer. So until then nothing here goes by what was before, nor does the release of our lease tell it.
         Under a WRITE lease they have to ask us first (see `Recall.invalidate`).
@@ -361,6 +360,8 @@ class Attrs:
         inode = self.client.inodes.get(ino)
         if inode is None:
             return await session.change(q, ino, method, make, p.Grant)
+        if inode.changed & Changed.MODE:  # a write has cleared set-id bits: reported later, that mode would undo this change
+            await self.client.updates.surely(inode)
         inode.note_rights()
         epoch, untold = session.holder.epoch(ino), inode.begin_change(over)
         try:

@@ -652,6 +652,8 @@ class AheadRules:
         made, attr = self._ahead.find(inode.ino), inode.attr
         if made is None or made.sent or not isinstance(made.what.change, pa.Create) or not attr.is_file:
             return
+        if not self._ahead.is_quiet(inode.ino):
+            return  # the mode would overtake a queued change, and an earlier chmod would then be the last
         if q.mode is None or q.size is not None or (inode.mode | q.mode) & 0o6000 or not self.stays(attr, q):
             return
         folder = self._core.inodes.get(made.what.change.dir)
