@@ -79,10 +79,23 @@ class Draw:
         if not self._folders or self._dice.random() < 0.6:
             folder = f"{self._dice.choice(('.', '.', folder))}/d{number}"
             self._folders.append(folder)
-            yield Step(mount, author, ("mkdir", folder, 0o777))
+            yield Step(mount, self._dice.choice((author, self._dice.choice(self._callers))), ("mkdir", folder, 0o777))
         self._files.append(f"{folder}/f{number}")
         yield Step(mount, author, ("many", folder, STREAM_COUNT, f"before{number}-"))
+        for _ in range(self._dice.choice((0, 0, 1, 4))):
+            yield Step(mount, author, self._change_names(folder, f"{folder}/before{number}-{STREAM_COUNT - 1:05}"))
         yield Step(mount, author, ("spew", self._files[-1], b"new"))
+
+    def _change_names(self, folder: str, file: str) -> Words:
+        """Return a change that the metadata server must accept later if a mount has made it asynchronously."""
+        other = f"{self._dice.choice((folder, folder, self._dice.choice(self._folders)))}/other"
+        changes: list[Words] = [
+            ("unlink", self._dice.choice((file, file, other))),
+            (self._dice.choice(("rename", "link", "symlink")), file, other),
+            ("mkdir", other, self._dice.choice(MODES)),
+            ("rmdir", other),
+        ]
+        return self._dice.choice(changes)
 
     def _burst(self, mount: int, author: str, file: str) -> Iterator[Step]:
         """Change a file or its folder several times, and use the file meanwhile and afterwards."""

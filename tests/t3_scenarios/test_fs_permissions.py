@@ -46,6 +46,8 @@ def member_mounts() -> Iterator[Mounts]:
     ids = {OWNER: ALICE.uid, OTHER: BOB.uid}
     facts = Facts({name: Caller(name, uid, uid) for name, uid in (ids | {ROOT: 0}).items()}, ids)
     with two_nodes() as nodes:
+        for node in nodes:  # this grid has no list of members, so an ACL can name only users who have acted on the node
+            node.mount.ask("home", {"user": BOB.user, "uid": BOB.uid})
         nodes[0].ask("mkvol", name="open", mode=0o777, policy={"ahead": True})
         wait_for((nodes[1].top / "open").exists, "the volume on the second node")
         yield Mounts(nodes[0].grid, [str(node.top / "open") for node in nodes], facts, tuple(ids))
@@ -95,3 +97,11 @@ def test_changes_of_a_new_files_permissions_take_effect_in_their_order():
             if story := fsperms.difference(steps, mounts.paths, mounts.facts):
                 differences[name] = story[-2:]
     assert not differences, str(differences)
+
+
+def test_a_temporary_file_in_another_members_folder_costs_no_later_file():
+    work = [("many", ".", 30), ("spew", "temporary", b""), ("unlink", "temporary"), ("spew", "result", b"text")]
+    steps = [*(Step(0, OTHER, words) for words in work), Step(1, OWNER, ("slurp", "result")), Step(1, OWNER, ("names", "."))]
+    with member_mounts() as mounts:
+        story = fsperms.difference(steps, mounts.paths, mounts.facts)
+    assert not story, "\n".join(story)

@@ -340,9 +340,12 @@ class AheadRules:
 
     def _may_take(self, folder: Inode, inode: Inode, q: m.Request) -> bool:
         """Whether the user who may change names in a directory may take away this one: of sticky ones only his own."""
+        return not folder.mode & stat.S_ISVTX or self._owns(folder, q) or self._owns(inode, q)
+
+    def _owns(self, inode: Inode, q: m.Request) -> bool:
+        """Whether a request is certainly by an inode's owner, or by root of its volume."""
         actor = self.actor(q)
-        owns = actor is not None and (actor.root or actor.uid in {folder.attr.uid, inode.attr.uid})
-        return owns or not folder.mode & stat.S_ISVTX
+        return actor is not None and (actor.root or actor.uid == inode.attr.uid)
 
     def mark(self, folder: Inode, q: m.Request) -> bool:
         """Have the lease's holder know that something is to be told before the directory is given back. False: it is on its way already."""
@@ -451,7 +454,9 @@ class AheadRules:
             return False
         self._files_due = min(self._files_due + DUE_EACH, DUE_MAX)
         is_shown = folder.names.own is not None and folder.names.own.was_shown(name)
-        made, now = None if is_shown else self._unheard(inode), self._clock.now_ns(folder.ctime_ns, inode.ctime_ns)
+        # `_unmake` sets the directory's mtime, which only its owner may. A refusal would void all later changes in it.
+        made = self._unheard(inode) if not is_shown and self._owns(folder, q) else None
+        now = self._clock.now_ns(folder.ctime_ns, inode.ctime_ns)
         gone = self._lose_name(inode, now, forget=made is not None or not directory)
         self.note_names(folder, now, -directory)
         folder.names.remove(name, taken_back=made is not None)
