@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import compileall
 import contextlib
 import itertools
@@ -16,11 +17,12 @@ from pathlib import Path
 
 import pytest
 
-from xtreemos.foundation import logfiles
+from xtreemos.errors import TryLater
+from xtreemos.foundation import logfiles, slowness
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node import start
 from xtreemos.node.config import NodeConfig, save_node
-from xtreemos.node.supervisor import supervise
+from xtreemos.node.supervisor import startup, supervise
 
 
 def wait_until(condition, seconds=30.0):
@@ -228,7 +230,7 @@ def test_hangup_reads_the_list_again(bench):
 
 EARLY_END = """
 import os, signal, sys
-from xtreemos.node.supervisor import supervise
+from xtreemos.node.supervisor import startup, supervise
 from xtreemos.node.supervisor.machine import Service
 
 wake = supervise._signals_to_pipe()
@@ -254,6 +256,38 @@ def test_terminate_stops_all_in_reverse_order(bench):
     assert bench.process.wait(30) == 0
     assert (bench.folder / "order").read_text().split() == ["c", "b", "a"]
     assert bench.pids() == {}
+
+
+def test_a_busy_daemon_is_awaited_beyond_the_limit_and_the_user_is_told(bench, monkeypatch, capsys):
+    monkeypatch.setattr(slowness, "FIRST_NOTICE_S", 2.0)
+    bench.write(xosd="echo up; while :; do :; done")
+    bench.start()
+    wait_until(lambda: bench.said("xosd"))
+
+    async def notice():
+        return capsys.readouterr().err or None
+
+    assert "xosd is still starting" in asyncio.run(startup.Startup(NodePaths(bench.folder), "xosd", idle_s=1.0).wait(notice))
+
+
+def test_a_hung_daemon_is_given_up(bench):
+    bench.write(xosd="exec sleep 1000")
+    bench.start()
+    with pytest.raises(TryLater, match="xosd is not ready"):
+        asyncio.run(startup.Startup(NodePaths(bench.folder), "xosd", idle_s=0.2).wait(asyncio.Event().wait))
+
+
+def test_a_daemon_that_keeps_exiting_is_named_with_its_error(bench):
+    bench.write(xosd="exec sleep 1000", jobd="sleep 0.3; echo '2030-01-01 00:00:00,000 CRITICAL jobd: no disk'")
+    bench.start()
+    with pytest.raises(TryLater, match="jobd keeps exiting: no disk"):
+        asyncio.run(start.wait_ready(NodePaths(bench.folder)))
+
+
+def test_nobody_waits_for_a_node_without_a_supervisor(tmp_path, monkeypatch):
+    monkeypatch.setattr(startup, "UNSUPERVISED_S", 0.0)
+    with pytest.raises(TryLater, match="supervisor has ended"):
+        asyncio.run(start.wait_ready(NodePaths(tmp_path)))
 
 
 @pytest.fixture

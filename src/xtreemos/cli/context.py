@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import getpass
 import os
 import sys
-import time
 import traceback
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -16,6 +16,7 @@ from xtreemos.errors import (
     NotLoggedIn,
     PermissionRefused,
     RemoteError,
+    TryLater,
     Unreachable,
     UsageError,
     XosError,
@@ -27,7 +28,6 @@ from xtreemos.foundation.tools import need_node
 if TYPE_CHECKING:
     from xtreemos.fabric.rpc import Peer
 
-STARTED_S = 10.0  # a daemon that is started again answers by then
 ROOT_NEEDED = "this needs root on the machine"
 _state: dict[str, str | None] = {"grid": None, "vo": None}
 
@@ -117,37 +117,38 @@ async def node_status() -> dict[str, Any]:
     return status
 
 
-async def _xosd_call(socket: Path, method: str, params: dict[str, Any] | None, timeout_s: float | None) -> Any:
+async def _wait_for_xosd(socket: Path) -> Peer:
+    """Connect to an xosd that is starting. Raises Unreachable if the node is down or cannot start."""
     import asyncio
 
+    from xtreemos.cli.troubles import full_disks, line  # only then: each command would start later
+    from xtreemos.fabric import rpc
+    from xtreemos.node.kept import refuse_newer
+    from xtreemos.node.supervisor.startup import LOOK_S, Startup
+    from xtreemos.node.supervisor.supervise import SELF, read_pids
+
+    paths = node_paths()
+    refuse_newer(paths)
+    startup, full = Startup(paths, "xosd"), [line(row) for row in full_disks(paths)]
+    while SELF in read_pids(str(paths.run)):
+        with contextlib.suppress(Unreachable):
+            return await rpc.connect_unix(socket)
+        try:
+            startup.check()
+        except TryLater as error:
+            raise Unreachable(f"the node on this machine cannot start: {full[0] if full else error.line()}", "") from error
+        await asyncio.sleep(LOOK_S)
+    raise Unreachable("; ".join(["no node is up on this machine", *full]), _unless_rootless("start it as root: xos up"))
+
+
+async def _xosd_call(socket: Path, method: str, params: dict[str, Any] | None, timeout_s: float | None) -> Any:
     from xtreemos.fabric import rpc
 
     need_node()
-    end, looked = time.monotonic() + STARTED_S, False
-    while True:
-        try:
-            peer = await rpc.connect_unix(socket)
-            break
-        except Unreachable as error:
-            from xtreemos.cli.troubles import full_disks, line  # only then: each command would start later
-            from xtreemos.node.kept import refuse_newer
-            from xtreemos.node.supervisor.supervise import SELF, read_pids
-
-            if not looked:
-                refuse_newer(node_paths())
-            looked = True
-            full = [line(row) for row in full_disks(node_paths())]
-            is_supervised = SELF in read_pids(str(node_paths().run))
-            if is_supervised and time.monotonic() > end:
-                from xtreemos.node.supervisor.last_words import last_error
-
-                why = "".join(full[:1]) or last_error(node_paths().log / "xosd.log") or "its daemon does not answer"
-                raise Unreachable(f"the node on this machine cannot start: {why}", "") from error
-            if not is_supervised:
-                raise Unreachable(
-                    "; ".join(["no node is up on this machine", *full]), _unless_rootless("start it as root: xos up")
-                ) from error
-        await asyncio.sleep(0.1)  # its daemon is just being started again: when the grid grows, or by `xos up --restart`
+    try:
+        peer = await rpc.connect_unix(socket)
+    except Unreachable:
+        peer = await _wait_for_xosd(socket)
     try:
         return await peer.call(method, params, timeout_s=timeout_s)
     finally:

@@ -5,6 +5,7 @@ One function per step and nothing else of the product: what a command is called 
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import subprocess
@@ -14,14 +15,18 @@ from collections.abc import Sequence
 from typing import Any
 
 from xtreemos.errors import EXIT_TRY_LATER, EXIT_UNREACHABLE
+from xtreemos.foundation import portable
+from xtreemos.foundation.slowness import IdleTimeout, is_any_busy
 from xtreemos.foundation.tools import modules
-from xtreemos.lab import store
+from xtreemos.lab import groups, store
 from xtreemos.lab.model import VO, Lab, LabError, Node
 
 STEP_WAIT_S = 120.0
 READY_WAIT_S = 180.0
 READY_WAIT_PER_NODE_S = 2.0
+"""These limits are those of an `IdleTimeout`, so an overloaded host gets more time."""
 _POLL_S = 0.1
+_SAMPLE_S = 1.0
 _OVERBOOK = ("--overbook", "16")
 """A lab's nodes all have the same few cores, so a booking could not make a core a job's own."""
 
@@ -83,10 +88,10 @@ def create_site(lab: Lab, node: Node, admin: str, site: str, heads: Sequence[Nod
     for head in heads:
         _xos(lab, head, ["site", "allow", site])
     _xos(lab, node, ["site", "create", site], user=admin)
-    end = time.monotonic() + READY_WAIT_S + READY_WAIT_PER_NODE_S * len(lab.nodes)
+    timeout = IdleTimeout(READY_WAIT_S + READY_WAIT_PER_NODE_S * len(lab.nodes), time.monotonic())
     for member in lab.nodes:
         while f"s{member.site}" == site and not member.core and not _is_at_site(lab, member):
-            if time.monotonic() > end:
+            if _expires(lab, timeout, f"{member.name} to enter site {site}"):
                 raise LabError(f"{member.name}: not on the fabric of site {site}", f"see {store.node_dir(lab, member)}/log")
             time.sleep(_POLL_S)
 
@@ -107,15 +112,15 @@ def introduce(lab: Lab, node: Node, laptop: Node) -> None:
 def wait_ready(lab: Lab, node: Node, admin: str) -> None:
     """Wait until every node that is not off is a resource of the VO."""
     wanted = {member.name for member in lab.nodes if member.init}
-    end = time.monotonic() + READY_WAIT_S + READY_WAIT_PER_NODE_S * len(wanted)
+    timeout = IdleTimeout(READY_WAIT_S + READY_WAIT_PER_NODE_S * len(wanted), time.monotonic())
     while True:
         rows = _json_if_up(lab, node, ["nodes", "--json"], user=admin) or []
         seen = {str(row["node"]) for row in rows if not row.get("silent")}
         if wanted <= seen and all(_carries(lab, member) for member in lab.nodes if member.core and member.init):
             return
-        if time.monotonic() > end:
-            late = sorted(wanted - seen) or ["the core nodes"]
-            raise LabError(f"{', '.join(late)}: still no resource of {VO}", f"see {store.lab_dir(lab.name)}/nodes/*/log")
+        late = ", ".join(sorted(wanted - seen)) or "the core nodes"
+        if _expires(lab, timeout, late):
+            raise LabError(f"{late}: still no resource of {VO}", f"see {store.lab_dir(lab.name)}/nodes/*/log")
         time.sleep(_POLL_S)
 
 
@@ -166,9 +171,27 @@ def run_in(
     if user:
         words += ["--user", user]
     env = {**os.environ, "PYTHONPATH": str(modules())}
-    try:
-        return subprocess.run(
-            [*words, "--", *argv], input=stdin, env=env, capture_output=True, text=True, check=False, timeout=STEP_WAIT_S
-        )
-    except subprocess.TimeoutExpired as late:
-        raise LabError(f"{node.name}: `{' '.join(argv[:3])}` did not end within {STEP_WAIT_S:.0f} s") from late
+    step, timeout, pipe = f"`{' '.join(argv[:2])}` on {node.name}", IdleTimeout(STEP_WAIT_S, time.monotonic()), subprocess.PIPE
+    with open(portable.memfd_create("stdin"), "w+", encoding="utf-8") as given:  # `communicate` sends no more input after a timeout
+        given.write(stdin)
+        given.seek(0)
+        process = subprocess.Popen([*words, "--", *argv], env=env, stdin=given, stdout=pipe, stderr=pipe, text=True)
+    with process:
+        try:
+            while True:
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    stdout, stderr = process.communicate(timeout=_SAMPLE_S)
+                    return subprocess.CompletedProcess(process.args, process.returncode, stdout, stderr)
+                if _expires(lab, timeout, step):
+                    raise LabError(f"{step} did not end within {timeout.waited_s:.0f} s")
+        finally:
+            process.kill()
+
+
+def _expires(lab: Lab, timeout: IdleTimeout, awaited: str) -> bool:
+    """Sample the lab's processes for a timeout, and report a long wait to the user."""
+    if timeout.expires(time.monotonic(), is_busy=is_any_busy(groups.held_pids(lab.name))):
+        return True
+    if timeout.take_notice():
+        print(f"xos: still waiting for {awaited} after {timeout.waited_s:.0f} s", file=sys.stderr, flush=True)
+    return False

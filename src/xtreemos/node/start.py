@@ -41,6 +41,7 @@ from xtreemos.node.people.sshd import hang_up_all
 from xtreemos.node.renewing import end_process, holding_jobs_back, renew, renew_files, renew_idle_jobd, stop_service
 from xtreemos.node.sites import files as head_files
 from xtreemos.node.supervisor import supervise, unit
+from xtreemos.node.supervisor.startup import Startup
 from xtreemos.node.vo import archive
 from xtreemos.node.vo.joining import say, tell_joined
 from xtreemos.node.vo.owner_key import owner_key
@@ -53,9 +54,7 @@ from xtreemos.vo.grid import ONE_PER_NAME, GridFile, OtherVo, VoEntry, check_nam
 from xtreemos.vo.grid import load_grid as load_grid_file
 from xtreemos.vo.tokens import Token, parse_token, sign_consent
 
-READY_S = 60.0
 DOWN_S = 30.0
-_POLL_S = 0.02
 USERDB_DIR = Path("/run/systemd/userdb")
 USERDB_SERVICE = "org.xtreemos.vo"
 
@@ -255,26 +254,19 @@ def _start_supervisor(paths: NodePaths) -> None:
         )  # fmt: skip
     assert process.stdout is not None
     with process.stdout:
-        select.select([process.stdout], [], [], READY_S)  # it is ready, or has ended: another one was faster
+        select.select([process.stdout], [], [])  # it is ready, or has ended: another one was faster
 
 
 async def wait_ready(paths: NodePaths) -> dict[str, Any]:
     """Wait until xosd answers and has jobd; return its status. Raises TryLater."""
-    end = time.monotonic() + READY_S
-    last: XosError = TryLater("the node does not start", f"see {paths.log}/xosd.log")
-    while time.monotonic() < end:
-        try:
-            peer = await rpc.connect_unix(paths.admin_socket)
-            try:
-                status: dict[str, Any] = await peer.call("status", timeout_s=5)
-            finally:
-                peer.close()
-            if status["jobd"]:
-                return status
-        except XosError as error:
-            last = error
-        await asyncio.sleep(_POLL_S)
-    raise TryLater(f"the node does not start: {last.message}", f"see {paths.log}/xosd.log")
+
+    async def ask() -> dict[str, Any] | None:
+        with contextlib.suppress(XosError), contextlib.closing(await rpc.connect_unix(paths.admin_socket)) as peer:
+            status: dict[str, Any] = await peer.call("status", timeout_s=None)
+            return status if status["jobd"] else None
+        return None
+
+    return await Startup(paths, "xosd", "jobd").wait(ask)
 
 
 def down(paths: NodePaths) -> bool:

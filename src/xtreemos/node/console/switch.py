@@ -13,12 +13,13 @@ from typing import Any, Final
 import msgspec
 from cryptography import x509
 
-from xtreemos.errors import TryLater, Unreachable, UsageError
+from xtreemos.errors import TryLater, UsageError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.weborigin import Origin, listening
 from xtreemos.node.config import NodeConfig, SharedConsole, load_node, save_node
 from xtreemos.node.renewing import stop_service
+from xtreemos.node.supervisor.startup import Startup
 
 SERVICE: Final = "console"
 READY_S: Final = 90.0
@@ -85,13 +86,17 @@ def _port_of(setting: SharedConsole | None) -> int:
 
 async def wait_serving(paths: NodePaths, origin: str) -> None:
     """Wait until the front listens. Raises TryLater."""
-    end_s = time.monotonic() + READY_S
-    while time.monotonic() < end_s:
-        with contextlib.suppress(Unreachable), contextlib.closing(await rpc.connect_unix(paths.console_socket)) as peer:
-            if (await peer.call("console.status", {}, timeout_s=READY_S))["origin"] == origin:
-                return
-        await asyncio.sleep(_POLL_S)
-    raise TryLater("the console does not start", f"see {paths.log}/{SERVICE}.log; after an upgrade, type: xos up --restart")
+
+    async def ask() -> bool | None:
+        with contextlib.closing(await rpc.connect_unix(paths.console_socket)) as peer:
+            return (await peer.call("console.status", {}, timeout_s=None))["origin"] == origin or None
+
+    try:
+        await Startup(paths, SERVICE, "xosd", idle_s=READY_S).wait(ask)
+    except TryLater as error:
+        raise TryLater(
+            f"the console does not start: {error.message}", f"{error.hint}; after an upgrade, type: xos up --restart"
+        ) from error
 
 
 def stop(paths: NodePaths) -> None:

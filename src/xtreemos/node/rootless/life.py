@@ -41,6 +41,7 @@ from xtreemos.node.vo.joining import say
 from xtreemos.vo.errors import Revoked
 from xtreemos.vo.tokens import parse_token
 
+CALL_S = 60.0
 RELAY_TRIES: Final = 4
 """Each try waits a few seconds for a relay, which is too little on a busy machine."""
 
@@ -161,11 +162,11 @@ def _launch(paths: NodePaths, before: list[str]) -> subprocess.Popen[bytes]:
         )  # fmt: skip
     assert process.stdout is not None
     with process.stdout:
-        select.select([process.stdout], [], [], start.READY_S)
+        select.select([process.stdout], [], [])
     return process
 
 
-def _call(paths: NodePaths, method: str, params: dict[str, Any], timeout_s: float | None = start.READY_S) -> dict[str, Any]:
+def _call(paths: NodePaths, method: str, params: dict[str, Any], timeout_s: float | None = CALL_S) -> dict[str, Any]:
     async def call() -> dict[str, Any]:
         await start.wait_ready(paths)
         with contextlib.closing(await rpc.connect_unix(paths.admin_socket)) as peer:

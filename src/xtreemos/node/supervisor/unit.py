@@ -13,6 +13,7 @@ from typing import Literal
 
 from xtreemos.errors import TryLater
 from xtreemos.foundation.paths import DEFAULT_DIR, NodePaths
+from xtreemos.foundation.slowness import FIRST_NOTICE_S
 
 UNIT = "xtreemos.service"
 PACKAGE = "/opt/xtreemos"
@@ -59,6 +60,10 @@ def start_unit() -> None:
     Raises:
         TryLater: it does not start; the unit's log says why.
     """
-    done = subprocess.run(["systemctl", "start", UNIT], capture_output=True, text=True, check=False)
-    if done.returncode:
+    with subprocess.Popen(["systemctl", "start", UNIT], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as starting:
+        try:
+            starting.wait(FIRST_NOTICE_S)
+        except subprocess.TimeoutExpired:
+            print("xos: systemd is still starting the node; waiting", file=sys.stderr, flush=True)
+    if starting.returncode:
         raise TryLater("systemd could not start the node", f"see: journalctl -u {UNIT.partition('.')[0]}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import sys
 import time
@@ -12,7 +13,7 @@ from typing import Any
 import msgspec
 
 from xtreemos.aem.manager.fabricport import SUBMISSIONS_BYTES_LEAST
-from xtreemos.errors import TryLater, Unreachable, XosError
+from xtreemos.errors import EXIT_TRY_LATER, EXIT_UNREACHABLE, RemoteError, TryLater, XosError
 from xtreemos.fabric import diskroom, rpc, stream
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import ApiError
@@ -24,6 +25,7 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import member_of
 from xtreemos.node.config import NodeConfig, node_of
 from xtreemos.node.core.replacing import Place
+from xtreemos.node.supervisor.startup import Startup
 from xtreemos.node.vo.owner_key import owner_key
 from xtreemos.node.vo.runtime import VoRuntime, connect_fabric
 from xtreemos.vo.cda import Cda
@@ -156,12 +158,7 @@ async def tell_joined(paths: NodePaths, vo: str, *, core: bool) -> None:
     before, end = None, time.monotonic() + PLACED_S
     silent, told, since_s = "", "", 0.0  # which other core node does not answer, of which that was said, and since when
     while True:
-        try:
-            answer = await _ask_joined(paths, vo, core=core)
-        except Unreachable:  # it starts anew when the grid grows
-            if not core or time.monotonic() > end:
-                raise
-            answer = {"copied": None}
+        answer = await Startup(paths, "xosd", idle_s=ANSWER_S).wait(lambda: _ask_joined(paths, vo, core=core))
         if shut := answer.get("shut"):
             say(shut_line(shut))
         if answer.get("relays"):
@@ -185,11 +182,13 @@ async def tell_joined(paths: NodePaths, vo: str, *, core: bool) -> None:
 
 
 async def _ask_joined(paths: NodePaths, vo: str, *, core: bool) -> dict[str, Any]:
-    peer = await rpc.connect_unix(paths.admin_socket)
-    try:
-        return dict(await peer.call("vo.joined", {"vo": vo, "placed": core}, timeout_s=ANSWER_S if core else 30))
-    finally:
-        peer.close()
+    with contextlib.closing(await rpc.connect_unix(paths.admin_socket)) as peer:
+        try:
+            return dict(await peer.call("vo.joined", {"vo": vo, "placed": core}, timeout_s=None))
+        except RemoteError as error:
+            if core and error.exit_code in (EXIT_TRY_LATER, EXIT_UNREACHABLE):  # the other core nodes are still restarting
+                return {"copied": None}
+            raise
 
 
 def _late(paths: NodePaths, vo: str, copied: tuple[int, int] | None) -> tuple[str, str]:
