@@ -112,7 +112,8 @@ def create(
     if job is not None:
         vo_temporary.create(name, job, members=member or [], on=on or [], isolated=isolated, rules=rules, vo=vo, as_json=as_json)
         return
-    answer = context.run(context.admin_call("vo.create", {"vo": name, "admin": admin, "attested": _given(site, owner, label)}))
+    params = {"vo": name, "admin": admin, "attested": _given(site, owner, label)}
+    answer = context.run(context.admin_call("vo.create", params, timeout_s=None))  # xosd bounds each step
     _print(
         answer,
         as_json,

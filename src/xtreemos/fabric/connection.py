@@ -30,6 +30,8 @@ from xtreemos.foundation.cancelling import Tasks
 
 logger = logging.getLogger(__name__)
 ERROR_HEADER = "Xos-Error"
+SLOW_FACTOR = 4
+"""When no server has answered in time, a handshake gets so many times longer: on an overloaded machine it would never finish."""
 BACKOFF_S_MIN = 0.05
 BACKOFF_S_MAX = 2.0
 OLD_LINK_S_MAX = 5.0
@@ -297,7 +299,7 @@ class Fabric:
             await self._wanted.wait()
             try:
                 await self._prepare()
-                link = await self._open_some()
+                link = await self._open_some(self.settings.connect_s_max * (SLOW_FACTOR if backoff_s > BACKOFF_S_MIN else 1))
             except (Unreachable, BadKey) as cause:
                 if self.settings.on_unknown_ca is not None and "CERTIFICATE_VERIFY_FAILED" in cause.message:
                     self.settings.on_unknown_ca()
@@ -328,16 +330,16 @@ class Fabric:
         if self._link is not None:
             self._link.abort(reason)
 
-    async def _open_some(self) -> Link:
+    async def _open_some(self, connect_s: float) -> Link:
         """Try each server once, the one we just lost last."""
         lost = "" if self._state.connected else self._state.server
         cause: Unreachable | BadKey = Unreachable("no server is known", definite=True)
         for server in sorted(self._servers, key=lambda server: (server == lost, random.random())):
             link = Link(self.settings.inbox, self._learn)
             try:
-                await self._open(link, server)
+                await self._open(link, server, connect_s)
                 await self._unsubscribe_all(self._link)
-                await self._subscribe_all(link)
+                await self._subscribe_all(link, connect_s)
             except (Unreachable, BadKey) as error:
                 link.abort("unused")
                 cause = error
@@ -346,14 +348,15 @@ class Fabric:
             return link
         raise cause
 
-    async def _open(self, link: Link, server: str) -> None:
+    async def _open(self, link: Link, server: str, connect_s: float) -> None:
         await link.open(
             server,
             name=self.settings.name,
             tls=self.settings.tls if self.settings.latest_tls is None else self.settings.latest_tls(),
             tls_name=self.settings.tls_name,
             credentials=self._credentials(),
-            timeout_s=UPLINK.allow(self.settings.connect_s_max, CONNECT_TRIPS),
+            timeout_s=UPLINK.allow(connect_s, CONNECT_TRIPS),
+            reach_s=UPLINK.allow(self.settings.connect_s_max, CONNECT_TRIPS),
         )
         self._beside.start(link.ping_forever(self.settings.ping_s, self.settings.pings_missed_max), "pings of the fabric")
 
@@ -364,10 +367,10 @@ class Fabric:
             if link is not None and sid:
                 await link.unlisten(sid)
 
-    async def _subscribe_all(self, link: Link) -> None:
+    async def _subscribe_all(self, link: Link, timeout_s: float) -> None:
         for subscription in self._subscriptions:
             subscription.sids[link] = await link.listen(subscription.subject, subscription.push, subscription.queue)
-        await link.round_trip(UPLINK.allow(self.settings.connect_s_max))
+        await link.round_trip(UPLINK.allow(timeout_s))
 
     async def _use(self, link: Link, server: str) -> None:
         # No await between taking the link and telling the subscriptions: none may slip in between unheard of.

@@ -20,7 +20,7 @@ from typing import Any
 from urllib.parse import ParseResult
 
 from xtreemos.errors import PermissionRefused
-from xtreemos.fabric import gateway, subjects
+from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import BadNonce, NoResponders, TooLarge, Unreachable
 from xtreemos.fabric.nkeys import KeyPair, nonce_signer
 from xtreemos.fabric.roundtrip import UPLINK
@@ -75,19 +75,18 @@ Push = Callable[[Message], None]
 class _TlsTransport(TcpTransport):
     """TLS from the first byte, and an end without farewell (a paused server would let us wait 30 s for its own)."""
 
-    def __init__(self, tls: ssl.SSLContext, tls_name: str) -> None:
+    def __init__(self, tls: ssl.SSLContext, tls_name: str, reach_s: float) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # nats-py has no types here
         self._tls = tls
         self._tls_name = tls_name
+        self._reach_by_s = asyncio.get_running_loop().time() + reach_s  # nats-py tries twice
 
     async def connect(self, uri: ParseResult, buffer_size: int, connect_timeout: float) -> None:
-        async with asyncio.timeout(connect_timeout):
-            to: dict[str, Any] = {"host": uri.hostname, "port": uri.port}
-            if gateway.configured() is not None:
-                to = {"sock": await reached(to["host"], to["port"], connect_timeout)}
-            self._io_reader, self._io_writer = await asyncio.open_connection(
-                **to, limit=max(buffer_size, INFO_BYTES_MAX), ssl=self._tls, server_hostname=self._tls_name
-            )
+        left_s = self._reach_by_s - asyncio.get_running_loop().time()
+        sock = await reached(uri.hostname or "", uri.port or 0, min(left_s, connect_timeout))  # `Link.open` bounds the rest
+        self._io_reader, self._io_writer = await asyncio.open_connection(
+            sock=sock, limit=max(buffer_size, INFO_BYTES_MAX), ssl=self._tls, server_hostname=self._tls_name
+        )
 
     async def connect_tls(self, *_: object) -> None:
         """Nothing left to do."""
@@ -132,10 +131,18 @@ class Link(Client):
         return self._max_payload
 
     async def open(
-        self, server: str, *, name: str, tls: ssl.SSLContext, tls_name: str, credentials: Credentials, timeout_s: float
+        self,
+        server: str,
+        *,
+        name: str,
+        tls: ssl.SSLContext,
+        tls_name: str,
+        credentials: Credentials,
+        timeout_s: float,
+        reach_s: float = math.inf,
     ) -> None:
-        """Connect to `server` (`host:port`) and prove who we are; raise Unreachable if that fails. Use once."""
-        self._transport = _TlsTransport(tls, tls_name)
+        """Connect to `server` (`host:port`) and prove who we are; raise Unreachable if that fails. Use once. `reach_s` bounds TCP alone."""
+        self._transport = _TlsTransport(tls, tls_name, reach_s)
         try:
             async with asyncio.timeout(timeout_s):
                 await self.connect(
@@ -358,8 +365,6 @@ class Link(Client):
 
 
 def _reason(cause: BaseException, refused: str) -> str:
-    if isinstance(cause, TimeoutError):
+    if isinstance(cause, TimeoutError | nats_errors.NoServersError):  # the latter only says that nats-py gave up
         return refused or "no answer in time"
-    if isinstance(cause, nats_errors.NoServersError) and refused:
-        return refused  # it only says that it gave up
     return str(cause).removeprefix("nats: ") or type(cause).__name__

@@ -71,7 +71,8 @@ from xtreemos.node.vo.runtime import VoRuntime, save_credential
 from xtreemos.vo.founding import VoSecrets, found_vo, save
 from xtreemos.vo.grid import VoEntry, load_grid
 
-FOUNDED_S = 60.0  # the services of a VO that was just founded or joined answer by then
+CREATED_S = 600.0  # a new VO's services start together with its file servers, which takes minutes on an overloaded machine
+FOUNDED_S = 60.0  # the services of a VO that was just joined answer by then
 OPENED_S = 15.0  # a daemon that starts serves its VOs by then
 
 
@@ -260,7 +261,8 @@ class Admin(Component):
             undo.pop_all()
         node.remember(entry)
         await self._open_vo(entry)
-        await node.vos[vo].served_cda(FOUNDED_S)
+        with contextlib.suppress(TryLater):  # the VO exists, and only this answer has its invitation
+            await node.vos[vo].served_cda(CREATED_S)
         return {"vo": vo, "invite": token, "admin": admin, "root_key": str(root)}
 
     async def _found(self, entry: VoEntry, secrets: VoSecrets, attested: Attested, admin: str) -> str:

@@ -46,7 +46,7 @@ from xtreemos.node.vo import archive
 from xtreemos.node.vo.joining import say, tell_joined
 from xtreemos.node.vo.owner_key import owner_key
 from xtreemos.node.vo.runtime import load_credential, operator_jwt, save_credential
-from xtreemos.vo.client import CdaClient, Issued, fetch_trust
+from xtreemos.vo.client import TOKEN_CONNECT_S, CdaClient, Issued, fetch_trust
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadKeyFile
 from xtreemos.vo.founding import GridSecrets, VoSecrets, found_grid, has_grid_keys, issue_server, load_grid, new_server_key, save
@@ -371,7 +371,7 @@ def check_no_namesake(paths: NodePaths, vo: str, root_sha256: bytes) -> None:
 
 async def _join(paths: NodePaths, token: Token, trust: Trust, config: NodeConfig, gives: Gives, core: bool) -> tuple[bool, bool]:
     """Enter the VO; tells whether this machine was given the place of a lost core node, and whether the grid grows now that it is there."""
-    client = CdaClient(trust, list(token.endpoints))
+    client = CdaClient(trust, list(token.endpoints), connect_s=TOKEN_CONNECT_S)
     paths.private.mkdir(parents=True, exist_ok=True, mode=0o700)
     config = with_gives(paths, config, gives)
     owner = owner_key(paths)
@@ -453,7 +453,7 @@ async def _accept(directory: Path, token: Token, password: str | None) -> dict[s
     for grid in (known, own):  # before the token is spent
         check_name_free(grid, token.vo, token.ca, "keep the new one in a folder of its own: mkdir FOLDER; xos --grid FOLDER vo accept TOKEN")
     trust, _answer = await fetch_trust(token)
-    client = CdaClient(trust, list(token.endpoints))
+    client = CdaClient(trust, list(token.endpoints), connect_s=TOKEN_CONNECT_S)
     answer: dict[str, Any] = {"vo": token.vo}
     if password is not None:
         answer = await client.call("accept", {"id": token.id, "secret": token.secret, "password": password})

@@ -33,6 +33,7 @@ from xtreemos.vo.x509 import attested_in, cda_dns, is_proxy
 
 CALL_S = 30.0
 CONNECT_S = 4.0
+TOKEN_CONNECT_S = 20.0  # joining is not urgent, and waits for a core node whose machine answers
 RENEW_AT = 0.5
 """Part of the credentials' life after which they are renewed."""
 LOOK_S = 60.0
@@ -101,9 +102,11 @@ class CdaClient:
         identity: Callable[[], Identity | None] = lambda: None,
         *,
         prepare: Callable[[], Awaitable[None]] | None = None,
+        connect_s: float = CONNECT_S,
     ) -> None:
         """`prepare` is awaited before each connection, and may renew the identity."""
         self._prepare = prepare
+        self._connect_s = connect_s
         self.trust = trust
         self.endpoints = endpoints
         self._identity = identity
@@ -155,7 +158,7 @@ class CdaClient:
                     context,
                     cda_dns(self.trust.vo),
                     identify=identify,
-                    timeout_s=CONNECT_S,
+                    timeout_s=self._connect_s,
                     who=f"core node {host}:{port}",
                 )
             except Unreachable as error:
@@ -342,10 +345,12 @@ def client_for(entry: VoEntry, identity: Callable[[], Identity | None] = lambda:
 
 async def fetch_trust(token: Token) -> tuple[Trust, dict[str, Any]]:
     """Get a VO's document from the core nodes that a token names; only the root whose fingerprint is in the token is believed."""
-    return await _ask_trust(token.endpoints, token.vo, token.ca)
+    return await _ask_trust(token.endpoints, token.vo, token.ca, TOKEN_CONNECT_S)
 
 
-async def _ask_trust(endpoints: Sequence[str], vo: str, root_sha256: bytes) -> tuple[Trust, dict[str, Any]]:
+async def _ask_trust(
+    endpoints: Sequence[str], vo: str, root_sha256: bytes, connect_s: float = CONNECT_S
+) -> tuple[Trust, dict[str, Any]]:
     """Ask core nodes for the VO's document. The connection verifies nothing (there may be nothing yet to verify with) and sends nothing but the question."""
     import ssl  # only here is an unverified context right, so it is not at hand elsewhere
 
@@ -363,7 +368,7 @@ async def _ask_trust(endpoints: Sequence[str], vo: str, root_sha256: bytes) -> t
                 context,
                 cda_dns(vo),
                 identify=lambda _ssl, address: Caller("anonymous", address=address),
-                timeout_s=CONNECT_S,
+                timeout_s=connect_s,
             )
         except Unreachable as error:
             last = error
