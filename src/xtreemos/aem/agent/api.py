@@ -41,6 +41,7 @@ from xtreemos.aem.agent.runs.submission import again, startable, submitting
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.agent.runs.submission.input import input_for
+from xtreemos.aem.agent.runs.submission.outage import OutageWait
 from xtreemos.aem.agent.runs.why import explaining, stalls
 from xtreemos.aem.definition import changes
 from xtreemos.aem.definition.legacy import has_keep
@@ -155,12 +156,13 @@ class JobsApi:
             raise UsageError("--later needs a log-in under a local account, which has a home without the grid", "leave it out here")
         if options.why:
             raise UsageError("--why submits nothing", "leave it out here")
+        wait = OutageWait(self._detached.is_outage_local, warn)
         if options.again:
             parent = self.own_job.job if self.own_job else None
             resolved = functools.partial(self._core.resolved, hello=caller, is_new=False)
             if corrects := self.copier is not None and options.cwd == COPY:
                 options = dataclasses.replace(options, cwd=None, given=tuple(one for one in options.given if one != "cwd"))
-            plan = await again.plan(self._detached, options, self.vo, parent, resolved=resolved)
+            plan = await wait.retry(lambda: again.plan(self._detached, options, self.vo, parent, resolved=resolved))
             if plan.note():
                 await warn(plan.note())
             for one in {(spec.where, spec.node, tuple(spec.volumes or ())): spec for spec in plan.specs}.values():
@@ -173,7 +175,7 @@ class JobsApi:
             await again.remove_checkpoints(plan.checkpoints, self.remove_checkpoint)
             return await self.submit_specs(plan.specs)
         async with self.copier.submission(options, caller) if self.copier else contextlib.nullcontext() as copy:
-            spec = await self._job_in(copy, options, caller)
+            spec = await wait.retry(lambda: self._job_in(copy, options, caller))
             notices = await self.notices(options.notify, spec, spec.tasks(), warn=warn)
             if isinstance(stdin, Input):
                 spec = msgspec.structs.replace(spec, input=stdin)
@@ -181,12 +183,12 @@ class JobsApi:
                 spec = msgspec.structs.replace(
                     spec, input=await input_for(stdin, caller.pid, spec.user, spec.vo, warn, spec.volumes)
                 )
-            await self.check(spec)
+            await wait.retry(lambda: self.check(spec))
             if self.copier and copy:
                 await self.copier.send(copy, spec.job, warn)
             if options.name:
                 await self.services.claim(spec, options)
-            await submitting.submit(self._detached, spec, warn)
+            await wait.retry(lambda: submitting.submit(self._detached, spec, warn))
         secrets = self.secrets_warning(spec, caller)
         of_nodes = await startable.warnings([spec], self._core.pool, self._core.registry)
         of_files = submitting.folder_warning(spec) or submitting.output_warning(copy.options if copy else options, spec)

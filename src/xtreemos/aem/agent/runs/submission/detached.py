@@ -177,6 +177,16 @@ class Detached:
         views = await self._client.list_jobs(everybody=True, ended=True, array=array)
         return [JobStatus.from_manager(view) for view in views if view["user"] != self._session.credentials.name]
 
+    async def is_outage_local(self) -> bool:
+        """After a service has not answered, tell whether it was one of this session's own site."""
+        if self._session.site == CORE_SITE and not self._client.has_sites:
+            return True
+        try:
+            await self.check_manager()
+        except NoManager:
+            return True
+        return False
+
     async def check_manager(self) -> None:
         """Raise OldManager if the VO's manager knows no `JobSpec.course`."""
         await self._client.flow("")

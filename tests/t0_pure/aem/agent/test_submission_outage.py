@@ -1,0 +1,61 @@
+"""Which errors a submission waits out."""
+
+import asyncio
+
+import pytest
+
+from kits.virtualtime import run_virtual
+from xtreemos.aem.agent.login.network import Offline
+from xtreemos.aem.agent.runs.submission.outage import WAIT_S_MAX, OutageWait
+from xtreemos.aem.manager.client import QueueFull, SubmitUnknown
+from xtreemos.aem.manager.model import NoManager
+from xtreemos.errors import UsageError
+from xtreemos.fabric.errors import CannotStore
+from xtreemos.fabric.rpc import NoConnection
+
+
+def warnings_after(error, *, outage_s=100, is_local=True):
+    warnings = []
+
+    async def warn(line):
+        warnings.append(line)
+
+    async def step():
+        if asyncio.get_running_loop().time() < outage_s:
+            raise error
+        return warnings
+
+    return run_virtual(OutageWait(lambda: asyncio.sleep(0, is_local), warn).retry(step))
+
+
+def full_disk():
+    error = SubmitUnknown("full", definite=True)
+    error.__cause__ = CannotStore("full", definite=True)
+    return error
+
+
+@pytest.mark.parametrize("error", [NoManager("slow"), NoConnection("slow"), SubmitUnknown("unsent", definite=True)])
+def test_a_submission_waits_for_a_slow_core_node_and_says_so_once(error):
+    [line] = warnings_after(error)
+    assert "; waiting up to 10 min" in line
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        UsageError("typo"),
+        Offline("no network"),
+        QueueFull("full", definite=True),
+        full_disk(),
+        SubmitUnknown("sent", definite=False),
+    ],
+)
+def test_other_errors_are_reported_at_once(error):
+    with pytest.raises(type(error)):
+        warnings_after(error, outage_s=0.1)
+
+
+@pytest.mark.parametrize("how", [{"outage_s": WAIT_S_MAX + 10}, {"is_local": False}])
+def test_a_long_outage_and_that_of_another_site_are_reported(how):
+    with pytest.raises(NoManager):
+        warnings_after(NoManager("down"), **how)
