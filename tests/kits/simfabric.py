@@ -300,7 +300,7 @@ class SimLease:
         self._core = port.fabric.leases.setdefault(key, _CoreLease())
         self._ttl_s = ttl_s
         self._until_s = 0.0
-        self._token = 0
+        self._token = self.lapses = 0
         self.lost = asyncio.Event()
         self._renewal: asyncio.Task[None] | None = None
 
@@ -317,7 +317,7 @@ class SimLease:
                 return self._token
             await asyncio.sleep(0.2)
 
-    async def _try(self, at_core: Callable[[], bool]) -> bool:
+    async def _try(self, at_core: Callable[[], bool]) -> bool | None:
         answer: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if not self._port.dead:
             fabric, host = self._port.fabric, self._port.host
@@ -331,7 +331,7 @@ class SimLease:
             async with asyncio.timeout(0.7):
                 return await answer
         except TimeoutError:
-            return False
+            return None
 
     def _take(self) -> bool:
         if self._core.until_s > self._now_s() and self._core.holder is not self:
@@ -342,18 +342,23 @@ class SimLease:
         return True
 
     def _extend(self) -> bool:
-        if self._core.holder is not self or self._core.until_s < self._now_s():
+        if self.lost.is_set() or (self._core.holder is not self and self._core.until_s > self._now_s()):
             return False
-        self._core.until_s = self._now_s() + self._ttl_s
+        self._core.holder, self._core.until_s = self, self._now_s() + self._ttl_s
         return True
 
     async def _renew_forever(self) -> None:
-        while self.held:
+        """Renew also after a lapse, until another holder is found."""
+        while True:
             await asyncio.sleep(min(self._ttl_s / 3, max(0.01, self._end_s() - self._now_s())))
             sent_s = self._now_s()
-            if await self._try(self._extend):
+            is_ours = await self._try(self._extend)
+            if is_ours:
+                self.lapses += self._now_s() >= self._until_s
                 self._until_s = max(self._until_s, sent_s + self._ttl_s * 0.8)
-        self.lost.set()
+            elif is_ours is not None and not self.held:
+                self.lost.set()
+                return
 
     async def release(self) -> None:
         if self._renewal is not None:

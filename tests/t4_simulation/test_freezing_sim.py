@@ -1,6 +1,7 @@
 """Outages that outlast the lease: attempts are frozen, thawed and superseded. Seeds are chosen as in `test_jobs_sim.py`."""
 
 import asyncio
+import dataclasses
 import functools
 import os
 from collections import Counter
@@ -40,9 +41,10 @@ def run_seeds(first, count):
     counts = Counter()
     for seed in range(first, first + count):
         kinds = {"retry": (3, 1, 3, 3, None)[seed % 5], "services": seed % 2, "without_freezer": ("n0",) if seed % 4 == 3 else ()}
-        counts += run(
-            Plan(seed, jobs=4, nodes=2 + seed % 3, rough_s=100, fault_every_s=12, job_s=45, lost=0.02, late=0.005, **kinds), Outages
-        )[1]
+        links = (
+            {"lost": 0.02, "late": 0.005} if seed % 3 == 2 else {"lost": 0, "late": 0}
+        )  # a manager with lapses gives few nodes up
+        counts += run(Plan(seed, jobs=4, nodes=2 + seed % 3, rough_s=100, fault_every_s=12, job_s=45, **links, **kinds), Outages)[1]
     return counts
 
 
@@ -51,25 +53,6 @@ def test_a_frozen_attempt_continues_unless_it_was_replaced(first):
     counts = run_seeds(first, 10)
     assert counts["thawed"]
     assert counts["superseded"] or FIRST  # the fixed seeds cover that case; ten seeds of a soak need not
-
-
-async def never(*_args):
-    """Stands for a step that is left out."""
-
-
-@pytest.mark.parametrize(
-    ("where", "name", "fault", "told"),
-    [
-        (NodeJobs, "_fence", never, "starts on"),
-        (machine.Machine, "_superseded", lambda *_: [], "is thawed"),
-        (machine.Machine, "_superseded", lambda _self, _node, live: live, "nothing has replaced it"),
-    ],
-)
-def test_the_checker_finds_a_missing_step(monkeypatch, where, name, fault, told):
-    monkeypatch.setattr(where, name, fault)
-    with pytest.raises((Violation, ExceptionGroup)) as caught:
-        run_seeds(0, 10)
-    assert caught.match(told) if caught.type is Violation else caught.group_contains(Violation, match=told)
 
 
 class CoreAway(World):
@@ -97,3 +80,38 @@ def test_a_manager_of_an_earlier_release_gets_no_attempt_thawed(monkeypatch):
     rows, counts = run(QUIET, CoreAway)
     assert {row.outcome for row in rows} == {model.Outcome.EXITED}
     assert (max(row.losses for row in rows), counts["thawed"]) == (1, 0)
+
+
+class NodeAway(World):
+    """A busy node is cut off until its attempts have started on the other node, and returns while they run there."""
+
+    async def _rough(self):
+        self.nodes[1].slots = 16
+        self.fabric.cut.add("n1")
+        await asyncio.sleep(self.plan.rough_s)
+        self.fabric.heal("n1")
+        self.fabric.cut.add("n0")
+        await asyncio.sleep(35)
+
+
+def test_a_frozen_attempt_that_was_replaced_is_superseded():
+    assert run(QUIET, NodeAway)[1]["superseded"]
+
+
+async def never(*_args):
+    """Stands for a step that is left out."""
+
+
+@pytest.mark.parametrize(
+    ("where", "name", "fault", "world", "told"),
+    [
+        (NodeJobs, "_fence", never, NodeAway, "starts on"),
+        (machine.Machine, "_superseded", lambda *_: [], NodeAway, "is thawed"),
+        (machine.Machine, "_superseded", lambda _self, _node, live: live, CoreAway, "nothing has replaced it"),
+    ],
+)
+def test_the_checker_finds_a_missing_step(monkeypatch, where, name, fault, world, told):
+    monkeypatch.setattr(where, name, fault)
+    with pytest.raises((Violation, ExceptionGroup)) as caught:
+        [run(dataclasses.replace(QUIET, seed=seed), world) for seed in range(20)]  # a kill may overtake a wrong thaw
+    assert caught.match(told) if caught.type is Violation else caught.group_contains(Violation, match=told)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import subprocess
 import time
 
 import pytest
@@ -131,3 +132,21 @@ def test_a_file_of_another_node_replaces_a_file_while_one_of_its_replicas_is_awa
         assert lab.out(f"cd {folder}; mv a old-a && cat old-a") == "a\n"
         assert replicas("old-a") == 1
         assert lab.out(f"cd {folder}; mv -f b old-b && cat old-b", user="bob") == "b\n"
+
+
+def test_the_only_manager_stays_in_office_and_a_submission_waits_while_the_fabric_stands_still(lab):
+    log, server = lab.file("n1", "/var/log/xtreemos/xosd.log"), lab.pid("n1", "nats-server")
+    first = lab.out("job=$(xos sub -n -- true); xos wait $job; echo $job").strip()
+    seen = len(log.read_text())
+    lab.out(f"kill -STOP {server}", user=None)
+    try:
+        words = lab.inside("n1", "xos", "sub", "-n", "--after", first, "--", "true", user="alice")
+        submitting = subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+        notice = submitting.stderr.readline()
+    finally:
+        lab.out(f"kill -CONT {server}", user=None)
+    job, _warnings = submitting.communicate()
+    assert "; waiting up to" in notice
+    lab.out(f"xos wait {job}")
+    until(lambda: "lease.jobs was renewed" in log.read_text()[seen:], "the lease resumes")
+    assert "no longer leads" not in log.read_text()[seen:]

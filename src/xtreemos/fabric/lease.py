@@ -4,6 +4,10 @@ A lease is a key that dies by itself (TTL) unless renewed by CAS. `LeaseClock` i
 The holder stops acting before the servers can give the lease away, counted on its own monotonic clock from *before* the last
 renewal was sent. That still trusts the servers' clocks (a leader whose clock jumps ahead ends lives early), so what must not
 be done twice must check the token: it is the revision of the acquisition, and a later holder's is larger.
+
+A lease *lapses* when a renewal is late. By default it is lost then. With `resume_s` the holder keeps trying, and loses the lease
+when it finds another holder. An expired key does not show whether somebody held it in between, so this is only for a holder that
+can find that out by itself after each of its `lapses`.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from xtreemos.fabric.errors import KeyExists, LeaseTaken, RevisionMismatch, Unreachable
+from xtreemos.fabric.errors import ApiError, CannotStore, KeyExists, LeaseTaken, RevisionMismatch, Unreachable
 from xtreemos.fabric.kv import Deleted, Store
 from xtreemos.fabric.stream import Synced
 from xtreemos.foundation.cancelling import cancel_all
@@ -58,10 +62,19 @@ class Lease:
     """
 
     def __init__(
-        self, bucket: Store, key: str, holder: str, ttl_s: int, *, clock: Callable[[], float] = boot_clock_s, sole: bool = False
+        self,
+        bucket: Store,
+        key: str,
+        holder: str,
+        ttl_s: int,
+        *,
+        clock: Callable[[], float] = boot_clock_s,
+        sole: bool = False,
+        resume_s: float = 0.0,
     ) -> None:
         """`clock` must go on while the machine sleeps. `sole`: only one process at a time ever uses this holder's name, so a
         lease under it is that of an earlier life which is certainly dead: it is taken over at once, with a new token.
+        `resume_s`: for how long after a lapse the lease may be resumed, with the same token.
         """
         if ttl_s < 2:
             raise ValueError("a lease lives 2 s or more")
@@ -70,6 +83,10 @@ class Lease:
         self.ttl_s = ttl_s
         self.lost = asyncio.Event()
         self.token = 0
+        self.lapses = 0
+        """How often a renewal has followed a lapse. While this stays the same and the lease is `held`, nobody else has held it."""
+        self._resume_s = resume_s
+        self._has_expired = False
         self._bucket = bucket
         self._clock = clock
         self._sole = sole
@@ -80,7 +97,7 @@ class Lease:
     @property
     def held(self) -> bool:
         """True while we may act."""
-        return self._times is not None and not self.lost.is_set() and self._times.held(self._clock())
+        return self._times is not None and not (self.lost.is_set() or self._has_expired) and self._times.held(self._clock())
 
     def _value(self) -> bytes:
         return json.dumps({"holder": self.holder, "token": self.token}).encode()
@@ -143,41 +160,46 @@ class Lease:
         """Renew at a third of the life; transient trouble is retried until the end, a conflict ends it at once."""
         while True:
             await self._sleep_until(min(times.renew_s, times.stop_s))
-            if not times.held(self._clock()) or not await self._renew(times):
+            if not await self._renew(times):
                 return
 
     async def _renew(self, times: LeaseClock) -> bool:
         """Renew once; False if the lease is lost."""
-        while times.held(self._clock()):
-            sent_s = self._clock()
+        end_s = times.stop_s + self._resume_s
+        while (sent_s := self._clock()) < end_s:
             try:
-                async with asyncio.timeout(max(0.01, times.stop_s - sent_s)):
-                    self._revision = await self._bucket.update(self.key, self._value(), self._revision, ttl_s=self.ttl_s)
-            except RevisionMismatch:
-                if not await self._adopt():
-                    return False
-                continue
-            except (Unreachable, TimeoutError) as cause:
+                async with asyncio.timeout(max(0.01, end_s - sent_s)):
+                    self._revision = await self._write()
+            except LeaseTaken:
+                return False
+            except (Unreachable, TimeoutError, ApiError, KeyExists, RevisionMismatch) as cause:
                 logger.debug("lease %s not renewed yet: %s", self.key, cause)
+                if isinstance(cause, CannotStore) and not self.held:  # a full disk is no delay
+                    return False
                 await self._sleep_until(self._clock() + RETRY_S)
                 continue
-            times.renewed_s = sent_s
+            if not self.held:
+                self.lapses += 1
+                logger.info("lease %s was renewed %.1f s late", self.key, max(0.0, self._clock() - times.stop_s))
+            times.renewed_s, self._has_expired = sent_s, False
             return True
         return False
 
-    async def _adopt(self) -> bool:
-        """After a conflict: was it our own renewal whose answer was lost? Then its revision is ours, else step down.
+    async def _write(self) -> int:
+        """Write the key again and return its revision. Raises LeaseTaken if the lease is lost.
 
-        Only renewals by this very holding carry our token, so nobody else's value can be taken for ours.
+        A conflict may come from our own renewal whose answer was lost. Only those carry our token, so no other value passes for ours.
         """
         try:
+            return await self._bucket.update(self.key, self._value(), self._revision, ttl_s=self.ttl_s)
+        except RevisionMismatch:
             entry = await self._bucket.get(self.key)
-        except Unreachable:
-            return False
-        if entry is None or entry.value != self._value() or entry.revision <= self._revision:
-            return False
-        self._revision = entry.revision
-        return True
+        if entry is not None and entry.value == self._value() and entry.revision > self._revision:
+            return await self._bucket.update(self.key, self._value(), entry.revision, ttl_s=self.ttl_s)
+        self._has_expired = True
+        if entry is None and self._resume_s:
+            return await self._bucket.create(self.key, self._value(), ttl_s=self.ttl_s)
+        raise LeaseTaken(f"{self.key!r} has expired or has another holder", "acquire it again")
 
     async def _sleep_until(self, when_s: float) -> None:
         while (left_s := when_s - self._clock()) > 0:

@@ -214,3 +214,23 @@ def test_a_holder_started_again_takes_over_its_own_lease_at_once_and_the_earlier
         await again.release()
 
     run_virtual(claim())
+
+
+@pytest.mark.parametrize(
+    ("away_s", "has_rival", "resumes"), [(TTL_S - 0.5, False, True), (30, False, True), (30, True, False), (90, False, False)]
+)
+def test_a_lapsed_lease_resumes_within_its_bound_unless_another_holds_it(away_s, has_rival, resumes):
+    async def claim():
+        bucket = MemoryBucket()
+        first = Lease(bucket, "lease.manager", "n1", TTL_S, clock=asyncio.get_running_loop().time, resume_s=60)
+        await first.acquire()
+        bucket.lose_leader()
+        await asyncio.sleep(away_s + 0.05)
+        assert not first.held
+        bucket.elect_leader()
+        if has_rival:
+            await lease(bucket, "n2").acquire()
+        await asyncio.sleep(TTL_S)
+        assert (first.held, first.lapses, first.lost.is_set()) == (resumes, int(resumes), not resumes)
+
+    run_virtual(claim())

@@ -58,6 +58,7 @@ class Directory:
         self._began_s = now_s
         self._counted_s = -math.inf
         self._members: Collection[str] = ()
+        self._has_stalled = False
         self._unheard: list[str] = []
 
     def is_large(self, now_s: float) -> bool:
@@ -87,6 +88,10 @@ class Directory:
         nodes = (node for name, node in self._table.live.items() if name in members and node.facts and _has_room(request, node))
         return [(node.facts, unbooked(node.state())) for node in nodes]
 
+    def note_stall(self, now_s: float) -> None:
+        """Count the silence of nodes from now, as a new manager does."""
+        self._began_s, self._has_stalled = now_s, True
+
     def answer(self, question: Question, now_s: float) -> Page:
         """Answer a question. Raises BadQuery."""
         table, need = self._table, question.need
@@ -98,7 +103,7 @@ class Directory:
         table.update()
         if any(node.name in table.live for node in table.admitted_earlier(self._oldest_release())):
             return Page(members=len(self._members), ask_all=True)
-        if now_s - self._began_s < AWAY_S and self._without_facts(self._unheard):
+        if now_s - self._began_s < AWAY_S and self._lacks_reports():
             return Page(members=len(self._members), is_early=True)
         asked = query.parse(question.where)
         if len([*tests(asked), *tests(query.parse(need.gpu_query))]) > COMPARISONS_MAX:
@@ -109,10 +114,15 @@ class Directory:
             return self._distinct(asked, need)
         return self._page(self._with_room(question, asked, min(need.limit, NAMES_MAX)) if need.limit else [], need)
 
+    def _lacks_reports(self) -> bool:
+        return bool(self._without_facts(self._unheard)) or (self._has_stalled and len(self._table.live) < len(self._members))
+
     def _up(self, only: Collection[str] | None, now_s: float) -> list[str]:
         nodes = self._table.nodes
         names = self._members if only is None else (name for name in only if name in self._members)
-        return [name for name in names if now_s - (nodes[name].last_s if name in nodes else self._began_s) < DOWN_S]
+        if now_s - self._began_s < DOWN_S:
+            return list(names)
+        return [name for name in names if name in nodes and now_s - nodes[name].last_s < DOWN_S]
 
     def _possible(self, asked: query.Query, need: Need) -> Iterable[str]:
         if need.visitor:

@@ -4,6 +4,9 @@ One runs on every core node; the one that holds the lease leads. Fencing is by t
 the new epoch, and every append names the sequence that it follows, so an older leader's next append fails, whatever it
 believes. Until then its orders carry a lower fence, which nodes that heard of the new leader refuse.
 
+A leader whose lease has lapsed stays in office until it finds a rival. Meanwhile each turn appends before it sends anything, which
+proves without a clock that no successor had begun. The lease only saves that append.
+
 The epoch is the lease's token, but at least one more than the log's last epoch: tokens go back when the fabric is restored.
 """
 
@@ -42,6 +45,7 @@ from xtreemos.aem.manager.events import (
     SendSignal,
     SendSync,
     Settle,
+    Stalled,
     Submitted,
     TellSite,
 )
@@ -115,6 +119,8 @@ class _Leader:
         self._port = owner.port
         self._lease = lease
         self._token = self._epoch = token
+        self._confirmed_lapses = lease.lapses
+        """The lapses of the lease after which an append has shown that nobody else has led."""
         self._number = 0
         self._last = 0
         self._first = 1
@@ -135,6 +141,11 @@ class _Leader:
             guests=lambda site: self.machine.guest_count(site) if self.machine else 0,
         )  # fmt: skip
         self.machine: Machine | None = None
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the lease alone shows that no other manager leads."""
+        return self._lease.held and self._lease.lapses == self._confirmed_lapses
 
     # ---- taking over
 
@@ -253,14 +264,15 @@ class _Leader:
         """Append after what we know; False: there is more in the log than we know."""
         data = encode(batch)
         self._log_bytes += len(data)
-        while self._lease.held:
-            try:
-                self._last = await self._port.append(LOG_SUBJECT, data, expected_last=self._last)
-                return True
-            except RevisionMismatch:
-                return await self._was_ours(batch)
-            except Unreachable:  # not known whether it is in: the same append again cannot go in twice
-                await asyncio.sleep(RETRY_S)
+        while not self._lease.lost.is_set():
+            if self.machine is not None or self._lease.held:  # a takeover needs the lease: its holder may answer without an append
+                with contextlib.suppress(Unreachable):  # not known whether it is in: the same append again cannot go in twice
+                    try:
+                        self._last = await self._port.append(LOG_SUBJECT, data, expected_last=self._last)
+                    except RevisionMismatch:
+                        return await self._was_ours(batch)
+                    return True
+            await asyncio.sleep(RETRY_S)
         raise Deposed("the lease was lost before the log could be written")
 
     async def _was_ours(self, batch: Batch) -> bool:
@@ -404,6 +416,8 @@ class _Leader:
         try:
             while True:
                 incoming = await listening.next()
+                if not self.is_confirmed:
+                    continue
                 try:
                     page = machine.directory.answer(decode(incoming.data, Question), self._owner.clock_s())
                     data = encode(msgspec.structs.replace(page, has_sites=self._owner.has_sites(), has_personal=self._owner.has_personal()))
@@ -427,6 +441,8 @@ class _Leader:
 
     def _asked(self, incoming: Incoming) -> Event | None:
         user, method = subjects.part(incoming.subject, 2), subjects.part(incoming.subject, 3)
+        if method == "kill" and not self.is_confirmed:
+            return None  # the user's retries have piled up during a stall, and each would send the signal again
         try:
             query = decode(incoming.data, Query)
         except model.BadMessage:
@@ -465,20 +481,24 @@ class _Leader:
     async def _turn(self, machine: Machine, tasks: asyncio.TaskGroup) -> None:
         events, self._inbox = self._inbox[:EVENTS_MAX], self._inbox[EVENTS_MAX:]
         self._turn_begun.set()
+        steps = [machine.on(event, self._owner.clock_s()) for event in events]
+        now_s, lapses = self._owner.clock_s(), self._lease.lapses
+        is_confirmed = self.is_confirmed  # after the clock is read: the process can be stopped between any two lines
+        if not is_confirmed:
+            steps.append(machine.on(Stalled(), now_s))
+        steps.append(machine.on(Settle(), now_s))
         rows: dict[str, Row] = {}
         forget: list[str] = []
         send: list[Effect] = []
-        for event in (*events, Settle()):
-            step = machine.on(event, self._owner.clock_s())
+        for step in steps:
             rows.update((row.job, row) for row in step.rows)
             forget.extend(step.forget)
             send.extend(step.send)
         has_changed = rows or forget or step.usage or machine.seq != self._seq  # only `Settle`, the last event, saves the usage
-        if has_changed or any(isinstance(effect, Fence) for effect in send):
+        if has_changed or not is_confirmed or any(isinstance(effect, Fence) for effect in send):
             await self._persist(list(rows.values()), forget, step.usage)
+            self._confirmed_lapses = lapses
         for effect in send:
-            if not self._lease.held:
-                raise Deposed("the lease was lost")
             tasks.create_task(self._carry_out(effect))
 
     def _carry_out(self, effect: Effect) -> Coroutine[Any, Any, None]:
@@ -633,8 +653,8 @@ class ManagerDriver:
 
     @property
     def leads(self) -> bool:
-        """Whether this one leads now (it may have been deposed a moment ago)."""
-        return self._leader is not None and self._leader.machine is not None
+        """Whether this one leads now. Not while its lease has lapsed: the duties that depend on this have no fence."""
+        return self._leader is not None and self._leader.machine is not None and self._leader.is_confirmed
 
     def node_facts(self) -> list[dict[str, Any]]:
         """Return what the nodes have reported about themselves; nothing while standing by."""

@@ -58,6 +58,11 @@ class LogEnded:
 
 
 @dataclass(frozen=True, slots=True)
+class Stalled:
+    """The manager or its fabric has been slow until now, so the silence of others proves nothing."""
+
+
+@dataclass(frozen=True, slots=True)
 class Settle:
     """End of a turn: look at the clock, place what waits, send what is due."""
 
@@ -96,7 +101,9 @@ class OriginAnswered:
     progress: Sequence[Progress] | None
 
 
-Event = Submitted | Reported | Answered | Asked | LogEnded | Settle | SiteAsked | SiteAnswered | SitesFound | OriginAnswered
+Event = (
+    Submitted | Reported | Answered | Asked | LogEnded | Stalled | Settle | SiteAsked | SiteAnswered | SitesFound | OriginAnswered
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -58,6 +58,7 @@ from xtreemos.aem.manager.events import (
     SiteAnswered,
     SiteAsked,
     SitesFound,
+    Stalled,
     Step,
     Submitted,
 )
@@ -334,6 +335,10 @@ class Machine:
                 self._on_log_ended(event)
             case SiteAsked() | SiteAnswered() | SitesFound() | OriginAnswered():
                 self._sites.on(event)
+            case Stalled():
+                self._silence.note_stall(now_s)
+                self._sites.origin.note_stall(now_s)
+                self.directory.note_stall(now_s)
             case Settle():
                 self._on_settle()
                 if self._usage_due_s is not None and now_s >= self._usage_due_s:
@@ -918,8 +923,13 @@ class Machine:
                 job.set_apart()
             self._queue.add(job)
 
+    @property
+    def _is_early(self) -> bool:
+        """Whether live nodes may not have reported yet since the takeover or the last stall."""
+        return self._now_s - max(self._since_s, self._silence.stalled_s) < model.AWAY_S
+
     def _review_hours(self) -> None:
-        if self._now_s - self._since_s < model.AWAY_S:  # a new manager first hears of all nodes
+        if self._is_early:
             return
         for job in (line[0] for line in self._queue.lines()):
             if job.is_apart and job.request.is_pinned and job.request.may_overrun is not None:
@@ -947,7 +957,7 @@ class Machine:
 
     def _end_those_without_folder(self) -> None:
         """Who waits for a folder that no node has, or a checkpoint that none can restore, would wait for ever. A new manager first hears of all nodes."""
-        if not self._without_folder or self._now_s - self._since_s < model.AWAY_S:
+        if not self._without_folder or self._is_early:
             return
         nodes, verdicts = self._live_nodes(), dict[Request, str]()
         for name in list(self._without_folder):

@@ -119,6 +119,8 @@ class LeaseLike(Protocol):
     """One try to hold the manager's lease; `fabric.lease.Lease` is one."""
 
     lost: asyncio.Event
+    lapses: int
+    """Grows whenever the lease is renewed after it was not `held`. Another manager may have led in between."""
 
     @property
     def held(self) -> bool:

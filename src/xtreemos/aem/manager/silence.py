@@ -33,6 +33,11 @@ class Silence:
         """By silent node: when it last belonged to a majority that had fallen silent together."""
         self._deaf_s = -math.inf
         """When such a majority last was silent while no node at all reported."""
+        self.stalled_s = -math.inf
+
+    def note_stall(self, now_s: float) -> None:
+        """Give every node SAFE_S to report, because the manager could not hear it until now."""
+        self.stalled_s = now_s
 
     def review(self, nodes: Iterable[NodeView], now_s: float) -> None:
         """Find the nodes that fell silent together with most others. It is more likely that the manager is cut off than that they died."""
@@ -52,6 +57,9 @@ class Silence:
 
     def timeout_s(self, job: Job, node: NodeView, now_s: float) -> float:
         """Return how long after its node's last report an attempt is given up."""
+        return max(self._own_timeout_s(job, node, now_s), self.stalled_s - node.last_s + SAFE_S)
+
+    def _own_timeout_s(self, job: Job, node: NodeView, now_s: float) -> float:
         row, longest_s = job.row, self.longest_s(job)
         if row.retry and (row.cancelled or not node.freezes or self._is_removed(node.name)):
             return SAFE_S  # this attempt will never continue

@@ -114,6 +114,7 @@ ASK_CORE_S = 10.0
 SYSTEM_PING_S = 2.0  # nothing is heard on that connection that a user waits for, and it is nearly always idle
 REVOCATIONS_MAX = 1024  # events that wait while a revocation is carried out; then the watch waits, too
 LEASE_S = 5
+RESUME_S = 120.0  # bounds the messages that pile up for a manager that cannot write its log; then a new term begins
 RETRY_S = 60.0
 DUE_LOOK_S = 10.0
 CUT_S = 10.0
@@ -347,7 +348,7 @@ class VoRuntime:
         """On a head: make the candidate for the site's manager, whose lease is in the bucket `vo`. The caller runs it."""
         self.manager = ManagerDriver(
             FabricPort(self.fabric),
-            lambda: Lease(vo, MANAGER_LEASE, self.node, LEASE_S, sole=True),  # one xosd per node: its supervisor sees to that
+            lambda: Lease(vo, MANAGER_LEASE, self.node, LEASE_S, sole=True, resume_s=RESUME_S),  # a node has one xosd
             verify=self._verify_new,
             matches=lambda where, facts: attested.may_match(query.parse(where), facts),
             allows=lambda node, where: _allows(where, node, self.attested(node)),

@@ -43,6 +43,7 @@ class _Link:
 
     site: str
     heard_s: float
+    stalled_s: float = field(default=-math.inf, kw_only=True)
     gone_s: float | None = None
     """Since when the registry lacks this site: it was removed, or its only head was replaced."""
     token: wire.Token | None = None
@@ -121,6 +122,11 @@ class Origin:
     def wake(self, site: str) -> None:
         """Sync with a site soon, even if it has none of our jobs."""
         self._link(site).is_wanted = True
+
+    def note_stall(self, now_s: float) -> None:
+        """Give every host time to answer, because the manager could not hear it until now."""
+        for link in self._links.values():
+            link.stalled_s = now_s
 
     # ---- sending
 
@@ -279,7 +285,8 @@ class Origin:
         return self._table.now_s() - link.heard_s >= model.AWAY_S
 
     def _left_s(self, job: Job, link: _Link) -> float:
-        end_s = min(link.heard_s + _handover(job).lease_s, math.inf if link.gone_s is None else link.gone_s)
+        expires_s = max(link.heard_s + _handover(job).lease_s, link.stalled_s + model.LEASE_S)
+        end_s = min(expires_s, math.inf if link.gone_s is None else link.gone_s)
         return end_s + MARGIN_S * bool(job.row.retry) - self._table.now_s()
 
     def started_at(self, job: Job) -> float | None:
