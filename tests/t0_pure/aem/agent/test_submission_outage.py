@@ -9,7 +9,7 @@ from xtreemos.aem.agent.login.network import Offline
 from xtreemos.aem.agent.runs.submission.outage import WAIT_S_MAX, OutageWait
 from xtreemos.aem.manager.client import QueueFull, SubmitUnknown
 from xtreemos.aem.manager.model import NoManager
-from xtreemos.errors import UsageError
+from xtreemos.errors import PermissionRefused, UsageError
 from xtreemos.fabric.errors import CannotStore
 from xtreemos.fabric.rpc import NoConnection
 
@@ -28,9 +28,8 @@ def warnings_after(error, *, outage_s=100, is_local=True):
     return run_virtual(OutageWait(lambda: asyncio.sleep(0, is_local), warn).retry(step))
 
 
-def full_disk():
-    error = SubmitUnknown("full", definite=True)
-    error.__cause__ = CannotStore("full", definite=True)
+def caused(error, cause):
+    error.__cause__ = cause
     return error
 
 
@@ -46,7 +45,8 @@ def test_a_submission_waits_for_a_slow_core_node_and_says_so_once(error):
         UsageError("typo"),
         Offline("no network"),
         QueueFull("full", definite=True),
-        full_disk(),
+        caused(SubmitUnknown("full", definite=True), CannotStore("full", definite=True)),
+        caused(NoConnection("no rules"), PermissionRefused("revoked")),
         SubmitUnknown("sent", definite=False),
     ],
 )

@@ -178,7 +178,9 @@ class Detached:
         return [JobStatus.from_manager(view) for view in views if view["user"] != self._session.credentials.name]
 
     async def is_outage_local(self) -> bool:
-        """After a service has not answered, tell whether it was one of this session's own site."""
+        """After a service has not answered, tell whether it was one of this session's own site. A session that is over has no outage."""
+        if self._session.is_refused_by(self._fabric) or self._session.is_over:
+            return False
         if self._session.site == CORE_SITE and not self._client.has_sites:
             return True
         try:

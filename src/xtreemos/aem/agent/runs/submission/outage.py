@@ -23,6 +23,8 @@ def _is_outage(error: XosError) -> bool:
     """Tell whether a service has not answered, and the job is certainly not stored. A full disk or queue is an answer."""
     if isinstance(error, SubmitUnknown):
         return error.definite and not isinstance(error.__cause__, CannotStore)
+    if isinstance(error.__cause__, XosError) and not error.__cause__.retry:  # a refusal, which the registry's client has wrapped
+        return False
     return error.code in (NoManager.code, NoConnection.code, Unreachable.code)
 
 
