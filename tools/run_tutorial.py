@@ -40,6 +40,7 @@ WAIT_S = 80.0
 UP_WAIT_S = 180.0
 QUIET_S = 1.0
 PROMPT = "next-command> "
+PROGRESS = re.compile(r"xos: (still waiting for|\w+ is still starting) ")  # only a slow machine prints these
 KEYS = {"^Z": "\x1a", "^C": "\x03"}
 _PROMPTS = re.compile(r"(host#|alice@n\d\$|me@laptop\$|me@login\$|root@n\d#) (.*)")
 _BLOCK = re.compile(r"((?:^<!-- .*? -->\n)*)(?:^<!--\n)?^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -279,7 +280,7 @@ class Reader:
         while True:
             window.read()
             got = [line.replace(f" --name {self.name}", "").replace(f"lab {self.name}", "lab default") for line in window.printed()]
-            got = [re.sub(rf"^{self.name} ", "default ", line) for line in got]
+            got = [re.sub(rf"^{self.name} ", "default ", line) for line in got if not PROGRESS.match(line)]
             if PROMPT in window.text and matches(expected, [line for line in got if line not in KEYS]):
                 self.everything += "\n".join(got) + "\n"
                 return
