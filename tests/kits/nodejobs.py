@@ -56,7 +56,8 @@ class ScriptedJobd:
     async def up(self) -> None:
         """Begin a new life."""
         self._life = next(self._lives)
-        table = {name: getattr(self, f"_{name}") for name in ("hello", "list", "start", "watch", "signal", "forget", "attach")}
+        names = ("hello", "list", "start", "tasks", "suspend", "watch", "signal", "forget", "attach")
+        table = {name: getattr(self, f"_{name}") for name in names}
         self._server = await rpc.serve_unix(self._socket, table)
 
     async def die(self) -> None:
@@ -93,8 +94,23 @@ class ScriptedJobd:
         self.starts.append(call.params["job"])
         return await self.on_start(call)
 
+    async def _tasks(self, call: rpc.ServerCall) -> Any:
+        """Tasks stay `starting` until the test tells otherwise."""
+        tasks = call.params["tasks"]
+        self.known |= {one["job"]: {"job": one["job"], "state": "starting", "meta": one["meta"], "exit": None} for one in tasks}
+        rows = [self.known[one["job"]] for one in tasks]
+        await until(lambda: all(row["state"] != "starting" for row in rows))
+        return [{"error": None}] * len(tasks)
+
+    async def _suspend(self, call: rpc.ServerCall) -> Any:
+        params = call.params
+        self.tell(params["job"], suspension={"since_at": 1.0, "reasons": [params["reason"]]} if params["on"] else {})
+        return self.known[params["job"]]
+
     async def _watch(self, call: rpc.ServerCall) -> Any:
         self._watches.append(call)
+        for row in self.known.values():
+            call.send_event({"type": "job", **row})
         await asyncio.Event().wait()
 
     async def _signal(self, call: rpc.ServerCall) -> Any:

@@ -11,8 +11,7 @@ from kits.nodejobs import USER, VO, NodeKit, until
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import RemoteError
 from xtreemos.foundation.jobd.reasons import REASON_JOBD
-from xtreemos.node.jobs import local as module
-from xtreemos.node.jobs.refusals import JobdRestarted, StartUnknown
+from xtreemos.node.jobs.refusals import JobdRestarted
 
 JOB = "jaaaaaaaaaaaa"
 KEY = f"{JOB}.1"
@@ -105,20 +104,17 @@ def test_a_program_that_runs_although_only_the_line_to_jobd_broke_is_followed(ki
 
 
 @pytest.mark.integrity
-@pytest.mark.parametrize(
-    ("later", "becomes"), [({"state": "running"}, ("running", [("starting", None)])), (None, (None, [("ended", "lost")]))]
-)
-def test_nobody_says_what_became_of_a_start_while_jobd_is_away(kit, monkeypatch, later, becomes):
-    monkeypatch.setattr(module, "FIND_OUT_S", 0.3)
-
+@pytest.mark.parametrize(("later", "becomes"), [({"state": "running"}, [("starting", None)]), (None, [])])
+def test_a_start_waits_while_jobd_is_away_and_then_learns_its_fate(kit, caplog, later, becomes):
     async def work():
         dying(kit, back=False, noted=later)
-        with pytest.raises(StartUnknown) as caught:
-            await kit.jobs.run(SPEC, attempt=1, sid="s")
-        assert not caught.value.definite
-        assert (states(kit), kit.jobs.running_count, kit.given_back) == ([("starting", None)], 1, [])
+        starting = asyncio.create_task(kit.jobs.run(SPEC, attempt=1, sid="s"))
+        await until(lambda: caplog.text.count("nothing listens") > 2 and states(kit))
+        assert (starting.done(), kit.jobs.running_count, kit.given_back) == (False, 1, [])
         await kit.jobd.up()
-        await until(lambda: (kit.jobs.live[KEY].state if KEY in kit.jobs.live else None, states(kit)) == becomes)
+        with contextlib.nullcontext() if later else pytest.raises(JobdRestarted):
+            await starting
+        assert (states(kit), kit.jobs.running_count) == (becomes, len(becomes))
 
     run(kit, work)
 

@@ -62,6 +62,11 @@ def troubles(found: Mapping[str, Any]) -> list[Check]:
         rows.append(Check("firewall", "fail", detail, "", "remove the cause; the node keeps trying"))
     for name, why in sorted(found.get("failed", {}).items()):
         rows.append(Check(name, "fail", f"{name} cannot start: {why}"))
+    if orphans := found.get("orphans"):
+        detail = f"these orphans cannot be removed: {_listed(orphans)}"
+        rows.append(Check("jobs", "warn", detail, "", "look for processes in state D; if they stay, run `xos pause` and reboot"))
+    if found.get("unreconciled"):
+        rows.append(Check("jobs", "warn", f"the node cannot check its jobs: {found['unreconciled']}"))
     if found.get("console"):
         rows.append(Check("console", "fail", found["console"]))
     rows += [Check(f"VO {row['vo']}", "warn", f"VO {row['vo']}: {row['ends']}") for row in found["vos"] if row.get("ends")]

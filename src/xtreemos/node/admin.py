@@ -46,6 +46,7 @@ from xtreemos.node.jobs.descriptors import Deposits
 from xtreemos.node.jobs.detached.launcher import Launcher
 from xtreemos.node.jobs.guard import Guard
 from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.reconciliation.driver import Reconciler
 from xtreemos.node.jobs.reservations import Reservations
 from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import after, guarded
@@ -96,6 +97,7 @@ class Features(Protocol):
     quorum: Quorum
     sites: Sites
     guard: Guard
+    reconciler: Reconciler
     detached: Launcher
     scratch: Scratch
     policy: NodePolicy
@@ -216,6 +218,7 @@ class Admin(Component):
             "tmp": features.scratch.trouble, "paused": wishes.is_paused(node.paths), "lending": features.lending.status(),
             "stopped": stopped, "failed": {name: why for name in stopped if (why := last_error(node.paths.log / f"{name}.log"))},
             "policy": unusable, "moved": features.moving.doubt, "job_rules": features.guard.trouble,
+            "orphans": features.reconciler.stuck(), "unreconciled": features.reconciler.trouble,
             "mistakes": [*mistakes(node.paths), *ownerfiles.mistakes(node.paths), *warnings],
         }  # fmt: skip
 

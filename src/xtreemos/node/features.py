@@ -71,6 +71,7 @@ from xtreemos.node.jobs.output.saving import SavedOutput
 from xtreemos.node.jobs.pinning import Pinning
 from xtreemos.node.jobs.processes import Processes
 from xtreemos.node.jobs.protection import Protection
+from xtreemos.node.jobs.reconciliation.driver import Reconciler
 from xtreemos.node.jobs.reservations import Reservations
 from xtreemos.node.jobs.running import AwayBounds
 from xtreemos.node.jobs.samples import Samples
@@ -199,6 +200,7 @@ class Features:
             *([Spreading(jobs)] if self._has_grid_files else []),  # removes a volume while the job's ticket holds
             SavedOutput(jobs, has_files=self._has_grid_files),  # may delay that report, which ends the node's access to the home
             self.fencing,
+            self.reconciler,
             self.foreground_leases,
             UnmanagedCalls(self.jobs, self.detached, self._node.vos),
             self.detached,  # records the end of a job before other hooks act on it
@@ -353,6 +355,7 @@ class Features:
             reserve_bytes=self.machine.reserve_bytes,
         )
         self.fencing = Fencing(self.jobs, has_freezer=config.rootless is None)
+        self.reconciler = Reconciler(self.jobs, self.fencing)
 
     def _build_addresses(self) -> None:
         node = self._node

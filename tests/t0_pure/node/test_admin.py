@@ -22,6 +22,7 @@ def test_vos_that_are_not_open_yet_are_shown(monkeypatch, capsys, tmp_path, grow
     paths = NodePaths(tmp_path)
     daemon = MagicMock(config=config, vos={}, unserved={}, opened=asyncio.Event(), paths=paths)
     features = MagicMock(jobs=jobs, guard=Guard("n1", None, MagicMock()), policy=SimpleNamespace(report=lambda **_who: ("", [])))
+    features.reconciler.stuck, features.reconciler.trouble = list, ""
     features.quorum.grows, features.core.fabric_disk, features.scratch.trouble, features.moving.doubt = grows, None, "", ""
     features.lending.status, features.consoles.trouble = dict, ""
     save_node(paths, config)

@@ -1,18 +1,21 @@
 """A node checks the orders of a VO's job manager before it stores anything of them, and answers them promptly."""
 
 import asyncio
+import contextlib
 import sqlite3
 from types import SimpleNamespace
 
 import pytest
 
+from kits.fences import KillingFence
 from kits.manager import job_name
 from xtreemos.aem.manager.model import BadSubmission, Capacity, Cause, Kill, Orders, Start, encode
 from xtreemos.aem.manager.ports import Incoming
+from xtreemos.errors import Unreachable
 from xtreemos.node.jobs.detached import nodejobs
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
 from xtreemos.node.jobs.detached.nodejobs import NodeJobs
-from xtreemos.node.jobs.detached.nodestore import NodeStore
+from xtreemos.node.jobs.detached.nodestore import NodeStore, Offer
 from xtreemos.node.jobs.refusals import CannotRestore
 
 JOB = job_name(1)
@@ -76,6 +79,30 @@ def test_a_signal_during_a_long_launch_is_acknowledged_and_takes_effect_afterwar
     held = jobs._held[JOB, 1] = nodejobs._Held(object(), "alice", leased=False, launched=True)
     asyncio.run(jobs._launch((JOB, 1), held, held.submission))
     assert effects == [expected]
+
+
+@pytest.mark.parametrize(("error", "cause"), [(None, Cause.LOST), (Unreachable("the home is slow"), Cause.REFUSED)])
+def test_a_new_jobd_loses_only_an_attempt_whose_launch_has_succeeded(error, cause):
+    async def launch(_submission, _attempt):
+        await jobs.recover({}, "second")
+        assert (list(jobs.held), jobs.has_line, store.outbox("demo", 9)) == ([(JOB, 1)], False, [])
+        if error:
+            raise error
+        return 1.0
+
+    async def work():
+        await jobs.recover({}, "first")
+        store.accept([Offer(JOB, 1, "demo", "alice", "true", b"record")], 0.0)
+        store.hand_over([(JOB, 1)], "first")
+        held = jobs._held[JOB, 1] = nodejobs._Held(object(), "alice", leased=False, launched=True)
+        await jobs._launch((JOB, 1), held, held.submission)
+        await jobs.recover({}, "third")
+
+    hooks, contact = SimpleNamespace(launch=launch, fence=KillingFence(None), wall_at=float), SimpleNamespace(load=float)
+    with contextlib.closing(NodeStore(":memory:")) as store:
+        jobs = NodeJobs(None, "n1", "demo", store, GroupCommit(store, None), hooks, clock_id="boot", contact=contact)
+        asyncio.run(work())
+        assert ([end.cause for end in store.outbox("demo", 9)], list(jobs.held)) == ([cause], [])
 
 
 @pytest.mark.parametrize(("answers_at_s", "expected"), [(0, (True, 6)), (9, (True, 9)), (99, (False, 16))])

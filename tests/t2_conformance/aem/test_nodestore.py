@@ -103,6 +103,14 @@ def test_a_kill_of_a_refused_attempt_tells_the_manager_who_missed_the_refusal(st
     assert [(e.job, e.cause) for e in store.outbox(VO, 9)] == [(A, Cause.KILLED)]
 
 
+def test_a_kill_of_an_ended_attempt_repeats_the_end_for_a_manager_that_has_lost_it(store):
+    said(store, offer(A))
+    store.ended([Ended(A, 1, Cause.EXITED)], 1.0)
+    store.acknowledge(VO, [(A, 1)])
+    assert not store.call_off(VO, A, 1, 2.0)
+    assert [(e.job, e.cause) for e in store.outbox(VO, 9)] == [(A, Cause.EXITED)]
+
+
 def test_a_kill_ends_what_waits_and_says_what_must_be_signalled(store):
     said(store, offer(A), offer(B))
     store.hand_over([(B, 1)], "life")

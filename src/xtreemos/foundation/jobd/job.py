@@ -92,6 +92,7 @@ from xtreemos.foundation.jobd.task import Tasks
 from xtreemos.foundation.proctree import pid_inside
 
 START_TIMEOUT_S = 30.0
+START_GRACE_S = 10.0
 RESTORE_TIMEOUT_S = 1800.0  # a terabyte from a fast disk
 DRAIN_TIMEOUT_S = 1.0
 REMOVE_RETRY_S = 0.05
@@ -250,6 +251,11 @@ class Job:
         return self._group
 
     def _give_up_start(self, child: int) -> None:
+        """The timeout may have passed while jobd or the machine stood still, so the container gets time to report its start."""
+        if self.machine.state is State.STARTING:
+            self._loop.call_later(START_GRACE_S, partial(self._kill_starting, child))
+
+    def _kill_starting(self, child: int) -> None:
         if self.machine.state is State.STARTING:  # so one of the two is our child yet, and nobody else has its number
             os.kill(self.pid or child, signals.SIGKILL)
 

@@ -35,6 +35,7 @@ TROUBLES: Final = {
     "firewall": Trouble("fail", "the firewall rules for jobs cannot be loaded"),
     "process": Trouble("fail", "a process of the node is not running", f"run `xos up` there; {SEE_STATUS}"),
     "console": Trouble("fail", "the shared console is not served"),
+    "orphans": Trouble("warn", "a sandbox or booking without an owner cannot be removed"),
     "unchecked": Trouble("unknown", "the node cannot check itself", "read the reason in xosd.log there"),
     "disk-full": Trouble("fail", "a disk for state or logs is full", "free space there; `xos status` names the disk", "stores"),
     "disk-low": Trouble(
@@ -66,6 +67,8 @@ def in_status(status: Mapping[str, Any], vo: str) -> list[str]:
         "firewall": status["job_rules"],
         "process": not status["jobd"] or any(name.partition(".")[2] == vo for name in status["stopped"]),
         "console": status["console"],
+        "orphans": status["orphans"],
+        "unchecked": status["unreconciled"],
     }
     return [word for word, finding in found.items() if finding]
 

@@ -18,7 +18,7 @@ import msgspec
 
 from xtreemos.aem.jobspec import RESTARTS_VARIABLE, JobSpec
 from xtreemos.errors import RemoteError, TryLater, XosError
-from xtreemos.node.jobs.local import SPOOL_BYTES_MAX, START_S, LocalJobs
+from xtreemos.node.jobs.local import SPOOL_BYTES_MAX, LocalJobs
 from xtreemos.node.jobs.running import SANDBOX, Running, meta_of
 
 log = logging.getLogger(__name__)
@@ -28,6 +28,7 @@ IDLE_S = 3.0
 IDLE_LOOKS = 3
 OPEN_S = 30.0
 """A sandbox takes tasks only for so long, because it has the folders, groups and devices that its user had when it was made."""
+CLOSE_S = 30.0
 TRIES = 3
 TASKS_PER_CALL_MAX = 64
 
@@ -38,7 +39,7 @@ class _Shared:
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     running: Running | None = None
-    waiting: list[tuple[dict[str, Any], asyncio.Future[None]]] = field(default_factory=list)
+    waiting: list[tuple[Running, dict[str, Any], asyncio.Future[None]]] = field(default_factory=list)
     sender: asyncio.Task[None] | None = None
     idle_looks: int = 0
 
@@ -67,7 +68,7 @@ class Arrays:
     def admits(self, spec: JobSpec, array: str, sid: str) -> bool:
         """Tell whether a task may use the sandbox of this name, or open it. Otherwise it needs a sandbox of its own."""
         held = self._jobs.live.get(f"{array}.{SANDBOX}")
-        return held is None or (_rights(held, held.sid) == _rights(spec, sid) and not _is_outdated(held))
+        return held is None or (_rights(held, held.sid) == _rights(spec, sid) and not (_is_outdated(held) or held.is_frozen))
 
     async def launch(self, spec: JobSpec, array: str, *, attempt: int, sid: str) -> Running:
         """Start a task; return when it runs.
@@ -83,9 +84,8 @@ class Arrays:
                 return await self._jobs.adopt(running)
             self._jobs.let_go(running)
             raise
-        except (XosError, OSError) as error:
-            if not isinstance(error, XosError) or error.definite:
-                self._jobs.let_go(running)
+        except (XosError, OSError):
+            self._jobs.let_go(running)
             raise
         finally:
             running.started.set()
@@ -100,7 +100,7 @@ class Arrays:
             async with shared.lock:
                 await self._open(shared, spec, array, running)
             try:
-                await self._send(shared, array, task)
+                await self._jobs.hand_over(running, self._send(shared, running, task))
             except NoSandbox:
                 continue  # it ended meanwhile: the next one
             return
@@ -126,7 +126,7 @@ class Arrays:
     async def _open(self, shared: _Shared, spec: JobSpec, array: str, task: Running) -> None:
         """Make sure that the array's sandbox stands; one of an earlier daemon serves as well."""
         held = shared.running or self._jobs.live.get(f"{array}.{SANDBOX}")
-        if held is not None and held.exit is not None:
+        if held is not None and (held.exit is not None or held.gone.is_set()):
             await held.gone.wait()  # its name and folder are free only then
             held = None
         if held is None:
@@ -138,20 +138,32 @@ class Arrays:
         shared.running = held
         shared.idle_looks = 0
 
-    async def _send(self, shared: _Shared, array: str, task: dict[str, Any]) -> None:
+    async def _send(self, shared: _Shared, running: Running, task: dict[str, Any]) -> None:
         """Hand a task to jobd, together with others that come at the same moment."""
         sent: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        shared.waiting.append((task, sent))
+        shared.waiting.append((running, task, sent))
         if shared.sender is None or shared.sender.done():
-            shared.sender = asyncio.create_task(self._send_all(shared, array), name=f"tasks of {array}")
+            shared.sender = asyncio.create_task(self._send_all(shared, running.array), name=f"tasks of {running.array}")
         await sent
+
+    def _next_group(self, shared: _Shared) -> list[tuple[dict[str, Any], asyncio.Future[None]]]:
+        """Take the tasks for one call. They may have waited for long, so those that must no longer start are refused."""
+        taken, shared.waiting = shared.waiting[:TASKS_PER_CALL_MAX], shared.waiting[TASKS_PER_CALL_MAX:]
+        group = []
+        for running, task, sent in taken:
+            if not (running.lease.has_expired or running.lease.is_revoked or running.eviction):
+                group.append((task, sent))
+            elif not sent.done():
+                sent.set_exception(TryLater(running.eviction or f"the task's lease expired before node {self._jobs.node} started it"))
+        return group
 
     async def _send_all(self, shared: _Shared, array: str) -> None:
         while shared.waiting:
-            group, shared.waiting = shared.waiting[:TASKS_PER_CALL_MAX], shared.waiting[TASKS_PER_CALL_MAX:]
+            if not (group := self._next_group(shared)):
+                continue
             params = {"job": f"{array}.{SANDBOX}", "tasks": [task for task, _ in group]}
             try:
-                rows = await (await self._jobs.jobd()).call("tasks", params, timeout_s=START_S)
+                rows = await (await self._jobs.jobd()).call("tasks", params)
                 errors = [RemoteError(row["error"]) if row["error"] else None for row in rows]
             except RemoteError as error:
                 gone = error.code == "no-such-job"
@@ -187,8 +199,8 @@ class Arrays:
             if shared.waiting or shared.idle_looks < IDLE_LOOKS:
                 return
             try:
-                await (await self._jobs.jobd()).call("close", {"job": running.key}, timeout_s=START_S)
-                async with asyncio.timeout(START_S):
+                await (await self._jobs.jobd()).call("close", {"job": running.key}, timeout_s=CLOSE_S)
+                async with asyncio.timeout(CLOSE_S):
                     await running.gone.wait()
             except (XosError, TimeoutError) as error:
                 log.warning("the sandbox of array %s: %s", running.job, error)

@@ -23,6 +23,7 @@ from xtreemos.errors import RemoteError, TryLater, XosError
 from xtreemos.fabric.rpc import NoConnection, NoSuchMethod
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.jobd.model import SuspendedFor
+from xtreemos.node.jobs import eviction_mark
 from xtreemos.node.jobs.hooks import JobHook, KnownToJobd, Start
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import SANDBOX, Running
@@ -38,6 +39,7 @@ STARTING_S: Final = 1.0  # a task that is starting delays the freezing of its ar
 REWRITE_S: Final = 0.5  # a smaller extension of a lease is not written at once
 UNFREEZABLE: Final = "it cannot freeze jobs"
 WAITED_FOR: Final = "other programs waited behind the frozen job's file operations"
+SHARING: Final = "its frozen sandbox was killed, because a superseded task was about to start there"
 LOCKING: Final = "another node asked for a file lock that the frozen job held"
 
 
@@ -104,11 +106,9 @@ class Fencing(JobHook):
             running.lease.revoke()
         self._publish()
         try:
-            for running in attempts:
-                await self._signal(running)
-            await self._discard(attempts)
-        except XosError as error:
-            log.warning("superseded attempts are not removed yet: %s", error.line())
+            await self._discard([running for running in attempts if await self._signal(running)])
+        except (XosError, OSError) as error:
+            log.warning("superseded attempts are not removed yet: %s", error)
         await self._thaw(attempts)  # the init of an array has to report the end of its tasks
 
     # -- hooks -----------------------------------------------------------------------------------------------------------
@@ -123,7 +123,8 @@ class Fencing(JobHook):
 
     async def resume(self, running: Running) -> None:
         if self.can_freeze and (running.lease.has_expired or running.lease.is_revoked):
-            await self._jobs.suspend(running, on=True, reason=SuspendedFor.LEASE)
+            params = {"job": running.key, "on": True, "reason": SuspendedFor.LEASE}
+            running.take_suspension(await self._jobs.ask_jobd("suspend", params))
 
     async def ended(self, running: Running, cause: Cause) -> None:  # noqa: ARG002  # the interface
         """No verdict will come for an attempt that has ended, so its data must not arrive later."""
@@ -171,13 +172,28 @@ class Fencing(JobHook):
             if not any(one.lease.has_expired for one in self._members(name)):
                 await self._set_frozen(members, on=False)
 
-    async def _signal(self, running: Running) -> None:
-        """A start may wait behind the gate, so it is not awaited. `_check_start` or `resume` keeps that attempt from running."""
+    async def _signal(self, running: Running) -> bool:
+        """Kill an attempt. Return False if it is about to run and cannot be killed yet: the mounts' gates must then stay closed.
+
+        A start may wait behind the gate, so it is not awaited. `_check_start` or `resume` keeps an earlier stage from running.
+        """
+        sandbox, is_about_to_run = self._sandbox(running), self._jobs.is_about_to_run(running)
+        if is_about_to_run and running.array and sandbox is not None and sandbox.is_frozen_for(SuspendedFor.LEASE):
+            self._kill_sandbox(sandbox)
+            return True
         if not running.started.is_set():
             await self._jobs.break_off_restore(running)
         elif running.exit is None:
             with contextlib.suppress(RemoteError):  # it has just ended
                 await self._jobs.signal(running, signal.SIGKILL, tree=True)
+        return not is_about_to_run
+
+    def _kill_sandbox(self, sandbox: Running) -> None:
+        """Kill an array's sandbox without thawing it, because its init would start a superseded task. All its tasks are lost."""
+        for task in self._members(sandbox.key):
+            task.evict(SHARING)
+            eviction_mark.write(self._jobs.paths.jobs, task)
+        self._jobs.cgroups.kill(self._jobs.group_of(sandbox))
 
     # -- mounts ----------------------------------------------------------------------------------------------------------
 

@@ -164,7 +164,7 @@ class JobHook:
         """
 
     async def recover(self, known: KnownToJobd, life: str) -> None:
-        """Xosd has connected to jobd, after a restart of either. `LocalJobs.live` is up to date; `life` names the jobd process."""
+        """Xosd has read jobd's list, as after a restart of either. `LocalJobs.live` is up to date; `life` names the jobd process."""
 
 
 class HookChain(JobHook):

@@ -7,7 +7,7 @@ import contextlib
 from pathlib import Path
 from typing import Any
 
-from xtreemos.errors import Unreachable, XosError
+from xtreemos.errors import XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.frames import Kind
@@ -30,7 +30,7 @@ class Lines:
                 return peer
         return await rpc.connect_unix(self._socket)
 
-    async def start(self, params: dict[str, Any], fds: tuple[int, ...], timeout_s: float) -> rpc.ClientCall | None:
+    async def start(self, params: dict[str, Any], fds: tuple[int, ...]) -> rpc.ClientCall | None:
         """Have jobd start a job whose streams come over the same call: a short program ends before one could ask for them.
 
         Returns when it runs; None if this jobd is older and its streams are to be asked for.
@@ -41,11 +41,7 @@ class Lines:
         peer = await self._connect()
         try:
             line = peer.open("start", {**params, "attach": True}, fds)
-            async with asyncio.timeout(timeout_s):
-                frame = await line.receive()
-        except TimeoutError:
-            peer.close()
-            raise Unreachable(f"jobd did not answer start within {timeout_s:g} s", "try again; it may have been done") from None
+            frame = await line.receive()
         except BaseException:
             peer.close()
             raise

@@ -1,7 +1,7 @@
 """The jobs of one node: admission, the durable record, the sandbox, and the line to jobd.
 
 xosd may die at any moment; what is true is in the store (accepted, ended) and in jobd (running). `recover` compares the two after
-a restart. Nobody hears of a start that is not in the store; what jobd runs and the store lacks belongs to nobody and is hung up.
+a restart. Nobody hears of a start that is not in the store; `reconciliation` removes whatever has no owner.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -34,7 +34,7 @@ from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation import sandbox
 from xtreemos.foundation.accounts import Accounts
-from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.cancelling import Tasks, until_one_ends
 from xtreemos.foundation.cgroups import Cgroups, Group, Stats
 from xtreemos.foundation.grouppaths import Account, cgroup_path
 from xtreemos.foundation.jobd.model import ORDER_BYTES_MAX, SAVED_NAME, NoSpare, Restore, Saved, SuspendedFor
@@ -52,7 +52,7 @@ from xtreemos.node.jobs.hooks import HookChain, JobHook, Start
 from xtreemos.node.jobs.ledger import Ledger
 from xtreemos.node.jobs.line import Lines, wait_reviewed
 from xtreemos.node.jobs.origin import Origin
-from xtreemos.node.jobs.refusals import CannotRestore, JobdRestarted, NodeFull, NoSuchJob, StartUnknown
+from xtreemos.node.jobs.refusals import CannotRestore, JobdRestarted, NodeFull, NoSuchJob
 from xtreemos.node.jobs.running import SANDBOX, AwayBounds, Running, meta_of, running_of, split_key
 from xtreemos.node.jobs.sandbox import Sandboxes
 from xtreemos.node.jobs.spares import PIDS_MAX, ShortSeries, Spares, kind_of
@@ -61,15 +61,13 @@ from xtreemos.node.people.accounts import Guests
 log = logging.getLogger(__name__)
 
 SPOOL_BYTES_MAX = 1 << 30
-START_S = 30.0
 JOBD_AGAIN_S = 0.2
-FIND_OUT_EVERY_S = 0.1
-FIND_OUT_S = 10.0  # a jobd that went away in the midst of a start is back after this, or nobody can say what became of it
 SLOTS_PER_CPU = 16
 VOID_MAX = 10_000
 SWEEP_S = 120.0
 ANSWER_FIRST_S = 0.001  # the hooks of a plain end leave the processor to the caller's answer
 RETIRE_S = DEFER_S + 0.02
+Request = Literal["run", "restore"]
 
 
 class LocalJobs:
@@ -134,8 +132,9 @@ class LocalJobs:
         self.sandboxes = Sandboxes(paths, node, guests.shown)
         self._changed = asyncio.Event()
         self._alive = asyncio.Event()
+        self._is_recovery_due = asyncio.Event()
         self._beside = Tasks()
-        self._restoring: set[str] = set()
+        self._requests: dict[str, Request] = {}  # by attempt, until jobd has answered
         self._deferred: dict[str, Running] = {}
         """Ended foreground attempts that the store may still show as running. Jobd keeps their exit records meanwhile."""
         self._retiring: dict[str, Running] = {}
@@ -154,9 +153,8 @@ class LocalJobs:
         await self._alive.wait()
 
     async def tell_jobd_again(self) -> None:
-        """Compare store and jobd again: a VO was added that did not hear it."""
-        if self._jobd is not None:
-            self._jobd.close()
+        """Recover again. The connection stays open: jobd could read a start from a closed one after it has answered `_find_out`."""
+        self._is_recovery_due.set()
 
     # -- jobd ------------------------------------------------------------------------------------------------------------
 
@@ -166,46 +164,59 @@ class LocalJobs:
             self._jobd = await rpc.connect_unix(self.paths.jobd_socket)
         return self._jobd
 
+    async def ask_jobd(self, method: str, params: Any = None) -> Any:
+        """Make an idempotent call until this jobd or its successor answers. Raises RemoteError."""
+        while True:
+            try:
+                return await (await self.jobd()).call(method, params)
+            except Unreachable as error:
+                log.debug("jobd: %s; repeating %s", error, method)
+                await asyncio.sleep(JOBD_AGAIN_S)
+
     async def follow(self) -> None:
         """Keep in step with jobd for ever: recover, then take its events; again after each break."""
         while True:
             try:
+                self._is_recovery_due.clear()
                 peer = await self.jobd()
                 await self._recover(peer)
-                call = peer.open("watch", {"suspends": True, "fences": True, "brief": True})
-                while True:
-                    frame = await call.receive()
-                    if isinstance(frame.body, dict):
-                        self._on_jobd_event(frame.body)
+                await until_one_ends(self._watch(peer), self._is_recovery_due.wait())
             except XosError as error:
                 log.warning("jobd: %s; connecting again", error)
-                await asyncio.sleep(JOBD_AGAIN_S)
             finally:
                 self._lines.close()
+            await asyncio.sleep(JOBD_AGAIN_S)
+
+    async def _watch(self, peer: rpc.Peer) -> None:
+        with contextlib.closing(peer.open("watch", {"suspends": True, "fences": True, "brief": True})) as call:
+            while True:
+                frame = await call.receive()
+                if isinstance(frame.body, dict):
+                    self._on_jobd_event(frame.body)
 
     async def _recover(self, peer: rpc.Peer) -> None:
+        """Bring `live` and the store in line with jobd. Starts may be under way, so its list counts only for earlier ones."""
         hello = await peer.call("hello", timeout_s=10)
         life = f"{hello['pid']}@{hello['started_at']}"
-        retiring = set(self._retiring)
+        own = {*self._retiring, *self.live}
+        started = [one for one in self.live.values() if one.started.is_set()]
         rows = await peer.call("list", timeout_s=10)
-        retiring.update(self._retiring)
+        own.update(self._retiring, self.live)
         known = {split_key(row["job"]): row for row in rows}
         self.life, self.jobd_saves, self._jobd_has_spares = life, bool(hello.get("saves")), bool(hello.get("spares"))
         self.jobd_restores, self.jobd_suspends = bool(hello.get("restores")), bool(hello.get("suspends"))
         self.jobd_fences, self.jobd_lingers = bool(hello.get("fences")), bool(hello.get("lingers"))
         self.jobd_precopies = bool(hello.get("precopies"))
         self.nests_groups = bool(hello.get("nests")) and self.paths.nested_groups.exists()
-        for key, row in known.items():
-            if row["job"] in retiring:
-                continue
-            known_here = self.live.get(row["job"])
-            if known_here is None:
-                self._adopt(running_of(row, *key, self._adopt_net))
-            elif known_here.started.is_set():  # its start may not have been answered
-                known_here.begins_as(str(row["state"]))
-        for running in [one for one in self.live.values() if one.started.is_set() and split_key(one.key) not in known]:
-            self.let_go(running)
-        await self._go_on_with_held()
+        adopted = [self._adopt(running_of(row, *key, self._adopt_net)) for key, row in known.items() if row["job"] not in own]
+        for running in [one for one in started if self.live.get(one.key) is one]:
+            if (row := known.get(split_key(running.key))) is None:
+                self.let_go(running)
+                running.gone.set()
+            elif running.state == "starting":  # an earlier daemon has asked for its start
+                running.begins_as(str(row["state"]))
+                adopted.append(running)
+        await self._go_on_with_held(adopted)
         await self.hooks.recover({key: row.get("started_at") for key, row in known.items()}, life)
         self._alive.set()
         plan = plan_recovery(self.store.live("run"), known, life)
@@ -213,35 +224,30 @@ class LocalJobs:
             ended = self.live.get(row["job"])  # None: ended and forgotten while we worked on others
             if row.get("exit") is not None and ended is not None:
                 self._begin_end(ended, row["exit"])
-        gone = [one for one in plan.lost if not self._is_starting(f"{one.job}.{one.attempt}")]
+        gone = [one for one in plan.lost if (key := f"{one.job}.{one.attempt}") not in self.live and key not in self._retiring]
         lost = [Ended(one.job, one.attempt, Cause.LOST, f"node {self.node} went down while it ran") for one in gone]
         if lost:
             await self.commit.do(self.store.ended, lost, time.time())
-            for end in lost:
-                self.live.pop(f"{end.job}.{end.attempt}", None)
-                self._tell()
+            self._tell()
 
-    def _adopt(self, running: Running) -> None:
+    def _adopt(self, running: Running) -> Running:
         """Take over an attempt from an earlier daemon, and finish its eviction if that daemon had begun one."""
         self.live[running.key] = running
         if why := eviction_mark.read(self.paths.jobs, running.key):
             running.evict(why)
             self.begin_ending(running)
+        return running
 
-    async def _go_on_with_held(self) -> None:
+    async def _go_on_with_held(self, adopted: list[Running]) -> None:
         """Let restored jobs run that an earlier daemon had written down as started."""
-        held = [one for one in self.live.values() if one.state == "held" and one.started.is_set()]
+        held = [one for one in adopted if one.state == "held"]
         wanted = {one.key for one in self.store.live()} if held else set()
         for running in held:
             if (running.job, running.attempt) in wanted:
                 await self.go(running)
             elif not running.arrives:
-                await self.discard(running)
-
-    def _is_starting(self, key: str) -> bool:
-        """Tell whether its start is under way: whoever waits for that finds out by himself what became of it."""
-        running = self.live.get(key)
-        return running is not None and not running.started.is_set()
+                running.give_up()
+                self.begin_ending(running)
 
     def let_go(self, running: Running) -> None:
         """Jobd does not know it any more: it occupies nothing."""
@@ -461,7 +467,7 @@ class LocalJobs:
         """Admit, record and start a foreground job; return when it runs. `netns`: a network that the caller keeps for it; `follow`: `attach` comes next, with these parameters.
 
         Raises:
-            NodeFull, NotMatching, OwnerRefuses, JobdRestarted: not started, another node may take it. StartUnknown: nobody knows.
+            NodeFull, NotMatching, OwnerRefuses, JobdRestarted: not started, another node may take it.
             XosError: not started.
         """
         await self._make_way(spec, attempt)
@@ -485,7 +491,7 @@ class LocalJobs:
             await recording()
             if isinstance(error, JobdRestarted):  # the agent may come again with this very attempt
                 await self.commit.do(self.store.withdraw, spec.vo, spec.user, spec.job, attempt)
-            elif error.definite:
+            else:
                 await self.commit.do(self.store.ended, [Ended(spec.job, attempt, Cause.REFUSED, error.line())], time.time())
             raise
         answer = await recording()
@@ -575,8 +581,6 @@ class LocalJobs:
                 return await self.adopt(running)
             self.let_go(running)
             raise
-        except StartUnknown:
-            raise  # the next look at jobd tells; until then it counts as running
         except BaseException:
             self.let_go(running)
             raise
@@ -646,7 +650,10 @@ class LocalJobs:
         """Let a restored job run, whose attempt is in the store."""
         running.take_over()
         await self.hooks.resume(running)
-        running.goes_on(await (await self.jobd()).call("go", {"job": running.key}, timeout_s=10))
+        await self.hand_over(running, self._ask_to_go(running))
+
+    async def _ask_to_go(self, running: Running) -> None:
+        running.goes_on(await self.ask_jobd("go", {"job": running.key}))
 
     async def discard(self, running: Running) -> None:
         """Remove a restored job that has not run; its name is free then."""
@@ -659,51 +666,64 @@ class LocalJobs:
                 await running.gone.wait()
 
     async def _hand_over(self, running: Running, params: dict[str, Any], fds: tuple[int, ...], *, follow: Mapping[str, Any] | None, restore: Restore | None = None) -> None:
-        """Have jobd start it; returns when it runs, or ran and is lost with a jobd that died.
+        """Have jobd start or restore a job in its own sandbox. See `hand_over`."""
 
-        Raises:
-            RemoteError: jobd refused. JobdRestarted, StartUnknown: see there.
-        """
-        try:
-            if restore is not None:  # takes as long as the job is large; jobd has a limit for that
-                self._restoring.add(running.key)
+        async def ask() -> None:
+            if restore is not None:
                 await (await self.jobd()).call("restore", {**params, "restore": restore})
             elif follow is not None:
-                running.swap_line(await self._lines.start({**params, **follow}, fds, START_S))
+                running.swap_line(await self._lines.start({**params, **follow}, fds))
             else:
-                await (await self.jobd()).call("start", params, timeout_s=START_S, fds=fds)
+                await (await self.jobd()).call("start", params, fds=fds)
+
+        await self.hand_over(running, ask(), "run" if restore is None else "restore")
+
+    async def hand_over(self, running: Running, request: Awaitable[None], kind: Request = "run") -> None:
+        """Await a start's request to jobd. Return when the attempt runs, or may have run and is lost with a jobd that died.
+
+        There is no timeout, because a slow jobd would still carry the request out.
+
+        Raises:
+            RemoteError: jobd refused. JobdRestarted: jobd has not received the request, and never will.
+        """
+        self._requests[running.key] = kind
+        try:
+            await request
         except rpc.NoConnection as error:
             raise JobdRestarted(f"jobd of node {self.node} does not answer; nothing was started", "try again") from error
         except Unreachable as error:
             log.warning("%s: %s; asking jobd what became of it", running.key, error)
             await self._find_out(running)
         finally:
-            self._restoring.discard(running.key)
+            self._requests.pop(running.key, None)
+
+    def is_about_to_run(self, running: Running) -> bool:
+        """Tell whether an attempt's start can no longer be withdrawn, while a signal cannot reach the attempt yet."""
+        if running.exit is not None:
+            return False
+        return running.state == "starting" if running.started.is_set() else self._requests.get(running.key) == "run"
 
     async def _find_out(self, running: Running) -> None:
-        """Jobd went away in the midst of a start: ask it, or its next life, which writes down what may have run before it runs."""
-        end = time.monotonic() + FIND_OUT_S
-        while time.monotonic() < end:
-            try:
-                rows = await (await self.jobd()).call("list", timeout_s=FIND_OUT_S)
-            except Unreachable:
-                rows = [{"job": running.key, "state": "starting"}]  # not back yet
-            row = next((row for row in rows if row["job"] == running.key), None)
+        """Ask jobd or its successor about a start whose connection has broken. Jobd records each start before the program runs."""
+        while True:
+            row = await self._row_of(running)
+            if running.exit is not None:  # jobd may have been told to forget it by now
+                return
             if row is None:
                 raise JobdRestarted(f"jobd of node {self.node} was started anew; nothing was started", "try again")
+            if row.get("exit") is not None:
+                self._begin_end(running, row["exit"])
             if row["state"] != "starting":
-                self.live[running.key] = running
-                if row.get("exit") is not None:
-                    self._begin_end(running, row["exit"])
                 return
-            await asyncio.sleep(FIND_OUT_EVERY_S)
-        raise StartUnknown(f"jobd of node {self.node} went away while it started job {running.job}", "see `xos ps`")
+            await asyncio.sleep(JOBD_AGAIN_S)
+
+    async def _row_of(self, running: Running) -> dict[str, Any] | None:
+        return next((row for row in await self.ask_jobd("list") if row["job"] == running.key), None)
 
     async def adopt(self, asked: Running) -> Running:
         """An earlier daemon's last word reached jobd after we had looked: follow what runs, also if it has ended by now."""
         self._release(asked)
-        rows = await (await self.jobd()).call("list", timeout_s=10)
-        row = next((row for row in rows if row["job"] == asked.key), None)
+        row = await self._row_of(asked)
         if row is None:
             return asked  # it ended meanwhile, and the watch told
         running = self.live[asked.key] = running_of(row, asked.job, asked.attempt, self._adopt_net)
@@ -814,7 +834,7 @@ class LocalJobs:
 
     async def break_off_restore(self, running: Running) -> None:
         """Make a restore fail that jobd is working on: it can wait for a file without end. A job that merely starts is not affected."""
-        if running.key in self._restoring:
+        if self._requests.get(running.key) == "restore":
             with contextlib.suppress(RemoteError, Unreachable):  # the restore has ended, or jobd has
                 await (await self.jobd()).call("signal", {"job": running.key, "signal": signal.SIGKILL}, timeout_s=10)
 

@@ -83,7 +83,7 @@ class JobdRestarted(TryLater):
 
 
 class StartUnknown(Unreachable):
-    """The node's jobd went away in the midst of a start; whether the program runs is not known. See `xos ps` when it is back."""
+    """A node of release 0.4 or earlier has lost its jobd during a start, so the program may be running. See `xos ps`."""
 
     code = "start-unknown"
     exit_code = EXIT_TRY_LATER

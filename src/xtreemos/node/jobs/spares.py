@@ -135,6 +135,10 @@ class Spares:
             spare.vacated = running.gone if running.detached else running.reviewed
         return spare
 
+    def names(self) -> set[str]:
+        """Return the names of the sandboxes that are still wanted."""
+        return {one.name for one in self._all}
+
     def _make_due(self) -> None:
         due, self._due = self._due, {}
         for kind, sid in due.items():

@@ -50,6 +50,7 @@ class RootlessFeatures(Features):
             SavedOutput(jobs, has_files=self._has_grid_files, kept=kept_output() if role and not role.pilot else None),
             *allocation.features(node, jobs, self.detached, self.availability),
             self.fencing,
+            self.reconciler,
             self.detached,
             self.samples,
             Processes(jobs),

@@ -42,6 +42,7 @@ def node_with_sandbox(folder, sent, age_s=0):
         hooks=SimpleNamespace(before_start=before_start),
         enter=entered,
         let_go=lambda _running: None,
+        hand_over=lambda _running, request: request,
         jobd=jobd,
     )
     return Arrays(jobs)

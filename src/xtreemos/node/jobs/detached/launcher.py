@@ -207,7 +207,8 @@ class Launcher(JobHook, Component):
 
     async def recover(self, known: KnownToJobd, life: str) -> None:
         for detached in (*self.by_vo.values(), *self._former.values()):
-            await detached.recover(known, life)
+            live = {(one.job, one.attempt): one.started_at for one in self._jobs.live.values() if one.started.is_set()}
+            await detached.recover({**live, **known}, life)  # some may have started since jobd made its list
 
     def exited(self, running: Running) -> None:
         if running.detached and running.vo in self.by_vo:

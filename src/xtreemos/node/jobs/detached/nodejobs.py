@@ -98,8 +98,8 @@ class Hooks:
     """How the node does things. Each raises XosError; anything else is a bug and ends `NodeJobs.run`.
 
     `admit(submission, attempt)`: policy and limits; TryLater = full now, any other XosError = refused, its line is the reason.
-    `launch(submission, attempt)`: hand to jobd; returns when it started (seconds since 1970). A `definite` error = certainly not
-    started, another node may try; not definite = its fate is not known. It must be safe to repeat (`job-exists` is success).
+    `launch(submission, attempt)`: hand to jobd; returns when it started (seconds since 1970). After an error the program has
+    certainly not run, and another node may try. It must be safe to repeat (`job-exists` is success).
     `signal(job, attempt, signal, tree)`: to the program, or to all its processes; NotFound is fine.
     `told_time(now_at, clock_s)`: what time it is by the clocks of most nodes, at a reading of `clock_s`.
     `has_arrived(job, attempt, word)`: whether the copy of a job that moves here waits under that word. It was admitted, and has its place.
@@ -151,6 +151,10 @@ class _Held:
     """Its launch has come to an end, whichever."""
     signals: dict[int, Kill] = field(default_factory=dict)
     """The signals that were acknowledged during a long launch, such as a restore, by number."""
+
+    @property
+    def is_with_jobd(self) -> bool:
+        return self.submission is None or self.started_at is not None
 
 
 @dataclass(slots=True, eq=False)
@@ -255,24 +259,26 @@ class NodeJobs:
     # ---- life
 
     async def recover(self, known_to_jobd: Mapping[Key, float | None], life: str) -> list[Attempt]:
-        """Bring store and jobd together after a start of the daemon, before `run`.
+        """Bring store and jobd together before `run`, and whenever they may differ. A launch that is under way finds its own result.
 
         `known_to_jobd`: attempts that jobd has, running or exited, with when they started; `life`: a name of this life of jobd (pid and start time).
         Returns the attempts that jobd has: watch them, and call `ended` for those that exited.
         """
         self._life = life
-        self._contact_s = self._contact.load()
-        now_at = self._hooks.wall_at()
-        plan = plan_recovery(self._store.live("sub", self._vo, self._manager), known_to_jobd, life)
-        lost = [Ended(a.job, a.attempt, Cause.LOST, self._went_down) for a in plan.lost]
-        await self._commit.do(self._store.ended, lost, now_at)
-        for attempt in plan.alive:
+        self._contact_s = max(self._contact_s, self._contact.load())
+        attempts = self._store.live("sub", self._vo, self._manager)
+        if self._recovered.is_set():
+            attempts = [one for one in attempts if one.key in self._held and self._held[one.key].is_with_jobd]
+        plan = plan_recovery(attempts, known_to_jobd, life)
+        for attempt in [one for one in plan.alive if one.key not in self._held]:
             started_at = known_to_jobd.get(attempt.key)
             self._held[attempt.key] = _Held(
                 None, attempt.user, attempt.leased, handed=True, launched=True, is_given_up=attempt.fenced, started_at=started_at
             )
+        await self._record_ends([Ended(*one.key, Cause.LOST, self._went_down) for one in plan.lost])
         for attempt in plan.launch:
             await self._hold_again(attempt)
+        self._wake_launch.set()
         self._hooks.fence.renew(self._leased(), self.lease_ends_s)
         self._recovered.set()
         return list(plan.alive)
@@ -291,8 +297,7 @@ class NodeJobs:
             if (spec.requeue_signal or may_restore) and attempt.attempt > 1:
                 raise TryLater("the node's daemon has started anew, and has to be told once more how often the job has run")
         except XosError as error:
-            end = Ended(attempt.job, attempt.attempt, Cause.REFUSED, error.line()[:300])
-            await self._commit.do(self._store.ended, [end], self._hooks.wall_at())
+            await self._record_ends([Ended(*attempt.key, Cause.REFUSED, error.line()[:300])])
             return
         self._held[attempt.key] = _Held(submission, attempt.user, attempt.leased, is_given_up=attempt.fenced)
         self._pending.append(attempt.key)
@@ -394,9 +399,12 @@ class NodeJobs:
     async def ended(self, job: str, attempt: int, exit_: dict[str, Any], cause: Cause = Cause.EXITED) -> None:
         """An attempt ended, as jobd says; returns when that is on disk (only then may jobd forget it). May be repeated."""
         why = self._went_down if cause is Cause.LOST and not has_lost_data(exit_) else str(exit_.get("reason") or "")
-        end = Ended(job, attempt, cause, why, exit_)
-        await self._commit.do(self._store.ended, [end], self._hooks.wall_at())
-        self._held.pop((job, attempt), None)
+        await self._record_ends([Ended(job, attempt, cause, why, exit_)])
+
+    async def _record_ends(self, ends: list[Ended]) -> None:
+        await self._commit.do(self._store.ended, ends, self._hooks.wall_at())
+        for end in ends:
+            self._held.pop((end.job, end.attempt), None)
         self.wake()
 
     # ---- orders
@@ -630,15 +638,12 @@ class NodeJobs:
         try:
             held.started_at = await self._hooks.launch(submission, key[1])
         except XosError as error:
-            cause = Cause.REFUSED if error.definite else Cause.LOST
             refusal: dict[str, Any] = {"refused": error.code} | ({EVERYWHERE: True} if error.to_wire().get(EVERYWHERE) else {})
-            end = Ended(*key, cause, error.line()[: model.REASON_CHARS_MAX], refusal if error.definite else None)
+            end = Ended(*key, Cause.REFUSED, error.line()[: model.REASON_CHARS_MAX], refusal)
             held.settled.set()  # no further signal is acknowledged
-            if error.definite and not held.signals.keys().isdisjoint(model.STOPPING_SIGNALS):  # else another node would start it
+            if not held.signals.keys().isdisjoint(model.STOPPING_SIGNALS):  # else another node would start it
                 end = Ended(*key, Cause.KILLED, "killed before it started")
-            await self._commit.do(self._store.ended, [end], self._hooks.wall_at())
-            self._held.pop(key, None)
-            self.wake()
+            await self._record_ends([end])
             return
         finally:
             held.settled.set()

@@ -397,6 +397,8 @@ class NodeStore:
                 self._db.execute(
                     "UPDATE attempt SET state = 'ended', cause = 'killed', outbox = 1 WHERE job = ? AND attempt = ?", (job, attempt)
                 )
+            elif row[0] == AttemptState.ENDED:  # a manager whose log has lost this end would keep the booking for ever
+                self._db.execute("UPDATE attempt SET outbox = 1 WHERE job = ? AND attempt = ?", (job, attempt))
             return row is not None and row[0] == AttemptState.STARTING
 
     def mark_fenced(
