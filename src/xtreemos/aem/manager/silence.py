@@ -15,11 +15,18 @@ from xtreemos.aem.manager.placement import Job, NodeView
 
 SAFE_S: Final = LEASE_S + LEASE_MARGIN_S
 RETRY_S_MAX: Final = 600.0
+POSTPONED_S_MAX: Final = 300.0
+"""The manager's stalls postpone a timeout by at most this time. Otherwise frequent stalls would keep a dead node's jobs for ever."""
 
 
 def retry_after_s(ran_s: float, *, loses_little: bool) -> float:
     """Return the default timeout before another attempt. A restart discards `ran_s` of work, so waiting that long is worthwhile."""
     return SAFE_S if loses_little else min(max(SAFE_S, ran_s), RETRY_S_MAX)
+
+
+def postponed(due_s: float, after_stall_s: float) -> float:
+    """Return when a timeout expires that is due at one time, if the manager's last stall calls for another."""
+    return max(due_s, min(after_stall_s, due_s + POSTPONED_S_MAX))
 
 
 class Silence:
@@ -57,7 +64,7 @@ class Silence:
 
     def timeout_s(self, job: Job, node: NodeView, now_s: float) -> float:
         """Return how long after its node's last report an attempt is given up."""
-        return max(self._own_timeout_s(job, node, now_s), self.stalled_s - node.last_s + SAFE_S)
+        return postponed(self._own_timeout_s(job, node, now_s), self.stalled_s - node.last_s + SAFE_S)
 
     def _own_timeout_s(self, job: Job, node: NodeView, now_s: float) -> float:
         row, longest_s = job.row, self.longest_s(job)

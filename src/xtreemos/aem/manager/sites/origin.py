@@ -18,6 +18,7 @@ from xtreemos.aem.manager import model
 from xtreemos.aem.manager.events import SendSync, TellSite
 from xtreemos.aem.manager.model import Handover, MovedTo, Outcome, State
 from xtreemos.aem.manager.placement import Job
+from xtreemos.aem.manager.silence import postponed
 from xtreemos.aem.manager.sites import wire
 from xtreemos.aem.manager.sites.ports import Table
 from xtreemos.aem.manager.sites.slices import Slices
@@ -285,7 +286,7 @@ class Origin:
         return self._table.now_s() - link.heard_s >= model.AWAY_S
 
     def _left_s(self, job: Job, link: _Link) -> float:
-        expires_s = max(link.heard_s + _handover(job).lease_s, link.stalled_s + model.LEASE_S)
+        expires_s = postponed(link.heard_s + _handover(job).lease_s, link.stalled_s + model.LEASE_S)
         end_s = min(expires_s, math.inf if link.gone_s is None else link.gone_s)
         return end_s + MARGIN_S * bool(job.row.retry) - self._table.now_s()
 
