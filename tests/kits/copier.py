@@ -21,11 +21,18 @@ from xtreemos.aem.agent.runs.copies.copying import Copier
 from xtreemos.aem.agent.runs.copies.copyusers import Queries
 from xtreemos.aem.jobspec import Ancestor, JobSpec
 from xtreemos.aem.options import RunOptions
-from xtreemos.aem.status import JobStatus
+from xtreemos.aem.status import JobStatus, was_cut_off
+from xtreemos.foundation import datemarks
 from xtreemos.names import job_id
+from xtreemos.node.files import copy_attempts
 from xtreemos.transfer import launch
 from xtreemos.transfer.copies import tree
+from xtreemos.transfer.copies.attempts import AttemptLog
 from xtreemos.transfer.farend import FarEnd
+
+
+def is_marked(path: Path) -> bool:
+    return datemarks.is_mark(path.stat().st_mtime_ns)
 
 
 @dataclass
@@ -83,6 +90,8 @@ class Client:
         self.jobs: dict[str, Job] = {}
         self.checkpoints: dict[str, Job] = {}
         self.said: list[str] = []
+        self.has_old_nodes = False
+        """Whether jobs run on nodes of release 0.4, which record no attempts."""
         self.before, self._count = "", 0
         self._far: FarEnd | None = None
         self.copier = self._new_copier()
@@ -134,7 +143,32 @@ class Client:
         return Job(spec, self.home / cwd[cwd.index(tree.TOP) :])
 
     def _started(self, job: Job) -> Job:
+        self.begin(job)
         return self.jobs.setdefault(job.id, job)
+
+    def _wait_tick(self) -> None:
+        """Unlike a volume, a local disk gives the same time to all changes within some milliseconds."""
+        now_ns = time.time_ns()
+        while self.home.stat().st_mtime_ns <= now_ns:
+            os.utime(self.home)
+
+    def begin(self, job: Job, **how: bool) -> None:
+        """Do a node's part in the start of a job's present attempt."""
+        job.exit = None
+        if not self.has_old_nodes:
+            self._wait_tick()
+            copy_attempts.begin(AttemptLog(str(self.home), job.spec.copy), job.spec, 1 + job.losses, **how)
+
+    def retry(self, job: Job, **how: bool) -> None:
+        """Start a job's next attempt without the agent's knowledge."""
+        job.losses += 1
+        self.begin(job, **how)
+
+    def exit(self, job: Job, code: int | None) -> None:
+        """End a job without the agent's knowledge. None: its node has died."""
+        job.exit = {"code": code}
+        if code is not None:
+            AttemptLog(str(self.home), job.folder.parent.name).end(job.id, 1 + job.losses, is_clean=not was_cut_off(job.exit))
 
     async def _run(self, options, _caller, *, before) -> _Run:
         job = self._job(options.cwd)
@@ -161,8 +195,10 @@ class Client:
                 raise error
         return self._started(job)
 
-    def child_of(self, parent: Job) -> Job:
-        return self._started(self._job(parent.spec.cwd, detached=True, ancestors=(*parent.spec.ancestors, Ancestor(parent.id, 1))))
+    def child_of(self, parent: Job, *, detached: bool = True) -> Job:
+        return self._started(
+            self._job(parent.spec.cwd, detached=detached, ancestors=(*parent.spec.ancestors, Ancestor(parent.id, 1)))
+        )
 
     async def restore(self, saved: Job) -> Job:
         """Continue a foreground job under a new id."""
@@ -176,8 +212,8 @@ class Client:
         job.ghost = await self.copier.rejoined(cast("Run", _Run(job)), self.hello)
         await self.end(job)
 
-    async def end(self, job: Job, code: int = 0) -> None:
-        job.exit = {"code": code}
+    async def end(self, job: Job, code: int | None = 0) -> None:
+        self.exit(job, code)
         if job.ghost:
             while not isinstance(event := await job.ghost.read(), Ended):
                 self.said.append(event.text)
@@ -186,7 +222,8 @@ class Client:
     async def wait(self, *jobs: Job) -> None:
         """End those of the jobs that still run, and fetch the results of all."""
         for job in jobs:
-            job.exit = job.exit or {"code": 0}
+            if not job.exit:
+                self.exit(job, 0)
         await self.copier.fetch_ended([job.status() for job in jobs], self.hello, self.warn)
 
 

@@ -17,6 +17,8 @@ from typing import BinaryIO
 IGNORED = "*.ckpt"
 NAMES = ("a", "b.csv", ".c", "w.ckpt", "out", "run", "out/a", "out/a", "out/w.ckpt", "out/w.ckpt", "out/d/b.csv", "run/a")
 DATABASE, LOG = "base", "-wal"
+RESERVED = "own-"
+"""Random work leaves the files alone whose names begin so."""
 
 
 def seeds(default: int) -> range:
@@ -72,7 +74,7 @@ class Versions:
     def work(self, who: str, top: Path) -> None:
         """Write, append to, rename or delete a few entries."""
         for _ in range(self.random.randint(1, 4)):
-            existing = sorted(name for name in os.listdir(top) if not name.startswith((".xos", ".unison", DATABASE)))
+            existing = sorted(name for name in os.listdir(top) if not name.startswith((".xos", ".unison", DATABASE, RESERVED)))
             path, target = top / self.random.choice([*NAMES, *existing]), top / self.random.choice(NAMES)
             action = self.random.choice(("rename", "delete") if path.is_dir() else ("write", "write", "append", "rename", "delete"))
             if action == "rename" and path.exists() and not (path.is_relative_to(target) or target.is_relative_to(path)):
@@ -111,7 +113,7 @@ class Versions:
 
     def keep_open(self, who: str, top: Path) -> None:
         """Open a file, to which `close` will append."""
-        if names := sorted(files_in(top, (DATABASE,))):
+        if names := sorted(files_in(top, (DATABASE, RESERVED))):
             self._open[who] = (top / (name := self.random.choice(names))).open("ab")
             self.story.append(f"{who}: opens {name}")
 

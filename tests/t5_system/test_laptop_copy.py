@@ -95,6 +95,14 @@ def test_results_outlive_an_interrupt_and_a_kill(sh):
     assert sh(script.format("KILL") + "; xos run -- true; cat KILL").endswith("\nKILL\n")
 
 
+@pytest.mark.integrity
+def test_the_partial_file_of_a_killed_child_or_task_is_made_again_without_the_laptops_help(sh):
+    sh("echo 'echo half >$1; kill -9 $$' >die.sh")
+    parent = "xos run -- sh die.sh out; xos run -- make -s; xos wait $(xos sub --count 2 -- sh die.sh left); true"
+    said = sh(f"xos run --cwd copy -- sh -c '{parent}'; cat out; find * ! -newermt 1981-01-01")
+    assert said.endswith("\nONE\nleft\n")
+
+
 def test_ctrl_c_at_a_terminal_reaches_the_program_and_ends_the_copying(sh, laptop):
     def at_terminal(script):
         words = laptop.inside("bash", "-c", f"cd ctrl_c*; {script}")

@@ -22,7 +22,13 @@ class Job(Protocol):
     @property
     def part(self) -> Part | None: ...
 
+    @property
+    def copy(self) -> str: ...
+
 
 def needs_sync(job: Job) -> bool:
-    """Tell whether the grid acts on a job's success: it is detached, works for a detached job, or has checkpoints to delete."""
-    return job.detached or job.anchor is not None or (job.part or job).keep_s is not None
+    """Tell whether the grid acts on a job's success.
+
+    Such a job is detached, works for a detached job, has checkpoints to delete, or has a record to close in a copied folder.
+    """
+    return job.detached or job.anchor is not None or (job.part or job).keep_s is not None or bool(job.copy)

@@ -5,6 +5,7 @@ Checked once, here, when it is built or decoded; everything behind this module m
 
 from __future__ import annotations
 
+import re
 import resource
 from collections.abc import Sequence
 from typing import Annotated, Any
@@ -39,6 +40,9 @@ from xtreemos.names import (
 
 COPY_NOTE = "copy"
 """In a detached job's notes: the key of its copy."""
+_IN_COPY = re.compile(r"/\.xos-copies/([a-z]+-[0-9a-f]{16})/")
+REPEATS_NOTE = "repeats"
+"""In a detached job's notes: the job for which it stands under a new id."""
 ARGV_BYTES_MAX = 128 * 1024
 ENV_BYTES_MAX = 256 * 1024
 NOTES_BYTES_MAX = 400
@@ -440,6 +444,15 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
         words = "/ ".join((self.cwd or "", self.input.path if self.input else "", *self.argv, ""))
         grid = f"{GRID_FILES}/{self.vo}/"
         return grid in words.replace(f"{grid}{home}/", "")
+
+    @property
+    def copy(self) -> str:
+        """The name of the copied folder in which it starts and may write (`transfer.copies`); "" if there is none."""
+        if not self.cwd or (found := _IN_COPY.search(self.cwd)) is None:
+            return ""
+        home = filescope.home_of(self.user)
+        may_write = self.volumes is None or self.volumes.get(home) == "rw"
+        return found[1] if may_write and volume_at(self.cwd, self.user, self.vo) == home else ""
 
     @property
     def drives_parts(self) -> bool:

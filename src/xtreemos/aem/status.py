@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Collection, Mapping
+from signal import SIGKILL
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -68,6 +69,13 @@ def with_lost_data(record: ExitRecord, reason: str) -> ExitRecord:
 def has_lost_data(record: ExitRecord) -> bool:
     """Tell whether `with_lost_data` has made a record. Such an attempt is retried like one whose node has failed."""
     return bool(record.get("data_lost"))
+
+
+def was_cut_off(record: ExitRecord) -> bool:
+    """Tell whether a job has ended without the chance to remove unfinished files, or has lost written data."""
+    if record.get("lost") or has_lost_data(record):
+        return True
+    return (record.get("code"), record.get("signal")) in ((None, None), (None, SIGKILL), (128 + SIGKILL, None))
 
 
 class EarlierAttempt(msgspec.Struct, frozen=True):

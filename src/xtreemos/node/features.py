@@ -32,6 +32,7 @@ from xtreemos.node.core.service import CoreService
 from xtreemos.node.facts import MachineFacts
 from xtreemos.node.files.awaited import AwaitedTickets
 from xtreemos.node.files.binds import place_of
+from xtreemos.node.files.copies import CopiedFolders
 from xtreemos.node.files.directory import DirService
 from xtreemos.node.files.folder_homes import FolderHomes, ensure_home
 from xtreemos.node.files.home_rule import HomeRule
@@ -235,6 +236,8 @@ class Features:
             SessionCommands(),
             JobShells(jobs, node.vos, self.cluster_logins.is_starting),
             self.moves,
+            # After `moves`, which decides on a restore, and after the reviews that sync a job's files or find them lost.
+            *([CopiedFolders(jobs)] if self._has_grid_files else []),
             *self._services(),
         ]
 

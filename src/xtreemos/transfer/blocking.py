@@ -22,22 +22,23 @@ class BlockingFarEnd:
         self.far = far
         self._loop = asyncio.get_running_loop()
 
-    def _wait(self, work: Coroutine[Any, Any, _T]) -> _T:
+    def wait(self, work: Coroutine[Any, Any, _T]) -> _T:
+        """Run a coroutine in the event loop, and return its result."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     def send(self, op: str, data: bytes = b"", /, **args: Any) -> Future[Frame]:
         """Send a request without waiting for its answer."""
-        answer = self._wait(self.far.send(op, data, **args))
+        answer = self.wait(self.far.send(op, data, **args))
         return asyncio.run_coroutine_threadsafe(asyncio.wait_for(answer, None), self._loop)
 
     def call(self, op: str, data: bytes = b"", /, **args: Any) -> Frame:
         """Send a request and return its answer."""
-        return self._wait(self.far.call(op, data, **args))
+        return self.wait(self.far.call(op, data, **args))
 
     def parts(self, op: str, /, **args: Any) -> Iterator[Frame]:
         """Yield the parts of a long answer. A caller that stops early must close the far end."""
         queue = asyncio.Queue[Frame](4)
-        answer = self._wait(self.far.send(op, on_part=queue.put, **args))
+        answer = self.wait(self.far.send(op, on_part=queue.put, **args))
 
         async def following() -> Frame | None:
             part = asyncio.ensure_future(queue.get())
@@ -49,7 +50,7 @@ class BlockingFarEnd:
             answer.result()
             return None
 
-        while (frame := self._wait(following())) is not None:
+        while (frame := self.wait(following())) is not None:
             yield frame
 
 

@@ -52,7 +52,7 @@ class ResultsStale(XosError):
 
 
 class CopyFailed(XosError):
-    """A local file of `--cwd copy` cannot be read or written, or the folder's copy in the grid is gone."""
+    """A local file of `--cwd copy` cannot be read or written, or the folder's copy in the grid is gone or cannot be written."""
 
     fault = "environment"
     code = "copy-failed"

@@ -28,9 +28,9 @@ MODULES: Final = frozenset(
     f"xtreemos.{package}{name}"
     for package, names in {
         "": "errors names",
-        "foundation.": "beneath platform portable",
+        "foundation.": "beneath datemarks platform portable",
         "transfer.": "backups databases errors guard serving wire",
-        "transfer.copies.": "far looking replaced tree",
+        "transfer.copies.": "attempts far looking replaced tree",
         "remotefs.cp.": "model reading within writing",
         "console.files.": "calls changing places reading sharing trees uploads",
         "xtreemfs.copying.": "attributes copier entry part tally",

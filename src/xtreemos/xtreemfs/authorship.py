@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from xtreemos.foundation import datemarks
 from xtreemos.xtreemfs.filetimes import interim
 
 FOREVER_NS: Final = (1 << 63) - 1
@@ -167,8 +168,13 @@ class Authorship:
             (from_ns, until_ns) for from_ns, until_ns, idle in self._claims.values() if claims and until_ns and ino not in idle
         ]
         starts, ends = _merged(spans)
-        times = (mtime_ns, *(run.found_ns for run in runs))
-        return not all((at := bisect.bisect_right(starts, one)) and one <= ends[at - 1] for one in times)
+
+        def is_own(time_ns: int) -> bool:
+            if datemarks.encodes_time(time_ns):
+                return any(datemarks.stands_for(time_ns, *span) for span in spans)
+            return bool(at := bisect.bisect_right(starts, time_ns)) and time_ns <= ends[at - 1]
+
+        return not all(map(is_own, (mtime_ns, *(run.found_ns for run in runs))))
 
 
 def _merged(spans: list[tuple[int, int]]) -> tuple[list[int], list[int]]:

@@ -1,6 +1,7 @@
 """The file of a flow, what of it is due, and its pictures. Flows over real files are in test_flow_files.py."""
 
 import dataclasses
+import os
 import subprocess
 import tracemalloc
 from xml.etree.ElementTree import fromstring
@@ -11,7 +12,7 @@ from xtreemos import names
 from xtreemos.aem.flow import file, notice, picture, plan, survey
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import UsageError
-from xtreemos.foundation import documents
+from xtreemos.foundation import datemarks, documents
 from xtreemos.foundation.documents import BadDocument
 
 TEXT = """memory = "1G"  # für alle
@@ -219,3 +220,13 @@ def test_text_of_users_is_in_no_header_of_a_mail():
     )
     head = notice.mail(told, "a@example.invalid").as_string().partition("\n\n")[0]
     assert ("Subject: xos: a flow failed in demo\n" in head, "Bcc" in head) == (True, False)
+
+
+def test_an_output_does_not_count_as_changed_when_the_retry_of_another_step_marks_it(tmp_path):
+    (folder := tmp_path / ".xos-copies").mkdir()
+    (folder / "raw").write_text("data")
+    flow = file.read(TEXT.encode(), "f")
+    settings = {step.name: survey.Setting(str(folder), {}) for step in flow.steps}
+    before = survey.look(flow, settings, SITE).files["fit"]
+    os.utime(folder / "raw", ns=(0, datemarks.mark_of((folder / "raw").stat().st_mtime_ns)))
+    assert survey.look(flow, settings, SITE).files["fit"] == before

@@ -2,6 +2,7 @@
 
 import asyncio
 
+from xtreemos.foundation.datemarks import mark_of
 from xtreemos.xtreemfs.authorship import IDLE_NS, Authorship, Tracker
 from xtreemos.xtreemfs.client.jobs.recording import Recording
 from xtreemos.xtreemfs.notes import Depth, Note, Old, Then
@@ -85,3 +86,9 @@ def test_files_are_rolled_back_if_a_mount_of_an_earlier_version_has_followed_the
     assert then.is_shared(FILE, 200)
     assert then.add(2, Note("v", ((1, b"log"),), old)), "its segment must be kept"
     assert not then.is_shared(FILE, 200)
+
+
+def test_the_mark_of_a_copied_folder_is_no_write_and_hides_none():
+    now = 1_800_000_000 * 10**9
+    job = of(writes("a", (0, now), (now, now + 10), (mark_of(now + 10), now + 20)))
+    assert [job.is_shared(FILE, mark_of(now + late)) for late in (10, 15, 20, 21)] == [False, True, False, True]

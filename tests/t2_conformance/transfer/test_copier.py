@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import dataclasses
+import itertools
 import os
 import shutil
 import signal
@@ -13,9 +14,11 @@ import msgspec
 import pytest
 
 from kits import sqlite
-from kits.copier import client_in
+from kits.copier import client_in, is_marked
 from kits.versions import files_in
-from xtreemos.errors import TryLater, Unreachable, UsageError
+from xtreemos.aem.course import Course
+from xtreemos.aem.jobspec import REPEATS_NOTE, Part
+from xtreemos.errors import Unreachable, UsageError
 from xtreemos.names import array_of
 from xtreemos.transfer.errors import CopyFailed, ResultsStale
 
@@ -234,7 +237,8 @@ async def test_a_file_that_an_earlier_far_end_has_taken_is_no_result(client):
 @with_client
 async def test_the_files_of_a_killed_job_are_out_of_date_everywhere_until_they_are_made_again(client):
     sh(client.root, r"printf 'out done: in\n\tcp in $@\n' >Makefile; echo whole >in")
-    for start in (client.submit, client.run):
+    for is_old, start in itertools.product((False, True), (client.submit, client.run)):
+        client.has_old_nodes = is_old
         sh(client.root, "rm -f out done")
         sh((job := await start()).folder, "cp in done; echo part >out")
         await client.copier.fetch(job.id, client.hello, client.warn)
@@ -251,6 +255,7 @@ async def test_the_files_of_a_killed_job_are_out_of_date_everywhere_until_they_a
 
 @with_client
 async def test_again_before_wait_rebuilds_the_unfinished_files_even_if_they_stay_in_the_grid(client):
+    client.has_old_nodes = True
     sh(client.root, r"printf 'out a.o mid: in\n\tcp in $@\n' >Makefile; echo whole >in; echo '*.o' >.xosignore; touch mid")
     for again in (client.copier.repeat, client.copier.correct):
         sh((job := await client.submit(back=["out"])).folder, "echo part | tee out a.o mid; touch -r in out a.o mid")
@@ -266,18 +271,14 @@ async def test_again_before_wait_rebuilds_the_unfinished_files_even_if_they_stay
 async def test_again_marks_no_file_that_a_restore_may_roll_back(client):
     sh((job := await client.submit()).folder, "echo part >out")
     written_ns = (job.folder / "out").stat().st_mtime_ns
-    kept = client.child_of(job)
-    kept.spec = msgspec.structs.replace(kept.spec, keep_s=10)
     await client.end(job, 137)
-    with pytest.raises(TryLater, match="a job with --checkpoint-every uses the copy"):
-        await client.copier.repeat([job.spec], client.hello, client.warn)
-    await client.end(kept)
     await client.copier.repeat([msgspec.structs.replace(job.spec, resume=job.id)], client.hello, client.warn)
     assert (job.folder / "out").stat().st_mtime_ns == written_ns
 
 
 @with_client
-async def test_another_machine_repeats_a_failed_job_but_no_killed_one(client):
+async def test_another_machine_repeats_a_failed_job_but_none_that_was_killed_on_an_old_node(client):
+    client.has_old_nodes = True
     await client.end(job := await client.submit(), 1)
     await client.restart()
     shutil.rmtree(client.root.with_name("home"))
@@ -291,7 +292,7 @@ async def test_another_machine_repeats_a_failed_job_but_no_killed_one(client):
 async def test_the_run_after_a_killed_command_finds_its_files_out_of_date(client):
     sh(client.root, "touch in")
     for name in ("alone", "beside"):
-        sh((job := await client.run()).folder, f"echo part >{name}; touch -r in {name}")
+        sh((job := await client.run()).folder, f"echo part >{name}; test {name} -nt in")
         await job.ghost.signal(signal.SIGKILL)
         job.ghost.detach()
         sh((await client.run()).folder, f"test in -nt {name}")
@@ -308,6 +309,7 @@ async def test_files_in_the_grid_do_not_follow_the_inode_of_a_folder_to_other_co
 
 @with_client
 async def test_a_lost_job_casts_no_doubt_on_the_results_from_before_its_start(client):
+    client.has_old_nodes = True
     first = await client.submit()
     second = await client.submit(after=[first.id])
     second.started_at, second.exit = time.time(), {"code": None, "signal": None, "reason": "lost"}
@@ -318,6 +320,7 @@ async def test_a_lost_job_casts_no_doubt_on_the_results_from_before_its_start(cl
 
 @with_client
 async def test_the_files_of_a_retried_attempt_are_marked_unless_they_were_rolled_back(client):
+    client.has_old_nodes = True
     for keep_s in (60.0, None):
         assert not any("lost" in line for line in client.said)
         job = await client.submit()
@@ -326,6 +329,97 @@ async def test_the_files_of_a_retried_attempt_are_marked_unless_they_were_rolled
         await client.wait(job)
     assert any(f"{job.id} was repeated" in line for line in client.said)
     assert "killed or lost: part;" in client.said[-1]
+
+
+@with_client
+async def test_a_job_that_follows_a_lost_one_finds_its_files_marked_without_any_client(client):
+    for follows, fields in (
+        (True, lambda job: {"notes": {REPEATS_NOTE: job}}),
+        (True, lambda job: {"course": Course(after={job: "any"})}),
+        (False, lambda job: {"course": Course(after={job: "any"}, conditions={job: "started"})}),
+    ):
+        sh((lost := await client.submit(back=["none"])).folder, "touch out ../beside")
+        later = client.child_of(lost)
+        assert not is_marked(lost.folder / "out")
+        later.spec = msgspec.structs.replace(later.spec, **fields(lost.id))
+        client.begin(later)
+        assert [is_marked(lost.folder / name) for name in ("out", "../beside")] == [follows] * 2
+
+
+@with_client
+async def test_another_machine_repeats_a_killed_job_that_its_node_has_recorded(client):
+    sh((job := await client.submit()).folder, "touch out")
+    await client.end(job, None)
+    await client.restart()
+    shutil.rmtree(client.root.with_name("home"))
+    await client.copier.repeat([job.spec], client.hello, client.warn)
+    client.retry(job)
+    assert is_marked(job.folder / "out")
+
+
+@with_client
+async def test_the_files_that_a_retry_has_made_again_are_complete_although_a_child_was_lost_too(client):
+    child = client.child_of(job := await client.submit(), detached=False)
+    sh(job.folder, "touch made left")
+    client.exit(child, None)
+    client.retry(job)
+    sh(job.folder, "touch made")
+    await client.wait(job)
+    assert [is_marked(client.root / name) for name in ("made", "left")] == [False, True]
+
+
+@with_client
+async def test_a_restored_or_migrated_job_answers_for_the_files_of_its_earlier_attempts(client):
+    for number, (arrives, code) in enumerate(itertools.product((False, True), (0, 137))):
+        sh((job := await client.run()).folder, f"touch {number}")
+        client.retry(job, is_restored=True, arrives=arrives)
+        await client.end(job, code)
+        assert is_marked(client.root / str(number)) == bool(code)
+
+
+@with_client
+async def test_parts_mark_the_files_of_an_earlier_run_but_not_those_of_each_other(client):
+    job = await client.submit()
+    for run, part, marks in (("b", "b", False), ("b", "c", False), ("d", "d", True), ("d", "e", False)):
+        sh(job.folder, "touch out")
+        job.spec = msgspec.structs.replace(
+            job.spec, job=job.id[:-2] + part * 2, part=Part(job.id[:-2] + run * 2, int(run != part), 2)
+        )
+        client.begin(job)
+        assert is_marked(job.folder / "out") == marks
+
+
+@with_client
+async def test_an_early_fetch_marks_only_the_local_file_and_only_until_the_clean_end(client):
+    sh(client.root, "touch in")
+    sh((job := await client.run()).folder, "echo all >out")
+    await client.copier.fetch(".", client.hello, client.warn)
+    await client.end(await client.run())
+    assert [is_marked(path) for path in (client.root / "out", client.root / "in", job.folder / "out")] == [True, False, False]
+    await client.end(job)
+    assert not is_marked(client.root / "out")
+
+
+@with_client
+async def test_a_file_that_the_user_has_touched_is_not_marked_again(client):
+    sh((job := await client.run()).folder, "echo all >out")
+    await client.end(job, 137)
+    sh(client.root, "touch out")
+    await client.restart()
+    await client.end(await client.run())
+    assert not is_marked(client.root / "out")
+    assert not is_marked(job.folder / "out")
+
+
+@with_client
+async def test_a_node_follows_no_link_in_a_copy_or_its_log(client):
+    job = await client.submit()
+    sh(job.folder, f"touch own {client.root}/other; ln -s {client.root} folder; ln -s {client.root}/other file")
+    client.retry(job)
+    assert [is_marked(job.folder / "own"), is_marked(client.root / "other")] == [True, False]
+    sh(job.folder, f"rm -r ../.attempts/open; ln -s {client.root} ../.attempts/open")
+    with pytest.raises(OSError, match="symbolic links"):
+        client.retry(job)
 
 
 @with_client

@@ -41,7 +41,7 @@ class Pair:
         self.records = Records(top / "records")
         self.record = self.records.shared(str(self.root))
         self.copy = top / "grid" / tree.TOP / self.record.place
-        self.keeper = Keeper(self.records, self.start)
+        self.keeper = Keeper(self.records, self.start, lambda _attempts: asyncio.sleep(0, {}))
 
     async def start(self, _say):
         self.fars.append(await farend.local(self.top / "grid", far.MODULES, before=FAR + self.before))

@@ -1,4 +1,7 @@
-"""A seeded model of `--cwd copy`: a user and jobs change files at random, between commands and kills of the real code."""
+"""A seeded model of `--cwd copy`: a user and jobs change files at random, between commands and kills of the real code.
+
+Each job also begins a target of its own, which it completes only at a clean end. The target of any other attempt must get a mark.
+"""
 
 import asyncio
 import contextlib
@@ -6,8 +9,8 @@ import math
 
 import pytest
 
-from kits.copier import Client, Job, client_in
-from kits.versions import IGNORED, Versions, files_in, seeds
+from kits.copier import Client, Job, client_in, is_marked
+from kits.versions import IGNORED, RESERVED, Versions, files_in, seeds
 from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.transfer import guard
 from xtreemos.transfer.blocking import BlockingFarEnd
@@ -15,6 +18,7 @@ from xtreemos.transfer.copies.records import Records
 from xtreemos.transfer.errors import CopyFailed, ResultsStale
 
 STEPS = 60
+SOURCE = f"{RESERVED}source"
 DYING_FAR_END = """import os, sys
 def count(event, _args, left=[{}]):
     left[0] -= event in ("os.rename", "os.link", "os.symlink", "os.remove", "os.mkdir", "os.rmdir")
@@ -23,10 +27,17 @@ def count(event, _args, left=[{}]):
 sys.addaudithook(count)"""
 
 
+def target_of(job: Job) -> str:
+    return f"{RESERVED}{job.id}-{job.losses}.csv"
+
+
 class Model:
     def __init__(self, client: Client, versions: Versions) -> None:
         self.client, self.versions, self.random = client, versions, versions.random
         self.calls_left = math.inf
+        self.partial: dict[str, Job] = {}
+        """The targets of the attempts that were killed or lost."""
+        self.complete: dict[str, Job] = {}
 
     def dying(self, real):
         def call(*args, **how):
@@ -55,11 +66,25 @@ class Model:
         return {path: text for path, text in files_in(top, (".xos",)).items() if ".ckpt/" not in f"{path}/"}
 
     def begin(self, job: Job) -> None:
+        (job.folder / target_of(job)).write_text("half\n")
         self.versions.work(job.id, job.folder)
         self.versions.use_database(job.id, job.folder)
         self.versions.keep_open(job.id, job.folder)
 
+    def finish(self, job: Job, code: int | None) -> None:
+        self.versions.close(job.id)
+        self.versions.story[-1] += f" exit {code}"
+        is_clean = code in (0, 1)
+        (job.folder / target_of(job)).write_text("whole\n" if is_clean else "half\n")
+        (self.complete if is_clean else self.partial)[target_of(job)] = job
+
+    def check_partial(self, copy, folder) -> None:
+        """Check in `folder` the targets that were made in `copy`."""
+        for name in (name for name, job in self.partial.items() if job.folder == copy):
+            assert is_marked(folder / name), f"{name} passes as complete in {folder}"
+
     async def edit(self):
+        (self.client.root / SOURCE).write_text(str(len(self.versions.story)))
         self.versions.work("user", self.client.root)
 
     async def commit(self):
@@ -75,7 +100,21 @@ class Model:
             self.versions.work(job.id, job.folder)
 
     async def run(self):
-        self.begin(await self.client.run(**self.options()))
+        self.begin(job := await self.client.run(**self.options()))
+        self.check_partial(job.folder, job.folder)
+
+    async def retry(self):
+        for job in self.one_of(self.live()):
+            self.finish(job, code := self.random.choice((137, None)))
+            self.client.exit(job, code)
+            target = job.folder / target_of(job)
+            self.client.retry(job)
+            assert is_marked(target), "a retry starts on a partial file that passes as complete"
+            self.begin(job)
+
+    async def migrate(self):
+        for job in self.one_of(self.live()):
+            self.client.begin(job, is_restored=True, arrives=True)
 
     async def submit(self):
         running = {job.folder: files_in(job.folder) for job in self.live()}
@@ -92,21 +131,23 @@ class Model:
 
     async def fork(self):
         for job in self.one_of(self.live()):
-            self.begin(self.client.child_of(job))
+            self.begin(self.client.child_of(job, detached=self.random.random() < 0.5))
 
     async def checkpoint(self):
         self.client.checkpoints = {f"c{job.id[1:]}": job for job in self.one_of(self.live())}
 
     async def end(self):
         for job in self.one_of(self.live()):
-            self.versions.close(job.id)
-            await self.client.end(job, self.random.choice((0, 0, 0, 1, 137)))
+            self.finish(job, code := self.random.choice((0, 0, 0, 1, 137, None)))
+            await self.client.end(job, code)
 
     async def wait(self):
         for job in self.one_of([job for job in self.client.jobs.values() if job.spec.detached]):
-            self.versions.close(job.id)
+            if not job.exit:
+                self.finish(job, 0)
             with contextlib.suppress(ResultsStale):
                 await self.client.wait(job)
+            self.check_partial(job.folder, self.client.root)
 
     async def fetch(self):
         with contextlib.suppress(NotFound):
@@ -140,11 +181,15 @@ class Model:
             await client.restart()
         self.versions.check(client.root, client.home, hidden=(guard.PART_PREFIX,))
         assert all(job.folder.is_dir() for job in (*self.live(), *client.checkpoints.values())), "a copy in use was removed"
+        assert not any(map(is_marked, client.home.glob(f"*/*/project/{SOURCE}"))), "a source is marked, so its targets seem fresh"
+        disturbed = {job.folder for job in self.partial.values()}
+        whole = [job.folder / name for name, job in self.complete.items() if job.folder not in disturbed]
+        assert not any(path.exists() and is_marked(path) for path in whole), "a file is marked although no job was killed"
 
     async def play(self) -> None:
         weights = {self.edit: 10, self.end: 10, self.run: 7, self.compute: 5, self.wait: 5, self.submit: 4, self.fork: 2}
         rare = (self.ignore, self.follow, self.checkpoint, self.fetch, self.forget, self.kill_agent, self.kill_far_end)
-        weights |= dict.fromkeys(rare, 1) | {self.commit: 8}
+        weights |= dict.fromkeys(rare, 1) | {self.commit: 8, self.retry: 2, self.migrate: 1}
         for action in (self.ignore, *self.random.choices([*weights], [*weights.values()], k=STEPS)):
             await self.step(action)
         self.calls_left = math.inf

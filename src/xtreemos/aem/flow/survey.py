@@ -19,7 +19,9 @@ from xtreemos.aem.flow import disk, order, plan, script, wrapper
 from xtreemos.aem.flow.disk import Disk, Entry, names_of
 from xtreemos.aem.flow.file import NAME_CHARS_MAX, Flow, Step, of_task
 from xtreemos.aem.flow.makers import Makers, Name, Part
+from xtreemos.foundation import datemarks
 from xtreemos.foundation.documents import BadDocument
+from xtreemos.transfer.copies import tree
 
 _PER_SESSION = ("PATH", "PWD", "SHLVL", "TERM", "DISPLAY", "HOSTNAME", "COLUMNS", "LINES")
 
@@ -276,7 +278,10 @@ class _StepFiles:
 
     def _watch(self, entry: Entry, makers: set[Part], found: _Collector, *, is_written: bool) -> None:
         if entry.status:
-            found.watch(entry.name, makers, entry.status.st_ctime_ns, entry.status.st_mtime_ns * is_written)
+            changed_ns, written_ns = entry.status.st_ctime_ns, entry.status.st_mtime_ns
+            if f"/{tree.TOP}/" in entry.path and datemarks.encodes_time(written_ns):
+                changed_ns = written_ns = datemarks.original_of(written_ns, changed_ns)  # the retry of another step has marked it
+            found.watch(entry.name, makers, changed_ns, written_ns * is_written)
         for link in entry.links:
             if self._site.is_shared(link) and (status := self._disk.status(link)):
                 found.watch(entry.name, makers, status.st_ctime_ns)

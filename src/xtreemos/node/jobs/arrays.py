@@ -99,8 +99,9 @@ class Arrays:
             shared = self._shared.get(array) or self._shared.setdefault(array, _Shared())
             async with shared.lock:
                 await self._open(shared, spec, array, running)
+            await self._jobs.hooks.before_task(spec, running)
             try:
-                await self._jobs.hand_over(running, self._send(shared, running, task))
+                await self._jobs.hand_over(running, self._send(shared, running, task | {"meta": meta_of(running)}))
             except NoSandbox:
                 continue  # it ended meanwhile: the next one
             return
@@ -120,7 +121,6 @@ class Arrays:
             "spool_dir": spool,
             "spool_bytes_max": SPOOL_BYTES_MAX,
             "wall_s": spec.wall_s,
-            "meta": meta_of(running),
         }
 
     async def _open(self, shared: _Shared, spec: JobSpec, array: str, task: Running) -> None:

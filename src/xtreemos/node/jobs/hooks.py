@@ -143,6 +143,9 @@ class JobHook:
     async def prepare(self, start: Start) -> None:
         """Add to the sandbox of an attempt. An XosError fails the start."""
 
+    async def before_task(self, spec: JobSpec, running: Running) -> None:
+        """A task is about to start in its array's shared sandbox, which is ready. An XosError fails the start."""
+
     async def resume(self, running: Running) -> None:
         """A restored attempt is about to continue on this node."""
 
@@ -203,6 +206,10 @@ class HookChain(JobHook):
     async def prepare(self, start: Start) -> None:
         for hook in self._overriding["prepare"]:
             await hook.prepare(start)
+
+    async def before_task(self, spec: JobSpec, running: Running) -> None:
+        for hook in self._overriding["before_task"]:
+            await hook.before_task(spec, running)
 
     async def resume(self, running: Running) -> None:
         for hook in self._overriding["resume"]:

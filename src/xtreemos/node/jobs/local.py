@@ -21,7 +21,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from xtreemos.aem.jobspec import COPY_NOTE, JobSpec
+from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Cause, Ended, Said, is_preempted, short_name
 from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.aem.scheduling.fit import memory_remark
@@ -557,7 +557,7 @@ class LocalJobs:
         asked, spec = spec, self.confined(spec, attempt)
         uid = self.accounts.uid_for(spec.user, spec.vo)
         running = self.enter(spec, attempt=attempt, sid=sid, own_streams=bool(fds), arrives=origin.arrives if origin else "")
-        running.notes.extend([*_said_of_limits(self.node, asked, spec), *_retry_notices(running, spec)])
+        running.notes.extend(_said_of_limits(self.node, asked, spec))
         if asked.memory_bytes and (remark := memory_remark(self.node, asked.memory_bytes, self.ledger.memory_bytes(spec.vo))):
             running.notes.append(remark)
         start = Start(spec, running, uid=uid, folder=self.paths.jobs / running.key, origin=origin)
@@ -995,13 +995,6 @@ def _ran_s(restore: Restore) -> float:
         return max(0.0, msgspec.msgpack.decode(Path(restore.images, SAVED_NAME).read_bytes(), type=Saved).past.ran_s)
     except msgspec.DecodeError as error:
         raise CannotRestore("the saved job does not say how long it has run") from error
-
-
-def _retry_notices(running: Running, spec: JobSpec) -> list[str]:
-    """Return the line for the log of a detached job that starts again in a copied folder. A driver's parts may have `--keep`."""
-    if not running.again or COPY_NOTE not in spec.notes or spec.keep_s is not None or (spec.course and spec.course.parts):
-        return []
-    return ["the job starts again; an earlier attempt may have left unfinished files in its folder"]
 
 
 def _said_of_limits(node: str, asked: JobSpec, given: JobSpec) -> list[str]:

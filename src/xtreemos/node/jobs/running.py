@@ -138,6 +138,8 @@ class Running:
     label: str = ""
     command: str = ""
     """Of a detached job: its label, and its user's command if `name` is a wrapper. Listings need them while its manager is silent."""
+    copy: str = ""
+    """The copied folder in which it is recorded (`node.files.copies`). Its files must be durable before that record is closed."""
     away_s: float = 0.0
     """How long it asks to be kept without its agent; 0: as `orphans` does by itself."""
 
@@ -159,6 +161,10 @@ class Running:
     def waits(self, awaited: str) -> None:
         """See `waits_for`; "" ends the wait."""
         self.waits_for = awaited
+
+    def note_copy(self, name: str) -> None:
+        """See `copy`."""
+        self.copy = name
 
     def note_signal(self, number: object) -> None:
         """See `late_signal` and `killed_s`."""
@@ -368,7 +374,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "use": msgspec.to_builtins(running.use), "volumes": running.volumes, "cores": running.cores, "gpus": running.gpus,
         "cards": running.cards, "expected": (running.expected.cpus, running.expected.memory_bytes), "pipes": msgspec.to_builtins(running.pipes),
         "away_s": running.away_s, "anchor": msgspec.to_builtins(running.anchor), "subleased": running.subleased,
-        "transfer": running.is_transfer, "label": running.label, "command": running.command,
+        "transfer": running.is_transfer, "label": running.label, "command": running.command, "copy": running.copy,
     }  # fmt: skip
 
 
@@ -411,6 +417,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         is_transfer=bool(meta.get("transfer")),
         label=str(meta.get("label", "")),
         command=str(meta.get("command", "")),
+        copy=str(meta.get("copy", "")),
         spare=str(meta.get("spare", "")),
         cpu_before_s=float(meta.get("cpu_before_s", 0)),
         away_s=float(meta.get("away_s", 0)),

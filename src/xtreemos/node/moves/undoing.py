@@ -26,6 +26,7 @@ from zlib import crc32
 import msgspec
 
 from xtreemos.errors import XosError
+from xtreemos.foundation import datemarks
 from xtreemos.node.moves import sideeffects, writers
 from xtreemos.node.moves.aside import Aside
 from xtreemos.xtreemfs import sealing
@@ -255,7 +256,7 @@ class Undoing:
             raise self._refusal(note, why)
 
     def _check_input(self, saved: Input, found: Input | None) -> None:
-        if found == saved:
+        if found in (saved, msgspec.structs.replace(saved, mtime_ns=datemarks.mark_of(saved.mtime_ns))):
             return
         changed = f"{self._first_of({saved.path})} has changed since the checkpoint, and the job has it open for reading"
         if found is None or found.size_bytes != saved.size_bytes:  # CRIU would refuse it

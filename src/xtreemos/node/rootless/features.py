@@ -8,6 +8,7 @@ from xtreemos.foundation.rootless.trees import ProcessTrees
 from xtreemos.node.admin import GuestSocket
 from xtreemos.node.component import Component, PerVo
 from xtreemos.node.features import Features
+from xtreemos.node.files.copies import CopiedFolders
 from xtreemos.node.files.folder_homes import FolderHomes
 from xtreemos.node.files.results import Results
 from xtreemos.node.files.scoped import ScopedVolumes
@@ -37,6 +38,7 @@ class RootlessFeatures(Features):
             SharedVolumes(node.vos),
             ScopedVolumes(self.home_rule),
             Programs(jobs, self.home_rule.hand_over, self.detached.manager_knows_programs),
+            CopiedFolders(jobs),
         ]
         return [
             self.admin,

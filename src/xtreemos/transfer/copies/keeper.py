@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.transfer.blocking import BlockingFarEnd
 from xtreemos.transfer.copies.records import Records
-from xtreemos.transfer.copies.syncing import Syncer
+from xtreemos.transfer.copies.syncing import Liveness, Syncer
 from xtreemos.transfer.errors import CopyFailed, FarEndLost, FarFailed
 from xtreemos.transfer.farend import FarEnd, Say
 from xtreemos.transfer.wire import shown
@@ -38,7 +38,8 @@ def local_errors() -> Iterator[None]:
 class Keeper:
     """Runs steps of a `Syncer`, one at a time for each copy."""
 
-    def __init__(self, records: Records, start: Callable[[Say], Awaitable[FarEnd]]) -> None:
+    def __init__(self, records: Records, start: Callable[[Say], Awaitable[FarEnd]], liveness: Liveness) -> None:
+        self._liveness = liveness
         self._records = records
         self._start = start
         self._syncer: Syncer | None = None
@@ -74,7 +75,7 @@ class Keeper:
             if self._syncer is not None and self._syncer.link.far.failure is not None:
                 self._end()
             if self._syncer is None:
-                self._syncer = Syncer(BlockingFarEnd(await self._start(say)), self._records)
+                self._syncer = Syncer(BlockingFarEnd(await self._start(say)), self._records, self._liveness)
             return self._syncer
 
     async def _try(self, syncer: Syncer, step: Callable[[Syncer], _T]) -> _T:

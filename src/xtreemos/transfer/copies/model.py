@@ -90,6 +90,11 @@ def suspect_text(paths: Sequence[str]) -> str:
     )
 
 
+def in_progress_text(paths: Sequence[str]) -> str:
+    """Return the warning for the files of a job that has not ended."""
+    return f"warning: possibly incomplete, and dated 1980 until they are fetched after their job's end: {names_text(paths)}"
+
+
 def line(first: str, lists: dict[str, Sequence[str]]) -> str:
     """Join a statement and the lists that are not empty."""
     return "; ".join(filter(None, (first, *(f"{title} {names_text(paths)}" for title, paths in lists.items() if paths))))

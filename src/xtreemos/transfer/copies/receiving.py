@@ -31,9 +31,10 @@ class _Change(msgspec.Struct, frozen=True):
     """A `file` consists of the chunks before it. `same`: a job has written a file again, with the agreed content.
 
     A `log` is a file that waits for the `file` or the `gone` of its database's main file.
+    `marked` and `open` come first, and name the files that an ended or a running attempt may have left incomplete.
     """
 
-    kind: Literal["gone", "folder", "link", "chunk", "file", "log", "same", "left"]
+    kind: Literal["gone", "folder", "link", "chunk", "file", "log", "same", "left", "marked", "open"]
     path: _Text
     target: _Text = ""
     mode: int = 0
@@ -54,6 +55,12 @@ class Receiver:
         self._pending_ns = record.sent_ns or record.inputs_ns
         self._rivals = defaultdict[str, list[str]](list)
         self._rows = record.rows
+        self._record = record
+        self._doubts: dict[str, str] = {}
+        """The kinds `marked` and `open` by path."""
+        self._doubts_open = False
+        self._in_progress = set(record.in_progress)
+        self._marks_ns = iter(tree.SUSPECT_NS)
         self._rules = rules
         self._bytes_max = bytes_max
         self._removes = removes
@@ -74,6 +81,10 @@ class Receiver:
         """Make the results older than the files of that time, even on a file system that counts in steps of two seconds."""
         self._times_ns = itertools.count(at_ns - 3 * 10**9, 1000)
 
+    def doubt_open_attempts(self) -> None:
+        """Also mark the files that running jobs may be writing. After a job's clean end, that would hit the job's own results."""
+        self._doubts_open = True
+
     def close(self) -> None:
         with contextlib.closing(self._folder), contextlib.closing(self._own):
             for path in (self._part, *databases.members(self._stage).values()):
@@ -83,13 +94,18 @@ class Receiver:
         """Take all changes, and tell whether no result is left in the copy. Raises FarEndMisbehaves, CopyTooLarge, OSError."""
         self._own.remove(self._part)
         self._staged.clear()
+        self._doubts.clear()
         self._lists["left"], self._lists["refused"] = [], []
+        doubt_count = 0
         for frame in frames:
             try:
                 change = msgspec.convert(frame.head, _Change)
                 chunk = zlib.decompressobj().decompress(frame.data, tree.CHUNK_BYTES)
             except (msgspec.ValidationError, UnicodeError, zlib.error) as error:
                 raise FarEndMisbehaves("the far end has sent a malformed result") from error
+            if change.kind in ("marked", "open"):
+                self._take_doubt(change, doubt_count := doubt_count + 1)
+                continue
             self._frames += change.kind != "chunk" or not chunk
             self._read_bytes += len(chunk)
             model.check_size("the results", self._frames, max(self._read_bytes, change.size), self._bytes_max)
@@ -99,6 +115,7 @@ class Receiver:
                 self._lists["left"].append(change.path[:100])
             else:
                 self._try(change)
+        self._date_unchanged()
         self._sync_names()
         backups.prune(self._own, ignoring.is_protected)
         return not (self._lists["left"] or self._lists["refused"])
@@ -113,18 +130,19 @@ class Receiver:
             model.line("", {"your own version has changed too, so the result is in": lists["beside"]}),
             model.line("", {**self._rivals}),
             model.line("", {"refused as unsafe or impossible here:": lists["refused"]}),
-            model.suspect_text(lists["suspect"]) if lists["suspect"] else "",
+            model.in_progress_text(sorted(running)) if (running := {*lists["open"]} - {*lists["marked"]}) else "",
+            model.suspect_text(sorted({*lists["marked"]})) if lists["marked"] else "",
         ]
         return list(filter(None, lines))
 
-    def _append(self, chunk: bytes, mode: int | None = None) -> None:
-        """With a `mode`, the file is complete."""
+    def _append(self, chunk: bytes, last: _Change | None = None) -> None:
+        """With `last`, the whole file has arrived."""
         backups.prepare(self._own)
         with open(self._own.open(self._part, os.O_WRONLY | os.O_CREAT | os.O_APPEND), "ab") as file:
             file.write(chunk)
-            if mode is not None:
-                os.fchmod(file.fileno(), guard.safe_mode(mode))
-                os.utime(file.fileno(), ns=(next(self._times_ns),) * 2)
+            if last is not None:
+                os.fchmod(file.fileno(), guard.safe_mode(last.mode))
+                os.utime(file.fileno(), ns=(next(self._marks_ns if last.path in self._doubts else self._times_ns),) * 2)
                 os.fsync(file.fileno())  # after a power cut, an empty file would count as the user's edit
         self._hashed.update(chunk)
         self._part_bytes += len(chunk)
@@ -171,7 +189,9 @@ class Receiver:
             self._take_same(path, row)
             return
         if change.kind in ("file", "log"):
-            self._append(b"", change.mode)
+            self._append(b"", change)
+            if path in self._doubts:
+                self._lists[self._doubts[path]].append(path)
         of_file = tree.file_signature(change.mode, self._hashed.hexdigest())
         result = {"gone": "", "folder": tree.FOLDER, "link": tree.LINK + change.target}.get(change.kind, of_file)
         if change.kind == "log":
@@ -306,12 +326,40 @@ class Receiver:
 
     def _confirm(self, path: str) -> None:
         """End the suspicion of a file that another job has written with the same content."""
-        if (status := self._folder.stat(path)) and status.st_mtime_ns in tree.SUSPECT_NS:
+        if path not in self._doubts and (status := self._folder.stat(path)) and status.st_mtime_ns in tree.SUSPECT_NS:
             self._set_time(path, next(self._times_ns))
 
     def _set_time(self, path: str, at_ns: int) -> None:
         with self._folder.parent(path) as (fd, name):
             os.utime(name, ns=(at_ns, at_ns), dir_fd=fd, follow_symlinks=False)
+
+    def _take_doubt(self, change: _Change, count: int) -> None:
+        model.check_size("the results", count, 0, self._bytes_max)
+        if change.kind == "marked" or self._doubts_open or change.path in self._in_progress:
+            self._doubts[change.path] = change.kind
+
+    def _date_unchanged(self) -> None:
+        """Mark the doubtful files that an earlier fetch has brought, and unmark those whose jobs have ended cleanly since."""
+        waiting = {path for path in self._in_progress if not self._rules.wants_back(path, is_folder=False)}
+        for path in (*self._doubts, *sorted(self._in_progress - waiting - self._doubts.keys())):
+            with contextlib.suppress(PathRefused):  # its folder has become a file
+                self._date(path, self._doubts.get(path, ""))
+        self._in_progress = waiting | {path for path in self._doubts.keys() & self._rows.keys() if self._doubts[path] == "open"}
+        self._record.note_in_progress(sorted(self._in_progress))
+
+    def _date(self, path: str, doubt: str) -> None:
+        """A file that the user has changed or touched keeps its date."""
+        if (row := self._rows.get(path)) is None or not tree.is_file(row.signature) or (status := self._folder.stat(path)) is None:
+            return
+        if row.mtime_ns not in (0, status.st_mtime_ns) or self._local(path) != row.signature:
+            return
+        is_marked = status.st_mtime_ns in tree.SUSPECT_NS
+        if is_marked != bool(doubt):
+            self._set_time(path, next(self._marks_ns if doubt else self._times_ns))
+        if doubt and (not is_marked or path in self._in_progress):
+            self._lists[doubt].append(path)
+        if status := self._folder.stat(path):
+            self._rows[path] = row._replace(version=tree.version(status), mtime_ns=status.st_mtime_ns)
 
     def results(self) -> list[str]:
         """Return the files that the copy's pending jobs have made, in this fetch or an earlier one, from old to new."""
@@ -319,15 +367,6 @@ class Receiver:
         own = {path for path, one in origins.items() if one.key == self._origin.key and one.inputs_ns >= self._pending_ns}
         rows = {path: self._rows[path] for path in own & self._rows.keys()}
         return sorted((path for path, row in rows.items() if tree.is_file(row.signature)), key=lambda path: rows[path].mtime_ns)
-
-    def backdate(self, path: str, rank: int) -> None:
-        """Mark one of the `results` as possibly incomplete, unless the user has changed it."""
-        with contextlib.suppress(PathRefused):  # its folder has become a file
-            if self._local(path) == (row := self._rows[path]).signature:
-                self._set_time(path, tree.SUSPECT_NS[rank])
-                self._lists["suspect"].append(path)
-                if row.is_result:
-                    self._note_placed(path, row.signature)
 
     def _note_placed(self, path: str, result: str) -> None:
         status = self._folder.stat(path)

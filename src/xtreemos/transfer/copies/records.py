@@ -83,11 +83,13 @@ class Record(msgspec.Struct, kw_only=True):
     fetched_ns: dict[str, int] = {}
     """When the latest changes of a submission's copy were fetched, by path."""
     killed: dict[str, float] = {}
-    """The starts of the killed or lost attempts whose results are not yet marked as possibly incomplete; 0 if unknown."""
+    """The starts of the killed or lost attempts that this client has heard of since the last fetch; 0 if unknown. See `reports`."""
     retried: dict[str, float] = {}
     """For those of them that were repeated: the start of the last attempt, whose files are complete."""
     marked: list[str] = []
-    """The attempts for which that is done."""
+    """The attempts that a fetch has dealt with."""
+    in_progress: list[str] = []
+    """The results that are marked only here, because they were fetched while a job may have been writing them."""
     is_removed: bool = False
     has_more: bool = False
     """The latest fetch has left files that only the copy has."""
@@ -147,6 +149,10 @@ class Record(msgspec.Struct, kw_only=True):
         """Note that the results of the `killed` attempts are marked. A shared copy lives long, so it forgets old attempts."""
         self.marked, self.killed = [*self.marked, *self.killed][-(self.tasks + MARKED_MAX) :], {}
         self.retried = {}
+
+    def note_in_progress(self, paths: list[str]) -> None:
+        """See `in_progress`."""
+        self.in_progress = paths
 
     def note_removed(self) -> None:
         """Note that the copy is about to be removed."""

@@ -144,6 +144,7 @@ class Sender:
         self._total = _check_size({path: one for path, one in self._changed.items() if not self._is_seeded(path, one)}, bytes_max)
         self.replaced = sorted(path for path in (*self._gone, *self._changed) if self._has_file(path))
         """The files of the copy that this pass replaces or removes."""
+        self.changed_count = len(self._changed)
         self._versions = {path: tree.settled_version(status) for path, status in self._changed.items()}
         self._signatures = {path: _signature(folder, path, one, self._seed.get(path)) for path, one in self._changed.items()}
         for path in (*self._gone, *self._changed):

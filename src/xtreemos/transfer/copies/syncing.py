@@ -5,17 +5,18 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import json
 import os
 import shutil
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
 from xtreemos.transfer import databases, guard
 from xtreemos.transfer.blocking import BlockingFarEnd
-from xtreemos.transfer.copies import ignoring, model, sending, tree
+from xtreemos.transfer.copies import attempts, ignoring, model, reports, sending, tree
 from xtreemos.transfer.copies.receiving import Receiver
 from xtreemos.transfer.copies.records import KEPT_DAYS, SHARED, UNFETCHED_DAYS, Record, Records, Row
 from xtreemos.transfer.errors import CopyFailed
@@ -27,12 +28,17 @@ CLOCK_SKEW_S: Final = 2.0
 _ALL_FROZEN: Final = tree.Rules(with_software=True)
 _NOTHING: Final = [("", False)]
 
+Liveness = Callable[[Sequence[attempts.Attempt]], Coroutine[Any, Any, Mapping[attempts.Attempt, bool]]]
+"""Tells whether the jobs of attempts are alive, and leaves out those for which that is unknown."""
+
 
 class Caller(NamedTuple):
     """Where the lines for the user go, and the user's limit."""
 
     say: Say
     bytes_max: int = model.SENT_BYTES_MAX
+    is_early: bool = False
+    """The user fetches files without waiting for a job's end."""
 
 
 def rules_of(record: Record) -> tree.Rules:
@@ -59,8 +65,9 @@ def _resend_edits(shared: Record, since_ns: int, until_ns: int = sys.maxsize) ->
 class Syncer:
     """Works on copies through one far end. After any error, close the far end; the step can be repeated with a new one."""
 
-    def __init__(self, link: BlockingFarEnd, records: Records) -> None:
+    def __init__(self, link: BlockingFarEnd, records: Records, liveness: Liveness) -> None:
         self.link = link
+        self._liveness = liveness
         self._records = records
         self._told: dict[str, dict[str, str]] = {}
         """The listing that the far end has of each copy that it has opened."""
@@ -97,7 +104,9 @@ class Syncer:
             find_lost = self._ask_lost(record) if exists and not is_in_use else list[str]
             if for_job:
                 record.note_sent(time.time_ns())
+            find_open = self._ask_attempts(record.name, attempts.OPEN)
             line, replaced = self._send(record, caller, is_new=not exists)
+            self._settle(record, find_open())
             caller.say(model.line(line, {"a job that still runs in this copy sees the change of": replaced if is_in_use else []}))
             if lost := record.rows.keys() & find_lost():
                 record.rows.update({path: Row(tree.unknown(record.rows[path].signature)) for path in lost})
@@ -151,7 +160,7 @@ class Syncer:
             self._records.save(record)
             try:
                 days = UNFETCHED_DAYS if record.sent_ns else KEPT_DAYS
-                begun = self._request(record, "begin", is_new=is_new, days=days, sent_ns=time.time_ns())
+                begun = self._request(record, "begin", is_new=is_new, days=days, sent_ns=time.time_ns(), count=sender.changed_count)
                 return sender.run(functools.partial(self._request, record), begun, caller.say), sender.replaced
             finally:
                 self._records.save(record)
@@ -214,14 +223,17 @@ class Syncer:
         receiver = Receiver(record, rules, bytes_max=bytes_max, removes=bool(record.sent_ns), origins=origins)
         if before_ns:
             receiver.date_before(before_ns)
+        if caller.is_early:
+            receiver.doubt_open_attempts()
         agreed = record.signatures()
         with contextlib.closing(receiver), self._records.receiving(record.root):
             try:
+                find_open = self._ask_attempts(record.name, attempts.OPEN)
                 is_whole = receiver.run(self._changes(record, rules))
-                if receiver.needs_second_run:
+                has_new_marks = self._settle(record, find_open())
+                if self._mark_reported(record, receiver) or has_new_marks or receiver.needs_second_run:
                     is_whole = receiver.run(self._changes(record, rules))
-                if record.killed:
-                    self._backdate(record, receiver)
+                record.note_marked()
                 if is_last:
                     if 0 < record.sent_ns < record.inputs_ns:  # a run has sent edits while an earlier one was working
                         _resend_edits(record, record.sent_ns, record.inputs_ns)
@@ -237,17 +249,38 @@ class Syncer:
         self._tell(record)
         self._request(record, "rest", days=KEPT_DAYS if is_last else UNFETCHED_DAYS)  # if it fails, the copy only stays longer
 
-    def _backdate(self, record: Record, receiver: Receiver) -> None:
-        """A killed make cannot remove its unfinished targets. Any file that was written since the job's start may be one."""
-        self._tell(record)
-        paths, since_at = receiver.results(), min(record.killed.values()) - CLOCK_SKEW_S
-        until_at = max(record.retried.values()) if record.killed.keys() == record.retried.keys() else None
-        backdate = functools.partial(self._request, record, "backdate", since_at=since_at, until_at=until_at)
-        answers = [backdate(path=path, rank=rank) for rank, path in enumerate(paths)]
-        for rank, answer in enumerate(answers):
-            if answer.result().head.get("is_suspect"):
-                receiver.backdate(paths[rank], rank)
-        record.note_marked()
+    def _ask_attempts(self, name: str, *states: str) -> Callable[[], list[attempts.Attempt]]:
+        """Ask for the entries of a copy's log. The answer is awaited later, so it costs no round trip."""
+        answer = self.link.send("copy.attempts", name=name, states=states)
+        return lambda: attempts.parse(answer.result().data.decode(errors="replace").split())
+
+    def _settle(self, record: Record, opened: Sequence[attempts.Attempt]) -> bool:
+        """Have the files of open attempts marked, unless their jobs are known to be alive; tell whether there were such attempts."""
+        alive = self.link.wait(self._liveness(opened)) if opened else {}
+        unknown, killed = [one for one in opened if one not in alive], record.killed.keys() - record.retried.keys()
+        ended = [one for one in opened if alive.get(one) is False or any(reports.is_about(key, one) for key in killed)]
+        if ended or unknown:
+            self._request(
+                record, "settle", json.dumps([[one.name for one in group] for group in (ended, unknown)]).encode()
+            ).result()
+        return bool(ended or unknown)
+
+    def unrecorded(self, name: str, starts: Mapping[str, float], retried: Mapping[str, float]) -> dict[str, float]:
+        """Return the part of `Record.killed` that the log of a copy lacks."""
+        recorded = self._ask_attempts(name, attempts.OPEN, attempts.KILLED, attempts.MARKED)() if starts else []
+        return {key: starts[key] for key in reports.unrecorded(starts, retried, recorded)}
+
+    def _mark_reported(self, record: Record, receiver: Receiver) -> bool:
+        """Mark the results that were written since the start of a killed job that no node has recorded; tell whether there is one."""
+        if not (starts := self.unrecorded(record.name, record.killed, record.retried)):
+            return False
+        until_at = max(record.retried[key] for key in starts) if starts.keys() <= record.retried.keys() else None
+        backdate = functools.partial(
+            self._request, record, "backdate", since_at=min(starts.values()) - CLOCK_SKEW_S, until_at=until_at
+        )
+        for answer in [backdate(path=path) for path in receiver.results()]:
+            answer.result()
+        return True
 
     def backdate_rest(self, key: str, since_at: float) -> list[str]:
         """Mark the files that were written since a killed job's start and stay in the grid; return their paths."""

@@ -18,7 +18,7 @@ TOP: Final = ".xos-copies"
 CHUNK_BYTES: Final = 1 << 20
 TICK_NS: Final = 20_000_000
 SUSPECT_NS: Final = range(315_748_800 * 10**9, 315_752_400 * 10**9, 1000)
-"""The times of results that may be incomplete. 3 January 1980 is before any source, and FAT and ZIP can still store it."""
+"""The local times of results that may be incomplete. They are among those of `foundation.datemarks`."""
 FOLDER: Final = "d"
 LINK: Final = "l"
 UNKNOWN: Final = "?"

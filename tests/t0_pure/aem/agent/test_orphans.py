@@ -4,8 +4,7 @@ import pytest
 
 from xtreemos.aem.agent.children import Kin
 from xtreemos.aem.agent.runs.control.orphans import check_finished
-from xtreemos.aem.agent.runs.submission.again import REPEATS_NOTE
-from xtreemos.aem.jobspec import Ancestor, JobSpec
+from xtreemos.aem.jobspec import REPEATS_NOTE, Ancestor, JobSpec
 from xtreemos.aem.scheduling.family import Parent
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import UsageError

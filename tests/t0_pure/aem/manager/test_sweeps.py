@@ -14,7 +14,7 @@ from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.definition.wrappers import DRIVER
 from xtreemos.aem.flow import file
 from xtreemos.aem.flow.command import repetitions
-from xtreemos.aem.jobspec import Ancestor, JobSpec
+from xtreemos.aem.jobspec import REPEATS_NOTE, Ancestor, JobSpec
 from xtreemos.aem.manager import driver, model
 from xtreemos.aem.manager.client import JobsClient, OldManager
 from xtreemos.aem.manager.events import AnswerUser, Submitted
@@ -351,7 +351,7 @@ def test_again_lets_skipped_jobs_follow_the_restarted_job(named, code):
     vo.array(course=Course(after={skipped: "ok"}))
     vo.array(course=Course(after={job: "ok"}), ancestors=(Ancestor("jabcdefghijkl", 1),))  # another submitter's stays skipped
     vo.end(job, 1)
-    [restarted] = vo.array(notes={again.REPEATS_NOTE: job})
+    [restarted] = vo.array(notes={REPEATS_NOTE: job})
     if code is not None:
         vo.end(restarted, code)
     chain = [restarted] * (code is None) + Line(vo).again((job, skipped, restarted)[named])
@@ -366,7 +366,7 @@ def test_a_job_cannot_pass_its_child_off_as_a_repetition():
     vo = Sweeps()
     [job], [other] = vo.array(), vo.array()
     vo.end(job, 1)
-    [child] = vo.array(ancestors=(Ancestor(other, 1),), notes={again.REPEATS_NOTE: job})
+    [child] = vo.array(ancestors=(Ancestor(other, 1),), notes={REPEATS_NOTE: job})
     vo.end(child, 1)
     assert Line(vo).again(job) == [job]
 

@@ -10,6 +10,7 @@ import pytest
 from xtreemos import names
 from xtreemos.aem.jobspec import Ancestor, JobSpec
 from xtreemos.node.jobs.arrays import OPEN_S, Arrays, NoSandbox
+from xtreemos.node.jobs.hooks import HookChain
 from xtreemos.node.jobs.running import SANDBOX, running_of
 
 ARRAY = names.array_id(bytes(8))
@@ -24,9 +25,6 @@ def entered(spec, *, attempt, sid, array=""):
 def node_with_sandbox(folder, sent, age_s=0):
     """Return the arrays of a node on which Alice's array has its sandbox. `sent` collects the calls to jobd."""
 
-    async def before_start(_running):
-        pass
-
     async def call(_method, params, **_how):
         sent.append(params["job"])
         return [{"error": None} for _ in params["tasks"]]
@@ -39,7 +37,7 @@ def node_with_sandbox(folder, sent, age_s=0):
     jobs = SimpleNamespace(
         live={sandbox.key: sandbox},
         paths=SimpleNamespace(jobs=folder),
-        hooks=SimpleNamespace(before_start=before_start),
+        hooks=HookChain(),
         enter=entered,
         let_go=lambda _running: None,
         hand_over=lambda _running, request: request,

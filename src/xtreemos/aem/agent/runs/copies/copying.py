@@ -13,7 +13,6 @@ import functools
 import logging
 import math
 import os
-import signal
 import sys
 import time
 from collections import defaultdict
@@ -31,7 +30,7 @@ from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.submission import again, exposed
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import COPY_NOTE, JobSpec, is_everywhere
-from xtreemos.aem.status import ExitRecord, JobStatus, has_lost_data
+from xtreemos.aem.status import ExitRecord, JobStatus, was_cut_off
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 from xtreemos.foundation import query
 from xtreemos.foundation.cancelling import Tasks
@@ -41,6 +40,7 @@ from xtreemos.images.model import MINE, VARIABLE
 from xtreemos.names import array_of, unix_name
 from xtreemos.transfer import guard, launch
 from xtreemos.transfer.copies import far, looking, model, sending, tree
+from xtreemos.transfer.copies.attempts import Attempt
 from xtreemos.transfer.copies.keeper import IDLE_S, Keeper, local_errors
 from xtreemos.transfer.copies.records import KEY, SHARED, UNFETCHED_DAYS, Record, Records, flow_key
 from xtreemos.transfer.copies.syncing import Caller, Syncer, differences, rules_of
@@ -54,6 +54,8 @@ COPY: Final = "copy"
 BRIEF_S: Final = 5.0
 """So long the far end stays after work for a detached job, which may be waiting for its slot."""
 SWEEP_S: Final = 86400.0
+LIVENESS_S: Final = 30.0
+"""Without a listing of jobs in this time, the files of open attempts are marked."""
 ASK_S: Final = 5.0
 """Without a listing of jobs in this time, a copy counts as in use."""
 DROP_S: Final = 15.0
@@ -105,14 +107,6 @@ def _count_tasks(jobs: Sequence[JobStatus]) -> int:
     return sum(not one.ancestors for one in jobs)
 
 
-def _was_killed(exit_record: ExitRecord) -> bool:
-    """Tell whether a job has ended without the chance to remove unfinished files, or has lost written data."""
-    if exit_record.get("lost") or has_lost_data(exit_record):
-        return True
-    code, number = exit_record.get("code"), exit_record.get("signal")
-    return (code, number) in ((None, None), (None, signal.SIGKILL), (128 + signal.SIGKILL, None))
-
-
 def _attempt_of(status: JobStatus) -> str:
     return f"{status.job} {status.seq} {status.attempt}"
 
@@ -120,7 +114,7 @@ def _attempt_of(status: JobStatus) -> str:
 def _killed_attempts(jobs: Sequence[JobStatus]) -> dict[str, float]:
     """Return entries for `Record.killed`. A job that has moved or was repeated has written files before its latest start."""
     started = (one for one in jobs if one.attempt and one.outcome != "rejected")
-    killed = (one for one in started if one.exit and (one.outcome == "lost" or _was_killed(one.exit)))
+    killed = (one for one in started if one.exit and (one.outcome == "lost" or was_cut_off(one.exit)))
     return {_attempt_of(one): 0.0 if one.moves or one.attempt > 1 else one.started_at or 0.0 for one in killed}
 
 
@@ -163,12 +157,14 @@ class Copier:
         self._node = core.local.name if core.local else ""
         self.top = f"/home/{unix_name(core.user, core.vo)}/{tree.TOP}"
         self._records = Records(user_state_dir() / "copies" / f"{core.user}@{core.vo}" / self._node)
-        self._keeper = Keeper(self._records, self._start)
+        self._keeper = Keeper(self._records, self._start, self._liveness)
         self._users = CopyUsers(queries, self.top, lambda: _on_disk(self._records.names_by_job))
         self._is_closed = False
         core.when_full(self._keeper.release)
         self._running = defaultdict[str, set[str]](set)
         """The foreground jobs in each copy."""
+        self._ended: set[str] = set()
+        """Those of them that only wait for their results."""
         self._idle_until_s: dict[str, float] = {}
         self._holding: dict[str, int] = {}
         """The shared copies that hold replaced files, with the time of the latest replacement."""
@@ -179,6 +175,12 @@ class Copier:
         if self._is_closed:
             raise CopyFailed("no files are copied, because the session has ended", "log in again")
         return await launch.start(far.MODULES, vo=self._core.vo, paths=(), idle_s=int(IDLE_S) + 60, say=say)
+
+    async def _liveness(self, attempts: Sequence[Attempt]) -> dict[Attempt, bool]:
+        own = {job.split()[0] for jobs in self._running.values() for job in jobs - self._ended}
+        alive = {one: True for one in attempts if one.job in own or one.run in own}
+        others = [one for one in attempts if one not in alive]
+        return alive | await self._users.liveness(others, LIVENESS_S) if others else alive
 
     async def close(self, *, for_good: bool = False) -> None:
         """End the far end. `for_good`: the session ends, so jobs must end without waiting for their results."""
@@ -291,6 +293,7 @@ class Copier:
             if self._running[key].intersection(jobs):
                 self._idle_until_s.pop(key, None)  # the job may have left children
             self._running[key].difference_update(jobs)
+            self._ended.difference_update(jobs)
 
         async def note_retry() -> None:
             if jobs and (retried_at := getattr(run, "retried_at", 0.0)):
@@ -316,7 +319,8 @@ class Copier:
                     self._records.note_job(array_of(jobs[0].split()[0]), None)
 
             if jobs:
-                await (note_kill() if _was_killed(exit_record) else note_retry())
+                self._ended.update(jobs)
+                await (note_kill() if was_cut_off(exit_record) else note_retry())
                 await self._keeper.do(key, step, say)
                 leave()
                 if key in self._holding:
@@ -416,16 +420,18 @@ class Copier:
         await self._keeper.do(key, step, caller.say, idle_s=BRIEF_S)
 
     async def _mark_unfinished(self, name: str, specs: Sequence[JobSpec], hello: Hello, warn: Warn) -> None:
-        """Mark the files of killed attempts before `specs` run again in a copy. Afterwards, no status shows how they ended.
+        """Fetch the files of killed attempts before `specs` run again in a copy, and mark those that no node has recorded.
 
-        A rollback takes a mark for another program's change. So jobs that go on from a checkpoint must get none.
+        Afterwards, no status shows how these attempts ended. Jobs that continue from a checkpoint complete their files themselves.
         """
         record = await _on_disk(lambda: self._records.named(name))
         ids, is_submission = {spec.job for spec in specs}, bool(record and record.tasks)
         users = (await self._users.detached(0.0))[name]
         restored = {*again.successors_in(users), *(spec.job for spec in specs if spec.resume)}
         jobs = [one for one in users if (is_submission or one.job in ids) and one.job not in restored]
-        starts = _killed_attempts(jobs)
+        if starts := _killed_attempts(jobs):
+            find = functools.partial(Syncer.unrecorded, name=name, starts=starts, retried={})
+            starts = await self._keeper.do(name, find, log.info, idle_s=BRIEF_S)
         if record is None:
             if starts:
                 raise UsageError(
@@ -433,11 +439,6 @@ class Copier:
                     "use --again on the machine from which the job was submitted, or submit it anew",
                 )
             return
-        if starts and await self._users.kept_arrays([one for one in users if one.attempt and not one.has_ended]):
-            raise TryLater(
-                "a killed or lost job may have left unfinished files, which cannot be marked while a job with --checkpoint-every uses the copy",
-                "`xos wait` for the other jobs first, or continue the killed job from its checkpoint with `xos restart`",
-            )
         await self._note_killed(record, jobs)
         if (await _on_disk(lambda: self._records.load(record.key)) or record).killed:
             await self._fetch(record, hello, warn, is_last=False)
@@ -607,10 +608,12 @@ class Copier:
                 step = functools.partial(Syncer.retire, key=record.key, tasks=_count_tasks(own))
                 await self._keeper.do(record.key, step, log.info, idle_s=BRIEF_S)
 
-    async def _fetch(self, record: Record, hello: Hello, warn: Warn, *, is_last: bool, back: list[str] | None = None) -> list[str]:
+    async def _fetch(self, record: Record, hello: Hello, warn: Warn, *, is_last: bool, on_request: bool = False) -> list[str]:
+        """`on_request`: for `xos copies --fetch`, which ignores `--back`, and does not follow a job's end."""
         await _on_disk(lambda: _check_same_folder(record, hello))
         async with _saying(warn) as say:
-            caller, key = _caller(say, _limit(hello)), record.key
+            caller = _caller(say, _limit(hello))._replace(is_early=on_request)
+            key, back = record.key, list[str]() if on_request else None
             return await self._keeper.do(
                 key, lambda syncer: syncer.fetch(key, caller, is_last=is_last, back=back), say, idle_s=BRIEF_S
             )
@@ -689,7 +692,7 @@ class Copier:
                 await self._note_killed(record, (await self._users.detached(record.sent_ns / 1e9))[record.name])
             except XosError as error:
                 await warn(f"the results may be incomplete, because the state of their jobs is unknown: {error.message}")
-        await self._fetch(record, hello, warn, is_last=is_idle, back=[])
+        await self._fetch(record, hello, warn, is_last=is_idle, on_request=True)
         pending = [job for one, job in await self.listing() if job and one.sent_ns and one.root == record.root]
         if pending and record.key.startswith(SHARED):
             await warn(f"the jobs that you submitted here have copies of their own; to fetch those: xos wait {' '.join(pending)}")

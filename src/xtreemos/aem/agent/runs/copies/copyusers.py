@@ -23,6 +23,7 @@ from xtreemos.aem.status import JobStatus
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation.cancelling import side_by_side
 from xtreemos.names import array_of
+from xtreemos.transfer.copies.attempts import Attempt
 from xtreemos.transfer.copies.records import KEY
 
 log = logging.getLogger(__name__)
@@ -128,10 +129,10 @@ class CopyUsers:
     async def retried(self, jobs: Sequence[JobStatus]) -> list[JobStatus]:
         """Return the detached jobs that were started again on the files of a lost attempt."""
         repeated = [one for one in jobs if one.losses or one.restarts]
-        rolled_back = await self.kept_arrays(repeated)
+        rolled_back = await self._kept_arrays(repeated)
         return [one for one in repeated if array_of(one.job) not in rolled_back]
 
-    async def kept_arrays(self, jobs: Sequence[JobStatus]) -> set[str]:
+    async def _kept_arrays(self, jobs: Sequence[JobStatus]) -> set[str]:
         """Return the arrays of those detached jobs that have `--keep`."""
         ids = {array_of(one.job): one.job for one in jobs}
         specs = await side_by_side(self._queries.submission, ids.values(), LOOKUPS_AT_ONCE)
@@ -150,6 +151,20 @@ class CopyUsers:
         except (XosError, TimeoutError) as error:
             log.info("copy %s counts as in use: %r", name, error)
             return False
+
+    async def liveness(self, attempts: Sequence[Attempt], timeout_s: float) -> dict[Attempt, bool]:
+        """Tell whether the jobs of attempts are alive; those for which that is unknown are left out."""
+        alive: dict[Attempt, bool] = {}
+        try:
+            async with asyncio.timeout(timeout_s):
+                managed = {one.job for one in await self._queries.detached(None) if not one.has_ended}
+                alive = {one: True for one in attempts if one.whole in managed}
+                if rest := [one for one in attempts if one not in alive]:
+                    live = {one.job for one in await self._queries.everywhere() if not one.has_ended}
+                    alive |= {one: not live.isdisjoint((one.job, one.whole, one.run)) for one in rest}
+        except (XosError, TimeoutError) as error:
+            log.info("the files of some open attempts count as unfinished: %r", error)
+        return alive
 
     async def checkpoints(self) -> defaultdict[str, list[str]]:
         """Return the ids of the user's checkpoints by copy."""

@@ -27,7 +27,7 @@ from xtreemos.aem.definition import changes, conflicts
 from xtreemos.aem.definition.compiler import recompiled
 from xtreemos.aem.definition.legacy import definition_of, has_keep
 from xtreemos.aem.definition.model import JobDefinition
-from xtreemos.aem.jobspec import NOTES_BYTES_MAX, JobSpec
+from xtreemos.aem.jobspec import NOTES_BYTES_MAX, REPEATS_NOTE, JobSpec
 from xtreemos.aem.manager.model import AGAIN_IN_PLACE
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, XosError
@@ -35,7 +35,6 @@ from xtreemos.names import array_id, array_of, job_id, task_id, task_index
 
 AT_ONCE = 16
 REMOVED_AT_ONCE = 4
-REPEATS_NOTE = "repeats"
 Resolve = Callable[[JobDefinition], Awaitable[JobDefinition]]
 
 

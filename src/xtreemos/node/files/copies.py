@@ -1,0 +1,137 @@
+"""Records each attempt that runs in a copied folder there, so that its partial files never pass as complete (`transfer/README.md`)."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import time
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.status import ExitRecord, is_success
+from xtreemos.aem.verdict import SENT
+from xtreemos.errors import TryLater, XosError
+from xtreemos.foundation import filescope
+from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.paths import GRID_FILES
+from xtreemos.node.files import copy_attempts
+from xtreemos.node.jobs.hooks import JobHook, Start
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.running import SANDBOX, Running
+from xtreemos.node.moves import threads
+from xtreemos.node.moves.moments import Moments
+from xtreemos.node.moves.undoing import OUTAGE_ERRNOS
+from xtreemos.node.moves.volume import Whose, acting_as
+from xtreemos.transfer.copies import model, tree
+from xtreemos.transfer.copies.attempts import Attempt, AttemptLog
+from xtreemos.transfer.errors import CopyFailed
+
+log = logging.getLogger(__name__)
+
+POLL_S: Final = 1.0
+FAILURE_WAIT_S: Final = 10.0
+"""So long the end of a job that has failed waits for its record. A kill must work during an outage, too."""
+_T = TypeVar("_T")
+
+
+class CopiedFolders(JobHook):
+    """Works on the logs of copies with the rights of their users. Its review must follow that of `Results`."""
+
+    def __init__(self, jobs: LocalJobs) -> None:
+        self._jobs = jobs
+        self._moments = Moments(jobs.paths)
+        self._new: dict[int, Attempt] = {}
+        """The entries that are removed if their attempts never run, by the `id` of the `Running`: a start may come twice."""
+        self._beside = Tasks()
+
+    def _whose(self, running: Running) -> Whose:
+        return Whose(running.user, running.vo, self._jobs.accounts.uid_for(running.user, running.vo), ())
+
+    async def _in_log(self, running: Running, name: str, work: Callable[[AttemptLog], _T]) -> _T:
+        whose = self._whose(running)
+
+        def as_user() -> _T:
+            with running.lease.covering(), acting_as(whose):
+                return work(AttemptLog(str(GRID_FILES / whose.vo / filescope.home_of(whose.user)), name))
+
+        try:
+            return await threads.for_user(whose.uid, as_user)
+        except OSError as error:
+            kind = TryLater if error.errno in OUTAGE_ERRNOS else CopyFailed
+            raise kind(f"the job cannot be recorded in its copy ~/{tree.TOP}/{name}: {error.strerror}") from error
+
+    async def prepare(self, start: Start) -> None:
+        spec, running = start.spec, start.running
+        if not spec.copy or running.attempt == SANDBOX or spec.drives_parts:  # tasks and parts have their own records
+            return
+        await start.wait_background()  # for the user's ticket
+        await self._begin(spec, running, is_restored=start.origin is not None)
+        if running.copy and start.origin is not None and spec.always and id(running) not in self._new:
+            start.unless_restored(functools.partial(self._begin_without_rollback, spec, running))
+
+    async def before_task(self, spec: JobSpec, running: Running) -> None:
+        if spec.copy and not running.copy:
+            await self._begin(spec, running, is_restored=False)
+
+    async def _begin(self, spec: JobSpec, running: Running, *, is_restored: bool) -> None:
+        def begin(attempts: AttemptLog) -> copy_attempts.Begun | None:
+            return copy_attempts.begin(attempts, spec, running.attempt, is_restored=is_restored, arrives=bool(running.arrives))
+
+        if (begun := await self._in_log(running, spec.copy, begin)) is None:
+            return
+        running.note_copy(spec.copy)
+        if begun.new:
+            self._new[id(running)] = begun.new
+        if begun.marked and running.array:
+            self._jobs.say(running, model.suspect_text(begun.marked))
+        elif begun.marked:
+            running.notes.append(model.suspect_text(begun.marked))
+
+    async def _begin_without_rollback(self, spec: JobSpec, running: Running) -> None:
+        """A job with `--always` and no checkpoint takes the files as they are."""
+        await self._end(running, is_clean=False)
+        await self._begin(spec, running, is_restored=False)
+
+    async def review(self, running: Running, record: ExitRecord) -> ExitRecord:
+        if not running.copy:
+            return record
+        self._new.pop(id(running), None)
+        is_clean = copy_attempts.is_clean(running, record)
+        is_kept = running.keep_s is not None or (running.part is not None and running.part.keep_s is not None)
+        if not is_clean and (is_kept or running.has_moved):  # the attempt that continues it takes the entry over
+            return record
+        needs_sync = is_clean and record.get("signal") in SENT  # `Results` does not wait for the data of such a job
+        ending = self._beside.start(self._record_end(running, is_clean=is_clean, needs_sync=needs_sync), f"record {running.key}")
+        end_s = time.monotonic() + FAILURE_WAIT_S
+        while not ending.done() and (time.monotonic() < end_s or (is_success(record) and not (running.late_signal or running.why))):
+            await asyncio.wait([ending], timeout=POLL_S)
+        return record
+
+    async def _end(self, running: Running, *, is_clean: bool) -> None:
+        await self._in_log(running, running.copy, lambda attempts: attempts.end(running.job, running.attempt, is_clean=is_clean))
+
+    async def _record_end(self, running: Running, *, is_clean: bool, needs_sync: bool) -> None:
+        """Try for as long as the review waits. An entry that stays open only causes needless marks."""
+        while True:
+            try:
+                if needs_sync:
+                    await self._moments.presync(self._whose(running))
+                return await self._end(running, is_clean=is_clean)
+            except XosError as error:
+                is_awaited = self._jobs.live.get(running.key) is running and not running.reviewed.is_set()
+                if not (error.retry and is_awaited) or running.lease.is_revoked:
+                    log.info("the record of %s in its copy stays open: %s", running.key, error)
+                    return None
+            await asyncio.sleep(POLL_S)
+
+    def release(self, running: Running) -> None:
+        if running.copy and (entry := self._new.pop(id(running), None)) and (running.arrives or not running.started.is_set()):
+            self._beside.start(self._withdraw(running, entry), f"withdraw {running.key}")
+
+    async def _withdraw(self, running: Running, entry: Attempt) -> None:
+        try:
+            await self._in_log(running, running.copy, lambda attempts: attempts.withdraw(entry))
+        except XosError as error:
+            log.info("the record of %s, which has not started, stays open: %s", running.key, error)

@@ -1,0 +1,241 @@
+"""The record, inside a copy, of the attempts that may have left partial files. Standard library only; see `transfer/README.md`.
+
+    .attempts/open/ATTEMPT          it runs, or nobody has seen its end; the entry's mtime is its start
+    .attempts/killed/ATTEMPT        its node has seen an unclean end
+    .attempts/marked/ATTEMPT        the files that were written since its start are marked
+    .attempts/sent/FIRST.STOP.STEP  a range of mtimes that the client has given to files, which are never marked
+
+All entries are empty files, so each step is atomic. Nodes and far ends use the log concurrently, and may repeat any step.
+The user can change all of it, so no link is followed and no file is read.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import re
+import stat
+from collections.abc import Collection, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from xtreemos.foundation import datemarks
+from xtreemos.foundation.beneath import FOLDER, open_below
+from xtreemos.transfer import guard
+from xtreemos.transfer.copies import tree
+
+LOG: Final = ".attempts"
+OPEN: Final = "open"
+KILLED: Final = "killed"
+MARKED: Final = "marked"
+SENT: Final = "sent"
+PRUNE_EVERY: Final = 256
+"""The useless entries of MARKED and SENT are removed after so many sendings."""
+_NEVER_MARKED: Final = tree.CACHES | {".xos-flow"}
+_NAME: Final = re.compile(r"(\w+)\.([0-9]{1,19})\.(\w+)\.(\w+)\.(\w*)\.(\w*)")
+_RANGE: Final = re.compile(r"[0-9]+\.[0-9]+\.[1-9][0-9]*")
+
+
+class Attempt(NamedTuple):
+    """The name of an entry."""
+
+    job: str
+    number: int
+    whole: str
+    """The job's own id, or a name that all parts of a parallel job keep through its retries."""
+    run: str
+    """It changes when `whole` is submitted again, or when all its parts start again."""
+    parent: str = ""
+    """The job with whose attempt this one ends."""
+    nonce: str = ""
+    """It tells two starts of one attempt apart, since another node may take an attempt whose start has failed."""
+
+    @property
+    def name(self) -> str:
+        return ".".join(map(str, self))
+
+    def follows(self, other: Attempt) -> bool:
+        """Tell whether this attempt takes the place of another one, which has therefore ended."""
+        return (other.job == self.job and other.number < self.number) or (other.whole == self.whole and other.run != self.run)
+
+
+def parse(names: Iterable[str]) -> list[Attempt]:
+    """Return the attempts that an untrusted list names."""
+    found = filter(None, map(_NAME.fullmatch, names))
+    return [Attempt(one[1], int(one[2]), one[3], one[4], one[5], one[6]) for one in found]
+
+
+def written_ns(status: os.stat_result) -> int:
+    """Return when a file was last written. An mtime beyond the ctime was set by a program."""
+    return min(status.st_mtime_ns, status.st_ctime_ns)
+
+
+def mark(folder: int, name: str, status: os.stat_result) -> None:
+    """Mark a regular file durably."""
+    os.utime(name, ns=(status.st_atime_ns, datemarks.mark_of(status.st_mtime_ns)), dir_fd=folder, follow_symlinks=False)
+    if status.st_mode & stat.S_IRUSR:
+        with _closing(os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=folder)) as file:
+            os.fsync(file)
+
+
+@contextlib.contextmanager
+def _closing(fd: int) -> Iterator[int]:
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+class AttemptLog:
+    """The log of the copy `name` in a home. All methods block, and raise OSError."""
+
+    def __init__(self, home: str, name: str) -> None:
+        self._home = home
+        self._name = name
+
+    def _folder(self, *names: str, create_mode: int | None = None) -> contextlib.AbstractContextManager[int]:
+        with _closing(os.open(self._home, FOLDER)) as home:
+            return _closing(open_below(home, (tree.TOP, self._name, *names), FOLDER, create_mode=create_mode))
+
+    def _names(self, state: str) -> list[str]:
+        try:
+            with self._folder(LOG, state) as folder:
+                return os.listdir(folder)
+        except FileNotFoundError:
+            return []
+
+    def _add(self, state: str, name: str) -> int:
+        """Create an entry unless it exists, and return its time."""
+        with self._folder(LOG, state) as folder:
+            with contextlib.suppress(FileExistsError):
+                os.close(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder))
+            return os.lstat(name, dir_fd=folder).st_mtime_ns
+
+    def _remove(self, state: str, names: Iterable[str]) -> None:
+        for name in names:
+            with contextlib.suppress(FileNotFoundError), self._folder(LOG, state) as folder:
+                os.unlink(name, dir_fd=folder)
+
+    def _move(self, attempts: Iterable[Attempt], old: str, new: str) -> None:
+        for one in attempts:
+            with contextlib.suppress(FileNotFoundError), self._folder(LOG, old) as source, self._folder(LOG, new) as target:
+                os.rename(one.name, one.name, src_dir_fd=source, dst_dir_fd=target)
+
+    def _sync(self) -> None:
+        with contextlib.suppress(FileNotFoundError), self._folder(LOG, OPEN) as folder:
+            os.fsync(folder)
+
+    def exists(self) -> bool:
+        """Tell whether the copy has a log. A client of release 0.4 makes none, and would take one for a result."""
+        try:
+            with self._folder(LOG, OPEN):
+                return True
+        except FileNotFoundError:
+            return False
+
+    def attempts(self, *states: str) -> list[Attempt]:
+        """Return the attempts in some states."""
+        return [one for state in states for one in parse(self._names(state))]
+
+    def start_ns(self, attempts: Collection[Attempt]) -> float:
+        """Return the earliest start of those attempts that are still open or killed; infinity if there is none."""
+        starts = [math.inf]
+        for state in (OPEN, KILLED):
+            for one in attempts:
+                with contextlib.suppress(FileNotFoundError), self._folder(LOG, state) as folder:
+                    starts.append(os.lstat(one.name, dir_fd=folder).st_mtime_ns)
+        return min(starts)
+
+    # -- for nodes -------------------------------------------------------------------------------------------------------
+
+    def open(self, attempt: Attempt, *, continued: Collection[Attempt] = (), since_ns: float = math.inf) -> int:
+        """Record an attempt durably, and return the time of the record.
+
+        A restored attempt answers for the files of those that it has `continued`, or else for the files from `since_ns` on.
+        """
+        now_ns, start_ns = self._add(OPEN, attempt.name), self.start_ns(continued)
+        if (start_ns := since_ns if start_ns == math.inf else start_ns) < now_ns:
+            with self._folder(LOG, OPEN) as folder, _closing(open_below(folder, [attempt.name], os.O_NONBLOCK)) as entry:
+                os.utime(entry, ns=(int(start_ns),) * 2)
+                os.fsync(entry)
+        for state in (OPEN, KILLED):
+            self._remove(state, (one.name for one in continued))
+        self._sync()
+        return now_ns
+
+    def withdraw(self, attempt: Attempt) -> None:
+        """Remove the entry of a start that has failed."""
+        self._remove(OPEN, [attempt.name])
+
+    def end(self, job: str, number: int, *, is_clean: bool) -> None:
+        """Record the end of an attempt. After a migration, its entry has an earlier number. A clean end needs durable files."""
+        own = [one for one in self.attempts(OPEN) if one.job == job and one.number <= number]
+        if is_clean:
+            self._remove(OPEN, (one.name for one in own))
+        else:
+            self._move(own, OPEN, KILLED)
+        self._sync()
+
+    # -- for nodes and far ends ------------------------------------------------------------------------------------------
+
+    def settle(self, ended: Iterable[Attempt] = (), *, unknown: Iterable[Attempt] = (), until_ns: float = math.inf) -> list[str]:
+        """Mark the files of the killed and the `ended` attempts, and return their paths.
+
+        The files of `unknown` attempts are marked too, but their entries stay open, because they may write further files.
+        """
+        ended, paths = [*ended, *self.attempts(KILLED)], list[str]()
+        if (since_ns := self.start_ns([*ended, *unknown])) == math.inf:
+            return paths
+        sent = self.sent()
+        for folder, path, status in self._files():
+            if since_ns <= written_ns(status) <= until_ns and not any(status.st_mtime_ns in one for one in sent):
+                with contextlib.suppress(FileNotFoundError):  # another job has just removed it
+                    mark(folder, os.path.basename(path), status)
+                    paths.append(path.partition("/")[2] or f"../{path}")
+        for state in (OPEN, KILLED):
+            self._move(ended, state, MARKED)
+        self._sync()
+        return sorted(paths)
+
+    def _files(self) -> Iterator[tuple[int, str, os.stat_result]]:
+        """Yield each regular file in or beside the copy, with a descriptor of its folder. `os.fwalk` would hide an outage."""
+        todo: list[tuple[str, ...]] = [()]
+        while todo:
+            above = todo.pop()
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError), self._folder(*above) as folder:
+                for name in os.listdir(folder):
+                    if name in _NEVER_MARKED or guard.is_refused(name) or (not above and name.startswith(".")):
+                        continue
+                    with contextlib.suppress(FileNotFoundError):
+                        status = os.lstat(name, dir_fd=folder)
+                        if stat.S_ISDIR(status.st_mode):
+                            todo.append((*above, name))
+                        elif stat.S_ISREG(status.st_mode):
+                            yield folder, "/".join((*above, name)), status
+
+    def sent(self) -> list[range]:
+        """Return the mtimes of the files that are no job's work."""
+        return [range(*map(int, name.split("."))) for name in self._names(SENT) if _RANGE.fullmatch(name)]
+
+    # -- for far ends ----------------------------------------------------------------------------------------------------
+
+    def note_sending(self, mtimes: range) -> None:
+        """Create the log if necessary, and record the mtimes of the files that are about to be sent."""
+        if not self.exists():
+            for state in (SENT, MARKED, KILLED, OPEN):
+                with self._folder(LOG, state, create_mode=0o700) as folder:
+                    if state == SENT:  # a client of release 0.4 may have sent the present files
+                        self._add(SENT, _name_of(range(os.fstat(folder).st_mtime_ns)))
+        if mtimes:
+            if len(self._names(SENT)) % PRUNE_EVERY == 0:
+                self._prune()
+            self._add(SENT, _name_of(mtimes))
+
+    def _prune(self) -> None:
+        present = {status.st_mtime_ns for _folder, _path, status in self._files()}
+        self._remove(SENT, [_name_of(one) for one in self.sent() if not any(mtime_ns in one for mtime_ns in present)])
+        self._remove(MARKED, self._names(MARKED))
+
+
+def _name_of(mtimes: range) -> str:
+    return f"{mtimes.start}.{mtimes.stop}.{mtimes.step}"
