@@ -196,7 +196,7 @@ class Features:
             AwaitedTickets(jobs),
             self.clocks,
             *([LostLocks(jobs, node.vos)] if self._has_grid_files else []),  # names the cause before a loss of data does
-            *([FileOutages(node, jobs, self.files, self.clocks), Results(node, jobs, self.files)] if self._has_grid_files else []),
+            *([FileOutages(node, jobs, self.files, self.clocks), self.results] if self._has_grid_files else []),
             self.moves.keeping,  # adds a line to a job's output before the job's end is reported
             *([Spreading(jobs)] if self._has_grid_files else []),  # removes a volume while the job's ticket holds
             SavedOutput(jobs, has_files=self._has_grid_files),  # may delay that report, which ends the node's access to the home
@@ -237,7 +237,7 @@ class Features:
             JobShells(jobs, node.vos, self.cluster_logins.is_starting),
             self.moves,
             # After `moves`, which decides on a restore, and after the reviews that sync a job's files or find them lost.
-            *([CopiedFolders(jobs)] if self._has_grid_files else []),
+            *([CopiedFolders(jobs, self.results)] if self._has_grid_files else []),
             *self._services(),
         ]
 
@@ -384,6 +384,7 @@ class Features:
     def _build_files(self) -> None:
         node, uid_for = self._node, self.jobs.accounts.uid_for
         self.files = Files(node.paths, node.config.name, uid_for)
+        self.results = Results(node, self.jobs, self.files)
         self.mapped = MappedAccounts(node, self.jobs, self.files.call)
         self.home_rule = HomeRule(self.files, self.policy, self.jobs)
         self.homes = self.home_rule if self._has_grid_files else self._folder_homes()

@@ -17,11 +17,11 @@ from xtreemos.foundation import filescope
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.node.files import copy_attempts
+from xtreemos.node.files.results import Results
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import SANDBOX, Running
 from xtreemos.node.moves import threads
-from xtreemos.node.moves.moments import Moments
 from xtreemos.node.moves.undoing import OUTAGE_ERRNOS
 from xtreemos.node.moves.volume import Whose, acting_as
 from xtreemos.transfer.copies import model, tree
@@ -39,9 +39,9 @@ _T = TypeVar("_T")
 class CopiedFolders(JobHook):
     """Works on the logs of copies with the rights of their users. Its review must follow that of `Results`."""
 
-    def __init__(self, jobs: LocalJobs) -> None:
+    def __init__(self, jobs: LocalJobs, results: Results) -> None:
         self._jobs = jobs
-        self._moments = Moments(jobs.paths)
+        self._results = results
         self._new: dict[int, Attempt] = {}
         """The entries that are removed if their attempts never run, by the `id` of the `Running`: a start may come twice."""
         self._beside = Tasks()
@@ -114,10 +114,10 @@ class CopiedFolders(JobHook):
 
     async def _record_end(self, running: Running, *, is_clean: bool, needs_sync: bool) -> None:
         """Try for as long as the review waits. An entry that stays open only causes needless marks."""
+        if needs_sync:
+            is_clean = await self._results.is_stored(running)
         while True:
             try:
-                if needs_sync:
-                    await self._moments.presync(self._whose(running))
                 return await self._end(running, is_clean=is_clean)
             except XosError as error:
                 is_awaited = self._jobs.live.get(running.key) is running and not running.reviewed.is_set()

@@ -6,6 +6,7 @@ import math
 import re
 import secrets
 import signal
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -43,11 +44,15 @@ def ended_before(spec: JobSpec, new: Attempt, others: Sequence[Attempt]) -> set[
     if spec.course is not None:
         jobs.update(job for job in spec.course.after if spec.course.conditions.get(job) != "started")
     ended = {one for one in others if new.follows(one) or one.whole in jobs}
-    while True:
-        parents = {one.job for one in ended}
-        if not (children := {one for one in others if one.parent in parents} - ended):
-            return ended
-        ended |= children
+    children = defaultdict[str, list[Attempt]](list)
+    for one in others:
+        children[one.parent].append(one)
+    parents = list(ended)
+    while parents:
+        found = children.pop(parents.pop().job, [])
+        ended.update(found)
+        parents += found
+    return ended
 
 
 def begin(log: AttemptLog, spec: JobSpec, number: int, *, is_restored: bool = False, arrives: bool = False) -> Begun | None:

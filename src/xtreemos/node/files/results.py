@@ -93,6 +93,11 @@ class Results(JobHook, Component):
             return record | {"code": None, "signal": running.late_signal or int(signal.SIGKILL), "reason": loss}
         return with_lost_data(record, loss)
 
+    async def is_stored(self, running: Running) -> bool:
+        """Tell whether the data of a killed attempt, which `review` does not wait for, becomes safe within `DRAIN_S`."""
+        answers = [await self._drain(running, vo) for vo in self._mounts_of(running)]
+        return all(answer is None or (answer["settled"] and not answer["lost"]) for answer in answers)
+
     def _after_restart(self, running: Running, record: ExitRecord) -> ExitRecord:
         """Jobd's exit record outlasts a reboot, but a mount's memory does not. Only a success that the store has recorded counts."""
         rows = self._jobs.store.get(running.vo, running.job, running.user)

@@ -133,8 +133,6 @@ class Arrays:
             env = {name: value for name, value in spec.env.items() if name != "XOS_INDEX"}
             frame = msgspec.structs.replace(spec, job=array, wall_s=None, retry=0, env=env)
             held = await self._jobs.start(frame, attempt=SANDBOX, sid=task.sid, stdio="tasks")
-        if _rights(held, held.sid) != _rights(spec, task.sid):
-            raise NoSandbox(f"another array with the id {array} has just opened its sandbox")
         shared.running = held
         shared.idle_looks = 0
 
@@ -151,11 +149,19 @@ class Arrays:
         taken, shared.waiting = shared.waiting[:TASKS_PER_CALL_MAX], shared.waiting[TASKS_PER_CALL_MAX:]
         group = []
         for running, task, sent in taken:
-            if not (running.lease.has_expired or running.lease.is_revoked or running.eviction):
+            if (refusal := self._refusal(running)) is None:
                 group.append((task, sent))
             elif not sent.done():
-                sent.set_exception(TryLater(running.eviction or f"the task's lease expired before node {self._jobs.node} started it"))
+                sent.set_exception(refusal)
         return group
+
+    def _refusal(self, task: Running) -> TryLater | None:
+        sandbox = self._jobs.live.get(f"{task.array}.{SANDBOX}")
+        if sandbox is None or _rights(sandbox, sandbox.sid) != _rights(task, task.sid):  # another array may have taken the id
+            return NoSandbox(f"array {task.array} has no sandbox")
+        if task.lease.has_expired or task.lease.is_revoked or task.eviction:
+            return TryLater(task.eviction or f"the task's lease expired before node {self._jobs.node} started it")
+        return None
 
     async def _send_all(self, shared: _Shared, array: str) -> None:
         while shared.waiting:

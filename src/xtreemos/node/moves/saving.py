@@ -344,7 +344,7 @@ class Saver:
         """
         asked: dict[str, Any] = {"job": running.container, "wait_s": wait_s, "since_at": running.started_at}
         if wait_s and needs_sync(running):  # the job's next node will not know of these files
-            asked["sync_as"] = self.whose_job(running).uid
+            asked["sync_as"] = self.jobs.accounts.uid_for(running.user, running.vo)
         try:
             said = await ask_mount(self.jobs.paths, running.vo, "fs.drain", **asked)
         except RemoteError as error:

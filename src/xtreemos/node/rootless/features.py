@@ -10,7 +10,6 @@ from xtreemos.node.component import Component, PerVo
 from xtreemos.node.features import Features
 from xtreemos.node.files.copies import CopiedFolders
 from xtreemos.node.files.folder_homes import FolderHomes
-from xtreemos.node.files.results import Results
 from xtreemos.node.files.scoped import ScopedVolumes
 from xtreemos.node.files.shared import SharedVolumes
 from xtreemos.node.folders.service import OwnerFolders
@@ -38,7 +37,7 @@ class RootlessFeatures(Features):
             SharedVolumes(node.vos),
             ScopedVolumes(self.home_rule),
             Programs(jobs, self.home_rule.hand_over, self.detached.manager_knows_programs),
-            CopiedFolders(jobs),
+            CopiedFolders(jobs, self.results),
         ]
         return [
             self.admin,
@@ -48,7 +47,7 @@ class RootlessFeatures(Features):
             self.availability,
             self.policy,
             self.service,
-            *([Results(node, jobs, self.files)] if self._has_grid_files else []),
+            *([self.results] if self._has_grid_files else []),
             SavedOutput(jobs, has_files=self._has_grid_files, kept=kept_output() if role and not role.pilot else None),
             *allocation.features(node, jobs, self.detached, self.availability),
             self.fencing,

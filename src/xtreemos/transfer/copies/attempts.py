@@ -12,6 +12,8 @@ The user can change all of it, so no link is followed and no file is read.
 from __future__ import annotations
 
 import contextlib
+import errno
+import itertools
 import math
 import os
 import re
@@ -31,6 +33,9 @@ MARKED: Final = "marked"
 SENT: Final = "sent"
 PRUNE_EVERY: Final = 256
 """The useless entries of MARKED and SENT are removed after so many sendings."""
+ENTRIES_MAX: Final = 100_000
+SENDINGS_MAX: Final = 1024
+"""The files of so many sendings during an attempt are spared. Both bounds limit the work that a member can give to a node."""
 _NEVER_MARKED: Final = tree.CACHES | {".xos-flow"}
 _NAME: Final = re.compile(r"(\w+)\.([0-9]{1,19})\.(\w+)\.(\w+)\.(\w*)\.(\w*)")
 _RANGE: Final = re.compile(r"[0-9]+\.[0-9]+\.[1-9][0-9]*")
@@ -99,10 +104,13 @@ class AttemptLog:
 
     def _names(self, state: str) -> list[str]:
         try:
-            with self._folder(LOG, state) as folder:
-                return os.listdir(folder)
+            with self._folder(LOG, state) as folder, os.scandir(folder) as entries:
+                names = [entry.name for entry in itertools.islice(entries, ENTRIES_MAX + 1)]
         except FileNotFoundError:
             return []
+        if len(names) > ENTRIES_MAX:
+            raise OSError(errno.E2BIG, f"{LOG}/{state} has more than {ENTRIES_MAX} entries")
+        return names
 
     def _add(self, state: str, name: str) -> int:
         """Create an entry unless it exists, and return its time."""
@@ -186,7 +194,7 @@ class AttemptLog:
         ended, paths = [*ended, *self.attempts(KILLED)], list[str]()
         if (since_ns := self.start_ns([*ended, *unknown])) == math.inf:
             return paths
-        sent = self.sent()
+        sent = sorted((one for one in self.sent() if one.stop > since_ns), key=lambda one: one.stop)[-SENDINGS_MAX:]
         for folder, path, status in self._files():
             if since_ns <= written_ns(status) <= until_ns and not any(status.st_mtime_ns in one for one in sent):
                 with contextlib.suppress(FileNotFoundError):  # another job has just removed it

@@ -6,6 +6,7 @@ from kits.manager import Bench, answer_of, job_name
 from xtreemos.aem.course import Course
 from xtreemos.aem.manager.events import AnswerNode
 from xtreemos.aem.manager.model import Cause, Ended, Outcome, State
+from xtreemos.aem.manager.silence import POSTPONED_S_MAX, postponed
 
 JOB = job_name(1)
 
@@ -133,3 +134,7 @@ def test_the_node_of_a_child_hears_how_long_its_parent_is_silent_until_another_a
     wait(bench, 30, ["n2"])
     assert (bench.row(1).state, heard(slots=1)) == (State.QUEUED, [30, 0])
     assert (bench.row(1).attempt, heard(slots=1)) == (2, [None, 0])
+
+
+def test_stalls_of_the_manager_postpone_a_timeout_only_up_to_a_bound():
+    assert [postponed(20, after_stall_s) for after_stall_s in (0, 50, 10_000)] == [20, 50, 20 + POSTPONED_S_MAX]

@@ -10,6 +10,7 @@ from xtreemos.aem.status import with_lost_data
 from xtreemos.names import job_id
 from xtreemos.node.files.copy_attempts import is_clean
 from xtreemos.node.jobs.running import Running
+from xtreemos.transfer.copies import attempts
 
 JOB, COPY = job_id(bytes(8)), "job-0123456789abcdef"
 
@@ -44,3 +45,13 @@ def test_only_a_job_that_may_write_to_its_users_copy_is_recorded_and_synced(home
 def test_only_a_clean_end_closes_the_record(record, fields, closes):
     running = Running(JOB, 1, "alice", "demo", "", "true", leased=False, detached=False, tty=False, started_at=0.0, **fields)
     assert is_clean(running, record) == closes
+
+
+def test_a_log_with_too_many_entries_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(attempts, "ENTRIES_MAX", 2)
+    log = attempts.AttemptLog(str(tmp_path), COPY)
+    log.note_sending(range(0))
+    for number in range(3):
+        log.open(attempts.Attempt(JOB, number, JOB, "run"))
+    with pytest.raises(OSError, match="more than 2 entries"):
+        log.attempts(attempts.OPEN)
