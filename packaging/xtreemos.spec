@@ -32,8 +32,11 @@ cp -al "%{tree}/." "%{buildroot}"
 %config(noreplace) /etc/needrestart/conf.d/xtreemos.conf
 
 # The scripts are those of the .deb, with dpkg's arguments. rpm's argument is the number of versions that remain installed.
+%pre
+%include %{scripts}/preinst
+
 %post
-[ "$1" = 1 ] || exit 0
+[ "$1" = 1 ] || exec /opt/xtreemos/lib/releases keep
 set -- configure ""
 %include %{scripts}/postinst
 
@@ -51,3 +54,6 @@ else
 set -- configure earlier
 %include %{scripts}/postinst
 fi
+
+%posttrans
+/opt/xtreemos/lib/releases restore

@@ -21,6 +21,8 @@ version=$(sed -n 's/^__version__ = "\(.*\)"/\1/p' src/xtreemos/__init__.py)+$(gi
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 root=$work/root home=$work/root/opt/xtreemos
+release=$(cut -d. -f1,2 <<<"$version")
+modules=$home/lib/release-$release
 
 pip() { .venv/bin/python -m pip -qq --disable-pip-version-check --no-input "$@"; }
 logged() { "$@" >build/package.log 2>&1 </dev/null || { tail -n 15 build/package.log >&2; die "$1 failed; see build/package.log"; }; }
@@ -41,7 +43,7 @@ add_python() { # OpenSSL loads settings and modules from its compiled-in prefix,
 	CONDA_OVERRIDE_GLIBC=$glibc conda_forge "$work/conda" --platform $platform --relocate-prefix /opt/xtreemos \
 		"python=$python" "python_abi=$python=*_cp${python/./}" "sysroot_$platform=$glibc"
 	.venv/bin/python tools/private_python.py "$work/conda" "$home"
-	echo ../../common >"$home/lib/python$python/site-packages/common.pth"
+	printf '../../%s\n' {kept,release}-"$release" >"$home/lib/python$python/site-packages/common.pth"
 }
 
 add_modules() {
@@ -51,11 +53,14 @@ add_modules() {
 	tools/sources.sh "$work/sources"
 	XOS_SYSROOT=$work/conda/$machine-conda-linux-gnu/sysroot _PYTHON_HOST_PLATFORM=linux-$machine \
 		logged .venv/bin/python -m pip wheel --no-deps --no-build-isolation -w "$work" "$work/sources"
-	pip install "${target[@]}" -c constraints.txt --no-compile --no-warn-conflicts --target "$home/lib/common" "$work"/xtreemos-*linux*.whl
-	[ -x "$home/lib/common/xtreemos/native/pager" ] || die "install libxxhash-dev first"
-	mv "$home"/lib/common/bin/{xos,nats-server} "$home/bin/"
-	rm -r "$home"/lib/common/{bin,xtreemos-*.dist-info/direct_url.json}
+	pip install "${target[@]}" -c constraints.txt --no-compile --no-warn-conflicts --target "$modules" "$work"/xtreemos-*linux*.whl
+	[ -x "$modules/xtreemos/native/pager" ] || die "install libxxhash-dev first"
+	mv "$modules"/bin/{xos,nats-server} "$home/bin/"
+	rm -r "$modules"/{bin,xtreemos-*.dist-info/direct_url.json}
 	for name in xsub xps xkill xwait; do ln -s xos "$home/bin/$name"; done
+	mkdir -p "$home/lib/common/xtreemos"
+	mv "$modules/xtreemos/native" "$home/lib/common/xtreemos/"
+	ln -s ../../common/xtreemos/native "$modules/xtreemos/"
 	ln -s ../../../lib{ssl,crypto}.so.3 "$home/lib/common/xtreemos/native/" # for the carriers
 }
 
@@ -80,6 +85,8 @@ add_byte_code() { # users cannot write it later
 
 add_system_files() {
 	cp README.md LICENSE "$home/"
+	sed "s/@RELEASE@/$release/g" packaging/releases >"$home/lib/releases"
+	chmod +x "$home/lib/releases"
 	cp packaging/licenses.txt "$home/licenses/README"
 	install -Dm 644 -t "$home/licenses/xxhash" /usr/share/doc/libxxhash-dev/copyright
 	cp -r /usr/share/common-licenses "$home/licenses/"

@@ -59,8 +59,8 @@ def test_python_trusts_the_systems_authorities_unless_the_user_names_others(home
 
 
 def test_every_component_has_its_licence(home):
-    components = [*home.glob("licenses/apt/*"), *home.glob("licenses/conda-forge/*"), *home.glob("lib/common/*.dist-info")]
-    assert {"python", "openssl", "crun", "criu", "libc6"} <= {one.name for one in components}
+    components = [*home.glob("licenses/apt/*"), *home.glob("licenses/conda-forge/*"), *home.glob("lib/release-*/*.dist-info")]
+    assert {"python", "openssl", "crun", "criu", "libc6", "msgspec"} <= {one.name.partition("-")[0] for one in components}
     texts = ("license", "licence", "copying", "copyright")
     without = [one.name for one in components if not any(path.name.lower().startswith(texts) for path in one.rglob("*"))]
     assert {name.partition("-")[0] for name in without} <= {"libsqlite", "nvidia_ml_py"}  # public domain; in the module's header

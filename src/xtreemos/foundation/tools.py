@@ -138,5 +138,5 @@ def as_user(uid: int, gids: Sequence[int] = ()) -> list[str]:
 def native(name: str) -> Path | None:
     """Return a program built from `src/xtreemos/native`; None where no compiler was there: use the Python fallback."""
     root = checkout()
-    folder = root / "build/bin" if root else Path(__file__).resolve().parents[1] / "native"
+    folder = root / "build/bin" if root else (Path(__file__).parents[1] / "native").resolve()  # a link in the packages
     return folder / name if platform.HAS_LINUX_CALLS and os.access(folder / name, os.X_OK) else None
