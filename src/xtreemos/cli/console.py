@@ -32,10 +32,14 @@ async def _serve(vo: str | None, port: int, *, opens: bool) -> None:
     from xtreemos.foundation import loopback
     from xtreemos.foundation.cancelling import Tasks
     from xtreemos.foundation.daemon import tune_collector
+    from xtreemos.foundation.pinning import pin_release
+    from xtreemos.transfer.sealed import pin_sources
 
     async def warn(line: str) -> None:
         fs_text.note(line)
 
+    pin_release()
+    pin_sources()
     tune_collector()
     session = await Session.of(Agent(context.agent_socket((await context.agent_call("whoami", vo=vo))["vo"])))
     await session.check()

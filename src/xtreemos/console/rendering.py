@@ -58,8 +58,9 @@ def icon(name: str) -> Markup:
 
 @functools.cache
 def _templates() -> jinja2.Environment:
+    files = STATIC.with_name("templates").iterdir()  # all at once: an upgrade may replace them
     made = jinja2.Environment(
-        loader=jinja2.PackageLoader("xtreemos.console"),
+        loader=jinja2.DictLoader({path.name: path.read_text("utf-8") for path in files}),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
         trim_blocks=True,

@@ -12,7 +12,7 @@ from collections.abc import Coroutine
 from typing import Any, Final, TypeVar
 
 from xtreemos.errors import XosError
-from xtreemos.foundation import platform
+from xtreemos.foundation import pinning, platform
 
 try:
     from uvloop import run as _run_loop
@@ -55,6 +55,7 @@ def run_daemon(main: Coroutine[Any, Any, T]) -> T:
     if platform.HAS_LINUX_CALLS and hasattr(libc := ctypes.CDLL(None), "mallopt"):
         libc.mallopt(_M_MMAP_THRESHOLD, LARGE_BYTES)
         libc.mallopt(_M_TRIM_THRESHOLD, SPARE_BYTES)
+    pinning.pin_release()
     tune_collector()
     return _run_loop(main)
 

@@ -97,7 +97,7 @@ def program(modules: tuple[str, ...], idle_s: int = IDLE_S) -> bytes:
         for package in {path[:at] for path in paths for at, char in enumerate(path) if char == "/"}:
             archive.writestr(f"{package}/__init__.py", "")
         for path in paths:
-            archive.writestr(f"{path}.py", (tools.modules() / f"{path}.py").read_bytes())
+            archive.writestr(f"{path}.py", sealed.source(path.replace("/", ".")))
     return (
         f"import base64,tempfile;z=tempfile.TemporaryFile();z.write(base64.b64decode({base64.b64encode(packed.getvalue())!r}));"
         "z.flush();sys.path.insert(0,'/dev/fd/%d'%z.fileno());"

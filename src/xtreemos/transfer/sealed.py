@@ -54,5 +54,17 @@ def can_serve(value: str) -> bool:
 
 
 @functools.cache
+def source(module: str) -> bytes:
+    """Return the source of one of our modules, as it was at the first call."""
+    return (tools.modules() / f"{module.replace('.', '/')}.py").read_bytes()
+
+
+def pin_sources() -> None:
+    """Read the far end's modules now, in a client that may outlive an upgrade."""
+    for module in MODULES:
+        source(module)
+
+
+@functools.cache
 def _digest(module: str) -> bytes:
-    return hashlib.sha256((tools.modules() / f"{module.replace('.', '/')}.py").read_bytes()).digest()
+    return hashlib.sha256(source(module)).digest()

@@ -71,7 +71,7 @@ from xtreemos.fabric.link import Credentials
 from xtreemos.fabric.relay import pass_on
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ServerCall
-from xtreemos.foundation import logfiles, releases
+from xtreemos.foundation import logfiles, pinning, releases
 from xtreemos.foundation.attested import ANY_DISK
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.daemon import run_daemon
@@ -80,6 +80,7 @@ from xtreemos.foundation.paths import RPC_PORT, agent_dir
 from xtreemos.foundation.tools import native
 from xtreemos.infra.keeper import Keeper
 from xtreemos.names import FIRST_GRID_UID, ISOLATION_FACT
+from xtreemos.transfer import sealed
 from xtreemos.vo import limits
 from xtreemos.vo.client import client_for
 from xtreemos.vo.errors import VoDissolved
@@ -264,6 +265,7 @@ class Agent:
         return Outbox(store, self.core, self.api.copier, sender)
 
     async def _warm(self) -> None:
+        asyncio.get_running_loop().call_later(pinning.DELAY_S, sealed.pin_sources)
         with contextlib.suppress(XosError):  # the first program asks again, and reports the error
             await self.registry.standing_on()
         await self.pool.warm()

@@ -19,6 +19,7 @@ from typing import TypeVar
 
 import msgspec
 
+import xtreemos.foundation.pinning  # noqa: F401  # first: it refuses an agent of an earlier release
 from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.commands import stat
 from xtreemos.aem.agent.commands.invocation import Invocation

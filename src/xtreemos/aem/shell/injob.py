@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+import xtreemos.foundation.pinning  # noqa: F401  # first: it refuses an agent of an earlier release
 from xtreemos.aem import spread
 from xtreemos.aem.agent.ghost.ports import Done, Hello, Launcher, NotMine, Run
 from xtreemos.aem.agent.runs.core import AgentCore

@@ -25,6 +25,8 @@ from xtreemos.foundation.cancelling import until_one_ends
 from xtreemos.foundation.daemon import tune_collector
 from xtreemos.foundation.keyring import KeyringFailed, join_new_session
 from xtreemos.foundation.paths import agent_dir, find_grid_dir
+from xtreemos.foundation.pinning import pin_release
+from xtreemos.transfer.sealed import pin_sources
 
 END_S: Final = 18
 """After so long the kernel ends a worker that hangs, for instance in a file system whose server is away."""
@@ -73,6 +75,8 @@ def main() -> None:
     line.setblocking(False)
     with open(os.devnull) as null:
         os.dup2(null.fileno(), 0)
+    pin_release()
+    pin_sources()
     tune_collector()
     asyncio.run(_serve(line))
 

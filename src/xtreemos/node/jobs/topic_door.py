@@ -5,7 +5,6 @@ In it are the door's socket and, for jobs that have nothing else of us, the Pyth
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -70,9 +69,7 @@ def furnish(paths: NodePaths, vo: str) -> Path:
     """Make the folder that the jobs of a VO see, and return the path for the door's socket."""
     folder = folder_of(paths, vo)
     for name in CLIENT:
-        target = folder / "xtreemos" / name
-        target.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(modules() / "xtreemos" / name, target)
+        batchfiles.write(folder / "xtreemos" / name, (modules() / "xtreemos" / name).read_bytes(), 0o644)
     batchfiles.provide(folder)
     door = Path(SOCKET_FOLDER, SOCKET)
     (folder / SOCKET_FOLDER).mkdir(exist_ok=True)
