@@ -82,6 +82,7 @@ SETTINGS = {
     "XOS_JOB": "Set in a job: its job id.",
     "XOS_JSON_ERRORS": 'Not empty: `xos` writes each error as one line of JSON, `{"error": {"code": ..., "message": ...}}`. Warnings, and the messages about a foreground job that is being placed or runs, stay text.',
     "XOS_KEEP": "Set by the supervisor for a mount process: two descriptors, in which its mount outlives it.",
+    "XOS_DAEMON_RELEASE": "Set for the daemons of a node: the release that has started them, which `xos status` reads.",
     "XOS_CONTAINER_BINDS": "Set in a job that may run containers: the entries that the node has added to `APPTAINER_BINDPATH`.",
     "XOS_GPUS": "Set in a job with GPUs: their UUIDs, with commas between them.",
     "XOS_NODE": "Set in a job: the node that it runs on.",

@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -22,6 +23,7 @@ from xtreemos.foundation import logfiles, slowness
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node import start
 from xtreemos.node.config import NodeConfig, save_node
+from xtreemos.node.succession import CannotLoad, successors_loaded
 from xtreemos.node.supervisor import startup, supervise
 
 
@@ -393,3 +395,52 @@ def test_logs_of_other_processes_are_emptied_also_without_room_for_a_copy(bench)
 def test_wrong_options_are_a_usage_error():
     done = subprocess.run([sys.executable, "-m", "xtreemos.node.supervisor.supervise", "--run"], capture_output=True, check=False)
     assert done.returncode == 2
+
+
+DAEMON = """
+import os, signal
+print("loaded", os.getpid(), flush=True)
+def main():
+    print("serves", os.getpid(), flush=True)
+    signal.pause()
+if __name__ == "__main__":
+    main()
+"""
+
+
+@pytest.fixture
+def succession(bench):
+    """A running stand-in of xosd. Entering the result loads its successor."""
+    (bench.folder / "stand_in.py").write_text(DAEMON)
+    rows = [{"name": "xosd", "argv": [sys.executable, "-m", "stand_in"], "env": {"PYTHONPATH": str(bench.folder)}}]
+    bench.list.write_text(json.dumps(rows))
+    bench.start()
+    wait_until(lambda: "serves" in bench.said("xosd"))
+    return successors_loaded(SimpleNamespace(run=bench.folder / "run", log=bench.log), rows)
+
+
+def test_a_successor_is_loaded_before_its_predecessor_ends_and_serves_afterwards(bench, succession):
+    with succession:
+        state, waiting = bench.said("xosd").split()[-2:]
+        assert state == "loaded"
+        os.kill(bench.pid("xosd"), signal.SIGTERM)
+        wait_until(lambda: f"serves {waiting}" in bench.said("xosd"))
+    assert bench.pid("xosd") == int(waiting)
+
+
+@pytest.mark.parametrize("ended", ["command", "supervisor"])
+def test_a_successor_that_nobody_needs_exits(bench, succession, ended):
+    with contextlib.ExitStack() as command:
+        command.enter_context(succession)
+        waiting = int(bench.said("xosd").split()[-1])
+        {"command": command.close, "supervisor": bench.process.kill}[ended]()
+        wait_until(lambda: supervise.start_ticks(waiting) is None)
+    assert bench.said("xosd").count("serves") == 1
+
+
+def test_a_successor_that_dies_while_loading_is_reported(bench, succession):
+    serving = bench.pid("xosd")
+    (bench.folder / "stand_in.py").write_text("import os; os._exit(1)")
+    with pytest.raises(CannotLoad, match="its process has ended"), succession:
+        pytest.fail("the restart has begun")
+    assert bench.pid("xosd") == serving

@@ -1,4 +1,4 @@
-"""dpkg replaces the package of release 0.3, which used the distribution's Python, while its nodes run."""
+"""dpkg replaces the package of a release while its nodes run. That of release 0.3 used the distribution's Python."""
 
 import os
 import subprocess
@@ -6,15 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from kits.grid import ROOT, own_lab
+from kits import old_session
+from kits.grid import ROOT, own_lab, until
 from kits.packages import Machines, built
+from xtreemos.foundation.releases import CURRENT
 
 pytestmark = [pytest.mark.soak(case="package-upgrade"), pytest.mark.timeout(1800)]
 
 BUILD_RELEASED = """
-git clone -q --shared "$0" .; git checkout -q "$(sed -n 's/^0.3 //p' "$0/tests/released/commits")"
+git clone -q --shared "$0" .; git checkout -q "$(sed -n "s/^$2 //p" "$0/tests/released/commits")"
 mkdir build; ln -s "$0/.venv" .; [ ! -d "$0/build/tools" ] || cp -a "$0/build/tools" build
-mv "$(tools/package.sh)" "$1"
+mv "$(tools/package.sh deb)" "$1"
 """
 WRITABLE = """
 mount -t tmpfs -o mode=755 opt /opt; mkdir /run/upper /run/work
@@ -24,16 +26,29 @@ mount -t overlay -o lowerdir=/usr,upperdir=/run/upper,workdir=/run/work usr /usr
 DPKG = "DEBIAN_FRONTEND=noninteractive dpkg --force-unsafe-io --no-triggers"
 
 
+@pytest.fixture(params=["0.3", "0.4"])
+def release(request) -> str:
+    return request.param
+
+
 @pytest.fixture
-def released(tmp_path) -> Path:
-    package = ROOT / "build/released-0.3.deb"
+def released(tmp_path, release) -> Path:
+    package = ROOT / f"build/released-{release}.deb"
     if not package.exists():
-        subprocess.run(["bash", "-ec", BUILD_RELEASED, ROOT, package], cwd=tmp_path, check=True)
+        subprocess.run(["bash", "-ec", BUILD_RELEASED, ROOT, package, release], cwd=tmp_path, check=True)
     return package
 
 
-def test_jobs_checkpoints_and_sessions_outlive_the_upgrade(released):
-    """The released package owns /usr/bin/xkill, as x11-utils does."""
+def _finish_upgrade(machines: Machines) -> None:
+    assert "still runs in jobd, supervisor, userdb" in machines.out("xos status", "n2")
+    assert "on n2, some daemons still run" in machines.out(f"xos vo oldest-release {CURRENT} 2>&1")
+    assert "unfinished" not in machines.out("xos down; xos up; xos up --restart; xos status", "n2")
+    assert f"/lib/kept-{CURRENT}" in machines.out(f"cat /proc/{machines.grid.pid('n2', 'jobd')}/environ", "n2")
+    until(lambda: "n2" not in machines.out("xos health || true"), "n2 is healthy")
+
+
+def test_jobs_checkpoints_and_sessions_outlive_the_upgrade(released, release):
+    """The package of 0.3 owns /usr/bin/xkill, as x11-utils does."""
     with own_lab(f"deb-{os.getpid()}", "--nodes", "2", "--bare") as grid:
         machines = Machines(grid)
         for node in ("n1", "n2"):
@@ -53,4 +68,7 @@ def test_jobs_checkpoints_and_sessions_outlive_the_upgrade(released):
         assert machines.node_of(running) == "n2"
         assert machines.finish(running, "end") == [word, word]
         assert machines.finish(restored, "end") == [saved_word, saved_word]
+        if release == "0.4":
+            machines.out(old_session.SCRIPT)
+            _finish_upgrade(machines)
         assert machines.out(f"{DPKG} --remove xtreemos >&2; find /opt", "n2") == "/opt"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections import defaultdict
 from collections.abc import Collection
 from typing import Annotated, Any, Final
@@ -15,6 +16,7 @@ from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo
 from xtreemos.errors import EXIT_FAILURE, UsageError, XosError
 from xtreemos.node.health.model import AREAS, Report
+from xtreemos.node.health.troubles import TROUBLES
 
 ANSWER_S: Final = 15.0
 IGNORE_HELP: Final = f"Do not count the problems of an area; may be given again. The areas are {', '.join(AREAS)}."
@@ -39,6 +41,19 @@ def health(
     text.show({"healthy": not report.problems, **msgspec.to_builtins(report)}, as_json, screen(report, ignored))
     if report.problems:
         raise typer.Exit(EXIT_FAILURE)
+
+
+async def warn_of_older_daemons(vo: str | None) -> None:
+    """Name the nodes whose upgrade is unfinished. The release that a node reports is only that of its xosd."""
+    from xtreemos.vo.audit_search import printable
+
+    try:
+        problems = msgspec.convert(await context.agent_call("health", vo=vo), Report).problems
+        lines = [f"{one.text}; {one.remedy}" for one in problems if one.text.endswith(TROUBLES["upgrade"].text)]
+    except XosError as error:
+        lines = [f"the nodes were not checked for unfinished upgrades: {error.message}"]
+    for line in lines:
+        print(f"xos: {printable(line)}", file=sys.stderr)
 
 
 async def _ask(vo: str | None) -> Any:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from xtreemos.cli import context, guests
-from xtreemos.cli.troubles import full_disks, line, troubles
+from xtreemos.cli.troubles import full_disks, line, older_daemons, troubles, unfinished_upgrade
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.foundation import releases
 from xtreemos.foundation.paths import NodePaths
@@ -320,6 +320,7 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
     """Show this machine's node: its VOs, jobs, and how it is connected."""
     found: dict[str, Any] = context.run(asyncio.to_thread(lambda: _rootless().status()) if user else context.node_status())
     found.setdefault("release", releases.UNNUMBERED)
+    found["older_daemons"] = older_daemons(found)
     if as_json:
         print(json.dumps(found, indent=1))
         return
@@ -332,6 +333,8 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
     print(f"node {found['node']}  {found['address']}  {role}  release {found['release']}", *details, sep="\n")
     for trouble in _rootless().own_troubles(found) if user else [*full_disks(context.node_paths()), *troubles(found)]:
         print(line(trouble))
+    if found["older_daemons"]:
+        print(line(unfinished_upgrade(found["older_daemons"], user=user)))
     for row in found["vos"]:
         if row.get("out"):  # which is told above; an older xosd does not
             continue

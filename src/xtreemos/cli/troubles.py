@@ -78,6 +78,27 @@ def troubles(found: Mapping[str, Any]) -> list[Check]:
     return rows + [check for row in found["vos"] for check in _outdated(row["vo"], row.get("outdated", ()))]
 
 
+def older_daemons(found: Mapping[str, Any]) -> list[dict[str, str]]:
+    """Return the daemons that are older than this command. xosd reports only those that are older than itself. Pure."""
+    rows = {row["daemon"]: row for row in found.get("older_daemons", ())}
+    if not releases.admits(str(releases.CURRENT), releases.parse(found["release"])):
+        rows["xosd"] = {"daemon": "xosd", "release": found["release"]}
+    return list(rows.values())
+
+
+def unfinished_upgrade(daemons: Sequence[Mapping[str, str]], *, user: bool) -> Check:
+    """Name the rows of `older_daemons`, and the next step. Pure."""
+    option, names = " --user" if user else "", dict[str, list[str]]()
+    for row in daemons:
+        names.setdefault(row["release"], []).append(row["daemon"])
+    if any(row["daemon"] == "xosd" for row in daemons):
+        step = f"run `xos up{option} --restart`, which keeps the jobs"
+    else:
+        step = f"run `xos down{option}` and `xos up{option}` when no job runs here"
+    listed = "; ".join(f"release {release} still runs in {', '.join(some)}" for release, some in names.items())
+    return Check("upgrade", "warn", f"the upgrade is unfinished: {listed}", "", step)
+
+
 def _of_site(row: Mapping[str, Any]) -> list[str]:
     cut_s = row.get("core_cut_s")
     cut = cut_s and f"no core node has been reachable for {cut_s:.0f} s; the site keeps working, but nobody can log in"

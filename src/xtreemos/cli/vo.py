@@ -421,6 +421,7 @@ def oldest_release(
     vo: Vo = None,
 ) -> None:
     """Show or set the oldest release that the VO admits on its nodes. Setting it switches off the weaker paths for earlier releases."""
+    from xtreemos.cli.health import warn_of_older_daemons
     from xtreemos.vo.member_calls import ask_new
 
     def work() -> None:
@@ -430,6 +431,8 @@ def oldest_release(
         answer = _cda("settings", {}, vo) if release is None else context.run(ask_new(vo_members.asker(vo), "set_settings", wanted))
         oldest = answer.get("oldest_release") or None
         _print({"oldest_release": oldest}, as_json, f"the VO admits nodes of {f'release {oldest} or later' if oldest else 'any release'}")
+        if release and oldest:
+            context.run(warn_of_older_daemons(vo))
 
     context.guarded(work)
 

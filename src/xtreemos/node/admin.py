@@ -62,6 +62,7 @@ from xtreemos.node.services.exposing import Ingress
 from xtreemos.node.sites import backups as site_backups
 from xtreemos.node.sites.service import Sites
 from xtreemos.node.supervisor.last_words import last_error
+from xtreemos.node.supervisor.older import older_daemons
 from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.usage.metering import Metering
 from xtreemos.node.vo import authority, backups, joining, purging, rescue
@@ -173,7 +174,7 @@ class Admin(Component):
         return {"status": self._status}
 
     async def _status(self, call: ServerCall) -> Any:
-        """`status {outdated?}` of any process of the machine: how the node and its VOs are, as `xos status` shows it. With `outdated` each VO's nodes are asked for their version. Only the owner gets `guests` and `reservations`."""
+        """`status {outdated?}` of any process of the machine: how the node and its VOs are, as `xos status` shows it. With `outdated` each VO's nodes are asked for their version. `older_daemons` lists the local daemons of an earlier release. Only the owner gets `guests` and `reservations`."""
         node, features = self.node, self._features
         await features.guard.restore()
         status = self.local_status(for_owner=call.caller.uid == os.geteuid())
@@ -187,6 +188,7 @@ class Admin(Component):
         own = features.core.fabric_disk.told.operators if features.core.fabric_disk is not None else ""
         connected = [runtime for runtime in node.vos.values() if runtime.fabric.state.connected]
         ailments = {own, *await asyncio.gather(*(runtime.fabric.ailment() for runtime in connected), *map(_queue_warning, connected))}
+        status["older_daemons"] = await asyncio.to_thread(older_daemons, node.paths)
         return status | {"ailments": sorted(ailments - {""})}
 
     def local_status(self, *, for_owner: bool = False) -> dict[str, Any]:

@@ -40,6 +40,7 @@ from xtreemos.node.jobs import addressing, scratch
 from xtreemos.node.people.sshd import hang_up_all
 from xtreemos.node.renewing import end_process, holding_jobs_back, renew, renew_files, renew_idle_jobd, stop_service
 from xtreemos.node.sites import files as head_files
+from xtreemos.node.succession import successors_loaded
 from xtreemos.node.supervisor import supervise, unit
 from xtreemos.node.supervisor.startup import Startup
 from xtreemos.node.vo import archive
@@ -158,7 +159,8 @@ def services(paths: NodePaths, config: NodeConfig) -> list[dict[str, Any]]:
         rows.append({"name": "nats-server", "argv": command, "env": {}, "slack_us": SLACK_US})
     rows += head_files.service_rows(paths, config)
     rows.append({"name": "xosd", "argv": [sys.executable, "-m", "xtreemos.node.xosd", "--dir", str(paths.dir)], "env": env})
-    return rows + servers.services(paths, config, env) + images.rows(paths, config, env) + console.rows(paths, config, env)
+    rows += servers.services(paths, config, env) + images.rows(paths, config, env) + console.rows(paths, config, env)
+    return [row | {"env": row["env"] | supervise.RELEASE_MARK} for row in rows]
 
 
 def refresh_services(paths: NodePaths, config: NodeConfig) -> None:
@@ -216,14 +218,16 @@ def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
     renew_server_certificate(paths, config)
     if config.core:
         write_config(server_config(paths, config, load_grid(paths.private)))
-    refresh_services(paths, config)
     if restart and supervisor_pid(paths) is not None:
-        with holding_jobs_back(paths, config):
+        with successors_loaded(paths, services(paths, config)), holding_jobs_back(paths, config):
+            config = load_node(paths)  # xosd may have changed it meanwhile
+            refresh_services(paths, config)
             renew(paths, "xosd")
             renew_idle_jobd(paths)
             status = asyncio.run(wait_ready(paths))
             renew_files(paths, config)
     else:
+        refresh_services(paths, config)
         if supervisor_pid(paths) is None:
             _start_supervisor(paths)
         status = asyncio.run(wait_ready(paths))

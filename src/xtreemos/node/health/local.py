@@ -1,4 +1,4 @@
-"""The early warnings of one machine: disks, audit logs and certificates. The functions read files, so call them in a thread."""
+"""The early warnings of one machine: disks, audit logs, certificates and older daemons. The functions read files, so call them in a thread."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from xtreemos.fabric import diskroom
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.config import NodeConfig
 from xtreemos.node.sites.files import HeadFiles
+from xtreemos.node.supervisor.older import older_daemons
 from xtreemos.node.vo import audit_retention
 
 LOW_PART: Final = 0.1
@@ -43,6 +44,8 @@ def warnings(paths: NodePaths, config: NodeConfig, vo: str, now_at: float) -> se
     web += [config.console.certificate] if config.console else []
     if any(_needs_replacing(Path(name), now_at) for name in web if name):
         found.add("web-certificate")
+    if older_daemons(paths):
+        found.add("upgrade")
     return found
 
 

@@ -28,6 +28,7 @@ TROUBLES: Final = {
     "core-cut": Trouble("fail", "the core nodes are unreachable", "check the core nodes, and the route to their port 7602"),
     "fabric": Trouble("fail", "the fabric cannot store logins and jobs"),
     "site": Trouble("warn", "the site's services are impaired"),
+    "upgrade": Trouble("warn", "some daemons still run an older release", "`xos status` there says how to finish the upgrade"),
     "clock": Trouble("fail", "the clock is wrong", "run `timedatectl set-ntp true` there"),
     "address": Trouble("fail", "the address has changed"),
     "unreachable": Trouble("fail", "other machines cannot connect", "open port 7601 there"),

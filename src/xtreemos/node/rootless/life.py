@@ -35,6 +35,7 @@ from xtreemos.node.renewing import end_process, holding_jobs_back, renew, renew_
 from xtreemos.node.rootless import namespace, services, trial
 from xtreemos.node.rootless.settings import FOLDER_VARIABLE, Rootless, check_folder
 from xtreemos.node.slurm.exchange import kept_output
+from xtreemos.node.succession import successors_loaded
 from xtreemos.node.supervisor import supervise
 from xtreemos.node.usage.readings import BOOT_FILE
 from xtreemos.node.vo.joining import say
@@ -146,7 +147,7 @@ def _launch(paths: NodePaths, before: list[str]) -> subprocess.Popen[bytes]:
         folder.mkdir(parents=True, exist_ok=True)
     (paths.private / "vo" / vo / SHUT_FILE).touch()
     (paths.run / "boot_id").write_bytes(BOOT_FILE.read_bytes())
-    services.write_list(paths, config)
+    services.write_list(paths, services.listed(paths, config))
     words, env = supervise.command(str(paths.services), str(paths.run), str(paths.log))
     if config.rootless and config.rootless.level == "namespace":
         if not paths.snapshot.exists():  # userdb would notice xosd's first one a second late, when jobs may run already
@@ -199,7 +200,10 @@ def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
         _launch(paths, [])
     elif restart:
         services.check_installed(paths)
-        with holding_jobs_back(paths, config):
+        rows = services.listed(paths, config)
+        with successors_loaded(paths, rows), holding_jobs_back(paths, config):
+            services.write_list(paths, rows)
+            os.kill(int(running["pid"]), signal.SIGHUP)
             renew(paths, "xosd")
             asyncio.run(start.wait_ready(paths))
             renew_files(paths, config)

@@ -8,6 +8,7 @@ name in the log folder (default N.log) or a path, `slack_us` how late the kernel
 is stopped or cannot be started. So the next one may set the kernel free that holds a thread of a killed one: it is started even before that one has
 ended. SIGHUP reads it again (a service that `renews` is started anew if its `argv` changed), SIGTERM stops all in reverse order and ends.
 RUN/pids.json tells `{N: {pid, start_ticks, restarts, keeps, since}}` (`since`: seconds of the Epoch), the supervisor itself as `supervise`, with `stopping`.
+SIGUSR1 starts the successors that RUN/successors lists (see `successor`). When a service is next due to start, its successor takes the place.
 
 When it writes `ready` to its standard output it heeds signals, and pids.json is its own. If it is killed, its services live on (jobs must
 survive it); the next one finds them in pids.json and adopts them. That file is complete at any time: a service waits for its first
@@ -25,27 +26,31 @@ import signal
 import sys
 import time
 
+from xtreemos import __version__
 from xtreemos.foundation import logfiles, portable
 from xtreemos.foundation.reaping import ended_children, is_ending, start_ticks
+from xtreemos.node.supervisor import successor
 from xtreemos.node.supervisor.machine import Service, Start, Supervision, Terminate
 
 OTHER_LOGS = ("supervise.log", "sshd.log", "agents.log")  # of processes that are no services
 LOG_LOOK_S = 30.0
 HELD_LOOK_S = 1.0  # between looks for services that were killed and do not end; two looks make sure
 SELF = "supervise"
+RELEASE_ENV = "XOS_DAEMON_RELEASE"
+RELEASE_MARK = {RELEASE_ENV: ".".join(__version__.split(".")[:2])}  # in the environment of every daemon, for `older`
 KEEP_ENV = "XOS_KEEP"
 KEEP_FDS = (3, 4)  # of the pair, in the service
 _DUP_FROM = 10
 EXIT_USAGE = 2
 EXIT_ALREADY_RUNNING = 75
-_NOTICED = (signal.SIGCHLD, signal.SIGHUP, signal.SIGTERM, signal.SIGINT)
+_NOTICED = (signal.SIGCHLD, signal.SIGHUP, signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)
 
 
 def command(services: str, run: str, log: str) -> tuple[list[str], dict[str, str]]:
     """Return argv and environment additions with which to start a supervisor (by setsid, its output to a log)."""
     source = os.path.dirname(os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))))
     argv = [sys.executable, "-S", "-m", "xtreemos.node.supervisor.supervise", "--services", services, "--run", run, "--log", log]
-    return argv, {"PYTHONPATH": source}
+    return argv, {"PYTHONPATH": source, **RELEASE_MARK}
 
 
 def read_pids(run: str) -> dict[str, dict[str, float]]:
@@ -87,6 +92,7 @@ class Supervisor:
         self._since: dict[str, float] = {}  # by service name, seconds of the Epoch
         self._ticks: dict[str, int] = {}
         self._kept: dict[str, tuple[int, int]] = {}  # by service name: the pair of those that keep something
+        self._successors: dict[str, tuple[Service, int, int]] = {}  # by service name: its row, and the result of `_fork`
         self._next_log_look_s = 0.0
         self._next_held_look_s = 0.0
         self._is_written = True
@@ -127,6 +133,8 @@ class Supervisor:
             for number in set(os.read(wake, 4096)):
                 if number == signal.SIGHUP:
                     self._read_list()
+                elif number == signal.SIGUSR1:
+                    self._start_successors()
                 elif number in {signal.SIGTERM, signal.SIGINT}:
                     _say("stopping")
                     effects = self._core.on_stop(time.monotonic())
@@ -159,6 +167,8 @@ class Supervisor:
             _say(f"{name}: what it keeps cannot be had: {error.strerror}")
 
     def _drop_kept(self, name: str) -> None:
+        if name in self._kept:
+            self._dismiss_successor(name)  # it has the same pair
         for fd in self._kept.pop(name, ()):
             os.close(fd)
 
@@ -184,6 +194,9 @@ class Supervisor:
             name = next((name for name, entry in self._core.entries.items() if entry.pid == pid), None)
             if name is not None:
                 self._exited(name, _how(status))
+            for service, waiting, _go in list(self._successors.values()):
+                if waiting == pid:
+                    self._dismiss_successor(service.name)
 
     def _replace_held(self) -> None:
         """Count services as ended that were killed and do not end, if the next one can go on with what they keep."""
@@ -223,18 +236,7 @@ class Supervisor:
 
     def _start(self, service: Service) -> None:
         """Fork; record the pid; only then let the child execute. If we die in between, the child sees the pipe close and ends."""
-        if service.keeps and service.name not in self._kept:
-            self._kept[service.name] = _socket_pair()
-        held, go = os.pipe()
-        signal.pthread_sigmask(
-            signal.SIG_BLOCK, _NOTICED
-        )  # of a child that is told to end while it has our handlers we would hear it, and stop all
-        pid = os.fork()
-        if pid == 0:
-            os.close(go)
-            self._become(service, held)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _NOTICED)
-        os.close(held)
+        pid, go = self._take_successor(service) or self._fork(service)
         name = service.name
         self._since[name], self._ticks[name] = time.time(), start_ticks(pid) or 0
         self._core.on_started(name, pid, time.monotonic())
@@ -245,26 +247,67 @@ class Supervisor:
             _say(f"{name}: died before it could start")
         os.close(go)
 
-    def _become(self, service: Service, held: int) -> None:
-        """In the child: wait for the word, then become the service. Never returns."""
+    def _start_successors(self) -> None:
+        folder = f"{self._run}/{successor.FOLDER}"
+        try:
+            with open(f"{folder}/{successor.LIST}", encoding="utf-8") as file:
+                services = parse_services(file.read())
+            for service in services:
+                self._dismiss_successor(service.name)
+                with open(os.open(f"{folder}/{service.name}", os.O_WRONLY | os.O_NONBLOCK), "wb") as report:
+                    self._successors[service.name] = (service, *self._fork(service, report.fileno()))
+        except (OSError, ValueError, AttributeError) as error:
+            _say(f"the successors cannot be started: {error}")
+
+    def _take_successor(self, service: Service) -> tuple[int, int] | None:
+        """Return the successor that was started from the same row, as `_fork` has returned it."""
+        found = self._successors.get(service.name)
+        if found is None or (found[0].argv, found[0].env) != (service.argv, service.env):
+            return None
+        _say(f"{service.name}: its successor takes over")
+        return self._successors.pop(service.name)[1:]
+
+    def _dismiss_successor(self, name: str) -> None:
+        if name in self._successors:
+            os.close(self._successors.pop(name)[2])
+
+    def _fork(self, service: Service, report: int | None = None) -> tuple[int, int]:
+        """Return the pid of a child, and the pipe on which it waits for one byte. With `report` the child is a successor."""
+        if service.keeps and service.name not in self._kept:
+            self._kept[service.name] = _socket_pair()
+        held, go = os.pipe()
+        signal.pthread_sigmask(
+            signal.SIG_BLOCK, _NOTICED
+        )  # of a child that is told to end while it has our handlers we would hear it, and stop all
+        pid = os.fork()
+        if pid == 0:
+            os.close(go)
+            self._become(service, held, report)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _NOTICED)
+        os.close(held)
+        return pid, go
+
+    def _become(self, service: Service, held: int, report: int | None) -> None:
+        """In the child: wait for the word, then become the service. A successor loads first, and waits by itself. Never returns."""
         try:
             os.setsid()
             signal.set_wakeup_fd(-1)
             for number in (*_NOTICED, signal.SIGPIPE, signal.SIGXFSZ):
                 signal.signal(number, signal.SIG_DFL)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _NOTICED)
-            if not os.read(held, 1):
+            if report is None and not os.read(held, 1):
                 os._exit(1)
             null = os.open("/dev/null", os.O_RDONLY)
             log = os.open(self._log_path(service), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o640)
-            for target, source in ((0, null), (1, log), (2, log)):
+            for target, source in enumerate((null, log, log) if report is None else (held, report, log)):
                 os.dup2(source, target)
             os.chdir("/")
             if service.slack_us:
                 with open("/proc/self/timerslack_ns", "w", encoding="ascii") as slack:  # kept by exec, given to every thread
                     slack.write(str(service.slack_us * 1000))
             env = {**os.environ, **service.env, **self._hand_kept(service)}
-            os.execvpe(service.argv[0], service.argv, env)  # noqa: S606  # no shell wanted
+            argv = service.argv if report is None else successor.command(service.argv)
+            os.execvpe(argv[0], argv, env)  # noqa: S606  # no shell wanted
         except BaseException as problem:  # noqa: BLE001  # a forked child must never return into its parent's loop
             os.write(2, f"supervise: {service.name} cannot be started: {problem!r}\n".encode())
         os._exit(127)
@@ -295,7 +338,7 @@ class Supervisor:
     def _write_pids(self) -> None:
         """Replace pids.json as a whole."""
         ours = {"pid": os.getpid(), "start_ticks": start_ticks(os.getpid()), "restarts": 0, "since": _STARTED}
-        table = {SELF: {**ours, "stopping": self._core.stopping}}
+        table = {SELF: {**ours, "stopping": self._core.stopping, "successors": True}}
         for name, entry in self._core.entries.items():
             if entry.pid:
                 facts = {
