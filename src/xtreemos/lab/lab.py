@@ -214,10 +214,11 @@ def start(name: str, node_name: str) -> str:
         if is_alive(node.init):
             raise WrongState(f"{node.name} is on already")
         now = _switch_on(lab, node)
-        if node.is_of_slurm:
-            slurm.boot(now, node)
-        elif not now.bare and not node.is_laptop:
-            product.boot(now, now.node(node_name))
+    # The boot changes no record and needs no lock, so that other machines can boot or fail meanwhile.
+    if node.is_of_slurm:
+        slurm.boot(now, node)
+    elif not now.bare and not node.is_laptop:
+        product.boot(now, now.node(node_name))
     return f"{node.name}: on again"
 
 
