@@ -38,6 +38,8 @@ WITH_RCLONE = (
 )
 SHARING = f"{PYTEST} -rP tests/t4_simulation/test_shared_grid_sim.py"
 SERVICE_SIZES = "XOS_SERVICE_CUTS=<20|1> XOS_SERVICE_REQUESTS=<10000|300>"
+JOB_FAULTS = f"{PYTHON} -m instruments.jobfaults --allow-failed-starts"
+JOB_FAULT_SIZES = f"--seed ${{XOS_SIM_FIRST:-{DAY}0}} --seeds ${{XOS_SEEDS:-<5|1>}} --seconds ${{XOS_SOAK_S:-<900|180>}}"
 SIMULATION_SIZES = "XOS_SIM_FS_SEEDS=<40000|400> XOS_SIM_SEEDS=<1000|20> XOS_SIM_PARTS=<100000|2000>"
 
 # fmt: off
@@ -122,6 +124,8 @@ CASES = (
     Case("parts", f"XOS_PART_ROUNDS=<20|2> {T5}/test_parts_soak.py", 90, 30),
     Case("flow-deaths", f"<|XOS_DEATHS=xosd,n2> {T5}/test_flow_deaths.py", 60, 30),
     Case("outages", f"{OWN_T5}/test_outages.py", 90),
+    Case("planted-errors", f"{JOB_FAULTS} --plant --core 1 --timeout 90", 30),
+    Case("random-faults", f"{JOB_FAULTS} {JOB_FAULT_SIZES}", 240, 90),
     Case("power-cuts", f"{T5}/test_power_cuts.py", 70),
     Case("many-jobs", f"{PYTHON} bench/soak.py <|--runs 20 --chaos-runs 10 --subs 100 --cut-after 5 --cut-for 15>", 60, 20),
     Case("groups", f"{T3}/test_groups.py tests/t3_scenarios/test_durable.py", 30),

@@ -8,19 +8,15 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import shutil
 import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from xtreemos.foundation.paths import SEATS
 from xtreemos.lab import store
-from xtreemos.lab.launch import is_alive
 from xtreemos.lab.model import NoSuchLab
 
 VARIABLE = "XOS_TEST_FAILURES"
 """The folder of this run, which the workers of pytest-xdist inherit."""
-AGENT_LOGS = ("run/user/*/xtreemos/*.log", f"{SEATS.relative_to('/')}/*/*.log")
 SHOWN_LINES = 5
 NAME_CHARS_MAX = 200
 
@@ -43,20 +39,10 @@ def keep_logs(lab_name: str) -> None:
     """Copy the logs of a lab's daemons and agents to the folder of the running test. Outside a test, do nothing."""
     if not (test := os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")[0]):
         return
-    try:
-        lab = store.load(lab_name)
-    except NoSuchLab:  # its start was refused
-        return
-    for machine in lab.machines:
-        target = folder_of(test) / lab_name / machine.name
-        target.mkdir(parents=True, exist_ok=True)
-        logs = {path.name: path for path in (store.node_dir(lab, machine) / "log").rglob("*.log")}
-        if is_alive(machine.init):
-            found = [path for pattern in AGENT_LOGS for path in Path(f"/proc/{machine.init.pid}/root").glob(pattern)]
-            logs |= {"-".join(path.parts[-3:]): path for path in found}
-        for name, path in logs.items():
-            with contextlib.suppress(FileNotFoundError):  # a logout has just removed it
-                shutil.copyfile(path, target / name)
+    from instruments.lablogs import copy_logs  # benchmarks import this module without `instruments` on their path
+
+    with contextlib.suppress(NoSuchLab):  # its start was refused
+        copy_logs(lab_name, folder_of(test) / lab_name)
 
 
 def keep_server_logs(fixtures: Iterable[object], folder: Path) -> None:
