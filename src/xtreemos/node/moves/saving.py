@@ -416,7 +416,10 @@ class Saver:
             await threads.locally(footprint.check_ahead, self.pids(running), limit, earlier)
         folder = self.folder(running)
         await threads.locally(shutil.rmtree, folder, ignore_errors=True)  # of a daemon that died
-        folder.mkdir(mode=0o700)
+        try:
+            folder.mkdir(mode=0o700)
+        except FileNotFoundError as error:
+            raise NotSaved("the job has just ended") from error
         async with self._cut_off(running), self._held(running, replace(about, roster=self.roster(running)), target, hide, replaces=replaces) as held:
             yield held
 
