@@ -13,6 +13,7 @@ from typing import NamedTuple
 from xtreemos.aem.jobspec import REPEATS_NOTE, JobSpec
 from xtreemos.aem.status import ExitRecord, was_cut_off
 from xtreemos.foundation.jobd.reasons import REASON_NO_FOLDER, REASON_NO_INPUT
+from xtreemos.node.files.results import CUT_SHORT
 from xtreemos.node.jobs.running import Running
 from xtreemos.transfer.copies.attempts import KILLED, OPEN, Attempt, AttemptLog
 
@@ -80,6 +81,8 @@ def is_clean(running: Running, record: ExitRecord) -> bool:
         return False
     if record.get("reason") in (REASON_NO_FOLDER, REASON_NO_INPUT):
         return True
+    if record.get("reason") in CUT_SHORT:
+        return False
     if running.part and running.part.index and not running.part.each and not record.get("reason"):
         return True  # such a part is always ended by a signal, and part 0 has the program's end
     is_hung_up = record.get("signal") == signal.SIGHUP or record.get("code") == 128 + signal.SIGHUP

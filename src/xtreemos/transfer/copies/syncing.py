@@ -223,7 +223,7 @@ class Syncer:
         receiver = Receiver(record, rules, bytes_max=bytes_max, removes=bool(record.sent_ns), origins=origins)
         if before_ns:
             receiver.date_before(before_ns)
-        if caller.is_early:
+        if caller.is_early or record.tasks:  # the copy of a submission serves no local `make -j`
             receiver.doubt_open_attempts()
         agreed = record.signatures()
         with contextlib.closing(receiver), self._records.receiving(record.root):
