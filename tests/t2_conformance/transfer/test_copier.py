@@ -401,6 +401,16 @@ async def test_an_early_fetch_marks_only_the_local_file_and_only_until_the_clean
 
 
 @with_client
+async def test_the_file_of_a_child_that_outlives_its_parent_is_marked_until_the_child_succeeds(client):
+    child = client.child_of(job := await client.submit())
+    sh(job.folder, "echo half >out")
+    await client.wait(job)
+    assert is_marked(client.root / "out")
+    await client.wait(child)
+    assert not is_marked(client.root / "out")
+
+
+@with_client
 async def test_a_file_that_the_user_has_touched_is_not_marked_again(client):
     sh((job := await client.run()).folder, "echo all >out")
     await client.end(job, 137)

@@ -7,6 +7,7 @@ import pytest
 from xtreemos.aem.durability import needs_sync
 from xtreemos.aem.jobspec import JobSpec, Part
 from xtreemos.aem.status import with_lost_data
+from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_TIME
 from xtreemos.names import job_id
 from xtreemos.node.files.copy_attempts import is_clean
 from xtreemos.node.jobs.running import Running
@@ -36,6 +37,8 @@ def test_only_a_job_that_may_write_to_its_users_copy_is_recorded_and_synced(home
         ({"signal": signal.SIGINT}, {}, True),
         ({"signal": signal.SIGHUP}, {}, False),
         ({"code": 137}, {}, False),
+        ({"code": 2, "reason": REASON_MEMORY}, {}, False),
+        ({"signal": signal.SIGTERM, "reason": REASON_TIME}, {}, False),
         (with_lost_data({"code": 0}, "lost"), {}, False),
         ({"code": 0}, {"eviction": "the node leaves"}, False),
         ({"signal": signal.SIGKILL}, {"part": Part(JOB, 1, 2)}, True),
