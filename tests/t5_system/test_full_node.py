@@ -32,14 +32,15 @@ def test_a_node_outlives_a_full_disk_and_goes_on_by_itself(grid, small):
     full = f"the disk of {STATE} is full: 0 MB are free; make room there; the node then recovers automatically"
     assert (up.returncode, up.stderr.decode()) == (0, f"xos: {full}\n")
     assert grid.out("xos status", node="n2").splitlines()[1] == full
-    # The restarted daemons may have freed a few blocks, for example those of a spare sandbox.
-    refused = grid.sh(f"cat /dev/zero >>{STATE}/others 2>&-; xos up --tmp 1G", user=None, node="n2")
-    assert refused.stderr.decode() == f"xos: the disk is full: {STATE}/node/node.json cannot be written; make room there, then try again\n"
 
     job = grid.out("xos sub --node n2 -- hostname").strip()
     grid.out(f"rm {STATE}/others", user=None, node="n2")
     assert grid.out(f"xos wait {job}; xos logs {job}") == "n2\n"
     assert "is full" not in grid.out("xos status", node="n2")
+
+    grid.out("xos down", user=None, node="n2")  # a daemon could free blocks at any moment, for example those of a spare sandbox
+    refused = grid.sh(f"cat /dev/zero >>{STATE}/others 2>&-; xos up --tmp 1G", user=None, node="n2")
+    assert refused.stderr.decode() == f"xos: the disk is full: {STATE}/node/node.json cannot be written; make room there, then try again\n"
 
 
 @pytest.mark.integrity

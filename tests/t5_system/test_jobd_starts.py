@@ -90,6 +90,8 @@ def test_a_start_without_end_is_given_up_by_killing_what_is_still_there(tmp_path
         fake, fake, fake, fake, StartRequest.from_params({"job": "j.1", "bundle": f"{tmp_path}/bundle", "stdio": "pipes"}), print
     )
     job.start([], print)
+    fake.last("call_later")[2]()
+    assert not killed, "the machine may have stood still, so a grace period follows the timeout"
     give_up = fake.last("call_later")[2]
     give_up()
     fake.last("on_child")[2](0)  # the runtime says that the container runs, but its init says nothing
