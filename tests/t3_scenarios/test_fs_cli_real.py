@@ -70,6 +70,7 @@ def test_a_lazy_unmount_is_out_of_sight_and_ends_with_its_last_file(grid, mounte
     assert (grid.mounts[0].path / "lazy").read_bytes() == b"written after it was out of sight"
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_an_unmount_that_cannot_write_leaves_everything_as_it_was(grid, mounted):
     file = (mounted.path / "cannot").open("wb")
     try:

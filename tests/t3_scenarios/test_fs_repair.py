@@ -278,6 +278,7 @@ def test_who_wrote_a_file_before_it_moved_syncs_and_reads_it():
         assert os.pread(file.fileno(), 99, 0) == b"not synced"
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_a_new_server_is_filled_from_fuller_ones():
     with hasty(osds=0, mounts=0) as grid:
         for node in ("n1", "n2"):
@@ -309,6 +310,7 @@ def damage(grid, node, ino, at):
     return column
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_two_replicas_that_are_damaged_in_different_blocks_become_two_good_ones():
     with hasty(osds=2) as grid:
         contents = write(grid.paths[0], 3)

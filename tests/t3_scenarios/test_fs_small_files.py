@@ -66,7 +66,8 @@ def cost_of(grid, argv, *, mount=0, slowed=1):
     return counts(grid, grid.mounts[mount]) - before
 
 
-@pytest.mark.parametrize("slowed", [1, pytest.param(4, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("slowed", [1, 4])
+@pytest.mark.soak(case="slow-tests")
 def test_a_venv_hardly_waits_for_servers(grid, slowed):
     """Changes must be durable within a second, so on an overloaded machine each second beyond a minute is allowed its syncs."""
     began_s = time.monotonic()

@@ -132,6 +132,7 @@ def test_a_server_that_was_frozen_answers_nobody_once_another_has_its_place():
         assert sorted(os.listdir(grid.paths[0])) == ["before", "meanwhile"]
 
 
+@pytest.mark.timeout(600)  # the first use of a release sets its checkout up
 @pytest.mark.parametrize("release", having(Feature.REPLICATION))
 def test_servers_of_an_earlier_release_and_of_this_one_take_over_from_each_other(release):
     def wait_standbys(primary):

@@ -58,6 +58,7 @@ def test_every_operation_of_the_posix_suite_passes(grid):
     assert list(report.failures(verdicts, trace=True)) == []
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_random_calls_by_several_users_on_two_nodes_do_what_they_do_in_a_local_folder(grid, tmp_path):
     fsdiff.check(str(tmp_path), *map(str, grid.paths), examples=4, steps=30, shrink=False)
 

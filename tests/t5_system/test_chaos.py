@@ -13,7 +13,7 @@ from kits.grid import own_lab
 
 SOAK = Path(__file__).parents[2] / "bench/soak.py"
 
-pytestmark = pytest.mark.waits
+pytestmark = [pytest.mark.waits, pytest.mark.soak(case="slow-tests")]
 
 
 @pytest.fixture

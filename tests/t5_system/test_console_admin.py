@@ -86,6 +86,7 @@ def apply(grid, link, user):
     return token_in(grid.out(f"xos vo apply {link} --user {user} --contact {user}@example.org --reason '{MARKUP}'"))
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_machines_show_load_and_health_and_make_a_token(page):
     follow(page, "Machines")
     expect(page.locator("#machine-n2 progress")).to_have_count(2)
@@ -126,6 +127,7 @@ def test_a_person_is_invited_changed_suspended_and_removed(grid, console, page):
     assert path not in change(console, f"{path}/remove")
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_a_manager_decides_the_requests_of_the_group(grid, console, member, browser):
     shown = change(console, "/people/-/links", group="webclass", days="180")
     apply(grid, token_in(shown), "weberin")
@@ -191,6 +193,7 @@ def test_rules_that_were_changed_meanwhile_are_not_overwritten(console):
     assert "has no rules" in change(console, "/rules/remove/0", base=base_of(console))
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_a_budget_is_set_and_usage_is_downloaded(console, member, page):
     follow(page, "Usage")
     press(page, "Set a budget")
@@ -206,6 +209,7 @@ def test_a_budget_is_set_and_usage_is_downloaded(console, member, page):
     assert "alice" not in member.get("/usage/csv").text
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_the_audit_is_searched_and_verified(console, page):
     assert console.post("/people/webnobody/suspend").status == 404
     follow(page, "Audit")

@@ -120,6 +120,7 @@ def test_a_file_is_edited_restored_renamed_and_deleted(console, browser):
 
 
 @pytest.mark.integrity
+@pytest.mark.soak(case="slow-tests")
 def test_an_upload_resumes_in_another_console_and_asks_before_it_replaces(grid, console, browser, tmp_path):
     (source := tmp_path / "data.bin").write_bytes(data := os.urandom(2 * PIECE_BYTES + 5))
     assert console.post(at("", "new-folder"), name="up").status == 303

@@ -134,6 +134,7 @@ def test_a_failed_job_shows_the_file_of_its_output(grid, page):
     grid.out("rm -r ~/console-logs")
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_home_lists_a_job_that_all_nodes_refuse(grid, page):
     job = grid.out("xos sub --cwd home --cpus 900 -- true").strip()
     expect(entry := page.locator(f"#attention a[href$={job}]")).to_contain_text("No machine takes it")
@@ -141,6 +142,7 @@ def test_home_lists_a_job_that_all_nodes_refuse(grid, page):
     expect(entry).to_have_count(0)
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_an_administrator_publishes_an_announcement_an_app_and_a_template(grid, console, page):
     text = EXAMPLE.replace("2030", "2999").replace("GPU", "<b>GPU</b>")
     grid.out("mkdir ~/reports")
@@ -170,6 +172,7 @@ def test_an_administrator_publishes_an_announcement_an_app_and_a_template(grid, 
         grid.out("rmdir ~/reports; xos services --remove pages-alice; xos vo portal - </dev/null")
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_a_waiting_job_says_why_and_a_parent_lists_its_children(grid, page):
     parent = grid.out("xos sub --cwd home -- xos run -- sleep 600").strip()
     open_job(page, parent)
@@ -231,6 +234,7 @@ def test_a_terminal_explains_only_its_own_jobs_and_names_the_pages_of_other_comm
         assert (bool(done.returncode), hint in done.stderr) == (True, True), done.stderr
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_a_flow_is_a_live_graph(grid, page):
     folder = grid.out("cd $(mktemp -d -p ~); cat >flow.toml; pwd", stdin=FLOW.encode()).strip()
     submit_flow(page, folder)

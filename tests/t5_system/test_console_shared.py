@@ -153,6 +153,7 @@ def student(shared, page):
 
 
 @pytest.mark.usefixtures("student")
+@pytest.mark.soak(case="slow-tests")
 def test_a_batch_script_is_made_from_a_template_and_its_output_is_shown(page):
     press(page, "Run", "link")
     press(page, "New batch script", "link")
@@ -542,6 +543,7 @@ def do_exercise(page, folder):
 
 
 @pytest.mark.story
+@pytest.mark.soak(case="slow-tests")
 def test_a_teacher_sets_up_a_class_and_a_student_works_in_the_browser(shared, page, mail_server, course, tmp_path):
     (url, mail_with), (roster, name) = mail_server, course
     shared.out(f"xos vo mail set {url} --from grid@example.org --login grid --console {ORIGIN}", stdin=b"wrong\n")

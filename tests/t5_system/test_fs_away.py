@@ -23,6 +23,7 @@ def silent_mrc(grid):
         grid.out(f"kill -CONT {stopped}", user=None)
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_a_job_waits_for_its_working_folder_unless_it_has_file_timeouts(grid, own_shell):
     own_shell.do("cd; xos run --node n2 -- true; mkdir -p t5-away && sync . && cd t5-away")
     with silent_mrc(grid):

@@ -74,6 +74,7 @@ def test_a_volume_comes_back_from_s3_and_only_changed_files_are_read_again(grid,
 
 @pytest.mark.integrity
 @pytest.mark.timeout(300)
+@pytest.mark.soak(case="slow-tests")
 def test_an_encrypted_volume_comes_back_encrypted_and_never_into_a_plain_one(grid):
     folder, path = "/var/tmp/backup-of-sealed", "/xos/demo/sealed"
     write_secrets(grid)

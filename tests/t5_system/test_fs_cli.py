@@ -58,6 +58,7 @@ def test_who_does_not_own_a_volume_is_refused_with_a_reason(grid, volume):
     assert "--yes" in refused(grid, f"xos fs rmvol {volume} --force", 2)
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_who_is_logged_in_needs_no_account_of_the_grid_to_look_after_volumes(grid, volume):
     """As on one's own machine: uid 4242 of n2 is nobody to the grid, but has a session of alice's."""
     grid.out(f"xos fs quota {volume}", node="n2")  # she has an older session there, too
@@ -237,6 +238,7 @@ def test_health_is_told_to_root_of_a_core_node(grid):
     assert row["per_s"]["requests"] >= 0
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_a_repair_that_was_killed_leaves_no_metadata_server_and_that_is_said(grid):
     grid.out("cd /; exec 3< <(exec xos fs fsck --repair 2>&1); read -u3 stopped; kill -9 $!", user=None)
     try:
@@ -249,6 +251,7 @@ def test_a_repair_that_was_killed_leaves_no_metadata_server_and_that_is_said(gri
     assert until(lambda: "not running" not in grid.out("xos status", user=None))
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_an_object_server_that_the_owner_does_not_want_is_not_missing(grid, volume):
     file = f"/xos/demo/{volume}/again"
     grid.out("xos up --storage none", user=None, node="n2")
@@ -262,6 +265,7 @@ def test_an_object_server_that_the_owner_does_not_want_is_not_missing(grid, volu
     grid.out(f"rm {file}")
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_a_check_names_the_files_in_which_a_scrub_found_damage(grid, volume):
     file = f"/xos/demo/{volume}/spoiled"
     ino = int(grid.out(f"echo doomed 40217 > {file}; sync {file}; stat -c %i {file}", node="n2"))
@@ -374,6 +378,7 @@ with paused(paths, "mrc.demo"), open(path, "r+b") as file:
 
 
 @pytest.mark.integrity
+@pytest.mark.soak(case="slow-tests")
 def test_a_metadata_server_with_damaged_pages_says_so_and_has_all_files_again_when_mended(grid, volume):
     folder = f"/xos/demo/{volume}/torn"
     grid.out(f"mkdir {folder}; cd {folder}; for i in $(seq 200); do echo $i > file$i; done; sync *")

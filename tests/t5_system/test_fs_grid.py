@@ -185,6 +185,7 @@ def test_an_upgrade_replaces_the_processes_of_the_file_system_and_a_job_writes_o
     grid.home("n1", "t5-acks").unlink()
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_what_cannot_be_reached_fails_in_time_and_works_again_later(grid):
     forget(grid, "n2", "bob")
     grid.out("touch ~/t5-there")

@@ -39,6 +39,7 @@ def two():
         yield grid
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_jobs_parts_and_services_have_the_addresses_that_the_owners_allow(two):
     gateways = [two.out(f"xos run --node {node} -- ip route show default").split()[2] for node in ("n1", "n2")]
     assert gateways == ["172.20.0.1", "10.247.0.1"]
@@ -49,6 +50,7 @@ def test_jobs_parts_and_services_have_the_addresses_that_the_owners_allow(two):
     two.out(f"xos kill {job}")
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_parts_fall_back_to_tls_while_vxlan_is_closed(two):
     def device() -> str:
         return two.out(f"xos run -n --into {job} -- ip -o route get 172.21.0.2").split()[2]

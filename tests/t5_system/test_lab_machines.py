@@ -426,6 +426,7 @@ def test_up_replaces_a_lab_that_died_with_all_its_processes(tmp_path):
 
 
 @pytest.mark.parametrize("top", ["/root", "/opt"])
+@pytest.mark.soak(case="slow-tests")
 def test_software_in_a_private_folder_is_visible_to_every_user_of_a_node(tmp_path, top):
     """A clone whose folders are closed to others: grid users still reach it at the same path, and cannot change it."""
     clone = Path(tempfile.mkdtemp(prefix="xos-lab-test-", dir=top))  # 0700

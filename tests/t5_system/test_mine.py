@@ -43,6 +43,7 @@ def test_a_venv_and_make_run_on_a_node_that_lacks_them_and_no_secret_travels(lab
     assert lab.out(f"r --image mine {VERSION}") == lab.out(VERSION) != lab.out(f"r --image node {VERSION}")
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_after_an_installation_only_the_difference_travels(lab):
     before = int(lab.out(f"xos image add --if-missing mine >&2; {PACK_BYTES}"))
     keep_small(lab, "n1", "make", "tac")

@@ -134,6 +134,7 @@ def test_a_job_in_an_image_that_preloads_libraries_is_not_saved(lab):
 
 
 @pytest.mark.integrity
+@pytest.mark.soak(case="slow-tests")
 def test_keep_saves_while_the_software_is_stored_and_the_job_restarts_on_another_release(lab):
     """The test holds the lock of the store, so the capture lasts until a checkpoint has been made."""
     store, question = "/xos/demo/images-bob", f"sys.version_info[:2], {RELEASE}"
@@ -154,6 +155,7 @@ def test_keep_saves_while_the_software_is_stored_and_the_job_restarts_on_another
     job.out(f"xos kill -9 {job.id}")
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_a_kept_job_is_told_that_its_software_does_not_fit_and_no_pack_stays(lab):
     store = "/xos/demo/images-bob"
     lab.out(f"[ -e {store} ] || xos fs mkvol images-bob; mkdir -p {store}/packs", user="bob")

@@ -152,6 +152,7 @@ def test_memory_that_workers_share_is_sent_once_and_stays_shared(grid):
 
 
 @pytest.mark.integrity
+@pytest.mark.soak(case="slow-tests")
 def test_memory_that_workers_share_is_stored_once_and_restored_within_the_limit(grid):
     script = r"""
         cat >program.py; xos sub --keep 2s --node n2 --memory 250M -- python3 program.py </dev/null >/dev/null
@@ -181,6 +182,7 @@ def test_a_plain_save_is_refused_only_if_lost_sharing_would_exceed_the_limit(gri
 
 
 @pytest.mark.integrity
+@pytest.mark.soak(case="slow-tests")
 def test_each_part_of_a_parallel_job_stores_the_memory_of_its_workers_once(grid):
     script = r"""
         sed 's/open("job"/open(os.uname().nodename/' >program.py
@@ -253,6 +255,7 @@ def test_a_move_outlasts_a_stall_of_the_target(grid):
     wait_checked(grid, job, "n1")
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_a_cancelled_move_leaves_the_job_and_a_move_whose_pager_dies_is_repeated_without_it(grid):
     job = start_churn(grid, "--node n2")
     wait_checked(grid, job, "n2")

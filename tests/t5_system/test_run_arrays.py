@@ -127,6 +127,7 @@ def test_the_history_has_foreground_programs_with_what_they_used(grid):
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.soak(case="slow-tests")
 def test_a_job_of_a_node_without_power_is_away_and_its_user_reads_what_became_of_it(grid):
     jobs = grid.out("for i in 1 2; do xos sub --node n2 -- sh -c 'echo begun; exec sleep 300'; done").split()
     until(lambda: all(grid.row(job).get("state") == "running" for job in jobs), "the jobs run")

@@ -69,6 +69,7 @@ def test_foreground_and_parallel_jobs_outlast_a_cut_unless_their_user_gives_up(g
     until(lambda: not sleepers(grid), "the jobs that were given up have ended")
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_nobody_waits_for_a_job_that_the_shutdown_of_its_node_has_killed(grid, own_shell):
     own_shell.begin("exec sleep 573")
     try:

@@ -144,6 +144,7 @@ def test_a_kept_parallel_job_shows_its_users_command_and_its_notices_and_is_repe
 
 
 @pytest.mark.integrity
+@pytest.mark.soak(case="slow-tests")
 def test_a_detached_parallel_job_is_restarted_detached_with_its_input_and_its_output_file(grid):
     script = r"""
         seq 1000000 >in; program='echo begins; head -c 5000000 >copy; echo $XOS_JOB >job
@@ -212,6 +213,7 @@ def test_a_kept_parallel_job_that_was_killed_names_its_checkpoint_and_is_kept_af
 
 
 @pytest.mark.integrity
+@pytest.mark.soak(case="slow-tests")
 def test_a_lock_of_one_part_refuses_the_restore_only_if_a_program_outside_the_job_has_held_it(grid):
     program = r"""
         $XOS_RSH -n p1 "cd $PWD; flock lock sh -c 'echo $XOS_JOB >job; until [ -e go ]; do sleep 0.05; done'"

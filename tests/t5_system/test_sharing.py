@@ -103,6 +103,7 @@ def cores_of(grid, job):
 
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two cores")
+@pytest.mark.soak(case="slow-tests")
 def test_booked_cores_are_a_jobs_own_also_after_a_restart_of_the_daemon_and_further_jobs_wait(both):
     all_cores = os.sched_getaffinity(0)
     (first,) = begin(both, "alice", TELLS_CORES, options="--cpus 1")

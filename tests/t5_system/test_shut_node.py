@@ -35,6 +35,7 @@ def wall(grid, request):
 
 @pytest.mark.integrity
 @pytest.mark.parametrize("wall", [True], indirect=True)
+@pytest.mark.soak(case="slow-tests")
 def test_a_node_that_can_only_call_out_runs_programs_and_takes_ssh_and_loses_no_byte_with_its_relay(grid, wall):
     until(lambda: "by relay" in grid.out("xos nodes"), "it has a line")
     assert "so it calls out" in grid.out("xos status", user=None, node="n2")

@@ -61,7 +61,8 @@ def test_a_pilot_shows_no_secret_while_it_is_pending_and_then_runs_jobs_in_the_h
         assert hpc.queue() == [pilot]
 
 
-@pytest.mark.parametrize("level", ["", pytest.param("--no-sandbox", marks=pytest.mark.soak(case="slurm-pilots"))])
+@pytest.mark.soak(case="slurm-pilots")
+@pytest.mark.parametrize("level", ["", "--no-sandbox"])
 def test_a_pilot_reads_its_setup_file_and_lends_only_the_gpu_that_slurm_has_allotted(hpc, level):
     grid = hpc.grid
     hpc.out("rm -f ~/was-read; echo 'echo $CUDA_VISIBLE_DEVICES >~/was-read' >~/setup.sh")

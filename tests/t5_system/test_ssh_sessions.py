@@ -61,6 +61,7 @@ def test_a_later_session_survives_the_kill_of_the_session_that_it_has_joined(gri
     wait_ended(grid, first)
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_tmux_outlives_a_broken_connection_and_a_restart_of_xosd(grid, ssh):
     argv = grid.inside("n1", "bash", "-c", f"exec {SSH} -t n2 tmux new -A -s work", user="alice")
     with pexpect.spawn(argv[0], argv[1:], env={**grid.env, "TERM": "xterm"}, timeout=WAIT_S) as first:

@@ -249,6 +249,7 @@ def test_a_node_that_drains_waits_for_jobs_of_that_vo_and_serves_the_other_and_t
     assert [row["vo"] for row in status(both)["vos"]] == ["demo"]
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_which_vo_is_left_needs_saying_only_if_there_are_several_and_a_core_node_stays(both):
     join(both)
     several = both.sh("xos leave --drain", user=None, node="n2")
@@ -295,6 +296,7 @@ def damage(grid):
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.soak(case="slow-tests")
 def test_a_vo_whose_keys_are_damaged_keeps_no_other_from_being_served_until_the_node_joins_again_or_leaves(both):
     join(both)
     damage(both)

@@ -12,7 +12,7 @@ from kits.grid import own_lab, until
 from kits.laptop import added
 from kits.rules import USUAL, allow_list
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")
+pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root"), pytest.mark.soak(case="slow-tests")]
 
 OWNERS_FILE = "/var/lib/xtreemos/node/policy.cedar"
 SSH = "-F /tmp/ssh-config -o BatchMode=yes"

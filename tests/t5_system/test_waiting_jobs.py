@@ -70,6 +70,7 @@ def test_a_waiting_job_names_its_server_keeps_its_time_and_fails_no_health_check
     lab.sh(f"xos kill -9 {service}; xos wait {service}")
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_a_parent_and_an_idle_part_keep_their_time_but_a_sibling_task_does_not(lab):
     writes = f"{PAUSE}; echo >$XOS_JOB; sync $XOS_JOB"
     lab.out(f"echo '{writes}' >writes; echo 'xos run --node n2 -- sh writes && xos run -- true' >parent")

@@ -31,6 +31,7 @@ def test_the_command_speaks_and_knows_its_exit_codes(installed):
     assert (wrong.returncode, wrong.stderr[:5]) == (2, "xos: ")
 
 
+@pytest.mark.soak(case="slow-tests")
 def test_a_user_logs_in_and_works_with_it_without_root(grid, installed):
     password = json.loads((LABS / grid.name / "users.json").read_text())["bob"]
     log_in = "{ xos logout; xos login bob@demo --password-stdin || exit; } >&2"

@@ -46,7 +46,8 @@ def _check_service(grid: Grid) -> None:
 
 @pytest.mark.integrity
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("pauses", [[1, 11], pytest.param([1] * 10, marks=pytest.mark.soak(case="years"))], ids=["twice", "yearly"])
+@pytest.mark.soak(case="years")
+@pytest.mark.parametrize("pauses", [[1, 11], [1] * 10], ids=["twice", "yearly"])
 def test_a_grid_works_as_before_each_time_it_was_off_for_years(old_grid, pauses):
     """The pauses are in years. After the last one, even the VO's authority has ended."""
     old_grid.out("xos sub --node n2 --always -- sh -c 'date +%Y >>years; exec sleep 100000'", user="bob")
