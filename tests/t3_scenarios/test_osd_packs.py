@@ -45,6 +45,7 @@ async def check(osds, contents):
         assert await osds.file(ino=ino).read(0, len(data) + 1) == data + b"\0"
 
 
+@pytest.mark.timeout(600)  # the first use of a release sets its checkout up
 @pytest.mark.parametrize("release", lacking(Feature.PACKS)[:1])
 def test_an_earlier_release_opens_a_disk_until_it_has_a_pack_and_then_refuses_it(tmp_path, release):
     disk = tmp_path / "n1" / "d0"
