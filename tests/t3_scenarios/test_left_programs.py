@@ -13,8 +13,9 @@ from msgspec.structs import replace
 from kits.virtualtime import run_virtual
 from xtreemos.aem.agent.ghost.ports import Ended, How, Line, Message, Owned
 from xtreemos.aem.agent.runs import core
+from xtreemos.aem.agent.runs.foreground.attachment import Placement
 from xtreemos.aem.agent.runs.foreground.away import Away
-from xtreemos.aem.agent.runs.foreground.remote import Placement, RemoteRun
+from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
 from xtreemos.aem.discovery.nodes import Candidate, NoNode
 from xtreemos.aem.jobspec import JobSpec, Winsize
 from xtreemos.aem.scheduling.rank import rank

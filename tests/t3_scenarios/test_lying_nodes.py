@@ -24,7 +24,7 @@ from xtreemos.aem.agent.runs.control.proofs import Proofs
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.foreground import beside
 from xtreemos.aem.agent.runs.foreground.attaching import Attacher
-from xtreemos.aem.agent.runs.parts.parallel import parts_running
+from xtreemos.aem.agent.runs.parts.membership import parts_running
 from xtreemos.aem.agent.ssh.sshagent import hosts
 from xtreemos.aem.definition import wrappers
 from xtreemos.aem.discovery import nodes

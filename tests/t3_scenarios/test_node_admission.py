@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kits.nodejobs import VO, NodeKit
-from xtreemos.aem.agent.runs.parts.parallel import charged
+from xtreemos.aem.agent.runs.parts.specs import charged
 from xtreemos.aem.jobspec import Ancestor, JobSpec, Part, Winsize
 from xtreemos.aem.scheduling.foreground import INTERACTIVE_SPARE, Order
 from xtreemos.aem.scheduling.model import ONE_SLOT, Resources

@@ -19,21 +19,20 @@ READS_MAX = 8
 """One node is asked for so many parts of a checkpoint at a time."""
 NO_CHECKPOINT: Final = "no-checkpoint"
 """The code of a node's error about a checkpoint that does not exist."""
-CHECKPOINTS_AWAY: Final = "checkpoints-away"
-"""The code of a node's error about a checkpoint that cannot be read now."""
 NO_SPACE: Final = "no_space"
 """The key in a node's refusal of a restore for which it lacks the disk space or memory now."""
-NO_NODE_HELPS: Final = frozenset({NO_CHECKPOINT, "bad-image", "files-cannot-go-back"})
-"""The codes of refusals whose cause lies in the checkpoint or the job's files, and not in the node."""
+LASTING: Final = "lasting"
+"""The key that tells whether a node would refuse a restore again."""
+OUTAGE: Final = "outage"
+"""The key that tells whether a rollback has failed because of the file servers."""
 EVERYWHERE: Final = "everywhere"
-"""The key in such a refusal of a detached job, which has the code `never-restored` like any other."""
-RESTORE_TRIES: Final = 10
+"""The key in a refusal `never-restored` whose cause lies in the checkpoint or the job's files, and not in the node."""
 GONE_MEANWHILE: Final = "has moved or ended meanwhile"
 """The end of a node's refusal to save or move a job. Agents know it by these words, because it has no code of its own."""
 UNSYNCED: Final = "unsynced"
 """Release 0.4 adds this to the exit record of a part whose sync has failed. No checkpoint may count it as finished."""
 AGAIN_S: Final = 10.0
-"""After a save has failed, or a checkpoint could not be read."""
+"""After a save has failed."""
 BACKOFF_S_MAX: Final = 3600.0
 DOUBLINGS_MAX: Final = 7
 SAY_AFTER: Final = 2

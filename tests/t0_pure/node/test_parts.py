@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from xtreemos.aem import options
-from xtreemos.aem.agent.runs.parts.parallel import choose
+from xtreemos.aem.agent.runs.parts.choice import choose
 from xtreemos.aem.discovery.nodes import Candidate, NodePool
 from xtreemos.aem.jobspec import merged
 from xtreemos.aem.scheduling.model import ANY_JOB

@@ -9,10 +9,11 @@ import pytest
 from kits.manager import job_name
 from xtreemos.aem.course import Course
 from xtreemos.aem.jobspec import JobSpec, Part
+from xtreemos.aem.recovery.policy import RESTORE_TRIES
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.node.jobs.refusals import CannotRestore, NeverRestored
 from xtreemos.node.moves import damage, locks
-from xtreemos.node.moves.checkpoints import TRIES_MAX, Checkpoints
+from xtreemos.node.moves.checkpoints import Checkpoints
 from xtreemos.node.moves.shelf import ShelfAway
 from xtreemos.node.moves.space import NoSpaceForJob
 from xtreemos.node.moves.undoing import OUTAGE_ERRNOS, FilesCannotGoBack
@@ -43,18 +44,18 @@ def gives_up():
 )
 def test_an_outage_of_its_files_does_not_end_a_job(gives_up, always, number, is_given_up):
     error = FilesCannotGoBack("a file", is_lasting=False, is_outage=number in OUTAGE_ERRNOS)
-    assert any(gives_up(error, always=always) for _ in range(TRIES_MAX)) == is_given_up
+    assert any(gives_up(error, always=always) for _ in range(RESTORE_TRIES)) == is_given_up
 
 
 def test_the_failures_of_an_earlier_run_do_not_count(gives_up):
-    assert any(gives_up(CannotRestore("no room"), always=True, run_from=1) for _ in range(TRIES_MAX))
+    assert any(gives_up(CannotRestore("no room"), always=True, run_from=1) for _ in range(RESTORE_TRIES))
     assert not gives_up(CannotRestore("no room"), always=True, run_from=12)
 
 
 def test_a_server_waits_for_space(gives_up):
     error = CannotRestore("no room")
     error.__cause__ = NoSpaceForJob("no room")
-    assert not any(gives_up(error, always=True) for _ in range(TRIES_MAX))
+    assert not any(gives_up(error, always=True) for _ in range(RESTORE_TRIES))
 
 
 def test_the_agent_of_a_part_is_told_to_wait_for_its_files():
@@ -70,7 +71,7 @@ def test_the_agent_of_a_part_is_told_to_wait_for_its_files():
 def test_only_a_lasting_io_error_ends_the_wait(gives_up, monkeypatch, number, is_given_up):
     monkeypatch.setattr(damage, "EIO_S_MAX", 0)
     error = FilesCannotGoBack("a file", is_lasting=False, is_outage=True, number=number)
-    assert any(gives_up(error) for _ in range(TRIES_MAX)) == is_given_up
+    assert any(gives_up(error) for _ in range(RESTORE_TRIES)) == is_given_up
 
 
 def test_io_errors_add_up_over_the_ids_of_parts_but_not_over_separate_outages():

@@ -41,7 +41,7 @@ from xtreemos.aem.agent.runs.submission import again, startable, submitting
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.agent.runs.submission.input import input_for
-from xtreemos.aem.agent.runs.submission.outage import OutageWait
+from xtreemos.aem.agent.runs.submission.outage import WAIT_S_MAX, OutageWait
 from xtreemos.aem.agent.runs.why import explaining, stalls
 from xtreemos.aem.definition import changes
 from xtreemos.aem.definition.legacy import has_keep
@@ -156,7 +156,8 @@ class JobsApi:
             raise UsageError("--later needs a log-in under a local account, which has a home without the grid", "leave it out here")
         if options.why:
             raise UsageError("--why submits nothing", "leave it out here")
-        wait = OutageWait(self._detached.is_outage_local, warn)
+        limit_s = self._core.away.policy.lost_after_s(self.own_job) if self.own_job else WAIT_S_MAX
+        wait = OutageWait(self._detached.is_outage_local, warn, limit_s)
         if options.again:
             parent = self.own_job.job if self.own_job else None
             resolved = functools.partial(self._core.resolved, hello=caller, is_new=False)

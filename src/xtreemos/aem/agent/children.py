@@ -30,12 +30,14 @@ from xtreemos.aem.agent.login.vouching import vouch
 from xtreemos.aem.agent.runs.attributes import Attributes
 from xtreemos.aem.agent.runs.control.finding import JobFinder, mark_parents
 from xtreemos.aem.agent.runs.core import AgentCore, Before
+from xtreemos.aem.agent.runs.foreground.attachment import Placement
 from xtreemos.aem.agent.runs.foreground.away import Away
-from xtreemos.aem.agent.runs.foreground.remote import Placement, RemoteRun
+from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
 from xtreemos.aem.agent.runs.foreground.subleases import AskLease, Subleases
 from xtreemos.aem.agent.runs.parts import noticing
+from xtreemos.aem.agent.runs.parts.driver import Driver
 from xtreemos.aem.agent.runs.parts.driveroutput import sync_output
-from xtreemos.aem.agent.runs.parts.parallel import Driver, charged
+from xtreemos.aem.agent.runs.parts.specs import charged
 from xtreemos.aem.agent.runs.submission import submitting
 from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.agent.runs.submission.filework import FileWork

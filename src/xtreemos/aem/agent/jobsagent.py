@@ -30,7 +30,7 @@ from xtreemos.aem.agent.runs.parts import noticing
 from xtreemos.aem.manager.model import GONE_S
 from xtreemos.aem.scheduling.family import Parent
 from xtreemos.aem.waits import REPEAT_S, Wait
-from xtreemos.errors import EXIT_UNREACHABLE, TryLater, Unreachable, XosError
+from xtreemos.errors import TryLater, Unreachable, XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.cancelling import Tasks, cancel_all
 from xtreemos.foundation.clocks import span
@@ -112,7 +112,7 @@ class Calling:
                 if (agent := await self.agent()).is_connected:
                     return agent
             except XosError as error:
-                if error.exit_code != EXIT_UNREACHABLE:
+                if not error.retry:
                     raise
             if not has_said and time.monotonic() - began_s > QUIET_S:
                 has_said, text = True, f"an xos command cannot reach the grid; waiting up to {span(limit_s)}"

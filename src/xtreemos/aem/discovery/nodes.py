@@ -465,7 +465,7 @@ class NodePool:
         """Return the error for a program that no node matches, with what there is instead; None if nothing was asked for. Raises as `check_fits`."""
         if not where and node is None:
             return None
-        if late := self.late(_query(where, node)):
+        if late := self.late(where, node):
             return NoNode(late.line(f"no other node matches {_query(where, node)!r}"), "try again, or see `xos nodes`")
         if node is None and (silent := await self.silent_at_sites(where)):
             return NoNode(f"no answer from {names_text(silent)}, and no other node matches {where!r}", "see `xos nodes`")
@@ -596,9 +596,9 @@ class NodePool:
             self._late = dict([*self._late.items(), (where, attendance.late)][-LATE_QUERIES_MAX:])
         return answers
 
-    def late(self, where: str | None) -> Absent:
+    def late(self, where: str | None, node: str | None = None) -> Absent:
         """Return the late nodes whose answers the last such query lacks. A negative verdict has to name them: `Absent.qualify`."""
-        return self._late.get(where or "", Absent())
+        return self._late.get(_query(where, node), Absent())
 
     def last_answers(self, nodes: Collection[str]) -> list[Candidate]:
         """Return the last answers of those of these nodes that have ever matched a query."""

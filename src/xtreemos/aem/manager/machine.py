@@ -31,8 +31,7 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.aem import keep, verdict
-from xtreemos.aem.definition.restart import Decision, decide
+from xtreemos.aem import verdict
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import hours, model, parallel
 from xtreemos.aem.manager.access import FileAccess
@@ -66,7 +65,6 @@ from xtreemos.aem.manager.history import History
 from xtreemos.aem.manager.holding import CANDIDATES_MAX, Holding
 from xtreemos.aem.manager.model import (
     Answer,
-    Cause,
     Ended,
     Kill,
     Live,
@@ -90,7 +88,7 @@ from xtreemos.aem.manager.personal import PersonalNodes
 from xtreemos.aem.manager.placement import Job, Matches, NodeView, choose, demand_on, why_not_executed, why_nowhere
 from xtreemos.aem.manager.preemption import Preemption
 from xtreemos.aem.manager.shortlist import Shortlist, shortlist
-from xtreemos.aem.manager.silence import SAFE_S, Silence
+from xtreemos.aem.manager.silence import Silence
 from xtreemos.aem.manager.sites.desk import Desk, ticket_of
 from xtreemos.aem.manager.sites.host import as_guest
 from xtreemos.aem.manager.sites.ports import NO_PEERS, Peers, Table
@@ -101,13 +99,18 @@ from xtreemos.aem.manager.steps import Steps
 from xtreemos.aem.manager.table import NodeTable
 from xtreemos.aem.manager.throttle import Throttle
 from xtreemos.aem.manager.turns import Turns
+from xtreemos.aem.recovery import ends, failures, policy
+from xtreemos.aem.recovery.ends import End
+from xtreemos.aem.recovery.failures import Failure
+from xtreemos.aem.recovery.policy import Decision, decide
+from xtreemos.aem.recovery.timeouts import SAFE_S
 from xtreemos.aem.scheduling import lookahead
 from xtreemos.aem.scheduling.fairshare import Accounts, Share
 from xtreemos.aem.scheduling.model import ANY_JOB, NOTHING, Request
 from xtreemos.aem.scheduling.queue import FairQueue, Waiting
 from xtreemos.aem.scheduling.tenants import Wanted
 from xtreemos.aem.scheduling.wire import is_one_job
-from xtreemos.aem.status import NOT_RESTORED, JobStatus
+from xtreemos.aem.status import JobStatus
 from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.dayclock import median
@@ -620,40 +623,43 @@ class Machine:
         if job is None:
             return  # superseded or known already: acknowledged, so that the node forgets it
         end = msgspec.structs.replace(end, reason=end.reason[: model.REASON_CHARS_MAX], exit=model.checked_exit(end.exit))
-        if end.cause is Cause.EXITED and not model.is_preempted(end.exit):
-            self._ahead.ended(job, end.exit or {}, self._now_s)
-        is_requeued = job.requeue_signal > 0 and (end.exit or {}).get("signal") == job.requeue_signal
-        if end.cause is Cause.EXITED and (to := model.moved_to(end.exit)) is not None:
-            if to.arrives == model.PREEMPTED:
-                self._on_preempted(job)
-            else:
-                self._follow(job, to)
-        elif end.cause is Cause.EXITED and (job.always or is_requeued) and not job.row.cancelled:
-            self._start_again(job, end.exit or {})
-        elif end.cause is Cause.EXITED:
+        kind = ends.of_report(end, lacks_parts_end=job.parts is not None and job.parts_end is None)
+        record = end.exit or {}
+        if kind in (End.EXITED, End.MOVED):
+            self._ahead.ended(job, record, self._now_s)
+        is_requeued = job.requeue_signal > 0 and record.get("signal") == job.requeue_signal
+        if kind is End.PREEMPTED:
+            self._on_preempted(job)
+        elif kind is End.MOVED and (to := model.moved_to(record)) is not None:
+            self._follow(job, to)
+        elif kind is End.REFUSED:
+            self._on_refused(job, node, end.reason, record)
+        elif kind is End.EXITED and (job.always or is_requeued) and not job.row.cancelled:
+            self._start_again(job, record)
+        elif kind is End.EXITED:
             self._end(job, Outcome.EXITED, end.reason, parallel.with_parts(end.exit, job.parts_end))
-        elif end.cause is Cause.KILLED and (job.row.cancelled or end.by_user or not job.always):
-            self._end(job, Outcome.KILLED, end.reason, end.exit if end.by_user and (end.exit or {}).get("signal") else None)
-        elif end.cause in (Cause.LOST, Cause.KILLED):
+        elif kind is End.KILLED and (job.row.cancelled or end.by_user or not job.always):
+            self._end(job, Outcome.KILLED, end.reason, record if end.by_user and record.get("signal") else None)
+        else:
             self._lose(job, end.reason or f"node {node.name} lost it")
-        elif (code := (end.exit or {}).get("refused")) in tuple(model.NOT_EXECUTED) and not (job.row.losses or job.row.restarts):
-            self._note_unable(job, node.name, end.reason, model.NOT_EXECUTED[str(code)])
-            self._try_elsewhere(job, node, end.reason, None)
-        else:  # a job that has run before waits for a node that can run it
-            if code == model.FOLDER_MISSING:
-                job.without_folder[node.name] = end.reason
-                self._without_folder[end.job] = None
-            elif code in model.IMAGE_UNUSABLE:
-                job.without_image[node.name] = end.reason
-                self._without_folder[end.job] = None
-            elif code == model.NEVER_RESTORED and job.always and job.row.restarts:  # a node may return, or its user mend the cause
-                self._try_elsewhere(job, node, end.reason, model.RESTORE_BACKOFF_S)
-                return
-            elif code == model.NEVER_RESTORED:
-                job.note_never_restored(node.name, end.reason, is_everywhere=bool((end.exit or {}).get(keep.EVERYWHERE)))
-                self._without_folder[end.job] = None
-            backoff_s = {model.NODE_FULL: model.FULL_BACKOFF_S, model.NEVER_RESTORED: float("inf")}.get(str(code))
-            self._try_elsewhere(job, node, end.reason, backoff_s or model.REFUSED_BACKOFF_S)
+
+    def _on_refused(self, job: Job, node: NodeView, why: str, fields: dict[str, Any]) -> None:
+        """Queue a job again that has not started. A permanent refusal counts towards its end (`_end_those_without_folder`)."""
+        row, code = job.row, str(fields.get("refused"))
+        failure, backoff_s = policy.in_queue(
+            failures.of_code(code, fields), has_run=bool(row.losses or row.restarts), is_service=job.always and row.restarts > 0
+        )
+        if failure is Failure.NO_PROGRAM:
+            self._note_unable(job, node.name, why, failures.shell_exit_code(code))
+        elif failure is Failure.NO_FOLDER:
+            job.without_folder[node.name] = why
+        elif failure is Failure.NO_IMAGE:
+            job.without_image[node.name] = why
+        elif failure in (Failure.INCOMPATIBLE, Failure.UNRESTORABLE):
+            job.note_never_restored(node.name, why, is_everywhere=failure is Failure.UNRESTORABLE)
+        if job.has_refusals:
+            self._without_folder[row.job] = None
+        self._try_elsewhere(job, node, why, None if failure is Failure.NO_PROGRAM else backoff_s)
 
     def _note_unable(self, job: Job, node: str, said: str, exit_code: int) -> None:
         """A node cannot execute a job's program. That holds for all tasks of its array, so the node is not sent one after the other."""
@@ -1220,7 +1226,7 @@ class Machine:
             self._lose(job, reason)
         elif row.cancelled:
             self._end(job, Outcome.KILLED, "killed before it started")
-        elif end.how == "refused" and (reason.startswith(NOT_RESTORED) or self._now_s >= job.awaits_until_s):
+        elif policy.rejects_parts(end, awaits_node=self._now_s < job.awaits_until_s):
             self._end(job, Outcome.REJECTED, reason, {"code": end.code, "signal": None, "reason": reason} if end.code else None)
         else:
             self._requeue(job, reason=reason)

@@ -56,17 +56,8 @@ FULL_BACKOFF_S = 1.0
 RESTORE_BACKOFF_S = 300.0  # each try may read a whole checkpoint
 REFUSED_BACKOFF_S = 30.0
 """The same for a node whose owner refused: his policy may change."""
-NOT_EXECUTED = {"cannot-execute": 126, "program-missing": 127}
-"""The refusals of a node that cannot execute a program, with the exit code of a job that all nodes refuse."""
-IMAGE_UNUSABLE = ("image-unknown", "bad-image")
-NEVER_RESTORED = "never-restored"
-"""The code of a node that will never restore a job's checkpoint."""
 PREEMPTED = "preempted"
 """`MovedTo.arrives` of an attempt that has ended in its checkpoint. An earlier manager finds no such copy, and retries from that checkpoint."""
-FOLDER_MISSING = "folder-missing"
-"""Code of a node's refusal: it does not have the job's working folder."""
-NODE_FULL = "node-full"
-"""Code of a node's refusal: other jobs have booked what the job needs."""
 GENTLE_S = 5.0
 """A signal that calls off a job whose start is under way has so long to find it; after that it is SIGKILL."""
 KEEP_ENDED_S = 30 * 24 * 3600.0
@@ -569,7 +560,7 @@ class ReportReply(msgspec.Struct, frozen=True, array_like=True):
     credits_freezes: bool = False
     """It adds `Live.frozen_s` to the time for which a job with `--time` has its files."""
     knows_programs: bool = False
-    """It understands the refusals of NOT_EXECUTED."""
+    """It understands the refusals `cannot-execute` and `program-missing`."""
     is_large: bool = False
     """Askers find the node through the manager's table, which wants `Report.changes`."""
     superseded: list[tuple[str, int]] | None = None

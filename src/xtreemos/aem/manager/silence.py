@@ -10,18 +10,12 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from xtreemos.aem.manager.model import AWAY_S, LEASE_MARGIN_S, LEASE_S
+from xtreemos.aem.manager.model import AWAY_S
 from xtreemos.aem.manager.placement import Job, NodeView
+from xtreemos.aem.recovery.timeouts import SAFE_S, retry_after_s
 
-SAFE_S: Final = LEASE_S + LEASE_MARGIN_S
-RETRY_S_MAX: Final = 600.0
 POSTPONED_S_MAX: Final = 300.0
 """The manager's stalls postpone a timeout by at most this time. Otherwise frequent stalls would keep a dead node's jobs for ever."""
-
-
-def retry_after_s(ran_s: float, *, loses_little: bool) -> float:
-    """Return the default timeout before another attempt. A restart discards `ran_s` of work, so waiting that long is worthwhile."""
-    return SAFE_S if loses_little else min(max(SAFE_S, ran_s), RETRY_S_MAX)
 
 
 def postponed(due_s: float, after_stall_s: float) -> float:

@@ -18,11 +18,11 @@ import xtreemos.foundation.pinning  # noqa: F401  # first: it refuses an agent o
 from xtreemos.aem import spread
 from xtreemos.aem.agent.ghost.ports import Done, Hello, Launcher, NotMine, Run
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.foreground.outage import PROMPT_S
 from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool
+from xtreemos.aem.recovery.timeouts import PROMPT_S
 from xtreemos.aem.scheduling.family import Parent
 from xtreemos.aem.scheduling.fit import names_text
 from xtreemos.aem.shell import procfiles, rules, ties

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from xtreemos.aem.definition import legacy
 from xtreemos.aem.manager.model import LEASE_S, Cause
-from xtreemos.aem.manager.silence import RETRY_S_MAX, SAFE_S, retry_after_s
+from xtreemos.aem.recovery.timeouts import RETRY_S_MAX, SAFE_S, retry_after_s
 from xtreemos.errors import RemoteError, TryLater, XosError
 from xtreemos.fabric.rpc import NoConnection, NoSuchMethod
 from xtreemos.foundation.clocks import boot_clock_s

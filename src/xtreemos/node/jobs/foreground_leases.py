@@ -23,7 +23,7 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.aem.manager.model import ANCHORS_MAX, LEASE_S
-from xtreemos.aem.manager.silence import RETRY_S_MAX
+from xtreemos.aem.recovery.timeouts import FENCE_S, RETRY_S_MAX
 from xtreemos.aem.scheduling.family import Sublease, SubleaseReply
 from xtreemos.errors import TryLater
 from xtreemos.fabric.rpc import Handler, Peer, ServerCall, params_as
@@ -34,7 +34,6 @@ from xtreemos.node.component import Component
 from xtreemos.node.jobs.fencing import Fencing, Key
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
-from xtreemos.node.jobs.orphans import FENCE_S
 from xtreemos.node.jobs.refusals import NoSuchJob
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import guarded, job_of_agent

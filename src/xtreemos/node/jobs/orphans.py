@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from xtreemos.aem.recovery.timeouts import FENCE_S
 from xtreemos.errors import XosError
 from xtreemos.foundation.clocks import boot_clock_s
 
@@ -27,7 +28,6 @@ log = logging.getLogger(__name__)
 
 KEEP_ENDED_S = 3600.0  # an ended program's streams wait this long for an agent that comes back
 ORPHAN_S = 60.0
-FENCE_S = 10.0  # for those that may be started again; less than the agent's LOST_S
 LOOK_S = 1.0
 IDLE_LOOK_S = 5.0  # a node without jobs wakes up less often; still twice before the first of them may be an orphan
 

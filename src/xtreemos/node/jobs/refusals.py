@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from xtreemos.aem.keep import EVERYWHERE, NO_SPACE
+from xtreemos.aem.keep import EVERYWHERE, LASTING, NO_SPACE
 from xtreemos.errors import EXIT_TRY_LATER, NotFound, PermissionRefused, TryLater, Unreachable, XosError
 
 
@@ -107,7 +107,7 @@ class CannotRestore(TryLater):
         self.lacks_space = lacks_space
 
     def to_wire(self) -> dict[str, Any]:
-        return super().to_wire() | ({NO_SPACE: True} if self.lacks_space else {})
+        return super().to_wire() | {LASTING: self.is_lasting} | ({NO_SPACE: True} if self.lacks_space else {})
 
 
 class NeverRestored(XosError):

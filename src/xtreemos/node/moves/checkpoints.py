@@ -16,8 +16,9 @@ import msgspec
 from msgspec.structs import replace
 
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.keep import GONE_MEANWHILE, RESTORE_TRIES
+from xtreemos.aem.keep import GONE_MEANWHILE
 from xtreemos.aem.manager.model import PREEMPTED, MovedTo, short_name
+from xtreemos.aem.recovery.policy import RESTORE_TRIES
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation import filescope
 from xtreemos.foundation.cancelling import Tasks
@@ -53,7 +54,6 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-TRIES_MAX = RESTORE_TRIES
 """A restore that has failed so often on one node, for reasons that might pass, is given up there."""
 FAILING_MAX = 10_000
 WORTH_CAPTURE_S = 600.0
@@ -337,7 +337,7 @@ class Checkpoints:
 
     @contextlib.contextmanager
     def _giving_up(self, spec: JobSpec) -> Iterator[None]:
-        """The manager offers a detached job again and again, so it is told when that is useless. An agent tries each node once."""
+        """The manager offers a detached job again and again, so it is told when that is useless. An agent counts its own tries."""
         try:
             yield
         except (BadImage, NoCheckpoint, NotTrusted, CannotRestore, FilesCannotGoBack) as error:
@@ -351,13 +351,15 @@ class Checkpoints:
                 own = spec.keep_s is not None and spec.resume in ("", spec.job) and not isinstance(error, BadImage | NoCheckpoint)
                 hint = "; ".join(filter(None, (error.hint, f"the checkpoint is kept for `xos restart {spec.job}`" * own)))
                 raise NeverRestored(error.message, hint, is_everywhere=not isinstance(error, CannotRestore | NotTrusted)) from error
+            if is_damaged and not spec.detached:
+                raise FilesCannotGoBack(error.message, error.hint) from error
             raise
 
     def _has_failed_often(self, run: str) -> bool:
         self._failures[run] = self._failures.pop(run, 0) + 1
         if len(self._failures) > FAILING_MAX:
             self._failures.popitem(last=False)
-        return self._failures[run] >= TRIES_MAX
+        return self._failures[run] >= RESTORE_TRIES
 
     @contextlib.asynccontextmanager
     async def _laid_out(self, running: Running, spec: JobSpec) -> AsyncIterator[Restore | None]:

@@ -20,11 +20,12 @@ import os
 import secrets
 import stat
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import msgspec
 
+from xtreemos.aem.keep import LASTING, OUTAGE
 from xtreemos.errors import XosError
 from xtreemos.foundation import datemarks
 from xtreemos.node.moves import sideeffects, writers
@@ -59,6 +60,9 @@ class FilesCannotGoBack(XosError):
         self.is_lasting = is_lasting
         self.is_outage = is_outage
         self.errno = number
+
+    def to_wire(self) -> dict[str, Any]:
+        return super().to_wire() | {LASTING: self.is_lasting, OUTAGE: self.is_outage}
 
 
 class Terms(msgspec.Struct, frozen=True):

@@ -9,8 +9,10 @@ from msgspec.structs import replace
 
 from kits.virtualtime import run_virtual
 from xtreemos.aem.agent.ghost.ports import Ended
+from xtreemos.aem.agent.runs.foreground.attachment import Placement
 from xtreemos.aem.agent.runs.foreground.away import AGAIN_S_MAX, Away
-from xtreemos.aem.agent.runs.foreground.remote import NodeDied, Placement, RemoteRun
+from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
+from xtreemos.aem.agent.runs.foreground.search import NodeDied
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec, Part
 from xtreemos.errors import RemoteError

@@ -19,7 +19,7 @@ from xtreemos.aem.agent.commands import listings
 from xtreemos.aem.agent.ghost.ports import Ended
 from xtreemos.aem.agent.runs import core
 from xtreemos.aem.agent.runs.control.finding import JobFinder
-from xtreemos.aem.agent.runs.foreground.remote import Placement
+from xtreemos.aem.agent.runs.foreground.attachment import Placement
 from xtreemos.aem.agent.runs.parts import parallel
 from xtreemos.aem.agent.runs.submission import startable, submitting
 from xtreemos.aem.agent.runs.why.needs import needs_of

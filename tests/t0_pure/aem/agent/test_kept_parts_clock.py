@@ -4,8 +4,8 @@ import asyncio
 from types import SimpleNamespace
 
 from xtreemos.aem.agent.ghost.ports import Ended
+from xtreemos.aem.agent.runs.parts.driver import Driver
 from xtreemos.aem.agent.runs.parts.keptparts import KeptParallelRun
-from xtreemos.aem.agent.runs.parts.parallel import Driver
 from xtreemos.aem.jobspec import JobSpec, Part
 
 JOB = "jaaaaaaaaaaaa"

@@ -11,8 +11,9 @@ from msgspec.structs import replace
 from xtreemos.aem import keep
 from xtreemos.aem.agent.ghost.ports import Ended
 from xtreemos.aem.agent.runs.parts import keptparts
+from xtreemos.aem.agent.runs.parts.driver import Driver
 from xtreemos.aem.agent.runs.parts.driveroutput import sync_output
-from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun
+from xtreemos.aem.agent.runs.parts.parallel import ParallelRun
 from xtreemos.aem.agent.runs.parts.together import Made, save_parts
 from xtreemos.aem.discovery.attendance import Absent
 from xtreemos.aem.discovery.nodes import Candidate

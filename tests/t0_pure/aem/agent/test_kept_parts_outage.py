@@ -9,8 +9,9 @@ import pytest
 
 from xtreemos.aem import keep
 from xtreemos.aem.agent.ghost.ports import Ended
+from xtreemos.aem.agent.runs.parts.driver import Driver
 from xtreemos.aem.agent.runs.parts.keptparts import KeptParallelRun
-from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun
+from xtreemos.aem.agent.runs.parts.parallel import ParallelRun
 from xtreemos.aem.discovery.attendance import Absent
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec, Part, to_wire

@@ -9,7 +9,7 @@ import pytest
 from xtreemos.aem import keep
 from xtreemos.aem.agent.ghost.ports import Ended
 from xtreemos.aem.agent.runs.parts import keptparts
-from xtreemos.aem.agent.runs.parts.parallel import Driver
+from xtreemos.aem.agent.runs.parts.driver import Driver
 from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Part, to_wire
 from xtreemos.aem.roster import Roster
 from xtreemos.aem.status import JobStatus

@@ -8,8 +8,8 @@ import pytest
 
 from xtreemos.aem import verdict
 from xtreemos.aem.agent.ghost.ports import Ended
+from xtreemos.aem.agent.runs.parts.driver import Driver
 from xtreemos.aem.agent.runs.parts.keptparts import KeptParallelRun
-from xtreemos.aem.agent.runs.parts.parallel import Driver
 from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Part
 from xtreemos.aem.manager.parallel import with_parts
 from xtreemos.aem.status import JobStatus

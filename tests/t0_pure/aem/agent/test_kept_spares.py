@@ -9,11 +9,14 @@ import pytest
 
 from kits.virtualtime import run_virtual
 from xtreemos.aem.agent.ghost.ports import Ended
+from xtreemos.aem.agent.runs.foreground.attachment import Placement
 from xtreemos.aem.agent.runs.foreground.away import Away
-from xtreemos.aem.agent.runs.foreground.remote import NodeDied, Placement, RemoteRun
+from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
+from xtreemos.aem.agent.runs.foreground.search import NodeDied
 from xtreemos.aem.agent.runs.parts import parallel
+from xtreemos.aem.agent.runs.parts.driver import Driver
 from xtreemos.aem.agent.runs.parts.keptparts import KeptParallelRun
-from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun
+from xtreemos.aem.agent.runs.parts.parallel import ParallelRun
 from xtreemos.aem.discovery.attendance import Absent
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec, Part, to_wire

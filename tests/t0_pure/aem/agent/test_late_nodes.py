@@ -17,7 +17,7 @@ from xtreemos.aem.agent.commands import nodes as nodes_command
 from xtreemos.aem.agent.runs.control.finding import JobFinder
 from xtreemos.aem.agent.runs.control.signalling import Signaller
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.parts.parallel import parts_running
+from xtreemos.aem.agent.runs.parts.membership import parts_running
 from xtreemos.aem.discovery.asking import gather_on
 from xtreemos.aem.discovery.lateness import OVERDUE_S
 from xtreemos.aem.discovery.need import LATE_S, SMALL_MAX, Need, Page, Question

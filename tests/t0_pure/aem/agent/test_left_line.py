@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from xtreemos.aem.agent.runs.foreground.remote import left_line
+from xtreemos.aem.agent.runs.foreground.attachment import left_line
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from xtreemos.aem.agent.ghost.ports import Ended
-from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun, choose, parts_of
+from xtreemos.aem.agent.runs.parts.choice import choose
+from xtreemos.aem.agent.runs.parts.driver import Driver
+from xtreemos.aem.agent.runs.parts.parallel import ParallelRun, parts_of
 from xtreemos.aem.discovery.attendance import Absent
 from xtreemos.aem.discovery.nodes import SCORERS, Candidate
 from xtreemos.aem.jobspec import Anchor, Data, JobSpec

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from xtreemos.aem.agent.login import tickets
 from xtreemos.aem.agent.login.tickets import FRESH_S, Tickets
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.foreground.remote import Placement
+from xtreemos.aem.agent.runs.foreground.attachment import Placement
 from xtreemos.aem.agent.ssh import sshclients
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import RemoteError

@@ -219,7 +219,7 @@ def test_a_service_whose_checkpoint_no_node_can_restore_waits_and_says_why():
     vo = Vo()
     job = vo.submit(always=True, keep_s=60.0)
     vo.end(job, cause=Cause.LOST)
-    vo.beat(ended=[Ended(job, 2, Cause.REFUSED, "db has changed", {"refused": model.NEVER_RESTORED})])
+    vo.beat(ended=[Ended(job, 2, Cause.REFUSED, "db has changed", {"refused": "never-restored"})])
     for _ in range(int(model.AWAY_S) + 2):
         vo.beat(1)
     assert (vo.rows[job].state, vo.starts[-1].attempt) == (State.QUEUED, 2)

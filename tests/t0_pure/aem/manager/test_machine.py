@@ -162,14 +162,14 @@ def test_a_node_that_will_never_restore_a_job_is_not_asked_again_and_the_job_end
     bench.beat("n1", slots=2)
     bench.beat("n2", slots=1)
     bench.submit(1)
-    refuse(bench, "n1", "sim has changed", model.NEVER_RESTORED)
+    refuse(bench, "n1", "sim has changed", "never-restored")
     refuse(bench, "n2", "it is just starting", "cannot-restore")
     for _second in range(int(model.REFUSED_BACKOFF_S) + 2):
         bench.wait(1)
         bench.beat("n1", slots=2)
         bench.beat("n2", slots=1)
     assert (bench.row(1).node, bench.row(1).attempt) == ("n2", 3)
-    refuse(bench, "n2", "sim has changed", model.NEVER_RESTORED)
+    refuse(bench, "n2", "sim has changed", "never-restored")
     bench.wait(1)
     assert (bench.row(1).state, bench.row(1).reason) == (State.ENDED, "no node can restore its checkpoint: sim has changed")
 
@@ -183,7 +183,7 @@ def test_a_job_that_no_other_node_can_restore_waits_for_the_node_that_it_has_los
     while bench.row(1).node != "n2":
         bench.wait(1)
         bench.beat("n2")
-    said = {"refused": model.NEVER_RESTORED} | ({keep.EVERYWHERE: True} if then == "is of no use" else {})
+    said = {"refused": "never-restored"} | ({keep.EVERYWHERE: True} if then == "is of no use" else {})
     bench.beat("n2", ended=[Ended(job_name(1), 2, Cause.REFUSED, "it runs debian-13", said)])
     bench.wait(1)
     assert bench.row(1).state is (State.ENDED if then == "is of no use" else State.QUEUED)

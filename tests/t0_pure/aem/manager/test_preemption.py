@@ -183,7 +183,7 @@ def test_a_manager_that_takes_the_end_for_a_move_retries_the_job(asked, monkeypa
 def test_a_job_that_others_cannot_restore_waits_for_its_own_node_until_that_is_removed(asked):
     asked.end(1)
     asked.beat("n2", facts=FACTS)
-    refusal = Ended(job_name(1), 2, Cause.REFUSED, "another processor", {"refused": model.NEVER_RESTORED})
+    refusal = Ended(job_name(1), 2, Cause.REFUSED, "another processor", {"refused": "never-restored"})
     asked.now_s += 10
     asked.beat("n2", facts=FACTS, ended=[refusal])
     assert asked.row(1).state is State.QUEUED

@@ -9,7 +9,7 @@ import pytest
 
 from kits.manager import Bench, answer_of, job_name
 from xtreemos import names
-from xtreemos.aem.agent.runs.parts.parallel import neighbours_first
+from xtreemos.aem.agent.runs.parts.choice import neighbours_first
 from xtreemos.aem.agent.runs.submission import startable
 from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.discovery.nodes import Candidate

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from xtreemos.aem.agent.runs.parts.parallel import choose
+from xtreemos.aem.agent.runs.parts.choice import choose
 from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode
 from xtreemos.aem.scheduling.fit import explain
 from xtreemos.aem.scheduling.model import ANY_JOB, LedgerSummary, Request, Resources, capacity_of

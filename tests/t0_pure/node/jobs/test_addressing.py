@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from xtreemos.aem.agent.runs.parts.parallel import of_one_range
+from xtreemos.aem.agent.runs.parts.choice import of_one_range
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.foundation import jobranges
 from xtreemos.foundation.jobranges import DEFAULTS, OWN_NUMBERS, Ranges

@@ -6,7 +6,7 @@ import logging
 import time
 
 from xtreemos.aem.agent.login.session import Session
-from xtreemos.aem.agent.runs.foreground.remote import Placement
+from xtreemos.aem.agent.runs.foreground.attachment import Placement
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.family import limits_for

@@ -1,6 +1,6 @@
 """The agent's foreground jobs: options come in, a running job comes out.
 
-It decides where a program goes (candidates in order, each node has its own last word) and keeps what `xos ps`, `kill`, `wait`
+It starts attempts on the nodes that a search has chosen (each node has its own last word) and keeps what `xos ps`, `kill`, `wait`
 need to know of the jobs it started. What a ghost is told is `ghosts`, what a node `remote`.
 """
 
@@ -9,14 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import functools
 import itertools
 import logging
 import math
 import signal
 import time
 import weakref
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -26,27 +25,31 @@ from xtreemos.aem.agent.ghost.ports import Hello, Run
 from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.hints.locality import Locality
 from xtreemos.aem.agent.login.tickets import Need, Tickets
+from xtreemos.aem.agent.runs import supervisor
 from xtreemos.aem.agent.runs.control.locating import Locator
 from xtreemos.aem.agent.runs.copies.localfolder import folder_hint
-from xtreemos.aem.agent.runs.foreground import beside, executing, piloting
+from xtreemos.aem.agent.runs.foreground import beside, executing
+from xtreemos.aem.agent.runs.foreground.attachment import ANSWER_S, Placement
 from xtreemos.aem.agent.runs.foreground.away import Away
 from xtreemos.aem.agent.runs.foreground.display import Display, has_windows
 from xtreemos.aem.agent.runs.foreground.lines import Lines
 from xtreemos.aem.agent.runs.foreground.local import LocalNode
-from xtreemos.aem.agent.runs.foreground.outage import LOST_S, Timeouts
-from xtreemos.aem.agent.runs.foreground.patience import AWAY, FULL, Patience, Refusals
 from xtreemos.aem.agent.runs.foreground.placing import Placing
 from xtreemos.aem.agent.runs.foreground.queueing import Place, Queueing
-from xtreemos.aem.agent.runs.foreground.remote import ANSWER_S, RECONNECT_EVERY_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
+from xtreemos.aem.agent.runs.foreground.refusals import reworded
+from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
+from xtreemos.aem.agent.runs.foreground.search import NodeDied, NodeSearch, Say, StartLost, candidates
 from xtreemos.aem.agent.runs.parts import wide
-from xtreemos.aem.agent.runs.parts.keptparts import KeptParallelRun
-from xtreemos.aem.agent.runs.parts.parallel import Driver, ParallelRun, add_part, parts_of, tell_moves
+from xtreemos.aem.agent.runs.parts.driver import Driver
+from xtreemos.aem.agent.runs.parts.membership import add_part, tell_moves
+from xtreemos.aem.agent.runs.parts.parallel import ParallelRun, parts_of
 from xtreemos.aem.agent.runs.reserving import Reserving
 from xtreemos.aem.agent.runs.software.imaging import Imaging
 from xtreemos.aem.agent.runs.submission import exposed, startable
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.agent.runs.submission.filework import FileWork, is_confined
 from xtreemos.aem.agent.runs.submission.folders import ImpliedFolders
+from xtreemos.aem.agent.runs.submission.outage import OutageWait
 from xtreemos.aem.agent.runs.submission.within import entered
 from xtreemos.aem.agent.runs.why import stalls
 from xtreemos.aem.definition.compiler import within_volumes
@@ -54,10 +57,14 @@ from xtreemos.aem.definition.constraints import has_scoped_memory
 from xtreemos.aem.definition.defaults import with_defaults
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery import groups
-from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode, in_order, is_for_bursts
+from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode, is_for_bursts
 from xtreemos.aem.discovery.registry import RegistryView, within_standing
 from xtreemos.aem.jobspec import DISPLAY, NARROW_PARTS_MAX, JobSpec, to_wire
-from xtreemos.aem.manager.model import NOT_EXECUTED
+from xtreemos.aem.recovery import ends
+from xtreemos.aem.recovery.failures import Failure, Scope, classify, may_have_started, uses_attempt
+from xtreemos.aem.recovery.machine import ROUND_S, JobMachine, Terms
+from xtreemos.aem.recovery.outage import Timeouts
+from xtreemos.aem.recovery.timeouts import LOST_S, SAY_AFTER_S, START_S
 from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.rank import Verdict
 from xtreemos.aem.status import JobStatus
@@ -67,38 +74,12 @@ from xtreemos.fabric.rpc import ClientCall, ConnectionLost, NoSuchMethod
 from xtreemos.foundation import filescope, query
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import span
-from xtreemos.foundation.frames import Frame, Kind
 from xtreemos.names import unix_name
 from xtreemos.transfer.launch import ONLY_TRUSTED
 from xtreemos.vo.client import Issued
 
 log = logging.getLogger(__name__)
 
-START_S = 30.0
-LOOK_AGAIN_S = 0.25
-ELSEWHERE = frozenset(
-    {
-        "node-full",
-        "not-matching",
-        "not-attested",
-        "folder-missing",
-        "node-leaves",
-        "owner-refuses",
-        "home-missing",
-        "no-connection",
-        "node-shut",
-        "clock-off",
-        "nodes-silent",
-        "try-later",
-        "jobd-restarted",
-        "job-store-broken",
-        "cannot-restore",
-        "not-trusted",
-        *NOT_EXECUTED,
-    }
-)
-
-Say = Callable[[str], None]
 Before = Callable[[JobSpec, Say], Awaitable[None]]
 Vouch = Callable[[JobSpec, Placement], Awaitable[None]]
 
@@ -150,8 +131,8 @@ class AgentCore:
         self._locality = locality
         self._vouch = vouch
         self.runs: dict[str, RemoteRun] = {}
-        self._parallel = weakref.WeakValueDictionary[str, ParallelRun]()
-        self.away.count_nodes_by(lambda part: run.nodes_needed if (run := self._parallel.get(part.of)) else part.count)
+        self._parallel = weakref.WeakSet[ParallelRun]()
+        self.away.count_nodes_by(lambda part: run.nodes_needed if (run := self._parallel_run(part.of)) else part.count)
         self.locator = Locator(pool, user, registry, lambda: {job: run.node for job, run in self.runs.items()}, issued)
         self._targets = weakref.WeakKeyDictionary[RemoteRun, set[str]]()
         """The nodes that this agent has accepted as targets of a job's moves."""
@@ -216,9 +197,20 @@ class AgentCore:
             spec = await self._locality.with_data(spec, is_urgent=not chosen.why)
         return await within_standing(self.registry, spec)
 
+    async def _prepare_patiently(self, chosen: JobDefinition, hello: Hello) -> JobSpec:
+        """Inside a job, wait for core nodes that do not answer: the job would fail with its command."""
+        if self.own_job is None:
+            return await self.prepare(chosen, hello)
+
+        async def warn(text: str) -> None:
+            self.away.tell(text, log.info)
+
+        limit_s = chosen.lost_after_s or self.away.policy.lost_after_s(self.own_job)
+        return await OutageWait(None, warn, limit_s).retry(lambda: self.prepare(chosen, hello))
+
     async def run(self, chosen: JobDefinition, hello: Hello, before: Before | None = None) -> Run:
         """Begin to place and start a program; what becomes of it are the run's events. No node is asked until `before` has ended."""
-        spec = await self.prepare(chosen, hello)
+        spec = await self._prepare_patiently(chosen, hello)
         lines = chosen.remark, await startable.shared_cards(spec, self.pool), self.secrets_warning(spec, hello)
         remarks = [f"xos: {line}" for line in lines if line]
         if before is not None and (chosen.nodes or chosen.part):
@@ -230,17 +222,21 @@ class AgentCore:
                 parts.say(line)
             return parts
         placement: Placement | None
+        refusal: XosError | None = None
         verdicts: list[Verdict] = []
         if chosen.part:
             host = await beside.host_of(str(chosen.into), self.pool, self.locator, as_part=True)
             spec, placement = await add_part(self._like_host(spec, host), self.pool, self.place, self.own, (host.job, host.node))
         else:
             verdicts = [] if before else await self._verdicts_here(spec, chosen, hello)
-            placement = await self._place_here(spec, hello) if verdicts else None
+            outcome = await self._place_here(spec, hello) if verdicts else None
+            placement, refusal = (None, outcome) if isinstance(outcome, XosError) else (outcome, None)
         has_descriptors = placement is not None and placement.has_descriptors
         run = self.follow(spec, placement, no_stdin=has_descriptors or chosen.no_stdin, times=chosen.times)
         if before is not None and placement is None:
             self._before[run] = before
+        if refusal is not None:
+            run.machine.note_refusal(verdicts[0].node, refusal, time.monotonic())
         run.placing.note_options(chosen)
         for line in remarks:
             run.say(line)
@@ -258,33 +254,29 @@ class AgentCore:
         volumes = host.volumes if self.tickets is None else self.tickets.scope_of(host.job, host.volumes)
         return spec if volumes is None or spec.volumes is not None else within_volumes(spec, volumes)
 
-    def follow_parts(
-        self, specs: list[JobSpec], count: int, *, no_stdin: bool = False, own_node: str = ""
-    ) -> ParallelRun | KeptParallelRun:
-        """Begin to place and start a parallel job, see `ParallelRun` and `KeptParallelRun`."""
-        place = functools.partial(self.place, wait_for_room=False)
+    def follow_parts(self, specs: list[JobSpec], count: int, *, no_stdin: bool = False, own_node: str = "") -> ParallelRun:
+        """Begin to place and start a parallel job. `own_node`: the node of its driver."""
         if count > NARROW_PARTS_MAX:
             wide.claim_descriptors(specs[0], count)
+        run = ParallelRun(self, specs, count, machine=self._machine(specs[0], whole=True), no_stdin=no_stdin, own_node=own_node)
+        self._parallel.add(run)
+        return run
 
-        def start(parts: list[JobSpec], driver: Driver | None) -> ParallelRun:
-            run = self._parallel[parts[0].job] = ParallelRun(
-                parts,
-                count,
-                pool=self.pool,
-                place=place,
-                follow=self.follow,
-                own=self.own,
-                no_stdin=no_stdin,
-                driver=driver,
-                line=self.queueing,
-            )
-            return run
+    def _parallel_run(self, job: str) -> ParallelRun | None:
+        return next((run for run in self._parallel if run.has_id(job)), None)
 
-        if specs[0].part is None or not (specs[0].retry or (self.driver and specs[0].resume)):
-            return start(specs, self.driver)
-        return KeptParallelRun(
-            specs, pool=self.pool, start=start, no_stdin=no_stdin, driver=self.driver, own_node=own_node, own_line=self.own_line
+    def _machine(self, spec: JobSpec, *, whole: bool = False) -> JobMachine:
+        """Return the machine of a job; with `whole`, of the parallel job that `spec` leads."""
+        own, policy = self.own_job, self.away.policy
+        is_child = own is not None and (whole or not own.spreads)  # a spreading job runs a refused program itself
+        terms = Terms(
+            retry=spec.retry,
+            lost_after_s=policy.lost_after_s(own if own and not spec.lost_after_s else spec),
+            contact_s=round(UPLINK.allow(LOST_S, CONNECT_TRIPS)),
+            is_patient=is_child or bool(whole and spec.resume and spec.retry),
+            has_queue=whole and self.driver is not None,
         )
+        return JobMachine(terms)
 
     def secrets_warning(self, spec: JobSpec, hello: Hello) -> str:
         """Return the line of `exposed.warning` for a log-in on a machine without a node; "" elsewhere."""
@@ -293,6 +285,10 @@ class AgentCore:
     def when_full(self, give_way: Callable[[], None]) -> None:
         """Take a function that ends the session's idle helper jobs. It is called whenever a job finds no room."""
         self._on_full = give_way
+
+    def give_way(self) -> None:
+        """A job has found no room."""
+        self._on_full()
 
     def own(self, wish: JobSpec) -> JobSpec:
         """Return what this session starts for a wish."""
@@ -330,12 +326,17 @@ class AgentCore:
             spec = msgspec.structs.replace(spec, volumes=self.tickets.scope_of(spec.job, spec.volumes))
         if not joined:
             spec = self._with_wait(spec)
-        retryable = not joined or (spec.keep_s is not None and spec.tty is not None)  # else its input is not known here
         run = self.runs[spec.job] = RemoteRun(
-            spec, placement, place=self.place, reattach=self.reattach, unwanted=self.unwanted, introduce=self._introduce, vouch=self._vouch_for,
-            stranded=self._stranded, arrived=self._arrived, claim=self.lines.claim, retryable=retryable, joined=joined, resumed=resumed, no_stdin=no_stdin, times=times,
-            away=self.away,
-        )  # fmt: skip
+            spec,
+            placement,
+            self,
+            machine=self._machine(spec),
+            place=self.place,
+            joined=joined,
+            resumed=resumed,
+            no_stdin=no_stdin,
+            times=times,
+        )
         if joined and self.tickets is not None:
             self._beside.start(self.tickets.renew(self.needs()), f"ticket for {spec.job}")
         run.on_done(lambda: self.runs.pop(spec.job) if self.runs.get(spec.job) is run else None)
@@ -347,11 +348,11 @@ class AgentCore:
 
     def waiting_run(self, job: str) -> RemoteRun | ParallelRun | None:
         """Return the run of a foreground job of this agent that waits for its first node; None for any other job."""
-        return next((run for run in (self._parallel.get(job), self.runs.get(job)) if run is not None and run.is_waiting), None)
+        return next((run for run in (self._parallel_run(job), self.runs.get(job)) if run is not None and run.is_waiting), None)
 
     def waiting(self) -> list[JobStatus]:
         """Return the foreground jobs of this agent that wait for their first node. No node and no manager lists them."""
-        runs: list[RemoteRun | ParallelRun] = [*self._parallel.values(), *self.runs.values()]
+        runs: list[RemoteRun | ParallelRun] = [*self._parallel, *self.runs.values()]
         return [run.placing.status(run.spec) for run in runs if run.is_waiting]
 
     def unreachable(self) -> list[JobStatus]:
@@ -377,7 +378,8 @@ class AgentCore:
             await self.tickets.give(node, spec.volumes, for_run=True)
         return spec
 
-    async def _stranded(self, node: str, lost: str) -> int:
+    async def stranded(self, node: str, lost: str) -> int:
+        """Ask a node how many of the user's files have their only replica on the node `lost`; 0 if that is not known."""
         try:
             return int(
                 (await self.pool.call(node, "files.ask", {"method": "ownonlyat", "params": {"node": lost}}, ANSWER_S))["files"]
@@ -386,7 +388,9 @@ class AgentCore:
             log.info("node %s does not say which files are only on %s: %s", node, lost, error)
             return 0
 
-    def _introduce(self, job: str, node: str, other: str) -> None:
+    def introduce(self, job: str, node: str, other: str) -> None:
+        """Get ready for the migration of a job to `other`, and tell its present node."""
+
         async def introduce() -> None:
             try:
                 if (run := self.runs.get(job)) is not None:
@@ -416,14 +420,16 @@ class AgentCore:
     def _for_node(self, spec: JobSpec, node: str) -> dict[str, Any]:
         return to_wire(self.locator.proofs.given(spec, node) if self.locator.proofs else spec)
 
-    def _arrived(self, spec: JobSpec) -> None:
+    def arrived(self, spec: JobSpec) -> None:
         """Tell the parts of a job where they are, if any has moved."""
         if (part := spec.part) is None:
             return
         if any(run.spec.part and run.spec.part.of == part.of and run.placement.arrives for run in self.runs.values()):
             self._beside.start(tell_moves(self.pool, self.user, part.of, self.locator.proofs), f"tell the parts of {part.of}")
 
-    def _vouch_for(self, spec: JobSpec, placement: Placement) -> None:
+    def vouch_for(self, spec: JobSpec, placement: Placement) -> None:
+        """Tell a node that this agent follows a job there."""
+
         async def vouch() -> None:
             if self._vouch is not None:
                 await self._vouch(spec, placement)
@@ -440,128 +446,49 @@ class AgentCore:
         if spec.node not in (None, self.local.name):
             return []
         try:
-            verdicts = self.pool.verdicts(await self._candidates(spec), (), self.unable.request(spec))
+            verdicts = self.pool.verdicts(await candidates(self, spec), (), self.unable.request(spec))
         except (NoNode, Unreachable):
             return []  # `place` looks again, and has the patience for daemons that are just starting anew
         return verdicts if verdicts and verdicts[0].node == self.local.name else []
 
-    async def _place_here(self, spec: JobSpec, hello: Hello) -> Placement | None:
-        """Start a program on this machine's node, with the caller's own descriptors; None if the node does not take it."""
+    async def _place_here(self, spec: JobSpec, hello: Hello) -> Placement | XosError | None:
+        """Start a program on this machine's node, with the caller's own descriptors, or return the refusal that the node has recorded."""
         assert self.local is not None
         assert hello.descriptors is not None
         ticket = await self.local.deposit(spec.vo, hello.descriptors)
         if ticket is None:
             return None
         try:
-            order = Place(self.queueing, spec, may_wait=True).order
+            order = Place(self.queueing, spec).order
             return await self._start_on(spec, 1, self.local.name, log.info, order, ticket)  # its user hears nothing before it runs
+        except NodeDied:
+            raise
         except XosError as error:
-            if error.code not in ELSEWHERE or not error.definite:
+            if classify(error).scope is Scope.JOB:
                 raise
-            return None
+            return error if uses_attempt(error) else None
 
-    async def place(
-        self,
-        spec: JobSpec,
-        attempt: int,
-        avoid: frozenset[str],
-        say: Say,
-        offer: Candidate | None = None,
-        order: Order = Order.OUTSIDE,
-        *,
-        wait_for_room: bool = True,
-    ) -> Placement:
-        """Find a node that takes this attempt and start it there; one of `avoid`, which lost the attempt before, only if no other does.
-
-        Waits for its turn while every matching node is full, and up to LOST_S for nodes that are away (the user is told); gives up
-        at once when none matches or all refuse. Without `wait_for_room` it raises the refusal of a full node.
-        `offer`: a fresh answer of the node that `spec` names, which saves the first query. `order`: see `Place.order_of_part`.
+    async def place(self, spec: JobSpec, run: RemoteRun | None = None) -> Placement:
+        """Start the next attempt of a run, or a job that has no run yet, and wait for a node as long as its machine says.
 
         Raises:
-            NoNode, or what the last node said. Definite: not started.
+            NodeDied: the attempt may have started. XosError: why no node takes it.
         """
-        if (run := self.runs.get(spec.job)) is not None and (before := self._before.pop(run, None)):
+        machine, placing, say = (run.machine, run.placing, run.say) if run else (self._machine(spec), Placing(), log.info)
+        if run is not None and (before := self._before.pop(run, None)):
             await before(spec, say)
-        place = Place(self.queueing, spec, may_wait=wait_for_room, of_whole=order)
         try:
-            return await self._search(spec, attempt, avoid, say, place, offer=offer, wait_for_room=wait_for_room)
+            startable.check_personal(spec, self.registry)
+            return await supervisor.place(NodeSearch(self, spec, machine, placing, say), machine, self.away)
         except (RemoteError, NoNode) as error:
-            if error.code == "folder-missing" and self.local is not None and not self.local.name:
-                raise RemoteError(error.to_wire() | {"hint": folder_hint(spec.cwd or "/")}) from error
-            if error.code != "folder-missing" and is_confined(spec):
-                raise RemoteError(error.to_wire() | {"hint": ONLY_TRUSTED}) from error
+            lacks_folder = classify(error) is Failure.NO_FOLDER
+            if lacks_folder and self.local is not None and not self.local.name:
+                raise reworded(error, hint=folder_hint(spec.cwd or "/")) from error
+            if not lacks_folder and is_confined(spec):
+                raise reworded(error, hint=ONLY_TRUSTED) from error
             raise
-        finally:
-            place.leave()
 
-    async def _search(
-        self,
-        spec: JobSpec,
-        attempt: int,
-        avoid: frozenset[str],
-        say: Say,
-        place: Place,
-        *,
-        offer: Candidate | None,
-        wait_for_room: bool,
-    ) -> Placement:
-        startable.check_personal(spec, self.registry)
-        patience = Patience(time.monotonic(), round(UPLINK.allow(LOST_S, CONNECT_TRIPS)), lost=avoid)
-        placing = run.placing if (run := self.runs.get(spec.job)) is not None else Placing()
-        stalls_s = time.monotonic() + stalls.STALL_S
-        # A script would fail with its child. A spreading job runs the program itself instead.
-        waits = self.own_job is not None and not self.own_job.spreads and wait_for_room
-        outage_ends_s = time.monotonic() + (self.away.policy.lost_after_s(spec) if waits else 0)
-        while True:
-            if place.node and (placement := await self._take_turn(spec, attempt, say, place)) is not None:
-                placing.note_start(placement.node, [one for one in patience.refusals if one[0] != placement.node])
-                return placement
-            found, silence = ([offer], None) if offer else await self._look(spec, avoid, placing)
-            offer = None
-            if isinstance(silence, Unreachable) and time.monotonic() < outage_ends_s:
-                placing.note_wait("the grid does not answer")
-                await asyncio.sleep(RECONNECT_EVERY_S)
-                continue
-            unable = {node: error for node, error in patience.refusals if error.code in NOT_EXECUTED}
-            if silence is not None:
-                placement, refusals = None, await self._silence(spec, silence, patience)
-            else:
-                placement, refusals = await self._try_each(spec, attempt, found, say, place.order, unable)
-                for every in (False, True):  # all nodes of a large fabric are asked only for a job that would fail otherwise
-                    if placement is not None or (every and any(error.code in FULL for _node, error in refusals)):
-                        break
-                    if further := await self._look_further(spec, found, avoid, every=every):
-                        placement, more = await self._try_each(spec, attempt, further, say, place.order, unable)
-                        found, refusals = found + further, refusals + more
-            if placement is not None:
-                placing.note_start(placement.node, refusals)
-                return placement
-            refusals = piloting.without_hopeless(refusals)
-            if any(error.code in FULL for _node, error in refusals):
-                self._on_full()
-                if not wait_for_room:
-                    raise _no_node(refusals, [])
-            elif time.monotonic() < outage_ends_s and (cut := [node for node, error in refusals if isinstance(error, Unreachable)]):
-                placing.note_wait(f"no contact with node {cut[0]}")
-                await asyncio.sleep(RECONNECT_EVERY_S)
-                continue
-            if line := patience.look([one.node for one in found]):
-                say(line)
-            if not patience.lasts(refusals, time.monotonic()):
-                verdict = _no_node(patience.refusals, sorted(avoid) if patience.only_lost_ones else [])
-                if found and spec.node is None and not isinstance(verdict, NodeDied) and (late := self.pool.late(spec.where)):
-                    raise NoNode(late.line(verdict.message), verdict.hint)
-                raise verdict
-            placing.note_refusals(patience.refusals, place.why)
-            if line := patience.line(time.monotonic(), place.why, piloting.news(found, refusals)):
-                say(line)
-            if time.monotonic() > stalls_s and not patience.some_were_there:
-                stalls_s = math.inf if self._warn_of_stall(spec, placing.reason, say) else time.monotonic() + stalls.STALL_S
-            if spec.pipes is not None:  # only now, because free cores on any node are better than shared ones
-                spec = msgspec.structs.replace(spec, pipes=msgspec.structs.replace(spec.pipes, may_share=True))
-            await place.wait(refusals, LOOK_AGAIN_S)
-
-    def _warn_of_stall(self, spec: JobSpec, reason: str, say: Say) -> bool:
+    def warn_of_stall(self, spec: JobSpec, reason: str, say: Say) -> bool:
         """Tell whether there was a warning. Of several waiting children, only the first gives its parent a notice."""
         running = [run.spec for run in self.runs.values() if run.node]
         is_first = next(iter(self.runs), None) == spec.job
@@ -572,72 +499,17 @@ class AgentCore:
             say(f"xos: {line}")
         return bool(line)
 
-    async def _take_turn(self, spec: JobSpec, attempt: int, say: Say, place: Place) -> Placement | None:
-        """Start a job on the node that keeps room for it. If the node does not take it after all, the turn is over."""
+    async def try_node(self, spec: JobSpec, attempt: int, offer: Candidate, say: Say, order: Order) -> Placement | XosError:
+        """Start an attempt on a node, or return why it has certainly not started. Raises NodeDied if that is unknown."""
         try:
-            named = [one for one in await self.pool.candidates(spec.where, place.node) if one.node == place.node]
-        except (NoNode, Unreachable) as error:
-            log.info("node %s, which keeps room for %s, does not answer: %s", place.node, spec.job, error)
-            named = []
-        placement, refusals = await self._try_each(spec, attempt, named, say, Order.TURN, {})
-        if placement is None:
-            place.miss(refusals if named else [(place.node, NoNode(f"node {place.node} does not answer"))])
-        return placement
-
-    async def _look(self, spec: JobSpec, avoid: frozenset[str], placing: Placing) -> tuple[list[Candidate], XosError | None]:
-        """Return the nodes that say they match, best first, or why there is none."""
-        try:
-            found = await self._candidates(spec)
-        except (NoNode, Unreachable) as error:
-            return [], error
-        placing.note_ranking(self.pool.verdicts(found, avoid, self.unable.request(spec)))
-        return in_order(found, placing.verdicts), None
-
-    async def _candidates(self, spec: JobSpec) -> list[Candidate]:
-        """Return the nodes that have answered first; for a job with large files all nodes, if those with its data are not among them."""
-        found = await self.pool.candidates(spec.where, spec.node)
-        if spec.data is None or any(one.node in spec.data.nodes for one in found):
-            return found
-        return found + await self._look_further(spec, found, frozenset())
-
-    async def _look_further(
-        self, spec: JobSpec, tried: list[Candidate], avoid: frozenset[str], *, every: bool = False
-    ) -> list[Candidate]:
-        """Return more nodes to try, after those that answered first have all refused."""
-        try:
-            return await self.pool.further(spec.where, self.unable.request(spec), {one.node for one in tried}, avoid, every=every)
-        except Unreachable as error:
-            log.info("no further nodes for %s: %s", spec.job, error)
-            return []
-
-    async def _silence(self, spec: JobSpec, error: XosError, patience: Patience) -> Refusals:
-        """Say what it means that no node offered itself: raises `error` if that is the answer."""
-        if isinstance(error, Unreachable):
-            return [(spec.node or "the nodes", error)]
-        if self.pool.was_seen(spec.node):
-            if spec.where and not patience.some_were_there:
-                await self.pool.check_fits(str(spec.node), spec.where)
-            return [(str(spec.node), Unreachable(f"node {spec.node} does not answer", "see `xos nodes`"))]
-        if not patience.some_were_there:
-            raise await self.pool.none_matches(spec.where, spec.node) or error
-        return []
-
-    async def _try_each(
-        self, spec: JobSpec, attempt: int, candidates: list[Candidate], say: Say, order: Order, unable: dict[str, XosError]
-    ) -> tuple[Placement | None, list[tuple[str, XosError]]]:
-        """`unable`: the nodes that could not execute the program earlier in this search. They are not asked again."""
-        refusals = [(one.node, unable[one.node]) for one in candidates if one.node in unable]
-        for one in (one for one in candidates if one.node not in unable):
-            try:
-                self.pool.check_open(one)
-                return await self._start_on(spec, attempt, one.node, say, order), refusals
-            except XosError as error:
-                if error.code not in ELSEWHERE or not error.definite:
-                    raise
-                refusals.append((one.node, error))
-                if error.code not in (*FULL, *NOT_EXECUTED):
-                    self.pool.forget(one.node)
-        return None, refusals
+            self.pool.check_open(offer)
+            return await self._start_on(spec, attempt, offer.node, say, order)
+        except NodeDied:
+            raise
+        except XosError as error:
+            if classify(error) not in (Failure.FULL, Failure.NO_PROGRAM):
+                self.pool.forget(offer.node)
+            return error
 
     async def _start_on(
         self, spec: JobSpec, attempt: int, node: str, say: Say, order: Order = Order.OUTSIDE, ticket: str = ""
@@ -666,53 +538,78 @@ class AgentCore:
             call = await (self.pool.open(*asked) if ticket else self.lines.open(*asked, spec.env))
             self.pool.started(node)
             try:
-                frame = await self._first_frame(call, spec, node)
-            except NodeDied:
-                self.away.end_later(spec, node, attempt)
-                raise
-            except ConnectionLost as error:
-                timeouts = Timeouts(LOST_S) if ticket else self.away.start_timeouts(spec, node, can_repeat=self._can_repeat(spec))
-                sure = asyncio.ensure_future(self._make_sure(spec, attempt, trial, node, timeouts))
-                line = f"no contact with node {node}; waiting up to {span(timeouts.first_s)}"
-                telling = asyncio.get_running_loop().call_later(SAY_AFTER_S, self._tell_wait, spec, line, say)
-                try:
-                    placement = await asyncio.shield(sure)
-                except asyncio.CancelledError:
-                    sure.add_done_callback(lambda done: self._call_off(done, spec))
-                    self.away.end_later(spec, node, attempt)
+                await self._wait_started(call, spec, node, attempt, say)
+            except XosError as error:
+                if isinstance(error, NodeDied) or not may_have_started(error):
                     raise
-                finally:
-                    telling.cancel()
+                timeouts = Timeouts(LOST_S) if ticket else self.away.start_timeouts(spec, node, can_repeat=self._can_repeat(spec))
+                with self._telling(spec, SAY_AFTER_S, f"no contact with node {node}; waiting up to {span(timeouts.first_s)}", say):
+                    placement = await self._settle(spec, attempt, trial, node, timeouts)
                 if placement is not None:
                     return dataclasses.replace(placement, has_descriptors=bool(ticket))
+                if not isinstance(error, ConnectionLost):
+                    raise
                 if ticket:  # the descriptors are gone with the daemon that held them
                     raise TryLater(f"node {node} has just started again; nothing was started", "try again") from error
-                continue
-            assert frame.kind is Kind.EVENT, "a start is answered by the event `started` first"
-            return Placement(node, call, attempt, has_descriptors=bool(ticket))
+            else:
+                return Placement(node, call, attempt, has_descriptors=bool(ticket))
 
     def _can_repeat(self, spec: JobSpec) -> bool:
-        return (run := self.runs.get(spec.job)) is not None and run.has_retry
+        return (run := self.runs.get(spec.job)) is not None and run.machine.has_retry
 
-    def _tell_wait(self, spec: JobSpec, line: str, say: Say) -> None:
-        """Report an outage during a start. The standard error of a calling job is a part of its result, so that job gets a notice."""
-        if (run := self._parallel.get(spec.part.of) if spec.part else self.runs.get(spec.job)) is not None:
-            run.placing.note_wait(line)
-        if self.away.notice is None:
-            say(f"xos: {line} (Ctrl-C gives up)")
-        else:
-            self._beside.start(self.away.notice(line), f"notice of {spec.job}")
+    def _telling(self, spec: JobSpec, after_s: float, line: str, say: Say) -> contextlib.ExitStack[bool | None]:
+        """Return a context that reports a wait during a start if it lasts for `after_s`."""
 
-    async def _first_frame(self, call: ClientCall, spec: JobSpec, node: str) -> Frame:
-        """Return a node's first word on a program that is being started: it runs."""
+        def tell() -> None:
+            if (run := self._parallel_run(spec.part.of) if spec.part else self.runs.get(spec.job)) is not None:
+                run.placing.note_wait(line)
+            self.away.tell(line, say)
+
+        stack = contextlib.ExitStack()
+        stack.callback(asyncio.get_running_loop().call_later(after_s, tell).cancel)
+        return stack
+
+    async def _wait_started(self, call: ClientCall, spec: JobSpec, node: str, attempt: int, say: Say) -> None:
+        """Wait until a node that stays connected reports a start. Raises its refusal, or StartLost.
+
+        A restore takes as long as the job is large, and any other start has its `--lost-after`. A part takes a free node sooner.
+        """
+        limit_s, waited_s = math.inf if spec.seen else self.away.policy.lost_after_s(spec), 0.0
+        with self._telling(spec, START_S, f"node {node} is still starting the job; waiting", say), self._wanted(call, spec, node):
+            while waited_s < limit_s:
+                try:
+                    async with asyncio.timeout(START_S):
+                        await call.receive()  # the event `started`
+                except TimeoutError:
+                    waited_s += START_S
+                else:
+                    return
+                if spec.part and not (spec.seen or spec.part.is_late) and await self.away.is_replaceable(spec, node):
+                    break
+        self.away.end_later(spec, node, attempt)
+        if self._can_repeat(spec):
+            call.peer.close()  # only the end of the connection lets the attempt's lease expire
+            await asyncio.sleep(LOST_S)
+        call.close()
+        raise StartLost(node, f"node {node} has not answered for {span(waited_s)}")
+
+    @contextlib.contextmanager
+    def _wanted(self, call: ClientCall, spec: JobSpec, node: str) -> Iterator[None]:
+        """End the program if the wait for its start is cancelled."""
         try:
-            async with asyncio.timeout(None if spec.seen else START_S):  # to restore takes as long as the job is large
-                return await call.receive()
-        except TimeoutError:
-            call.close()
-            raise NodeDied(f"node {node} took the program and does not answer", "it may have started; see `xos ps`") from None
+            yield
         except asyncio.CancelledError:
             self.unwanted(call, spec, node)
+            raise
+
+    async def _settle(self, spec: JobSpec, attempt: int, trial: int, node: str, timeouts: Timeouts) -> Placement | None:
+        """As `_make_sure`, which continues if the caller is cancelled, and then ends the program."""
+        sure = asyncio.ensure_future(self._make_sure(spec, attempt, trial, node, timeouts))
+        try:
+            return await asyncio.shield(sure)
+        except asyncio.CancelledError:
+            sure.add_done_callback(lambda done: self._call_off(done, spec))
+            self.away.end_later(spec, node, attempt)
             raise
 
     def unwanted(self, call: ClientCall, spec: JobSpec, node: str) -> None:
@@ -736,10 +633,10 @@ class AgentCore:
             self.unwanted(placement.call, spec, placement.node)
 
     async def _make_sure(self, spec: JobSpec, attempt: int, trial: int, node: str, timeouts: Timeouts) -> Placement | None:
-        """The line broke before the node said that it started: find the program there (returned), or have it never start (None).
+        """The outcome of a start is unknown: find the program there (returned), or have it never start (None).
 
         Raises:
-            NodeDied: the node does not come back; nobody knows.
+            StartLost: the node does not come back. NodeDied: it refuses to tell, so no other attempt may follow.
         """
         named, placement = {"job": spec.job, "attempt": attempt}, None
 
@@ -748,15 +645,25 @@ class AgentCore:
             while placement is None and (await self.pool.call(node, "run.void", {**named, "trial": trial}))["here"]:
                 call = await self.reattach(node, {**named, "offsets": {}, "steal": True})
                 try:
-                    placement = Placement(node, call, attempt, await self._first_frame(call, spec, node))
+                    with self._wanted(call, spec, node):
+                        async with asyncio.timeout(None if spec.seen else START_S):
+                            placement = Placement(node, call, attempt, await call.receive())
+                except TimeoutError:
+                    call.close()
+                    raise Unreachable(f"node {node} is still starting the job") from None
                 except RemoteError as error:
-                    if error.code != "job-not-here":  # else its start has just failed
+                    if ends.of_error(error) is not ends.Break.GONE:  # else its start has just failed
                         raise
-                    await asyncio.sleep(LOOK_AGAIN_S)
+                    await asyncio.sleep(ROUND_S)
 
-        if why := await self.away.wait_for(spec, node, timeouts, attach=find):
+        try:
+            why = await self.away.wait_for(spec, node, timeouts, attach=find)
+        except XosError as error:
             self.away.end_later(spec, node, attempt)
-            raise NodeDied(f"{why} while it was asked to start the program", "it may have started; see `xos ps`", given_up=node)
+            raise NodeDied(error.message, StartLost.HINT) from error
+        if why:
+            self.away.end_later(spec, node, attempt)
+            raise StartLost(node, why)
         return placement
 
     async def reattach(self, node: str, params: dict[str, Any]) -> ClientCall:
@@ -764,23 +671,3 @@ class AgentCore:
         if (run := self.runs.get(params["job"])) is not None and run.node == node and self._needs_files(run):
             await self.with_files(run.spec, node)
         return await self.lines.open(node, "job.attach", params, {})
-
-
-def _no_node(refusals: Refusals, lost: list[str]) -> XosError:
-    """Say why nobody takes a program; `lost`: the only nodes that match have lost it before."""
-    if lost and all(error.code in AWAY for _node, error in refusals):
-        why = f"{' and '.join(lost)} did not come back, and no other node can take the program"
-        return NodeDied(why, "see `xos nodes`", is_unplaced=True)
-    if not refusals:
-        return NoNode("no node of the VO takes programs now", "see `xos nodes`")
-    if (error := executing.nowhere(refusals)) is not None:
-        return error
-    error = next((error for _node, error in reversed(refusals) if error.code not in NOT_EXECUTED), refusals[-1][1])
-    if len(refusals) == 1:
-        return error
-    reasons = {error.message for _node, error in refusals}
-    if len(reasons) == 1:
-        return error
-    rows = "; ".join(f"{node}: {error.message}" for node, error in refusals[:3])
-    rows += f"; and {len(refusals) - 3} more" if len(refusals) > 3 else ""
-    return RemoteError({**error.to_wire(), "message": f"none of {len(refusals)} nodes takes the program ({rows})"})

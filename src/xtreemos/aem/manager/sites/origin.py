@@ -13,7 +13,6 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from xtreemos.aem import verdict
-from xtreemos.aem.definition.restart import decide
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.events import SendSync, TellSite
 from xtreemos.aem.manager.model import Handover, MovedTo, Outcome, State
@@ -23,6 +22,7 @@ from xtreemos.aem.manager.sites import wire
 from xtreemos.aem.manager.sites.ports import Table
 from xtreemos.aem.manager.sites.slices import Slices
 from xtreemos.aem.manager.sites.wire import History, Order, Sync, SyncReply, Update, name_of
+from xtreemos.aem.recovery.policy import decide
 from xtreemos.errors import TryLater
 from xtreemos.foundation.clocks import span
 

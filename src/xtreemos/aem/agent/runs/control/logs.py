@@ -15,10 +15,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 
 from xtreemos.aem.agent.runs.control.saved import SavedCopies, written_streams
-from xtreemos.aem.agent.runs.foreground.outage import LOST_S
-from xtreemos.aem.agent.runs.foreground.remote import RECONNECT_EVERY_S, SAY_AFTER_S
+from xtreemos.aem.agent.runs.foreground.away import AGAIN_S
 from xtreemos.aem.agent.runs.submission.silence import Silence
 from xtreemos.aem.discovery.nodes import NodePool
+from xtreemos.aem.recovery.timeouts import LOST_S, SAY_AFTER_S
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, RemoteError, Unreachable, UsageError, XosError
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
@@ -154,7 +154,7 @@ async def copy_log(pool: NodePool, log: Log, streams: Sequence[int], *, write: W
         if time.monotonic() - away_since > SAY_AFTER_S and not said:
             said = True
             await say(f"no contact with node {node}; waiting up to {LOST_S:g} s")
-        await asyncio.sleep(RECONNECT_EVERY_S)
+        await asyncio.sleep(AGAIN_S)
 
 
 async def follow_log(pool: NodePool, log: Log, streams: Sequence[int], *, status_of: StatusOf, write: Write, say: Say) -> None:
@@ -200,7 +200,7 @@ async def follow_log(pool: NodePool, log: Log, streams: Sequence[int], *, status
                 await say(line)
         if over:
             break
-        await asyncio.sleep(RECONNECT_EVERY_S)
+        await asyncio.sleep(AGAIN_S)
         status = await status_of(status.job)
     if broken and (why := status.exit_reason):
         await say(f"job {log.name}: {why}")

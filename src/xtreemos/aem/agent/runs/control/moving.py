@@ -17,10 +17,10 @@ from xtreemos.aem.agent.runs.control import orphans
 from xtreemos.aem.agent.runs.control.finding import JobFinder
 from xtreemos.aem.agent.runs.control.locating import undisputed
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.foreground.outage import LOST_S
 from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
-from xtreemos.aem.agent.runs.parts.keptparts import KeptParallelRun
-from xtreemos.aem.agent.runs.parts.parallel import ParallelRun, named, parts_running
+from xtreemos.aem.agent.runs.parts.membership import parts_running
+from xtreemos.aem.agent.runs.parts.parallel import ParallelRun
+from xtreemos.aem.agent.runs.parts.specs import named
 from xtreemos.aem.agent.runs.parts.together import save_parts, settled
 from xtreemos.aem.agent.runs.submission.again import notes_of_successor
 from xtreemos.aem.agent.runs.submission.detached import Detached
@@ -32,6 +32,7 @@ from xtreemos.aem.discovery.registry import within_standing
 from xtreemos.aem.jobspec import PREDECESSORS_MAX, JobSpec, Winsize, from_wire
 from xtreemos.aem.keep import GONE_MEANWHILE, NO_CHECKPOINT, READS_MAX, checkpoints_of_driver
 from xtreemos.aem.manager.model import moved_to
+from xtreemos.aem.recovery.timeouts import LOST_S
 from xtreemos.aem.roster import roster_in
 from xtreemos.aem.status import ExitRecord, JobStatus
 from xtreemos.aem.verdict import plain
@@ -358,7 +359,7 @@ class Moving:
             )
 
 
-def _warned(run: RemoteRun | ParallelRun | KeptParallelRun, warnings: list[str]) -> Run:
+def _warned(run: RemoteRun | ParallelRun, warnings: list[str]) -> Run:
     for line in warnings:
         run.say(line)
     return run

@@ -12,7 +12,7 @@ from typing import Final
 from xtreemos.aem.agent.runs.control.finding import JobFinder, subtrees
 from xtreemos.aem.agent.runs.control.locating import JobUnconfirmed, on_each_claimant
 from xtreemos.aem.agent.runs.control.named import Named, ids_of
-from xtreemos.aem.agent.runs.foreground.remote import ENDING_SIGNALS
+from xtreemos.aem.agent.runs.foreground.attachment import ENDING_SIGNALS
 from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.manager.model import NoManager, NoProcess

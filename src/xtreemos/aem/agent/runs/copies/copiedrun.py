@@ -10,7 +10,7 @@ from signal import SIGKILL
 from typing import Any, Final
 
 from xtreemos.aem.agent.ghost.ports import Ended, InputRefused, Line, Message, RawMode, Run, RunEvent
-from xtreemos.aem.agent.runs.foreground.remote import ENDING_SIGNALS
+from xtreemos.aem.agent.runs.foreground.attachment import ENDING_SIGNALS
 from xtreemos.errors import XosError
 from xtreemos.transfer.farend import Say
 

@@ -10,9 +10,9 @@ from xtreemos.aem.agent.ghost.ports import Hello, Run
 from xtreemos.aem.agent.runs.control import locating
 from xtreemos.aem.agent.runs.control.finding import JobFinder
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.foreground.outage import LOST_S
-from xtreemos.aem.agent.runs.foreground.remote import Placement
+from xtreemos.aem.agent.runs.foreground.attachment import Placement
 from xtreemos.aem.jobspec import JobSpec, Winsize, from_wire
+from xtreemos.aem.recovery.timeouts import LOST_S
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 

@@ -1,11 +1,10 @@
-"""Waits for the unreachable nodes of foreground jobs and parts, and ends the jobs that were given up there. `outage.py` has the timeouts."""
+"""Waits for the unreachable nodes of foreground jobs and parts, and ends the jobs that were given up there. `recovery/outage.py` has the timeouts."""
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
 import logging
-import math
 import signal
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -13,15 +12,17 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.aem.agent.runs.foreground.outage import LOST_S, Outage, Policy, Timeouts
 from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, NodePool, NodesSilent
 from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.jobspec import JobSpec, Part
 from xtreemos.aem.manager.model import GONE_S
+from xtreemos.aem.recovery import ends
+from xtreemos.aem.recovery.outage import Outage, Policy, Timeouts
+from xtreemos.aem.recovery.timeouts import LOST_S
 from xtreemos.aem.scheduling.fit import fits
-from xtreemos.aem.scheduling.model import ANY_JOB, Request
-from xtreemos.errors import RemoteError, Unreachable, XosError
+from xtreemos.aem.scheduling.model import Request
+from xtreemos.errors import Unreachable, XosError
 from xtreemos.foundation import releases
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import span
@@ -36,8 +37,6 @@ PILOT_EVERY_S: Final = 10.0  # the login node removes a pilot that Slurm has end
 END_AGAIN_S_MAX: Final = 2.0  # a frozen attempt may hold up its node's mount until then
 ROAMING_END_AGAIN_S_MAX: Final = 600.0
 HANG_UP_S: Final = 2.0
-PASSING: Final = frozenset({"connection-lost", "no-connection"})
-"""A node that answers with one of these errors has lost jobd, perhaps only for a moment."""
 
 
 class Away:
@@ -118,16 +117,16 @@ class Away:
             try:
                 await attach()
             except XosError as error:
-                if not error.retry:
+                if not ends.of_error(error).may_pass:
                     raise
-                if isinstance(error, RemoteError) and error.code in PASSING:
+                if ends.of_error(error) is ends.Break.JOBD_DOWN:
                     outage.note_jobd_down(clock_s())
                 if not error.definite:
                     outage.note_possible_contact(clock_s())
             else:
                 return ""
             is_missing = timeouts.gone_s < timeouts.total_s and await self._is_missing(node)
-            is_replaceable = outage.needs_replacement(clock_s()) and await self._is_replaceable(spec, node)
+            is_replaceable = outage.needs_replacement(clock_s()) and await self.is_replaceable(spec, node)
             outage.note_grid(clock_s(), is_missing=is_missing, is_replaceable=is_replaceable)
             if why := outage.verdict(tried_s, clock_s()):
                 return why
@@ -137,28 +136,16 @@ class Away:
                 await say(f"{lack}; waiting up to {span(timeouts.gone_s)} for node {node}")
             if self._registry is not None and clock_s() - looked_s >= (PILOT_EVERY_S if login_node_of(node) else REGISTRY_EVERY_S):
                 looked_s = clock_s()
-                if await self._registry.has_removed(node):
+                if await self.is_removed(node):
                     return f"pilot {node} ended" if login_node_of(node) else f"node {node} was taken out of the VO"
             await asyncio.sleep(min(max(AGAIN_S, (clock_s() - began_s) / 30), AGAIN_S_MAX))
 
-    def awaited_until_s(self, spec: JobSpec) -> float:
-        """Return until when a job waits for a node that is lost now, if no other node takes its next attempt."""
-        if not spec.retry:
-            return -math.inf
-        return asyncio.get_running_loop().time() + self.policy.lost_after_s(spec)
-
-    async def wait_back(self, node: str, until_s: float) -> bool:
-        """Wait until a lost node takes jobs again; return False if it has not by `until_s`, or was removed."""
-        while asyncio.get_running_loop().time() < until_s and not await self.is_removed(node):
-            try:
-                found = await self._pool.ask(f"node=='{node}'", 1, GATHER_S, Need(enough=0))
-            except XosError as error:
-                log.debug("node %s is not found: %s", node, error)
-            else:
-                if any((refusal := fits(ANY_JOB, one.state())) is None or refusal.is_busy for one in found):
-                    return True
-            await asyncio.sleep(AGAIN_S_MAX)
-        return False
+    def tell(self, text: str, say: Callable[[str], None]) -> None:
+        """Report a wait before a start. The standard error of a calling job is a part of its result, so that job gets a notice."""
+        if self.notice is None:
+            say(f"xos: {text} (Ctrl-C gives up)")
+        else:
+            self._beside.start(self.notice(text), "notice of a wait")
 
     async def is_removed(self, node: str) -> bool:
         """Tell whether a node is known to have left the VO."""
@@ -186,7 +173,8 @@ class Away:
     def _is_unsaved(self, spec: JobSpec) -> bool:
         return spec.part is not None and not self._nodes_needed(spec.part)
 
-    async def _is_replaceable(self, spec: JobSpec, node: str) -> bool:
+    async def is_replaceable(self, spec: JobSpec, node: str) -> bool:
+        """Tell whether enough other nodes could run a job's next attempt."""
         if spec.named_node == node or self._is_unsaved(spec):
             return False
         job, count = (spec.part.of, self._nodes_needed(spec.part)) if spec.part else (spec.job, 1)
@@ -228,7 +216,7 @@ class Away:
                     await asyncio.sleep(HANG_UP_S)
                 await self._pool.call(node, "job.signal", {**named, "signal": int(signal.SIGKILL)})
             except XosError as error:
-                if not error.retry:
+                if not ends.of_error(error).may_pass:
                     log.info("job %s has ended already, or cannot be ended: %s", spec.job, error)
                     return
                 await asyncio.sleep(min(AGAIN_S + waited_s / 30, pause_s_max))

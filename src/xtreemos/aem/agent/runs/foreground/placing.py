@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from xtreemos.aem.agent.runs.foreground.patience import FULL, Refusals, about
+from xtreemos.aem.agent.runs.foreground.refusals import Refusals, about
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.fit import explain
@@ -42,10 +42,9 @@ class Placing:
         self.refused = {name: about(name, error) for name, error in refusals}
 
     def note_refusals(self, refusals: Refusals, turn: str = "") -> None:
-        """Note that the job waits after these refusals. `turn`: see `queueing.Place.why`."""
+        """Note that the job waits for capacity after these refusals. `turn`: see `queueing.Place.why`."""
         self.refused = {name: about(name, error) for name, error in refusals}
-        summary = "no node has room" if any(error.code in FULL for _node, error in refusals) else "no node that matches answers"
-        self.note_wait(f"{summary} ({explain(self.refused.items())}){turn}" if refusals else summary)
+        self.note_wait(f"no node has room ({explain(self.refused.items())}){turn}")
 
     def note_wait(self, why: str) -> None:
         """Note that the job waits."""

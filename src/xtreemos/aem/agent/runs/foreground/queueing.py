@@ -12,9 +12,10 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
-from xtreemos.aem.agent.runs.foreground.patience import FULL, Refusals
+from xtreemos.aem.agent.runs.foreground.refusals import Refusals
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import TURN_REFUSALS_MAX, Turn, TurnWish
+from xtreemos.aem.recovery.failures import is_full
 from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.errors import XosError
@@ -64,17 +65,11 @@ class Queueing:
 class Place:
     """The place of one job in the order of service. `leave` it when the search ends."""
 
-    def __init__(
-        self, queueing: Queueing, spec: JobSpec, *, may_wait: bool, parts: int = 0, of_whole: Order = Order.OUTSIDE
-    ) -> None:
-        """Single parts, programs beside a job and jobs in a reservation have no place of their own.
-
-        `parts`: `spec` stands for so many. `of_whole`: what a single part tells its node, see `order_of_part`.
-        """
-        self._of_whole = of_whole
+    def __init__(self, queueing: Queueing, spec: JobSpec, *, parts: int = 0) -> None:
+        """`parts`: `spec` stands for so many. Added parts, programs beside a job and jobs in a reservation have no place."""
         self._queueing = queueing
         self._spec = spec
-        self._is_ordered = may_wait and not ((spec.part and not parts) or spec.into or spec.reservation)
+        self._is_ordered = not ((spec.part and not parts) or spec.into or spec.reservation)
         self._parts = parts
         self._has_entry = self._has_missed = False
         self._turn = Turn()
@@ -94,7 +89,7 @@ class Place:
     def order(self) -> Order:
         """What the job tells a node on which no room is kept for it."""
         if not self._is_ordered:
-            return self._of_whole
+            return Order.OUTSIDE
         return Order.YIELDS if self._turn.is_queued and self._queueing.is_usable else Order.OUTSIDE
 
     @property
@@ -115,7 +110,7 @@ class Place:
     def _note(self, refusals: Refusals) -> None:
         """Learn which nodes would not take the job even if they had room."""
         for node, error in refusals:
-            (self._refused_by.discard if error.code in FULL else self._refused_by.add)(node)
+            (self._refused_by.discard if is_full(error) else self._refused_by.add)(node)
 
     async def wait(self, refusals: Refusals, pause_s: float) -> None:
         """Wait for the job's turn after these refusals, for about a second at most. Without a turn this takes at least `pause_s`."""
@@ -123,7 +118,7 @@ class Place:
             self._has_missed = False
             await asyncio.sleep(pause_s)  # the manager has yet to hear what the node knows
         self._note(refusals)
-        await self._wait(pause_s, is_for_room=any(error.code in FULL for _node, error in refusals))
+        await self._wait(pause_s, is_for_room=any(is_full(error) for _node, error in refusals))
 
     async def wait_for_parts(self, refused_by: Iterable[str], pause_s: float, *, is_for_room: bool) -> None:
         """As `wait`, for a parallel job whose parts have not started. If it has just had its turn, it gives that up first."""

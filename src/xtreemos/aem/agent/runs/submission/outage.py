@@ -1,4 +1,4 @@
-"""Lets a submission wait for core nodes, or for the heads of its own site, that are slow or down."""
+"""Lets a submission, or `xos run` inside a job, wait for core nodes, or for the heads of its own site, that are slow or down."""
 
 from __future__ import annotations
 
@@ -7,10 +7,9 @@ from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 from xtreemos.aem.manager.client import IN_DOUBT_S_MAX, SubmitUnknown
-from xtreemos.aem.manager.model import NoManager
-from xtreemos.errors import Unreachable, XosError
+from xtreemos.aem.recovery import failures
+from xtreemos.errors import XosError
 from xtreemos.fabric.errors import CannotStore
-from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation.clocks import span
 
 T = TypeVar("T")
@@ -25,13 +24,16 @@ def _is_outage(error: XosError) -> bool:
         return error.definite and not isinstance(error.__cause__, CannotStore)
     if isinstance(error.__cause__, XosError) and not error.__cause__.retry:  # a refusal, which the registry's client has wrapped
         return False
-    return error.code in (NoManager.code, NoConnection.code, Unreachable.code)
+    return failures.is_silence(error)
 
 
 class OutageWait:
-    """The wait that all steps of one submission share. `is_local` tells whether an outage is that of the session's own site."""
+    """The wait that all steps of one command share. With `is_local`, only an outage of the session's own site is waited out."""
 
-    def __init__(self, is_local: Callable[[], Awaitable[bool]], warn: Callable[[str], Awaitable[None]]) -> None:
+    def __init__(
+        self, is_local: Callable[[], Awaitable[bool]] | None, warn: Callable[[str], Awaitable[None]], limit_s: float = WAIT_S_MAX
+    ) -> None:
+        self._limit_s = limit_s
         self._is_local = is_local
         self._warn = warn
         self._end_s: float | None = None
@@ -44,12 +46,11 @@ class OutageWait:
             except XosError as error:
                 now_s = asyncio.get_running_loop().time()
                 is_over = self._end_s is not None and now_s >= self._end_s
-                if is_over or not _is_outage(error) or not await self._is_local():
+                if is_over or not _is_outage(error) or (self._is_local is not None and not await self._is_local()):
                     raise
                 if self._end_s is None:
-                    self._end_s = now_s + WAIT_S_MAX
+                    self._end_s = now_s + self._limit_s
                     why = "the grid does not answer" if isinstance(error, SubmitUnknown) else error.message
-                    await self._warn(
-                        f"{why}; waiting up to {span(WAIT_S_MAX)} (after Ctrl-C, see `xos ps` before you submit again)"
-                    )
+                    advice = " (after Ctrl-C, see `xos ps` before you submit again)" if self._is_local else ""
+                    await self._warn(f"{why}; waiting up to {span(self._limit_s)}{advice}")
             await asyncio.sleep(RETRY_S)

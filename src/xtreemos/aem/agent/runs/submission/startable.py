@@ -14,7 +14,7 @@ from collections.abc import Iterable
 import msgspec
 
 from xtreemos.aem.agent.login.tickets import Tickets
-from xtreemos.aem.agent.runs.foreground.remote import ANSWER_S
+from xtreemos.aem.agent.runs.foreground.attachment import ANSWER_S
 from xtreemos.aem.agent.runs.why import objecting
 from xtreemos.aem.definition.legacy import judged_program
 from xtreemos.aem.discovery import groups

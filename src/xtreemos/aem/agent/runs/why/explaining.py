@@ -14,6 +14,7 @@ from xtreemos.aem.agent.runs.control.details import details_of, why_there
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.foreground.placing import Placing
 from xtreemos.aem.agent.runs.parts import parallel
+from xtreemos.aem.agent.runs.parts.choice import TooFewFree, choose, neighbours_first
 from xtreemos.aem.agent.runs.submission import startable
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.agent.runs.submission.detached import Detached
@@ -123,7 +124,7 @@ async def of_command(core: AgentCore, options: JobDefinition, caller: Hello, wou
     willing = [one for one in survey.matching if one.node not in refused]
     if spec.user == core.user:  # the check reads the user's files
         request = await _with_unable(core, spec, request, willing)
-    first: Sequence[Scorer] = parallel.neighbours_first(request, willing, options.nodes) if options.nodes else ()
+    first: Sequence[Scorer] = neighbours_first(request, willing, options.nodes) if options.nodes else ()
     verdicts = core.pool.verdicts(willing, (), request, first) + survey.excluded
     if options.nodes:
         winners, reason = _choose_parts(core, request, willing, options.nodes)
@@ -167,10 +168,10 @@ async def _why_unable(core: AgentCore, spec: JobSpec, node: str) -> str:
 def _choose_parts(core: AgentCore, request: Request, found: Sequence[Candidate], count: int) -> tuple[list[str], str]:
     """Return the nodes that a parallel job would get, or why it would get none."""
     try:
-        choice = parallel.choose(core.pool, request, found, count, {})
+        choice = choose(core.pool, request, found, count, {})
     except NoNode as error:
         return [], error.message
-    return ([], choice.text) if isinstance(choice, parallel.TooFewFree) else (choice, "")
+    return ([], choice.text) if isinstance(choice, TooFewFree) else (choice, "")
 
 
 async def of_job(core: AgentCore, detached: Detached, status: JobStatus) -> Explanation:

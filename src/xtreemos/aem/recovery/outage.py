@@ -1,4 +1,4 @@
-"""How long an agent waits for the unreachable node of a foreground job or a part. Pure; `away.py` does the waiting."""
+"""How long an agent waits for the unreachable node of a foreground job or a part. `runs/foreground/away.py` does the waiting."""
 
 from __future__ import annotations
 
@@ -7,17 +7,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.manager.silence import RETRY_S_MAX, SAFE_S
+from xtreemos.aem.recovery.timeouts import LOST_S, NODE_MARGIN_S, PROMPT_S, SAFE_S, retry_after_s
 from xtreemos.foundation.clocks import span
-from xtreemos.names import LOST_AFTER_S
 from xtreemos.vo.model import AWAY_S_MAX
 
-LOST_S: Final = 15.0
-"""The earliest start of another attempt. It must exceed the node's `orphans.FENCE_S`."""
-PROMPT_S: Final = LOST_AFTER_S[0]
-"""The wait for a job whose loss is expected."""
-NODE_MARGIN_S: Final = 30.0
-"""A node keeps a job for so much longer than its agent waits, because the two notice an outage at different times."""
 SETTLE_S: Final = 5.0
 """After the agent's own outage, other nodes may answer so much earlier than the job's node."""
 GONE_QUERIES: Final = 4
@@ -59,7 +52,7 @@ class Policy:
         lost_s = self.lost_after_s(spec)
         is_kept = (spec.part or spec).keep_s is not None
         earliest_s = LOST_S if spec.retry else SAFE_S  # a part without `retry` has the lease of its detached job
-        replace_s = spec.lost_after_s or (earliest_s if is_kept else min(max(earliest_s, ran_s), RETRY_S_MAX))
+        replace_s = spec.lost_after_s or retry_after_s(ran_s, loses_little=is_kept, earliest_s=earliest_s)
         return Timeouts(
             total_s=AWAY_S_MAX if self.roams else lost_s,
             gone_s=lost_s,

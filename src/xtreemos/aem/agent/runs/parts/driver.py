@@ -1,0 +1,68 @@
+"""The reports of a detached parallel job to its manager and to its log."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import logging
+import math
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from xtreemos.aem.agent.ghost.ports import Message, RunEvent
+from xtreemos.aem.manager.model import PartsEnd
+from xtreemos.aem.waits import ReportedWait
+from xtreemos.errors import XosError
+
+log = logging.getLogger(__name__)
+
+REPORT_S = 3.0
+AGAIN_S = 1.0
+CONFINED = "no core node was reachable, so only the nodes of its own site counted"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Driver:
+    """The attempt of a detached job that holds a parallel job, and its way to the manager (`manager.parallel`)."""
+
+    job: str
+    attempt: int
+    send: Callable[[PartsEnd], Awaitable[None]]
+    notice: Callable[[str, bool], Awaitable[None]] | None = None
+    """Records a text for `xos stat`, and whether that is advice on how to go on."""
+    restore: ReportedWait = dataclasses.field(default_factory=lambda: ReportedWait(math.inf))
+    """The wait while lost parts are restored. It stops the driver's clock, from which the new parts get their time limit."""
+    was_lost: Callable[[], Awaitable[bool]] | None = None
+    """Asks the manager whether an earlier attempt was lost, and did not merely wait for nodes."""
+    to_log: Callable[[str, bool], Awaitable[bool]] | None = None
+    """As `notice`, and adds the text to the job's log. Set if the driver's standard error is the file of `-o`."""
+    sync_output: Callable[[], Awaitable[None]] | None = None
+    """Syncs that file."""
+    is_confined: Callable[[], bool] = bool
+    """Tells whether only a head has certified the job, so that its parts stay at that site."""
+    node: str = ""
+
+    async def diverts(self, event: RunEvent, *, is_advice: bool = False) -> bool:
+        """Keep a message of the grid out of the file of `-o`; tell whether the job's log has it now."""
+        if self.to_log is None or not isinstance(event, Message) or event.for_person:
+            return False
+        return await self.to_log(event.text.removeprefix("xos: "), is_advice)
+
+    async def report(self, *, decides: bool = True, **fields: Any) -> bool:
+        """Send a `PartsEnd`, and return whether the manager has it. A report that `decides` the job's fate outlasts an outage."""
+        end = PartsEnd(job=self.job, attempt=self.attempt, **fields)
+        while True:
+            try:
+                async with asyncio.timeout(None if decides else REPORT_S):
+                    await self.send(end)
+            except (XosError, TimeoutError) as error:
+                log.info("the manager has not heard of the parts of %s: %s", self.job, error)
+                if not decides or (isinstance(error, XosError) and not error.retry):  # an earlier release does not listen
+                    return False
+                await asyncio.sleep(AGAIN_S)
+            else:
+                return True
+
+    async def requeue(self, why: str) -> bool:
+        """Hand the job back to its manager, and tell whether that worked."""
+        return await self.report(how="no-room", reason=f"{CONFINED}: {why}" if self.is_confined() else why)

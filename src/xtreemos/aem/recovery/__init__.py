@@ -1,0 +1,1 @@
+"""The recovery policy of all jobs. Pure; see README.md."""

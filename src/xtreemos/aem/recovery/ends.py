@@ -1,0 +1,82 @@
+"""The typed end of an attempt. No other module of the supervision reads the reason of an exit record."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import Any
+
+from xtreemos.aem.manager import model
+from xtreemos.aem.status import NOT_RESTORED, has_lost_data
+from xtreemos.errors import EXIT_TRY_LATER, EXIT_UNREACHABLE, RemoteError, XosError
+from xtreemos.foundation.jobd.reasons import HUNG_UP, REASON_FENCED, REASON_JOBD, REASON_ORPHANED
+
+
+class End(enum.Enum):
+    """How an attempt has ended."""
+
+    EXITED = enum.auto()
+    KILLED = enum.auto()
+    LOST = enum.auto()
+    """The program may have run, and has no result."""
+    MOVED = enum.auto()
+    PREEMPTED = enum.auto()
+    REFUSED = enum.auto()
+    """The program has certainly not run."""
+
+
+class Break(enum.Enum):
+    """The meaning of an error on the call by which an agent follows an attempt."""
+
+    UNKNOWN = enum.auto()
+    """The attempt may still run, so the agent attaches again."""
+    JOBD_DOWN = enum.auto()
+    """The same, but the node itself has answered that it cannot reach jobd."""
+    GONE = enum.auto()
+    """The node does not have the attempt."""
+    TAKEN_OVER = enum.auto()
+    DENIED = enum.auto()
+
+    @property
+    def may_pass(self) -> bool:
+        """Whether the node is to be asked again."""
+        return self in (Break.UNKNOWN, Break.JOBD_DOWN)
+
+
+def of_record(record: dict[str, Any], *, is_part: bool) -> End:
+    """Return the end of a foreground attempt. A part that its node has ended as an orphan is lost."""
+    if model.moved_to(record) is not None:
+        return End.MOVED
+    reason = str(record.get("reason"))
+    is_orphaned = is_part and reason.startswith((HUNG_UP, REASON_ORPHANED))
+    return End.LOST if is_orphaned or reason in (REASON_JOBD, REASON_FENCED) or has_lost_data(record) else End.EXITED
+
+
+def of_report(end: model.Ended, *, lacks_parts_end: bool) -> End:
+    """Return the end of a detached attempt. `lacks_parts_end`: it is a driver that has not reported how its parts ended."""
+    if end.cause is not model.Cause.EXITED:
+        return End[end.cause.name]
+    if model.moved_to(end.exit) is not None:
+        return End.PREEMPTED if model.is_preempted(end.exit) else End.MOVED
+    return End.LOST if lacks_parts_end and may_be_of_grid(end.exit or {}) else End.EXITED
+
+
+def may_be_of_grid(record: Mapping[str, Any]) -> bool:
+    """Tell whether `xos run` has this exit record after a failure of the grid, too."""
+    return record.get("code") in (EXIT_UNREACHABLE, EXIT_TRY_LATER) and not record.get("reason")
+
+
+def is_unrestorable(end: model.PartsEnd) -> bool:
+    """Tell whether a driver has found that no node can restore its parts."""
+    return end.reason.startswith(NOT_RESTORED)
+
+
+def of_error(error: XosError) -> Break:
+    """Return what an error means for an attempt that has started."""
+    if error.code == "job-not-here":
+        return Break.GONE
+    if error.code == "taken-over":
+        return Break.TAKEN_OVER
+    if isinstance(error, RemoteError) and error.code in ("connection-lost", "no-connection"):
+        return Break.JOBD_DOWN
+    return Break.UNKNOWN if error.retry else Break.DENIED

@@ -1,0 +1,251 @@
+"""The attempts of one job with one or many parts, as its agent supervises them. `runs/supervisor.py` performs the steps.
+
+The two events have a method each, because they have no answer in common.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from xtreemos.aem.recovery import policy
+from xtreemos.aem.recovery.failures import Failure, Scope, classify, uses_attempt
+from xtreemos.aem.recovery.policy import Decision
+from xtreemos.aem.recovery.timeouts import LOST_S
+from xtreemos.errors import XosError
+
+ANNOUNCE_S: Final = 1.0
+"""A shorter wait of a new job is not worth a message."""
+ROUND_S: Final = 0.25
+ROUND_S_MAX: Final = 4.0
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """The protection of a job."""
+
+    retry: int
+    lost_after_s: float
+    contact_s: float = LOST_S
+    """Every job waits so long for a node that was there a moment ago, since its daemon may be restarting."""
+    is_patient: bool = False
+    """Even the first start waits out the grid's faults, because work depends on it: that of a calling job, or of a checkpoint."""
+    has_queue: bool = False
+    """The job is detached, and can wait in its manager's queue."""
+
+
+@dataclass(frozen=True, slots=True)
+class Unplaced:
+    """One round of the search has not started the job. `error` is its end if it does not wait."""
+
+    error: XosError
+    refusals: Mapping[str, XosError] = field(default_factory=dict)
+    """By node, as noted with `note_refusal`. A node that was left out as `barred` has its earlier error."""
+    offered: Collection[str] = ()
+    """The nodes that could take a part now, or when they have the capacity."""
+    obstacle: Failure | None = None
+    """A failure that is no node's refusal."""
+    has_late_nodes: bool = False
+    count: int = 1
+    restores: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Lost:
+    """An attempt on `nodes` may have run, and has no result. Its outage began at `since_s`."""
+
+    why: str
+    nodes: frozenset[str]
+    since_s: float
+    has_input: bool = True
+    is_cancelled: bool = False
+    is_unsaved: bool = False
+
+
+class Pause(NamedTuple):
+    """Search again after `pause_s`. The job waits for the end of `failure`, for `left_s` at most; `is_news`: tell its user."""
+
+    failure: Failure
+    pause_s: float
+    left_s: float = math.inf
+    is_news: bool = False
+
+
+class Requeue(NamedTuple):
+    """Return the job to its manager's queue, where the wait costs no retry and none of its time limit."""
+
+    why: str
+
+
+class Fail(NamedTuple):
+    """End the job."""
+
+    error: XosError
+
+
+class _Refusal(NamedTuple):
+    error: XosError
+    failure: Failure
+    tries: int
+    again_s: float
+
+
+@dataclass(slots=True)
+class _Search:
+    """The state of the search for the nodes of one attempt."""
+
+    awaited: set[str] = field(default_factory=set)
+    """The nodes that have run the job or were ready to. Their silence is an outage."""
+    refusals: dict[str, _Refusal] = field(default_factory=dict)
+    announced: set[Failure] = field(default_factory=set)
+    began_s: float = math.inf
+    failing_since_s: float = math.inf
+    outage_since_s: float = math.inf
+
+
+class JobMachine:
+    """Decides what follows a refusal or a loss."""
+
+    def __init__(self, terms: Terms) -> None:
+        self._terms = terms
+        self._has_queue = terms.has_queue
+        self.losses = 0
+        self.former: frozenset[str] = frozenset()
+        """The nodes of the previous attempt."""
+        self._attempt = 1
+        self._used_on: set[str] = set()
+        """The nodes that have recorded a failed start with that number."""
+        self._search = _Search()
+
+    # -- facts that need no step -----------------------------------------------------------------------------------------
+
+    def note_refusal(self, node: str, error: XosError, now_s: float) -> None:
+        """A node has certainly not started the job. If no node can, `error` is raised as the job's end."""
+        failure, before = classify(error), self._search.refusals.get(node)
+        if failure.scope is Scope.JOB:
+            raise error
+        tries = before.tries + 1 if before is not None and classify(before.error) is failure else 1
+        failure = policy.after_tries(failure, tries)
+        self._search.refusals[node] = _Refusal(error, failure, tries, now_s + policy.backoff_s(failure, tries))
+        if uses_attempt(error):
+            self._used_on.add(node)
+
+    def note_attempt(self, attempt: int) -> None:
+        """The job has this attempt number by now, since each migration takes one."""
+        self._attempt = max(self._attempt, attempt)
+
+    def note_former(self, nodes: Collection[str]) -> None:
+        """The job has run on these nodes before."""
+        self.former = frozenset(nodes)
+        self._search.awaited.update(nodes)
+
+    def note_removed(self, node: str) -> None:
+        """A node will never take the job, for example because it has left the VO."""
+        self._search.awaited.discard(node)
+
+    def note_no_queue(self) -> None:
+        """The manager is of a release that takes no job back."""
+        self._has_queue = False
+
+    # -- questions of the search -----------------------------------------------------------------------------------------
+
+    @property
+    def has_retry(self) -> bool:
+        """Whether the job may lose one more attempt."""
+        return policy.decide(self._terms.retry, self.losses).starts_again
+
+    def barred(self, now_s: float) -> dict[str, XosError]:
+        """Return the nodes that are not to be asked now, with their refusals."""
+        return {node: one.error for node, one in self._search.refusals.items() if now_s < one.again_s}
+
+    def absent(self, event: Unplaced) -> list[str]:
+        """Return the awaited nodes that have not answered in a round."""
+        return sorted(self._search.awaited.difference(event.offered, event.refusals))
+
+    def number_for(self, node: str) -> int:
+        """Return the attempt number for a start on a node. A new number costs no retry."""
+        if node in self._used_on:
+            self._next_number()
+        return self._attempt
+
+    def _next_number(self) -> None:
+        self._attempt += 1
+        self._used_on.clear()
+
+    # -- events ----------------------------------------------------------------------------------------------------------
+
+    def on_lost(self, event: Lost) -> Decision:
+        """Return whether another attempt follows."""
+        decision = policy.decide(
+            self._terms.retry, self.losses, is_cancelled=event.is_cancelled, has_input=event.has_input, is_unsaved=event.is_unsaved
+        )
+        self.losses += 1
+        self._next_number()
+        self._search = _Search(outage_since_s=event.since_s)
+        self.note_former(event.nodes)
+        return decision
+
+    def on_unplaced(self, event: Unplaced, now_s: float) -> Pause | Requeue | Fail:
+        """Return whether and where the job waits."""
+        search = self._search
+        is_first_round = search.began_s == math.inf
+        search.began_s = min(search.began_s, now_s)
+        failures = {node: search.refusals[node].failure for node in event.refusals}
+        passing = self._passing(event, failures)
+        if Failure.FULL in passing:
+            search.failing_since_s = search.outage_since_s = math.inf
+            return self._requeue(event) if self._has_queue else self._pause(Failure.FULL, math.inf, now_s)
+        search.failing_since_s = min(search.failing_since_s, now_s)
+        search.outage_since_s = min(search.outage_since_s, now_s)
+        for failure in passing:
+            if now_s < (until_s := self._deadline_s(failure, event)):
+                return self._pause(failure, until_s, now_s)
+        if self._has_queue and (passing or not any(one.is_permanent for one in failures.values())):
+            return self._requeue(event)
+        if is_first_round and failures and all(one.is_missing_path for one in failures.values()):
+            return Pause(Failure.NO_FOLDER, ROUND_S)  # the node that has the path may not have answered in time
+        return Fail(event.error)
+
+    def _passing(self, event: Unplaced, failures: Mapping[str, Failure]) -> list[Failure]:
+        """Return the failures whose end may let the job start."""
+        awaited = self._search.awaited
+        awaited.update(event.offered, failures)
+        awaited.difference_update(node for node, failure in failures.items() if failure.is_permanent)
+        passing = {event.obstacle}
+        if len(awaited) >= event.count:
+            passing.update(one for one in failures.values() if not one.is_permanent)
+            if self.absent(event):
+                passing.add(Failure.UNREACHABLE)
+        if event.has_late_nodes and (self.former or self._terms.is_patient):
+            passing.add(Failure.UNREACHABLE)
+        return [failure for failure in Failure if failure in passing]
+
+    def _deadline_s(self, failure: Failure, event: Unplaced) -> float:
+        """Return until when the agent itself waits for the end of a failure."""
+        terms, search = self._terms, self._search
+        is_protected = bool(self.former) or (terms.is_patient and failure.is_fault)
+        if is_protected and event.restores and failure is Failure.STORAGE:
+            return math.inf  # the job's work is in a checkpoint that nobody can read now
+        if self._has_queue:
+            if failure is Failure.RESTORE:
+                return math.inf  # the next driver would count the tries anew
+            if not (self.losses and (event.refusals or event.obstacle)):  # else a return to the queue would cut the job's output
+                return -math.inf
+        contact_ends_s = search.failing_since_s + terms.contact_s
+        if is_protected:
+            return max(contact_ends_s, search.outage_since_s + terms.lost_after_s)
+        return contact_ends_s if failure is Failure.UNREACHABLE else -math.inf
+
+    def _pause(self, failure: Failure, until_s: float, now_s: float) -> Pause:
+        search = self._search
+        is_news = failure not in search.announced and (bool(self.former) or now_s - search.began_s >= ANNOUNCE_S)
+        if is_news:
+            search.announced.add(failure)
+        pause_s = min(max(ROUND_S, (now_s - search.failing_since_s) / 10), ROUND_S_MAX)
+        return Pause(failure, pause_s, until_s - now_s, is_news)
+
+    def _requeue(self, event: Unplaced) -> Requeue:
+        absent = self.absent(event)
+        return Requeue(f"node {absent[0]} was not available, and {event.error.message}" if absent else event.error.message)

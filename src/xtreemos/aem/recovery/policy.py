@@ -1,0 +1,85 @@
+"""The decisions that the agent, the manager and the nodes share: whether a job starts again, and when a node is asked again."""
+
+from __future__ import annotations
+
+import enum
+import math
+from typing import Final
+
+from xtreemos.aem.manager.model import FULL_BACKOFF_S, REFUSED_BACKOFF_S, RESTORE_BACKOFF_S, PartsEnd
+from xtreemos.aem.recovery import ends
+from xtreemos.aem.recovery.failures import Failure
+
+RESTORE_TRIES: Final = 10
+FIRST_BACKOFF_S: Final = 1.0
+CONTACT_BACKOFF_S: Final = 2.0
+DOUBLINGS_MAX: Final = 8
+
+
+class Decision(enum.Enum):
+    """The next step after a lost attempt. A new attempt of a job with `--keep` continues from its checkpoint."""
+
+    RETRY = enum.auto()
+    """The job starts again, and has used one of its retries."""
+    RESTART = enum.auto()
+    """The job starts again, and keeps its retries."""
+    CANCELLED = enum.auto()
+    NO_RETRY = enum.auto()
+    NO_INPUT = enum.auto()
+    NO_CHECKPOINT = enum.auto()
+
+    @property
+    def starts_again(self) -> bool:
+        """Whether another attempt follows."""
+        return self in (Decision.RETRY, Decision.RESTART)
+
+
+def decide(
+    retry: int, losses: int, *, is_cancelled: bool = False, is_free: bool = False, has_input: bool = True, is_unsaved: bool = False
+) -> Decision:
+    """Return the next step of a job that allows `retry` retries, and has used `losses` of them before this loss.
+
+    `is_free`: the loss costs no retry, because the job has `--always` or its pilot has ended. `has_input`: the job's standard
+    input can be read again. `is_unsaved`: the job has run, and may continue only from a checkpoint that it lacks.
+    """
+    if is_cancelled:
+        return Decision.CANCELLED
+    if not is_free and losses >= retry:
+        return Decision.NO_RETRY
+    if not has_input:
+        return Decision.NO_INPUT
+    if is_unsaved:
+        return Decision.NO_CHECKPOINT
+    return Decision.RESTART if is_free else Decision.RETRY
+
+
+def after_tries(failure: Failure, tries: int) -> Failure:
+    """Return what a failure counts as after so many tries on one node. Each try of a restore reads the whole checkpoint."""
+    return Failure.INCOMPATIBLE if failure is Failure.RESTORE and tries >= RESTORE_TRIES else failure
+
+
+def backoff_s(failure: Failure, tries: int) -> float:
+    """Return how long an agent leaves a node alone that has failed in the same way so many times."""
+    if failure is Failure.FULL:
+        return 0.0  # the manager's turns pace that wait
+    if failure.is_permanent:
+        return REFUSED_BACKOFF_S if failure is Failure.FORBIDDEN else math.inf  # an owner may change the rules
+    longest_s = CONTACT_BACKOFF_S if failure in (Failure.UNREACHABLE, Failure.UNAVAILABLE) else REFUSED_BACKOFF_S
+    return min(FIRST_BACKOFF_S * (1 << min(tries - 1, DOUBLINGS_MAX)), longest_s)
+
+
+def in_queue(failure: Failure, *, has_run: bool, is_service: bool) -> tuple[Failure, float]:
+    """Return what a node's refusal counts as for a queued job, and how long the manager leaves that node alone.
+
+    A job that `has_run` waits for a node that has its program, and a restarted service for a node that can restore it.
+    """
+    if failure is Failure.NO_PROGRAM and has_run:
+        return Failure.UNAVAILABLE, REFUSED_BACKOFF_S
+    if failure in (Failure.INCOMPATIBLE, Failure.UNRESTORABLE):
+        return (Failure.RESTORE, RESTORE_BACKOFF_S) if is_service else (failure, math.inf)
+    return failure, FULL_BACKOFF_S if failure is Failure.FULL else REFUSED_BACKOFF_S
+
+
+def rejects_parts(end: PartsEnd, *, awaits_node: bool) -> bool:
+    """Tell whether a job ends whose parts have not started. `awaits_node`: a node that it has lost may still return."""
+    return end.how == "refused" and (ends.is_unrestorable(end) or not awaits_node)
