@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kits.definitions import repeated, spec_of
 from xtreemos.aem.agent.commands.since import ahead_at
-from xtreemos.aem.agent.runs.foreground.patience import Patience
+from xtreemos.aem.agent.runs.foreground.refusals import why_full
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Capacity, Report, Row, decode, encode
 from xtreemos.aem.manager.placement import Job, NodeView, choose
@@ -158,9 +158,7 @@ def test_a_reserved_node_offers_its_room_only_for_the_reservation(where, free):
 
 
 def test_who_waits_is_told_of_the_reservation():
-    patience = Patience(0.0, 15.0)
-    assert patience.lasts([("n2", NodeFull("node n2 is reserved", is_reserved=True))], 100.0)
-    assert patience.line(100.0) == "xos: node n2 is reserved; waiting (Ctrl-C gives up)"
+    assert why_full([("n2", NodeFull("node n2 is reserved", is_reserved=True))]) == "node n2 is reserved"
 
 
 def local(day, hour, minute=0):

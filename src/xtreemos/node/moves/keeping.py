@@ -26,6 +26,7 @@ from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import progress
 from xtreemos.node.moves.checkpoints import Checkpoints, Stop
 from xtreemos.node.moves.saving import Saver
+from xtreemos.node.moves.volume import Whose
 
 log = logging.getLogger(__name__)
 
@@ -76,6 +77,8 @@ class Keeping(JobHook):
         self._checkpoints = checkpoints
         self._kept: dict[str, _Kept] = {}
         self._parents: set[str] = set()
+        self._of_parts: dict[str, dict[str, Whose]] = {}
+        """By attempt of a driver: the checkpoints that its success makes needless."""
         self._saving = Tasks()
         self._beside = Tasks()
 
@@ -205,13 +208,29 @@ class Keeping(JobHook):
         if has_failed and (checkpoint := progress.read(self._folder(running), 0.0).checkpoint):
             self._jobs.say(running, keep.how_to_go_on(checkpoint), is_advice=True)
 
+    def remove_at_success(self, running: Running, whose: Whose, name: str) -> None:
+        """Keep a checkpoint of a driver's parts until the driver's results are durable. Otherwise its next attempt would begin anew."""
+        self._of_parts.setdefault(running.key, {})[name] = whose
+
     def tidy(self, running: Running) -> None:
         """An attempt's end is in the store. If its job is over too, remove what nobody will go on from."""
-        if running.keep_s is None or running.always or running.has_moved or running.why == REASON_FENCED:
+        of_parts = self._of_parts.pop(running.key, {})
+        if (running.keep_s is None and not of_parts) or running.always or running.has_moved or running.why == REASON_FENCED:
             return
         rows = self._jobs.store.get(running.vo, running.job, running.user)
-        if any((one.attempt, one.cause) == (running.attempt, Cause.EXITED) for one in rows):
+        if not any((one.attempt, one.cause) == (running.attempt, Cause.EXITED) for one in rows):
+            return
+        if running.keep_s is not None:
             self._beside.start(self._remove(running), f"remove the checkpoint of {running.key}")
+        if of_parts and keep.ended_well(running.exit or {}):
+            self._beside.start(self._remove_named(of_parts), f"remove the checkpoints of the parts of {running.key}")
+
+    async def _remove_named(self, checkpoints: dict[str, Whose]) -> None:
+        for name, whose in checkpoints.items():
+            try:
+                await self._checkpoints.remove(whose, name)
+            except XosError as error:
+                log.info("checkpoint %s is not removed: %s", name, error)
 
     async def _remove(self, running: Running) -> None:
         whose = self._saver.whose_job(running)

@@ -230,12 +230,17 @@ class MoveService(JobHook, Component):
         return to_wire(image.spec) | about | ({"roster": image.roster.to_wire()} if image.roster else {})
 
     async def remove(self, call: ServerCall) -> Any:
-        """`checkpoint.remove {id, ended?}` of a user: removes a checkpoint of theirs.
+        """`checkpoint.remove {id, ended?, at_success?}` of a user: removes a checkpoint of theirs; with `at_success`, once the calling job has succeeded on this node.
 
         If a job other than `ended` may read old inputs that only this checkpoint keeps, nothing is removed, and the answer is `{reader}`. Without `ended`, the checkpoint is removed and these inputs stay.
         """
         name = check_checkpoint(str(call.params.get("id")))
         whose = await self.checkpoints.locate(self._whose(call), name)
+        if call.params.get("at_success"):
+            running = self._jobs.find(call.caller.job, call.caller.vo, call.caller.name, None)
+            if not running.always:  # its next run begins anew in any case
+                self.keeping.remove_at_success(running, whose, name)
+                return {}
         reader = await self.checkpoints.reader_of(whose, name) if "ended" in call.params else ""
         if reader and reader != call.params["ended"]:
             return {"reader": reader}

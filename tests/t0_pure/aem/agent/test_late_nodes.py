@@ -109,7 +109,7 @@ class Fabric:
 
         self.core._start_on = start_on
         spec = JobSpec(job=JOB, vo="demo", user="alice", argv=["true"], where=where, node=node)
-        return (await self.core.place(spec, 1, frozenset(), print)).node
+        return (await self.core.place(spec)).node
 
     async def count(self, where=None, *more):
         return len(await self.pool.ask(where, ALL_NODES, GATHER_S, *more))

@@ -44,7 +44,7 @@ def test_a_job_that_all_named_nodes_refuse_finds_the_one_that_takes_it():
 
     agent = Agent(vo="demo", user="alice", grid=Path(), pool=pool_of(40))
     spec = JobSpec(job=job_name(1), vo="demo", user="alice", argv=["true"])
-    assert asyncio.run(agent.place(spec, 1, frozenset(), print)).node == "n39"
+    assert asyncio.run(agent.place(spec)).node == "n39"
 
 
 def test_a_node_that_was_forgotten_is_asked_again_before_a_job_is_refused():
@@ -58,7 +58,7 @@ def test_a_node_that_was_forgotten_is_asked_again_before_a_job_is_refused():
         agent = Agent(vo="demo", user="alice", grid=Path(), pool=pool_of(2))
         await agent.pool.candidates(None, None)
         agent.pool.forget("n0")  # as after a restart of its daemon
-        return await agent.place(JobSpec(job=job_name(1), vo="demo", user="alice", argv=["true"]), 1, frozenset(), print)
+        return await agent.place(JobSpec(job=job_name(1), vo="demo", user="alice", argv=["true"]))
 
     assert asyncio.run(main()).node == "n0"
 

@@ -4,8 +4,8 @@ import asyncio
 
 import msgspec
 
-from xtreemos.aem.agent.runs.foreground.patience import Patience
 from xtreemos.aem.agent.runs.foreground.queueing import Place, Queueing
+from xtreemos.aem.agent.runs.foreground.refusals import why_full
 from xtreemos.aem.jobspec import JobSpec, Part
 from xtreemos.aem.manager.model import Turn
 from xtreemos.aem.scheduling.foreground import Order
@@ -29,7 +29,7 @@ def search(answer, refusals):
     async def run():
         queueing = Queueing()
         queueing.use(ask)
-        place = Place(queueing, SPEC, may_wait=True)
+        place = Place(queueing, SPEC)
         await place.wait(refusals, 0)
         seen = place.order, place.node
         place.leave()
@@ -56,19 +56,17 @@ def test_a_part_yields_before_its_jobs_turn_and_on_held_nodes_during_it():
     async def run():
         queueing, part = Queueing(), msgspec.structs.replace(SPEC, part=Part(SPEC.job, 0, 2))
         queueing.use(ask)
-        whole = Place(queueing, part, may_wait=True, parts=2)
+        whole = Place(queueing, part, parts=2)
         orders = [whole.order_of_part("n2")]
         await whole.wait_for_parts([], 0, is_for_room=True)
         orders += [whole.order_of_part("n2"), whole.order_of_part("n3")]
-        return [Place(queueing, part, may_wait=False, of_whole=order).order for order in orders]
+        return orders
 
     assert asyncio.run(run()) == [Order.YIELDS, Order.TURN, Order.YIELDS]
 
 
 def test_the_waiting_line_says_whose_turn_it_is():
-    patience = Patience(0.0, 15.0)
-    assert patience.lasts(REFUSALS[:1], 0.0)
-    assert "(n1: full); it is the turn of bob; waiting" in patience.line(2.0, "; it is the turn of bob")
+    assert why_full(REFUSALS[:1], "; it is the turn of bob").endswith("(n1: full); it is the turn of bob")
 
 
 def test_a_parallel_job_asks_for_all_its_parts_and_gives_up_a_turn_that_was_in_vain():
@@ -81,7 +79,7 @@ def test_a_parallel_job_asks_for_all_its_parts_and_gives_up_a_turn_that_was_in_v
     async def run():
         queueing = Queueing()
         queueing.use(ask)
-        place = Place(queueing, msgspec.structs.replace(SPEC, part=Part(SPEC.job, 0, 3)), may_wait=True, parts=3)
+        place = Place(queueing, msgspec.structs.replace(SPEC, part=Part(SPEC.job, 0, 3)), parts=3)
         for refused_by in ([], ["n2"]):
             await place.wait_for_parts(refused_by, 0, is_for_room=True)
 

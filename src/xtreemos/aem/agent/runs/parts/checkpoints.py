@@ -259,15 +259,15 @@ class PartCheckpoints:
     def _freezing(self) -> None:
         self._frozen_s = time.monotonic()
 
-    async def _remove(self, node: str, name: str) -> None:
+    async def _remove(self, node: str, name: str, **when: bool) -> None:
         """Remove a checkpoint if it exists, by a node that has the user's files."""
-        await _unless_missing(self._pool.call(node, "checkpoint.remove", {"id": name, "series": self._series}, ASK_S))
+        await _unless_missing(self._pool.call(node, "checkpoint.remove", {"id": name, "series": self._series, **when}, ASK_S))
 
     async def remove_all(self, run: PartGroup) -> None:
-        """Remove the checkpoints of a job that has succeeded."""
+        """Remove the checkpoints after the parts have succeeded. A driver may still be lost, so its node waits for its success."""
         try:
             for name in self._names if self._every_s is not None else ():
-                await self._remove(self._own_node or run.last_node, name)
+                await self._remove(self._own_node or run.last_node, name, at_success=self._driver is not None)
         except XosError as error:
             await self._warn(f"the job's checkpoint is not removed: {error.line()}")
 
