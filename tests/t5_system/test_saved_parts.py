@@ -105,7 +105,11 @@ def start_kept(grid, command):
 
 def check_kept(grid, secrets):
     assert grid.out("cd moves/kept; cat last0 last1; sort log") == secrets + "p0\np1\n"
-    assert grid.out("xos checkpoint --json") == "[]\n"
+    wait_removed(grid)
+
+
+def wait_removed(grid):
+    until(lambda: grid.out("xos checkpoint --json") == "[]\n", "the checkpoint is removed after the job's success")
 
 
 @pytest.mark.integrity
@@ -138,9 +142,10 @@ def test_a_kept_parallel_job_shows_its_users_command_and_its_notices_and_is_repe
         until xos checkpoint 2>/dev/null | grep -q simulate; do sleep 0.2; done; xos stat $part | grep ^command
         xos kill $part; xos wait $job 2>/dev/null || echo failed
         xos stat $job | grep -c '^notice .*xos restart'
-        touch good; xos sub --again $job | sed s/$job/same/; xos wait $job; xos checkpoint --json
+        touch good; xos sub --again $job | sed s/$job/same/; xos wait $job
     """
-    assert run(grid, script).splitlines() == ["command  simulate", "failed", "1", "same", "[]"]
+    assert run(grid, script).splitlines() == ["command  simulate", "failed", "1", "same"]
+    wait_removed(grid)
 
 
 @pytest.mark.integrity
