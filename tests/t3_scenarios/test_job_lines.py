@@ -284,7 +284,7 @@ def test_who_follows_a_jobs_output_reads_on_where_the_line_broke(kit, tmp_path):
 def test_who_reads_the_output_of_a_node_that_is_away_waits_no_longer_than_it_says(monkeypatch):
     monkeypatch.setattr(logs, "LOST_S", 0.5)
     monkeypatch.setattr(logs, "SAY_AFTER_S", 0.1)
-    monkeypatch.setattr(logs, "RECONNECT_EVERY_S", 0)
+    monkeypatch.setattr(logs, "AGAIN_S", 0)
     said = []
 
     async def silent(*_call):
@@ -313,7 +313,7 @@ def test_who_reads_the_output_of_a_node_that_is_away_waits_no_longer_than_it_say
     ],
 )
 def test_who_follows_a_job_of_a_node_that_is_away_reads_what_became_of_it(kit, tmp_path, monkeypatch, rows, told):
-    monkeypatch.setattr(logs, "RECONNECT_EVERY_S", 0)
+    monkeypatch.setattr(logs, "AGAIN_S", 0)
     monkeypatch.setattr(logs, "LOOK_S", 0)
     kit.jobs.spool_of = lambda _job, _vo, _user: (tmp_path, lambda: True)
     (tmp_path / "stdout").write_bytes(b"begun\n")
@@ -346,7 +346,7 @@ def test_who_follows_a_job_of_a_node_that_is_away_reads_what_became_of_it(kit, t
 
 def test_outputs_of_many_jobs_come_in_the_order_asked_for_and_a_node_that_is_away_is_waited_for_once(kit, tmp_path, monkeypatch):
     monkeypatch.setattr(logs, "LOST_S", 0.1)
-    monkeypatch.setattr(logs, "RECONNECT_EVERY_S", 0)
+    monkeypatch.setattr(logs, "AGAIN_S", 0)
     monkeypatch.setattr(logs, "AHEAD", 3)
     names = [f"jaaaaaaaaa{letter}aa" for letter in "abcdefgh"]
     for name in names:

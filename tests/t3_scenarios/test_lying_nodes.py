@@ -193,7 +193,7 @@ class Grid:
 
     async def run(self, **wish):
         spec = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["true"], **wish)
-        return (await self.agent.place(spec, 1, frozenset(), print)).node
+        return (await self.agent.place(spec)).node
 
     async def close(self):
         await self.pool.close()
@@ -419,7 +419,7 @@ async def test_a_false_claim_keeps_no_signal_from_a_job_and_draws_no_move(grid):
 @in_a_grid
 async def test_a_claim_without_a_proof_gets_nothing_and_falsifies_no_end(grid):
     liar, honest = await two_claims(grid)
-    await grid.agent.place(JobSpec(job=JOB, vo="demo", user="alice", argv=["sh"], node="n1"), 1, frozenset(), print)
+    await grid.agent.place(JobSpec(job=JOB, vo="demo", user="alice", argv=["sh"], node="n1"))
     liar.jobs, honest.jobs = [listed(attempt=9, proof=honest.proof)], [listed(proof=honest.proof)]
     grid.agent.registry.oldest_release = "0.4"
     assert (await into(grid), await attach(grid)) == ("n1", "n1")
