@@ -32,7 +32,8 @@ def matches(where, facts):
 class Bench:
     """A machine with the log that its driver would write, and a clock."""
 
-    def __init__(self, peers=NO_PEERS):
+    def __init__(self, peers=NO_PEERS, matches=matches):
+        self.matches = matches
         self.peers = peers
         self.now_at = 1_800_000_000.0
         self.now_s = 100.0
@@ -55,7 +56,7 @@ class Bench:
     def make(self, epoch, seq=0):
         live = {job: self.records[job] for job, row in self.rows.items() if row.state is not State.ENDED}
         return Machine(
-            epoch=epoch, seq=seq, rows=self.rows.values(), records=live, matches=matches, withdrawn_at=lambda user: self.withdrawn.get(user, 0),
+            epoch=epoch, seq=seq, rows=self.rows.values(), records=live, matches=self.matches, withdrawn_at=lambda user: self.withdrawn.get(user, 0),
             now_s=self.now_s, now_at=lambda: self.now_at, is_removed=self.removed.__contains__, lost_after_s=lambda: self.lost_after_s,
             allows=lambda node, where: (node, where) not in self.excluded,
             share=lambda user: self.shares.get(user, Share(user)), usage=self.usage, is_member=lambda user: user not in self.removed,

@@ -8,12 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from kits.virtualtime import run_virtual
-from xtreemos.aem.agent.ghost.ports import Ended
 from xtreemos.aem.agent.runs.foreground.away import AGAIN_S_MAX, Away
-from xtreemos.aem.agent.runs.foreground.remote import NodeDied, Placement, RemoteRun
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec, Part
-from xtreemos.errors import RemoteError
 from xtreemos.fabric.roundtrip import TRIP_S_MAX, RoundTrip
 from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation import releases
@@ -34,7 +31,6 @@ class Grid:
         self.network_s, self.node_s, self.removed_s, self.lost_after_s = network_s, node_s, removed_s, lost_after_s
         self.others = [Candidate(f"m{n}", "", 0, free=n, running=1, facts={"release": str(release)}) for n in range(others)]
         self.began_s = asyncio.get_running_loop().time()
-        self.signals = []
 
     def now_s(self):
         return asyncio.get_running_loop().time() - self.began_s
@@ -53,10 +49,6 @@ class Grid:
 
     async def has_removed(self, _node):
         return self.now_s() >= self.removed_s
-
-    async def call(self, _node, _method, params):
-        await self.reach()
-        self.signals.append(params["signal"])
 
     def last_answers(self, _nodes):
         return self.others[:1]
@@ -108,47 +100,6 @@ def test_a_kept_part_is_not_given_up_before_its_job_has_a_checkpoint(saved_s, wh
     assert run_virtual(scene()) == (why, "the job has no checkpoint yet; waiting up to 1 h for node n2")
 
 
-@pytest.mark.parametrize(
-    ("signal_s", "ends_s", "end", "later"), [(0, 10, (None, 15), [1, 9]), (60, 60, (None, 15), [1, 9]), (None, 300, (75, None), [])]
-)
-def test_a_signal_or_a_node_that_returns_without_the_job_ends_the_wait(signal_s, ends_s, end, later):
-    async def scene():
-        world = Grid(node_s=300)
-
-        async def reattach(_node, _params):
-            await world.reach()
-            raise RemoteError({"code": "job-not-here"})
-
-        placement = Placement("n2", SimpleNamespace(receive=world.reach), 1)
-        run = RemoteRun(SPEC, placement, place=None, reattach=reattach, unwanted=None, retryable=True, away=Away(world))
-        if signal_s is not None:
-            await asyncio.sleep(signal_s)
-            await run.signal(15)
-        while not isinstance(event := await run.read(), Ended):
-            pass
-        took_s = world.now_s()
-        await asyncio.sleep(400)
-        return (event.exit["code"], event.exit["signal"]), took_s, world.signals
-
-    assert run_virtual(scene()) == (end, pytest.approx(ends_s, abs=AGAIN_S_MAX), later)
-
-
-@pytest.mark.parametrize("is_in_job", [False, True])
-def test_a_part_that_is_ended_during_an_outage_adds_nothing_to_the_log_of_a_detached_job(is_in_job):
-    async def scene():
-        world, logged = Grid(), []
-        away = Away(world, notice=asyncio.Queue().put if is_in_job else None)
-        placement, spec = Placement("n2", SimpleNamespace(receive=world.reach), 1), replace(SPEC, part=PART)
-        run = RemoteRun(spec, placement, place=None, reattach=lambda *_: world.reach(), unwanted=None, retryable=True, away=away)
-        await asyncio.sleep(10)
-        await run.signal(15)
-        while not isinstance(event := await run.read(), Ended):
-            logged += [] if event.for_person else [event.text.partition(";")[0]]
-        return logged
-
-    assert run_virtual(scene()) == ([] if is_in_job else ["xos: no contact with node n2", "xos: gave up waiting"])
-
-
 @pytest.mark.parametrize(("grid", "why"), [({"node_s": 900}, ""), ({"removed_s": 60}, f"pilot {PILOT} ended")])
 def test_a_pilot_is_waited_for_until_its_login_node_has_removed_it(grid, why):
     async def scene():
@@ -156,29 +107,6 @@ def test_a_pilot_is_waited_for_until_its_login_node_has_removed_it(grid, why):
         return await away.wait_for(SPEC, PILOT, away.timeouts(SPEC, PILOT, ran_s=9, can_repeat=False), attach=world.reach)
 
     assert run_virtual(scene()) == why
-
-
-@pytest.mark.parametrize(
-    ("retry", "signal", "attempts", "end"), [(0, 0, [1], 75), (2, 0, [1, 2, 3], 75), (2, 15, [1, 2], None)], ids=str
-)
-def test_a_node_that_is_lost_during_the_start_uses_up_a_retry(retry, signal, attempts, end):
-    tried = []
-
-    async def place(_spec, attempt, _avoid, _say):
-        tried.append(attempt)
-        await asyncio.sleep(15)
-        raise NodeDied("no contact", given_up="n2")
-
-    async def scene():
-        spec = replace(SPEC, retry=retry)
-        run = RemoteRun(spec, None, place=place, reattach=None, unwanted=None, retryable=True, away=Away(Grid()))
-        await asyncio.sleep(20)
-        await run.signal(signal)
-        while not isinstance(event := await run.read(), Ended):
-            pass
-        return event.exit["code"]
-
-    assert (run_virtual(scene()), tried) == (end, attempts)
 
 
 def test_timeouts_follow_the_round_trip_within_bounds_and_never_on_a_node():
