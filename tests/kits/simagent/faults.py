@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from xtreemos.errors import XosError
+from xtreemos.node.jobs.refusals import NodeFull
 
 TRACE_LINES_MAX = 120
 
@@ -36,11 +37,15 @@ class Fault:
     """Is called with the server's name."""
     began_s: float = math.inf
 
+    @property
+    def lasts(self) -> bool:
+        return self.count > 0 and now_s() <= self.began_s + self.for_s
+
     def hits(self, method: str, node: str) -> bool:
         if method != self.method or (self.nodes and node not in self.nodes):
             return False
         self.skip -= 1
-        if self.skip >= 0 or self.count <= 0 or now_s() > self.began_s + self.for_s:
+        if self.skip >= 0 or not self.lasts:
             return False
         self.began_s = min(self.began_s, now_s())
         self.count -= 1
@@ -67,6 +72,7 @@ class Trace:
         self.calls: list[tuple[float, str, str]] = []
         """Rows of (time, method, server)."""
         self.violations: list[str] = []
+        self._full: dict[str, Fault] = {}
         self._lines: list[tuple[float, str]] = []
 
     def note(self, text: str) -> None:
@@ -82,9 +88,15 @@ class Trace:
         fault = hits[0] if hits else NO_FAULT
         self.calls.append((now_s(), method, node))
         self.note(f"{node} <- {method} {detail}{fault if hits else ''}")
+        if isinstance(fault.error, NodeFull):
+            self._full[node] = fault
         if fault.action is not None:
             fault.action(node)
         return fault
+
+    def is_full(self, node: str) -> bool:
+        """Tell whether a node has refused for lack of room, and would again. It offers no slot then."""
+        return node in self._full and self._full[node].lasts and self._full[node] in self.faults
 
     def servers_of(self, method: str) -> list[str]:
         return [node for _at_s, called, node in self.calls if called == method]

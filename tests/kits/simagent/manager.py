@@ -24,6 +24,7 @@ from xtreemos.foundation.jobd.reasons import REASON_ORPHANED
 
 BEAT_S = model.IDLE_BEAT_S
 CAPACITY = model.Capacity(SLOTS, 8, 8 << 30)
+FULL = model.Capacity(0, 8, 8 << 30)
 LEASE = "manager's lease"
 
 
@@ -85,7 +86,7 @@ class Manager:
             store="s1",
             clock_id=str(node.boot_count),
             clock_s=now_s(),
-            capacity=CAPACITY,
+            capacity=FULL if node.trace.is_full(node.name) else CAPACITY,
             facts=None if node.name in self._known else node.facts,
             live=live,
             ended=ended,

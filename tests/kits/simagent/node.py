@@ -83,6 +83,8 @@ class Node:
     def candidate(self) -> dict:
         ledger = msgspec.to_builtins(self._ledger.summary("demo")) if self.booked else None
         counts = {"free": SLOTS - len(self.live), "running": len(self.live), "ledger": ledger}
+        if self.trace.is_full(self.name):
+            counts = {"free": 0, "running": SLOTS}
         return {"node": self.name, "address": "192.0.2.1", "port": 1, "facts": self.facts, **counts, **self.offer}
 
     async def serve(self, call):

@@ -1,0 +1,341 @@
+"""Every kind of job under refusals, under a fault of each call in turn, and under random faults: it finishes once the faults stop.
+
+XOS_SIM_SEEDS=N runs N seeds, and XOS_SIM_FIRST=K begins at K (`make soak`). Only with XOS_SIM_SEEDS does every call
+meet every fault. By default the last call of each method in each phase meets a share of them.
+"""
+
+import asyncio
+import collections
+import contextlib
+import functools
+import math
+import os
+import random
+
+import pytest
+
+from kits.simagent.attempts import Program
+from kits.simagent.faults import now_s
+from kits.simagent.grid import scenario, simulate
+from xtreemos.errors import EXIT_TRY_LATER, EXIT_UNREACHABLE, TryLater
+from xtreemos.foundation.jobd.model import StartFailed
+from xtreemos.foundation.jobnet import NetworkFailed
+from xtreemos.node.files.servers import HomeMissing
+from xtreemos.node.jobs import refusals
+from xtreemos.node.moves.shelf import ShelfAway
+
+SEEDS = int(os.environ.get("XOS_SIM_SEEDS", "20"))
+FIRST = int(os.environ.get("XOS_SIM_FIRST", "0"))
+IS_THOROUGH = "XOS_SIM_SEEDS" in os.environ
+SHARES = 4
+
+PARTS, KEPT, RETRY = "--nodes 2 --each", "--checkpoint-every 10s", "--retry {retry}"
+PROTECTED = {
+    "foreground": f"run {RETRY}",
+    "checkpointed": f"run {RETRY} {KEPT}",
+    "parallel": f"run {RETRY} {PARTS}",
+    "checkpointed-parallel": f"run {RETRY} {PARTS} {KEPT}",
+    "child": f"child {RETRY}",
+    "parallel-child": f"child {RETRY} {PARTS}",
+    "detached": f"sub {RETRY}",
+    "detached-parallel": f"sub {RETRY} {PARTS}",
+    "detached-checkpointed-parallel": f"sub {RETRY} {PARTS} {KEPT}",
+    "service": "sub --always",
+}
+UNPROTECTED = {
+    "plain": "run",
+    "plain-parallel": "run --nodes 2",
+    "plain-child": "child",
+    "plain-detached-parallel": "sub --nodes 2",
+}
+KINDS = PROTECTED | UNPROTECTED
+OF_LOGIN = [kind for kind, line in KINDS.items() if line.startswith("run")]
+OF_JOBS = [kind for kind in KINDS if kind not in OF_LOGIN]
+
+WHY = "a passing trouble"
+TRANSIENT = [refusals.NodeFull, TryLater, refusals.JobdRestarted, refusals.NodeLeaves, refusals.RulesMissing]
+TRANSIENT += [HomeMissing, StartFailed, NetworkFailed]
+OF_RESTORES = [ShelfAway, refusals.CannotRestore]
+PROMPT_S = 30
+RUNS_S = 18
+
+
+def start(grid, kind, retry, runs_s=RUNS_S):
+    command, _, words = KINDS[kind].format(retry=retry).partition(" ")
+    return getattr(grid, command)(words, Program(runs_s))
+
+
+def last_part(kind):
+    return int("--nodes" in KINDS[kind])
+
+
+async def finishes(job, kind):
+    code = await job.end()
+    assert "(the program's fault)" not in job.said, "a failure of the grid is called the program's fault"
+    assert code == 0, "the job has failed"
+    assert job.program.finished == {0, last_part(kind)}, "the job has succeeded without its work"
+
+
+def explains(said, error):
+    return WHY in said or (isinstance(error, refusals.NodeFull) and any(word in said for word in ("slot", "room", "full")))
+
+
+def check_all(scenes):
+    """Simulate each named scene. A failure lists all that have failed, with the trace of the first."""
+    failures = {}
+    for name, scene in scenes.items():
+        try:
+            simulate(scene)
+        except AssertionError as error:
+            failures[name] = error
+    if failures:
+        rows = [f"- {name}: {str(error).splitlines()[0]}" for name, error in failures.items()]
+        trace = next(iter(failures.values())).__notes__
+        pytest.fail("\n".join([f"{len(failures)} of {len(scenes)} cases have failed", *rows, *trace]), pytrace=False)
+
+
+def check_errors(scene, errors):
+    check_all({error.code: functools.partial(scene, error=error(WHY)) for error in errors})
+
+
+# -- the matrix of refusals ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_job_goes_elsewhere_if_one_node_refuses(kind):
+    async def scene(grid, error):
+        grid.refuse(error, "n1")
+        await finishes(start(grid, kind, retry=1, runs_s=1), kind)
+        assert now_s() < PROMPT_S, "the job has waited beside healthy nodes"
+
+    check_errors(scene, TRANSIENT)
+
+
+@pytest.mark.parametrize("kind", PROTECTED)
+def test_a_job_whose_node_has_died_waits_out_the_refusals_of_all_others_with_one_retry_and_says_why(kind):
+    async def scene(grid, error):
+        job = start(grid, kind, retry=1)
+        grid.crash((await grid.acting(job, last_part(kind), 12)).node.name)
+        grid.refuse(error, for_s=120)
+        await asyncio.sleep(100)
+        said = job.said
+        await finishes(job, kind)
+        assert explains(said, error), "the waiting job has not said why"
+
+    check_errors(scene, TRANSIENT + OF_RESTORES * (KEPT in KINDS[kind]))
+
+
+@pytest.mark.parametrize("kind", OF_JOBS)
+def test_a_first_start_without_a_person_waits_out_the_refusals_of_all_nodes_and_says_why(kind):
+    async def scene(grid, error):
+        has_driver = KINDS[kind].startswith("sub") and last_part(kind)
+        grid.fault("run.start", skip=int(has_driver), error=error, count=math.inf, for_s=40)
+        job = start(grid, kind, retry=1, runs_s=1)
+        await asyncio.sleep(25)
+        said = job.said
+        await finishes(job, kind)
+        assert explains(said, error), "the waiting job has not said why"
+
+    check_errors(scene, TRANSIENT)
+
+
+@pytest.mark.parametrize("kind", OF_LOGIN)
+def test_a_first_run_of_a_login_that_every_node_refuses_fails_promptly(kind):
+    lasting = (refusals.OwnerRefuses, refusals.ProgramMissing, refusals.CannotExecute)
+
+    async def scene(grid, error):
+        grid.refuse(error)
+        job = start(grid, kind, retry=3)
+        code = error.exit_code if isinstance(error, lasting) or not last_part(kind) else EXIT_TRY_LATER
+        assert await job.end(2 * PROMPT_S if last_part(kind) else PROMPT_S) == code
+        assert WHY in job.said, "the job has not said why"
+
+    check_errors(scene, [*(one for one in TRANSIENT if one is not refusals.NodeFull), refusals.FolderMissing, *lasting])
+
+
+@pytest.mark.parametrize("kind", ["child", "parallel-child", "detached-parallel", "detached-checkpointed-parallel"])
+@scenario
+async def test_no_job_waits_for_a_program_that_every_node_lacks(grid, kind):
+    grid.fault("run.start", skip=int(KINDS[kind].startswith("sub")), error=refusals.ProgramMissing(WHY), count=math.inf)
+    assert await start(grid, kind, retry=3).end(PROMPT_S) == refusals.ProgramMissing.exit_code
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@scenario
+async def test_only_a_login_gives_up_on_a_silent_registry(grid, kind):
+    grid.fault("cda.standing_on", delay_s=4, count=math.inf, for_s=70)
+    job = start(grid, kind, retry=1, runs_s=1)
+    if kind in OF_LOGIN:
+        assert await job.end(PROMPT_S) == EXIT_UNREACHABLE
+    else:
+        await finishes(job, kind)
+
+
+# -- a fault of each call in turn ------------------------------------------------------------------------------------------
+
+FAULTS = {
+    "delay-4": {"delay_s": 4},
+    "delay-40": {"delay_s": 40},
+    "delay-100": {"delay_s": 100},
+    "late-reply": {"reply_delay_s": 40},
+    "drop-request": {"drops": "request"},
+    "drop-reply": {"drops": "reply"},
+    "stray-request": {"drops": "stray"},
+    "refuse": {"error": TryLater(WHY)},
+}
+NOTHING_RAN = ("drop-request", "refuse")
+"""These faults must cost no retry."""
+ONE_WAY = ("exit", "signal")
+SHORT_CALLS = ("query", "cda.", "manager.")
+"""Their timeouts make all long delays and lost messages alike."""
+
+
+def applies(fault, method):
+    if fault == "stray-request":
+        return method == "run.start"
+    if method in ONE_WAY:
+        return fault.startswith("delay") or fault == "drop-request"
+    if method.startswith(SHORT_CALLS):
+        return fault in ("delay-4", "drop-reply", "refuse")
+    return True
+
+
+async def _disturb(grid, job, kind, phases):
+    """Migrate the job's last part, and kill its new node after a checkpoint. Then kill the node of its driver."""
+    attempt = await grid.acting(job, last_part(kind), 2)
+    phases[now_s()] = "migration"
+    await grid.move(attempt)
+    attempt = await grid.acting(job, last_part(kind), 12)
+    phases[now_s()] = "restore" if kind in PROTECTED else "end"
+    if kind not in PROTECTED:
+        return
+    grid.crash(attempt.node.name)
+    await grid.acting(job, last_part(kind), 13)
+    if kind == "detached-checkpointed-parallel":
+        phases[now_s()] = "new driver"
+        grid.crash(job.status.node)
+        await grid.acting(job, 0, 16)
+    phases[now_s()] = "end"
+
+
+async def life(grid, kind, fault=None, method="", skip=0):
+    """Lead a job through its life with one fault. Return its calls by phase and method, each as the number of earlier ones."""
+    if fault:
+        grid.fault(method, skip=skip, **FAULTS[fault])
+    job, phases = start(grid, kind, retry=1 if fault in NOTHING_RAN else 3), {0.0: "start"}
+    disturbing = asyncio.create_task(_disturb(grid, job, kind, phases))
+    try:
+        is_first_question = kind in OF_LOGIN and method in ("cda.standing_on", "query") and not skip
+        if not (is_first_question and await job.end() == EXIT_UNREACHABLE and now_s() < PROMPT_S):
+            await finishes(job, kind)
+    finally:
+        disturbing.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await disturbing
+    await grid.check()
+    calls, counts = collections.defaultdict(list), collections.Counter()
+    for at_s, called, _node in grid.trace.calls:
+        calls[phases[max(began_s for began_s in phases if began_s <= at_s)], called].append(counts[called])
+        counts[called] += 1
+    return calls
+
+
+@functools.cache
+def calls_of(kind):
+    return simulate(functools.partial(life, kind=kind))
+
+
+def test_the_sweep_meets_the_calls_of_every_phase():
+    assert calls_of("detached-checkpointed-parallel").keys() >= {
+        *(("start", method) for method in ("cda.standing_on", "query", "run.start", "part.join", "manager.parts")),
+        *(("migration", method) for method in ("move.expect", "job.follow", "job.attach", "part.moved", "part.save")),
+        *(("restore", method) for method in ("run.start", "part.join")),
+        ("new driver", "checkpoint.read"),
+        *(("end", method) for method in ("exit", "manager.parts", "checkpoint.remove")),
+    }
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_job_finishes_whichever_call_meets_a_fault(kind, fault):
+    first_turn = list(KINDS).index(kind) + list(FAULTS).index(fault)
+    scenes = {
+        f"{method} {skip + 1} ({phase})": functools.partial(life, kind=kind, fault=fault, method=method, skip=skip)
+        for turn, ((phase, method), skips) in enumerate(sorted(calls_of(kind).items()), first_turn)
+        for skip in (skips if IS_THOROUGH else skips[-1:])
+        if applies(fault, method) and (IS_THOROUGH or method == "run.start" or turn % SHARES == 0)
+    }
+    check_all(scenes)
+
+
+# -- random faults ---------------------------------------------------------------------------------------------------------
+
+METHODS = [*["run.start"] * 5, "run.void", "job.attach", "job.signal", "part.join", "part.save", "store", "stored", *ONE_WAY]
+METHODS += ["checkpoint.read", "checkpoint.remove", "job.follow", "query", "cda.standing_on", "cda.node_list", "manager.parts"]
+
+
+def _cause_fault(grid, chance):
+    live = [one for node in grid.nodes.values() for one in node.live]
+    node = chance.choice([one.node.name for one in live] or list(grid.nodes))
+    for_s, method = chance.choice([2, 8, 12, 20, 40, 100]), chance.choice(METHODS)
+    match chance.choice(["crash", "cut", "disconnect", "move", "refuse", "crash in a call", "call", "call", "call"]):
+        case "crash":
+            grid.crash(node, for_s)
+        case "cut":
+            grid.cut(node, for_s)
+        case "disconnect":
+            grid.disconnect(node)
+        case "move" if movable := [one for one in live if not one.spec.drives_parts]:
+            grid.move(chance.choice(movable))
+        case "refuse":
+            nodes = chance.sample(list(grid.nodes), len(grid.nodes) - chance.randrange(3))
+            grid.refuse(chance.choice(TRANSIENT)(WHY), *nodes, for_s=for_s)
+        case "crash in a call" if not method.startswith(SHORT_CALLS):
+            grid.fault(method, action=lambda name: grid.crash(name, for_s))
+        case _:
+            fault = chance.choice([one for one in FAULTS if applies(one, method)])
+            grid.fault(method, count=chance.choice([1, 3, math.inf]), for_s=for_s, **FAULTS[fault])
+
+
+@pytest.mark.parametrize("seed", range(FIRST, FIRST + SEEDS))
+def test_protected_jobs_finish_when_random_faults_stop(seed):
+    async def scene(grid):
+        chance = random.Random(seed)
+        grid.resize(chance.choice([3, 4, 6, 20]))
+        jobs = {kind: start(grid, kind, retry=50, runs_s=60) for kind in chance.sample(list(PROTECTED), 2)}
+        grid.trace.note(f"XOS_SIM_FIRST={seed} XOS_SIM_SEEDS=1: {' and '.join(jobs)} on {len(grid.nodes)} nodes")
+        for kind in filter(OF_LOGIN.__contains__, jobs):  # a login's first start may fail
+            await grid.acting(jobs[kind])
+        for _ in range(20):
+            _cause_fault(grid, chance)
+            await asyncio.sleep(chance.expovariate(1 / 6))
+        grid.trace.note("the faults stop")
+        grid.heal()
+        for kind, job in jobs.items():
+            await finishes(job, kind)
+
+    simulate(scene, seed)
+
+
+# -- the witness -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("mistake", "found"), [("no lease", "act at once"), ("no retry", "runs twice"), ("no kill", "left running")]
+)
+def test_the_witness_finds_a_planted_mistake(mistake, found):
+    async def scene(grid):
+        job = start(grid, "foreground", retry=1, runs_s=60)
+        attempt = await grid.acting(job)
+        grid.cut(attempt.node.name)
+        await asyncio.sleep(1)
+        if mistake == "no lease":
+            attempt.attend()
+        elif mistake == "no retry":
+            job.program.may_repeat = False
+        else:
+            attempt.signal = lambda _number: None
+        await job.end()
+
+    with pytest.raises(AssertionError, match=found):
+        simulate(scene)
