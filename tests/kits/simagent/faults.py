@@ -76,11 +76,13 @@ class Trace:
         self._lines: list[tuple[float, str]] = []
 
     def note(self, text: str) -> None:
-        self._lines.append((now_s(), text))
+        if not self.violations:
+            self._lines.append((now_s(), text))
 
     def violation(self, text: str) -> None:
-        self.violations.append(text)
+        """The trace ends with the first violation."""
         self.note(f"VIOLATION: {text}")
+        self.violations.append(text)
 
     def call(self, method: str, node: str, detail: str = "") -> Fault:
         """Record a call, and return its fault."""
