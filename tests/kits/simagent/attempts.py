@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 from signal import SIGHUP, SIGINT, SIGKILL, SIGTERM
 
 from kits.simagent.faults import now_s
+from xtreemos.aem.recovery.timeouts import FENCE_S
 from xtreemos.foundation.jobd.reasons import HUNG_UP, REASON_FENCED
-from xtreemos.node.jobs.orphans import FENCE_S, ORPHAN_S
+from xtreemos.node.jobs.orphans import ORPHAN_S
 
 
 def killed(number: int = SIGKILL, reason: str | None = None) -> dict:

@@ -148,6 +148,8 @@ class Manager:
         """Run the `xos run` of a driver or parent. Its exit is the job's."""
         spec = attempt.spec
         agent = Agent(self.grid, Parent(spec, attempt.number, time.time(), node=attempt.node.name), attempt.node)
+        if spec.retry and attempt.node.answers:
+            self._kill_left_overs(spec.job, attempt.number)
         if spec.drives_parts:
             agent.drive(functools.partial(self._send, agent), functools.partial(self._was_lost, agent))
         command = Command(agent, options.parse("run", list(spec.argv[2:])), None)
@@ -157,6 +159,12 @@ class Manager:
             await attempt.ended.wait()
         finally:
             await command.leave()
+
+    def _kill_left_overs(self, job: str, number: int) -> None:
+        """As `JobAgent.open`, end what earlier attempts have started on the nodes that answer."""
+        for one in (one for node in self.grid.nodes.values() if node.answers for one in node.live):
+            if (anchor := one.spec.anchor) and anchor.job == job and anchor.attempt < number:
+                one.end(killed())
 
     async def _send(self, agent: Agent, end: model.PartsEnd) -> None:
         await self._request(agent, "parts", lambda: self.ask("parts", **msgspec.to_builtins(end)), f"{end.how} {end.reason}")

@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from xtreemos.aem import keep
-from xtreemos.aem.agent.runs.parts import keptparts
+from xtreemos.aem.agent.runs.parts import specs
+from xtreemos.aem.agent.runs.parts.choice import choose
 from xtreemos.aem.agent.runs.parts.driveroutput import sync_output
-from xtreemos.aem.agent.runs.parts.parallel import choose
 from xtreemos.aem.agent.runs.parts.together import save_parts
 from xtreemos.aem.discovery.nodes import SCORERS, Candidate
 from xtreemos.aem.jobspec import JobSpec, Part
@@ -29,9 +29,9 @@ def test_a_first_failure_is_reported_if_it_delays_the_next_save():
 
 
 def test_the_lowest_saved_part_leads_the_restore_and_avoids_older_nodes():
-    (only,) = keptparts.restored(SPECS, keptparts.Saved(SAVED, (1,)), NEXT)
+    (only,) = specs.restored(SPECS, specs.Saved(SAVED, (1,)), NEXT)
     assert (only.job, only.part.index, only.part.leader, only.where) == (NEXT, 1, 1, "release>=0.4")
-    assert [one.where for one in keptparts.restored(SPECS, keptparts.Saved(SAVED, (0, 1)), NEXT)] == [None, None]
+    assert [one.where for one in specs.restored(SPECS, specs.Saved(SAVED, (0, 1)), NEXT)] == [None, None]
 
 
 @pytest.mark.parametrize(("ready", "why"), [({}, "needs release 0.4"), ({"can_lead": False}, "p0 has ended")])
