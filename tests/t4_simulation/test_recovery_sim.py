@@ -73,7 +73,7 @@ async def finishes(job, kind):
     code = await job.end()
     assert "(the program's fault)" not in job.said, "a failure of the grid is called the program's fault"
     assert code == 0, "the job has failed"
-    assert job.program.finished == {0, last_part(kind)}, "the job has succeeded without its work"
+    assert job.program.finished == ({0, 1} if PARTS in KINDS[kind] else {0}), "the job has succeeded without its work"
 
 
 def explains(said, error):
@@ -263,7 +263,7 @@ def test_a_job_finishes_whichever_call_meets_a_fault(kind, fault):
         f"{method} {skip + 1} ({phase})": functools.partial(life, kind=kind, fault=fault, method=method, skip=skip)
         for turn, ((phase, method), skips) in enumerate(sorted(calls_of(kind).items()), first_turn)
         for skip in (skips if IS_THOROUGH else skips[-1:])
-        if applies(fault, method) and (IS_THOROUGH or method == "run.start" or turn % SHARES == 0)
+        if applies(fault, method) and (IS_THOROUGH or method in ("run.start", "part.join") or turn % SHARES == 0)
     }
     check_all(scenes)
 

@@ -98,9 +98,7 @@ class Attempt:
         if why != "save":
             self.node.trace.note(f"{self} acts from {self.done_s:.0f} s")
         self.is_acting, self._since_s = True, now_s()
-        if self.index and not self.spec.part.each:  # it only serves part 0
-            self.program.finished.add(self.index)
-        else:
+        if not self.index or self.spec.part.each:  # else it only serves part 0
             runs_s, record = self.program.ends.get(self.index, (self.program.runs_s, {"code": 0}))
             self.after("finish", runs_s - self.done_s, self._finish, record)
         self.program.witness(self)
