@@ -126,6 +126,13 @@ class LightGrid:
         chosen: Any = SimpleNamespace(nodes=count, each=True, lose_part=lose_part)
         return self.agent.follow_parts(parts_of(spec, chosen), count, no_stdin=True)
 
+    async def wait_started(self, run) -> None:
+        """Wait until the parts of a run are joined, or never will be."""
+        while run._group is None and not run._supervising.done():
+            await asyncio.sleep(TRIP_S / 8)
+        if run._group is not None:
+            await run._group.joined.wait()
+
     def end_all(self) -> None:
         for node in self.nodes:
             node.end()

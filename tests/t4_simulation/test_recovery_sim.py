@@ -11,13 +11,14 @@ import functools
 import math
 import os
 import random
+import signal
 
 import pytest
 
 from kits.simagent.attempts import Program
 from kits.simagent.faults import now_s
 from kits.simagent.grid import scenario, simulate
-from xtreemos.errors import EXIT_TRY_LATER, EXIT_UNREACHABLE, TryLater
+from xtreemos.errors import EXIT_TRY_LATER, EXIT_UNREACHABLE, InternalError, TryLater
 from xtreemos.foundation.jobd.model import StartFailed
 from xtreemos.foundation.jobnet import NetworkFailed
 from xtreemos.node.files.servers import HomeMissing
@@ -136,7 +137,60 @@ def test_a_first_start_without_a_person_waits_out_the_refusals_of_all_nodes_and_
         await finishes(job, kind)
         assert explains(said, error), "the waiting job has not said why"
 
-    check_errors(scene, TRANSIENT)
+    check_errors(scene, [one for one in TRANSIENT if (kind, one) != ("plain-child", refusals.NodeLeaves)])
+
+
+@pytest.mark.parametrize("where", ["--on node==n2", "--nodes 4 --each"])
+@pytest.mark.parametrize(("retry", "code"), [("", EXIT_TRY_LATER), ("--retry 1", 0)])
+@scenario
+async def test_only_a_protected_child_waits_for_a_node_that_is_down(grid, where, retry, code):
+    grid.crash("n2", 200)
+    assert await grid.child(f"{retry} {where}", Program(1)).end() == code
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@scenario
+async def test_a_job_starts_although_every_start_is_slow(grid, kind):
+    grid.fault("run.start", delay_s=35, count=math.inf)
+    await finishes(start(grid, kind, retry=1, runs_s=1), kind)
+
+
+@pytest.mark.parametrize("breaks", [False, True])
+@scenario
+async def test_a_stuck_start_is_fenced_before_it_is_replaced(grid, breaks):
+    grid.fault("run.start", delay_s=130)
+    grid.fault("job.signal", delay_s=100, count=math.inf)
+    job = grid.run("--retry 1 --lost-after 60s", Program(100))
+    await asyncio.sleep(2)
+    if breaks:
+        grid.disconnect("n1")
+    await finishes(job, "foreground")
+
+
+@scenario
+async def test_the_wait_for_a_dead_node_does_not_shorten_the_wait_for_the_others(grid):
+    job = grid.run("--retry 1 --lost-after 2m", Program(10))
+    grid.crash((await grid.acting(job)).node.name)
+    grid.refuse(StartFailed(WHY), for_s=170)
+    await finishes(job, "foreground")
+
+
+@scenario
+async def test_a_job_that_is_killed_while_its_node_reboots_does_not_start_again(grid):
+    job = start(grid, "foreground", retry=1)
+    grid.crash((await grid.acting(job)).node.name, 4)
+    await job.run.signal(signal.SIGTERM)
+    assert (await job.end(), job.program.finished) == (EXIT_TRY_LATER, set())
+
+
+@scenario
+async def test_new_parts_wait_for_the_lease_of_a_part_that_was_cut_off_last(grid):
+    job = start(grid, "parallel", retry=1, runs_s=60)
+    first, second = [(await grid.acting(job, index)).node.name for index in (0, 1)]
+    grid.crash(first, 7)
+    await asyncio.sleep(2)
+    grid.cut(second, 100)
+    await finishes(job, "parallel")
 
 
 @pytest.mark.parametrize("kind", OF_LOGIN)
@@ -182,6 +236,7 @@ FAULTS = {
     "drop-reply": {"drops": "reply"},
     "stray-request": {"drops": "stray"},
     "refuse": {"error": TryLater(WHY)},
+    "bug": {"error": InternalError(WHY)},
 }
 NOTHING_RAN = ("drop-request", "refuse")
 """These faults must cost no retry."""

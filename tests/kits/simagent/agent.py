@@ -88,9 +88,9 @@ class Agent:
             self.core.parent, self.core.own_job, self.core.own_line = parent, parent.spec, (parent.spec.job,)
         grid.agents.append(self)
 
-    def drive(self, send, was_lost, *, is_confined: bool = False) -> None:
+    def drive(self, send, losses, *, is_confined: bool = False) -> None:
         job, attempt, node = self.parent.spec.job, self.parent.attempt, self.parent.node
-        self.core.driver = Driver(job, attempt, send, self._notice, was_lost=was_lost, node=node, is_confined=lambda: is_confined)
+        self.core.driver = Driver(job, attempt, send, self._notice, losses=losses, node=node, is_confined=lambda: is_confined)
 
     async def start(self, definition, spec=None):
         """Return the run of a definition, or of a `spec` that no command line gives."""
@@ -132,7 +132,7 @@ class Agent:
         if self.is_cut:
             raise NoConnection("the fabric does not answer")
 
-    async def _gather(self, where, wanted, wait_s, *, need=None, **_how):
+    async def _gather(self, where, wanted, wait_s, *, need=None, attendance=None):
         def answer():
             return [one for one in nodes if one.answers and matches(where, one.facts | {"users": ["alice"] * bool(one.live)})]
 
@@ -142,6 +142,8 @@ class Agent:
             found = await self.request("query", QUERY_S_MAX, answer)
         except XosError as error:
             raise NodesSilent("no node of the VO answers") from error
+        if attendance is not None:
+            attendance.note_query([one.name for one in nodes if one.answers], len(nodes))
         answers = [one.candidate() for one in found[:wanted]]
         if len(found) < wanted and not all(one.answers for one in nodes):
             await asyncio.sleep(wait_s)

@@ -151,7 +151,7 @@ class Manager:
         if spec.retry and attempt.node.answers:
             self._kill_left_overs(spec.job, attempt.number)
         if spec.drives_parts:
-            agent.drive(functools.partial(self._send, agent), functools.partial(self._was_lost, agent))
+            agent.drive(functools.partial(self._send, agent), functools.partial(self._losses, agent))
         command = Command(agent, options.parse("run", list(spec.argv[2:])), None)
         command.task.add_done_callback(lambda _task: command.exit and attempt.end(_process_exit(command.exit)))
         self.commands.append(command)
@@ -169,8 +169,8 @@ class Manager:
     async def _send(self, agent: Agent, end: model.PartsEnd) -> None:
         await self._request(agent, "parts", lambda: self.ask("parts", **msgspec.to_builtins(end)), f"{end.how} {end.reason}")
 
-    async def _was_lost(self, agent: Agent) -> bool:
-        return bool((await self._request(agent, "status", lambda: self.status(agent.parent.spec.job))).losses)
+    async def _losses(self, agent: Agent) -> int:
+        return (await self._request(agent, "status", lambda: self.status(agent.parent.spec.job))).losses
 
     async def _request(self, agent: Agent, method: str, answer, detail: str = ""):
         """Ask as `manager/client.py` does."""

@@ -188,13 +188,13 @@ class _Core(AgentCore):
         self._tickets = tickets
         if spec.course is not None and spec.course.parts is not None:
             notice = functools.partial(noticing.record, grid, spec.vo, spec.job)
-            was_lost = functools.partial(detached.was_lost, spec.job)
+            losses = functools.partial(detached.losses, spec.job)
             self.driver = Driver(
                 spec.job,
                 kin.parent.attempt,
                 detached.report_parts,
                 notice,
-                was_lost=was_lost,
+                losses=losses,
                 is_confined=lambda: session.issued.is_proxy,
                 node=kin.parent.node,
             )

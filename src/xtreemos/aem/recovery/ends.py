@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from xtreemos.aem.manager import model
+from xtreemos.aem.recovery.failures import BY_CODE, Failure
 from xtreemos.aem.status import NOT_RESTORED, has_lost_data
 from xtreemos.errors import EXIT_TRY_LATER, EXIT_UNREACHABLE, RemoteError, XosError
 from xtreemos.foundation.jobd.reasons import HUNG_UP, REASON_FENCED, REASON_JOBD, REASON_ORPHANED
@@ -79,4 +80,4 @@ def of_error(error: XosError) -> Break:
         return Break.TAKEN_OVER
     if isinstance(error, RemoteError) and error.code in ("connection-lost", "no-connection"):
         return Break.JOBD_DOWN
-    return Break.UNKNOWN if error.retry else Break.DENIED
+    return Break.UNKNOWN if error.retry or BY_CODE.get(error.code) is Failure.BROKEN else Break.DENIED

@@ -1,6 +1,6 @@
 """The one table of failures: whom the error of a start concerns, and how long it lasts.
 
-A code without a row is transient and concerns one node, so a new error ends no job.
+A code without a row concerns one node, so a new error ends no job. It is transient, unless the error blames its caller.
 """
 
 from __future__ import annotations
@@ -39,24 +39,23 @@ class Failure(enum.Enum):
         "unreachable no-connection connection-lost no-responders nodes-silent no-job-manager",
         "try-later jobd-restarted node-died start-unknown",
     )
-    BROKEN = Scope.NODE, Duration.TRANSIENT, "start-failed job-network rules-missing job-store-broken cgroup"
-    UNKNOWN = Scope.NODE, Duration.TRANSIENT, "internal job-not-here"
-    RESTORE = Scope.NODE, Duration.TRANSIENT, "cannot-restore files-cannot-go-back"
-    NO_SPACE = Scope.NODE, Duration.TRANSIENT, "no-space-for-job"
-    UNAVAILABLE = Scope.NODE, Duration.TRANSIENT, "node-leaves not-matching not-attested node-shut clock-off"
-    FORBIDDEN = Scope.NODE, Duration.PERMANENT, "owner-refuses"
-    INVALID = (
+    BROKEN = (
         Scope.NODE,
-        Duration.PERMANENT,
-        "usage bad-spec bad-query bad-params bad-sandbox not-found volume-unknown volume-lost no-files-here",
-        "refused not-allowed not-for-you not-in-jobs no-children not-your-reservation",
-        "revoked release-too-old vo-closing vo-dissolved",
+        Duration.TRANSIENT,
+        "start-failed job-network rules-missing job-store-broken cgroup internal disk-full EIO actor-unknown",
+        "too-many-calls too-many-connections bad-ticket",
     )
+    RESTORE = Scope.NODE, Duration.TRANSIENT, "cannot-restore"
+    NO_SPACE = Scope.NODE, Duration.TRANSIENT, "no-space-for-job"
+    UNAVAILABLE = Scope.NODE, Duration.TRANSIENT, "node-leaves node-shut clock-off"
+    MISFIT = Scope.NODE, Duration.TRANSIENT, "not-matching not-attested"
+    FORBIDDEN = Scope.NODE, Duration.PERMANENT, "owner-refuses"
+    INVALID = Scope.NODE, Duration.PERMANENT, "job-not-here volume-lost no-files-here"
     NO_FOLDER = Scope.NODE, Duration.PERMANENT, "folder-missing"
     NO_PROGRAM = Scope.NODE, Duration.PERMANENT, "cannot-execute program-missing"
     NO_IMAGE = Scope.NODE, Duration.PERMANENT, "image-unknown bad-image"
     INCOMPATIBLE = Scope.NODE, Duration.PERMANENT, "never-restored not-trusted"
-    UNRESTORABLE = Scope.JOB, Duration.PERMANENT, "no-checkpoint"
+    UNRESTORABLE = Scope.JOB, Duration.PERMANENT, "no-checkpoint files-cannot-go-back"
 
     def __init__(self, scope: Scope, duration: Duration, *codes: str) -> None:
         self.scope = scope
@@ -66,7 +65,7 @@ class Failure(enum.Enum):
     @property
     def is_fault(self) -> bool:
         """Whether the grid has failed, as opposed to a node that declines a job."""
-        return self in (Failure.STORAGE, Failure.UNREACHABLE, Failure.BROKEN, Failure.UNKNOWN)
+        return self in (Failure.STORAGE, Failure.UNREACHABLE, Failure.BROKEN)
 
     @property
     def is_missing_path(self) -> bool:
@@ -83,7 +82,7 @@ _BY_FIELD: Final = (
     ("cannot-restore", keep.LASTING, True, Failure.INCOMPATIBLE),
     ("never-restored", keep.EVERYWHERE, True, Failure.UNRESTORABLE),
     ("files-cannot-go-back", keep.OUTAGE, True, Failure.STORAGE),
-    ("files-cannot-go-back", keep.LASTING, True, Failure.UNRESTORABLE),
+    ("files-cannot-go-back", keep.LASTING, False, Failure.RESTORE),
 )
 """Rows of (code, field, value, failure). Released peers know only the codes, so a field tells these cases apart."""
 
@@ -96,7 +95,8 @@ def wire_of(error: XosError) -> dict[str, Any]:
 def of_code(code: str, fields: Mapping[str, Any]) -> Failure:
     """Return the kind of a failure by its code and its other fields."""
     refined = (failure for known, field, value, failure in _BY_FIELD if known == code and fields.get(field) == value)
-    return next(refined, BY_CODE.get(code, Failure.UNKNOWN))
+    blames_caller = fields.get("fault") == "caller" and not fields.get("retry")
+    return next(refined, BY_CODE.get(code, Failure.INVALID if blames_caller else Failure.BROKEN))
 
 
 def classify(error: XosError) -> Failure:
@@ -121,14 +121,23 @@ def is_reserved(error: XosError) -> bool:
 
 def may_have_started(error: XosError) -> bool:
     """Tell whether the program may run although its start has ended with this error. Its node must then be asked."""
-    return not error.definite or classify(error) is Failure.UNKNOWN
+    return not error.definite or error.code in ("internal", "job-store-broken", "job-not-here")
+
+
+def is_voided(error: XosError) -> bool:
+    """Tell whether a node has voided a start in spite of this error of `run.void`. It writes to its store only afterwards."""
+    return error.code == "job-store-broken"
+
+
+def is_recorded(error: XosError) -> bool:
+    """Tell whether a node records a start that fails with this error. It never accepts that attempt number again."""
+    declined = Failure.FULL, Failure.UNAVAILABLE, Failure.MISFIT, Failure.FORBIDDEN
+    return error.code != "jobd-restarted" and classify(error) not in declined
 
 
 def uses_attempt(error: XosError) -> bool:
-    """Tell whether a node may have recorded the failed start. It never accepts that attempt number again."""
-    if not isinstance(error, RemoteError):
-        return not error.definite
-    return error.code != "jobd-restarted" and classify(error) not in (Failure.FULL, Failure.UNAVAILABLE, Failure.FORBIDDEN)
+    """Tell whether an agent's next try on the same node needs a new attempt number."""
+    return is_recorded(error) if isinstance(error, RemoteError) else not error.definite
 
 
 def has_own_exit_code(error: XosError) -> bool:

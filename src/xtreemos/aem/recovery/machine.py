@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from xtreemos.aem.recovery import policy
-from xtreemos.aem.recovery.failures import Failure, Scope, classify, uses_attempt
+from xtreemos.aem.recovery.failures import Failure, Scope, classify, is_full, uses_attempt
 from xtreemos.aem.recovery.policy import Decision
-from xtreemos.aem.recovery.timeouts import LOST_S
+from xtreemos.aem.recovery.timeouts import LOST_S, RETRY_S_MAX, START_S
 from xtreemos.errors import XosError
 
 ANNOUNCE_S: Final = 1.0
@@ -32,6 +32,8 @@ class Terms:
     """Every job waits so long for a node that was there a moment ago, since its daemon may be restarting."""
     is_patient: bool = False
     """Even the first start waits out the grid's faults, because work depends on it: that of a calling job, or of a checkpoint."""
+    is_protected: bool = False
+    """The job is a child, and it or its parent has retries. Its first start also waits for nodes that are down or paused."""
     has_queue: bool = False
     """The job is detached, and can wait in its manager's queue."""
 
@@ -45,9 +47,12 @@ class Unplaced:
     """By node, as noted with `note_refusal`. A node that was left out as `barred` has its earlier error."""
     offered: Collection[str] = ()
     """The nodes that could take a part now, or when they have the capacity."""
+    closed: Collection[str] = ()
+    """The nodes that were not asked because they take no jobs now."""
     obstacle: Failure | None = None
     """A failure that is no node's refusal."""
     has_late_nodes: bool = False
+    """Nodes that may take the job have not answered in time."""
     count: int = 1
     restores: bool = False
 
@@ -139,6 +144,10 @@ class JobMachine:
     def note_former(self, nodes: Collection[str]) -> None:
         """The job has run on these nodes before."""
         self.former = frozenset(nodes)
+        self.note_awaited(nodes)
+
+    def note_awaited(self, nodes: Collection[str]) -> None:
+        """These nodes may take the job when they are back."""
         self._search.awaited.update(nodes)
 
     def note_removed(self, node: str) -> None:
@@ -155,6 +164,17 @@ class JobMachine:
     def has_retry(self) -> bool:
         """Whether the job may lose one more attempt."""
         return policy.decide(self._terms.retry, self.losses).starts_again
+
+    def awaits_down_nodes(self, event: Unplaced) -> bool:
+        """Tell whether the nodes that are down must be named by `note_awaited`. Other jobs wait only for nodes that they have met."""
+        is_busy = event.obstacle is Failure.FULL or any(map(is_full, event.refusals.values()))
+        return self._terms.is_protected and not (self._has_queue or self.former or is_busy)
+
+    def slow_start_s(self, *, is_part: bool) -> float:
+        """Return after which time a slow start moves to another node. That costs a part no retry, but all nodes may be as slow."""
+        if is_part:
+            return START_S if all(one.error.definite for one in self._search.refusals.values()) else RETRY_S_MAX
+        return RETRY_S_MAX if self.has_retry else math.inf
 
     def barred(self, now_s: float) -> dict[str, XosError]:
         """Return the nodes that are not to be asked now, with their refusals."""
@@ -218,6 +238,8 @@ class JobMachine:
             passing.update(one for one in failures.values() if not one.is_permanent)
             if self.absent(event):
                 passing.add(Failure.UNREACHABLE)
+        if event.closed and not self._has_queue and len(awaited.union(event.closed)) >= event.count:
+            passing.add(Failure.UNAVAILABLE)
         if event.has_late_nodes and (self.former or self._terms.is_patient):
             passing.add(Failure.UNREACHABLE)
         return [failure for failure in Failure if failure in passing]
@@ -225,8 +247,8 @@ class JobMachine:
     def _deadline_s(self, failure: Failure, event: Unplaced) -> float:
         """Return until when the agent itself waits for the end of a failure."""
         terms, search = self._terms, self._search
-        is_protected = bool(self.former) or (terms.is_patient and failure.is_fault)
-        if is_protected and event.restores and failure is Failure.STORAGE:
+        waits = bool(self.former) or self._first_start_waits(failure, event)
+        if waits and event.restores and failure is Failure.STORAGE:
             return math.inf  # the job's work is in a checkpoint that nobody can read now
         if self._has_queue:
             if failure is Failure.RESTORE:
@@ -234,9 +256,15 @@ class JobMachine:
             if not (self.losses and (event.refusals or event.obstacle)):  # else a return to the queue would cut the job's output
                 return -math.inf
         contact_ends_s = search.failing_since_s + terms.contact_s
-        if is_protected:
-            return max(contact_ends_s, search.outage_since_s + terms.lost_after_s)
+        if waits:
+            since_s = search.outage_since_s if failure is Failure.UNREACHABLE else search.failing_since_s
+            return max(contact_ends_s, since_s + terms.lost_after_s)
         return contact_ends_s if failure is Failure.UNREACHABLE else -math.inf
+
+    def _first_start_waits(self, failure: Failure, event: Unplaced) -> bool:
+        if not self._terms.is_patient or any(classify(error).is_missing_path for error in event.refusals.values()):
+            return False  # a mistyped name is likelier than a program that only the failed node has
+        return failure.is_fault or (failure is Failure.UNAVAILABLE and self._terms.is_protected)
 
     def _pause(self, failure: Failure, until_s: float, now_s: float) -> Pause:
         search = self._search

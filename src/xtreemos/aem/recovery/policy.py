@@ -63,8 +63,8 @@ def backoff_s(failure: Failure, tries: int) -> float:
     if failure is Failure.FULL:
         return 0.0  # the manager's turns pace that wait
     if failure.is_permanent:
-        return REFUSED_BACKOFF_S if failure is Failure.FORBIDDEN else math.inf  # an owner may change the rules
-    longest_s = CONTACT_BACKOFF_S if failure in (Failure.UNREACHABLE, Failure.UNAVAILABLE) else REFUSED_BACKOFF_S
+        return REFUSED_BACKOFF_S if failure in (Failure.FORBIDDEN, Failure.NO_FOLDER) else math.inf  # owners change these
+    longest_s = CONTACT_BACKOFF_S if failure in (Failure.UNREACHABLE, Failure.UNAVAILABLE, Failure.MISFIT) else REFUSED_BACKOFF_S
     return min(FIRST_BACKOFF_S * (1 << min(tries - 1, DOUBLINGS_MAX)), longest_s)
 
 

@@ -24,6 +24,7 @@ import msgspec
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Cause, Ended, Said, is_preempted, short_name
 from xtreemos.aem.manager.signed import peek_spec
+from xtreemos.aem.recovery.failures import is_recorded
 from xtreemos.aem.scheduling.fit import memory_remark
 from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.holds import Use
@@ -489,7 +490,7 @@ class LocalJobs:
             running = await self.start(spec, attempt=attempt, sid=sid, fds=fds, netns=netns, follow=follow, meanwhile=recording)
         except XosError as error:
             await recording()
-            if isinstance(error, JobdRestarted):  # the agent may come again with this very attempt
+            if not is_recorded(error):  # the agent may come again with this very attempt
                 await self.commit.do(self.store.withdraw, spec.vo, spec.user, spec.job, attempt)
             else:
                 await self.commit.do(self.store.ended, [Ended(spec.job, attempt, Cause.REFUSED, error.line())], time.time())

@@ -54,7 +54,6 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-"""A restore that has failed so often on one node, for reasons that might pass, is given up there."""
 FAILING_MAX = 10_000
 WORTH_CAPTURE_S = 600.0
 """A job that has run so long gets a capture for its checkpoints even if all nodes have the same software, which an update may end."""

@@ -20,7 +20,6 @@ from xtreemos.aem.agent.ghost.ports import Ended
 from xtreemos.aem.agent.runs import core
 from xtreemos.aem.agent.runs.control.finding import JobFinder
 from xtreemos.aem.agent.runs.foreground.attachment import Placement
-from xtreemos.aem.agent.runs.parts import parallel
 from xtreemos.aem.agent.runs.submission import startable, submitting
 from xtreemos.aem.agent.runs.why.needs import needs_of
 from xtreemos.aem.definition.defaults import with_defaults
@@ -323,9 +322,7 @@ def test_json_needs_why_and_why_refuses_into():
 @pytest.mark.parametrize(
     ("line", "reason"), [("--node n1", "no node has room (n1: it has booked 6G"), ("--nodes 2", "the job wants 2 nodes at once")]
 )
-def test_a_foreground_job_that_waits_is_listed_explained_and_can_be_killed(line, reason, monkeypatch):
-    monkeypatch.setattr(parallel, "SAY_AFTER_S", 1000)
-
+def test_a_foreground_job_that_waits_is_listed_explained_and_can_be_killed(line, reason):
     async def scene():
         agent = Agent(n1=8, n2=8)
         await agent.start("--node n1 --memory 6G true")

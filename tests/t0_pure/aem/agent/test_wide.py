@@ -24,7 +24,7 @@ def test_a_start_takes_one_query_two_calls_a_part_and_two_more_round_trips_for_e
     async def main():
         grid = LightGrid(count)
         run = grid.start(count)
-        await run.wait_started()
+        await grid.wait_started(run)
         assert asyncio.get_running_loop().time() / TRIP_S == 2 + 2 * math.ceil(count / 256)
         assert grid.counts == {"query": 1, "run.start": count, "part.join": count}
         grid.end_all()
@@ -40,7 +40,7 @@ def test_only_a_narrow_job_uses_nodes_of_earlier_releases(count, is_used):
     async def main():
         grid = LightGrid(WIDE)
         del grid.nodes[3].facts[WIDE_FACT]
-        await grid.start(count).wait_started()
+        await grid.wait_started(grid.start(count))
         assert (grid.nodes[3].joined.is_set(), grid.counts["part.join"]) == (is_used, count)
 
     run_virtual(main())
@@ -51,13 +51,13 @@ def test_a_wide_job_replaces_the_nodes_that_refuse_and_starts_no_part_twice():
         grid = LightGrid(WIDE + 3)
         for at in (0, 100, WIDE):
             grid.nodes[at].refusal = NodeFull("it is full")
-        await grid.start(WIDE).wait_started()
+        await grid.wait_started(grid.start(WIDE))
         assert grid.counts == {"query": 1, "run.start": WIDE + 3, "part.join": WIDE}
 
     run_virtual(main())
 
 
-@pytest.mark.parametrize(("breaks", "code"), [(3, 0), (1000, EXIT_UNREACHABLE)])
+@pytest.mark.parametrize(("breaks", "code"), [(30, 0), (1000, EXIT_UNREACHABLE)])
 def test_a_wide_job_survives_a_connection_that_breaks_while_its_parts_are_joined(breaks, code):
     async def main():
         grid = LightGrid(WIDE)
@@ -69,7 +69,7 @@ def test_a_wide_job_survives_a_connection_that_breaks_while_its_parts_are_joined
             return await serve(call)
 
         grid.nodes[7].serve = breaking
-        await (run := grid.start(WIDE)).wait_started()
+        await grid.wait_started(run := grid.start(WIDE, lost_after_s=60))
         grid.end_all()
         assert (await code_of(run), grid.nodes[7].joined.is_set()) == (code, not code)
 
@@ -85,7 +85,7 @@ def test_a_job_without_a_spare_node_withdraws_all_parts_and_starts_when_there_is
         assert all(node.exit is None or node.exit.done() for node in grid.nodes)
         assert grid.counts["run.start"] < 2 * WIDE
         grid.nodes[100].refusal = None
-        await run.wait_started()
+        await grid.wait_started(run)
         assert grid.counts["part.join"] == WIDE
 
     run_virtual(main())
@@ -109,7 +109,7 @@ def test_many_ends_are_announced_in_one_round_and_a_successful_one_only_after_it
     async def main():
         grid = LightGrid(WIDE)
         run = grid.start(WIDE, lose_part=True)
-        await run.wait_started()
+        await grid.wait_started(run)
         grid.nodes[-1].drained.clear()
         for at in range(200, WIDE):
             grid.nodes[at].end(int(at < 210))

@@ -61,7 +61,7 @@ from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode, is_for_bur
 from xtreemos.aem.discovery.registry import RegistryView, within_standing
 from xtreemos.aem.jobspec import DISPLAY, NARROW_PARTS_MAX, JobSpec, to_wire
 from xtreemos.aem.recovery import ends
-from xtreemos.aem.recovery.failures import Failure, Scope, classify, may_have_started, uses_attempt
+from xtreemos.aem.recovery.failures import Failure, Scope, classify, is_voided, may_have_started, uses_attempt
 from xtreemos.aem.recovery.machine import ROUND_S, JobMachine, Terms
 from xtreemos.aem.recovery.outage import Timeouts
 from xtreemos.aem.recovery.timeouts import LOST_S, SAY_AFTER_S, START_S
@@ -74,6 +74,7 @@ from xtreemos.fabric.rpc import ClientCall, ConnectionLost, NoSuchMethod
 from xtreemos.foundation import filescope, query
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import span
+from xtreemos.foundation.frames import Frame
 from xtreemos.names import unix_name
 from xtreemos.transfer.launch import ONLY_TRUSTED
 from xtreemos.vo.client import Issued
@@ -274,6 +275,7 @@ class AgentCore:
             lost_after_s=policy.lost_after_s(own if own and not spec.lost_after_s else spec),
             contact_s=round(UPLINK.allow(LOST_S, CONNECT_TRIPS)),
             is_patient=is_child or bool(whole and spec.resume and spec.retry),
+            is_protected=is_child and bool(spec.retry or (own and own.retry)),
             has_queue=whole and self.driver is not None,
         )
         return JobMachine(terms)
@@ -554,6 +556,10 @@ class AgentCore:
             else:
                 return Placement(node, call, attempt, has_descriptors=bool(ticket))
 
+    def _run_of(self, spec: JobSpec) -> RemoteRun | ParallelRun | None:
+        """Return the run that starts an attempt. An added part has none yet."""
+        return self._parallel_run(spec.part.of) if spec.part and not spec.part.is_late else self.runs.get(spec.job)
+
     def _can_repeat(self, spec: JobSpec) -> bool:
         return (run := self.runs.get(spec.job)) is not None and run.machine.has_retry
 
@@ -561,7 +567,7 @@ class AgentCore:
         """Return a context that reports a wait during a start if it lasts for `after_s`."""
 
         def tell() -> None:
-            if (run := self._parallel_run(spec.part.of) if spec.part else self.runs.get(spec.job)) is not None:
+            if (run := self._run_of(spec)) is not None:
                 run.placing.note_wait(line)
             self.away.tell(line, say)
 
@@ -569,22 +575,22 @@ class AgentCore:
         stack.callback(asyncio.get_running_loop().call_later(after_s, tell).cancel)
         return stack
 
-    async def _wait_started(self, call: ClientCall, spec: JobSpec, node: str, attempt: int, say: Say) -> None:
-        """Wait until a node that stays connected reports a start. Raises its refusal, or StartLost.
+    async def _wait_started(self, call: ClientCall, spec: JobSpec, node: str, attempt: int, say: Say) -> Frame:
+        """Return the first frame of a start from a node that stays connected. Raises its refusal, or StartLost.
 
-        A restore takes as long as the job is large, and any other start has its `--lost-after`. A part takes a free node sooner.
+        A restore takes as long as the job is large, and any other start has its `--lost-after`.
         """
         limit_s, waited_s = math.inf if spec.seen else self.away.policy.lost_after_s(spec), 0.0
         with self._telling(spec, START_S, f"node {node} is still starting the job; waiting", say), self._wanted(call, spec, node):
             while waited_s < limit_s:
                 try:
                     async with asyncio.timeout(START_S):
-                        await call.receive()  # the event `started`
+                        return await call.receive()
                 except TimeoutError:
                     waited_s += START_S
-                else:
-                    return
-                if spec.part and not (spec.seen or spec.part.is_late) and await self.away.is_replaceable(spec, node):
+                run = None if spec.seen else self._run_of(spec)
+                is_overdue = run is not None and waited_s >= run.machine.slow_start_s(is_part=spec.part is not None)
+                if is_overdue and await self.away.is_replaceable(spec, node):
                     break
         self.away.end_later(spec, node, attempt)
         if self._can_repeat(spec):
@@ -638,19 +644,17 @@ class AgentCore:
         Raises:
             StartLost: the node does not come back. NodeDied: it refuses to tell, so no other attempt may follow.
         """
-        named, placement = {"job": spec.job, "attempt": attempt}, None
+        named = {"job": spec.job, "attempt": attempt}
+        outcome: Placement | StartLost | None = None
 
         async def find() -> None:
-            nonlocal placement
-            while placement is None and (await self.pool.call(node, "run.void", {**named, "trial": trial}))["here"]:
+            nonlocal outcome
+            while outcome is None and await self._is_there(node, {**named, "trial": trial}):
                 call = await self.reattach(node, {**named, "offsets": {}, "steal": True})
                 try:
-                    with self._wanted(call, spec, node):
-                        async with asyncio.timeout(None if spec.seen else START_S):
-                            placement = Placement(node, call, attempt, await call.receive())
-                except TimeoutError:
-                    call.close()
-                    raise Unreachable(f"node {node} is still starting the job") from None
+                    outcome = Placement(node, call, attempt, await self._wait_started(call, spec, node, attempt, log.info))
+                except StartLost as error:
+                    outcome = error
                 except RemoteError as error:
                     if ends.of_error(error) is not ends.Break.GONE:  # else its start has just failed
                         raise
@@ -664,7 +668,18 @@ class AgentCore:
         if why:
             self.away.end_later(spec, node, attempt)
             raise StartLost(node, why)
-        return placement
+        if isinstance(outcome, StartLost):
+            raise outcome
+        return outcome
+
+    async def _is_there(self, node: str, start: dict[str, Any]) -> bool:
+        """Tell whether a start has taken place. If not, it never will."""
+        try:
+            return bool((await self.pool.call(node, "run.void", start))["here"])
+        except RemoteError as error:
+            if not is_voided(error):
+                raise
+            return False
 
     async def reattach(self, node: str, params: dict[str, Any]) -> ClientCall:
         """Open the streams of a running job on `node` again. A daemon that has started anew there needs the ticket again, for services."""

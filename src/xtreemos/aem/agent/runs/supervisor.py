@@ -8,12 +8,13 @@ from collections.abc import Awaitable, Callable
 from typing import Final, Protocol, TypeVar
 
 from xtreemos.aem.agent.runs.foreground.away import Away
+from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.recovery.machine import Fail, JobMachine, Lost, Pause, Unplaced
 from xtreemos.aem.recovery.policy import Decision
 
 T_co = TypeVar("T_co", covariant=True)
 
-REMOVALS_EVERY_S: Final = 10.0
+REGISTRY_EVERY_S: Final = 10.0
 
 
 class Requeued(Exception):
@@ -22,6 +23,8 @@ class Requeued(Exception):
 
 class Search(Protocol[T_co]):
     """The search for the nodes of one attempt."""
+
+    spec: JobSpec
 
     async def try_nodes(self) -> T_co | Unplaced:
         """Ask the nodes once, and start the attempt if enough of them take it."""
@@ -67,10 +70,12 @@ async def place(
     with contextlib.closing(search):
         while isinstance(outcome := await search.try_nodes(), Unplaced):
             if time.monotonic() >= asks_s:
+                if machine.awaits_down_nodes(outcome):
+                    machine.note_awaited(await away.down_nodes(search.spec))
                 for node in machine.former.intersection(machine.absent(outcome)):
                     if await away.is_removed(node):
                         machine.note_removed(node)
-                asks_s = time.monotonic() + REMOVALS_EVERY_S
+                asks_s = time.monotonic() + REGISTRY_EVERY_S
             step = machine.on_unplaced(outcome, time.monotonic())
             if isinstance(step, Fail):
                 raise step.error

@@ -34,7 +34,7 @@ from xtreemos.aem.agent.ghost.ports import (
     Stopped,
     TerminalAway,
 )
-from xtreemos.aem.agent.runs.foreground.away import Away
+from xtreemos.aem.agent.runs.foreground.away import AGAIN_S, Away
 from xtreemos.aem.agent.runs.foreground.lines import STREAM_KINDS, Lines, LongWay
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import moved_to
@@ -234,6 +234,8 @@ class Attachment:
                     raise TryLater(f"job {self.spec.job} was attached from elsewhere") from error
                 if ends.of_error(error) is ends.Break.DENIED:
                     raise
+                if not error.retry:  # a faulty node may accept each attachment, and fail it at once
+                    await asyncio.sleep(AGAIN_S)
             else:
                 if ends.of_record(record, is_part=self.spec.part is not None) is ends.End.LOST:
                     return Lost(f"node {self.node} lost the job ({record.get('reason')})", frozenset({self.node}), time.monotonic())
@@ -355,11 +357,15 @@ class Attachment:
             await self._tell("connected again" if self._absence.roams else f"node {self.node} is back")
         return None
 
+    def _told_to_end(self, at_s: float) -> int:
+        """Return the signal by which the user wanted the job to end at that time; 0 if there is none, or the job has outlived it."""
+        number, sent_s = self._ending_signal
+        return number if number == SIGKILL or at_s - sent_s < LOST_S else 0
+
     async def _tell_away(self, timeouts: Timeouts) -> None:
         """Tell the user of the wait. If the job was told to end before the outage was noticed, end the wait soon."""
         await asyncio.sleep(SAY_AFTER_S)
-        number, sent_s = self._ending_signal
-        is_unwanted = number == SIGKILL or time.monotonic() - sent_s < LOST_S
+        number = self._told_to_end(time.monotonic())
         guess = ", perhaps because Slurm has ended that pilot" if login_node_of(self.node) else ""
         if self.wants_tty:
             await self._events.put(TerminalAway(True))
@@ -367,7 +373,7 @@ class Attachment:
             await self._tell_wait(f"the connection to node {self.node} is away{guess}; waiting")
         else:
             await self._tell_wait(f"no contact with node {self.node}{guess}; waiting up to {span(timeouts.first_s)}")
-        if is_unwanted:
+        if number:
             await asyncio.sleep(UNWANTED_S)
             self._give_up(number)
 

@@ -12,7 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.aem.discovery.need import SOME, Need
+from xtreemos.aem.discovery.attendance import Attendance
+from xtreemos.aem.discovery.need import LISTING, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, NodePool, NodesSilent
 from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.jobspec import JobSpec, Part
@@ -23,9 +24,10 @@ from xtreemos.aem.recovery.timeouts import LOST_S
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.errors import Unreachable, XosError
-from xtreemos.foundation import releases
+from xtreemos.foundation import attested, releases
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import span
+from xtreemos.foundation.query import parse
 from xtreemos.names import login_node_of
 
 log = logging.getLogger(__name__)
@@ -77,6 +79,10 @@ class Away:
     def count_nodes_by(self, nodes_needed: Callable[[Part], int]) -> None:
         """Take a function that tells how many nodes the job of a part needs to start again; 0 if it lacks a checkpoint for that."""
         self._nodes_needed = nodes_needed
+
+    def note_repeats_parts(self) -> None:
+        """The manager has said that the agent's detached parallel job has a retry left."""
+        self._repeats_parts = True
 
     @property
     def policy(self) -> Policy:
@@ -154,6 +160,20 @@ class Away:
         except XosError as error:
             log.info("nobody says whether node %s is in the VO: %s", node, error)
             return False
+
+    async def down_nodes(self, spec: JobSpec) -> list[str]:
+        """Return the registered nodes that do not answer, and that the job's `--on` and `--node` may allow."""
+        if self._registry is None:
+            return []
+        attendance, asked = Attendance(), parse(spec.where)
+        try:
+            await self._pool.ask_all(spec.where, GATHER_S, attendance, LISTING)
+            known = await self._registry.attested_to_show()
+        except XosError as error:
+            log.info("nobody says which nodes are down: %s", error)
+            return []
+        silent = (node for node in attendance.absent(known).names if spec.node in (None, node))
+        return [node for node in silent if attested.allows(asked, node, known.get(node, attested.Attested()))]
 
     async def _is_missing(self, node: str) -> bool:
         if self._confirm is None:

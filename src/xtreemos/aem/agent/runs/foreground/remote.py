@@ -194,7 +194,7 @@ class RemoteRun(Attachment):
             await self._end_with(EXIT_TRY_LATER, f"xos: {end.why} while it ran part p{self.spec.part.index}", lost=True)
             return None
         self.machine.note_attempt(self.placement.attempt)
-        return replace(end, has_input=self._has_input)
+        return replace(end, has_input=self._has_input, is_cancelled=self.machine.has_retry and bool(self._told_to_end(end.since_s)))
 
     async def prepare_retry(self, lost: Lost) -> None:
         if self._is_placing:
@@ -212,6 +212,10 @@ class RemoteRun(Attachment):
     async def end_as_lost(self, lost: Lost, decision: Decision) -> None:
         if self._is_placing:
             await self._end_with(EXIT_TRY_LATER, f"xos: {lost.why}; {StartLost.HINT}")
+        elif decision is Decision.CANCELLED:
+            await self._end_with(
+                EXIT_TRY_LATER, f"xos: {lost.why}; job {self.spec.job} was told to end, and does not start again", lost=True
+            )
         elif decision is Decision.NO_INPUT:
             why = f"its standard input is {'used up' if self._retryable else 'not known here'}"
             await self._end_with(EXIT_TRY_LATER, f"xos: {lost.why}; the program cannot start again: {why}")

@@ -76,7 +76,7 @@ class NodeSearch:
 
     def __init__(self, agent: Starter, spec: JobSpec, machine: JobMachine, placing: Placing, say: Say) -> None:
         self._agent, self._pool = agent, agent.pool
-        self._spec = spec
+        self.spec = spec
         self._machine = machine
         self._placing = placing
         self._say = say
@@ -106,7 +106,7 @@ class NodeSearch:
         return placement
 
     async def _try_all(self) -> Placement | None:
-        spec, avoid = self._spec, self._machine.former
+        spec, avoid = self.spec, self._machine.former
         found = await candidates(self._agent, spec)
         self._placing.note_ranking(self._pool.verdicts(found, avoid, self._agent.unable.request(spec)))
         placement = await self._try_each(in_order(found, self._placing.verdicts), self._turn.order)
@@ -122,7 +122,7 @@ class NodeSearch:
         self._found += offers
         for offer in (one for one in offers if one.node not in self._refusals):
             outcome = barred.get(offer.node) or await self._agent.try_node(
-                self._spec, self._machine.number_for(offer.node), offer, self._say, order
+                self.spec, self._machine.number_for(offer.node), offer, self._say, order
             )
             if not isinstance(outcome, XosError):
                 return outcome
@@ -135,9 +135,9 @@ class NodeSearch:
         """Start the job on the node that keeps room for it. If the node does not take it after all, the turn is over."""
         node = self._turn.node
         try:
-            named = [one for one in await self._pool.candidates(self._spec.where, node) if one.node == node]
+            named = [one for one in await self._pool.candidates(self.spec.where, node) if one.node == node]
         except (NoNode, Unreachable) as error:
-            log.info("node %s, which keeps room for %s, does not answer: %s", node, self._spec.job, error)
+            log.info("node %s, which keeps room for %s, does not answer: %s", node, self.spec.job, error)
             named = []
         if (placement := await self._try_each(named, Order.TURN)) is None:
             self._turn.miss([(node, self._refusals.get(node) or NoNode(f"node {node} does not answer"))])
@@ -145,7 +145,7 @@ class NodeSearch:
 
     async def _why_none(self, error: NoNode) -> XosError:
         """Say why no node has offered itself. Raises Unreachable if the job's `--node` has answered before."""
-        spec = self._spec
+        spec = self.spec
         if self._machine.former:
             return error
         try:
@@ -158,7 +158,7 @@ class NodeSearch:
         raise Unreachable(f"node {spec.node} does not answer", "see `xos nodes`")
 
     def _unplaced(self, error: XosError | None, obstacle: Failure | None = None) -> Unplaced:
-        spec, former = self._spec, self._machine.former
+        spec, former = self.spec, self._machine.former
         refused = dict(piloting.without_hopeless(list(self._refusals.items())))
         late = self._pool.late(spec.where, spec.node)
         if former and former.issuperset(refused) and all(classify(one) is Failure.UNREACHABLE for one in refused.values()):
@@ -180,8 +180,8 @@ class NodeSearch:
             self._placing.note_wait(why := refusals.why_failing(event, step, self._machine.absent(event)))
             if step.is_news:
                 self._agent.away.tell(why, self._say)
-        if (pipes := self._spec.pipes) is not None:  # only now, because free cores on any node are better than shared ones
-            self._spec = msgspec.structs.replace(self._spec, pipes=msgspec.structs.replace(pipes, may_share=True))
+        if (pipes := self.spec.pipes) is not None:  # only now, because free cores on any node are better than shared ones
+            self.spec = msgspec.structs.replace(self.spec, pipes=msgspec.structs.replace(pipes, may_share=True))
         await self._turn.wait(refused, step.pause_s)
 
     def _wait_for_room(self, refused: refusals.Refusals, *, is_news: bool) -> None:
@@ -192,7 +192,7 @@ class NodeSearch:
             self._news = news
             self._say(f"xos: {news or refusals.why_full(refused, self._turn.why)}; waiting (Ctrl-C gives up)")
         if time.monotonic() > self._stalls_s:
-            has_warned = self._agent.warn_of_stall(self._spec, self._placing.reason, self._say)
+            has_warned = self._agent.warn_of_stall(self.spec, self._placing.reason, self._say)
             self._stalls_s = math.inf if has_warned else time.monotonic() + stalls.STALL_S
 
     def close(self) -> None:

@@ -140,7 +140,7 @@ class PartCheckpoints:
             parts, _made_at, nodes = await self._read(self._own_node, first.resume)
             self.specs = restarted(self.specs, parts)
             await self._warn(f"the output begins at the checkpoint; job {parts[min(parts)].parent} has the earlier output")
-        elif driver.attempt > 1 and self.is_lacking and driver.was_lost is not None and await driver.was_lost():
+        elif driver.attempt > 1 and self.is_lacking and driver.losses is not None and await driver.losses():
             raise LostUnsaved
         return self.specs, nodes if driver.attempt > 1 else frozenset()
 

@@ -32,8 +32,8 @@ class Driver:
     """Records a text for `xos stat`, and whether that is advice on how to go on."""
     restore: ReportedWait = dataclasses.field(default_factory=lambda: ReportedWait(math.inf))
     """The wait while lost parts are restored. It stops the driver's clock, from which the new parts get their time limit."""
-    was_lost: Callable[[], Awaitable[bool]] | None = None
-    """Asks the manager whether an earlier attempt was lost, and did not merely wait for nodes."""
+    losses: Callable[[], Awaitable[int]] | None = None
+    """Asks the manager how many attempts were lost. `attempt` also counts those that merely waited for nodes."""
     to_log: Callable[[str, bool], Awaitable[bool]] | None = None
     """As `notice`, and adds the text to the job's log. Set if the driver's standard error is the file of `-o`."""
     sync_output: Callable[[], Awaitable[None]] | None = None

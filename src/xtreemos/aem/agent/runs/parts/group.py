@@ -26,7 +26,9 @@ from xtreemos.errors import RemoteError, XosError
 from xtreemos.foundation.cancelling import Tasks, side_by_side
 
 LAST_S = 5.0  # between TERM and KILL for the parts of a job that has ended
+JOIN_S = 15.0
 JOIN_AGAIN_S = 1.0
+JOIN_REFUSALS_MAX = 10
 TELL_S = 2.0
 
 
@@ -152,15 +154,18 @@ class PartGroup:
 
         A call that may have reached a restored part is not repeated, because only the first one lets the part run.
         """
-        run, until_s = self._runs[index], time.monotonic() + self._lost_after_s
+        clock_s = asyncio.get_running_loop().time
+        run, until_s = self._runs[index], clock_s() + self._lost_after_s
+        timeout_s, refusals = self._lost_after_s if run.spec.resume else JOIN_S, 0
         while index in self._living:
             try:
-                await self._pool.call(run.node, "part.join", {"job": run.token, **roster}, self._lost_after_s)
+                await self._pool.call(run.node, "part.join", {"job": run.token, **roster}, timeout_s)
             except XosError as error:
                 await asyncio.sleep(JOIN_AGAIN_S)  # the part's own end may explain the error
-                may_have_arrived = isinstance(error, RemoteError) or not error.definite
-                is_final = not error.retry or time.monotonic() > until_s or (bool(run.spec.resume) and may_have_arrived)
-                if is_final and index in self._living:
+                timeout_s = min(2 * timeout_s, self._lost_after_s)
+                refusals += isinstance(error, RemoteError)
+                is_unsafe = bool(run.spec.resume) and (refusals > 0 or not error.definite)
+                if index in self._living and (is_unsafe or refusals >= JOIN_REFUSALS_MAX or clock_s() > until_s):
                     raise
             else:
                 return

@@ -81,7 +81,7 @@ class ParallelRun:
         self.replay_bytes_max = KEPT_BYTES_MAX if self._is_protected else 0
         self._agent, self._driver = agent, agent.driver
         self._count = count
-        self._machine = machine
+        self.machine = machine
         self._events: asyncio.Queue[RunEvent] = asyncio.Queue(EVENTS_MAX)
         self._checkpoints = PartCheckpoints(agent, specs, own_node=own_node, events=self._events, warn=self._warn)
         self._search: PartSearch | None = None
@@ -116,7 +116,7 @@ class ParallelRun:
 
     async def _supervise(self) -> None:
         try:
-            await supervisor.supervise(self, self._machine)
+            await supervisor.supervise(self, self.machine)
         except supervisor.Requeued:
             self._record, self._report = {"code": EXIT_TRY_LATER}, {"how": "no-room"}
         except XosError as error:
@@ -130,7 +130,7 @@ class ParallelRun:
         self._record = {"code": error.exit_code}
         if isinstance(error, LostUnsaved):  # after `lost` the manager would start another attempt
             self._report = {"how": "ended", "reason": REASON_UNSAVED}
-        elif self._checkpoints.latest or self._search is None:
+        elif self._checkpoints.latest or (self._is_protected and self._search is None):
             self._report = {"how": "refused", "reason": f"{NOT_RESTORED}: {error.message}"}
         else:
             self._report = {"how": "refused", "reason": error.message, "code": error.exit_code * failures.has_own_exit_code(error)}
@@ -155,7 +155,7 @@ class ParallelRun:
 
     async def run_attempt(self) -> Lost | None:
         agent, driver, checkpoints = self._agent, self._driver, self._checkpoints
-        runs = await supervisor.place(self, self._machine, agent.away, driver.requeue if driver else None)
+        runs = await supervisor.place(self, self.machine, agent.away, driver.requeue if driver else None)
         lost_after_s = agent.away.policy.lost_after_s(runs[min(runs)].spec)
         group = self._group = PartGroup(runs, self._count, pool=agent.pool, emit=self._pass_on, lost_after_s=lost_after_s)
         self.token, self._begun, self.placing = group.token, set(), Placing()
@@ -188,7 +188,7 @@ class ParallelRun:
         assert group is not None
         group.detach()
         specs = restored(self._checkpoints.specs, self._checkpoints.saved, job_id(os.urandom(8)))
-        self.spec, self._search = specs[0], PartSearch(self._agent, specs, self._machine, self.say)
+        self.spec, self._search = specs[0], PartSearch(self._agent, specs, self.machine, self.say)
         if not self.spec.resume:
             self.retried_at = time.time()
         how = "resume from their checkpoint" if self.spec.resume else "begin anew, and their files are not rolled back"
@@ -208,20 +208,23 @@ class ParallelRun:
     async def try_nodes(self) -> dict[int, RemoteRun] | Unplaced:
         if self._search is None:
             try:
-                self._search = PartSearch(self._agent, await self._first_parts(), self._machine, self.say)
+                self._search = PartSearch(self._agent, await self._first_parts(), self.machine, self.say)
             except XosError as error:
                 if not error.retry:
                     raise
-                return Unplaced(error, obstacle=Failure.STORAGE, restores=True)
+                return Unplaced(error, obstacle=Failure.STORAGE, restores=self._is_protected)
         return await self._search.try_nodes()
 
     async def _first_parts(self) -> list[JobSpec]:
-        if self._driver is None or not self._is_protected:
+        driver, own = self._driver, self._agent.own_job
+        if driver and driver.losses and own and 0 < own.retry < driver.attempt and await driver.losses() < own.retry:
+            self._agent.away.note_repeats_parts()
+        if driver is None or not self._is_protected:
             return self._checkpoints.specs
-        if self._driver.attempt > 1 or self.spec.resume:
+        if driver.attempt > 1 or self.spec.resume:
             self._note_wait(RESTORE)
-        specs, former = await self._checkpoints.first_parts(self._driver)
-        self._machine.note_former(former)
+        specs, former = await self._checkpoints.first_parts(driver)
+        self.machine.note_former(former)
         return specs
 
     async def pause(self, event: Unplaced, step: Pause) -> None:
@@ -230,8 +233,10 @@ class ParallelRun:
             if step.is_news:
                 self.say(f"xos: {why}; waiting (Ctrl-C gives up)")
         else:
-            why = refusals.why_failing(event, step, self._machine.absent(event))
-            if step.is_news:
+            why = refusals.why_failing(event, step, self.machine.absent(event))
+            if step.is_news and self._driver is not None:
+                await self._warn(why)
+            elif step.is_news:
                 self._agent.away.tell(why, self.say)
         self.placing.note_wait(why)
         if step.failure is Failure.STORAGE:
@@ -248,7 +253,7 @@ class ParallelRun:
         """Pass an event of the parts on. After a restore the ghost skips the output that it has, and sends the input again."""
         group = self._group
         assert group is not None
-        if isinstance(event, Line) and self._machine.losses and event.part not in self._begun:
+        if isinstance(event, Line) and self.machine.losses and event.part not in self._begun:
             self._begun.add(event.part)
             is_typed = not event.part and self.spec.tty is not None
             anew = How.ANEW if is_typed or part_of(self.spec).keep_s is None else How(0)

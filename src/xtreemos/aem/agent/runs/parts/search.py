@@ -48,6 +48,7 @@ class PartStarter(Starter, Protocol):
     """The services of an agent for a parallel job; see `AgentCore`."""
 
     driver: Driver | None
+    own_job: JobSpec | None
     own_line: tuple[str, ...]
 
     def own(self, wish: JobSpec) -> JobSpec: ...
@@ -101,10 +102,12 @@ class PartSearch:
         self, error: XosError, refused: dict[str, XosError], found: list[Candidate], obstacle: Failure | None
     ) -> Unplaced:
         misfits = {one.node: fits(self._request, one.state()) for one in found}
+        closed = {node for node, why in misfits.items() if why is not None and not (why.is_busy or why.is_permanent)}
         return Unplaced(
             error,
             refused,
-            offered=[node for node, why in misfits.items() if why is None or why.is_busy or why.is_permanent],
+            offered=misfits.keys() - closed,
+            closed=closed,
             obstacle=obstacle,
             has_late_nodes=bool(self._pool.late(self._request.where)),
             count=len(self.specs),

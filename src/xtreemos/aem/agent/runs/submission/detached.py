@@ -197,9 +197,9 @@ class Detached:
         """Return what the VO's manager can do beyond managers of earlier releases (`model.FEATURES`)."""
         return await self._client.features()
 
-    async def was_lost(self, job: str) -> bool:
-        """Tell whether a detached job has lost an attempt. A job may ask about itself."""
-        return any(JobStatus.from_manager(view).losses for view in await self._client.known([job]))
+    async def losses(self, job: str) -> int:
+        """Return how many attempts a detached job has lost. A job may ask about itself."""
+        return sum(JobStatus.from_manager(view).losses for view in await self._client.known([job]))
 
     async def report_parts(self, end: PartsEnd) -> None:
         """Tell the manager how the parts of a detached parallel job have ended."""
