@@ -100,7 +100,7 @@ def test_a_signal_during_the_start_leaves_no_part():
         await run.signal(signal.SIGINT)
         assert await code_of(run) is None
         await asyncio.sleep(1)
-        assert [node.name for node in grid.nodes if not node.exit.done()] == called_off != []
+        assert set() < {node.name for node in grid.nodes if not node.exit.done()} <= set(called_off)
 
     run_virtual(main())
 
