@@ -171,7 +171,7 @@ async def test_a_new_driver_waits_for_its_checkpoint_until_it_is_killed(grid, is
     grid.refuse(AWAY, method="checkpoint.read", for_s=100)
     job = grid.run(KEPT, agent=grid.driver(2))
     await asyncio.sleep(50)
-    assert sum(AWAY.message in one.text for one in job.messages) == 1
+    assert sum(AWAY.message in text for text in job.agent.notices) == 1
     if is_killed:
         await job.run.signal(SIGTERM)
     assert (await job.end(), beginnings(job)) == ((None, []) if is_killed else (0, [10]))

@@ -160,3 +160,11 @@ async def test_a_part_that_is_ended_during_an_outage_adds_nothing_to_the_log_of_
     await job.end(30)
     logged = " ".join(one.text for one in job.messages if not one.for_person)
     assert [words in logged for words in ("no contact with node n2", "gave up waiting")] == [not is_in_job] * 2
+
+
+@scenario
+async def test_a_driver_whose_node_reboots_quickly_waits_for_the_lease_of_an_earlier_part_that_is_cut_off(grid):
+    job = grid.sub(f"{EACH} --retry 1")
+    grid.cut((await grid.acting(job, 1, 3)).node.name)
+    grid.crash(job.status.node, 2)
+    assert await job.end() == 0

@@ -124,7 +124,7 @@ class Manager:
         if key in node.recorded:
             return model.Answer(*key, Said.ACCEPTED)
         fault = node.trace.call("arrive" if start.arrives else "run.start", node.name, "by the manager")
-        if fault.drops == "request":
+        if fault.drops == "request" or not node.answers:
             return None
         node.recorded.add(key)
         self._accepted[node.name][key] = None
