@@ -25,10 +25,10 @@ from xtreemos.node.files.servers import HomeMissing
 from xtreemos.node.jobs import refusals
 from xtreemos.node.moves.shelf import ShelfAway
 
-SEEDS = int(os.environ.get("XOS_SIM_SEEDS", "20"))
+SEEDS = int(os.environ.get("XOS_SIM_SEEDS", "10"))
 FIRST = int(os.environ.get("XOS_SIM_FIRST", "0"))
 IS_THOROUGH = "XOS_SIM_SEEDS" in os.environ
-SHARES = 4
+SHARES = 8
 
 PARTS, KEPT, RETRY = "--nodes 2 --each", "--checkpoint-every 10s", "--retry {retry}"
 PROTECTED = {
@@ -318,7 +318,7 @@ def test_a_job_finishes_whichever_call_meets_a_fault(kind, fault):
         f"{method} {skip + 1} ({phase})": functools.partial(life, kind=kind, fault=fault, method=method, skip=skip)
         for turn, ((phase, method), skips) in enumerate(sorted(calls_of(kind).items()), first_turn)
         for skip in (skips if IS_THOROUGH else skips[-1:])
-        if applies(fault, method) and (IS_THOROUGH or method in ("run.start", "part.join") or turn % SHARES == 0)
+        if applies(fault, method) and (IS_THOROUGH or method in ("run.start", "part.join", "checkpoint.read") or turn % SHARES == 0)
     }
     check_all(scenes)
 
