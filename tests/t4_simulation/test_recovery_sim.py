@@ -183,14 +183,15 @@ async def test_a_job_that_is_killed_while_its_node_reboots_does_not_start_again(
     assert (await job.end(), job.program.finished) == (EXIT_TRY_LATER, set())
 
 
+@pytest.mark.parametrize("kind", ["parallel", "detached-parallel"])
 @scenario
-async def test_new_parts_wait_for_the_lease_of_a_part_that_was_cut_off_last(grid):
-    job = start(grid, "parallel", retry=1, runs_s=60)
+async def test_new_parts_wait_for_the_lease_of_a_part_that_was_cut_off_last(grid, kind):
+    job = start(grid, kind, retry=1, runs_s=60)
     first, second = [(await grid.acting(job, index)).node.name for index in (0, 1)]
     grid.crash(first, 7)
     await asyncio.sleep(2)
     grid.cut(second, 100)
-    await finishes(job, "parallel")
+    await finishes(job, kind)
 
 
 @pytest.mark.parametrize("kind", OF_LOGIN)

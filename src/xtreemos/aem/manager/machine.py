@@ -737,6 +737,23 @@ class Machine:
         else:
             job.awaits_until_s = self._now_s + self._silence.longest_s(job)
             self._requeue(job, losses=row.losses + 1, reason=reason, before=_with(row, reason))
+        if decision.starts_again and job.parts is not None and row.state is State.PLACED:
+            self._outwait_parts(job, self._node(row.node).last_s + SAFE_S)
+
+    def _outwait_parts(self, job: Job, until_s: float) -> None:
+        """Rest a job while parts of its lost attempt may act on a node that is cut off. Their lease is over at `until_s`."""
+        if self._now_s < until_s and parallel.may_have_strays(self._now_s, self._shared.values(), self._now_s):
+            self._queue.remove(job)
+            self._resting[job.row.job], job.lost_s = until_s, self._now_s
+
+    def _end_rests(self) -> None:
+        for name, until_s in list(self._resting.items()):
+            job = self._jobs[name]
+            is_fenced = job.lost_s is not None and not parallel.may_have_strays(job.lost_s, self._shared.values(), self._now_s)
+            if is_fenced or until_s <= self._now_s:
+                del self._resting[name]
+                self._queue.add(job, first=job.lost_s is not None)
+                job.lost_s = None
 
     def _is_over(self, row: Row) -> bool:
         """Tell whether a lost attempt is dead. On a node that is only silent, one without a lease may still run."""
@@ -892,9 +909,7 @@ class Machine:
                 job.gentle_until_s = self._now_s + model.GENTLE_S  # it is told when the node is back
             elif self._now_s >= job.gentle_until_s:
                 self._cancel(job)
-        for name in [name for name, until_s in self._resting.items() if until_s <= self._now_s]:
-            del self._resting[name]
-            self._queue.add(self._jobs[name])
+        self._end_rests()
         for job in self._spreading.to_restart(self._jobs.values(), self._live_nodes(), self._now_s):
             self._node(job.row.node).kills[job.row.job, job.row.attempt] = model.SIGTERM
         for name in self._personal.take_ended(self._is_removed):

@@ -8,12 +8,13 @@ in the queue until enough nodes have room for a part. The driver's agent has the
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from xtreemos.aem.course import Parts
 from xtreemos.aem.manager.model import NAME_CHARS_MAX, PartsEnd, State
 from xtreemos.aem.manager.placement import Job, NodeView, full_nodes, with_holds
+from xtreemos.aem.recovery.timeouts import SAFE_S
 from xtreemos.aem.scheduling.fit import explain, has_subleases
 from xtreemos.aem.scheduling.model import Obstacle
 from xtreemos.aem.scheduling.queue import Waiting
@@ -67,6 +68,11 @@ def anchor_silence_s(job: Job | None, attempt: int, nodes: Mapping[str, NodeView
         if sum(refusal is None or refusal.is_busy for refusal in refusals) >= job.parts.count:
             return None
     return now_s - node.last_s
+
+
+def may_have_strays(lost_s: float, nodes: Iterable[NodeView], now_s: float) -> bool:
+    """Tell whether parts of an attempt that was lost at `lost_s` may still act: a node has not reported since, and has its lease."""
+    return any(node.reported and now_s - SAFE_S < node.last_s < lost_s for node in nodes)
 
 
 def _awaited(missing: int, verdicts: list[Verdict]) -> frozenset[str]:

@@ -134,6 +134,8 @@ class Job:
     """The exit code that it gets if no node can execute its program."""
     parts_end: PartsEnd | None = None
     """What the agent of a parallel job has reported of the present attempt."""
+    lost_s: float | None = None
+    """When a parallel job has lost an attempt, while it rests until the old parts cannot act."""
     awaits_until_s: float = -math.inf
     """Until then, refusals of its parts do not end a parallel job that begins anew: the node that it has lost may return."""
     ended_s: float | None = None

@@ -67,6 +67,8 @@ class Lost:
     has_input: bool = True
     is_cancelled: bool = False
     is_unsaved: bool = False
+    is_restore: bool = False
+    """Not all parts were restored. The next restore undoes what the others did, so this counts as a failed start."""
 
 
 class Pause(NamedTuple):
@@ -117,6 +119,7 @@ class JobMachine:
         self._terms = terms
         self._has_queue = terms.has_queue
         self.losses = 0
+        self._free_losses = 0
         self.former: frozenset[str] = frozenset()
         """The nodes of the previous attempt."""
         self._attempt = 1
@@ -163,7 +166,7 @@ class JobMachine:
     @property
     def has_retry(self) -> bool:
         """Whether the job may lose one more attempt."""
-        return policy.decide(self._terms.retry, self.losses).starts_again
+        return policy.decide(self._terms.retry, self.losses - self._free_losses).starts_again
 
     def awaits_down_nodes(self, event: Unplaced) -> bool:
         """Tell whether the nodes that are down must be named by `note_awaited`. Other jobs wait only for nodes that they have met."""
@@ -199,9 +202,15 @@ class JobMachine:
     def on_lost(self, event: Lost) -> Decision:
         """Return whether another attempt follows."""
         decision = policy.decide(
-            self._terms.retry, self.losses, is_cancelled=event.is_cancelled, has_input=event.has_input, is_unsaved=event.is_unsaved
+            self._terms.retry,
+            self.losses - self._free_losses,
+            is_free=event.is_restore and self._free_losses < policy.RESTORE_TRIES,
+            is_cancelled=event.is_cancelled,
+            has_input=event.has_input,
+            is_unsaved=event.is_unsaved,
         )
         self.losses += 1
+        self._free_losses += decision is Decision.RESTART
         self._next_number()
         self._search = _Search(outage_since_s=event.since_s)
         self.note_former(event.nodes)

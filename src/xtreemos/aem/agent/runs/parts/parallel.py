@@ -210,7 +210,7 @@ class ParallelRun:
             try:
                 self._search = PartSearch(self._agent, await self._first_parts(), self.machine, self.say)
             except XosError as error:
-                if not error.retry:
+                if not ends.of_error(error).may_pass:
                     raise
                 return Unplaced(error, obstacle=Failure.STORAGE, restores=self._is_protected)
         return await self._search.try_nodes()
