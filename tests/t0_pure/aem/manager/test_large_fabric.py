@@ -20,14 +20,9 @@ from xtreemos.node.jobs.visits import PRESENT_S, Visits
 sizes = pytest.mark.parametrize("size", [20, 200])
 
 
-@pytest.fixture(autouse=True)
-def real_queries(monkeypatch):
-    monkeypatch.setattr(manager, "matches", lambda where, said: attested.may_match(query.parse(where), said))
-
-
 class Grid(Bench):
     def __init__(self, size, slots=4):
-        super().__init__()
+        super().__init__(matches=lambda where, said: attested.may_match(query.parse(where), said))
         self.facts = {f"n{at}": {"node": f"n{at}", "tags": [], ANSWER: {"port": 1}} for at in range(size)}
         self.slots = dict.fromkeys(self.facts, slots)
         self.second()
