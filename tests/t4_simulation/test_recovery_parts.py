@@ -9,9 +9,11 @@ from msgspec.structs import replace
 
 from kits.simagent.attempts import Program
 from kits.simagent.grid import PARENT, scenario
+from xtreemos.aem.agent.commands import listings
 from xtreemos.aem.jobspec import Data
 from xtreemos.aem.scheduling.model import Resources
 from xtreemos.aem.scheduling.wire import ReportedLedger
+from xtreemos.aem.status import JobStatus
 from xtreemos.errors import InternalError
 from xtreemos.node.jobs.refusals import FolderMissing, NodeFull, OwnerRefuses, ProgramMissing
 
@@ -167,4 +169,15 @@ async def test_a_driver_whose_node_reboots_quickly_waits_for_the_lease_of_an_ear
     job = grid.sub(f"{EACH} --retry 1")
     grid.cut((await grid.acting(job, 1, 3)).node.name)
     grid.crash(job.status.node, 2)
+    assert await job.end() == 0
+
+
+@scenario
+async def test_the_row_of_a_job_names_the_node_that_a_part_waits_for(grid):
+    job = grid.run("--nodes 2 --each")
+    grid.cut((await grid.acting(job, 1)).node.name, 20)
+    await asyncio.sleep(10)
+    [away] = grid.login.core.unreachable()
+    rows = [JobStatus(job=away.part_of, node="n1", state="running", part=0, part_of=away.part_of), away]
+    assert listings._one_row(rows).reason.startswith("no contact with node n2")
     assert await job.end() == 0

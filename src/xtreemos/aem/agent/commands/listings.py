@@ -95,6 +95,7 @@ def _job_of_parts(statuses: Sequence[JobStatus]) -> JobStatus:
     stays = next((f"; p{one.part} {one.hindrance('cannot move')}" for one in parts if one.stays), "")
     stalled = [one for one in parts if one.frozen and not one.has_ended] or [one for one in parts if one.waits_for]
     waits = f"p{stalled[0].part} {stalled[0].reason}" if stalled else ""
+    waits = next((one.reason for one in parts if one.state == "away"), waits)
     count = len({one.node for one in parts})
     return parts[0].having(
         cpu_s=sum(one.cpu_s for one in parts),
