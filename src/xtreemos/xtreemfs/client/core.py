@@ -95,7 +95,7 @@ class Core:
         self.can_prune = False
         """It can be asked to forget inodes that no program uses."""
         self.osds = Osds(directory, dialer, lambda: self.kernel.slots if self.kernel is not None else None)
-        self.updates = Updates(self.session_of, self.start)
+        self.updates = Updates(self.inodes, self.session_of, self.start)
         self.grants = Grants(self.session_of, self.inodes, self.ledger, self.updates, Strikes(self.session_of, self.start))
         self.stakes = Stakes(directory, self.inodes, self.ledger, self.sessions, self.start)
         self.limits = Limits(self.osds, self.grants, self.ledger, self.inodes.adopted, self._distance, self.stakes.lost_bytes)

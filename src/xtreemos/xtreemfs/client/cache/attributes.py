@@ -34,6 +34,15 @@ class Changed:
     WRITTEN: Final = 64
 
 
+_REPLACED_BY_REPORTS: Final = (
+    (Changed.SIZE, "size"),
+    (Changed.BLOCKS, "blocks"),
+    (Changed.MTIME, "mtime_ns"),
+    (Changed.ATIME, "atime_ns"),
+    (Changed.WRITTEN, "written"),
+)
+
+
 class NeedsRoom(FuseError):
     """A quota bounds how far a file may grow without asking, and it is to be `end` bytes long. Nothing was done."""
 
@@ -80,7 +89,7 @@ class Attributes:
 
     __slots__ = (
         "altered", "atime_ns", "attr", "blocks", "capabilities", "changed", "changing", "ctime_ns", "dirty_told", "fresh", "ino", "invalidated",
-        "key", "layout", "link", "mode", "mtime_ns", "permit", "placed", "proof", "rested", "rights_changed", "shared_s", "size", "sole", "true_until_released", "unborn", "voided", "written", "xattrs",
+        "key", "layout", "link", "mode", "mtime_ns", "permit", "placed", "proof", "reported", "reported_at", "rested", "rights_changed", "shared_s", "size", "sole", "true_until_released", "unborn", "voided", "written", "xattrs",
     )  # fmt: skip
 
     def __init__(self, ino: int, attr: Attr) -> None:
@@ -89,6 +98,8 @@ class Attributes:
         """What the MRC has said."""
         self.changed = self.voided = 0
         """Which attributes were changed here, and how often such changes were void."""
+        self.reported = self.reported_at = 0
+        """The attributes that were reported under the lease that is held, and when the MRC confirmed the latest (by `Grants.count`)."""
         self.mode, self.size, self.blocks = attr.mode, attr.size, attr.blocks
         self.atime_ns, self.mtime_ns, self.ctime_ns = attr.atime_ns, attr.mtime_ns, attr.ctime_ns
         self.written = attr.written
@@ -125,12 +136,22 @@ class Attributes:
 
     # ------------------------------------------------------------------------------------------------- what the MRC says
 
-    def take_attr(self, attr: Attr) -> None:
-        """Take attributes from the MRC, unless ours are newer; own changes stay on top."""
+    def take_attr(self, attr: Attr, asked_at: int = 0) -> None:
+        """Take attributes from the MRC's answer to a request of that time, unless ours are newer; own changes stay on top."""
         if attr.version < self.attr.version or self.unborn is not None:
             return
-        self.attr = attr
+        self.attr = self._with_reported(attr) if asked_at < self.reported_at else attr
         self._show()
+
+    def _with_reported(self, attr: Attr) -> Attr:
+        """Add our reports to an answer that may predate them. Its version cannot show that, since we do not learn a report's version."""
+        ours = self.attr
+        kept = {name: getattr(ours, name) for flag, name in _REPLACED_BY_REPORTS if self.reported & flag}
+        if self.reported & Changed.CTIME:
+            kept["ctime_ns"] = max(attr.ctime_ns, ours.ctime_ns)
+        if self.reported & Changed.MODE:  # a report only clears set-id bits
+            kept["mode"] = attr.mode & (ours.mode | ~(stat.S_ISUID | stat.S_ISGID))
+        return msgspec.structs.replace(attr, **kept)
 
     def _show(self) -> None:
         """Have what the MRC has said appear where nothing was changed here."""
@@ -146,12 +167,6 @@ class Attributes:
         self.atime_ns = self.atime_ns if changed & Changed.ATIME else attr.atime_ns
         self.mtime_ns = self.mtime_ns if changed & Changed.MTIME else attr.mtime_ns
         self.ctime_ns = max(self.ctime_ns, attr.ctime_ns) if changed & Changed.CTIME else attr.ctime_ns
-
-    def take_names_change(self, attr: Attr) -> None:
-        """Take attributes that answer a change of the inode's names. Under a lease only what that does is news: the rest may be from before we told it."""
-        if self.fresh:
-            attr = msgspec.structs.replace(self.attr, nlink=attr.nlink, ctime_ns=attr.ctime_ns, version=attr.version)
-        self.take_attr(attr)
 
     def take_grant(self, grant: Grant) -> None:
         """Take what comes with the attributes: where the bytes are, and the right to them."""
@@ -181,6 +196,7 @@ class Attributes:
     def displace(self) -> None:
         """The lease is gone: others may write now, and what they write may be missing in a copy that we know of."""
         self.placed = False
+        self.reported = 0  # even the answer to an old request may now have their changes
 
     def believe(self, fresh: bool) -> None:
         """The attributes are those of this moment, or may be old."""
@@ -255,6 +271,7 @@ class Attributes:
         untold = self.changed & over
         self.changing += 1
         self.changed &= ~over
+        self.reported &= ~(over | Changed.MODE)
         return untold
 
     def end_change(self, untold: int = 0) -> None:
@@ -289,8 +306,8 @@ class Attributes:
         """Note that the MRC may have this size from now on: it has to hear at once if the file becomes shorter."""
         self.attr = msgspec.structs.replace(self.attr, size=max(self.attr.size, update.size))
 
-    def told(self, update: Update) -> None:
-        """The MRC has this update; what was changed since stays to be told."""
+    def told(self, update: Update, count: int) -> None:
+        """The MRC has this update at that time (by `Grants.count`); what was changed since stays to be told."""
         same = (
             (Changed.SIZE, update.size == self.size), (Changed.BLOCKS, update.blocks == self.blocks),
             (Changed.MTIME, update.mtime_ns == self.mtime_ns), (Changed.CTIME, update.ctime_ns == self.ctime_ns),
@@ -299,7 +316,9 @@ class Attributes:
         )  # fmt: skip
         for flag, is_same in same:
             if is_same:
+                self.reported |= self.changed & flag
                 self.changed &= ~flag
+        self.reported_at = count
         self.attr = msgspec.structs.replace(
             self.attr,
             mode=self.mode, size=self.size, blocks=self.blocks, atime_ns=self.atime_ns, mtime_ns=self.mtime_ns, ctime_ns=self.ctime_ns,
@@ -319,7 +338,8 @@ class Attributes:
     def fail(self) -> None:
         """The lease is lost: our changes are void, and what the MRC has said may be from before others, or we, wrote to it."""
         self.forget_changes()
-        self.fresh = self.true_until_released = self.dirty_told = self.placed = False
+        self.displace()
+        self.fresh = self.true_until_released = self.dirty_told = False
 
     # ------------------------------------------------------------------------------------------------ what is changed ahead
 

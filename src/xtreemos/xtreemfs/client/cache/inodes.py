@@ -152,10 +152,10 @@ class Inode(Attributes):
         if grant.epoch:
             self.kernel.note_write_lease(grant.epoch, resumed=grant.resumed is not False)
 
-    def take_attr(self, attr: Attr) -> None:
+    def take_attr(self, attr: Attr, asked_at: int = 0) -> None:
         """Take attributes from the MRC, unless ours are newer; own changes stay on top."""
         size = self.size
-        super().take_attr(attr)
+        super().take_attr(attr, asked_at)
         if self.size != size:
             self.kernel.length.note_resized()
 
@@ -290,6 +290,8 @@ class Inodes:
         """`count_max`: beyond it those that nobody uses are given up. `name_rows_max`: see `trim_names`."""
         self._max, self._name_rows_max = count_max, name_rows_max
         self._folders: dict[int, FolderNames] = {}
+        self.count = 0
+        """A logical clock that orders requests to the MRC against recalls, own changes and confirmed reports."""
         self.taken = 0
         """How often attributes were taken: the caches grow only when this does."""
         self._all: OrderedDict[int, Inode] = OrderedDict()
@@ -310,7 +312,7 @@ class Inodes:
             self._all.move_to_end(ino)
         return found
 
-    def take(self, attr: Attr) -> Inode:
+    def take(self, attr: Attr, asked_at: int = 0) -> Inode:
         """Return the inode of these attributes, which are taken over if they are newer."""
         self.taken += 1
         found = self.get(attr.ino)
@@ -321,8 +323,13 @@ class Inodes:
             if attr.ino in self.adopted:
                 found.kernel.adopt()
         else:
-            found.take_attr(attr)
+            found.take_attr(attr, asked_at)
         return found
+
+    def tick(self) -> int:
+        """Advance `count`, and return it: all requests that are under way are older."""
+        self.count += 1
+        return self.count
 
     def remove(self, inode: Inode) -> None:
         """Forget one. What is still being done with its data goes on."""

@@ -260,7 +260,7 @@ class Opening:
             inode.note_sole(asked_at)
             return m.Created(client.answers.entry(session, inode), self._opened(session, inode, q))
         entry = self.names.made(session, made, q.name, asked_at)
-        inode = client.inodes.take(made.entry.attr)
+        inode = client.inodes.take(made.entry.attr, asked_at)
         if made.found:
             if not stat.S_ISREG(inode.mode):
                 raise FuseError(errno.EEXIST)

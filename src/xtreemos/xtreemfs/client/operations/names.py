@@ -376,9 +376,8 @@ class Names:
         inode = self.client.inodes.get(ino)
         if inode is None or gone is None:
             return
-        fresh = inode.fresh
-        inode.take_names_change(gone.attr)
-        inode.believe(fresh and inode.invalidated <= asked_at and session.can(ino, Level.READ))
+        inode.take_attr(gone.attr, asked_at)
+        inode.believe(inode.fresh and inode.invalidated <= asked_at and session.can(ino, Level.READ))
         if gone.attr.nlink == 0 and not inode.opened.handles:
             self.client.releases.give_later(inode)
 
@@ -476,7 +475,8 @@ class Renames:
         inode = self.client.inodes.get(done.attr.ino)
         if inode is not None:
             inode.kernel.name((new_ino, q.newname))
-            inode.take_names_change(done.attr)
+            inode.take_attr(done.attr, asked_at)
+            inode.believe(inode.fresh and inode.altered <= asked_at)
         if done.replaced is not None:
             gone = p.Gone(done.replaced, done.new_dir_attr)
             self.names.lost_name(session, done.replaced.ino, gone, asked_at)

@@ -34,17 +34,19 @@ class Grants:
     ) -> None:
         self._session_of, self._inodes = session_of, inodes
         self._ledger, self._updates, self._strikes = ledger, updates, strikes
-        self.count = 0
-        """Grows with every recall or own change of anything: answers to questions from before are not kept for it."""
+
+    @property
+    def count(self) -> int:
+        """Grows with every recall, own change or report of anything: answers to questions from before are not kept for it."""
+        return self._inodes.count
 
     def outdate(self, inode: Inode, *, altered: bool = False) -> None:
         """Something of an inode was recalled or changed here, or (`altered`) changed ahead: what the MRC says of it to older questions is not kept."""
-        self.count += 1
-        inode.outdate(self.count, altered=altered)
+        inode.outdate(self._inodes.tick(), altered=altered)
 
     def outdate_all(self) -> None:
         """A session is over for now."""
-        self.count += 1
+        self._inodes.tick()
 
     def take(self, session: Session, grant: Grant, asked_at: int) -> Inode:
         """Take over what an answer says of an inode; `asked_at` is `coherence.count` from before the question."""
@@ -53,7 +55,7 @@ class Grants:
 
     def note(self, session: Session, grant: Grant, asked_at: int) -> Inode:
         """As `take`, without telling the holder."""
-        inode = self._inodes.take(grant.attr)
+        inode = self._inodes.take(grant.attr, asked_at)
         inode.take_grant(grant)
         if inode.opened.handles and grant.proof:
             self._ledger.prove(inode.ino, grant.proof)
@@ -64,7 +66,7 @@ class Grants:
 
     def take_folder(self, session: Session, attr: Attr, asked_at: int, *, cache: bool) -> Inode:
         """Take over a directory's attributes that came with an answer; they are good if it is held."""
-        inode = self._inodes.take(attr)
+        inode = self._inodes.take(attr, asked_at)
         inode.believe(cache and inode.invalidated <= asked_at and session.can(attr.ino, Level.READ))
         return inode
 

@@ -409,7 +409,7 @@ class Outbox:
         for update in updates:
             inode = self._inodes.get(update.ino)
             if inode is not None and self._holder.epoch(update.ino) == update.epoch:
-                inode.told(update)
+                inode.told(update, self._inodes.tick())
 
     def _is_told(self, made: Made[What]) -> None:
         for ino in made.concerned:

@@ -197,14 +197,14 @@ class Recall:
         inode = self._core.inodes.get(ino)
         if inode is None:
             return
+        if update is not None:
+            inode.told(update, self._core.inodes.tick())
         if level < Level.READ:
             inode.displace()
         if inode.data is not None and level < Level.READ:
             inode.data.given_back()  # also what came for reads which were served until now
         inode.end_recall()
         inode.kernel.end_recall(all_gone=level < Level.READ or inode.opened.storers > 0)
-        if update is not None:
-            inode.told(update)
 
     def disown(self, ino: int) -> None:
         inode = self._core.inodes.get(ino)

@@ -45,9 +45,9 @@ class Updates:
     repeated first. So a refusal of what we say is an error only if our changes were void.
     """
 
-    def __init__(self, session_of: Callable[[int], Session], start: Callable[[Awaitable[None]], None]) -> None:
+    def __init__(self, inodes: Inodes, session_of: Callable[[int], Session], start: Callable[[Awaitable[None]], None]) -> None:
         """`start` does something on the side."""
-        self._session_of, self._start = session_of, start
+        self._inodes, self._session_of, self._start = inodes, session_of, start
         self.untold: dict[int, tuple[Inode, float]] = {}
         """Inodes whose changes wait to be told, and when they are, the next one first."""
         self._handle: asyncio.TimerHandle | None = None
@@ -115,10 +115,9 @@ class Updates:
             elif not update.epoch:  # others have the file, too
                 inode.forget_read()
 
-    @staticmethod
-    def told(session: Session, inode: Inode, update: Update) -> None:
+    def told(self, session: Session, inode: Inode, update: Update) -> None:
         """The MRC has heard this of an inode."""
-        inode.told(update)
+        inode.told(update, self._inodes.tick())
         if not inode.changed and not (inode.data is not None and inode.data.dirty):
             inode.mark_clean()
             session.feed(h.Cleaned(inode.ino))

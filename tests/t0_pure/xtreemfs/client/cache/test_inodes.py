@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -51,10 +52,43 @@ def test_own_changes_stay_on_top_until_they_are_told():
     assert update is not None
     assert (update.size, update.mtime_ns, update.ctime_ns, update.epoch) == (50, 200, -1, 3)
     inode.size = 60
-    inode.told(update)
+    inode.told(update, 1)
     assert inode.changed == Changed.SIZE
     inode.forget_changes()
     assert inode.size == 60
+
+
+def reported(attr: Attr = FILE) -> Inode:
+    """Return a file whose write the MRC has confirmed at the count 2."""
+    inode = Inode(5, attr)
+    inode.note_write(50, 200, lost_bits=0o4000)
+    inode.take_blocks(16)
+    inode.take_written((0, 1))
+    inode.told(inode.update(epoch=3), 2)
+    return inode
+
+
+def test_an_answer_from_before_a_report_changes_only_what_was_not_reported():
+    setuid = newer(FILE, mode=0o104755)
+    inode = reported(setuid)
+    inode.take_attr(newer(setuid, nlink=2, ctime_ns=150), asked_at=1)
+    assert (inode.size, inode.blocks, inode.written, inode.mtime_ns, inode.ctime_ns) == (50, 16, (0, 1), 200, 200)
+    assert (inode.mode, inode.attr.nlink) == (0o100755, 2)
+
+
+def test_an_own_change_of_mode_and_time_replaces_the_reported_ones():
+    inode = reported(newer(FILE, mode=0o104755))
+    inode.begin_change(Changed.MTIME)
+    inode.take_attr(newer(FILE, mode=0o104700, mtime_ns=7, ctime_ns=300), asked_at=1)
+    assert (inode.size, inode.mode, inode.mtime_ns, inode.ctime_ns) == (50, 0o104700, 7, 300)
+
+
+@pytest.mark.parametrize(("meanwhile", "asked_at"), [(Inode.rest, 2), (Inode.displace, 1), (Inode.fail, 1)])
+def test_a_report_yields_to_a_later_request_and_ends_with_the_lease(meanwhile, asked_at):
+    inode = reported()
+    meanwhile(inode)
+    inode.take_attr(newer(FILE, size=70), asked_at)
+    assert inode.size == 70
 
 
 def test_what_the_mrc_says_of_what_it_has_not_heard_changes_nothing():

@@ -70,7 +70,7 @@ class Servers:
     async def tell(self, inode):
         if (update := inode.update(1)) is not None:
             self.written = self.written if update.written is None else update.written
-            inode.told(update)
+            inode.told(update, 0)
 
 
 def place(chance):

@@ -10,7 +10,7 @@ import pytest
 
 from kits.virtualtime import run_virtual
 from xtreemos.xtreemfs.client.cache.attributes import Changed
-from xtreemos.xtreemfs.client.cache.inodes import Inode
+from xtreemos.xtreemfs.client.cache.inodes import Inode, Inodes
 from xtreemos.xtreemfs.client.data.limits import Limits
 from xtreemos.xtreemfs.client.ledger import Ledger
 from xtreemos.xtreemfs.client.session.updates import GIVE_S, Releases, Updates
@@ -66,7 +66,7 @@ def test_a_size_does_not_reach_the_mrc_before_its_bytes():
         inode.note_write(8, 1)
         inode.data_in(Limits(None, Mock(), Ledger())).write(8, b"not sent")
         inode.note_write(16, 2)
-        await Updates(lambda _ino: session, Mock()).now([inode])
+        await Updates(Inodes(), lambda _ino: session, Mock()).now([inode])
         (update,) = (await session.tell.call_args.args[1](None)).updates
         assert (update.size, inode.update(1).size) == (8, 16)
 

@@ -7,7 +7,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from xtreemos.foundation.clocks import boot_clock_s as now_s
-from xtreemos.xtreemfs.client.cache.inodes import Inode
+from xtreemos.xtreemfs.client.cache.inodes import Inodes
 from xtreemos.xtreemfs.client.session.recall import Recall
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.client.session.updates import Updates
@@ -21,8 +21,9 @@ INO = 6
 
 async def synced(stays, lives):
     """Return what the sync fails with (0: nothing), and the length that the file has here afterwards."""
-    inode = Inode(INO, Attr(INO, 0o100644, 1, 0, 0, 32, 0, 0, 0, 0, 0, 0, 1))
-    core = MagicMock(inodes={INO: inode}, kernel=None, session_of=lambda _ino: session)
+    inodes = Inodes()
+    inode = inodes.take(Attr(INO, 0o100644, 1, 0, 0, 32, 0, 0, 0, 0, 0, 0, 1))
+    core = MagicMock(inodes=inodes, kernel=None, session_of=lambda _ino: session)
     other = MagicMock()
     session = Session("n1", "c", other, other, Recall(core, other, other), core.inodes, other, other)
     session.feed(h.Connected())
@@ -33,7 +34,7 @@ async def synced(stays, lives):
     session.feed(h.Recalled(1, INO, stays))
     while session.holder.releasing(INO) is None:
         await asyncio.sleep(0)
-    sync = asyncio.create_task(Updates(core.session_of, other).surely(inode))
+    sync = asyncio.create_task(Updates(inodes, core.session_of, other).surely(inode))
     await asyncio.sleep(0)
     assert not sync.done(), "it waits for the answer to the release"
     session.feed(h.Cut())
