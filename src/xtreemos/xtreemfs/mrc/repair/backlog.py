@@ -38,6 +38,9 @@ class Retry(NamedTuple):
     tries: int
     reason: str
     is_failing: bool
+    is_busy: bool
+    since_s: float
+    """The time of the first of the latest failures that all have this `is_busy`."""
 
 
 class Backlog:
@@ -81,11 +84,15 @@ class Backlog:
         return found
 
     def failed(self, ino: int, reason: str, now_s: float, *, is_busy: bool) -> None:
-        """Note a failed attempt. A single failure is no alarm, and a file that is being written is tried again sooner."""
+        """Note a failed attempt. A single failure is no alarm, and a file that is being written is tried again sooner.
+
+        The wait grows with the duration of the failure, and not with the number of attempts: an outage hurries many of those.
+        """
         if ino in self.retries or len(self.retries) < RETRIES_MAX:
-            tries = self.tries(ino) + 1
-            wait_s = min(BUSY_S_MAX if is_busy else LATER_S_MAX, LATER_S * 2 ** min(tries - 1, 20))
-            self.retries[ino] = Retry(now_s + wait_s, tries, reason, tries >= (BUSY_TRIES if is_busy else 2))
+            tries, last = self.tries(ino) + 1, self.retries.get(ino)
+            since_s = last.since_s if last is not None and last.is_busy == is_busy else now_s
+            wait_s = min(BUSY_S_MAX if is_busy else LATER_S_MAX, LATER_S + now_s - since_s)
+            self.retries[ino] = Retry(now_s + wait_s, tries, reason, tries >= (BUSY_TRIES if is_busy else 2), is_busy, since_s)
 
     def forget(self, ino: int) -> None:
         """A file needs no more work."""

@@ -30,11 +30,22 @@ def test_a_pass_reads_each_file_once_and_urgent_placements_first():
 def test_a_file_counts_as_failing_from_its_second_failure_and_a_busy_one_later():
     work = Backlog(read)
     for tries in range(1, backlog.BUSY_TRIES + 1):
-        work.failed(1, "broken", 0.0, is_busy=False)
-        work.failed(2, "written", 0.0, is_busy=True)
+        work.failed(1, "broken", 100.0 * tries, is_busy=False)
+        work.failed(2, "written", 100.0 * tries, is_busy=True)
         assert list(work.failing()) == [1] * (tries >= 2) + [2] * (tries == backlog.BUSY_TRIES)
-    assert (work.due(1.0), work.due(backlog.BUSY_S_MAX)) == ([], [2])
+    last_s = 100.0 * backlog.BUSY_TRIES
+    assert (work.due(last_s + 1), work.due(last_s + backlog.BUSY_S_MAX)) == ([], [2])
     work.hurry()
     assert work.due(0.0) == [1, 2]
     work.forget(1)
     assert work.failing() == {2: "written"}
+
+
+def test_neither_a_long_write_nor_the_hurried_attempts_of_a_short_outage_delay_a_repair_for_long():
+    work = Backlog(read)
+    for now_s in range(0, 1000, 60):
+        work.failed(1, "written", now_s, is_busy=True)
+    for now_s in range(1000, 1011):
+        work.hurry()
+        work.failed(1, "unreachable", now_s, is_busy=False)
+    assert (work.due(1020), work.due(1020 + backlog.LATER_S)) == ([], [1])
