@@ -45,8 +45,10 @@ def test_results_are_whole_if_all_replicas_lose_power_at_the_moment_of_success(l
     on_storage(lambda node: go_on(lab, node))
     lab.out(f"cd /; xos wait {jobs}")
     on_storage(lambda node: lab.out(f"kill -STOP {lab.pid(node, 'osd.demo')}", user=None, node=node))  # else it syncs by itself
+    logged = lab.out("cd /; job=$(xos sub --node n3 -- sh -c 'seq 20000; echo last') && xos wait $job && echo $job").strip()
     for step in ("kill", "start"):
         for node in STORAGE:
             lab.lab(step, node)
     for name in ("task.0", "task.1", "child", "rank"):
         assert lab.out(f"xos run -n --node n1 -- cat /xos/demo/two/{name}", timeout_s=180) == RESULT, name
+    assert lab.out(f"xos logs {logged}") == RESULT

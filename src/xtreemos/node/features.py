@@ -69,6 +69,7 @@ from xtreemos.node.jobs.hooks import HookChain, JobHook
 from xtreemos.node.jobs.local import SLOTS_PER_CPU, LocalJobs
 from xtreemos.node.jobs.networks import JobNetworks, rules_of
 from xtreemos.node.jobs.output.saving import SavedOutput
+from xtreemos.node.jobs.output.syncing import OutputSync
 from xtreemos.node.jobs.pinning import Pinning
 from xtreemos.node.jobs.processes import Processes
 from xtreemos.node.jobs.protection import Protection
@@ -197,6 +198,7 @@ class Features:
             self.clocks,
             *([LostLocks(jobs, node.vos)] if self._has_grid_files else []),  # names the cause before a loss of data does
             *([FileOutages(node, jobs, self.files, self.clocks), self.results] if self._has_grid_files else []),
+            OutputSync(node.paths.jobs),
             self.moves.keeping,  # adds a line to a job's output before the job's end is reported
             *([Spreading(jobs)] if self._has_grid_files else []),  # removes a volume while the job's ticket holds
             SavedOutput(jobs, has_files=self._has_grid_files),  # may delay that report, which ends the node's access to the home

@@ -1,6 +1,7 @@
 """The folder of a user's saved output, on a local file system."""
 
 import asyncio
+import errno
 import os
 import threading
 import time
@@ -12,7 +13,7 @@ import pytest
 from xtreemos.aem.manager.model import Cause
 from xtreemos.names import task_id
 from xtreemos.node.jobs import folders
-from xtreemos.node.jobs.output import backlog, copier, interim, retention, saving
+from xtreemos.node.jobs.output import backlog, copier, interim, retention, saving, syncing
 from xtreemos.node.jobs.output.folder import NAME, OutputFolder
 from xtreemos.node.jobs.output.retention import DAY_S, Limits, Saved
 from xtreemos.node.jobs.running import Running
@@ -36,6 +37,18 @@ def test_output_is_kept_for_30_days_and_other_files_for_ever(folder, tmp_path):
     assert b"result" not in (tmp_path / NAME / FILE).read_bytes(), "the owners of the disks cannot read it"
     folder.prune(limits, time.time() + 31 * DAY_S)
     assert os.listdir(tmp_path / NAME) == ["notes"]
+
+
+@pytest.mark.parametrize(("output", "reason"), [(b"", None), (b"result", "output was lost: Input/output error")])
+def test_output_that_cannot_be_synced_counts_as_lost_and_no_output_needs_no_sync(tmp_path, monkeypatch, output, reason):
+    def fail(_descriptor):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    (tmp_path / "j.1/spool").mkdir(parents=True)
+    (tmp_path / "j.1/spool/stdout").write_bytes(output)
+    monkeypatch.setattr(os, "fsync", fail)
+    record = asyncio.run(syncing.OutputSync(tmp_path).review(SimpleNamespace(detached=True, key="j.1"), {"code": 0}))
+    assert record.get("reason") == reason
 
 
 def test_the_oldest_output_gives_way_to_the_quota_however_small_the_files_are():
