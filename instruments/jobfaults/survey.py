@@ -17,7 +17,7 @@ from instruments.fspower.machines import NODES
 from instruments.jobfaults.history import Aftermath, Group, Job, NodeState, Submission
 from instruments.jobfaults.kinds import STDOUT, USERS
 from instruments.jobfaults.stream import is_success
-from instruments.jobfaults.testbed import LOGIN, WORKPLACES, Testbed, machine_of, one_line, unless_gone
+from instruments.jobfaults.testbed import ADMIN, LOGIN, WORKPLACES, Testbed, machine_of, one_line, unless_gone
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.lab.model import LAPTOP
 
@@ -87,6 +87,8 @@ class Survey:
         unfinished = tuple(_described(row) for user in USERS for row in ask("ps", user) if not row["exit"])
         health = ask("health", "")
         problems.extend(f"{one['severity']} ({one['area']}): {one['text']}" for one in health.get("problems", ()))
+        if health.get("problems"):
+            problems.extend(f"{path}: {trouble}" for path, trouble in ask("fs health --paths", ADMIN).get("paths", ()))
         return Aftermath(nodes, unfinished, tuple(problems))
 
     def _node_state(self, node: str, booked: dict[str, float]) -> NodeState:

@@ -46,8 +46,12 @@ def verdict(submission, *evidence):
 WHOLE = succeeded().results["out"]
 OVERLAP = (ran(110, 152), ran(140, 160, node="n3", nonce="bbb"))
 UNPROTECTED = failed("unprotected-detached")
+PARTS = succeeded("checkpointed-parallel").results
+REPEATED = succeeded("checkpointed-parallel", results=PARTS | {"out.0": WHOLE[:400] + WHOLE}, saved_s=150)
+ANEW = (ran(step=2), ran(140, 160, nonce="bbb"), fault(Action.POWER))
 CASES = {
     Class.EXACT: {
+        "anew before the first checkpoint": (REPEATED, *ANEW),
         "undisturbed": (succeeded(), ran()),
         "retried": (succeeded(), ran(), ran(140, 160, node="n3", nonce="bbb")),
         "old attempt frozen": (succeeded(), replace(ran(), seen_s=300), ran(140, 160, node="n3", nonce="bbb")),
@@ -60,6 +64,11 @@ CASES = {
         "retry repeats output": (succeeded("foreground", results={STDOUT: WHOLE[:50] + WHOLE}),),
     },
     Class.WRONG: {
+        "anew after a checkpoint": (replace(REPEATED, saved_s=130), *ANEW),
+        "anew without a fault": (REPEATED, *ANEW[:2]),
+        "restored without a rollback": (REPEATED, ran(step=2), ran(140, 160), fault(Action.POWER)),
+        "more than the lost attempt wrote": (replace(REPEATED, results=PARTS | {"out.0": WHOLE * 2}), *ANEW),
+        "single job anew without a rollback": (succeeded("checkpointed", results={"out": WHOLE[:400] + WHOLE}), *ANEW),
         "short": (succeeded(results={"out": WHOLE[:-1]}), fault(Action.POWER)),
         "zeros": (succeeded(results={"out": "\0" + WHOLE[1:]}),),
         "appended twice": (succeeded("checkpointed", results={"out": WHOLE + WHOLE}),),
