@@ -38,7 +38,7 @@ WITH_RCLONE = (
 )
 SHARING = f"{PYTEST} -rP tests/t4_simulation/test_shared_grid_sim.py"
 SERVICE_SIZES = "XOS_SERVICE_CUTS=<20|1> XOS_SERVICE_REQUESTS=<10000|300>"
-JOB_FAULTS = f"{PYTHON} -m instruments.jobfaults --allow-failed-starts"
+JOB_FAULTS = f"{PYTHON} -m instruments.jobfaults"
 JOB_FAULT_SIZES = f"--seed ${{XOS_SIM_FIRST:-{DAY}0}} --seeds ${{XOS_SEEDS:-<5|1>}} --seconds ${{XOS_SOAK_S:-<900|180>}}"
 SIMULATION_SIZES = "XOS_SIM_FS_SEEDS=<40000|400> XOS_SIM_SEEDS=<1000|20> XOS_SIM_PARTS=<100000|2000>"
 

@@ -12,7 +12,6 @@ import pytest
 
 from kits.nodejobs import USER, VO, NodeKit, until
 from kits.virtualtime import run_virtual
-from xtreemos.aem.agent.runs import core
 from xtreemos.aem.agent.runs.control import logs
 from xtreemos.aem.agent.runs.control.logs import Log, Sources, copy_log, copy_logs, follow_log
 from xtreemos.aem.agent.runs.core import AgentCore
@@ -158,7 +157,7 @@ def test_a_caller_whose_connection_broke_during_the_start_joins_by_a_new_line_th
 
 @pytest.mark.parametrize(("errors", "joined"), [([], True), ([OwnerRefuses("no home")], False)])
 def test_an_agent_whose_line_broke_during_a_start_joins_it_when_it_runs_and_repeats_one_that_failed(kit, errors, joined, monkeypatch):
-    monkeypatch.setattr(core, "SAY_AFTER_S", 0)
+    monkeypatch.setattr("xtreemos.aem.agent.runs.foreground.starting.SAY_AFTER_S", 0)
     opened, said = lines_of(kit), []
 
     async def work():

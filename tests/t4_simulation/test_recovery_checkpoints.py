@@ -216,3 +216,13 @@ async def test_a_new_driver_is_refused_only_if_no_former_node_may_return(grid, r
     if "n2" not in refusing:
         grid.crash("n2")
     assert (await grid.run(KEPT, agent=grid.driver(2)).end(30), grid.reports[-1].how) == (75, how)
+
+
+@scenario
+async def test_each_part_is_restored_on_a_node_like_the_one_that_saved_it(grid):
+    grid.resize(3)
+    job = grid.run(KEPT)
+    await grid.acting(job, 1, 12)
+    grid.nodes["n2"].unfit_parts, grid.nodes["n3"].unfit_parts = {0}, {1}
+    grid.crash("n1")
+    assert await job.end() == 0

@@ -2,6 +2,7 @@
 
 import asyncio
 from signal import SIGTERM
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -9,7 +10,9 @@ from msgspec.structs import replace
 
 from kits.simagent.attempts import Program
 from kits.simagent.grid import PARENT, scenario
+from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.commands import listings
+from xtreemos.aem.agent.runs.control.finding import JobFinder
 from xtreemos.aem.jobspec import Data
 from xtreemos.aem.scheduling.model import Resources
 from xtreemos.aem.scheduling.wire import ReportedLedger
@@ -181,3 +184,20 @@ async def test_the_row_of_a_job_names_the_node_that_a_part_waits_for(grid):
     rows = [JobStatus(job=away.part_of, node="n1", state="running", part=0, part_of=away.part_of), away]
     assert listings._one_row(rows).reason.startswith("no contact with node n2")
     assert await job.end() == 0
+
+
+@pytest.mark.parametrize("words", ["", "--nodes 2 --each"])
+@scenario
+async def test_a_job_that_waits_for_its_next_attempt_is_awaited_and_killed_by_its_first_id(grid, words):
+    job = grid.run(f"--retry 1 {words}", Program(60, ends={0: (1, {"code": 0})} if words else {}))
+    attempt = await grid.acting(job, int(bool(words)), 2)
+    first_id, core = job.run.token, grid.login.core
+    grid.refuse(NodeFull("it is full"))
+    grid.crash(attempt.node.name, 5)
+    await asyncio.sleep(30)
+    detached = SimpleNamespace(statuses_of=lambda _jobs: asyncio.sleep(0, []))
+    api = JobsApi(core, detached, finder := JobFinder(core, detached), whoami=dict)
+    waiting = asyncio.create_task(api._exit_of(await finder.find(first_id), None))
+    await asyncio.sleep(5)
+    assert [one.error async for one in api.signal([first_id], SIGTERM)] == [None]
+    assert ((await waiting)["signal"], await job.end()) == (SIGTERM, None)

@@ -9,6 +9,7 @@ import math
 import time
 from pathlib import Path
 from signal import SIGKILL
+from typing import Any, cast
 
 from kits.simagent.faults import now_s
 from kits.simagent.network import TRIP_S, Call, Connection
@@ -76,14 +77,14 @@ class Agent:
         """Rows of (number of nodes wanted, `Need`)."""
         self.connections: dict[str, Connection] = {}
         self._boot_count = host and host.boot_count
-        registry = RegistryView(_Cda(self), keeps_connection=parent is None, clock_s=now_s)
-        pool = NodePool(None, None, self._gather, learn_removals=registry.learn_removals)
+        registry = RegistryView(cast("Any", _Cda(self)), keeps_connection=parent is None, clock_s=now_s)
+        no_tls: Any = None
+        pool = NodePool(no_tls, no_tls, self._gather, learn_removals=registry.learn_removals)
         vars(pool).update(open=self._open, call=self._call)
-        of_job = {"repeats_parts": parent.repeats_parts, "notice": self._notice} if parent else {}
+        of_job: dict = {"repeats_parts": parent.repeats_parts, "notice": self._notice} if parent else {}
         away = Away(pool, self._confirm, registry, **of_job)
-        self.core = (_JobCore if parent else AgentCore)(
-            vo="demo", user="alice", grid=Path(), pool=pool, away=away, registry=registry
-        )
+        kind: Any = _JobCore if parent else AgentCore
+        self.core = kind(vo="demo", user="alice", grid=Path(), pool=pool, away=away, registry=registry)
         if parent:
             self.core.parent, self.core.own_job, self.core.own_line = parent, parent.spec, (parent.spec.job,)
         grid.agents.append(self)
@@ -173,8 +174,8 @@ class Command:
 
     def __init__(self, agent: Agent, definition, program, spec=None) -> None:
         self.agent, self.program = agent, program
-        self.run = None
-        self.exit: dict | None = None
+        self.run: Any = None
+        self.exit: Any = None
         self.messages: list[Message] = []
         self.hows: list = []
         """The `how` of each line for its streams."""

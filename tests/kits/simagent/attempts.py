@@ -6,6 +6,7 @@ import asyncio
 import math
 from dataclasses import dataclass, field
 from signal import SIGHUP, SIGINT, SIGKILL, SIGTERM
+from typing import Any
 
 from kits.simagent.faults import now_s
 from xtreemos.aem.recovery.timeouts import FENCE_S
@@ -59,7 +60,8 @@ class Attempt:
         self.holds = {"start"}
         self.started, self.ended = asyncio.Event(), asyncio.Event()
         self.exit: dict | None = None
-        self.follower = self.roster = None
+        self.follower: Any = None
+        self.roster: Any = None
         self.is_copy = self.is_acting = self.is_given_up = False
         self.restored_s = self._done_s = self._since_s = 0.0
         self.signals: list[tuple[int, bool]] = []

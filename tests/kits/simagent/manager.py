@@ -73,14 +73,14 @@ class Manager:
 
     def _report(self, node) -> model.Report:
         live, ended = [], []
-        for key, end in self._accepted[node.name].items():
-            attempt = node.attempts.get(key)
+        for (job, number), end in self._accepted[node.name].items():
+            attempt = node.attempts.get((job, number))
             if end is not None or attempt is None:
-                ended.append(end or model.Ended(*key, Cause.LOST, f"node {node.name} was restarted"))
+                ended.append(end or model.Ended(job, number, Cause.LOST, f"node {node.name} was restarted"))
             elif attempt.exit is not None:
-                ended.append(model.Ended(*key, Cause.KILLED if attempt.signals else Cause.EXITED, "", attempt.exit))
+                ended.append(model.Ended(job, number, Cause.KILLED if attempt.signals else Cause.EXITED, "", attempt.exit))
             else:
-                live.append(model.Live(*key, time.time() - attempt.done_s if attempt.started.is_set() else None))
+                live.append(model.Live(job, number, time.time() - attempt.done_s if attempt.started.is_set() else None))
         return model.Report(
             node=node.name,
             store="s1",
@@ -101,7 +101,7 @@ class Manager:
             del self._accepted[node.name][key]
         for one in node.live:
             if (anchor := one.spec.anchor) is None:
-                if one.spec.detached and one.spec.retry and (one.spec.job, one.number) not in reply.superseded:
+                if one.spec.detached and one.spec.retry and (one.spec.job, one.number) not in (reply.superseded or ()):
                     one.renew(LEASE, LEASE_S)
             elif (silent_s := silences[anchor.job, anchor.attempt]) is None:
                 one.end(killed(reason=REASON_ORPHANED))
@@ -114,7 +114,7 @@ class Manager:
             for kill in orders.kills:
                 if attempt := node.attempts.get((kill.job, kill.attempt)):
                     attempt.signal(kill.signal)
-            answers = [self._accept(node, start) for start in orders.starts]
+            answers: list = [self._accept(node, start) for start in orders.starts]
             reply = model.OrdersReply(orders.fence, True, answers) if all(answers) else None
         self._on(events.Answered(node.name, reply))
 
@@ -153,7 +153,7 @@ class Manager:
         if spec.drives_parts:
             agent.drive(functools.partial(self._send, agent), functools.partial(self._losses, agent))
         command = Command(agent, options.parse("run", list(spec.argv[2:])), None)
-        command.task.add_done_callback(lambda _task: command.exit and attempt.end(_process_exit(command.exit)))
+        command.task.add_done_callback(lambda _task: attempt.end(_process_exit(command.exit)) if command.exit else None)
         self.commands.append(command)
         try:
             await attempt.ended.wait()

@@ -46,8 +46,8 @@ class Call:
 
     def __init__(self, peer: Connection, method: str, params: dict) -> None:
         self.peer, self.method, self.params, self.fault = peer, method, params, NO_FAULT
-        self.events = asyncio.Queue()
-        self._frames = asyncio.Queue()
+        self.events: asyncio.Queue = asyncio.Queue()
+        self._frames: asyncio.Queue = asyncio.Queue()
         self._readable_s = 0.0
         self.serving = asyncio.create_task(self._serve())
         peer.calls.append(self)

@@ -17,7 +17,7 @@ from xtreemos.aem.status import JobStatus
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation import releases
 from xtreemos.node.jobs.ledger import Ledger
-from xtreemos.node.jobs.refusals import NoSuchJob
+from xtreemos.node.jobs.refusals import CannotRestore, NoSuchJob
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves.leaving import FOLLOW_S
 from xtreemos.node.moves.shelf import NoCheckpoint, checkpoint_of, part_name
@@ -43,6 +43,7 @@ class Node:
         self.facts |= dict.fromkeys(("parallel", "trees", "checkpoints", "serves"), True)
         self.is_up, self.is_cut, self.boot_count = True, False, 0
         self.attempts: dict[tuple[str, int], Attempt] = {}
+        self.unfit_parts: set[int] = set()
         self.recorded: set[tuple[str, int]] = set()
         self.booked: dict[str, Running] = {}
         self.offer: dict = {}
@@ -145,6 +146,8 @@ class Node:
             raise NoSuchJob(f"job {spec.job} came too late to node {self.name}")
         if call.fault.error is not None and call.fault.error.code in UNRECORDED:
             raise call.fault.error
+        if spec.resume and spec.part and spec.part.index in self.unfit_parts:
+            raise CannotRestore("it runs another system", is_lasting=True)
         if spec.memory_bytes and (error := self._ledger.refusal(spec, needs_slot=True)):
             raise error
         if (spec.job, number) in self.recorded and call.fault.error is None:  # a real node would run it, and then kill it

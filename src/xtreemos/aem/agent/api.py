@@ -431,6 +431,10 @@ class JobsApi:
         return [Finished(one, [found[job].having(state="ended", exit=records[job]) for job in one.jobs]) for one in named]
 
     async def _exit_of(self, status: JobStatus, warn: Warn) -> ExitRecord:
+        leader = self._finder.followed_run(status.job)
+        if (whole := await self._core.parallel_end(status.job)) is not None:
+            of_part = status.exit or (leader.exit if leader else {})
+            return of_part | {"signal": None, "reason": None} | whole
         while not (status.node or status.exit):  # a foreground job of this agent that waits for a node
             await asyncio.sleep(POLL_S)
             try:

@@ -9,13 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import itertools
 import logging
-import math
 import signal
 import time
 import weakref
-from collections.abc import Awaitable, Callable, Iterator
+from collections import deque
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +37,8 @@ from xtreemos.aem.agent.runs.foreground.placing import Placing
 from xtreemos.aem.agent.runs.foreground.queueing import Place, Queueing
 from xtreemos.aem.agent.runs.foreground.refusals import reworded
 from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
-from xtreemos.aem.agent.runs.foreground.search import NodeDied, NodeSearch, Say, StartLost, candidates
+from xtreemos.aem.agent.runs.foreground.search import NodeDied, NodeSearch, Say, candidates
+from xtreemos.aem.agent.runs.foreground.starting import Start
 from xtreemos.aem.agent.runs.parts import wide
 from xtreemos.aem.agent.runs.parts.driver import Driver
 from xtreemos.aem.agent.runs.parts.membership import add_part, tell_moves
@@ -60,26 +60,24 @@ from xtreemos.aem.discovery import groups
 from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode, is_for_bursts
 from xtreemos.aem.discovery.registry import RegistryView, within_standing
 from xtreemos.aem.jobspec import DISPLAY, NARROW_PARTS_MAX, JobSpec, to_wire
-from xtreemos.aem.recovery import ends
-from xtreemos.aem.recovery.failures import Failure, Scope, classify, is_voided, may_have_started, uses_attempt
-from xtreemos.aem.recovery.machine import ROUND_S, JobMachine, Terms
-from xtreemos.aem.recovery.outage import Timeouts
-from xtreemos.aem.recovery.timeouts import LOST_S, SAY_AFTER_S, START_S
+from xtreemos.aem.recovery.failures import Failure, Scope, classify, uses_attempt
+from xtreemos.aem.recovery.machine import JobMachine, Terms
+from xtreemos.aem.recovery.timeouts import LOST_S, START_S
 from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.rank import Verdict
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import RemoteError, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
-from xtreemos.fabric.rpc import ClientCall, ConnectionLost, NoSuchMethod
+from xtreemos.fabric.rpc import ClientCall, NoSuchMethod
 from xtreemos.foundation import filescope, query
 from xtreemos.foundation.cancelling import Tasks
-from xtreemos.foundation.clocks import span
-from xtreemos.foundation.frames import Frame
 from xtreemos.names import unix_name
 from xtreemos.transfer.launch import ONLY_TRUSTED
 from xtreemos.vo.client import Issued
 
 log = logging.getLogger(__name__)
+
+ENDS_MAX = 1000
 
 Before = Callable[[JobSpec, Say], Awaitable[None]]
 Vouch = Callable[[JobSpec, Placement], Awaitable[None]]
@@ -133,13 +131,13 @@ class AgentCore:
         self._vouch = vouch
         self.runs: dict[str, RemoteRun] = {}
         self._parallel = weakref.WeakSet[ParallelRun]()
-        self.away.count_nodes_by(lambda part: run.nodes_needed if (run := self._parallel_run(part.of)) else part.count)
+        self._parallel_ends = deque[tuple[set[str], asyncio.Future[dict[str, Any] | None]]](maxlen=ENDS_MAX)
+        self.away.count_nodes_by(lambda part: run.nodes_needed if (run := self.parallel_run(part.of)) else part.count)
         self.locator = Locator(pool, user, registry, lambda: {job: run.node for job, run in self.runs.items()}, issued)
         self._targets = weakref.WeakKeyDictionary[RemoteRun, set[str]]()
         """The nodes that this agent has accepted as targets of a job's moves."""
         self._before = weakref.WeakKeyDictionary[RemoteRun, Before]()
         self._on_full: Callable[[], None] = lambda: None
-        self._trials = itertools.count(1)
         self._beside = Tasks()
 
     # -- running ---------------------------------------------------------------------------------------------------------
@@ -261,10 +259,17 @@ class AgentCore:
             wide.claim_descriptors(specs[0], count)
         run = ParallelRun(self, specs, count, machine=self._machine(specs[0], whole=True), no_stdin=no_stdin, own_node=own_node)
         self._parallel.add(run)
+        self._parallel_ends.append((run.ids, run.end))
         return run
 
-    def _parallel_run(self, job: str) -> ParallelRun | None:
-        return next((run for run in self._parallel if run.has_id(job)), None)
+    def parallel_run(self, job: str) -> ParallelRun | None:
+        """Return the unfinished parallel job of this agent that has or had this id."""
+        return next((run for run in self._parallel if run.has_id(job) and not run.end.done()), None)
+
+    async def parallel_end(self, job: str) -> dict[str, Any] | None:
+        """Wait for the end of a recent parallel job of this agent, over all its attempts; None for any other job."""
+        end = next((end for ids, end in self._parallel_ends if job in ids), None)
+        return None if end is None else await asyncio.shield(end)
 
     def _machine(self, spec: JobSpec, *, whole: bool = False) -> JobMachine:
         """Return the machine of a job; with `whole`, of the parallel job that `spec` leads."""
@@ -350,7 +355,7 @@ class AgentCore:
 
     def waiting_run(self, job: str) -> RemoteRun | ParallelRun | None:
         """Return the run of a foreground job of this agent that waits for its first node; None for any other job."""
-        return next((run for run in (self._parallel_run(job), self.runs.get(job)) if run is not None and run.is_waiting), None)
+        return next((run for run in (self.parallel_run(job), self.runs.get(job)) if run is not None and run.is_waiting), None)
 
     def waiting(self) -> list[JobStatus]:
         """Return the foreground jobs of this agent that wait for their first node. No node and no manager lists them."""
@@ -520,103 +525,26 @@ class AgentCore:
             try:
                 with self.pool.starting(node) if is_for_bursts(spec.where) else contextlib.nullcontext():
                     async with self.lease_on(node):
-                        return await self._send(spec, attempt, node, say, order, ticket)
+                        return await Start(self, self._with_wait(spec), attempt, node, run=self._run_of(spec), say=say).send(
+                            order, ticket
+                        )
             except XosError as error:
                 self.unable.note(spec, node, error)
                 raise
 
-    async def _send(self, spec: JobSpec, attempt: int, node: str, say: Say, order: Order, ticket: str) -> Placement:
-        params: dict[str, Any] = {"attempt": attempt, "order": order.value}
-        if ticket:
-            params["fds"] = ticket
-        spec = self._with_wait(spec)
-        while True:
-            trial = next(self._trials)
-            await self.pool.learn_removals()  # the job may have waited for hours
-            if spec.where:
-                await self.pool.verify(node, spec.where)
-            params["spec"] = self._for_node(await self.with_files(spec, node), node)
-            asked = node, "run.start", {**params, "trial": trial}
-            call = await (self.pool.open(*asked) if ticket else self.lines.open(*asked, spec.env))
-            self.pool.started(node)
-            try:
-                await self._wait_started(call, spec, node, attempt, say)
-            except XosError as error:
-                if isinstance(error, NodeDied) or not may_have_started(error):
-                    raise
-                timeouts = Timeouts(LOST_S) if ticket else self.away.start_timeouts(spec, node, can_repeat=self._can_repeat(spec))
-                with self._telling(spec, SAY_AFTER_S, f"no contact with node {node}; waiting up to {span(timeouts.first_s)}", say):
-                    placement = await self._settle(spec, attempt, trial, node, timeouts)
-                if placement is not None:
-                    return dataclasses.replace(placement, has_descriptors=bool(ticket))
-                if not isinstance(error, ConnectionLost):
-                    raise
-                if ticket:  # the descriptors are gone with the daemon that held them
-                    raise TryLater(f"node {node} has just started again; nothing was started", "try again") from error
-            else:
-                return Placement(node, call, attempt, has_descriptors=bool(ticket))
+    async def open_start(self, spec: JobSpec, node: str, params: dict[str, Any]) -> ClientCall:
+        """Send `run.start` to a node that may have the job. After an error nothing was sent."""
+        await self.pool.learn_removals()  # the job may have waited for hours
+        if spec.where:
+            await self.pool.verify(node, spec.where)
+        asked = node, "run.start", {**params, "spec": self._for_node(await self.with_files(spec, node), node)}
+        call = await (self.pool.open(*asked) if "fds" in params else self.lines.open(*asked, spec.env))
+        self.pool.started(node)
+        return call
 
     def _run_of(self, spec: JobSpec) -> RemoteRun | ParallelRun | None:
         """Return the run that starts an attempt. An added part has none yet."""
-        return self._parallel_run(spec.part.of) if spec.part and not spec.part.is_late else self.runs.get(spec.job)
-
-    def _can_repeat(self, spec: JobSpec) -> bool:
-        return (run := self.runs.get(spec.job)) is not None and run.machine.has_retry
-
-    def _telling(self, spec: JobSpec, after_s: float, line: str, say: Say) -> contextlib.ExitStack[bool | None]:
-        """Return a context that reports a wait during a start if it lasts for `after_s`."""
-
-        def tell() -> None:
-            if (run := self._run_of(spec)) is not None:
-                run.placing.note_wait(line)
-            self.away.tell(line, say)
-
-        stack = contextlib.ExitStack()
-        stack.callback(asyncio.get_running_loop().call_later(after_s, tell).cancel)
-        return stack
-
-    async def _wait_started(self, call: ClientCall, spec: JobSpec, node: str, attempt: int, say: Say) -> Frame:
-        """Return the first frame of a start from a node that stays connected. Raises its refusal, or StartLost.
-
-        A restore takes as long as the job is large, and any other start has its `--lost-after`.
-        """
-        limit_s, waited_s = math.inf if spec.seen else self.away.policy.lost_after_s(spec), 0.0
-        with self._telling(spec, START_S, f"node {node} is still starting the job; waiting", say), self._wanted(call, spec, node):
-            while waited_s < limit_s:
-                try:
-                    async with asyncio.timeout(START_S):
-                        return await call.receive()
-                except TimeoutError:
-                    waited_s += START_S
-                run = None if spec.seen else self._run_of(spec)
-                is_overdue = run is not None and waited_s >= run.machine.slow_start_s(is_part=spec.part is not None)
-                if is_overdue and await self.away.is_replaceable(spec, node):
-                    break
-        self.away.end_later(spec, node, attempt)
-        if self._can_repeat(spec):
-            call.peer.close()  # only the end of the connection lets the attempt's lease expire
-            await asyncio.sleep(LOST_S)
-        call.close()
-        raise StartLost(node, f"node {node} has not answered for {span(waited_s)}")
-
-    @contextlib.contextmanager
-    def _wanted(self, call: ClientCall, spec: JobSpec, node: str) -> Iterator[None]:
-        """End the program if the wait for its start is cancelled."""
-        try:
-            yield
-        except asyncio.CancelledError:
-            self.unwanted(call, spec, node)
-            raise
-
-    async def _settle(self, spec: JobSpec, attempt: int, trial: int, node: str, timeouts: Timeouts) -> Placement | None:
-        """As `_make_sure`, which continues if the caller is cancelled, and then ends the program."""
-        sure = asyncio.ensure_future(self._make_sure(spec, attempt, trial, node, timeouts))
-        try:
-            return await asyncio.shield(sure)
-        except asyncio.CancelledError:
-            sure.add_done_callback(lambda done: self._call_off(done, spec))
-            self.away.end_later(spec, node, attempt)
-            raise
+        return self.parallel_run(spec.part.of) if spec.part and not spec.part.is_late else self.runs.get(spec.job)
 
     def unwanted(self, call: ClientCall, spec: JobSpec, node: str) -> None:
         """Nobody waits for a program any more whose start is under way: end it when it is there."""
@@ -632,54 +560,6 @@ class AgentCore:
             call.close()
 
         self._beside.start(end(), f"end {spec.job}")
-
-    def _call_off(self, sure: asyncio.Future[Placement | None], spec: JobSpec) -> None:
-        """What became of a start is known, and nobody waits for it any more."""
-        if not sure.cancelled() and sure.exception() is None and (placement := sure.result()) is not None:
-            self.unwanted(placement.call, spec, placement.node)
-
-    async def _make_sure(self, spec: JobSpec, attempt: int, trial: int, node: str, timeouts: Timeouts) -> Placement | None:
-        """The outcome of a start is unknown: find the program there (returned), or have it never start (None).
-
-        Raises:
-            StartLost: the node does not come back. NodeDied: it refuses to tell, so no other attempt may follow.
-        """
-        named = {"job": spec.job, "attempt": attempt}
-        outcome: Placement | StartLost | None = None
-
-        async def find() -> None:
-            nonlocal outcome
-            while outcome is None and await self._is_there(node, {**named, "trial": trial}):
-                call = await self.reattach(node, {**named, "offsets": {}, "steal": True})
-                try:
-                    outcome = Placement(node, call, attempt, await self._wait_started(call, spec, node, attempt, log.info))
-                except StartLost as error:
-                    outcome = error
-                except RemoteError as error:
-                    if ends.of_error(error) is not ends.Break.GONE:  # else its start has just failed
-                        raise
-                    await asyncio.sleep(ROUND_S)
-
-        try:
-            why = await self.away.wait_for(spec, node, timeouts, attach=find)
-        except XosError as error:
-            self.away.end_later(spec, node, attempt)
-            raise NodeDied(error.message, StartLost.HINT) from error
-        if why:
-            self.away.end_later(spec, node, attempt)
-            raise StartLost(node, why)
-        if isinstance(outcome, StartLost):
-            raise outcome
-        return outcome
-
-    async def _is_there(self, node: str, start: dict[str, Any]) -> bool:
-        """Tell whether a start has taken place. If not, it never will."""
-        try:
-            return bool((await self.pool.call(node, "run.void", start))["here"])
-        except RemoteError as error:
-            if not is_voided(error):
-                raise
-            return False
 
     async def reattach(self, node: str, params: dict[str, Any]) -> ClientCall:
         """Open the streams of a running job on `node` again. A daemon that has started anew there needs the ticket again, for services."""

@@ -313,6 +313,8 @@ class JobFinder:
             return waiting.placing.status(waiting.spec)
         if (run := self._core.runs.get(job)) is not None:
             return JobStatus(job=job).having(node=run.node, state="running", detached=False)
+        if (whole := self._core.parallel_run(job)) is not None:  # the part with this id has ended, or has yet to start
+            return whole.placing.status(whole.spec).having(job=job, state="running")
         attendance = Attendance()
 
         async def look(ended_since: float | None) -> JobStatus | None:
@@ -330,7 +332,7 @@ class JobFinder:
 
     def own_run(self, job: str) -> Run | None:
         """Return the run of a foreground job of this agent, whether it waits or has a node."""
-        return self._core.waiting_run(job) or self._core.runs.get(job)
+        return self._core.parallel_run(job) or self._core.runs.get(job)
 
     def followed_run(self, job: str) -> RemoteRun | None:
         """Return the run of a foreground job or a part that this agent follows on a node."""

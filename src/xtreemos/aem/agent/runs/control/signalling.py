@@ -56,10 +56,12 @@ class Signaller:
         """Send a signal to one job; return a warning, or ""."""
         if status.detached:
             return await self._detached.kill(status.job, number, tree=all_processes)
-        if not status.node:  # the job waits in this agent
+        followed = self._finder.followed_run(status.job)
+        if not status.node or (followed is not None and followed.is_placing):  # only this agent has the job
             if (run := self._finder.own_run(status.job)) is not None:
                 await run.signal(number, group=all_processes)
-            return "" if number in ENDING_SIGNALS else f"job {status.job} has not started yet, so the signal has no effect"
+            has_effect = number in ENDING_SIGNALS or (status.state == "running" and followed is None)
+            return "" if has_effect else f"job {status.job} has not started yet, so the signal has no effect"
         try:
             await self._pool.wait_answering(status.node)
         except Unreachable:

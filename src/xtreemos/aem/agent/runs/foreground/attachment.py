@@ -36,6 +36,7 @@ from xtreemos.aem.agent.ghost.ports import (
 )
 from xtreemos.aem.agent.runs.foreground.away import AGAIN_S, Away
 from xtreemos.aem.agent.runs.foreground.lines import STREAM_KINDS, Lines, LongWay
+from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import moved_to
 from xtreemos.aem.recovery import ends
@@ -76,11 +77,13 @@ class Placement:
 
 
 class Agent(Protocol):
-    """The services of an agent for the attempts that it follows; see `AgentCore`."""
+    """The services of an agent for the attempts that it starts and follows; see `AgentCore`."""
 
     away: Away
     lines: Lines
+    pool: NodePool
 
+    async def open_start(self, spec: JobSpec, node: str, params: dict[str, Any]) -> ClientCall: ...
     async def reattach(self, node: str, params: dict[str, Any]) -> ClientCall: ...
     def unwanted(self, call: ClientCall, spec: JobSpec, node: str) -> None: ...
     def introduce(self, job: str, node: str, other: str) -> None: ...
@@ -114,7 +117,7 @@ class Attachment:
         self._broken: set[int] = set()
         self._killed_by: int | None = None
         self._away = self._told_left = self._node_stops = self._is_down = False
-        self._is_placing = placement is None
+        self.is_placing = placement is None
         self._outage = ""
         """What the job waits for, once its user has been told that its node is unreachable."""
         self.fenced_s = -math.inf
@@ -147,7 +150,7 @@ class Attachment:
 
         With `keeps_data`, the node still waits for the job's written data, and the node of a required part is awaited in an outage.
         """
-        if self._is_placing:
+        if self.is_placing:
             if number in ENDING_SIGNALS:
                 self._killed_by = number
                 self._task.cancel()

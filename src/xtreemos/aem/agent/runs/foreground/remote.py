@@ -23,7 +23,7 @@ from xtreemos.aem.agent.ghost.ports import (
 )
 from xtreemos.aem.agent.runs.foreground.attachment import Agent, Attachment, Placement
 from xtreemos.aem.agent.runs.foreground.placing import Placing
-from xtreemos.aem.agent.runs.foreground.search import StartLost
+from xtreemos.aem.agent.runs.foreground.search import MAY_RUN, NodeDied
 from xtreemos.aem.agent.runs.supervisor import supervise
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.recovery.machine import JobMachine, Lost
@@ -108,7 +108,7 @@ class RemoteRun(Attachment):
     @property
     def outage(self) -> str:
         """What the job waits for after it has run: its unreachable node, or another node. Empty until its user was told."""
-        return self.placing.reason if self._is_placing and self.node else self._outage
+        return self.placing.reason if self.is_placing and self.node else self._outage
 
     @property
     def current_wait(self) -> Wait | None:
@@ -165,6 +165,8 @@ class RemoteRun(Attachment):
             if self._killed_by is None:
                 raise
             record = {"code": None, "signal": self._killed_by, "core": False}
+            if self.is_placing:
+                self._end = record
             self._events.put_nowait(Ended(record, is_given_up=self._placement is not None))
         except Exception:
             log.exception("following %s failed", self.spec.job)
@@ -173,12 +175,14 @@ class RemoteRun(Attachment):
     # -- for the supervisor ----------------------------------------------------------------------------------------------
 
     async def run_attempt(self) -> Lost | None:
-        if self._is_placing:
+        if self.is_placing:
             began_s = time.monotonic()
             try:
                 await self._start()
-            except StartLost as error:
-                return Lost(error.message, frozenset({error.node}), began_s)
+            except NodeDied as error:
+                if not error.given_up:
+                    raise
+                return Lost(error.message, frozenset({error.given_up}), began_s)
         end = await self._follow_attempt(lambda: self.machine.has_retry and self._has_input)
         if not isinstance(end, Lost):
             await self._finish(end)
@@ -197,10 +201,10 @@ class RemoteRun(Attachment):
         return replace(end, has_input=self._has_input, is_cancelled=self.machine.has_retry and bool(self._told_to_end(end.since_s)))
 
     async def prepare_retry(self, lost: Lost) -> None:
-        if self._is_placing:
+        if self.is_placing:
             self.say(f"xos: {lost.why}; trying another node")
             return
-        self._is_placing, name = True, readable(self.spec.argv[0])
+        self.is_placing, name = True, readable(self.spec.argv[0])
         if self.spec.keep_s is None:
             self._how, self.retried_at = How.ANEW | How.INPUT_GOES_BACK, time.time()
             step = f"starting {name} again elsewhere (attempt {self.machine.losses + 1})"
@@ -210,8 +214,8 @@ class RemoteRun(Attachment):
         await self._events.put(Message(f"xos: {lost.why}; {step}"))
 
     async def end_as_lost(self, lost: Lost, decision: Decision) -> None:
-        if self._is_placing:
-            await self._end_with(EXIT_TRY_LATER, f"xos: {lost.why}; {StartLost.HINT}")
+        if self.is_placing:
+            await self._end_with(EXIT_TRY_LATER, f"xos: {lost.why}; {MAY_RUN}")
         elif decision is Decision.CANCELLED:
             await self._end_with(
                 EXIT_TRY_LATER, f"xos: {lost.why}; job {self.spec.job} was told to end, and does not start again", lost=True
@@ -232,7 +236,7 @@ class RemoteRun(Attachment):
             spec = msgspec.structs.replace(spec, seen=Seen(anew=self._is_typed))
         self._placement = await self._place(spec, self)  # no await from here to the last send
         is_stranding = self._is_down and self.node != former
-        self._is_placing = self._is_down = False
+        self.is_placing = self._is_down = False
         self._signals.clear()
         self._signal_count = 0
         self._on_placed()

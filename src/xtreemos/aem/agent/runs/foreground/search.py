@@ -26,6 +26,7 @@ from xtreemos.errors import TryLater, Unreachable, XosError
 
 log = logging.getLogger(__name__)
 
+MAY_RUN = "it may have started; see `xos ps`"
 Say = Callable[[str], None]
 
 
@@ -35,15 +36,10 @@ class NodeDied(TryLater):
     code = "node-died"
     definite = False
 
-
-class StartLost(NodeDied):
-    """A node has not reported the outcome of a start. The attempt's lease has expired, so another attempt may follow."""
-
-    HINT = "it may have started; see `xos ps`"
-
-    def __init__(self, node: str, why: str) -> None:
-        super().__init__(f"{why} while it was asked to start the program", self.HINT)
-        self.node = node
+    def __init__(self, message: str, hint: str = MAY_RUN, *, given_up: str = "") -> None:
+        """`given_up`: the node of a start whose lease has expired, so that another attempt may follow."""
+        super().__init__(message, hint)
+        self.given_up = given_up
 
 
 class Starter(Protocol):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode
@@ -11,6 +11,9 @@ from xtreemos.aem.scheduling.fit import explain, fits
 from xtreemos.aem.scheduling.lookahead import lent_for_its_time
 from xtreemos.aem.scheduling.model import NodeState, Request, Scorer
 from xtreemos.foundation.jobranges import DEFAULTS, PARTS_FACT
+
+SWAPS_MAX = 4
+"""A node that cannot restore so many parts counts as unable to restore any."""
 
 
 def range_of(candidate: Candidate) -> str:
@@ -110,3 +113,15 @@ def spares(request: Request, candidates: Mapping[str, Candidate], chosen: Sequen
     addresses, used = range_of(candidates[chosen[0]]), {*chosen, *refused}
     others = (one for node, one in candidates.items() if node not in used)
     return [one for one in others if range_of(one) == addresses and fits(request, one.state()) is None]
+
+
+def swapped(nodes: Sequence[str], node: str, unfit: Mapping[str, Collection[int]]) -> list[str] | None:
+    """Give `node` another part, since parts may have been saved on unlike machines; None if no exchange is left. Pure.
+
+    `unfit`: by node, the places in `nodes` of the parts that it cannot restore.
+    """
+    at = nodes.index(node)
+    for to, other in enumerate(nodes if len(unfit[node]) < SWAPS_MAX else ()):
+        if to not in unfit[node] and at not in unfit.get(other, ()):
+            return [other if one == node else node if one == other else one for one in nodes]
+    return None

@@ -73,6 +73,10 @@ class ParallelRun:
     ) -> None:
         first = self.spec = specs[0]
         self.token = first.job
+        self.ids = {first.job}
+        """All ids that its user may have seen. Nodes know each only as the id of one attempt's first part."""
+        self.end: asyncio.Future[dict[str, Any] | None] = asyncio.get_running_loop().create_future()
+        """Its exit record; None if it has not started, or was left running."""
         self.placing = Placing()
         self.wants_tty = first.tty is not None and not no_stdin
         self.program_words = 0 if first.resume else len(first.argv)
@@ -111,8 +115,8 @@ class ParallelRun:
         return len(saved.parts if (saved := self._checkpoints.saved) else self._checkpoints.specs)
 
     def has_id(self, job: str) -> bool:
-        """Tell whether the job is listed under this id, or its parts have it now."""
-        return job == self.spec.job or (self._search is not None and job == self._search.specs[0].job)
+        """Tell whether the job was listed under this id, or its parts have it now."""
+        return job in self.ids or (self._search is not None and job == self._search.specs[0].job)
 
     async def _supervise(self) -> None:
         try:
@@ -149,6 +153,7 @@ class ParallelRun:
                 report = self._report or {"how": "ended", "reason": str(record.get("reason") or "")}
                 usage = self._group.usage() if self._group else {}
                 await driver.report(decides=bool(self._report) or ends.may_be_of_grid(record), **report, **usage)
+        self.end.set_result(record if self._group or self.machine.losses else None)
         await self._events.put(Ended(record))
 
     # -- for the supervisor: attempts ------------------------------------------------------------------------------------
@@ -159,6 +164,7 @@ class ParallelRun:
         lost_after_s = agent.away.policy.lost_after_s(runs[min(runs)].spec)
         group = self._group = PartGroup(runs, self._count, pool=agent.pool, emit=self._pass_on, lost_after_s=lost_after_s)
         self.token, self._begun, self.placing = group.token, set(), Placing()
+        self.ids.add(group.token)
         if driver is not None:
             self._beside.start(driver.report(how="started", decides=False), f"report the start of {self.token}")
         for stream in self._broken:
@@ -189,6 +195,7 @@ class ParallelRun:
         group.detach()
         specs = restored(self._checkpoints.specs, self._checkpoints.saved, job_id(os.urandom(8)))
         self.spec, self._search = specs[0], PartSearch(self._agent, specs, self.machine, self.say)
+        self.ids.add(self.spec.job)
         if not self.spec.resume:
             self.retried_at = time.time()
         how = "resume from their checkpoint" if self.spec.resume else "begin anew, and their files are not rolled back"
@@ -324,5 +331,7 @@ class ParallelRun:
 
     def detach(self) -> None:
         self._beside.cancel()
+        if not self.end.done():
+            self.end.set_result(None)
         if self._group is not None:
             self._group.detach()

@@ -9,6 +9,7 @@ import os
 import random
 import signal
 import time
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 
@@ -18,7 +19,7 @@ from xtreemos.aem.agent.runs.foreground import queueing, refusals
 from xtreemos.aem.agent.runs.foreground.attachment import Placement
 from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
 from xtreemos.aem.agent.runs.foreground.search import NodeDied, Say, Starter
-from xtreemos.aem.agent.runs.parts.choice import TooFewFree, choose, of_one_range, spares
+from xtreemos.aem.agent.runs.parts.choice import TooFewFree, choose, of_one_range, spares, swapped
 from xtreemos.aem.agent.runs.parts.driver import Driver
 from xtreemos.aem.agent.runs.parts.specs import named, part_of
 from xtreemos.aem.discovery.need import PREFERRED_MAX, SOME, Need
@@ -29,7 +30,7 @@ from xtreemos.aem.jobspec import (
     both,
 )
 from xtreemos.aem.recovery import failures
-from xtreemos.aem.recovery.failures import Failure
+from xtreemos.aem.recovery.failures import Failure, Scope
 from xtreemos.aem.recovery.machine import JobMachine, Pause, Unplaced
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.lookahead import lent_for_its_time, needed_s, offered_s
@@ -89,7 +90,7 @@ class PartSearch:
                 return self._unplaced(too_few, refused, found, None)
             if isinstance(choice, TooFewFree):
                 return self._unplaced(NoNode(choice.text), refused, found, Failure.FULL)
-            if not (new := await self._start_parts(found, choice, refused)):
+            if not (new := await self._assign(found, choice, refused)):
                 return dict(sorted(self._runs.items()))
             self._doubtful = [node for node in self._doubtful if node not in new] + list(new)
             if all(map(failures.is_full, new.values())):
@@ -140,6 +141,20 @@ class PartSearch:
             return full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, Need(), suffices))
         return found
 
+    async def _assign(self, found: Sequence[Candidate], nodes: list[str], refused: Iterable[str]) -> dict[str, XosError]:
+        """As `_start_parts`. A node that cannot restore its part is first tried with another one."""
+        unfit = defaultdict[str, set[int]](set)
+        while errors := await self._start_parts(found, nodes, refused):
+            unable = [node for node in nodes if node in errors and failures.classify(errors[node]) is Failure.INCOMPATIBLE]
+            for node in unable:
+                unfit[node].add(nodes.index(node))
+            if len(unable) < len(errors) or (others := swapped(nodes, unable[0], unfit)) is None:
+                break
+            nodes = others
+        for node, error in errors.items():
+            self._machine.note_refusal(node, error, time.monotonic())
+        return errors
+
     async def _start_parts(self, found: Sequence[Candidate], nodes: Sequence[str], refused: Iterable[str]) -> dict[str, XosError]:
         """Start one part on each node, or none. Return the nodes' refusals, or nothing if all parts have started.
 
@@ -155,9 +170,8 @@ class PartSearch:
             nonlocal has_failed
             offer = offers[nodes[at]]
             while not has_failed and (error := await self._start_part(self.specs[at], offer)) is not None:
-                self._machine.note_refusal(offer.node, error, time.monotonic())
                 errors[offer.node] = error
-                if error.definite and (spare := next(others, None)):
+                if error.definite and failures.classify(error).scope is Scope.NODE and (spare := next(others, None)):
                     offer = spare
                 else:
                     has_failed = True
