@@ -6,6 +6,7 @@ import re
 import signal
 
 from xtreemos.aem.status import JobStatus, has_lost_data, is_success
+from xtreemos.errors import EXIT_TRY_LATER, EXIT_UNREACHABLE
 from xtreemos.foundation.jobd import reasons
 from xtreemos.foundation.signals import signal_name
 
@@ -67,6 +68,8 @@ def line(job: JobStatus, called: str = "", stderr: str = "") -> str:
         though = what if fault else plain(job.exit_reason)  # a program may exit with 0 when an administrator ends it
         return f"{who} ended well{where}" + (f", though {though}" if though else "")
     last = next((one for one in map(str.strip, reversed(_ESCAPE.sub("", stderr).splitlines())) if any(map(str.isalnum, one))), "")
+    if fault == _PROGRAM and job.code in (EXIT_UNREACHABLE, EXIT_TRY_LATER) and last.startswith("xos: "):
+        fault = "an xos command in it failed"
     return plain(f"{who} failed{where}: {what} ({fault})" + (f": {last[-TAIL_CHARS_MAX:]}" if last else ""))
 
 

@@ -5,6 +5,7 @@ import pytest
 
 from xtreemos.aem import trail, verdict
 from xtreemos.aem.agent.commands import stat
+from xtreemos.aem.agent.commands.listings import fold_parts
 from xtreemos.aem.agent.runs.control.details import JobDetails
 from xtreemos.aem.status import JobStatus
 from xtreemos.aem.trail import Point, Process, Trail
@@ -123,3 +124,16 @@ def test_a_job_that_exits_with_0_when_an_administrator_ends_it_names_her():
 def test_failing_checkpoints_are_not_called_an_obstacle_to_migration():
     said = [JobStatus(job="j1", stays=why).hindrance("cannot move") for why in ("", "holds a GPU", "cannot be saved: no room")]
     assert said == ["", "cannot move: holds a GPU", "cannot be saved: no room"]
+
+
+@pytest.mark.parametrize(
+    ("stderr", "fault"), [("xos: no contact with node n3", "an xos command in it failed"), ("busy", "the program's fault")]
+)
+def test_a_parent_is_not_blamed_for_the_node_of_its_child(stderr, fault):
+    assert f"({fault})" in verdict.line(JobStatus(job="j1", exit={"code": 75}), "", stderr)
+
+
+def test_a_parallel_job_runs_until_its_last_part_has_ended():
+    first = JobStatus(job="j1", part_of="j1", part=0, state="ended", exit={"code": 0})
+    [row] = fold_parts([first, JobStatus(job="j2", part_of="j1", part=1, state="running")])
+    assert (row.job, row.has_ended) == ("j1", False)

@@ -97,7 +97,9 @@ def _job_of_parts(statuses: Sequence[JobStatus]) -> JobStatus:
     waits = f"p{stalled[0].part} {stalled[0].reason}" if stalled else ""
     waits = next((one.reason for one in parts if one.state == "away"), waits)
     count = len({one.node for one in parts})
-    return parts[0].having(
+    live = next((one for one in parts if not one.has_ended), parts[0])  # with --each, the first part may end early
+    return live.having(
+        job=parts[0].job,
         cpu_s=sum(one.cpu_s for one in parts),
         memory_bytes=sum(one.memory_bytes for one in parts),
         node=f"{count} nodes" if count > 1 else parts[0].node,
