@@ -22,6 +22,7 @@ nav:
       - Three demos: use/demos.md
       - The lab: lab.md
       - Troubleshooting: troubleshooting.md
+      - A personal grid: run/personal.md
   - Guides:
       - Jobs:
           - Running programs: use/programs.md

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from kits import levels, skips
+from kits import levels, privileges, skips
 from kits.durations import Durations
 from kits.repeats import Repeats
 
@@ -48,7 +48,9 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "log_warnings(pattern): log lines of warning level or above that match are expected")
     config.pluginmanager.register(Durations(config), "xos-durations")
     config.pluginmanager.register(Repeats(config), "xos-repeats")
-    if os.environ.get("CI"):
+    if privileges.missing():
+        config.pluginmanager.register(privileges, "xos-privileges")
+    elif os.environ.get("CI"):
         config.pluginmanager.register(skips, "xos-skips")
     for name in ("XOS_GRID", "XOS_AGENT_DIR"):  # a grid of the person who runs the tests must not be touched
         os.environ.pop(name, None)
@@ -106,10 +108,6 @@ def pytest_collection_modifyitems(config, items):
     for item in items:  # the tests of a file share fixtures: one after the other, in their order
         group = sharing.get(item.path, item.path.stem)
         item.add_marker(pytest.mark.xdist_group(f"{'waits' if item.get_closest_marker('waits') else levels.tier(item)}-{group}"))
-    if os.geteuid() != 0:
-        for item in items:
-            if levels.tier(item).startswith("t5") or item.get_closest_marker("root"):
-                item.add_marker(pytest.mark.skip(reason="needs root"))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -54,6 +54,7 @@ COMMANDS: Final[dict[str, tuple[str, str, str] | None]] = {
     "status": ("node", "status", table.MACHINE),
     "join": ("node", "join", table.MACHINE),
     "leave": ("node", "leave", table.MACHINE),
+    "personal": ("personal", "app", table.MACHINE),
     "trust": ("owner", "trust", table.MACHINE),
     "pause": ("owner", "pause", table.MACHINE),
     "balance": ("owner", "balance", table.MACHINE),

@@ -11,7 +11,7 @@ import typer
 
 from xtreemos.aem.agent.commands import table
 from xtreemos.cli import context
-from xtreemos.errors import NotLoggedIn, TryLater, Unreachable, XosError
+from xtreemos.errors import TryLater, Unreachable, XosError
 from xtreemos.foundation.packets import is_served
 from xtreemos.foundation.paths import user_state_dir
 from xtreemos.foundation.tools import native
@@ -48,7 +48,7 @@ def ensure_agent(argv: list[str]) -> bool:
     if is_served(link):
         return False
     if not link.is_symlink():
-        _without_session(argv, NotLoggedIn("you are not logged in here", "log in first: xos login USER@VO"))
+        _without_session(argv, context.not_logged_in())
     vo = os.path.basename(os.readlink(link)).removeprefix("ghost-").removesuffix(".sock")
     from xtreemos.aem.agent.login import launcher
 
@@ -61,7 +61,7 @@ def ensure_agent(argv: list[str]) -> bool:
         except XosError:
             if not is_served(link):  # else another command has started it meanwhile
                 _without_session(
-                    argv, Unreachable(f"your session in VO {vo} ended with its agent", f"log in again: xos login USER@{vo}")
+                    argv, Unreachable(f"your session in VO {vo} ended with its agent", f"log in again: {context.login_command(vo)}")
                 )
         break
     else:

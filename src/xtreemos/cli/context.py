@@ -22,7 +22,7 @@ from xtreemos.errors import (
     XosError,
     error_report,
 )
-from xtreemos.foundation.paths import NodePaths, agent_dir, find_grid_dir
+from xtreemos.foundation.paths import NodePaths, agent_dir, find_grid_dir, personal_dir
 from xtreemos.foundation.tools import need_node
 
 if TYPE_CHECKING:
@@ -59,6 +59,8 @@ def _unless_rootless(hint: str) -> str:
     """Return a hint about the machine's node, or another one if the caller runs a node without root."""
     from xtreemos.node.rootless.settings import has_own_node
 
+    if os.path.isdir(personal_dir()):
+        hint += "; for your own grid, see `xos personal --help`"
     return "for your node without root, `xos up`, `down`, `status` and `leave` take --user" if has_own_node() else hint
 
 
@@ -161,6 +163,16 @@ def agent_socket(vo: str | None = None) -> Path:
     return agent_dir() / (f"agent-{vo}.sock" if vo else "agent.sock")
 
 
+def login_command(vo: str = "VO") -> str:
+    """Return what a caller without a session should type."""
+    return f"xos login USER@{vo}" + (", or for your own grid: xos personal up" if os.path.isdir(personal_dir()) else "")
+
+
+def not_logged_in() -> NotLoggedIn:
+    """Return the error for a caller without a session."""
+    return NotLoggedIn("you are not logged in here", f"log in first: {login_command()}")
+
+
 async def connect_agent(socket: Path) -> Peer:
     """Connect to a session's agent; the caller closes the connection.
 
@@ -172,7 +184,7 @@ async def connect_agent(socket: Path) -> Peer:
     try:
         peer = await rpc.connect_unix(socket)
     except Unreachable as error:
-        raise NotLoggedIn("you are not logged in here", "log in first: xos login USER@VO") from error
+        raise not_logged_in() from error
     if os.environ.get("XOS_GRID"):  # `choose` puts --grid there
         from xtreemos.vo.grid import check_same_grid
 

@@ -13,6 +13,7 @@ import typer
 
 from xtreemos.cli import agent_commands, context
 from xtreemos.errors import NotFound
+from xtreemos.foundation.paths import has_node
 from xtreemos.foundation.tools import need_node, xos_path
 from xtreemos.names import FIRST_GRID_UID
 
@@ -28,7 +29,8 @@ def shell(
 
         need_node("the grid shell")
         agent_commands.ensure_agent(["xos"])
-        if here or os.getuid() >= FIRST_GRID_UID or not own_node(load_grid(context.grid_dir()), context.grid_dir()):
+        grid = context.grid_dir()
+        if here or os.getuid() >= FIRST_GRID_UID or not (has_node(grid) and own_node(load_grid(grid), grid)):
             _become_shell(words or [])
         account = context.run(context.agent_call("sit"))["account"]
         command = shlex.join(["exec", xos_path() or "xos", "shell", "--", *(words or [])])

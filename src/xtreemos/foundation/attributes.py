@@ -25,7 +25,7 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "gpu_cards": "words", "gpus_busy": "words", "containers": "switch", "rdma": "word",
     "temporary_vos": "switch", "isolation": "switch", "owner_rules": "switch",
     "programs": "words", "folders": "words", "folder_ids": "words",
-    "rootless": "word", "takes_limits": "switch", "grid_home": "switch",
+    "rootless": "word", "takes_limits": "switch", "grid_home": "switch", "personal_grid": "word",
     "group": "word", "pilot_time": "count", "time_left": "count",
     "wide_parallel": "switch", "release": "word", "troubles": "words",
     "site": "word", "owner": "word", "labels": "words", "cluster": "word", "drained": "switch",

@@ -17,6 +17,8 @@ GRID_FILES = Path("/xos")
 SEATS = Path("/run/xtreemos/seats")
 """Folders of the agents' sockets of grid users who sit at this machine, by uid. xosd makes them; they outlive log-outs, as /run/user does not."""
 
+PERSONAL_VARIABLE = "XOS_PERSONAL_DIR"
+
 NODE_PORTS = range(7600, 7700)
 """TCP ports that nodes keep for themselves: no job reaches one, on whatever machine."""
 RPC_PORT = 7601
@@ -179,6 +181,11 @@ def find_grid_dir(option: str | None = None) -> Path:
 def has_node(directory: Path) -> bool:
     """Tell whether this machine has a node, up or down, in this folder or the default one."""
     return any(os.path.isdir(NodePaths(folder).private) for folder in (directory, DEFAULT_DIR))
+
+
+def personal_dir() -> Path:
+    """Folder of the calling user's personal grid. Check its owner before use."""
+    return Path(os.path.abspath(os.environ.get(PERSONAL_VARIABLE) or f"/var/tmp/xtreemos-{os.getuid()}-grid"))  # noqa: S108
 
 
 def user_state_dir() -> Path:

@@ -96,7 +96,7 @@ def cores(where: str | None, vo: str | None) -> int:
     asked = subprocess.run(terms(where, vo).nodes_words(), stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     if asked.returncode:
         raise NoWorker(asked.stderr.strip().removeprefix("xos: "))
-    return int(sum(row["cpus"] for row in json.loads(asked.stdout) if not row.get("excluded")))
+    return int(sum(row["cpus"] for row in json.loads(asked.stdout) if not row.get("excluded") and row.get("personal_grid") != "core"))
 
 
 def _setup(initializer: Callable[..., object] | None, initargs: tuple[Any, ...]) -> bytes:

@@ -1059,7 +1059,8 @@ static int launch(int argc, char **argv)
         else usage(argv[i]);
     }
     if (i + 1 >= argc) usage("(no program)");
-    if (syscall(SYS_keyctl, KEYCTL_JOIN_SESSION_KEYRING, NULL) < 0 && errno != ENOSYS) die("keyring");
+    /* EPERM comes from a container's seccomp filter, which keeps the job from all keyrings, too. */
+    if (syscall(SYS_keyctl, KEYCTL_JOIN_SESSION_KEYRING, NULL) < 0 && errno != ENOSYS && errno != EPERM) die("keyring");
     if (program >= 0 && dup3(program, (int)keep + 1, O_CLOEXEC) < 0) die("--program");
     if (close_range(keep + 1 + (program >= 0), ~0U, 0)) die("close_range");
     sigset_t none;

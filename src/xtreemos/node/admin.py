@@ -19,7 +19,6 @@ from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation import releases
 from xtreemos.foundation.attested import Attested, checked
-from xtreemos.foundation.paths import NATS_PORT, RPC_PORT
 from xtreemos.names import check_user, check_vo
 from xtreemos.node import ownerfiles, start
 from xtreemos.node.address import reaching
@@ -251,8 +250,8 @@ class Admin(Component):
             vo=vo,
             root_sha256=founding.secrets.root_sha256,
             document=founding.secrets.document,
-            endpoints=[f"{node.config.address}:{RPC_PORT}"],
-            fabric=[f"{node.config.address}:{NATS_PORT}"],
+            endpoints=[f"{node.config.address}:{node.config.rpc_port}"],
+            fabric=[f"{node.config.address}:{node.config.nats_port}"],
             grid=features.core.grid.name,
         )
         folder = node.vo_folder(vo)

@@ -15,7 +15,7 @@ from xtreemos.errors import UsageError
 from xtreemos.foundation import documents, formats, jobranges
 from xtreemos.foundation.addresses import has_address
 from xtreemos.foundation.files import write_atomically
-from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.paths import NATS_PORT, RPC_PORT, NodePaths
 from xtreemos.names import BadName, check_node
 from xtreemos.node.rootless.settings import Rootless
 from xtreemos.vo.founding import has_issuing_keys
@@ -148,6 +148,16 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         return {vo: kept[vo] if vo in kept else next(free) for vo in self.vos}
 
     @property
+    def rpc_port(self) -> int:
+        """The TLS port at which others look for this node."""
+        return (self.rootless and self.rootless.port) or RPC_PORT
+
+    @property
+    def nats_port(self) -> int:
+        """The port of this core node's NATS server."""
+        return self.rpc_port + NATS_PORT - RPC_PORT
+
+    @property
     def server_name(self) -> str:
         """Name of this node's server among those of the fabric."""
         return self.server or self.name
@@ -158,7 +168,7 @@ _last_usable: dict[NodePaths, NodeConfig] = {}
 
 def listens_at(config: NodeConfig) -> str:
     """Return on which address the node's servers listen: its own, or all if no interface has had that, as a router passes on what comes there."""
-    return config.address if config.interface or has_address(config.address) else "0.0.0.0"  # as the RPC port does
+    return config.address if config.rootless or config.interface or has_address(config.address) else "0.0.0.0"  # as the RPC port does
 
 
 def node_of(server: str) -> str:

@@ -76,8 +76,8 @@ class Node:
 
     async def listen(self, methods: Mapping[str, Handler], protocols: Protocols) -> None:
         """Open the node's TLS port."""
-        gate = self.gate
-        host, port = ("127.0.0.1", 0) if self.config.rootless else ("0.0.0.0", RPC_PORT)  # without root, all come by a relay
+        gate, rootless = self.gate, self.config.rootless
+        host, port = ("127.0.0.1", rootless.port) if rootless else ("0.0.0.0", RPC_PORT)  # port 0: all come by a relay
         self._tls = await rpc.serve_tls(host, port, gate.context, methods, gate.identify, gate.failed, protocols)
         self.add_server(self._tls)
 

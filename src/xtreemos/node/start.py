@@ -26,7 +26,7 @@ from xtreemos.fabric.natsserver import SLACK_US, ServerConfig, TlsFiles, argv, w
 from xtreemos.fabric.nkeys import KeyPair
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.jobd.launch import command as jobd_command
-from xtreemos.foundation.paths import GRID_FILES, NATS_PORT, ROUTE_PORT, NodePaths
+from xtreemos.foundation.paths import GRID_FILES, ROUTE_PORT, NodePaths
 from xtreemos.foundation.tools import modules
 from xtreemos.names import check_full_node, check_node, check_vo
 from xtreemos.node.config import NodeConfig, complaints, listens_at, load_node, save_node
@@ -108,7 +108,7 @@ def server_config(paths: NodePaths, config: NodeConfig, grid: GridSecrets) -> Se
         accounts={grid.system_account_public: system},
         host=config.address,
         listen="" if listen == config.address else listen,
-        client_port=NATS_PORT,
+        client_port=config.nats_port,
         route_port=ROUTE_PORT,
         peers=config.routes,
         cluster=grid.name,
@@ -147,6 +147,14 @@ def set_devices(paths: NodePaths, **chosen: str | bool | None) -> None:
         save_node(paths, msgspec.structs.replace(load_node(paths), **given))
 
 
+def fabric_rows(paths: NodePaths, config: NodeConfig) -> list[dict[str, Any]]:
+    """Return the supervisor's row for the NATS server, if this is a core node."""
+    if not config.core:
+        return []
+    command = argv(server_config(paths, config, load_grid(paths.private)))
+    return [{"name": "nats-server", "argv": command, "env": dict(supervise.RELEASE_MARK), "slack_us": SLACK_US}]
+
+
 def services(paths: NodePaths, config: NodeConfig) -> list[dict[str, Any]]:
     """Return what the supervisor keeps running on this node, in order."""
     env = {"PYTHONPATH": str(modules()), "PYTHONUNBUFFERED": "1"}
@@ -154,10 +162,7 @@ def services(paths: NodePaths, config: NodeConfig) -> list[dict[str, Any]]:
     userdb = [sys.executable, "-m", "xtreemos.foundation.userdb", "--snapshot", str(paths.snapshot)]
     userdb += ["--socket", str(USERDB_DIR / USERDB_SERVICE), "--vo-sockets", str(paths.userdb)]
     rows.append({"name": "userdb", "argv": userdb, "env": env})
-    if config.core:
-        command = argv(server_config(paths, config, load_grid(paths.private)))
-        rows.append({"name": "nats-server", "argv": command, "env": {}, "slack_us": SLACK_US})
-    rows += head_files.service_rows(paths, config)
+    rows += fabric_rows(paths, config) + head_files.service_rows(paths, config)
     rows.append({"name": "xosd", "argv": [sys.executable, "-m", "xtreemos.node.xosd", "--dir", str(paths.dir)], "env": env})
     rows += servers.services(paths, config, env) + images.rows(paths, config, env) + console.rows(paths, config, env)
     return [row | {"env": row["env"] | supervise.RELEASE_MARK} for row in rows]

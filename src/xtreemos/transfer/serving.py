@@ -20,8 +20,15 @@ from xtreemos.transfer import wire
 from xtreemos.transfer.wire import Frame
 
 Operation = Callable[..., Any]
+HOME_VARIABLE: Final = "XOS_HOME_VOLUME"
 READ_BYTES: Final = 1 << 18
 PR_SET_DUMPABLE: Final = 4
+
+
+def on_this_node(path: str) -> str:
+    """Return where a far end finds a grid path. In a personal grid, its working folder stands for the volume in HOME_VARIABLE."""
+    volume = os.environ.get(HOME_VARIABLE)
+    return os.getcwd() + path[len(volume) :] if volume and f"{path}/".startswith(f"{volume}/") else path
 
 
 def _hello(_data: bytes) -> Frame:

@@ -21,6 +21,7 @@ import msgspec
 from xtreemos.aem.discovery import groups
 from xtreemos.aem.discovery.need import SMALL_MAX
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.scheduling import rootless
 from xtreemos.errors import RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric.roundtrip import UPLINK
 from xtreemos.fabric.rpc import NoConnection
@@ -202,6 +203,7 @@ class RegistryView:
         """Likewise the number of nodes on the session's fabric; 0 if it is not known."""
         self._is_closing, self._spent_budget = False, ""
         self._defaults = DefaultLimits()
+        self.is_personal_grid = False
         self._has_rules = Cached(self._fetch_has_rules, clock_s)
 
     async def attested(self, nodes: Collection[str] | None = None) -> Mapping[str, Attested]:
@@ -448,6 +450,7 @@ class RegistryView:
         self.clusters = frozenset(answer.get("clusters", ()))
         self.lost_after_s = answer.get("lost_after_s")
         self.oldest_release = str(answer.get("oldest_release", ""))
+        self.is_personal_grid = bool(answer.get(rootless.PERSONAL_GRID))
         self._defaults = msgspec.convert(answer.get("defaults", {}), DefaultLimits)
         admitted = f"{releases.FACT}>={self.oldest_release}" if self.oldest_release else ""
         return query.narrowed(str(answer["where"]), admitted) or ""
@@ -530,10 +533,15 @@ async def within_cluster(registry: RegistryView | None, spec: JobSpec) -> JobSpe
 
 
 async def within_standing(registry: RegistryView | None, spec: JobSpec) -> JobSpec:
-    """Return a job with its user's standing `--on` in its own, which its children, moves and retries keep."""
+    """Return a job with its user's standing `--on` in its own, which its children, moves and retries keep.
+
+    Raises UsageError if this is a personal grid, which can never run the job.
+    """
     if registry is None:
         return spec
     standing = await registry.standing_on()
+    if registry.is_personal_grid:
+        rootless.check_personal_grid(spec)
     spec = groups.resolved(spec, registry.clusters) if spec.node else spec
     where = query.narrowed(spec.where, standing)
     return spec if where == spec.where else msgspec.structs.replace(spec, where=where)

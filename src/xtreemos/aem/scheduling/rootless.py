@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from typing import Final
 
-from xtreemos.aem.scheduling.model import NodeState, Obstacle, Refusal, Request
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.scheduling.model import NodeState, Obstacle, Refusal, Request, needs_root
+from xtreemos.errors import UsageError
 from xtreemos.foundation import query
-from xtreemos.names import member_of
+from xtreemos.names import ENV_FAR_END, member_of
 
 LEVEL: Final = "rootless"
 TAKES_LIMITS: Final = "takes_limits"
 GRID_HOME: Final = "grid_home"
+PERSONAL_GRID: Final = "personal_grid"
 _CHOOSING: Final = ("node", "group", LEVEL)
 
 
@@ -41,6 +44,23 @@ def wants_personal(node: str | None, where: str | None) -> bool:
     return bool(member_of(node or "") or (where and is_only_personal(query.parse(where))))
 
 
+def lacking_error(what: str) -> UsageError:
+    """Return the refusal of a feature in a personal grid."""
+    return UsageError(f"a personal grid has no {what}", "that needs nodes that run as root, with namespaces, cgroups and FUSE")
+
+
+def check_personal_grid(spec: JobSpec) -> None:
+    """Raise UsageError for a job that no node of a personal grid could ever run."""
+    wanted = {"volumes for --files": spec.volumes is not None, "--spread": spec.spreads}
+    if lacking := needs_root(spec) or next(filter(wanted.get, wanted), ""):
+        raise lacking_error(lacking)
+    if spec.gpu_count and not wants_personal(spec.node, spec.where):
+        raise UsageError("a personal grid books GPUs only in a Slurm cluster", "name that with --node, or leave out --gpus")
+    if spec.copy or "xtreemos.transfer.copies." in spec.env.get(ENV_FAR_END, ""):
+        hint = "jobs start in your folder itself; below /tmp, add --folder /tmp"
+        raise UsageError("a personal grid has no grid home for --cwd copy", hint)
+
+
 def check_rootless(request: Request, node: NodeState) -> Refusal | None:
     """Refuse options that need root, limits that nothing would enforce, and jobs that count on the grid home where the node has another."""
     if LEVEL not in node.facts:
@@ -49,8 +69,10 @@ def check_rootless(request: Request, node: NodeState) -> Refusal | None:
         return Refusal(Obstacle.UNSUITABLE, f"runs without root, and has no {request.needs_root}")
     if request.resources.gpus and not node.facts.get("gpus"):  # only Slurm's pilots have some
         return Refusal(Obstacle.UNSUITABLE, "runs without root, and has no GPUs")
+    if node.facts.get(PERSONAL_GRID) == "core":
+        return Refusal(Obstacle.UNSUITABLE, "runs only the services of your grid")
     if (request.resources.cpus or request.resources.memory_bytes) and not node.facts.get(TAKES_LIMITS):
         return Refusal(Obstacle.UNSUITABLE, "runs without root, and cannot enforce --cpus or --memory")
-    if not node.facts.get(GRID_HOME) and not _chooses(request):
+    if not (node.facts.get(GRID_HOME) or node.facts.get(PERSONAL_GRID) or _chooses(request)):
         return Refusal(Obstacle.UNSUITABLE, "lacks the grid home, and takes only jobs that ask for it by --node")
     return None

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
 from xtreemos.errors import UsageError
+from xtreemos.transfer.serving import on_this_node
 from xtreemos.xtreemfs.copying.entry import Entry, Folder, closing
 
 SNAPSHOTS: Final = b".snapshots"
@@ -63,7 +64,7 @@ class Place:
     @property
     def path(self) -> bytes:
         """Its path in jobs and shells."""
-        return os.path.join(self.root, *self.names)
+        return os.fsencode(on_this_node(os.fsdecode(os.path.join(self.root, *self.names))))
 
     @property
     def title(self) -> str:

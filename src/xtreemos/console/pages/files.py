@@ -24,11 +24,12 @@ from xtreemos.console.languages import language_of
 from xtreemos.console.rendering import plural
 from xtreemos.console.session import SESSION, Session, Who
 from xtreemos.console.views import View, done, form_of, page, paged
-from xtreemos.errors import UsageError
+from xtreemos.errors import UsageError, XosError
 from xtreemos.foundation.ownaccount import own_name
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.names import unix_name
 from xtreemos.transfer import launch
+from xtreemos.xtreemfs.errors import NoFilesHere
 from xtreemos.xtreemfs.volumeuse import with_use
 
 routes = web.RouteTableDef()
@@ -107,7 +108,12 @@ async def _all_volumes(session: Session) -> list[dict[str, Any]]:
         return not is_own, (row["kind"] == "home") != is_own
 
     async def fetch() -> list[dict[str, Any]]:
-        return sorted(await _ask(session, "volumes", {}), key=rank)
+        try:
+            return sorted(await _ask(session, "volumes", {}), key=rank)
+        except XosError as error:
+            if error.code != NoFilesHere.code:
+                raise
+            return []  # a personal grid has only the account's home
 
     return await session.snapshots.get("files.volumes", fetch)
 

@@ -51,6 +51,7 @@ def plain_order(config: Config) -> bytes:
     for at in range(args.index("--")):
         if args[at] in _PATH_OPTIONS:
             args[at + 1] = _outside(args[at + 1], binds)
+    args = [_outside(word, binds) if word.startswith("/run/xos/app/") else word for word in args]  # as for --notify
     env = dict(variable.split("=", 1) for variable in config["process"]["env"])
     for name in env.keys() & _PATH_VARIABLES:
         env[name] = ":".join(_outside(path, binds) for path in env[name].split(":"))

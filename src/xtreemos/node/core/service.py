@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from xtreemos.aem.discovery.need import SMALL_MAX
+from xtreemos.aem.scheduling.rootless import PERSONAL_GRID
 from xtreemos.errors import NotFound, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.caller import CallerKind
@@ -150,7 +151,9 @@ class CoreService(Component):
         if name == "node_list" and params == {"core": True} and runtime.synced.is_set():  # the CDA would read all records for them
             params = {"core": True, "nodes": [one.name for one in runtime.heads_of(CORE_SITE)]}
         answer = await (await runtime.served_cda()).call(name, call.caller, params)
-        return answer | runtime.node_news(call.caller.name) if name == "standing_on" else answer
+        if name != "standing_on":
+            return answer
+        return answer | runtime.node_news(call.caller.name) | ({PERSONAL_GRID: True} if self._node.config.rootless else {})
 
     async def _grid_facts(self, call: ServerCall) -> Any:
         """`grid.facts` of anybody: `{grid, endpoints, fabric, was, now, guard, release}`, where the VO's core nodes are. `now` is this node's own address, `was` those that it had before. `guard`: its version has the reply guard."""

@@ -249,7 +249,9 @@ class Files:
 
     async def ask(self, call: ServerCall) -> Any:
         """`files.ask {method, params}` of a user: a question to the mount process, as an account of this machine asks it on `users.sock`. An administrator's ticket goes in `params.admin`."""
-        if usable_settings(self._paths).files != "grid":
+        if (config := usable_settings(self._paths)).core and config.rootless:
+            raise NoFilesHere("a personal grid has no volumes", "they need a grid of machines with root and FUSE")
+        if config.files != "grid":
             raise NoFilesHere(f"node {self._node} has no files of the grid", "ask another one")
         user, vo = call.caller.name, call.caller.vo
         peer = await rpc.connect_unix(self._paths.run / "fs" / vo / "users.sock")

@@ -9,7 +9,6 @@ from xtreemos.aem.discovery.need import ANSWER, PROGRAM_SET
 from xtreemos.fabric.link import Message
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation import programs
-from xtreemos.foundation.paths import RPC_PORT
 from xtreemos.node.address.reachability import Reachability
 from xtreemos.node.availability import Availability
 from xtreemos.node.component import Component
@@ -76,7 +75,7 @@ class Advertising(Component):
         me = {
             "node": self._node.config.name,
             "address": self._node.config.address,
-            "port": RPC_PORT,
+            "port": self._node.config.rpc_port,
             "free": self._jobs.free,
             "running": self._jobs.running_count,
             "ledger": self._jobs.ledger.summary(vo),

@@ -39,6 +39,7 @@ class Start:
         self.binds: tuple[Bind, ...] = ()
         self.env: dict[str, str] = {}
         self.allows_spare = True
+        self.allows_root = False
         self._customizers: list[Customizer] = []
         self._adapters: list[Callable[[SandboxSpec], SandboxSpec]] = []
         self._background: list[asyncio.Future[object]] = []
@@ -70,6 +71,10 @@ class Start:
     def forbid_spare(self) -> None:
         """Give the job a new sandbox, because no other job could use the same one."""
         self.allows_spare = False
+
+    def allow_root(self) -> None:
+        """Let the job run with uid 0: root has submitted it in its own personal grid."""
+        self.allows_root = True
 
     def customize(self, customizer: Customizer) -> None:
         """Give the job a new sandbox, and pass its description through `customizer` once the job has its network."""

@@ -144,6 +144,7 @@ class Sandboxes:
         return SandboxSpec(
             uid=uid,
             gid=uid,
+            allows_root=start.allows_root,
             groups=groups,
             hostname=self._node,
             argv=tuple(spec.argv),

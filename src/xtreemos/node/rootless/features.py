@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.cgroups import Cgroups
 from xtreemos.foundation.rootless.trees import ProcessTrees
@@ -18,11 +20,17 @@ from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.output.saving import SavedOutput
 from xtreemos.node.jobs.pinning import Pinning
 from xtreemos.node.jobs.processes import Processes
+from xtreemos.node.personal.jobs import AccountJobs
 from xtreemos.node.programs.service import Programs
 from xtreemos.node.rootless.jobs import OwnAccounts, RootlessJobs, make_local_home
 from xtreemos.node.slurm import allocation
 from xtreemos.node.slurm.exchange import kept_output
+from xtreemos.node.usage.budgets import BudgetService
+from xtreemos.node.usage.service import UsageService
+from xtreemos.node.vo import own_release
+from xtreemos.node.vo.audit_service import AuditService
 from xtreemos.node.vo.memberships import Memberships
+from xtreemos.node.vo.personal import PersonalService
 
 
 class RootlessFeatures(Features):
@@ -32,7 +40,7 @@ class RootlessFeatures(Features):
         """The order is that of `Features.in_order`."""
         node, jobs = self._node, self.jobs
         assert node.config.rootless is not None
-        role = node.config.rootless.slurm
+        role, part = node.config.rootless.slurm, node.config.rootless.personal_grid
         of_files: list[Component | JobHook] = [
             SharedVolumes(node.vos),
             ScopedVolumes(self.home_rule),
@@ -57,16 +65,31 @@ class RootlessFeatures(Features):
             Processes(jobs),
             self.homes,
             Pinning(node.config.name, jobs.ledger),
-            OwnerFolders(node, self._is_isolated),
+            AccountJobs(node.config.name, part) if part else OwnerFolders(node, self._is_isolated),
             *(of_files if self._has_grid_files else []),
             *([self.trees] if node.config.rootless.level == "namespace" else []),  # a ghost finds its node below /run/xos
             self.file_service,
             GuestSocket(node, self.admin, self.deposits),
             PerVo(node.spawn, "events", lambda runtime: serve_events(runtime.vo, jobs, self.samples)),
+            *(self._core_services() if node.config.core else []),
             Memberships(
                 node, guests=jobs.guests, ssh=self.ssh, moved=self.moving.hear, quorum=self.quorum, revocations=self.revocations
             ),
+            *([self.core] if node.config.core else []),
             self.advertising,
+        ]
+
+    def _core_services(self) -> list[Component | JobHook]:
+        """Return what the core node of a personal grid adds."""
+        node = self._node
+        return [
+            self.relay,
+            PersonalService(node),
+            UsageService(node.vos),
+            BudgetService(node.vos, node.spawn),
+            AuditService(node.paths, node.vos),
+            self.health,
+            PerVo(node.spawn, "release", own_release.state_for_ever),
         ]
 
     def _accounts(self) -> Accounts:
@@ -76,4 +99,6 @@ class RootlessFeatures(Features):
         return ProcessTrees(self._node.paths.run)
 
     def _folder_homes(self) -> FolderHomes:
-        return FolderHomes(self.policy.check_home, self.jobs.accounts.uid_for, make_local_home)
+        assert self._node.config.rootless is not None
+        make = (lambda *_: Path.home()) if self._node.config.rootless.personal_grid else make_local_home
+        return FolderHomes(self.policy.check_home, self.jobs.accounts.uid_for, make)

@@ -30,7 +30,7 @@ class OwnAccounts(Accounts):
 
     def __init__(self, path: Path, config: NodeConfig) -> None:
         super().__init__(path)
-        self._own = [Account(member_of(config.name), vo, os.getuid()) for vo in config.vos]
+        self._own = [Account(member_of(config.name), vo, os.getuid()) for vo in config.vos if not config.core]
         self._uids |= {(one.user, one.vo): one.uid for one in self._own}
 
     def _next(self, local_ids: set[int]) -> int:

@@ -33,14 +33,14 @@ from xtreemos.node.jobs.output.copier import streams_of
 from xtreemos.node.kept import refuse_newer
 from xtreemos.node.renewing import end_process, holding_jobs_back, renew, renew_files
 from xtreemos.node.rootless import namespace, services, trial
-from xtreemos.node.rootless.settings import FOLDER_VARIABLE, Rootless, check_folder
+from xtreemos.node.rootless.settings import FOLDER_VARIABLE, Rootless, check_folder, is_personal_grid
 from xtreemos.node.slurm.exchange import kept_output
 from xtreemos.node.succession import successors_loaded
 from xtreemos.node.supervisor import supervise
 from xtreemos.node.usage.readings import BOOT_FILE
 from xtreemos.node.vo.joining import say
 from xtreemos.vo.errors import Revoked
-from xtreemos.vo.tokens import parse_token
+from xtreemos.vo.tokens import Token, parse_token
 
 CALL_S = 60.0
 RELAY_TRIES: Final = 4
@@ -51,6 +51,11 @@ def check_machine() -> None:
     """Raise an XosError if the caller cannot run such a node at any level."""
     if os.geteuid() == 0:
         raise UsageError("--user is for an ordinary account: its jobs would run as root", "leave out --user, or leave out sudo")
+    check_system()
+
+
+def check_system() -> None:
+    """As `check_machine`, for a personal grid. Root may run one, because nobody else can send it jobs."""
     if native("tether") is None:
         raise ToolMissing(
             "the native programs of a node are not built",
@@ -93,17 +98,29 @@ def enrol(
     gpus: str = "none",
 ) -> None:
     """Spend a personal token, and write the node's keys and settings. Nothing is started."""
-    check_machine()
+    (check_system if wanted.personal_grid else check_machine)()
     token = parse_token(text)
     if token.kind != "join" or not token.member:
         raise UsageError("this token is not for a personal node", "get one with: xos vo personal invite")
     name = personal_node(label, token.member)
+    wanted = _as_its_grid_needs(wanted, token)
     _make_folder(paths)
-    config = NodeConfig(
-        name=name, address=address, created_at=time.time(), slots=slots, memory_bytes=memory_bytes, rootless=wanted,
-        network="none", storage_bytes=0, tmp_bytes=0, image_cache_bytes=0, gpus=gpus,
-    )  # fmt: skip
-    start.enrol(paths, token, config)
+    config = NodeConfig(name=name, address=address, created_at=time.time(), slots=slots, memory_bytes=memory_bytes)
+    start.enrol(paths, token, without_privileges(config, wanted, gpus))
+
+
+def _as_its_grid_needs(wanted: Rootless, token: Token) -> Rootless:
+    """A node that joins a personal grid by a token, as a Slurm cluster does, works like the grid's own nodes. Raises UsageError."""
+    if wanted.personal_grid or not is_personal_grid(token.vo, token.endpoints):
+        return wanted
+    if wanted.slurm.cluster.sandbox if wanted.slurm else wanted.sandbox:
+        raise UsageError("the jobs of a personal grid are plain processes of your account", "add --no-sandbox")
+    return replace(wanted, personal_grid="further")
+
+
+def without_privileges(config: NodeConfig, wanted: Rootless, gpus: str = "none") -> NodeConfig:
+    """Return the settings with everything switched off that needs root."""
+    return replace(config, rootless=wanted, network="none", storage_bytes=0, tmp_bytes=0, image_cache_bytes=0, gpus=gpus)
 
 
 def _make_folder(paths: NodePaths) -> None:
@@ -128,7 +145,7 @@ def _choose_level(paths: NodePaths) -> NodeConfig:
         raise UsageError(f"node {config.name} has left its VO", "remove its state: xos leave --user")
     found = trial.find_obstacles(wanted)
     for row in trial.checks(found, wanted)[:2]:
-        if row.cost and (wanted.slurm is None or wanted.slurm.pilot):  # a login node runs no jobs
+        if row.cost and not wanted.personal_grid and (wanted.slurm is None or wanted.slurm.pilot):  # a login node runs no jobs
             say(f"{row.detail}, so {row.cost}")
     wanted = replace(wanted, level="plain" if found.sandbox else "namespace")
     config = replace(config, rootless=wanted, files="local" if found.files else "grid")
@@ -138,24 +155,30 @@ def _choose_level(paths: NodePaths) -> NodeConfig:
 
 def _launch(paths: NodePaths, before: list[str]) -> subprocess.Popen[bytes]:
     """Start the supervisor behind the words `before`. Daemons that a killed one has left end first: their namespaces are lost."""
-    check_machine()
+    (check_system if load(paths)[1].personal_grid else check_machine)()
     down(paths)
     refuse_newer(paths)
     config = _choose_level(paths)
     (vo,) = config.vos
-    for folder in (paths.run / "fs" / vo, paths.log, paths.jobs, paths.userdb):
-        folder.mkdir(parents=True, exist_ok=True)
+    (paths.run / "fs" / vo).mkdir(parents=True, exist_ok=True)
     (paths.private / "vo" / vo / SHUT_FILE).touch()
-    (paths.run / "boot_id").write_bytes(BOOT_FILE.read_bytes())
-    services.write_list(paths, services.listed(paths, config))
-    words, env = supervise.command(str(paths.services), str(paths.run), str(paths.log))
     if config.rootless and config.rootless.level == "namespace":
         if not paths.snapshot.exists():  # userdb would notice xosd's first one a second late, when jobs may run already
             write_snapshot(paths.snapshot, [Account(member_of(config.name), vo, FIRST_GRID_UID)])
         before = [sys.executable, "-m", namespace.__name__, str(paths.run / "root"), vo, *before]
+    return start_supervisor(paths, services.listed(paths, config), before, locked=paths.dir)
+
+
+def start_supervisor(paths: NodePaths, rows: list[dict[str, Any]], before: list[str], *, locked: Path) -> subprocess.Popen[bytes]:
+    """Start the supervisor of these services, which holds a lock on the folder `locked`."""
+    for folder in (paths.run, paths.log, paths.jobs, paths.userdb):
+        folder.mkdir(parents=True, exist_ok=True)
+    (paths.run / "boot_id").write_bytes(BOOT_FILE.read_bytes())
+    services.write_list(paths, rows)
+    words, env = supervise.command(str(paths.services), str(paths.run), str(paths.log))
     with contextlib.ExitStack() as opened:
         log = opened.enter_context((paths.log / "supervise.log").open("ab"))
-        opened.callback(os.close, lock := os.open(paths.dir, os.O_RDONLY))
+        opened.callback(os.close, lock := os.open(locked, os.O_RDONLY))
         fcntl.flock(lock, fcntl.LOCK_SH)  # systemd-tmpfiles removes no old files from a locked folder
         process = subprocess.Popen(
             [*before, *words], env={**os.environ, **env}, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log,
@@ -167,8 +190,10 @@ def _launch(paths: NodePaths, before: list[str]) -> subprocess.Popen[bytes]:
     return process
 
 
-def _call(paths: NodePaths, method: str, params: dict[str, Any], timeout_s: float | None = CALL_S) -> dict[str, Any]:
-    async def call() -> dict[str, Any]:
+def call(paths: NodePaths, method: str, params: dict[str, Any], timeout_s: float | None = CALL_S) -> dict[str, Any]:
+    """Call the node's xosd as soon as it answers. Raises Unreachable if the node is down."""
+
+    async def ask() -> dict[str, Any]:
         await start.wait_ready(paths)
         with contextlib.closing(await rpc.connect_unix(paths.admin_socket)) as peer:
             return dict(await peer.call(method, params, timeout_s=timeout_s))
@@ -176,34 +201,47 @@ def _call(paths: NodePaths, method: str, params: dict[str, Any], timeout_s: floa
     name = load(paths)[0].name
     if not supervise.read_pids(str(paths.run)):
         raise Unreachable(f"your node {name} is down", f"start it with `xos up --user`; its logs are in {paths.log}")
-    return asyncio.run(call())
+    return asyncio.run(ask())
 
 
 def status(paths: NodePaths) -> dict[str, Any]:
     """Return the fields of `xos status --json`. Raises Unreachable if the node is down."""
-    return _call(paths, "status", {})
+    return call(paths, "status", {})
 
 
 def _wait_serving(paths: NodePaths) -> None:
     for vo in load_node(paths).vos:
-        if not any(_call(paths, "vo.joined", {"vo": vo})["relays"] for _ in range(RELAY_TRIES)):
+        if not any(call(paths, "vo.joined", {"vo": vo})["relays"] for _ in range(RELAY_TRIES)):
             if any(row.get("out") for row in status(paths)["vos"]):
                 raise Revoked(f"this node was taken out of VO {vo}", hint="`xos leave --user`, then join with a new token")
             say(f"no core node of VO {vo} relays for this node yet, so it gets no jobs; see `xos status --user`")
 
 
+def running_supervisor(paths: NodePaths) -> int | None:
+    """Return the process id of the node's supervisor, unless the node is down or stopping."""
+    _forget_earlier_boot(paths)
+    running = supervise.read_pids(str(paths.run)).get(supervise.SELF)
+    return None if running is None or running.get("stopping") else int(running["pid"])
+
+
+def start_unless_running(paths: NodePaths) -> None:
+    """Start the node's processes, and do not wait for them."""
+    load(paths)
+    if running_supervisor(paths) is None:
+        _launch(paths, [])
+
+
 def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
     """Start the node unless it runs, and return its status. `restart`: as for `start.up`."""
     config, _wanted = load(paths)
-    running = supervise.read_pids(str(paths.run)).get(supervise.SELF)
-    if running is None or running.get("stopping"):
+    if (pid := running_supervisor(paths)) is None:
         _launch(paths, [])
     elif restart:
         services.check_installed(paths)
         rows = services.listed(paths, config)
         with successors_loaded(paths, rows), holding_jobs_back(paths, config):
             services.write_list(paths, rows)
-            os.kill(int(running["pid"]), signal.SIGHUP)
+            os.kill(pid, signal.SIGHUP)
             renew(paths, "xosd")
             asyncio.run(start.wait_ready(paths))
             renew_files(paths, config)
@@ -254,7 +292,7 @@ def leave(paths: NodePaths, *, drain: bool = False) -> None:
             _launch(paths, [])
         if drain and (count := status(paths)["jobs"]):
             say(f"waiting for {count} jobs to end")
-        answer = _call(paths, "leave", {"vo": vo, "drain": drain}, None)
+        answer = call(paths, "leave", {"vo": vo, "drain": drain}, None)
         if answer["unwritten"]:
             say(f"not all that was written here has reached the object servers: {answer['unwritten']}")
         if not answer["told"]:

@@ -14,7 +14,7 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import crun_path, modules
 from xtreemos.node.config import NodeConfig
 from xtreemos.node.files import servers
-from xtreemos.node.start import USERDB_SERVICE
+from xtreemos.node.start import USERDB_SERVICE, fabric_rows
 from xtreemos.node.supervisor.supervise import RELEASE_MARK
 
 
@@ -29,7 +29,7 @@ def listed(paths: NodePaths, config: NodeConfig) -> list[dict[str, Any]]:
         jobd.append(str(crun_path()))
         places = ["--snapshot", str(paths.snapshot), "--socket", str(paths.run / USERDB_SERVICE), "--vo-sockets", str(paths.userdb)]
         rows.append({"name": "userdb", "argv": [*python, "xtreemos.foundation.userdb", *places], "env": env})
-    return [*rows, *servers.services(paths, config, env), {"name": "jobd", "argv": jobd, "env": env}]
+    return [*fabric_rows(paths, config), *rows, *servers.services(paths, config, env), {"name": "jobd", "argv": jobd, "env": env}]
 
 
 def write_list(paths: NodePaths, rows: list[dict[str, Any]]) -> None:

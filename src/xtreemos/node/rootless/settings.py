@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, Literal
 
 import msgspec
 
 from xtreemos.errors import UsageError
-from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.paths import RPC_PORT, NodePaths
 from xtreemos.node.slurm.model import Role
 
+PERSONAL_VO: Final = "personal"
 FOLDER_VARIABLE: Final = "XOS_NODE_DIR"
 FOLDER_BYTES_MAX: Final = 50
 """The path of a socket has at most 107 bytes, and those of the node contain the name of its VO."""
@@ -33,6 +35,15 @@ class Rootless(msgspec.Struct, frozen=True, kw_only=True):
     """The result of the trial at its last start."""
     slurm: Role | None = None
     """Its part in a Slurm cluster."""
+    personal_grid: Literal["", "core", "first", "further"] = ""
+    """Its part in a personal grid: the core node, the first node for jobs, or another one."""
+    port: int = 0
+    """The TLS port of such a core node on loopback. Its NATS server has the next one."""
+
+
+def is_personal_grid(vo: str, endpoints: Iterable[str]) -> bool:
+    """Tell a personal grid by its VO's name, and by a port that no other core node has. Pure."""
+    return vo == PERSONAL_VO and not any(one.endswith(f":{RPC_PORT}") for one in endpoints)
 
 
 def own_paths() -> NodePaths:
@@ -45,11 +56,11 @@ def has_own_node() -> bool:
     return os.geteuid() != 0 and os.path.exists(own_paths().private / "node.json")
 
 
-def check_folder(folder: Path) -> None:
+def check_folder(folder: Path, variable: str = FOLDER_VARIABLE, bytes_max: int = FOLDER_BYTES_MAX) -> None:
     """Raise UsageError unless the folder's path is short, and the folder is absent or private to the caller."""
-    other = f"name another folder on a local disk in {FOLDER_VARIABLE}"
-    if len(os.fsencode(folder)) > FOLDER_BYTES_MAX:
-        raise UsageError(f"the node's folder {folder} has a path of more than {FOLDER_BYTES_MAX} bytes", other)
+    other = f"name another folder on a local disk in {variable}"
+    if len(os.fsencode(folder)) > bytes_max:
+        raise UsageError(f"the node's folder {folder} has a path of more than {bytes_max} bytes", other)
     if os.path.lexists(folder):
         found = folder.lstat()
         if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o077:

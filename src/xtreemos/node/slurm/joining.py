@@ -10,20 +10,20 @@ from xtreemos.foundation import filescope
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import personal_node
 from xtreemos.node.rootless import life, trial
-from xtreemos.node.rootless.settings import Rootless
+from xtreemos.node.rootless.settings import Rootless, is_personal_grid
 from xtreemos.node.slurm.commands import Slurm
 from xtreemos.node.slurm.exchange import Exchange
 from xtreemos.node.slurm.model import Cluster, Role
 from xtreemos.node.start import guess_address
 from xtreemos.node.vo.joining import say
-from xtreemos.vo.tokens import parse_token
+from xtreemos.vo.tokens import Token, parse_token
 
 
-def _expected_of_pilots(cluster: Cluster) -> dict[str, Any]:
+def _expected_of_pilots(cluster: Cluster, token: Token) -> dict[str, Any]:
     """Return the attributes that pilots have if compute nodes are set up like this machine, so that their jobs match the login node."""
     found = trial.find_obstacles(wanted := Rootless(sandbox=cluster.sandbox))
     for row in trial.checks(found, wanted)[:2]:
-        if row.cost:
+        if row.cost and not is_personal_grid(token.vo, token.endpoints):
             say(f"{row.detail}, so {row.cost}")
     level = "plain" if found.sandbox else "namespace"
     return {rootless.LEVEL: level, "trees": not found.sandbox, rootless.GRID_HOME: not found.files, filescope.FACT: not found.files}
@@ -32,13 +32,14 @@ def _expected_of_pilots(cluster: Cluster) -> dict[str, Any]:
 def enrol(paths: NodePaths, token: str, label: str, role: Role) -> None:
     """Spend a token. The login node gets no user namespace, since Slurm's commands must see the account's own uid."""
     cluster, shape = role.cluster, role.cluster.shape
+    parsed = parse_token(token)
     attributes: dict[str, Any] = {"cpus": shape.cpus, "memory": shape.memory_bytes}
-    attributes["group"] = personal_node(cluster.label, parse_token(token).member)
+    attributes["group"] = personal_node(cluster.label, parsed.member)
     wanted = Rootless(
         sandbox=cluster.sandbox and bool(role.pilot),
         takes_limits=True,
         ends_at=int(role.ends_at),
-        attributes=attributes if role.pilot else attributes | _expected_of_pilots(cluster) | {"gpus": shape.gpus},
+        attributes=attributes if role.pilot else attributes | _expected_of_pilots(cluster, parsed) | {"gpus": shape.gpus},
         slurm=role,
     )
     life.enrol(

@@ -83,6 +83,8 @@ class Memberships(Component):
 
     def _follow_cores(self, runtime: VoRuntime) -> None:
         node = self._node
+        if node.config.rootless and node.config.rootless.personal_grid:
+            return  # the only core node of a personal grid has ports of its own, and never moves
         cores = growing.core_addresses(node.config, runtime)
         carriers = growing.carriers(runtime.entry.endpoints, [f"{address}:{RPC_PORT}" for address in cores])
         if runtime.site != CORE_SITE:  # this registry is the heads' word, and they must not take away our way to the core nodes

@@ -52,7 +52,7 @@ from xtreemos.foundation.cancelling import until_one_ends
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.files import write_atomically
-from xtreemos.foundation.paths import NATS_PORT, RPC_PORT, NodePaths
+from xtreemos.foundation.paths import RPC_PORT, NodePaths
 from xtreemos.names import member_of, serves
 from xtreemos.node.address.reach import Reach
 from xtreemos.node.backup.schedule import Schedule, run_in_process
@@ -972,7 +972,7 @@ async def connect_system(config: NodeConfig, grid: GridSecrets) -> SystemAccount
     tls.minimum_version = ssl.TLSVersion.TLSv1_3
     tls.load_verify_locations(cadata=grid.fabric_ca_pem)
     settings = Settings(
-        servers=(f"{config.address}:{NATS_PORT}",),
+        servers=(f"{config.address}:{config.nats_port}",),
         tls=tls,
         inbox=subjects.service_inbox(config.name),
         name=f"xosd {config.name} system",

@@ -16,6 +16,7 @@ from typing import Any, Final
 from xtreemos.remotefs.cp.model import ABSENT, FILE, FOLDER, LINK, PIECE_BYTES, UNUSABLE, Entry, batches
 from xtreemos.transfer.errors import PathRefused
 from xtreemos.transfer.guard import PART_PREFIX
+from xtreemos.transfer.serving import on_this_node
 from xtreemos.transfer.wire import Frame
 
 FATAL: Final = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.ENOTCONN, errno.ESHUTDOWN, errno.ETIMEDOUT)
@@ -65,12 +66,12 @@ def _listing(entries: Iterator[Entry]) -> Iterator[Frame]:
 
 def look(_data: bytes, paths: list[str]) -> Iterator[Frame]:
     """List what these paths lead to, with their real paths."""
-    return _listing(_describe(os.path.realpath(path), "") for path in paths)
+    return _listing(_describe(os.path.realpath(on_this_node(path)), "") for path in paths)
 
 
 def match(_data: bytes, folder: str, pattern: str) -> Iterator[Frame]:
     """As `look`, for the names in a folder that match a pattern of the shell."""
-    found = sorted(glob.glob(os.path.join(glob.escape(folder), pattern)))
+    found = sorted(glob.glob(os.path.join(glob.escape(on_this_node(folder)), pattern)))
     return _listing(_describe(os.path.realpath(path), os.path.basename(path)) for path in found)
 
 

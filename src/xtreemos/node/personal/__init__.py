@@ -1,0 +1,1 @@
+"""A personal grid: one person's core node and nodes without root. See README.md."""

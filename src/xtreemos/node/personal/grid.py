@@ -1,0 +1,200 @@
+"""Starts, extends, stops and removes a personal grid. Only its account can, and each step can be repeated after an interruption."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from xtreemos.errors import NotFound, Unreachable, UsageError, XosError
+from xtreemos.node import start
+from xtreemos.node.personal import core, hosts, member
+from xtreemos.node.personal.state import LOOPBACK, VO, Host, Places, Record, label_for
+from xtreemos.node.renewing import renew
+from xtreemos.node.rootless import life
+from xtreemos.node.rootless.settings import has_own_node, own_paths
+from xtreemos.node.vo.joining import say
+from xtreemos.vo.grid import load_grid
+
+CONNECT_S: Final = 180.0
+LOOK_S: Final = 0.1
+
+
+def up(places: Places, nodes: int | None = None) -> Record:
+    """Found the grid if necessary, start it with so many nodes on this machine, and log in. Other machines may stay away."""
+    life.check_system()
+    core.check_session(places)
+    places.create()
+    with places.locked() as stored:
+        record = _with_nodes(stored, nodes or stored.nodes)
+        ended = [host for host in record.hosts if hosts.ended_mark(places, host).exists()]
+        for host in ended:
+            hosts.ended_mark(places, host).unlink()
+        if record.is_founded:
+            was_running = life.running_supervisor(places.core)
+            core.up(places, places.save(record))
+            core.log_in(places, record)
+            for host in ended if was_running else ():
+                if record.name_of(host.label) not in core.connected(places):
+                    renew(places.core, hosts.service_of(host))
+        else:
+            record = core.found(places, record)
+        _start_local_nodes(places, record)
+        for host in record.hosts:
+            if why := asyncio.run(_wait_connected(places, record, host)):
+                say(f"{host.destination} is not connected, and is tried again every {hosts.RECONNECT_S} s: {why}")
+        return record
+
+
+def _with_nodes(record: Record, count: int) -> Record:
+    if count < record.nodes:
+        raise UsageError(f"your grid has {record.nodes} nodes on this machine, and that number cannot shrink", "leave out --nodes")
+    record = replace(record, nodes=count)
+    if taken := {host.label for host in record.hosts}.intersection(record.local_labels()):
+        raise UsageError(f"another machine has the name {min(taken)}", "choose fewer nodes")
+    return record
+
+
+def _token_for(record: Record, label: str) -> str:
+    core.expel(record.name_of(label))  # of a join that was interrupted
+    return str(core.ask_vo("personal_invite")["token"])
+
+
+def _start_local_nodes(places: Places, record: Record) -> None:
+    for index, label in enumerate(record.local_labels()):
+        if not start.is_node(paths := places.node(index)):
+            member.enrol(paths, _token_for(record, label), label, is_first=index == 0)
+        life.start_unless_running(paths)
+    for index in range(record.nodes):
+        life.up(places.node(index))
+
+
+async def _wait_connected(places: Places, record: Record, host: Host) -> str:
+    """Return "" when a machine's node is connected, or why it is not."""
+    end_s = time.monotonic() + CONNECT_S
+    while record.name_of(host.label) not in await asyncio.to_thread(core.connected, places):
+        if hosts.ended_mark(places, host).exists():
+            return hosts.last_line((places.core.log / f"{hosts.service_of(host)}.log").read_bytes()) or "ssh has ended"
+        if time.monotonic() > end_s:
+            return f"its node does not answer; see {host.folder}/log there"
+        await asyncio.sleep(LOOK_S)
+    return ""
+
+
+def _need_session(places: Places, record: Record) -> None:
+    if not record.is_founded or not life.running_supervisor(places.core):
+        raise Unreachable("your personal grid is down", "start it: xos personal up")
+    core.log_in(places, record)
+
+
+def add(places: Places, destination: str) -> str:
+    """Add a machine over ssh, and return its node's name. A machine that fails to join keeps nothing."""
+    hosts.check_destination(destination)
+    with places.locked() as before:
+        label = label_for(destination)
+        if label in (*before.local_labels(), *(host.label for host in before.hosts)):
+            raise UsageError(f"your grid has a node {before.name_of(label)} already", "see `xos personal status`")
+        _need_session(places, before)
+        host = hosts.examine(destination, label)
+        record = places.save(replace(before, hosts=(*before.hosts, host)))  # first, so that a kill leaves nothing unrecorded
+        try:
+            _join(places, record, host)
+        except (XosError, OSError, KeyboardInterrupt):
+            _remove_host(places, record, host, force=True)
+            raise
+        return record.name_of(label)
+
+
+def _join(places: Places, record: Record, host: Host) -> None:
+    if host.software:
+        say(f"installing XtreemOS in {host.destination}:{host.software}")
+        hosts.install(host)
+    hosts.enrol(host, _token_for(record, host.label), record.port)
+    hosts.ended_mark(places, host).unlink(missing_ok=True)
+    core.up(places, record)
+    if why := asyncio.run(_wait_connected(places, record, host)):
+        raise Unreachable(f"{host.destination}: {why}")
+
+
+def _failures(machines: Sequence[Host], work: Callable[[Host], None]) -> dict[Host, str]:
+    failures = {}
+    for host in machines:
+        try:
+            work(host)
+        except Unreachable as error:
+            failures[host] = error.message
+    return failures
+
+
+def _clear(machines: Sequence[Host], *, force: bool) -> None:
+    for host, why in _failures(machines, hosts.remove).items():
+        if not force:
+            raise Unreachable(why, "try again, or add --force to leave its node and software there")
+        say(f"{why}; to clean it up, run there: {hosts.removal(host)}")
+
+
+def _remove_host(places: Places, record: Record, host: Host, *, force: bool) -> None:
+    _clear([host], force=force)
+    core.expel(record.name_of(host.label))
+    core.up(places, places.save(replace(record, hosts=tuple(one for one in record.hosts if one != host))))
+
+
+def remove_host(places: Places, name: str, *, force: bool) -> None:
+    """Remove a machine, which is named by its destination or its node. `force`: also if it cannot be reached."""
+    with places.locked() as record:
+        host = next((one for one in record.hosts if name in (one.destination, one.label, record.name_of(one.label))), None)
+        if host is None:
+            raise NotFound(f"you have added no machine {name[:64]!r}", "see `xos personal status`")
+        _need_session(places, record)
+        _remove_host(places, record, host, force=force)
+
+
+def _stop_here(places: Places, record: Record) -> None:
+    for index in range(record.nodes):
+        life.down(places.node(index))
+    core.log_out(places)
+    life.down(places.core)
+
+
+def down(places: Places) -> None:
+    """Stop all nodes, and log out. Raises Unreachable, after the rest has stopped, if another machine cannot be reached."""
+    with places.locked() as record:
+        failures = _failures(record.hosts, hosts.down)
+        _stop_here(places, record)
+    if failures:
+        raise Unreachable(f"the grid is down here, but its nodes may still run on {'; '.join(failures.values())}", "try again")
+
+
+def _check_no_cluster(record: Record) -> None:
+    """A node that has joined by a token needs the core node in order to leave, and to cancel its pilots."""
+    entry = load_grid(own_paths().dir).vos.get(VO) if has_own_node() else None
+    if entry is not None and f"{LOOPBACK}:{record.port}" in entry.endpoints:
+        raise UsageError("a node that you have added with `xos join` is still in your grid", "first: xos leave --user")
+
+
+def remove(places: Places, *, force: bool) -> None:
+    """Stop the grid, and delete its state on all machines. `force`: also if some cannot be reached."""
+    with places.locked() as record:
+        _check_no_cluster(record)
+        _clear(record.hosts, force=force)
+        _stop_here(places, record)
+        places.save(replace(record, is_founded=False, hosts=()))
+        for paths in (*map(places.node, range(record.nodes)), places.core):
+            member.remove(paths)
+        shutil.rmtree(places.dir)
+
+
+def status(places: Places) -> dict[str, Any]:
+    """Return the fields of `xos personal status --json`."""
+    record = places.load()
+    is_up = bool(life.running_supervisor(places.core))
+    connected = core.connected(places) if is_up else set()
+    machines = dict.fromkeys(record.local_labels(), "") | {host.label: host.destination for host in record.hosts}
+    nodes = [
+        {"node": (name := record.name_of(label)), "ssh": ssh, "connected": name in connected} for label, ssh in machines.items()
+    ]
+    return {"up": is_up, "folder": str(places.dir), "user": record.user, "ports": [record.port, record.port + 1], "nodes": nodes}

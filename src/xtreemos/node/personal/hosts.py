@@ -1,0 +1,136 @@
+"""The other machines of a personal grid. ssh installs their software, and carries the core node's two ports to their loopback."""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import IO, Any, Final
+
+from xtreemos import __version__
+from xtreemos.errors import Unreachable, UsageError
+from xtreemos.foundation.tools import ToolMissing, ending_with_us
+from xtreemos.node.personal import member, software
+from xtreemos.node.personal.state import LOOPBACK, Host, Places
+from xtreemos.transfer.wire import shown
+
+RECONNECT_S: Final = 30
+"""The pause after a tunnel has ended. Servers ban clients that fail to log in every few seconds."""
+_OPTIONS: Final = (
+    "BatchMode=yes",
+    "ConnectTimeout=30",
+    "ServerAliveInterval=15",
+    "ControlPath=none",  # a shared connection would keep the ports after the tunnel has ended
+    "RemoteCommand=none",
+)
+_SSH_FAILED: Final = 255
+
+
+def check_destination(text: str) -> None:
+    """Raise UsageError unless ssh takes this text for a destination, and not for an option."""
+    if not re.fullmatch(r"\w[\w.@:%-]*", text, re.ASCII):
+        raise UsageError(f"{text[:64]!r} is no machine", "write HOST or USER@HOST, and put ports and jump hosts into ~/.ssh/config")
+
+
+def _command(destination: str, script: str, options: Sequence[str] = ()) -> list[str]:
+    if (ssh := shutil.which("ssh")) is None:
+        raise ToolMissing("ssh is not installed", "install the OpenSSH client")
+    return [ssh, "-Tax", *(f"-o{one}" for one in _OPTIONS), *options, "--", destination, shlex.join(["sh", "-c", script])]
+
+
+def _forwards(port: int) -> list[str]:
+    return ["-oExitOnForwardFailure=yes", *(f"-R{LOOPBACK}:{one}:{LOOPBACK}:{one}" for one in (port, port + 1))]
+
+
+def last_line(output: bytes) -> str:
+    """Return the last line of another machine's output, safe for a terminal."""
+    return shown(output.decode(errors="replace").strip().rpartition("\n")[2])
+
+
+def _run(destination: str, script: str, given: bytes | IO[bytes] = b"", options: Sequence[str] = ()) -> str:
+    """Return the script's last line, because a login may print others. Raises Unreachable."""
+    stdin: dict[str, Any] = {"input": given} if isinstance(given, bytes) else {"stdin": given}
+    done = subprocess.run(_command(destination, script, options), capture_output=True, check=False, **stdin)
+    if done.returncode:
+        hint = f"`ssh {destination}` must work without a prompt, and allow port forwarding" * (done.returncode == _SSH_FAILED)
+        raise Unreachable(f"{destination}: {last_line(done.stderr) or f'exit code {done.returncode}'}", hint)
+    return last_line(done.stdout)
+
+
+def _member(host: Host, verb: str) -> str:
+    return shlex.join([host.python, "-P", "-m", member.__name__, verb, host.folder, host.label])
+
+
+def examine(destination: str, label: str) -> Host:
+    """Return where a machine's node and software will be. Nothing is changed there. Raises Unreachable, UsageError."""
+    python, name = shlex.quote(sys.executable), f"xtreemos-{secrets.token_hex(6)}"
+    # At this path another user of that machine could have put a program, unless the path is in the account's own home.
+    version = f'case {python} in "$HOME"/*) {python} -Pc "import xtreemos; print(xtreemos.__version__)" 2>/dev/null;; esac'
+    answer = _run(destination, f'v=`{version}`; echo; echo "$(uname -sm)|$v|$HOME"').split("|", 2)
+    if len(answer) != 3 or answer[0] != f"Linux {os.uname().machine}":
+        raise UsageError(f"{destination} is {answer[0]!r}, but this software is for Linux {os.uname().machine}")
+    folder, place = f"/var/tmp/{name}", f"{answer[2]}/.local/share/{name}"  # noqa: S108  # the node checks the folder's owner
+    if answer[1] == __version__:
+        return Host(destination=destination, label=label, python=sys.executable, folder=folder)
+    return Host(destination=destination, label=label, python=f"{place}/bin/python", folder=folder, software=place)
+
+
+def install(host: Host) -> None:
+    """Copy this installation to the machine. Raises Unreachable."""
+    place = shlex.quote(host.software)
+    missing = f"{software.PYTHON} is missing there; install it, or use the tar file of XtreemOS here, which includes Python"
+    steps = [
+        f"command -v {software.PYTHON} || {{ echo '{missing}' >&2; exit 1; }}",
+        f"{software.PYTHON} -m venv --without-pip {place}",
+    ]
+    steps = ["set -e", *([f"mkdir -p {place}"] if software.has_own_python() else steps), f"tar -xof - -C {place}"]
+    with tempfile.TemporaryFile() as file:
+        software.pack(file)
+        file.seek(0)
+        _run(host.destination, "; ".join(steps), file, ["-C"])
+
+
+def enrol(host: Host, token: str, port: int) -> None:
+    """Have the machine join. Raises Unreachable."""
+    _run(host.destination, _member(host, "enrol"), token.encode(), _forwards(port))
+
+
+def down(host: Host) -> None:
+    """Stop the machine's node. Raises Unreachable."""
+    _run(host.destination, _member(host, "down"))
+
+
+def removal(host: Host) -> str:
+    """Return the script that removes the machine's node, and the software that was installed for it."""
+    script = f"if [ -e {host.folder} ]; then {_member(host, 'remove')}; fi"
+    return f"{script} && rm -rf {shlex.quote(host.software)}" if host.software else script
+
+
+def remove(host: Host) -> None:
+    """Run `removal`. Raises Unreachable."""
+    _run(host.destination, removal(host))
+
+
+def service_of(host: Host) -> str:
+    """Return the name of the machine's tunnel in the core node's supervisor."""
+    return f"ssh.{host.label}"
+
+
+def ended_mark(places: Places, host: Host) -> Path:
+    """Return the file that is created when the machine's tunnel ends."""
+    return places.core.run / f"{service_of(host)}.ended"
+
+
+def tunnel(places: Places, host: Host, port: int) -> dict[str, Any]:
+    """Return the supervisor's row for the machine's tunnel, which also starts its node after a reboot."""
+    wrapper = ["/bin/sh", "-c", f'"$@" >/dev/null; : >"$0"; exec sleep {RECONNECT_S}', str(ended_mark(places, host))]
+    ssh = _command(host.destination, f"exec {_member(host, 'serve')}", _forwards(port))
+    agent = f"SSH_AUTH_SOCK={os.environ.get('SSH_AUTH_SOCK', '')}"  # an argument, so that a new ssh-agent renews the tunnel
+    return {"name": service_of(host), "argv": [*wrapper, "env", agent, *ending_with_us("TERM"), *ssh], "renews": True}

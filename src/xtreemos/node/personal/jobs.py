@@ -1,0 +1,69 @@
+"""Jobs in a personal grid have the account's own home, folders and search paths, as a command over ssh would."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import os
+import sys
+from pathlib import Path
+from typing import Any
+
+from xtreemos.aem import folders
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.scheduling import rootless
+from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation import filescope
+from xtreemos.foundation.paths import GRID_FILES
+from xtreemos.foundation.sandbox import Bind, SandboxSpec, Submounts
+from xtreemos.names import ENV_FILE_WORK, unix_name
+from xtreemos.node.component import Component
+from xtreemos.node.jobs.hooks import JobHook, Start
+from xtreemos.node.jobs.refusals import NotMatching
+from xtreemos.node.jobs.service import guarded
+from xtreemos.node.personal.state import VO, account_name
+from xtreemos.transfer.serving import HOME_VARIABLE
+
+
+async def _find_image(_call: ServerCall) -> None:
+    """`image.find` of a user: always refused."""
+    raise rootless.lacking_error("images")
+
+
+class AccountJobs(JobHook, Component):
+    """Takes the place of `OwnerFolders`: each top-level folder is shown, and a path counts as the same data on all nodes."""
+
+    def __init__(self, node: str, role: str) -> None:
+        self._node = node
+        self._role = role
+        self._account = account_name()
+        tops = {entry.path for entry in os.scandir("/") if entry.is_symlink() or entry.is_dir()}
+        self._folders = sorted(filter(folders.is_plain, tops - {"/proc", "/sys", "/dev", "/run", str(GRID_FILES)}))
+
+    def facts(self, _vo: str) -> dict[str, Any]:
+        ids = [folders.identity(path, self._node, VO) for path in self._folders]
+        return {rootless.PERSONAL_GRID: self._role, folders.FACT: self._folders, folders.IDS_FACT: ids}
+
+    def methods(self) -> dict[str, Handler]:
+        return {"image.find": guarded(frozenset({"user"}), _find_image)}
+
+    def admit(self, spec: JobSpec) -> None:
+        if ENV_FILE_WORK in spec.env and self._role != "first" and not spec.node:  # else `home:` would be any machine's
+            raise NotMatching(f"node {self._node} transfers files only if it is named", "add --node")
+
+    async def prepare(self, start: Start) -> None:
+        spec, home = start.spec, str(Path.home())
+        volume = str(GRID_FILES / spec.vo / filescope.home_of(spec.user))
+        start.allow_root()
+        start.mount(*(Bind(path, submounts=Submounts.PRESENT) for path in self._folders))
+        start.mount(Bind(home, f"/home/{unix_name(spec.user, spec.vo)}"), Bind(home, volume))
+        start.set_env({HOME_VARIABLE: volume} if ENV_FILE_WORK in spec.env else {})
+        start.adapt(functools.partial(self._as_account, spec))
+
+    def _as_account(self, spec: JobSpec, sandbox: SandboxSpec) -> SandboxSpec:
+        """The end of PATH is for a machine whose only Python is that of the tar file."""
+        env = dict(sandbox.env)
+        own = {"USER": self._account, "LOGNAME": self._account, "PATH": f"{env['PATH']}:{os.path.dirname(sys.executable)}"}
+        env |= {name: value for name, value in own.items() if name not in spec.env_named}
+        renamed = tuple(bind for bind in sandbox.work if bind.target)  # a plain process needs no mount point for the others
+        return dataclasses.replace(sandbox, work=renamed, env=tuple(env.items()))

@@ -1,0 +1,158 @@
+"""The folder of a personal grid, and the record of its machines."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import pwd
+import re
+import secrets
+import socket
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from xtreemos.errors import NotFound, TryLater, UsageError
+from xtreemos.foundation import formats
+from xtreemos.foundation.files import write_atomically
+from xtreemos.foundation.paths import PERSONAL_VARIABLE, NodePaths
+from xtreemos.names import BadName, check_user, personal_node
+from xtreemos.node.rootless.settings import FOLDER_BYTES_MAX, PERSONAL_VO, check_folder
+
+VO: Final = PERSONAL_VO
+LOOPBACK: Final = "127.0.0.1"
+PORTS: Final = range(20000, 30000, 2)
+"""A grid takes one of these and the next one. They lie below the ports that Linux gives to outgoing connections."""
+PORT_TRIES: Final = 100
+
+
+class Host(msgspec.Struct, frozen=True, kw_only=True):
+    """A machine that is reached by ssh. The paths are its own; `software` is "" if nothing was installed there."""
+
+    destination: str
+    label: str
+    python: str
+    folder: str
+    software: str = ""
+
+
+class Record(msgspec.Struct, frozen=True, kw_only=True):
+    """The file `personal.json`. `nodes` counts the nodes on this machine, of which the first has the name `label`."""
+
+    user: str
+    password: str
+    label: str
+    port: int
+    nodes: int = 1
+    hosts: tuple[Host, ...] = ()
+    is_founded: bool = False
+
+    def local_labels(self) -> list[str]:
+        """Return the labels of the nodes on this machine."""
+        return [self.label, *(f"{self.label}-{number}" for number in range(2, self.nodes + 1))]
+
+    def name_of(self, label: str) -> str:
+        """Return the name of the node with this label."""
+        return personal_node(label, self.user)
+
+
+@dataclass(frozen=True, slots=True)
+class Places:
+    """The paths of one personal grid. `dir` also holds the `grid.json` of the session."""
+
+    dir: Path
+
+    @property
+    def core(self) -> NodePaths:
+        return NodePaths(self.dir / "core")
+
+    @property
+    def record(self) -> Path:
+        return self.dir / "personal.json"
+
+    def node(self, index: int) -> NodePaths:
+        """Return the paths of a node on this machine, counted from 0."""
+        return NodePaths(self.dir / f"n{index + 1}")
+
+    def check(self) -> None:
+        """Raise UsageError unless the folder is absent or private to the caller."""
+        check_folder(self.dir, PERSONAL_VARIABLE, FOLDER_BYTES_MAX - len("/core"))
+
+    def load(self) -> Record:
+        """Return the record. Raises NotFound, UsageError, NewerFormat."""
+        self.check()
+        if not self.record.exists():
+            raise NotFound(f"you have no personal grid in {self.dir} on this machine", "make one: xos personal up")
+        return formats.read_edited(self.record, Record)
+
+    def save(self, record: Record) -> Record:
+        """Store the record, and return it."""
+        write_atomically(self.record, formats.to_json(record), 0o600)
+        return record
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[Record]:
+        """Yield the record while no other command changes the grid."""
+        self.load()
+        with (self.dir / "lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield self.load()
+
+    def create(self) -> None:
+        """Make the folder and the record, unless they exist. The folder must be new or empty, because removal deletes all of it."""
+        self.check()
+        self.dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.check()  # another user may have been faster
+        if (names := set(os.listdir(self.dir))) and not names & {"lock", self.record.name}:
+            raise UsageError(f"{self.dir} has other files", f"name a new folder in {PERSONAL_VARIABLE}")
+        with (self.dir / "lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if self.record.exists():
+                return
+            if os.listdir(self.dir) != ["lock"]:
+                raise UsageError(f"{self.dir} has other files", f"name a new folder in {PERSONAL_VARIABLE}")
+            user, label = user_for(account_name()), label_for(socket.gethostname())
+            self.save(Record(user=user, password=secrets.token_urlsafe(32), label=label, port=_free_port()))
+
+
+def account_name() -> str:
+    """Return the name of the caller's account; its number if it has none, as in many containers."""
+    try:
+        return pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        return str(os.getuid())
+
+
+def user_for(account: str) -> str:
+    """Return the member's name for an account. Pure."""
+    try:
+        return check_user(account)
+    except BadName:
+        return "me"
+
+
+def label_for(host: str) -> str:
+    """Return a node's label for a host name or a destination of ssh. It leaves room for a number. Pure."""
+    host = host.rpartition("@")[2].lower()
+    short = host if re.fullmatch(r"[0-9.]+", host) else host.partition(".")[0]
+    return re.sub(r"[^a-z0-9]+", "-", short).strip("-")[:27] or "node"
+
+
+def are_free(port: int) -> bool:
+    """Tell whether a grid could listen on this port and the next one."""
+    try:
+        with socket.create_server((LOOPBACK, port)), socket.create_server((LOOPBACK, port + 1)):
+            return True
+    except OSError:
+        return False
+
+
+def _free_port() -> int:
+    for _ in range(PORT_TRIES):
+        if are_free(port := secrets.choice(PORTS)):
+            return port
+    raise TryLater(f"no port of {LOOPBACK} is free", "check that the loopback interface is up")

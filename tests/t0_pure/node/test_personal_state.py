@@ -1,0 +1,51 @@
+"""The names, the folder and the ssh destinations of a personal grid."""
+
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from xtreemos.errors import UsageError
+from xtreemos.foundation.rootless.bundles import plain_order
+from xtreemos.node.personal import hosts
+from xtreemos.node.personal.state import Places, label_for, user_for
+from xtreemos.node.rootless.settings import is_personal_grid
+
+
+@pytest.mark.parametrize(
+    ("host", "label"), [("anna@GPU_1.example.org", "gpu-1"), ("192.0.2.7", "192-0-2-7"), ("x" * 60, "x" * 27), ("", "node")]
+)
+def test_every_host_has_a_label(host, label):
+    assert label_for(host) == label
+
+
+def test_an_account_that_cannot_name_a_member_is_me():
+    assert list(map(user_for, ("anna", "root", "Anna.Smith", "1000"))) == ["anna", "me", "me", "me"]
+
+
+@pytest.mark.parametrize("text", ["", "-oProxyCommand=true", "a b", "a;b", "a\n"])
+def test_a_destination_is_no_option_or_command(text):
+    with pytest.raises(UsageError):
+        hosts.check_destination(text)
+
+
+def test_an_ordinary_vo_may_be_named_personal():
+    assert is_personal_grid("personal", ["127.0.0.1:20000"])
+    assert not is_personal_grid("personal", ["127.0.0.1:7601"])
+
+
+def test_a_personal_grid_takes_only_a_private_and_empty_folder():
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:  # the path must be short
+        folder = Path(name)
+        (folder / "link").symlink_to(folder)
+        (folder / "open").mkdir(mode=0o755)
+        for place, why in ((folder, "other files"), (folder / "link", "mode 700"), (folder / "open", "mode 700")):
+            with pytest.raises(UsageError, match=why):
+                Places(place).create()
+        assert {path.name for path in folder.iterdir()} == {"link", "open"}
+
+
+def test_a_plain_process_finds_the_script_of_a_notification():
+    process = {"args": ["init", "--", "python3", "/run/xos/app/notice.py"], "env": []}
+    mounts = [{"type": "bind", "destination": "/run/xos/app", "source": "/node/app"}]
+    assert plain_order({"process": process, "mounts": mounts}).endswith(b"\0/node/app/notice.py\0")
