@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 PYTHON := .venv/bin/python
 .DEFAULT_GOAL := help
-.PHONY: help setup dev browser demo check test test-extended fresh package deb client trial vm vm-shell bench figures soak docs screenshots fmt clean distclean
+.PHONY: help setup dev browser demo check test test-extended fresh package-tools package deb client trial vm vm-shell bench figures soak docs screenshots fmt clean distclean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /  make \1	/p' Makefile | expand -t 20
@@ -32,30 +32,33 @@ SUITES := $(shell . /etc/os-release; [ "$$ID" = debian ] && echo bookworm trixie
 fresh:  ## demo and tests in fresh minimal systems of their own: SUITES="bookworm trixie" (needs debootstrap)
 	@for suite in $(SUITES); do tools/fresh.sh --suite $$suite || exit 1; done
 
-package: dev  ## the .deb, .rpm, tar file and wheel in build/ (needs micromamba); ARCH=arm64 for that processor
+package-tools:
+	@tools/setup.sh --package
+
+package: package-tools  ## the .deb, .rpm, tar file and wheel in build/ (needs micromamba); ARCH=arm64 for that processor
 	@tools/package.sh
 
-deb: dev  ## only the .deb
+deb: package-tools  ## only the .deb
 	@tools/package.sh deb
 
-client: dev  ## build/xtreemos-VERSION-py3-none-any.whl, which installs on any client without a C compiler or npm
+client: package-tools  ## build/xtreemos-VERSION-py3-none-any.whl, which installs on any client without a C compiler or npm
 	@tree=$$(mktemp -d) && trap 'rm -rf "$$tree"' EXIT && tools/sources.sh "$$tree" && \
 		XOS_PORTABLE=1 $(PYTHON) -m pip -q --disable-pip-version-check wheel --no-deps --no-build-isolation -w build "$$tree"
 	@ls build/xtreemos-*-any.whl
 
-trial: deb  ## the package on machines with a real systemd: SUITES="bookworm trixie" (needs debootstrap, systemd-container)
+trial: dev deb  ## the package on machines with a real systemd: SUITES="bookworm trixie" (needs debootstrap, systemd-container)
 	@for suite in $(SUITES); do tools/trial.sh --suite $$suite || exit 1; done
 
 SUITE ?= trixie
 ifneq ($(and $(filter vm vm-shell,$(MAKECMDGOALS)),$(filter-out bookworm trixie,$(SUITE))),)
 $(error SUITE must be bookworm or trixie, not '$(SUITE)')
 endif
-vm: deb  ## the package on a stock kernel with systemd, in qemu: SUITE=trixie or bookworm
+vm: dev deb  ## the package on a stock kernel with systemd, in qemu: SUITE=trixie or bookworm
 	@XOS_SUITE=$(SUITE) $(PYTHON) -m pytest -v -p no:cacheprovider --repeat-failed -n $${WORKERS:-2} --dist loadgroup --no-loadscope-reorder \
 		tests/t6_vm/test_package_files.py tests/t6_vm/test_package.py </dev/null
 
 KIND ?= package
-vm-shell: deb  ## a root shell in that virtual machine: KIND=package or checkout
+vm-shell: dev deb  ## a root shell in that virtual machine: KIND=package or checkout
 	@$(PYTHON) -m kits.guest $(SUITE) $(KIND)
 
 RUN_OPTIONS = $(if $(filter-out 0,$(SHORT) $(QUICK)),--short) $(addprefix --continue=,$(patsubst 1,latest,$(filter-out 0,$(CONTINUE)))) $(CASE)

@@ -93,6 +93,8 @@ class Modules(build_py):
             build("ghost", Path(self.build_lib) / "xtreemos/native/xos")  # for jobs, wherever the command is installed
             for name in ("node", "session", "packet"):
                 build(f"carrier/{name}", Path(self.build_lib) / f"xtreemos/native/{name}-carrier", *CARRIER)
+            for name in ("private-crun.sh", "prefixed.c"):  # for `xos install-tools`
+                shutil.copy(Path(__file__).parent / "tools" / name, Path(self.build_lib) / "xtreemos/native")
             build("drmaa/drmaa", Path(self.build_lib) / "xtreemos/native/libdrmaa.so", *LIBRARY)
             for name in ("criu", "restore", "catch", "view", "shm"):
                 build(f"preload/{name}", Path(self.build_lib) / f"xtreemos/native/libxos{name}.so", "-shared", "-fPIC")

@@ -53,7 +53,7 @@ add_modules() {
 	tools/sources.sh "$work/sources"
 	XOS_SYSROOT=$work/conda/$machine-conda-linux-gnu/sysroot _PYTHON_HOST_PLATFORM=linux-$machine \
 		logged .venv/bin/python -m pip wheel --no-deps --no-build-isolation -w "$work" "$work/sources"
-	pip install "${target[@]}" -c constraints.txt --no-compile --no-warn-conflicts --target "$modules" "$work"/xtreemos-*linux*.whl
+	pip install "${target[@]}" -c constraints.txt --no-compile --no-warn-conflicts --target "$modules" "$(echo "$work"/xtreemos-*linux*.whl)[futures]"
 	[ -x "$modules/xtreemos/native/pager" ] || die "install libxxhash-dev first"
 	mv "$modules"/bin/{xos,nats-server} "$home/bin/"
 	rm -r "$modules"/{bin,xtreemos-*.dist-info/direct_url.json}

@@ -2,16 +2,18 @@
 # Sets a checkout up: system packages, .venv, native programs, crun with CRIU. Fast when there is nothing to do, safe to repeat.
 #
 #   tools/setup.sh             what the product and the demo use
+#   tools/setup.sh --package   also the tools that build packages
 #   tools/setup.sh --dev       also the tools of tests, checks, pages and packages
 #   tools/setup.sh --browser   also those, and Chromium
 #
 # Works on Debian 12 and 13 and Ubuntu 24.04, as root or by sudo. Nothing outside the checkout changes except installed system
 # packages. Every step decides by itself whether it has anything to do; a step that costs time keeps a stamp under build/stamps.
+# Where root is out of reach or cannot make namespaces, it sets up only what a personal grid needs, from Python and a C compiler.
 # Only success is stamped, so the next set-up repeats a step that has failed.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 umask 022
-mkdir -p build/stamps build/bin
+mkdir -p build/stamps build/bin && [ -w build/stamps ] || { echo "setup: you cannot write to $PWD/build; use a clone of your own" >&2; exit 1; }
 exec 9>build/stamps/lock
 flock 9 # two set-ups of one checkout must not run at once
 
@@ -20,12 +22,7 @@ die() { say "$*"; exit 1; }
 sum() { cat "$@" | sha256sum | cut -c1-16; }
 stamped() { [ "$(cat "build/stamps/$1" 2>/dev/null)" = "$2" ]; }
 stamp() { echo "$2" >"build/stamps/$1"; }
-as_root() {
-	if [ "$(id -u)" = 0 ]; then "$@"; else
-		command -v sudo >/dev/null || die "'$1' needs root: run as root or install sudo"
-		sudo "$@"
-	fi
-}
+as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
 
 # --- system packages -------------------------------------------------------------------------------------------------------
 installed() { dpkg-query -W -f='${db:Status-Abbrev}' "$1" 2>/dev/null | grep -q '^ii'; }
@@ -107,6 +104,7 @@ build_native() {
 	for source in src/xtreemos/native/*.c; do
 		[ -e "$source" ] || continue
 		name=$(basename "$source" .c)
+		[ "$name" != pager ] || [ -e /usr/include/xxhash.h ] || continue # only migration uses it
 		[ "$name" = ghost ] && name=xos # the ghost is the fast front of the command as well
 		compile "$source" "build/bin/$name"
 	done
@@ -136,7 +134,7 @@ install_command() {
 }
 
 # --- crun and CRIU ---------------------------------------------------------------------------------------------------------
-crun_has_criu() { "$1" --version 2>/dev/null | grep -q -- +CRIU; }
+crun_has_criu() { XDG_RUNTIME_DIR=${XDG_RUNTIME_DIR:-$PWD/build} "$1" --version 2>/dev/null | grep -q -- +CRIU; }
 criu_works() { # CRIU must be 4.2 or newer: see tools/private-crun.sh
 	dpkg --compare-versions "$("$1" --version 2>/dev/null | sed -n 's/^Version: *//p')" ge 4.2
 }
@@ -225,6 +223,10 @@ unpack_image_tools() { # unpack_image_tools STAMP PACKAGE...
 # --- the console's JavaScript libraries, fonts and icons; a browser for its tests ---------------------------------------------
 install_console_assets() {
 	.venv/bin/python -c 'from xtreemos.console import assets; raise SystemExit(not assets.are_present())' && return
+	if [ "$lacks" = root ] && ! command -v npm >/dev/null; then
+		say "npm is missing, so the web console will not work"
+		return
+	fi
 	command -v npm >/dev/null || apt_install npm
 	say "fetching the console's libraries with npm"
 	.venv/bin/python -m xtreemos.console.assets </dev/null || die "npm could not fetch the console's libraries"
@@ -234,7 +236,31 @@ install_browser() {
 	if grep -q '^ID=debian' /etc/os-release; then apt_install chromium; else say "without chromium, the tests in a browser are skipped"; fi
 }
 
-case "$*" in "" | --dev | --browser) ;; *) die "usage: tools/setup.sh [--dev | --browser]" ;; esac
+# --- without privileges ----------------------------------------------------------------------------------------------------
+need_python_and_compiler() {
+	local missing=()
+	(find_python) >/dev/null 2>&1 || missing+=(python3 python3-venv)
+	gcc -x c - -o /dev/null <<<'int main(void) { return 0; }' 2>/dev/null || missing+=(gcc libc6-dev)
+	[ ${#missing[@]} != 0 ] || return 0
+	[ "$lacks" != root ] && command -v apt-get >/dev/null ||
+		die "Python 3.11 or newer with venv and a C compiler are needed; ask for these packages: ${missing[*]}"
+	apt_install ca-certificates "${missing[@]}"
+}
+
+case "$*" in "" | --package | --dev | --browser) ;; *) die "usage: tools/setup.sh [--package | --dev | --browser]" ;; esac
+
+lacks=$(tools/privileges.sh --sudo)
+# A chroot without cgroups or FUSE may become a full machine, and so gets everything. A container may build the packages.
+if [[ $lacks = root || ($lacks = namespaces* && $* != --package) ]]; then
+	say "this run lacks $lacks, so only a personal grid is set up"
+	need_python_and_compiler
+	install_python
+	build_native
+	install_command
+	install_console_assets
+	case "$*" in --package) install_group package ;; --*) install_group dev ;; esac
+	exit 0
+fi
 
 install_packages tools/apt-packages.txt
 install_python
@@ -244,6 +270,11 @@ install_crun
 install_console_assets
 unpack_image_tools skopeo skopeo
 [ -n "$*" ] || exit 0
+if [ "$1" = --package ]; then
+	installed rpm || apt_install rpm
+	install_group package
+	exit 0
+fi
 
 install_packages tools/apt-packages-dev.txt
 install_slurm

@@ -6,8 +6,8 @@
 #   tools/test.sh --level=extended          `make test-extended`: the other tests only
 #   tools/test.sh tests/t0_pure -k lease    lint, types and these tests, without a repeat
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
-if [[ $1 = --level=* && $EUID != 0 ]]; then # a run that skips all guards must not look like a success
-	echo "The tests of real machines need root. Use sudo, or run 'make check'." >&2
+if [[ $1 = --level=extended ]] && lacks=$(tools/privileges.sh) && [ -n "$lacks" ]; then # so CI never passes without the guards
+	echo "The extended tests need a full machine, and this run lacks $lacks. Use sudo, or run 'make test'." >&2
 	exit 77
 fi
 export NO_MKDOCS_2_WARNING=1

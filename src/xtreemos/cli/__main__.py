@@ -55,6 +55,7 @@ COMMANDS: Final[dict[str, tuple[str, str, str] | None]] = {
     "join": ("node", "join", table.MACHINE),
     "leave": ("node", "leave", table.MACHINE),
     "personal": ("personal", "app", table.MACHINE),
+    "install-tools": ("install_tools", "install_tools", table.MACHINE),
     "trust": ("owner", "trust", table.MACHINE),
     "pause": ("owner", "pause", table.MACHINE),
     "balance": ("owner", "balance", table.MACHINE),

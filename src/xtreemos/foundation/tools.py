@@ -61,6 +61,8 @@ def checkout() -> Path | None:
 
 def remedy(packages: str) -> str:
     """Tell what to type to get what these Debian packages hold."""
+    if not checkout() and packages in ("crun", "criu") and shutil.which("apt-get"):  # the distribution's cannot migrate jobs
+        return "run `xos install-tools`"
     return "run `make setup`" if checkout() else local_hint(f"run `apt install {packages}`")
 
 

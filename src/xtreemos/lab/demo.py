@@ -13,6 +13,7 @@ import json
 import os
 import re
 import signal
+import subprocess
 import sys
 import time
 from itertools import groupby, pairwise
@@ -21,8 +22,9 @@ from types import FrameType
 from typing import Any, NoReturn, Self
 
 from xtreemos.errors import XosError
+from xtreemos.foundation.tools import checkout
 from xtreemos.images.selection import RULES_FILE
-from xtreemos.lab import lab, software, store
+from xtreemos.lab import lab, personal_demo, software, store
 from xtreemos.lab.model import OTHER_SOFTWARE, LabError
 from xtreemos.lab.screen import Screen
 from xtreemos.lab.stage import Stage
@@ -535,14 +537,6 @@ def _option(stage: Stage) -> str:
     return f" --name {stage.lab}"
 
 
-def _summary(stage: Stage, took_s: float) -> None:
-    stage.say("\nWhat was shown", "1;36")
-    for number, done in enumerate(stage.done, 1):
-        stage.say(f"  {number:>2}. {done.title.ljust(60)} {done.took_s:6.1f} s", "1")
-        stage.say(f"      {done.seen}")
-    stage.say(f"\nAll {len(stage.done)} steps as they should be, {took_s:.0f} s. Try it yourself: xos lab up, and docs/tutorial.md.", "1;32")
-
-
 def play(name: str) -> int:
     """Run the whole demo in a lab `name`, which must be ours alone; return the exit code."""
     stage = Stage(name)
@@ -565,7 +559,7 @@ def play(name: str) -> int:
         title = STEPS[min(len(stage.done), len(STEPS) - 1)][0]
         stage.say(f"\nDEMO FAILED in step {len(stage.done) + 1} ({title}): {failed}", "1;31")
         return 130 if failed == "interrupted" else 1
-    _summary(stage, time.monotonic() - began)
+    stage.summarize(time.monotonic() - began, "xos lab up, and docs/tutorial.md")
     return 0
 
 
@@ -578,11 +572,13 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="demo", description="Start a small grid on this machine, use it, take it down.")
     parser.add_argument("--name", default=LAB, help="name of the lab, which is removed first if it exists")
     name = parser.parse_args().name
-    if os.geteuid() != 0:
+    root = checkout()
+    missing = subprocess.check_output([root / "tools/privileges.sh", "--sudo"], text=True).strip() if root else ""
+    if os.geteuid() != 0 and not missing:
         os.execvp("sudo", ["sudo", sys.executable, "-m", "xtreemos.lab.demo", "--name", name])  # noqa: S606  # as set-up does
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _terminate)
-    return play(name)
+    return personal_demo.play(missing) if missing else play(name)
 
 
 if __name__ == "__main__":

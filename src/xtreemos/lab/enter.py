@@ -34,6 +34,7 @@ from xtreemos.lab.model import DEFAULT_NAME, LAPTOP_ACCOUNT, VO, WITH_ACCOUNT, W
 from xtreemos.lab.view import search_path
 from xtreemos.names import check_user, unix_name
 
+_CAP_SYS_ADMIN = 21
 _KEPT_ENV = ("TERM", "COLORTERM", "LANG", "TZ")
 _FORWARDED = frozenset({
     signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2,
@@ -111,9 +112,13 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
 
 
 def require_root() -> None:
-    """Raise PermissionRefused unless we are root."""
+    """Raise PermissionRefused unless we are root with its capabilities."""
     if os.geteuid() != 0:
-        raise PermissionRefused("a lab needs root: it makes namespaces and networks", "use sudo")
+        raise PermissionRefused("a lab needs root: it makes namespaces and networks", "use sudo, or try: xos personal up")
+    with open("/proc/self/status", "rb") as status:
+        capabilities = int(status.read().partition(b"\nCapEff:")[2].split()[0], 16)
+    if not capabilities >> _CAP_SYS_ADMIN & 1:
+        raise PermissionRefused("a lab needs CAP_SYS_ADMIN, which root lacks here, as in a container", "try: xos personal up")
 
 
 def _open_door(request: Request) -> _Door:

@@ -61,6 +61,9 @@ class Stage:
 
     lab: str
     done: list[Done] = field(default_factory=list)
+    who: str = "alice@n1$"
+    before: tuple[str, ...] = ()
+    """The words before each command, if it is not typed in a lab."""
 
     # -- printing --------------------------------------------------------------------------------------------------------
 
@@ -70,9 +73,9 @@ class Stage:
         sys.stdout.write(f"\x1b[{style}m{line}\x1b[0m\n" if coloured else f"{line}\n")
         sys.stdout.flush()
 
-    def prompt(self, command: str, who: str = "alice@n1$") -> None:
+    def prompt(self, command: str, who: str = "") -> None:
         """Print a command as typed."""
-        self.say(f"  {who} {command}", "1")
+        self.say(f"  {who or self.who} {command}", "1")
 
     def box(self, lines: list[str], title: str) -> None:
         """Print a terminal's screen in a frame."""
@@ -91,6 +94,14 @@ class Stage:
         began = time.monotonic()
         seen = work(self)
         self.done.append(Done(title, seen, time.monotonic() - began))
+
+    def summarize(self, took_s: float, next_steps: str) -> None:
+        """Print the closing list of steps."""
+        self.say("\nWhat was shown", "1;36")
+        for number, done in enumerate(self.done, 1):
+            self.say(f"  {number:>2}. {done.title.ljust(60)} {done.took_s:6.1f} s", "1")
+            self.say(f"      {done.seen}")
+        self.say(f"\nAll {len(self.done)} steps as they should be, {took_s:.0f} s. Try it yourself: {next_steps}.", "1;32")
 
     def check(self, claim: str, truth: bool, otherwise: str = "") -> None:
         """Print the claim as seen, or fail the step."""
@@ -222,6 +233,8 @@ class Stage:
         return Screen(words, {**_env(), "TERM": "xterm"}, rows=rows, cols=cols)
 
     def _enter(self) -> list[str]:
+        if self.before:
+            return list(self.before)
         return [sys.executable, "-m", "xtreemos.lab.enter", "--name", self.lab, "n1", "--user", "alice", "--"]
 
 
