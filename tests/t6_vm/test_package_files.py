@@ -41,6 +41,10 @@ def test_the_programs_start(home):
     assert "+CRIU" in printed(home / "tools/bin/crun", "--version")
 
 
+def test_python_has_what_futures_need(home):
+    printed(home / "bin/python", "-c", "import cloudpickle, xtreemos.futures")
+
+
 def test_python_ignores_the_users_other_python(home):
     ask = "import site, sys; print(sys.base_prefix, site.ENABLE_USER_SITE)"
     assert printed(home / "bin/python", "-c", ask, PYTHONHOME="/usr") == f"{home} False"

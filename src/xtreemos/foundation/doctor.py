@@ -32,7 +32,7 @@ def mend_installed(check: Check) -> Check:
     """Return the row with what helps where this software was installed by pip or as a package: there is no checkout to type `make setup` in."""
     if check.mend != SETUP or check.name == "nats-server":
         return replace(check, mend=check.mend.replace(SETUP, "install XtreemOS anew"))
-    return replace(check, mend="apt-get install crun" if check.state == "fail" else "install XtreemOS by its package, which has one that works")
+    return replace(check, mend="xos install-tools; or install XtreemOS by its package")
 
 
 def version_of(text: str) -> tuple[int, ...]:

@@ -71,7 +71,7 @@ def test_every_help_has_the_format(pages, complete):
     for words, page in pages.items():
         text = layout.render(page, complete=complete)
         usage, description, *blocks = text.rstrip("\n").split("\n\n")
-        assert usage.startswith(f"Usage: {words} "), words
+        assert f"{usage} ".startswith(f"Usage: {words} "), words
         assert re.match(r"[A-Z`]", description), words
         assert not re.search(r"<(bool|str|int|float|path)\w*>|[╭│]|%%|\bNone\b| $", text, re.MULTILINE), words
         assert text.count("\n  -h, --help  ") == 1, words

@@ -156,6 +156,7 @@ def test_the_first_dotted_number_is_the_version(text, version):
 
 
 def _pretend(monkeypatch, *checks):
+    monkeypatch.setattr(command, "has_node", lambda _folder: True)
     monkeypatch.setattr(command, "examine", lambda _ranges=None: iter(checks[:-1]))
     monkeypatch.setattr(command.addressing, "examine", lambda _paths, _config: (None, []))
     monkeypatch.setattr(command, "run_trial_job", lambda: checks[-1])
@@ -200,8 +201,8 @@ def test_json_has_every_field_of_every_row(monkeypatch, capsys):
 @pytest.mark.parametrize(
     ("check", "mend"),
     [
-        (doctor.judge_crun(None), "apt-get install crun"),
-        (doctor.judge_crun("crun version 1.8"), "install XtreemOS by its package, which has one that works"),
+        (doctor.judge_crun(None), "xos install-tools; or install XtreemOS by its package"),
+        (doctor.judge_crun("crun version 1.8"), "xos install-tools; or install XtreemOS by its package"),
         (doctor.judge_native(("init",)), "apt-get install gcc libc6-dev; install XtreemOS anew"),
         (doctor.judge_fuse("gone"), doctor.judge_fuse("gone").mend),
     ],

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.model import NodeState, Obstacle, Refusal, Request, needs_root
 from xtreemos.errors import UsageError
 from xtreemos.foundation import query
 from xtreemos.names import ENV_FAR_END, member_of
+
+if TYPE_CHECKING:  # jobs import this module with only the standard library
+    from xtreemos.aem.jobspec import JobSpec
 
 LEVEL: Final = "rootless"
 TAKES_LIMITS: Final = "takes_limits"

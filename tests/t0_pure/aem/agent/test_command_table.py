@@ -68,7 +68,8 @@ def help_of(words, monkeypatch, capsys):
 def test_every_help_is_printed_once_and_without_a_session(monkeypatch, capsys, tmp_path):
     monkeypatch.setenv("XOS_AGENT_DIR", str(tmp_path))
     for path, _command in leaves(get_command(app)):
-        assert help_of([*path, "--help"], monkeypatch, capsys).lower().count(f"usage: xos {' '.join(path)} ") == 1, path
+        text = help_of([*path, "--help"], monkeypatch, capsys).lower().replace("\n", " ")
+        assert text.count(f"usage: xos {' '.join(path)} ") == 1, path
     for line in ("--vo v ps -a -h", "kill -9 --help", "run --cpus 2 --help true", "sub --again jabcdefghi --help", "far -h"):
         assert help_of(line.split(), monkeypatch, capsys).startswith("Usage: xos ")
 
