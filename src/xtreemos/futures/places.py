@@ -96,7 +96,7 @@ def cores(where: str | None, vo: str | None) -> int:
     asked = subprocess.run(terms(where, vo).nodes_words(), stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     if asked.returncode:
         raise NoWorker(asked.stderr.strip().removeprefix("xos: "))
-    return int(sum(row["cpus"] for row in json.loads(asked.stdout) if not row.get("excluded")))
+    return int(sum(row["cpus"] for row in json.loads(asked.stdout) if not row.get("excluded") and row.get("personal_grid") != "core"))
 
 
 def _setup(initializer: Callable[..., object] | None, initargs: tuple[Any, ...]) -> bytes:
@@ -130,7 +130,8 @@ def _python() -> str:
     A home is the same on every node, and so is a Python that was installed there. Any other is the node's own; the packages of a venv in the home
     are found all the same, see `_paths`.
     """
-    return sys.executable if Path(sys.base_prefix).is_relative_to(Path.home()) else "python3"
+    is_everywhere = any(map(Path(sys.base_prefix).is_relative_to, (Path.home(), "/opt/xtreemos")))  # the latter is the package's
+    return sys.executable if is_everywhere else "python3"
 
 
 def _is_captured_or_shared(path: Path) -> bool:
