@@ -136,6 +136,7 @@ class Grid:
                 defaults=lambda _user: asyncio.sleep(0, DefaultLimits()),
                 clusters=(),
                 standing_on=self._standing,
+                is_personal_grid=False,
                 default_image=lambda: asyncio.sleep(0, ""),
                 learn_removals=self._learn_removals,
                 oldest_release="",

@@ -31,7 +31,7 @@ def test_only_a_change_of_a_core_node_or_of_the_configuration_walks_the_nodes():
 
 def test_a_head_cannot_make_a_node_forget_the_core_nodes():
     entry = SimpleNamespace(endpoints=[true := f"true:{RPC_PORT}"])
-    node = mock.Mock(config=SimpleNamespace(name="a2", founder=False, moved={}))
+    node = mock.Mock(config=SimpleNamespace(name="a2", founder=False, moved={}, rootless=None))
     node.go_by = lambda _runtime, endpoints, _fabric: setattr(entry, "endpoints", endpoints)
     memberships = Memberships(node, guests=None, ssh=None, moved=None, quorum=None, revocations=None)
 

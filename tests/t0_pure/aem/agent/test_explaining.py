@@ -76,6 +76,7 @@ class Agent(core.AgentCore):
             defaults=lambda _user: asyncio.sleep(0, DefaultLimits()),
             clusters=(),
             standing_on=standing,
+            is_personal_grid=False,
             default_image=standing,
             standing_on_to_show=standing,
             attested_to_show=registered,
@@ -354,7 +355,7 @@ def test_a_parallel_job_takes_a_cluster_as_its_node_but_no_machine():
 
     agent = Agent()
     agent.registry = SimpleNamespace(
-        defaults=lambda _user: asyncio.sleep(0, DefaultLimits()), standing_on=standing_on, clusters={"rack"}
+        defaults=lambda _user: asyncio.sleep(0, DefaultLimits()), standing_on=standing_on, clusters={"rack"}, is_personal_grid=False
     )
     spec = run(agent.prepare(chosen("--nodes 2 --node rack true"), CALLER))
     assert (spec.node, spec.where) == (None, "cluster=='rack'")
