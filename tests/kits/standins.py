@@ -43,6 +43,7 @@ from xtreemos.fabric.link import Link
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.facts import live_facts, static_facts
+from xtreemos.foundation.paths import RPC_PORT
 from xtreemos.node.files import heartbeats
 from xtreemos.node.files.directory import DirService
 from xtreemos.node.jobs.advertising import Advertising
@@ -240,7 +241,7 @@ class StandIn:
             facts = staticmethod(lambda _vo: node.facts)
 
         return Advertising(
-            Fake(config=Fake(name=self.name, address="127.0.0.1"), spawn=self.spawn, vos={VO: self.runtime}),
+            Fake(config=Fake(name=self.name, address="127.0.0.1", rpc_port=RPC_PORT), spawn=self.spawn, vos={VO: self.runtime}),
             jobs=cast("Any", Jobs()),
             availability=Fake(why_closed=lambda _vo: ""),
             reachability=Fake(relays=lambda _vo: []),

@@ -130,7 +130,7 @@ def _python() -> str:
     A home is the same on every node, and so is a Python that was installed there. Any other is the node's own; the packages of a venv in the home
     are found all the same, see `_paths`.
     """
-    is_everywhere = any(map(Path(sys.base_prefix).is_relative_to, (Path.home(), "/opt/xtreemos")))  # the latter is the package's
+    is_everywhere = any(map(Path(sys.base_prefix).is_relative_to, (Path.home(), Path("/opt/xtreemos"))))  # the package's
     return sys.executable if is_everywhere else "python3"
 
 
