@@ -11,6 +11,7 @@ import random
 import re
 import signal
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
@@ -21,13 +22,14 @@ from instruments.jobfaults.plan import VICTIMS, Planned
 from instruments.jobfaults.report import fault_line
 from instruments.jobfaults.testbed import POLL_S, Testbed, one_line, unless_gone
 from xtreemos.foundation import portable
-from xtreemos.lab import groups, lab
+from xtreemos.lab import groups, lab, store
 
 FAULTS_MAX = 16
 TRIGGER_WAIT_S = 90.0
 RECOVERY_WAIT_S = 90.0
 MIGRATION_GAP_S_MAX = 12.0
 QUOTA_US = 4000  # of each 100 ms
+_SERVES = re.compile(rb"^.* node \w+ serves ", re.MULTILINE)
 
 
 class Injector:
@@ -154,6 +156,8 @@ class Injector:
             case Action.THROTTLE:
                 quota, unlimited = self._prepare_quota(node)
                 return _setting(quota, str(QUOTA_US), unlimited)
+            case Action.KILL if planned.daemon == "xosd":
+                return self._without_xosd(node)
             case _:
                 return self._signalled(node, planned.daemon, signal.Signals[planned.action])
 
@@ -162,6 +166,21 @@ class Injector:
         lab.cut(self._testbed.name, node)
         yield
         lab.heal(self._testbed.name, node)
+
+    @contextlib.contextmanager
+    def _without_xosd(self, node: str) -> Iterator[None]:
+        """Kill xosd. The fault lasts until its successor serves, because nothing can stop an old attempt before that."""
+        record = store.load(self._testbed.name)
+        log = store.node_dir(record, record.node(node)) / "log/xosd.log"
+        starts = set(_SERVES.findall(log.read_bytes()))
+        with self._signalled(node, "xosd", signal.SIGKILL):
+            yield
+        deadline_s = self._testbed.now_s() + RECOVERY_WAIT_S
+        while self._testbed.now_s() < deadline_s and (node, Action.POWER) not in self._active:
+            with unless_gone():
+                if not starts.issuperset(_SERVES.findall(log.read_bytes())):
+                    return
+            time.sleep(POLL_S)
 
     def _prepare_quota(self, node: str) -> tuple[Path, str]:
         """Return the file for a node's CPU quota, and its value for no quota.
