@@ -33,6 +33,8 @@ exec unshare --mount --pid --uts --ipc --fork --kill-child bash -ec '
 	cd "$root" && pivot_root . old && umount -l /old && hostname fresh
 	unset CDPATH OLDPWD && export HOME=/root PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8
 	cd /root/xtreemos
+	missing=$(tools/privileges.sh)
+	[ -z "$missing" ] || { echo "fresh.sh: this system lacks $missing, so tests would be left out" >&2; exit 1; }
 	"$@" </dev/null && exit 0 # this shell stays: it takes in orphans, as an init does
 	exit 1
 ' bash "$root" "$@"

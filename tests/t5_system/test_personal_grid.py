@@ -68,6 +68,17 @@ def test_arrays_batch_scripts_and_python_functions_run(me):
     assert me.out(f"python -c '{program}'") == "1 2\n"
 
 
+def test_a_batch_script_lies_in_the_nodes_private_folder(me):
+    me.out("printf '#!/bin/sh\\necho $0' >where; $(xos batch path)/sbatch --wait -o place where")
+    assert me.out("cat place").startswith(status(me)["folder"])
+
+
+def test_wrong_passwords_do_not_lock_the_person_out(me):
+    grid = status(me)
+    login = f"echo wrong-password | xos --grid {grid['folder']} login {grid['user']}@personal --password-stdin"
+    assert me.sh(f"for n in $(seq 13); do {login} || :; done").stderr.count("password is wrong") == 13
+
+
 def test_files_are_copied_to_and_from_the_accounts_home(me):
     me.out("mkdir -p from/tree; cd from; echo data >tree/file; xos fs cp -r tree home:; xos fs cp 'home:tree/f*' back")
     assert me.out("cat tree/file from/back") == "data\ndata\n"

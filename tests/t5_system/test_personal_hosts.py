@@ -27,6 +27,8 @@ def test_three_machines_form_a_grid_over_ssh_without_root():
         assert "must work without a prompt" in anna("xos personal up; ! xos personal add n2")
         for node in ("n2", "n3"):
             anna(f"mkdir .ssh; echo {key} >.ssh/authorized_keys", node)
+        anna(f"printf 'Host busy\\nHostName {addresses['n2']}\\nLocalForward 8888 127.0.0.1:8888\\n' >>.ssh/config")
+        assert "Host alias" in anna("! xos personal add busy")
         anna("xos personal add n2 n3")
         everywhere = "for node in n1 n2 n3; do xos run --node ${node}_anna -- hostname; done"
         assert anna(everywhere) == "n1\nn2\nn3\n"
@@ -49,8 +51,12 @@ def test_three_machines_form_a_grid_over_ssh_without_root():
 
         anna("mv .ssh away", "n3")
         assert "--force" in anna("! xos personal remove n3")
+        assert "--force" in anna("! xos personal remove --yes")
+        assert anna(everywhere) == "n1\nn2\nn3\n"
+        anna("xos wait $(xos sub --node n3_anna -- echo kept)")
         anna("mv away .ssh", "n3")
         assert "n3_anna" not in anna("xos personal remove n3; xos nodes; xos personal status")
+        assert "kept" in anna("cat xos-output/*", "n3")
         anna("xos personal remove --yes")
         for node in addresses:
             until(lambda node=node: not anna(processes, node), "nothing runs")

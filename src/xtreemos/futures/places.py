@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from xtreemos.aem.scheduling.model import Request, Resources
-from xtreemos.foundation.paths import GRID_FILES
+from xtreemos.foundation.paths import GRID_FILES, personal_dir
 from xtreemos.foundation.tools import xos_path
 from xtreemos.futures import worker
 from xtreemos.futures.errors import CannotSend, NoWorker
@@ -71,7 +71,7 @@ def terms(
     """
     is_foreign = image not in (None, "", "node", "mine")
     is_mine = image == "mine" and all(_is_captured_or_shared(Path(prefix)) for prefix in (sys.prefix, sys.base_prefix))
-    python = python or (sys.executable if is_mine else "python3" if is_foreign else _python())
+    python = python or (sys.executable if is_mine else "python3" if is_foreign else _python(vo))
     options += (f"--image={image}",) if image else ()
     needs = ["images"] if is_foreign or image == "mine" else ["runtimes==python3"] if python == "python3" else []
     conditions = [*needs, *([f"arch=={os.uname().machine}"] if image == "mine" else []), *([f"({where})"] if where else [])]
@@ -124,13 +124,15 @@ def _command() -> str:
     return found
 
 
-def _python() -> str:
+def _python(vo: str | None) -> str:
     """Tell which Python workers run on.
 
     A home is the same on every node, and so is a Python that was installed there. Any other is the node's own; the packages of a venv in the home
-    are found all the same, see `_paths`.
+    are found all the same, see `_paths`. Only a personal grid counts on the package's Python, because its machine may have no other.
     """
-    is_everywhere = any(map(Path(sys.base_prefix).is_relative_to, (Path.home(), Path("/opt/xtreemos"))))  # the package's
+    base = Path(sys.base_prefix)
+    is_personal = worker.PERSONAL_JOB in os.environ or (vo in (None, "personal") and os.access(personal_dir(), os.W_OK))
+    is_everywhere = base.is_relative_to(Path.home()) or (is_personal and base.is_relative_to("/opt/xtreemos"))
     return sys.executable if is_everywhere else "python3"
 
 

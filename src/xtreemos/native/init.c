@@ -94,6 +94,8 @@
 #include <time.h>
 #include <unistd.h>
 
+#define KEY_SPEC_SESSION_KEYRING (-3)
+#define KEYCTL_GET_KEYRING_ID 0
 #define KEYCTL_JOIN_SESSION_KEYRING 1
 #define MAX_RLIMITS 16
 #define GRACE_MS 200
@@ -1059,8 +1061,10 @@ static int launch(int argc, char **argv)
         else usage(argv[i]);
     }
     if (i + 1 >= argc) usage("(no program)");
-    /* EPERM comes from a container's seccomp filter, which keeps the job from all keyrings, too. */
-    if (syscall(SYS_keyctl, KEYCTL_JOIN_SESSION_KEYRING, NULL) < 0 && errno != ENOSYS && errno != EPERM) die("keyring");
+    /* EPERM is harmless only if the inherited keyring is out of reach, too, as under a container's seccomp filter. */
+    if (syscall(SYS_keyctl, KEYCTL_JOIN_SESSION_KEYRING, NULL) < 0 && errno != ENOSYS
+        && !(errno == EPERM && syscall(SYS_keyctl, KEYCTL_GET_KEYRING_ID, KEY_SPEC_SESSION_KEYRING, 0) < 0 && errno == EPERM))
+        die("keyring");
     if (program >= 0 && dup3(program, (int)keep + 1, O_CLOEXEC) < 0) die("--program");
     if (close_range(keep + 1 + (program >= 0), ~0U, 0)) die("close_range");
     sigset_t none;

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import sys
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
@@ -134,6 +135,10 @@ class Desk:
     def go_by(self, endpoints: list[str]) -> None:
         """Write these places of the VO's core nodes into tokens from now on."""
         self.endpoints = tuple(endpoints)
+
+    def allow_all_attempts(self) -> None:
+        """Let no wrong password delay a login. Where passwords cannot be guessed, a delay only lets others lock a member out."""
+        self.user_attempts, self.address_attempts = Attempts(free=sys.maxsize), Attempts(free=sys.maxsize)
 
     def fetch_by(self, fetch: Fetch) -> None:
         """Reach identity providers by this function from now on."""

@@ -7,7 +7,7 @@ import pytest
 
 from xtreemos.errors import UsageError
 from xtreemos.foundation.rootless.bundles import plain_order
-from xtreemos.node.personal import hosts
+from xtreemos.node.personal import hosts, jobs
 from xtreemos.node.personal.state import Places, label_for, user_for
 from xtreemos.node.rootless.settings import is_personal_grid
 
@@ -49,3 +49,18 @@ def test_a_plain_process_finds_the_script_of_a_notification():
     process = {"args": ["init", "--", "python3", "/run/xos/app/notice.py"], "env": []}
     mounts = [{"type": "bind", "destination": "/run/xos/app", "source": "/node/app"}]
     assert plain_order({"process": process, "mounts": mounts}).endswith(b"\0/node/app/notice.py\0")
+
+
+def test_search_paths_lose_what_another_account_could_create(tmp_path):
+    tmp_path.chmod(0o1777)
+    (tmp_path / "mine").mkdir(mode=0o700)
+    (tmp_path / "mine/link").symlink_to("../absent")
+    good, bad = f"/usr/bin:bin:{tmp_path}/mine/bin", f"{tmp_path}/absent/bin:{tmp_path}/mine/link/bin"
+    assert jobs.without_plantable({"PATH": f"{bad}:{good}", "LD_LIBRARY_PATH": bad, "A": bad}) == {"PATH": good, "A": bad}
+
+
+def test_removal_leaves_files_that_are_not_the_grids(tmp_path):
+    for name in ("personal.json", "grid.json", "lock", "thesis"):
+        (tmp_path / name).touch()
+    assert not Places(tmp_path).delete()
+    assert [one.name for one in tmp_path.iterdir()] == ["thesis"]

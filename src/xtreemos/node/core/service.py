@@ -140,6 +140,8 @@ class CoreService(Component):
         settings = functools.partial(usable_settings, self._node.paths)
         web = Web(lambda: settings().private_providers, proxy=lambda: settings().provider_proxy, ca=lambda: settings().provider_ca)
         cda.desk.fetch_by(web.fetch)
+        if (rootless := self._node.config.rootless) and rootless.personal_grid:  # its password has 256 random bits
+            cda.desk.allow_all_attempts()
         cda.desk.ask_vos_by(OtherVos(web, self._node.vos).ask)
         await cda.providers.checks.run(lambda: not runtime.is_out and not runtime.clock_off_s)  # a wrong clock must end no jobs
 

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
 
-from xtreemos.errors import NotFound, Unreachable, UsageError, XosError
+from xtreemos.errors import NotFound, TryLater, Unreachable, UsageError, XosError
 from xtreemos.node import start
 from xtreemos.node.personal import core, hosts, member
 from xtreemos.node.personal.state import LOOPBACK, VO, Host, Places, Record, label_for
-from xtreemos.node.renewing import renew
+from xtreemos.node.renewing import renew, stop_service
 from xtreemos.node.rootless import life
 from xtreemos.node.rootless.settings import has_own_node, own_paths
 from xtreemos.node.vo.joining import say
@@ -22,6 +21,7 @@ from xtreemos.vo.grid import load_grid
 
 CONNECT_S: Final = 180.0
 LOOK_S: Final = 0.1
+_OR_FORCE: Final = "try again, or add --force to leave its node and software there"
 
 
 def up(places: Places, nodes: int | None = None) -> Record:
@@ -99,6 +99,7 @@ def add(places: Places, destination: str) -> str:
         if label in (*before.local_labels(), *(host.label for host in before.hosts)):
             raise UsageError(f"your grid has a node {before.name_of(label)} already", "see `xos personal status`")
         _need_session(places, before)
+        hosts.check_no_forwards(destination)
         host = hosts.examine(destination, label)
         record = places.save(replace(before, hosts=(*before.hosts, host)))  # first, so that a kill leaves nothing unrecorded
         try:
@@ -130,17 +131,36 @@ def _failures(machines: Sequence[Host], work: Callable[[Host], None]) -> dict[Ho
     return failures
 
 
-def _clear(machines: Sequence[Host], *, force: bool) -> None:
-    for host, why in _failures(machines, hosts.remove).items():
+def _drop_tunnel(places: Places, host: Host) -> None:
+    """A tunnel that reconnects would start the machine's node again."""
+    if life.running_supervisor(places.core) and not stop_service(places.core, hosts.service_of(host)):
+        raise TryLater(f"the connection to {host.destination} did not end", "try again")
+
+
+def _check_reachable(machines: Sequence[Host]) -> None:
+    if failures := _failures(machines, hosts.probe):
+        raise Unreachable("; ".join(failures.values()), _OR_FORCE)
+
+
+def _clear(places: Places, record: Record, host: Host, *, force: bool, keeps_logs: bool) -> Record:
+    """Delete a machine's node and software, and return the record without it."""
+    _drop_tunnel(places, host)
+    try:
+        if keeps_logs and (folder := hosts.keep_output(host)):
+            say(f"the logs of its jobs are now in {host.destination}:{folder}")
+        hosts.remove(host)
+    except Unreachable as error:
         if not force:
-            raise Unreachable(why, "try again, or add --force to leave its node and software there")
-        say(f"{why}; to clean it up, run there: {hosts.removal(host)}")
+            raise Unreachable(error.message, _OR_FORCE) from error
+        say(f"{error.message}; to clean it up, run there: {hosts.removal(host)}")
+    return replace(record, hosts=tuple(one for one in record.hosts if one != host))
 
 
 def _remove_host(places: Places, record: Record, host: Host, *, force: bool) -> None:
-    _clear([host], force=force)
+    _check_reachable([] if force else [host])
+    record = _clear(places, record, host, force=force, keeps_logs=True)
     core.expel(record.name_of(host.label))
-    core.up(places, places.save(replace(record, hosts=tuple(one for one in record.hosts if one != host))))
+    core.up(places, places.save(record))
 
 
 def remove_host(places: Places, name: str, *, force: bool) -> None:
@@ -163,6 +183,8 @@ def _stop_here(places: Places, record: Record) -> None:
 def down(places: Places) -> None:
     """Stop all nodes, and log out. Raises Unreachable, after the rest has stopped, if another machine cannot be reached."""
     with places.locked() as record:
+        for host in record.hosts:
+            _drop_tunnel(places, host)
         failures = _failures(record.hosts, hosts.down)
         _stop_here(places, record)
     if failures:
@@ -180,12 +202,15 @@ def remove(places: Places, *, force: bool) -> None:
     """Stop the grid, and delete its state on all machines. `force`: also if some cannot be reached."""
     with places.locked() as record:
         _check_no_cluster(record)
-        _clear(record.hosts, force=force)
+        _check_reachable([] if force else record.hosts)
+        for host in record.hosts:
+            places.save(_clear(places, places.load(), host, force=force, keeps_logs=False))
         _stop_here(places, record)
         places.save(replace(record, is_founded=False, hosts=()))
         for paths in (*map(places.node, range(record.nodes)), places.core):
             member.remove(paths)
-        shutil.rmtree(places.dir)
+        if not places.delete():
+            say(f"{places.dir} stays, because it has files that are not the grid's")
 
 
 def status(places: Places) -> dict[str, Any]:

@@ -42,6 +42,8 @@ def check_destination(text: str) -> None:
 def _command(destination: str, script: str, options: Sequence[str] = ()) -> list[str]:
     if (ssh := shutil.which("ssh")) is None:
         raise ToolMissing("ssh is not installed", "install the OpenSSH client")
+    if not any(one.startswith(("-R", "-G")) for one in options):  # it would clear our own forwards, too
+        options = ["-oClearAllForwardings=yes", *options]
     return [ssh, "-Tax", *(f"-o{one}" for one in _OPTIONS), *options, "--", destination, shlex.join(["sh", "-c", script])]
 
 
@@ -66,6 +68,19 @@ def _run(destination: str, script: str, given: bytes | IO[bytes] = b"", options:
 
 def _member(host: Host, verb: str) -> str:
     return shlex.join([host.python, "-P", "-m", member.__name__, verb, host.folder, host.label])
+
+
+def check_no_forwards(destination: str) -> None:
+    """Raise UsageError if the settings of ssh forward ports for this destination, because the tunnel would open them, too."""
+    settings = subprocess.run(_command(destination, ":", ["-G"]), capture_output=True, check=False)  # `examine` reports errors
+    if re.search(rb"^(local|remote|dynamic)forward ", settings.stdout, re.MULTILINE):
+        hint = "write a Host alias without forwards into ~/.ssh/config, and add that"
+        raise UsageError(f"your ssh settings forward ports for {destination}, and the grid would keep them open", hint)
+
+
+def probe(host: Host) -> None:
+    """Raise Unreachable unless the machine answers."""
+    _run(host.destination, ":")
 
 
 def examine(destination: str, label: str) -> Host:
@@ -105,6 +120,12 @@ def enrol(host: Host, token: str, port: int) -> None:
 def down(host: Host) -> None:
     """Stop the machine's node. Raises Unreachable."""
     _run(host.destination, _member(host, "down"))
+
+
+def keep_output(host: Host) -> str:
+    """Stop the machine's node, and return the folder there that now has its jobs' logs; "" if it had none. Raises Unreachable."""
+    script = f"echo; printf =; if [ -e {host.folder} ]; then {_member(host, 'keep')}; fi"
+    return _run(host.destination, script).removeprefix("=")
 
 
 def removal(host: Host) -> str:

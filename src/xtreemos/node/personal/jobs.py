@@ -5,17 +5,20 @@ from __future__ import annotations
 import dataclasses
 import functools
 import os
+import shlex
 import sys
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from xtreemos.aem import folders
+from xtreemos.aem.definition import wrappers
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling import rootless
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation import filescope
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.foundation.sandbox import Bind, SandboxSpec, Submounts
+from xtreemos.futures.worker import PERSONAL_JOB, is_plantable
 from xtreemos.names import ENV_FILE_WORK, unix_name
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook, Start
@@ -23,6 +26,18 @@ from xtreemos.node.jobs.refusals import NotMatching
 from xtreemos.node.jobs.service import guarded
 from xtreemos.node.personal.state import VO, account_name
 from xtreemos.transfer.serving import HOME_VARIABLE
+
+SEARCH_PATHS: Final = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
+
+
+def _is_plantable(word: str) -> bool:
+    return is_plantable(os.fsdecode(word.encode("latin-1")))
+
+
+def without_plantable(env: dict[str, str]) -> dict[str, str]:
+    """Drop the entries of search paths that another account could supply. An emptied one is unset, or it would mean `.`."""
+    kept = {name: [one for one in env[name].split(":") if not _is_plantable(one)] for name in SEARCH_PATHS if name in env}
+    return {name: ":".join(kept.get(name, [value])) for name, value in env.items() if kept.get(name) != []}
 
 
 async def _find_image(_call: ServerCall) -> None:
@@ -33,7 +48,9 @@ async def _find_image(_call: ServerCall) -> None:
 class AccountJobs(JobHook, Component):
     """Takes the place of `OwnerFolders`: each top-level folder is shown, and a path counts as the same data on all nodes."""
 
-    def __init__(self, node: str, role: str) -> None:
+    def __init__(self, node: str, role: str, private: Path) -> None:
+        base = os.fsencode(shlex.quote(str(private))).decode("latin-1")
+        self._batch_folder = wrappers.FOLDER.replace("/dev/shm", base)  # noqa: S108  # all accounts share that one
         self._node = node
         self._role = role
         self._account = account_name()
@@ -50,6 +67,8 @@ class AccountJobs(JobHook, Component):
     def admit(self, spec: JobSpec) -> None:
         if ENV_FILE_WORK in spec.env and self._role != "first" and not spec.node:  # else `home:` would be any machine's
             raise NotMatching(f"node {self._node} transfers files only if it is named", "add --node")
+        if self._role != "first" and _is_plantable(spec.cwd or ""):
+            raise NotMatching(f"on node {self._node} the working folder is missing or another account's", "add --cwd home")
 
     async def prepare(self, start: Start) -> None:
         spec, home = start.spec, str(Path.home())
@@ -59,11 +78,23 @@ class AccountJobs(JobHook, Component):
         start.mount(Bind(home, f"/home/{unix_name(spec.user, spec.vo)}"), Bind(home, volume))
         start.set_env({HOME_VARIABLE: volume} if ENV_FILE_WORK in spec.env else {})
         start.adapt(functools.partial(self._as_account, spec))
+        start.adapt(functools.partial(self._with_private_script, spec))
+
+    def _with_private_script(self, spec: JobSpec, sandbox: SandboxSpec) -> SandboxSpec:
+        """Move a batch job's folder into the node's. Only this node's copy of the submitted text changes."""
+        env, shared = dict(sandbox.env), wrappers.FOLDER.encode()
+        if wrappers.SCRIPT_VARIABLE in env:
+            env[wrappers.SCRIPT_VARIABLE] = env[wrappers.SCRIPT_VARIABLE].replace(wrappers.FOLDER, self._batch_folder, 1)
+        if spec.argv[:2] == ["sh", "-s"] and spec.input and sandbox.input and not spec.input.path and shared in spec.input.data:
+            (copy,) = (Path(bind.source) for bind in sandbox.work if bind.target == sandbox.input[0])
+            copy.unlink()  # it may be read-only
+            copy.write_bytes(spec.input.data.replace(shared, self._batch_folder.encode("latin-1"), 1))
+        return dataclasses.replace(sandbox, env=tuple(env.items()))
 
     def _as_account(self, spec: JobSpec, sandbox: SandboxSpec) -> SandboxSpec:
         """The end of PATH is for a machine whose only Python is that of the tar file."""
-        env = dict(sandbox.env)
+        env = dict(sandbox.env) | {PERSONAL_JOB: "1"}
         own = {"USER": self._account, "LOGNAME": self._account, "PATH": f"{env['PATH']}:{os.path.dirname(sys.executable)}"}
         env |= {name: value for name, value in own.items() if name not in spec.env_named}
         renamed = tuple(bind for bind in sandbox.work if bind.target)  # a plain process needs no mount point for the others
-        return dataclasses.replace(sandbox, work=renamed, env=tuple(env.items()))
+        return dataclasses.replace(sandbox, work=renamed, env=tuple(without_plantable(env).items()))

@@ -12,9 +12,11 @@ from typing import Final
 from xtreemos.errors import XosError
 from xtreemos.foundation import batchfiles
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.node import start
 from xtreemos.node.personal.state import LOOPBACK
 from xtreemos.node.rootless import life
 from xtreemos.node.rootless.settings import Rootless
+from xtreemos.node.slurm.exchange import kept_output
 
 HEARTBEAT_S: Final = 10.0
 
@@ -33,6 +35,13 @@ def remove(paths: NodePaths) -> None:
         shutil.rmtree(paths.dir)
 
 
+def _keep(paths: NodePaths) -> None:
+    """Stop the node, copy its jobs' logs into the home, and print where they are."""
+    life.down(paths)
+    if start.is_node(paths) and life.keep_output(paths):
+        sys.stdout.write(f"{kept_output()}\n")
+
+
 def _serve(paths: NodePaths) -> None:
     """Start the node, and stay until the connection ends. Without traffic, sshd would hold the ports of a broken one for hours."""
     life.start_unless_running(paths)
@@ -46,6 +55,7 @@ def main(verb: str, folder: str, label: str = "") -> None:
     """Carry out one request. The token of `enrol` comes on standard input."""
     paths = NodePaths(Path(folder))
     verbs = {"enrol": lambda one: enrol(one, sys.stdin.readline(), label), "serve": _serve, "down": life.down, "remove": remove}
+    verbs["keep"] = _keep
     try:
         verbs[verb](paths)
     except XosError as error:

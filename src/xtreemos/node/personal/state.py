@@ -103,7 +103,7 @@ class Places:
             yield self.load()
 
     def create(self) -> None:
-        """Make the folder and the record, unless they exist. The folder must be new or empty, because removal deletes all of it."""
+        """Make the folder and the record, unless they exist. The folder must be new or empty."""
         self.check()
         self.dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.check()  # another user may have been faster
@@ -117,6 +117,16 @@ class Places:
                 raise UsageError(f"{self.dir} has other files", f"name a new folder in {PERSONAL_VARIABLE}")
             user, label = user_for(account_name()), label_for(socket.gethostname())
             self.save(Record(user=user, password=secrets.token_urlsafe(32), label=label, port=_free_port()))
+
+    def delete(self) -> bool:
+        """Delete the grid's own files, the record last, and then the folder if it is empty. Tell whether the folder is gone."""
+        unfinished = [*self.dir.glob(".grid.json.*"), *self.dir.glob(f".{self.record.name}.*")]
+        for path in (*unfinished, self.dir / "grid.json", self.dir / "lock", self.record):
+            path.unlink(missing_ok=True)
+        if os.listdir(self.dir):
+            return False
+        self.dir.rmdir()
+        return True
 
 
 def account_name() -> str:
