@@ -18,11 +18,12 @@ from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation import filescope
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.foundation.sandbox import Bind, SandboxSpec, Submounts
+from xtreemos.foundation.words import bytes_of, text_of
 from xtreemos.futures.worker import PERSONAL_JOB, is_plantable
 from xtreemos.names import ENV_FILE_WORK, unix_name
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook, Start
-from xtreemos.node.jobs.refusals import NotMatching
+from xtreemos.node.jobs.refusals import FolderMissing, NotMatching
 from xtreemos.node.jobs.service import guarded
 from xtreemos.node.personal.state import VO, account_name
 from xtreemos.transfer.serving import HOME_VARIABLE
@@ -31,7 +32,7 @@ SEARCH_PATHS: Final = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
 
 
 def _is_plantable(word: str) -> bool:
-    return is_plantable(os.fsdecode(word.encode("latin-1")))
+    return is_plantable(os.fsdecode(bytes_of(word)))
 
 
 def without_plantable(env: dict[str, str]) -> dict[str, str]:
@@ -49,7 +50,7 @@ class AccountJobs(JobHook, Component):
     """Takes the place of `OwnerFolders`: each top-level folder is shown, and a path counts as the same data on all nodes."""
 
     def __init__(self, node: str, role: str, private: Path) -> None:
-        base = os.fsencode(shlex.quote(str(private))).decode("latin-1")
+        base = text_of(os.fsencode(shlex.quote(str(private))))
         self._batch_folder = wrappers.FOLDER.replace("/dev/shm", base)  # noqa: S108  # all accounts share that one
         self._node = node
         self._role = role
@@ -68,7 +69,7 @@ class AccountJobs(JobHook, Component):
         if ENV_FILE_WORK in spec.env and self._role != "first" and not spec.node:  # else `home:` would be any machine's
             raise NotMatching(f"node {self._node} transfers files only if it is named", "add --node")
         if self._role != "first" and _is_plantable(spec.cwd or ""):
-            raise NotMatching(f"on node {self._node} the working folder is missing or another account's", "add --cwd home")
+            raise FolderMissing(f"on node {self._node} the working folder is missing or another account's", "add --cwd home")
 
     async def prepare(self, start: Start) -> None:
         spec, home = start.spec, str(Path.home())
@@ -88,7 +89,7 @@ class AccountJobs(JobHook, Component):
         if spec.argv[:2] == ["sh", "-s"] and spec.input and sandbox.input and not spec.input.path and shared in spec.input.data:
             (copy,) = (Path(bind.source) for bind in sandbox.work if bind.target == sandbox.input[0])
             copy.unlink()  # it may be read-only
-            copy.write_bytes(spec.input.data.replace(shared, self._batch_folder.encode("latin-1"), 1))
+            copy.write_bytes(spec.input.data.replace(shared, bytes_of(self._batch_folder), 1))
         return dataclasses.replace(sandbox, env=tuple(env.items()))
 
     def _as_account(self, spec: JobSpec, sandbox: SandboxSpec) -> SandboxSpec:
