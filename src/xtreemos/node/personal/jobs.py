@@ -28,7 +28,7 @@ from xtreemos.node.jobs.service import guarded
 from xtreemos.node.personal.state import VO, account_name
 from xtreemos.transfer.serving import HOME_VARIABLE
 
-SEARCH_PATHS: Final = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
+SEARCH_PATHS: Final[tuple[str, ...]] = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
 
 
 def _is_plantable(word: str) -> bool:
