@@ -171,6 +171,9 @@ class Features:
         self.jobs.ledger.follow_checked_facts(lambda vo: _facts_of(self._with_checked_facts, vo))
         self.jobs.use_hooks(one for one in listed if isinstance(one, JobHook))
 
+    def _output_hooks(self) -> tuple[OutputSync, SavedOutput]:
+        return OutputSync(self._node.paths.jobs), SavedOutput(self.jobs, has_files=self._has_grid_files)
+
     def in_order(self) -> list[Component | JobHook]:
         """Return the node's components and hooks. Each of their methods is called in this order."""
         node, jobs, settings = self._node, self.jobs, FollowedSettings(self._node.paths).now
@@ -198,10 +201,9 @@ class Features:
             self.clocks,
             *([LostLocks(jobs, node.vos)] if self._has_grid_files else []),  # names the cause before a loss of data does
             *([FileOutages(node, jobs, self.files, self.clocks), self.results] if self._has_grid_files else []),
-            OutputSync(node.paths.jobs),
             self.moves.keeping,  # adds a line to a job's output before the job's end is reported
             *([Spreading(jobs)] if self._has_grid_files else []),  # removes a volume while the job's ticket holds
-            SavedOutput(jobs, has_files=self._has_grid_files),  # may delay that report, which ends the node's access to the home
+            *self._output_hooks(),  # may delay that report, which ends the node's access to the home
             self.fencing,
             self.reconciler,
             self.foreground_leases,
