@@ -51,6 +51,7 @@ SETTINGS = {
     "XOS_DEBUG": "Not empty: an error's causes are printed below its line.",
     "XOS_ENDED": "Set in the job that sends a notice: how the jobs that it waited for have ended, as JSON.",
     "XOS_HOME_VOLUME": "Set in a personal grid for the jobs that transfer files: the volume for which the account's home stands.",
+    "XOS_PERSONAL_JOB": "Set in the jobs of a personal grid.",
     "XOS_PERSONAL_DIR": "The folder of your personal grid, on a local disk. The default is `/var/tmp/xtreemos-UID-grid`.",
     "XOS_NODE_DIR": "The folder of your node without root, for the commands with `--user`. The default is `/var/tmp/xtreemos-UID`.",
     "XOS_GATEWAY": "Set by a Slurm pilot for its daemons: the file that names the login node's gateway.",
