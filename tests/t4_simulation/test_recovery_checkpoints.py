@@ -226,3 +226,14 @@ async def test_each_part_is_restored_on_a_node_like_the_one_that_saved_it(grid):
     grid.nodes["n2"].unfit_parts, grid.nodes["n3"].unfit_parts = {0}, {1}
     grid.crash("n1")
     assert await job.end() == 0
+
+
+@scenario
+async def test_a_node_is_not_left_out_for_a_part_that_another_node_has_saved(grid):
+    grid.resize(3)
+    grid.cut("n1", 5)
+    job = grid.run(KEPT)
+    await grid.acting(job, 1, 12)
+    grid.nodes["n1"].unfit_parts, grid.nodes["n3"].unfit_parts = {0, 1}, {0}
+    grid.crash("n2", 100)
+    assert await job.end() == 0

@@ -144,11 +144,16 @@ class PartSearch:
     async def _assign(self, found: Sequence[Candidate], nodes: list[str], refused: Iterable[str]) -> dict[str, XosError]:
         """As `_start_parts`. A node that cannot restore its part is first tried with another one."""
         unfit = defaultdict[str, set[int]](set)
+        of_new_nodes: dict[str, XosError] = {}
         while errors := await self._start_parts(found, nodes, refused):
             unable = [node for node in nodes if node in errors and failures.classify(errors[node]) is Failure.INCOMPATIBLE]
             for node in unable:
                 unfit[node].add(nodes.index(node))
-            if len(unable) < len(errors) or (others := swapped(nodes, unable[0], unfit)) is None:
+            if len(unable) < len(errors):
+                break
+            of_new_nodes |= {node: errors[node] for node in unable if node not in self._machine.former}
+            if (others := swapped(nodes, unable[0], unfit)) is None:
+                errors = of_new_nodes or errors  # a former node can still restore its own part
                 break
             nodes = others
         for node, error in errors.items():
