@@ -157,7 +157,7 @@ class Node:
         attempt = self.enter(spec, number)
         starting = self.spawn(self.launch(attempt, call.fault))
         try:
-            with self._awaiting(attempt):
+            with self._awaiting(attempt, call):
                 error = await asyncio.shield(starting)
         except asyncio.CancelledError:
             attempt.is_given_up = not call.peer.is_broken
@@ -168,13 +168,14 @@ class Node:
         return await self._follow(attempt, call)
 
     @contextlib.contextmanager
-    def _awaiting(self, attempt: Attempt):
+    def _awaiting(self, attempt: Attempt, call):
+        """As in `UnattendedStarts`, only a broken connection fences an attempt that is still starting."""
         attempt.waiting_count += 1
         try:
             yield
         finally:
             attempt.waiting_count -= 1
-            if attempt.follower is None:
+            if attempt.follower is None and (call.peer.is_broken or attempt.started.is_set()):
                 attempt.leave()
 
     async def _follow(self, attempt: Attempt, call):
@@ -219,7 +220,7 @@ class Node:
             if (copy.spec.job, copy.number) in self.recorded:
                 raise NoSuchJob(f"job {copy.spec.job} was already given to node {self.name}")
             self.go(copy, "arrival")
-        with self._awaiting(attempt := self._find(call, may_have_ended=True)):
+        with self._awaiting(attempt := self._find(call, may_have_ended=True), call):
             await attempt.started.wait()
         attempt = self._find(call, may_have_ended=True)
         return {"exit": attempt.exit} if attempt.exit else await self._follow(attempt, call)
