@@ -268,8 +268,8 @@ class ParallelRun:
         elif isinstance(event, Line) and self._driver and event.how & How.INPUT_BEGINS:
             event = dataclasses.replace(event, how=How.ANEW | How.INPUT_GOES_BACK)  # a new driver has the whole input again
         if isinstance(event, Message) and self._is_protected and not (group.is_ending or event.for_person):
-            await self._notice(event.text.removeprefix("xos: "))
-        if not (isinstance(event, InputRefused | Ending) and group.loss and self._is_protected):
+            await self._warn(event.text.removeprefix("xos: "))
+        elif not (isinstance(event, InputRefused | Ending) and group.loss and self._is_protected):
             await self._events.put(event)
 
     def _note_wait(self, wait: Wait | None) -> None:
