@@ -488,13 +488,19 @@ class NodePool:
 
     async def silent_at_sites(self, where: str | None) -> list[str]:
         """Return the nodes that may match and do not answer, as far as that is known. In a VO without sites, nobody is asked."""
-        if not self._has_sites():
-            return []
+        return await self.silent(where) if self._has_sites() else []
+
+    async def silent(
+        self, where: str | None, registered: Callable[[], Awaitable[Mapping[str, Attested]]] | None = None
+    ) -> list[str]:
+        """Return the nodes that may match and do not answer. `registered` lists the VO's nodes, which names those that are down."""
         asked, attendance = parse(where), Attendance()
         try:
             await self.ask_all(where, GATHER_S, attendance, LISTING)
-            silent = list(attendance.absent(()).names)
-            values = await self._registry(silent) if silent and attested.named(asked) else {}
+            values = await registered() if registered else {}
+            silent = list(attendance.absent(values).names)
+            if registered is None and silent and attested.named(asked):
+                values = await self._registry(silent)
         except XosError as error:
             log.info("no core node reports which nodes are unreachable: %s", error)
             return []

@@ -12,8 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.aem.discovery.attendance import Attendance
-from xtreemos.aem.discovery.need import LISTING, SOME, Need
+from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, NodePool, NodesSilent
 from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.jobspec import JobSpec, Part
@@ -24,10 +23,9 @@ from xtreemos.aem.recovery.timeouts import LOST_S
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.errors import Unreachable, XosError
-from xtreemos.foundation import attested, releases
+from xtreemos.foundation import releases
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import span
-from xtreemos.foundation.query import parse
 from xtreemos.names import login_node_of
 
 log = logging.getLogger(__name__)
@@ -165,15 +163,8 @@ class Away:
         """Return the registered nodes that do not answer, and that the job's `--on` and `--node` may allow."""
         if self._registry is None:
             return []
-        attendance, asked = Attendance(), parse(spec.where)
-        try:
-            await self._pool.ask_all(spec.where, GATHER_S, attendance, LISTING)
-            known = await self._registry.attested_to_show()
-        except XosError as error:
-            log.info("nobody says which nodes are down: %s", error)
-            return []
-        silent = (node for node in attendance.absent(known).names if spec.node in (None, node))
-        return [node for node in silent if attested.allows(asked, node, known.get(node, attested.Attested()))]
+        silent = await self._pool.silent(spec.where, self._registry.attested_to_show)
+        return [node for node in silent if spec.node in (None, node)]
 
     async def _is_missing(self, node: str) -> bool:
         if self._confirm is None:
