@@ -10,7 +10,7 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from instruments.fsgrid import VO, FsGrid, MountProcess, ask, wait_for
@@ -105,12 +105,12 @@ class Groups:
 
 
 @contextlib.contextmanager
-def two_nodes() -> Iterator[tuple[Node, Node]]:
+def two_nodes(servers: Callable[..., contextlib.AbstractContextManager[FsGrid]] = FsGrid) -> Iterator[tuple[Node, Node]]:
     """Two mounts on which alice has her home."""
     before = os.environ.get("PYTHONPATH")
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(HERE), str(HERE.parent), before)))
     try:
-        with FsGrid(osds=2, mounts=0, volume="") as grid:
+        with servers(osds=2, mounts=0, volume="") as grid:
             grid.folder.chmod(0o755)
             yield Node(grid, "c1"), Node(grid, "c2")
     finally:

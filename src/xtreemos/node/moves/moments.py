@@ -66,18 +66,19 @@ class Moments:
         """By group, the segment that `note_child` has marked last or is marking."""
         self._marking = Tasks()
 
-    async def presync(self, whose: Whose) -> None:
-        """Sync a user's files while the job still runs, so that `take` has little to do. Raises as `take`."""
+    async def presync(self, whose: Whose, group: str, *, since_at: float) -> None:
+        """Sync a job's files while it still runs, so that `take` has little to do. Raises as `take`."""
         try:
-            await ask_mount(self._paths, whose.vo, "fs.presync", timeout_s=None, uid=whose.uid)
+            await ask_mount(self._paths, whose.vo, "fs.presync", timeout_s=None, uid=whose.uid, job=group, since_at=since_at)
         except RemoteError as error:
             if error.code != rpc.NoSuchMethod.code:  # the mount process may still be of an earlier release
                 raise
 
-    async def take(self, whose: Whose, group: str, pids: Sequence[int] | None, *, name: str = "") -> bytes:
+    async def take(self, whose: Whose, group: str, pids: Sequence[int] | None, *, name: str = "", since_at: float = 0.0) -> bytes:
         """Return the record of this moment, at which a job is frozen or (`pids` is None) has not started. All that it has written is on the disks then.
 
         `name`: of the checkpoint that it is for. Going back to a moment ends the others of that name: a node has died before it could `drop` them.
+        `since_at`: the start of the attempt, whose sandbox may have served other jobs before.
 
         Raises:
             FilesNotKept (also as RemoteError): there is no such moment; earlier ones are as good as they were.
@@ -87,13 +88,13 @@ class Moments:
         followed = await self._begin(whose, before.line if before is not None else secrets.token_hex(6), mark=f"{name}.moment")
         record = msgspec.msgpack.encode(Moment(followed.line, followed.number, name))
         try:
-            await self._tell(whose, group, followed, moment=pids is not None, **written)
+            await self._tell(whose, group, followed, moment=pids is not None, since_at=since_at, **written)
         except RemoteError:
             await self.drop(whose, record)
             raise
         return record
 
-    async def join(self, whose: Whose, group: str, pids: Sequence[int], moment: bytes) -> None:
+    async def join(self, whose: Whose, group: str, pids: Sequence[int], moment: bytes, *, since_at: float = 0.0) -> None:
         """As `take`, for a part of a parallel job: another part has taken the moment, and none has run since."""
         try:
             at = _moment(moment)
@@ -102,7 +103,7 @@ class Moments:
         written, followed = await threads.for_user(whose.uid, _written, whose, pids), await self._share(whose, at.line)
         if followed is None or followed.number != at.number:
             raise FilesNotKept("the notes of the job's other parts are gone, or a restart of it writes them, too")
-        await self._tell(whose, group, followed, moment=True, **written)
+        await self._tell(whose, group, followed, moment=True, since_at=since_at, **written)
 
     async def follow_others(self, whose: Whose, moment: bytes, group: str) -> None:
         """As `follow`, for a part of a parallel job: it writes the segment that the others write, the last one. None: no checkpoint needs any."""

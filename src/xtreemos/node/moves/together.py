@@ -102,9 +102,10 @@ class PartSaving:
         try:
             word = await self._step(type="held", stdin=held.stdin, **known)
             if not leads:
-                await moments.join(self._whose, group, held.pids, moment := bytes(word.get("moment") or b""))
+                moment = bytes(word.get("moment") or b"")
+                await moments.join(self._whose, group, held.pids, moment, since_at=self._running.started_at)
             else:
-                moment = await moments.take(self._whose, group, held.pids, name=self._name)
+                moment = await moments.take(self._whose, group, held.pids, name=self._name, since_at=self._running.started_at)
             if not self._saver.stands_still(self._running):
                 raise NotSaved("it got a signal meanwhile")
             await self._step(type="noted", moment=moment)

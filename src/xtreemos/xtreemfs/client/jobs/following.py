@@ -5,7 +5,8 @@ Each name and file costs one note from a checkpoint to the next, and other
 programs none. A file that is opened for reading and writing is noted whole, for stores into a mapping of it are told to nobody in time.
 The mtimes that the job's changes produce are recorded too, which tells its writes from those of others (`xtreemfs.authorship`).
 
-Methods of the control socket: `fs.presync {uid}`; `fs.follow {job, followed, moment, open, mapped, appended}`; `fs.undoing {job, pid, bytes}`.
+Methods of the control socket: `fs.presync {uid, job, since_at}`; `fs.follow {job, followed, moment, since_at, open, mapped, appended}`;
+`fs.undoing {job, pid, bytes}`.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.filescope import is_checkpoints_of
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.jobs.programs import accepts_existing
+from xtreemos.xtreemfs.client.jobs.results import ResultSync, unless_stalled
 from xtreemos.xtreemfs.client.jobs.roll import Roll, job_of
 from xtreemos.xtreemfs.client.jobs.segment import GAP_SUFFIX, FilesNotKept, Followed, Segment
-from xtreemos.xtreemfs.client.jobs.syncing import Syncing, unless_stalled
 from xtreemos.xtreemfs.client.jobs.within import FULL, Within
 from xtreemos.xtreemfs.client.operations.files import locked_by, place_of
 from xtreemos.xtreemfs.client.operations.names import EXCHANGE
@@ -59,7 +60,6 @@ class Following:
         self._segments: dict[str, Segment] = {}
         self._gaps = Roll(folder, GAP_SUFFIX, bool)
         """Jobs whose notes have become incomplete, until xosd has told their users."""
-        self._syncing = Syncing()
         self._uids: set[int] = set()
         self._undoing: dict[int, tuple[str, Depth]] = {}
         """Process that brings a job's files back -> the job, and how much is noted at most of what it changes."""
@@ -266,9 +266,10 @@ class Following:
     # -------------------------------------------------------------------------------------------------------------- xosd
 
     async def _presync(self, call: ServerCall) -> None:
-        """Sync a user's files before one of that user's jobs is frozen."""
-        within = Within(self._operations, int(call.params["uid"]))
-        await _for_checkpoint(self._syncing.ahead(within), within)
+        """Sync a job's files before it is frozen. An xosd of release 0.4 names no job, so `_follow` does all the work."""
+        if job := call.params.get("job"):
+            sync = ResultSync(self._client, job, uid=int(call.params["uid"]), since_at=call.params["since_at"])
+            await _for_checkpoint(job, sync.catch_up(), lambda: sync.step_count)
 
     async def _follow(self, call: ServerCall) -> None:
         """Note a job's changes in a new segment from now on.
@@ -281,20 +282,29 @@ class Following:
         if call.params.get("moment"):
             opened = dict(call.params["open"])
             appended = call.params.get("appended", [ino for ino, whole in opened.items() if not whole])  # release 0.3 does not say
-            await _for_checkpoint(self._begin(segment, opened, call.params["mapped"], appended), segment.within)
+            sync = ResultSync(self._client, job, uid=followed.uid, since_at=call.params.get("since_at", 0.0))
+
+            async def begin() -> None:
+                await self._collect_open(job, segment.within, opened, call.params["mapped"])
+                await sync.confirm()
+                await self._note_open(segment, opened, appended)
+
+            await _for_checkpoint(job, begin(), lambda: sync.step_count + segment.within.step_count)
         self._roll.put(job, followed)
         self._segments[job] = segment
         self._inherited.discard(job)
         self.sweep()
 
-    async def _begin(self, segment: Segment, opened: dict[int, bool], mapped: list[int], appended: list[int]) -> None:
-        for ino in mapped:
-            await segment.within.fetch_stored(await segment.within.inode(ino))
-        await self._syncing.sync(segment.within)
+    async def _collect_open(self, job: str, within: Within, opened: dict[int, bool], mapped: list[int]) -> None:
+        """Count a job's open files as changed by it, because the kernel does not say who has stored into a mapping."""
+        for ino in opened:
+            inode = await within.inode(ino)
+            self._client.stakes.note(job, ino)
+            if ino in mapped:
+                await within.fetch_stored(inode)
+
+    async def _note_open(self, segment: Segment, opened: dict[int, bool], appended: list[int]) -> None:
         for ino, whole in opened.items():
-            inode = await segment.within.inode(ino)
-            if inode.data is not None and inode.data.errors > inode.data.told:
-                raise FuseError(inode.data.error)
             await segment.note_inode(ino, Depth.BYTES if whole else Depth.LENGTH, rewrites=ino not in appended)
             if not whole:
                 segment.recording.appends_to(ino)
@@ -341,9 +351,9 @@ def _may_set_mtime(q: m.Request) -> bool:
     return isinstance(q, m.Fallocate | m.CopyFileRange) or (isinstance(q, m.Open) and bool(q.flags & os.O_TRUNC))
 
 
-async def _for_checkpoint(work: Awaitable[None], within: Within) -> None:
+async def _for_checkpoint(job: str, work: Awaitable[None], progress: Callable[[], int]) -> None:
     try:
-        await unless_stalled(work, within)
+        await unless_stalled(work, progress)
     except FuseError as error:
-        log.info("the files of uid %d cannot be saved", within.asker.uid, exc_info=True)
+        log.info("the files of job %s cannot be saved", job, exc_info=True)
         raise FilesNotKept(f"the job's files cannot be saved: {os.strerror(error.errno)}") from error

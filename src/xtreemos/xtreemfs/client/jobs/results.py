@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
-from xtreemos.foundation.cancelling import side_by_side
+from xtreemos.foundation.cancelling import side_by_side, until_one_ends
 from xtreemos.xtreemfs.client.cache.attributes import Changed
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.mount import Client
@@ -22,6 +22,8 @@ log = logging.getLogger(__name__)
 
 AT_ONCE_MAX: Final = 32  # files of one job
 AGAIN_S: Final = 1.0
+ROUNDS_MAX: Final = 3
+STALLED_S: Final = 15.0
 GONE: Final = frozenset({errno.ENOENT, errno.ESTALE})
 
 
@@ -31,12 +33,28 @@ class ResultSync:
     def __init__(self, client: Client, job: str, *, uid: int, since_at: float) -> None:
         self._client, self._unsynced = client, client.stakes.unsynced
         self._job, self._uid, self._since_at = job, uid, since_at
+        self.step_count = 0
+        """Counts the finished steps: a measure of progress."""
 
-    async def run(self) -> None:
+    async def catch_up(self) -> None:
+        """Sync a job that keeps writing, until little is left."""
+        for _round in range(ROUNDS_MAX):
+            await self.run(with_earlier=True)
+            if len(self._unsynced.of(self._job, self._since_at)) <= AT_ONCE_MAX:
+                return
+
+    async def confirm(self) -> None:
+        """Return when all changes of a frozen job are durable. FuseError(EIO): the job has lost one, now or earlier."""
+        await self.run(with_earlier=True)
+        await self._client.stakes.drain(self._job)
+        if self._client.stakes.loss_of(self._job, self._since_at) is not None:
+            raise FuseError(errno.EIO)
+
+    async def run(self, *, with_earlier: bool = False) -> None:
         """Return when the changes so far are durable, or one is lost. After a cancellation, the finished files stay synced.
 
         A refused sync, as of a file that its user may no longer read, is retried until `Stakes` knows that the OSDs have synced
-        the file by themselves.
+        the file by themselves. `with_earlier` includes the changes from before the job's start, which are those of its rollback.
         """
         unsynced = self._unsynced
         while inos := list(unsynced.inherited(self._job)):
@@ -44,7 +62,7 @@ class ResultSync:
                 await side_by_side(self._adopt, inos, AT_ONCE_MAX)
             if unsynced.inherited(self._job):
                 await asyncio.sleep(AGAIN_S)
-        changes = unsynced.of(self._job, self._since_at)
+        changes = unsynced.of(self._job, 0.0 if with_earlier else self._since_at)
         while changes and self._client.stakes.loss_of(self._job, self._since_at) is None:
             if failed := await self._sync_all(changes):
                 await asyncio.sleep(AGAIN_S)
@@ -101,7 +119,9 @@ class ResultSync:
             await work
         except FuseError as error:
             log.debug("inode %x is not synced for its job: %r", ino, error)
-            return await self._is_removed(ino)
+            if not await self._is_removed(ino):
+                return False
+        self.step_count += 1
         return True
 
     async def _is_removed(self, ino: int) -> bool:
@@ -110,3 +130,16 @@ class ResultSync:
             return not (await self._fetch(ino)).attr.nlink
         except FuseError as error:
             return error.errno in GONE
+
+
+async def unless_stalled(work: Awaitable[None], progress: Callable[[], int], stalled_s: float = STALLED_S) -> None:
+    """Wait for `work` while `progress` grows. FuseError(ETIMEDOUT) ends it otherwise, so that no job stays frozen through an outage."""
+
+    async def watch() -> None:
+        seen = -1
+        while seen != progress():
+            seen = progress()
+            await asyncio.sleep(stalled_s)
+        raise FuseError(errno.ETIMEDOUT)
+
+    await until_one_ends(work, watch())

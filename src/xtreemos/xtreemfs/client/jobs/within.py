@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import os
@@ -24,7 +23,6 @@ if TYPE_CHECKING:  # xosd imports this module, and does not need the rest of a m
 
 PAGE_NAMES: Final = 512
 FULL: Final = (errno.ENOSPC, errno.EDQUOT)
-SYNCED_ANYWAY_S: Final = 60.0  # an OSD syncs by itself within seconds: see `osd.keeper`
 
 
 class Within:
@@ -37,7 +35,7 @@ class Within:
         self._setattr = operations.setattr
         self.asker = m.Request(0, 0, uid, uid, 0)
         self.step_count = 0
-        """Counts syncs and appends: a measure of progress."""
+        """Counts appends: a measure of progress."""
 
     # ------------------------------------------------------------------------------------------------------------- names
 
@@ -171,36 +169,10 @@ class Within:
             await self.client.passthrough.tell_stored(session, inode)
         await self._leases.relying(session, inode, inode.read_level, self.asker, work)
 
-    @following_moves
-    async def sync(self, inode: Inode) -> None:
-        """Bring what programs have written to the disks, unless the file is gone, or out of the user's reach.
-
-        A refusal counts only for recent bytes of the user's own file. Otherwise one old file could fail all of the user's checkpoints.
-        """
-        self.step_count += 1
-        if inode.data is None or self.client.inodes.get(inode.ino) is not inode:  # it was synced and forgotten meanwhile
-            return
-        data, fh = self.client.data_of(inode), self._handles.next_handle()
-        is_own = self.client.session_of(inode.ino).principals.local("u", inode.attr.uid) == self.asker.uid
-        inode.opened.note_sync(self.asker.uid)
-        if is_own:  # another user's bytes must still be sent with that user's rights
-            self._ask_for(inode, fh)
-        try:
-            await data.write_back()
-            await data.sync()
-            await self.client.updates.surely(inode)
-        except FuseError as error:
-            is_recent = data.dirty or asyncio.get_running_loop().time() < data.progress_s + SYNCED_ANYWAY_S
-            may_be_lost = is_own and (is_recent or inode.opened.writers)
-            if error.errno != errno.ESTALE and (error.errno != errno.EACCES or may_be_lost):
-                raise
-        finally:
-            inode.opened.disown({fh})
-
-    def _ask_for(self, inode: Inode, fh: int) -> None:
+    def _ask_for(self, inode: Inode) -> None:
         """If copies of a file have moved, the MRC is asked on behalf of the user who has it open. If nobody has, let that be the user."""
         if not inode.opened.openers:
-            inode.opened.count(fh, 0, writes=True, stores=False, maps=False, uid=self.asker.uid)
+            inode.opened.count(0, 0, writes=True, stores=False, maps=False, uid=self.asker.uid)
 
     @following_moves
     async def to_write(self, ino: int) -> Inode:
@@ -210,7 +182,7 @@ class Within:
             inode = await self.client.grants.acquire(session, ino, self.asker, Level.WRITE, "w")
         if not inode.attr.nlink:
             raise FuseError(errno.ESTALE)
-        self._ask_for(inode, 0)
+        self._ask_for(inode)
         return inode
 
     @following_moves
