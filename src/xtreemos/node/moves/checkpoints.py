@@ -193,7 +193,7 @@ class Checkpoints:
     async def prepare(self, place: Shelf, running: Running, spec: JobSpec, draft: Draft | None) -> Image:
         """Do all that needs no freeze, in the job's turn. Return its description. Raises XosError."""
         self._sweep_daily(running, place.whose, place)
-        await self._saver.moments.presync(place.whose)
+        await self._saver.moments.presync(place.whose, running.container, since_at=running.started_at)
         about = await self._saver.measured(running, spec, is_checkpoint=True, precopy_bytes=draft.plan_spool() if draft else 0)
         await in_volume(place.whose, place.check_space, about.expected_bytes - (draft.repeated_bytes if draft else 0))
         return about
@@ -243,7 +243,8 @@ class Checkpoints:
             if draft:
                 await draft.read_frozen(held)
             image = await self._saver.with_originals(held)
-            image = replace(image, moment=await self._saver.moments.take(place.whose, running.container, held.pids, name=name))
+            taken = self._saver.moments.take(place.whose, running.container, held.pids, name=name, since_at=running.started_at)
+            image = replace(image, moment=await taken)
             if stop is not None and await stop.is_safe(image, image.size_bytes + (draft.spooled_bytes if draft else 0)):
                 return await self._store_and_stop(place, held, image, stop, draft), held.stdin
         return await self.store(place, running, name, image, draft), held.stdin
