@@ -21,7 +21,7 @@ from xtreemos.aem.agent.runs.copies.copying import Copier
 from xtreemos.aem.agent.runs.copies.copyusers import Queries
 from xtreemos.aem.jobspec import Ancestor, JobSpec
 from xtreemos.aem.options import RunOptions
-from xtreemos.aem.status import JobStatus, was_cut_off
+from xtreemos.aem.status import EDITS_LISTED, JobStatus, was_cut_off
 from xtreemos.foundation import datemarks
 from xtreemos.names import job_id
 from xtreemos.node.files import copy_attempts
@@ -43,10 +43,19 @@ class Job:
     ghost: Run | None = None
     started_at: float | None = None
     losses: int = 0
+    edits: list[tuple[int, int, int]] | None = None
+    """As a mount lists them. None: the node cannot."""
 
     @property
     def id(self) -> str:
         return self.spec.job
+
+    def writes(self, name: str, mode: str = "w") -> None:
+        with (path := self.folder / name).open(mode) as file:
+            found_ns = path.stat().st_size and path.stat().st_mtime_ns
+            file.write(self.id)
+        os.utime(path, ns=(time.time_ns(),) * 2)  # as unique as on a volume
+        self.edits = [*(self.edits or ()), (path.stat().st_ino, found_ns, path.stat().st_mtime_ns)]
 
     def status(self) -> JobStatus:
         spec, state = self.spec, "ended" if self.exit else "running"
@@ -166,9 +175,10 @@ class Client:
 
     def exit(self, job: Job, code: int | None) -> None:
         """End a job without the agent's knowledge. None: its node has died."""
-        job.exit = {"code": code}
+        job.exit = {"code": code, EDITS_LISTED: job.edits is not None}
         if code is not None:
-            AttemptLog(str(self.home), job.folder.parent.name).end(job.id, 1 + job.losses, is_clean=not was_cut_off(job.exit))
+            log = AttemptLog(str(self.home), job.folder.parent.name)
+            log.end(job.id, 1 + job.losses, is_clean=not was_cut_off(job.exit), edits=job.edits)
 
     async def _run(self, options, _caller, *, before) -> _Run:
         job = self._job(options.cwd)

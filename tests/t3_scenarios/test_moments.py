@@ -15,7 +15,7 @@ import signal
 import pytest
 
 from instruments.fsgrid import wait_for
-from kits.fsgrid import on_mounts
+from kits.fsgrid import lose_power, on_mounts, power_grid
 from kits.membermounts import ALICE, BOB, Groups, two_nodes
 from xtreemos.errors import XosError
 from xtreemos.names import job_id
@@ -759,3 +759,39 @@ def test_beside_a_bystander_a_rollback_is_whole_or_changes_nothing(job, seed):
             job.go_back(moment)
         now = job.files().splitlines()
         assert ([line for line in now if theirs not in line], len(now)) == (then, len(then) + 1)
+
+
+def test_after_a_power_cut_of_all_replicas_only_the_job_that_has_lost_data_gets_no_checkpoint():
+    with two_nodes(power_grid) as nodes, contextlib.closing(Groups()) as groups:
+        survivor, loser, grid = Job(nodes, groups), Job(nodes, groups), nodes[0].grid
+        survivor.does("echo one >kept")
+        survivor.take()
+        survivor.other("for n in $(seq 40); do echo lost >$n; done")
+        loser.does("echo lost >log")
+        nodes[0].mount.ask("fs.flush")
+        lose_power(grid, *grid.osds)
+        survivor.does("echo two >>kept")
+        survivor.take()
+        for _again in range(2):
+            with pytest.raises(XosError, match="Input/output error"):
+                loser.take()
+        survivor.start("python3", "-c", f"log = open('../{loser.id}/log', 'a'); print(flush=True); input()")
+        survivor.does("echo three >>kept")
+        survivor.take()
+        lose_power(grid, *grid.osds)
+        assert survivor.far("cat kept").split() == ["one", "two", "three"]
+
+
+def test_the_edits_of_a_job_have_the_mtimes_that_another_node_sees(job):
+    store = "import mmap; file = open('mapped', 'r+b'); mmap.mmap(file.fileno(), 0)[0] = 1"
+    job.far("for name in appended replaced dated; do echo old >$name; done")
+    old = job.far("stat -c '%i %.9Y' appended dated").replace(".", "").splitlines()
+    job.does("echo 1 >>appended; echo 1 >replaced; echo 1 >new; mv new moved; chmod +x moved; touch dated touched; : >empty")
+    job.does(
+        f"cp moved copied; cp -p moved preserved; fallocate -l 9 allocated; truncate -s 9 mapped; python3 -c {shlex.quote(store)}"
+    )
+    job.other("echo 1 >.foreign")
+    rows, is_whole = job.node.mount.ask("fs.edits", {"job": job.name, "since_at": 0})
+    assert not is_whole, "the mount is younger"
+    assert {f"{ino} {left}" for ino, _, left in rows} == set(job.far("stat -c '%i %.9Y' *").replace(".", "").splitlines())
+    assert {f"{ino} {found}" for ino, found, _ in rows if found} == set(old)

@@ -91,7 +91,7 @@ def test_a_copy_stays_for_a_child_and_a_later_job_continues_in_it(sh):
 @pytest.mark.integrity
 def test_results_outlive_an_interrupt_and_a_kill(sh):
     script = "mkfifo ready; xos run --cwd copy -- sh -c 'echo {0} >{0}; echo; exec sleep 600' >ready & read <ready; kill -{0} $!; wait; rm ready"
-    assert sh(script.format("TERM") + "; cat TERM").endswith("TERM\nTERM\n")
+    assert sh(script.format("TERM") + "; date -r TERM +%Y; cat TERM").endswith("\n1980\nTERM\n")
     assert sh(script.format("KILL") + "; xos run -- true; cat KILL").endswith("\nKILL\n")
 
 
@@ -197,3 +197,17 @@ def test_again_says_which_script_runs_and_sends_the_correction_on_request(sh):
     said = sh(f"xos wait {array}; echo 'echo new >r$XOS_INDEX' >task.sh; xos sub --again {array}; ! xos wait {array}")
     assert "without your changes of task.sh; to send them, add --cwd copy" in said
     assert sh(f"xos sub --again --cwd copy {array} && xos wait {array} && cat r0 r1").endswith("\nold\nnew\n")
+
+
+@pytest.mark.integrity
+def test_a_partial_file_is_marked_while_its_job_runs_and_after_ctrl_c_but_the_results_beside_it_are_not(sh):
+    said = sh("""
+        set -m; marked() { echo marked: $(find * -type f ! -newermt 1990-01-01); }
+        xos run --cwd copy -n --node n1 -- sh -c 'echo half >partial; echo begun; exec sleep 600' >../begun &
+        until [ -s ../begun ]; do sleep 0.1; done
+        for node in n1 n2; do xos run -n --node $node -- sh -c "cp in $node; echo $node >>both"; marked; done
+        set +m; kill -INT $!; wait; marked; cat both; rm ../begun
+    """)
+    assert [line for line in said.splitlines() if line.startswith("marked:")] == ["marked: partial"] * 3, said
+    assert "was killed or lost: partial;" in said
+    assert said.endswith("n1\nn2\n")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Collection, Mapping
-from signal import SIGKILL
+from signal import SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -20,6 +20,8 @@ from xtreemos.errors import EXIT_TRY_LATER
 from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_NODE_MEMORY, REASON_TIME
 
+EDITS_LISTED = "edits_listed"
+"""In an exit record: the log of the job's copied folder lists all files that the job has written."""
 ExitRecord = dict[str, Any]
 """How an attempt ended, as jobd wrote it: `code`, `signal`, `reason`, times and usage. It is passed on unchanged."""
 
@@ -72,10 +74,10 @@ def has_lost_data(record: ExitRecord) -> bool:
 
 
 def was_cut_off(record: ExitRecord) -> bool:
-    """Tell whether a job has ended without the chance to remove unfinished files, or has lost written data."""
+    """Tell whether a job may have left unfinished files: a signal has ended it or its shell's command, or it has lost data."""
     if record.get("lost") or has_lost_data(record):
         return True
-    return (record.get("code"), record.get("signal")) in ((None, None), (None, SIGKILL), (128 + SIGKILL, None))
+    return record.get("code") in (None, *(128 + number for number in (SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGTERM)))
 
 
 class EarlierAttempt(msgspec.Struct, frozen=True):

@@ -30,7 +30,7 @@ MODULES: Final = frozenset(
         "": "errors names",
         "foundation.": "beneath datemarks platform portable",
         "transfer.": "backups databases errors guard serving wire",
-        "transfer.copies.": "attempts far looking replaced tree",
+        "transfer.copies.": "attempts far looking recorded replaced tree",
         "remotefs.cp.": "model reading within writing",
         "console.files.": "calls changing places reading sharing trees uploads",
         "xtreemfs.copying.": "attributes copier entry part tally",

@@ -22,7 +22,7 @@ from xtreemos.node.moves import volume
 from xtreemos.node.tree import spreading
 from xtreemos.remotefs.cp import driver
 from xtreemos.transfer import launch, sealed
-from xtreemos.transfer.copies import far
+from xtreemos.transfer.copies import recorded
 from xtreemos.xtreemfs.model import make_ino
 from xtreemos.xtreemfs.mrc.automatic import EACH_KIND_MAX, is_automatic, opens_volume
 from xtreemos.xtreemfs.mrc.machine import commands as do
@@ -53,7 +53,7 @@ def test_a_sealed_job_loses_its_exemption_with_other_code_or_larger_limits(tmp_p
 def test_a_far_end_is_sealed_only_if_it_is_refused_and_the_node_has_its_code(tmp_path):
     assert Admission(tmp_path).judge(far_end()) == (far_end(), None)
     node = Admission(tmp_path, spent=True)
-    for modules in (far.MODULES, console.MODULES, driver.MODULES + driver.COPIER_MODULES):
+    for modules in (recorded.MODULES, console.MODULES, driver.MODULES + driver.COPIER_MODULES):
         spec, refusal = node.judge(far_end((*launch._ALWAYS, *modules)))
         assert (tuple(spec.argv), list(spec.env), refusal) == (sealed.ARGV, [sealed.VARIABLE], None)
     assert not node.admits(far_end(["xtreemos.transfer.launch"]))

@@ -394,7 +394,8 @@ async def test_an_early_fetch_marks_only_the_local_file_and_only_until_the_clean
     sh(client.root, "touch in")
     sh((job := await client.run()).folder, "echo all >out")
     await client.copier.fetch(".", client.hello, client.warn)
-    await client.end(await client.run())
+    (other := await client.run()).writes("other")
+    await client.end(other)
     assert [is_marked(path) for path in (client.root / "out", client.root / "in", job.folder / "out")] == [True, False, False]
     await client.end(job)
     assert not is_marked(client.root / "out")
@@ -486,3 +487,48 @@ async def test_a_run_that_has_ended_without_an_agent_delivers_its_results(client
     await client.restart()
     await client.resume_ended(job)
     assert sh(client.root, "cat result") == ["done"]
+
+
+def marked_in(folder):
+    return {path.name for path in folder.iterdir() if is_marked(path)}
+
+
+@with_client
+async def test_a_run_fetches_its_own_results_as_complete_and_those_of_a_running_neighbour_as_partial(client):
+    slow, first, second = [await client.run() for _ in range(3)]
+    for job, name in ((slow, "half"), (slow, "begun"), (first, "begun"), (first, "own"), (first, "taken"), (slow, "taken")):
+        job.writes(name, "a")
+    await client.end(first)
+    assert marked_in(client.root) == {"half", "begun", "taken"}
+    second.writes("own", "a")
+    await client.end(second)
+    assert marked_in(client.root) == {"half", "begun", "taken"}
+    await client.end(slow)
+    assert not marked_in(client.root)
+    assert not list(slow.folder.glob("../.attempts/done/*"))
+
+
+@with_client
+async def test_an_interruption_leaves_marks_only_on_the_files_of_that_job_and_its_children(client):
+    for code in (130, 143, 1):
+        stopped, earlier, later = [await client.run() for _ in range(3)]
+        child = client.child_of(stopped, detached=False)
+        for job, name in ((stopped, "half"), (earlier, "earlier"), (later, "later")):
+            job.writes(name)
+        if code != 1:
+            child.writes("share")
+        client.exit(child, 0)
+        await client.end(earlier)
+        await stopped.ghost.signal(signal.SIGINT)
+        await client.end(stopped, code)
+        assert marked_in(client.root) == {"half", "share", "later"}
+        await client.end(later)
+        assert marked_in(client.root) == marked_in(later.folder) == {"half", "share"}
+
+
+@with_client
+async def test_the_results_of_a_node_that_lists_no_edits_are_complete_beside_a_running_job(client):
+    await client.run()
+    sh((job := await client.run()).folder, "echo all >out")
+    await client.end(job)
+    assert not is_marked(client.root / "out")

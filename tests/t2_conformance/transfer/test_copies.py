@@ -18,14 +18,14 @@ from kits import farend
 from xtreemos.aem.agent.runs.copies import relocating
 from xtreemos.errors import UsageError, XosError
 from xtreemos.transfer import guard, wire
-from xtreemos.transfer.copies import far, ignoring, sending, tree
+from xtreemos.transfer.copies import ignoring, recorded, sending, tree
 from xtreemos.transfer.copies.keeper import Keeper
 from xtreemos.transfer.copies.receiving import Receiver
 from xtreemos.transfer.copies.records import Record, Records
 from xtreemos.transfer.copies.syncing import Caller
 from xtreemos.transfer.errors import CopyFailed, CopyTooLarge, FarEndMisbehaves
 
-FAR = "from xtreemos.transfer.copies import far\n"
+FAR = "from xtreemos.transfer.copies import far, recorded\n"
 
 
 def contents(folder):
@@ -44,7 +44,7 @@ class Pair:
         self.keeper = Keeper(self.records, self.start, lambda _attempts: asyncio.sleep(0, {}))
 
     async def start(self, _say):
-        self.fars.append(await farend.local(self.top / "grid", far.MODULES, before=FAR + self.before))
+        self.fars.append(await farend.local(self.top / "grid", recorded.MODULES, before=FAR + self.before))
         return self.fars[-1]
 
     def restart(self, before=""):
@@ -207,7 +207,7 @@ def test_a_hostile_far_end_neither_reads_nor_changes_anything_outside_the_folder
     heads = [{"kind": kind, "path": path, "target": "x"} for path in paths for kind in ("gone", "same", "file", "folder", "link")]
     heads += [{"kind": "link", "path": "new", "target": target} for target in ("../outside", str(outside), "out/key", "key", ".")]
     heads += [{"kind": "file", "path": "key", "mode": 0o6777}]
-    pair.restart(f"far.FarCopy.changes = lambda *_, **__: map(far.Frame, {heads!r})")
+    pair.restart(f"recorded.RecordedCopy.changes = lambda *_, **__: map(far.Frame, {heads!r})")
     assert "\x1b" not in pair.fetch()
     pair.send()
     assert contents(outside) == {"key": "secret"}
@@ -221,7 +221,9 @@ def test_a_hostile_far_end_neither_reads_nor_changes_anything_outside_the_folder
     ("head", "error"), [({"kind": "chunk", "path": "a"}, CopyTooLarge), ({"kind": "read", "path": "../a"}, FarEndMisbehaves)]
 )
 def test_a_hostile_far_end_does_not_fill_the_disk(pair, head, error):
-    pair.restart(f"far.FarCopy.changes = lambda *_, **__: iter(lambda: far.Frame({head}, {zlib.compress(bytes(5 << 20))}), 0)")
+    pair.restart(
+        f"recorded.RecordedCopy.changes = lambda *_, **__: iter(lambda: far.Frame({head}, {zlib.compress(bytes(5 << 20))}), 0)"
+    )
     pair.send()
     with pytest.raises(error):
         pair.fetch(bytes_max=1 << 18)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.status import ExitRecord, is_success
+from xtreemos.aem.status import EDITS_LISTED, ExitRecord, is_success
 from xtreemos.aem.verdict import SENT
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation import filescope
@@ -44,6 +44,8 @@ class CopiedFolders(JobHook):
         self._results = results
         self._new: dict[int, Attempt] = {}
         """The entries that are removed if their attempts never run, by the `id` of the `Running`: a start may come twice."""
+        self._fresh_at: dict[int, float] = {}
+        """Likewise, the starts of the attempts that continue no earlier work, so that this node sees all their edits."""
         self._beside = Tasks()
 
     def _whose(self, running: Running) -> Whose:
@@ -82,6 +84,8 @@ class CopiedFolders(JobHook):
         if (begun := await self._in_log(running, spec.copy, begin)) is None:
             return
         running.note_copy(spec.copy)
+        if not (is_restored or running.arrives):
+            self._fresh_at[id(running)] = time.time()
         if begun.new:
             self._new[id(running)] = begun.new
         if begun.marked and running.array:
@@ -107,26 +111,43 @@ class CopiedFolders(JobHook):
         end_s = time.monotonic() + FAILURE_WAIT_S
         while not ending.done() and (time.monotonic() < end_s or (is_success(record) and not (running.late_signal or running.why))):
             await asyncio.wait([ending], timeout=POLL_S)
-        return record
+        is_listed = ending.done() and not (ending.cancelled() or ending.exception()) and ending.result()
+        return record | {EDITS_LISTED: True} if is_listed else record
 
-    async def _end(self, running: Running, *, is_clean: bool) -> None:
-        await self._in_log(running, running.copy, lambda attempts: attempts.end(running.job, running.attempt, is_clean=is_clean))
+    async def _end(self, running: Running, *, is_clean: bool, edits: list[list[int]] | None = None) -> None:
+        end = functools.partial(AttemptLog.end, job=running.job, number=running.attempt, is_clean=is_clean, edits=edits)
+        await self._in_log(running, running.copy, end)
 
-    async def _record_end(self, running: Running, *, is_clean: bool, needs_sync: bool) -> None:
-        """Try for as long as the review waits. An entry that stays open only causes needless marks."""
+    async def _edits(self, running: Running) -> tuple[list[list[int]] | None, bool]:
+        """Return the edits to list, and whether they are all. A part does not know whether its whole job ends cleanly."""
+        if running.part or not running.copy.startswith(tree.SHARED):
+            return None, False
+        fresh_at = self._fresh_at.get(id(running))
+        edits, is_whole = await self._results.take_edits(running, fresh_at or running.started_at)
+        return edits, is_whole and fresh_at is not None
+
+    async def _record_end(self, running: Running, *, is_clean: bool, needs_sync: bool) -> bool:
+        """Try for as long as the review waits; tell whether all edits are listed. An entry that stays open only causes needless marks."""
         if needs_sync:
             is_clean = await self._results.is_stored(running)
+        edits, is_whole = await self._edits(running) if is_clean else (None, False)
         while True:
             try:
-                return await self._end(running, is_clean=is_clean)
+                await self._end(running, is_clean=is_clean, edits=edits)
             except XosError as error:
                 is_awaited = self._jobs.live.get(running.key) is running and not running.reviewed.is_set()
-                if not (error.retry and is_awaited) or running.lease.is_revoked:
+                if edits is not None and not error.retry:  # a full volume has no space for the list
+                    log.info("the edits of %s are not listed: %s", running.key, error)
+                    edits, is_whole = None, False
+                elif not (error.retry and is_awaited) or running.lease.is_revoked:
                     log.info("the record of %s in its copy stays open: %s", running.key, error)
-                    return None
+                    return False
+            else:
+                return is_whole
             await asyncio.sleep(POLL_S)
 
     def release(self, running: Running) -> None:
+        self._fresh_at.pop(id(running), None)
         if running.copy and (entry := self._new.pop(id(running), None)) and (running.arrives or not running.started.is_set()):
             self._beside.start(self._withdraw(running, entry), f"withdraw {running.key}")
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 import math
 import re
 import secrets
-import signal
-from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -15,7 +13,7 @@ from xtreemos.aem.status import ExitRecord, was_cut_off
 from xtreemos.foundation.jobd.reasons import REASON_NO_FOLDER, REASON_NO_INPUT
 from xtreemos.node.files.results import CUT_SHORT
 from xtreemos.node.jobs.running import Running
-from xtreemos.transfer.copies.attempts import KILLED, OPEN, Attempt, AttemptLog
+from xtreemos.transfer.copies.attempts import KILLED, OPEN, Attempt, AttemptLog, with_descendants
 
 
 class Begun(NamedTuple):
@@ -44,16 +42,7 @@ def ended_before(spec: JobSpec, new: Attempt, others: Sequence[Attempt]) -> set[
     jobs = {spec.notes.get(REPEATS_NOTE, "")}
     if spec.course is not None:
         jobs.update(job for job in spec.course.after if spec.course.conditions.get(job) != "started")
-    ended = {one for one in others if new.follows(one) or one.whole in jobs}
-    children = defaultdict[str, list[Attempt]](list)
-    for one in others:
-        children[one.parent].append(one)
-    parents = list(ended)
-    while parents:
-        found = children.pop(parents.pop().job, [])
-        ended.update(found)
-        parents += found
-    return ended
+    return with_descendants((one for one in others if new.follows(one) or one.whole in jobs), others)
 
 
 def begin(log: AttemptLog, spec: JobSpec, number: int, *, is_restored: bool = False, arrives: bool = False) -> Begun | None:
@@ -74,7 +63,7 @@ def begin(log: AttemptLog, spec: JobSpec, number: int, *, is_restored: bool = Fa
 
 
 def is_clean(running: Running, record: ExitRecord) -> bool:
-    """Tell whether a program has ended by itself, or by a signal of its user after which it could remove its partial files."""
+    """Tell whether a program has ended by itself. One that catches the signal of `xos kill` must also exit with 0."""
     if running.why or running.eviction or "moved" in record:
         return False
     if running.is_of_former_jobd:  # a reboot may have lost its data
@@ -85,5 +74,4 @@ def is_clean(running: Running, record: ExitRecord) -> bool:
         return False
     if running.part and running.part.index and not running.part.each and not record.get("reason"):
         return True  # such a part is always ended by a signal, and part 0 has the program's end
-    is_hung_up = record.get("signal") == signal.SIGHUP or record.get("code") == 128 + signal.SIGHUP
-    return not (is_hung_up or was_cut_off(record))
+    return not was_cut_off(record) and (running.killed_s is None or record.get("code") == 0)

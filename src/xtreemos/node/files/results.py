@@ -98,6 +98,17 @@ class Results(JobHook, Component):
         answers = [await self._drain(running, vo) for vo in self._mounts_of(running)]
         return all(answer is None or (answer["settled"] and not answer["lost"]) for answer in answers)
 
+    async def take_edits(self, running: Running, since_at: float) -> tuple[list[list[int]], bool]:
+        """Return the mount's `Edits.take` for an attempt that has ended. A mount without root cannot tell jobs apart."""
+        if self._node.config.rootless:
+            return [], False
+        try:
+            rows, is_whole = await self._files.call(running.vo, "fs.edits", {"job": running.task, "since_at": since_at})
+        except (RemoteError, Unreachable) as error:
+            log.info("the edits of %s are unknown: %s", running.key, error)
+            return [], False
+        return rows, is_whole
+
     def _after_restart(self, running: Running, record: ExitRecord) -> ExitRecord:
         """Jobd's exit record outlasts a reboot, but a mount's memory does not. Only a success that the store has recorded counts."""
         rows = self._jobs.store.get(running.vo, running.job, running.user)

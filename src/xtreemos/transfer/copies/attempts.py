@@ -3,10 +3,13 @@
     .attempts/open/ATTEMPT          it runs, or nobody has seen its end; the entry's mtime is its start
     .attempts/killed/ATTEMPT        its node has seen an unclean end
     .attempts/marked/ATTEMPT        the files that were written since its start are marked
+    .attempts/done/ATTEMPT          it has ended cleanly; the entry lists its edits, as rows of `_ROW`
+    .attempts/unlisted/FIRST        a job without such a list ran from FIRST until the entry's mtime, and has ended cleanly
     .attempts/sent/FIRST.STOP.STEP  a range of mtimes that the client has given to files, which are never marked
 
-All entries are empty files, so each step is atomic. Nodes and far ends use the log concurrently, and may repeat any step.
-The user can change all of it, so no link is followed and no file is read.
+A list counts only once its attempt is no longer open, and all other entries are empty files, so each step is atomic.
+Nodes and far ends use the log concurrently, and may repeat any step.
+The user can change all of it, so no link is followed and all reading is bounded.
 """
 
 from __future__ import annotations
@@ -18,7 +21,8 @@ import math
 import os
 import re
 import stat
-from collections.abc import Collection, Iterable, Iterator
+import struct
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from xtreemos.foundation import datemarks
@@ -26,16 +30,22 @@ from xtreemos.foundation.beneath import FOLDER, open_below
 from xtreemos.transfer import guard
 from xtreemos.transfer.copies import tree
 
-LOG: Final = ".attempts"
+LOG: Final = tree.LOG
 OPEN: Final = "open"
 KILLED: Final = "killed"
 MARKED: Final = "marked"
+DONE: Final = "done"
+UNLISTED: Final = "unlisted"
 SENT: Final = "sent"
 PRUNE_EVERY: Final = 256
 """The useless entries of MARKED and SENT are removed after so many sendings."""
 ENTRIES_MAX: Final = 100_000
 SENDINGS_MAX: Final = 1024
 """The files of so many sendings during an attempt are spared. Both bounds limit the work that a member can give to a node."""
+ROWS_MAX: Final = 200_000
+"""So many of the latest edits are read."""
+_ROW: Final = struct.Struct("<Qqq")
+"""An inode, its mtime before an attempt's changes (0 if no earlier byte is left), and its mtime after them."""
 _NEVER_MARKED: Final = tree.CACHES | {".xos-flow"}
 _NAME: Final = re.compile(r"(\w+)\.([0-9]{1,19})\.(\w+)\.(\w+)\.(\w*)\.(\w*)")
 _RANGE: Final = re.compile(r"[0-9]+\.[0-9]+\.[1-9][0-9]*")
@@ -75,6 +85,40 @@ def written_ns(status: os.stat_result) -> int:
     return min(status.st_mtime_ns, status.st_ctime_ns)
 
 
+class Finished:
+    """The edits of attempts that have ended cleanly. They cast no doubt on a file, but neither do they lift an earlier doubt."""
+
+    def __init__(self, rows: Iterable[Sequence[int]]) -> None:
+        self._before: dict[tuple[int, int], int] = {}
+        for ino, found_ns, left_ns in sorted(rows, key=lambda row: row[2]):
+            self._before[ino, left_ns] = self._before.get((ino, found_ns), found_ns)
+        whole = (key for key, found_ns in self._before.items() if not (found_ns or datemarks.is_mark(key[1])))
+        self._unmarked = {(ino, datemarks.mark_of(left_ns)): left_ns for ino, left_ns in whole}
+
+    def is_doubtful(self, status: os.stat_result, since_ns: float, spared: Iterable[range]) -> bool:
+        """Tell whether another writer has changed a file since a time, and left an mtime that is not `spared`."""
+        mtime_ns = self._before.get((status.st_ino, status.st_mtime_ns), status.st_mtime_ns)
+        return since_ns <= min(mtime_ns, written_ns(status)) and not any(mtime_ns in one for one in spared)
+
+    def unmarked_ns(self, status: os.stat_result) -> int | None:
+        """Return the earlier mtime of a marked file whose bytes are all from these edits."""
+        return self._unmarked.get((status.st_ino, status.st_mtime_ns))
+
+
+def with_descendants(attempts: Iterable[Attempt], others: Iterable[Attempt]) -> set[Attempt]:
+    """Return some attempts with their foreground descendants among `others`."""
+    children: dict[str, list[Attempt]] = {}
+    for one in others:
+        children.setdefault(one.parent, []).append(one)
+    family = set(attempts)
+    parents = list(family)
+    while parents:
+        found = children.pop(parents.pop().job, [])
+        family.update(found)
+        parents += found
+    return family
+
+
 def mark(folder: int, name: str, status: os.stat_result) -> None:
     """Mark a regular file durably."""
     os.utime(name, ns=(status.st_atime_ns, datemarks.mark_of(status.st_mtime_ns)), dir_fd=folder, follow_symlinks=False)
@@ -97,6 +141,8 @@ class AttemptLog:
     def __init__(self, home: str, name: str) -> None:
         self._home = home
         self._name = name
+        self._lists: dict[str, bytes] = {}
+        """The lists that `finished` has read last. They never change."""
 
     def _folder(self, *names: str, create_mode: int | None = None) -> contextlib.AbstractContextManager[int]:
         with _closing(os.open(self._home, FOLDER)) as home:
@@ -111,6 +157,14 @@ class AttemptLog:
         if len(names) > ENTRIES_MAX:
             raise OSError(errno.E2BIG, f"{LOG}/{state} has more than {ENTRIES_MAX} entries")
         return names
+
+    def _times(self, state: str) -> dict[str, int]:
+        times = {}
+        with contextlib.suppress(FileNotFoundError), self._folder(LOG, state) as folder:
+            for name in self._names(state):
+                with contextlib.suppress(FileNotFoundError):
+                    times[name] = os.lstat(name, dir_fd=folder).st_mtime_ns
+        return times
 
     def _add(self, state: str, name: str) -> int:
         """Create an entry unless it exists, and return its time."""
@@ -154,6 +208,10 @@ class AttemptLog:
                     starts.append(os.lstat(one.name, dir_fd=folder).st_mtime_ns)
         return min(starts)
 
+    def open_ns(self) -> float:
+        """Return the earliest start of all open or killed attempts."""
+        return self.start_ns(self.attempts(OPEN, KILLED))
+
     # -- for nodes -------------------------------------------------------------------------------------------------------
 
     def open(self, attempt: Attempt, *, continued: Collection[Attempt] = (), since_ns: float = math.inf) -> int:
@@ -175,9 +233,16 @@ class AttemptLog:
         """Remove the entry of a start that has failed."""
         self._remove(OPEN, [attempt.name])
 
-    def end(self, job: str, number: int, *, is_clean: bool) -> None:
+    def end(self, job: str, number: int, *, is_clean: bool, edits: Iterable[Sequence[int]] | None = None) -> None:
         """Record the end of an attempt. After a migration, its entry has an earlier number. A clean end needs durable files."""
         own = [one for one in self.attempts(OPEN) if one.job == job and one.number <= number]
+        if is_clean and own and edits is not None:
+            flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_NONBLOCK
+            with (
+                self._folder(LOG, DONE, create_mode=0o700) as folder,
+                open(os.open(own[0].name, flags, 0o600, dir_fd=folder), "wb") as file,
+            ):
+                file.write(b"".join(_ROW.pack(*row) for row in edits if max(map(abs, row[1:])) < 2**63))
         if is_clean:
             self._remove(OPEN, (one.name for one in own))
         else:
@@ -195,8 +260,9 @@ class AttemptLog:
         if (since_ns := self.start_ns([*ended, *unknown])) == math.inf:
             return paths
         sent = sorted((one for one in self.sent() if one.stop > since_ns), key=lambda one: one.stop)[-SENDINGS_MAX:]
+        finished = self.finished()
         for folder, path, status in self._files():
-            if since_ns <= written_ns(status) <= until_ns and not any(status.st_mtime_ns in one for one in sent):
+            if written_ns(status) <= until_ns and finished.is_doubtful(status, since_ns, sent):
                 with contextlib.suppress(FileNotFoundError):  # another job has just removed it
                     mark(folder, os.path.basename(path), status)
                     paths.append(path.partition("/")[2] or f"../{path}")
@@ -204,6 +270,27 @@ class AttemptLog:
             self._move(ended, state, MARKED)
         self._sync()
         return sorted(paths)
+
+    def finished(self) -> Finished:
+        """Return the listed edits. A foreground child may have done only a share of its parent's work, so it counts with its parent."""
+        times = self._times(DONE)
+        done = parse(sorted(times, key=times.__getitem__, reverse=True))
+        unfinished = with_descendants(self.attempts(OPEN, KILLED, MARKED), done) if done else set()
+        known, self._lists, left_bytes = self._lists, {}, ROWS_MAX * _ROW.size
+        for name in (one.name for one in done if one not in unfinished):
+            self._lists[name] = known[name][:left_bytes] if name in known else self._read_list(name, left_bytes)
+            left_bytes -= len(self._lists[name])
+        return Finished(row for rows in self._lists.values() for row in _ROW.iter_unpack(rows))
+
+    def _read_list(self, name: str, bytes_max: int) -> bytes:
+        rows = b""
+        with (
+            contextlib.suppress(FileNotFoundError),
+            self._folder(LOG, DONE) as folder,
+            _closing(open_below(folder, [name], os.O_NONBLOCK)) as file,
+        ):
+            rows = os.read(file, min(bytes_max, os.fstat(file).st_size))
+        return rows[: len(rows) - len(rows) % _ROW.size]
 
     def _files(self) -> Iterator[tuple[int, str, os.stat_result]]:
         """Yield each regular file in or beside the copy, with a descriptor of its folder. `os.fwalk` would hide an outage."""
@@ -239,10 +326,33 @@ class AttemptLog:
                 self._prune()
             self._add(SENT, _name_of(mtimes))
 
+    def note_unlisted(self, since_ns: int) -> None:
+        """Record that any file since a time may be the result of a job that has just ended, because its node has given no full list."""
+        if self.attempts(OPEN):
+            with self._folder(LOG, UNLISTED, create_mode=0o700):
+                self._remove(UNLISTED, [str(since_ns)])
+                self._add(UNLISTED, str(since_ns))
+
+    def unlisted(self) -> list[range]:
+        """Return the mtimes that `note_unlisted` has recorded."""
+        return [range(int(name), at_ns + 1) for name, at_ns in self._times(UNLISTED).items() if name.isdecimal()]
+
+    def distrust(self, job: str) -> None:
+        """Remove the list of a job whose end only its node has taken for a clean one."""
+        self._remove(DONE, (one.name for one in self.attempts(DONE) if one.job == job))
+
+    def forget_finished(self, open_ns: float) -> None:
+        """Remove the entries of jobs that ended before the start of all open attempts. A list stays until it has been read."""
+        self._remove(UNLISTED, (name for name, at_ns in self._times(UNLISTED).items() if at_ns < open_ns))
+        old = parse(name for name, at_ns in self._times(DONE).items() if at_ns < open_ns)
+        void = with_descendants(self.attempts(MARKED), old) if any(one.parent for one in old) else set()
+        self._remove(DONE, (one.name for one in old if one.name in self._lists or one in void))
+
     def _prune(self) -> None:
         present = {status.st_mtime_ns for _folder, _path, status in self._files()}
         self._remove(SENT, [_name_of(one) for one in self.sent() if not any(mtime_ns in one for mtime_ns in present)])
-        self._remove(MARKED, self._names(MARKED))
+        parents = {one.parent for one in self.attempts(DONE)}
+        self._remove(MARKED, (one.name for one in self.attempts(MARKED) if one.job not in parents))
 
 
 def _name_of(mtimes: range) -> str:

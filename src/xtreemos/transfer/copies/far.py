@@ -4,19 +4,22 @@
     TOP/NAME/.keep     the days for which the copy stays after this file's time; without it, the copy is void
     TOP/NAME/.hashes   the version, signature and time of each file; a cache
     TOP/NAME/.replaced see `replaced`
-    TOP/NAME/.attempts see `attempts`
+    TOP/NAME/.attempts see `attempts` and `recorded`
 
 The client alone knows which entries both sides agree on. It tells each new far end, and names the `agreed` signature
 with each change. An entry that differs from that signature is a result, which is neither overwritten nor removed.
+
+After an upgrade by pip, an agent of release 0.4 sends this file with its own list of modules. So the file must keep the requests of
+that release, and import no further module; `recorded` has the later additions.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import hashlib
 import json
-import math
 import os
 import re
 import stat
@@ -26,14 +29,12 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from xtreemos.foundation import datemarks
 from xtreemos.transfer import backups, databases, guard
-from xtreemos.transfer.copies import attempts, looking, replaced, tree
+from xtreemos.transfer.copies import looking, replaced, tree
 from xtreemos.transfer.errors import PathRefused
 from xtreemos.transfer.wire import Frame
 
 LEFT_MAX: Final = 1000
-ATTEMPTS_MAX: Final = 10_000
 
 
 class FarCopy:
@@ -46,7 +47,6 @@ class FarCopy:
         self._part = self._root.with_name(guard.PART_PREFIX + os.urandom(8).hex())
         self._known: dict[str, str] = {}
         self._replaced = replaced.ReplacedFiles(self._root)
-        self._log = attempts.AttemptLog(".", self._root.parent.name)
         self._began_ns = self._sent_ns = 0
         self._is_new = self._is_cache_stale = False
         self._cleared: set[str] = set()
@@ -97,8 +97,8 @@ class FarCopy:
                 found.update(os.path.join(above, name) for name in os.listdir(self._root / above))
         return Frame({}, bytes(path not in found for path in sorted(self._known)))
 
-    def begin(self, _data: bytes, is_new: bool, days: int, sent_ns: int, count: int) -> None:
-        """Begin to take at most `count` files. `sent_ns` is the client's time."""
+    def begin(self, _data: bytes, is_new: bool, days: int, sent_ns: int) -> None:
+        """Begin to take files. `sent_ns` is the client's time."""
         if is_new:
             os.makedirs(tree.TOP, 0o700, exist_ok=True)
             self._root.mkdir(parents=True, exist_ok=True)
@@ -106,7 +106,6 @@ class FarCopy:
             self._check()
         self.keep(b"", days)
         self._began_ns, self._sent_ns = time.time_ns(), sent_ns
-        self._log.note_sending(range(self._began_ns, self._began_ns + 1000 * count, 1000))
         self._is_new, self._cleared = is_new, set()
 
     def keep(self, _data: bytes, days: int) -> None:
@@ -299,13 +298,16 @@ class FarCopy:
     def changes(self, _data: bytes, rules: list[Any]) -> Iterator[Frame]:
         """Yield how the copy differs from the agreed listing: removals, folders and links, then files from old to new."""
         chosen = tree.Rules(*rules)
+        yield from self._differences(*self._scan(chosen), chosen)
+
+    def _scan(self, chosen: tree.Rules) -> tuple[dict[str, os.stat_result], list[str]]:
         self._check()
         self._recover()
-        self._log.settle()
-        open_ns = self._log.start_ns(self._log.attempts(attempts.OPEN))
         found, left = tree.scan(str(self._root), chosen)
         self._check()  # the removal of the whole copy must not look like the work of a job
-        yield from self._doubts(found, chosen, open_ns)
+        return found, left
+
+    def _differences(self, found: dict[str, os.stat_result], left: list[str], chosen: tree.Rules) -> Iterator[Frame]:
         hidden = set(left)
         groups = self._databases(found, hidden, chosen)
         grouped = {path for paths in groups.values() for path in paths}
@@ -326,38 +328,17 @@ class FarCopy:
                 has_new_time = self._hashes.get(path, [])[2:] not in ([], [str(status.st_mtime_ns)])
                 with contextlib.suppress(FileNotFoundError):  # another job has just removed it
                     if known and self._signature(folder, path, status) in tree.alternatives(known):
-                        if (
-                            is_wanted
-                            and has_new_time
-                            and stat.S_ISREG(status.st_mode)
-                            and not datemarks.is_mark(status.st_mtime_ns)
-                        ):
+                        if is_wanted and has_new_time and stat.S_ISREG(status.st_mode):
                             yield Frame({"kind": "same", "path": path})
                     elif is_wanted:
                         yield from self._entry(folder, path, status)
                     elif not stat.S_ISDIR(status.st_mode):
                         left.append(path)
         own = (self._root, self._keep, self._cache, self._replaced.folder)
-        beside = set(os.listdir(self._root.parent)) - {attempts.LOG, *(path.name for path in own)}
+        beside = set(os.listdir(self._root.parent)) - {tree.LOG, *(path.name for path in own)}
         left[:0] = sorted(f"../{name}" for name in beside if not name.startswith(guard.PART_PREFIX))
         for path in tree.remarkable(left)[:LEFT_MAX]:
             yield Frame({"kind": "left", "path": path})
-
-    def _doubts(self, found: Mapping[str, os.stat_result], rules: tree.Rules, open_ns: float) -> Iterator[Frame]:
-        """Name the wanted files that are marked, and those that an open attempt may be writing."""
-        sent = self._log.sent() if open_ns < math.inf else []
-        for path, status in found.items():
-            if not (stat.S_ISREG(status.st_mode) and rules.wants_back(path, is_folder=False)):
-                continue
-            if datemarks.is_mark(status.st_mtime_ns):
-                yield Frame({"kind": "marked", "path": path})
-            elif attempts.written_ns(status) >= open_ns and not any(status.st_mtime_ns in one for one in sent):
-                yield Frame({"kind": "open", "path": path})
-
-    def settle(self, data: bytes) -> None:
-        """Mark the files of open attempts that the client does not know to be alive."""
-        ended, unknown = json.loads(data)
-        self._log.settle(attempts.parse(ended), unknown=attempts.parse(unknown))
 
     def _databases(self, found: Mapping[str, os.stat_result], hidden: set[str], rules: tree.Rules) -> dict[str, list[str]]:
         """Return the present and the removed members of each wanted database that has or had logs, by main file."""
@@ -385,12 +366,19 @@ class FarCopy:
             except FileNotFoundError:  # a running job has just ended a transaction
                 yield Frame({"kind": "left", "path": paths[-1]})
 
-    def backdate(self, _data: bytes, path: str, since_at: float, until_at: float | None) -> None:
-        """Mark a file if it was written between two times."""
+    def backdate(self, _data: bytes, path: str, since_at: float, until_at: float | None, rank: int) -> Frame:
+        """For agents of release 0.4: mark a file if it was written between two times, and say whether it has that mark."""
         with self._folder() as folder, contextlib.suppress(FileNotFoundError, PathRefused), folder.parent(path) as (fd, name):
             status = os.lstat(name, dir_fd=fd)
-            if stat.S_ISREG(status.st_mode) and since_at <= status.st_mtime < (until_at or math.inf):
-                attempts.mark(fd, name, status)
+            is_within = since_at <= status.st_mtime and (until_at is None or status.st_mtime < until_at)
+            if stat.S_ISREG(status.st_mode) and (is_within or status.st_mtime_ns in tree.SUSPECT_NS):
+                self._mark(fd, name, rank)
+                self._hashes[path] = ["", self._known.get(path, ""), str(tree.SUSPECT_NS[rank])]
+                return Frame({"is_suspect": True})
+        return Frame({})
+
+    def _mark(self, folder: int, name: str, rank: int, /) -> None:
+        os.utime(name, ns=(tree.SUSPECT_NS[rank],) * 2, dir_fd=folder)
 
     def backdate_rest(self, _data: bytes, rules: list[Any], since_at: float) -> Frame:
         """Mark the results that were written since a time and that no fetch takes, and answer with their paths."""
@@ -404,7 +392,7 @@ class FarCopy:
                     continue
                 with contextlib.suppress(FileNotFoundError), folder.parent(path) as (fd, name):  # another job may remove it
                     if not self._is_agreed(folder, path, status, known):
-                        attempts.mark(fd, name, status)
+                        self._mark(fd, name, len(paths))
                         paths.append(path)
         return Frame({"paths": paths[:LEFT_MAX]})
 
@@ -437,15 +425,11 @@ class FarCopy:
 _copies: dict[str, FarCopy] = {}
 
 
-def _on_copy(data: bytes, place: str, do: str, **args: Any) -> Any:
+def on_copy(kind: type[FarCopy], /, data: bytes, place: str, do: str, **args: Any) -> Any:
+    """Call a method of a copy."""
     if do == "open":
-        _copies[place] = FarCopy(place)
+        _copies[place] = kind(place)
     return getattr(_copies[place], do)(data, **args)
-
-
-def _attempts(_data: bytes, name: str, states: list[str]) -> Frame:
-    names = [one.name for one in attempts.AttemptLog(".", name).attempts(*states)]
-    return Frame({}, " ".join(names[:ATTEMPTS_MAX]).encode())
 
 
 def _drop(_data: bytes, name: str) -> None:
@@ -480,16 +464,13 @@ def _renew(_data: bytes, name: str, days: int) -> None:
 
 
 OPERATIONS: Final = {
-    "copy": _on_copy,
-    "copy.attempts": _attempts,
+    "copy": functools.partial(on_copy, FarCopy),
     "copy.drop": _drop,
     "copy.expired": _expired,
     "copy.expire": _expire,
     "copy.renew": _renew,
 }
 MODULES: Final = (
-    attempts.__name__,
-    datemarks.__name__,
     guard.__name__,
     backups.__name__,
     databases.__name__,

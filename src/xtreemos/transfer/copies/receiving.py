@@ -58,7 +58,6 @@ class Receiver:
         self._record = record
         self._doubts: dict[str, str] = {}
         """The kinds `marked` and `open` by path."""
-        self._doubts_open = False
         self._in_progress = set(record.in_progress)
         self._marks_ns = iter(tree.SUSPECT_NS)
         self._rules = rules
@@ -80,10 +79,6 @@ class Receiver:
     def date_before(self, at_ns: int) -> None:
         """Make the results older than the files of that time, even on a file system that counts in steps of two seconds."""
         self._times_ns = itertools.count(at_ns - 3 * 10**9, 1000)
-
-    def doubt_open_attempts(self) -> None:
-        """Also mark the files that running jobs may be writing. After a job's clean end, that would hit the job's own results."""
-        self._doubts_open = True
 
     def close(self) -> None:
         with contextlib.closing(self._folder), contextlib.closing(self._own):
@@ -335,8 +330,7 @@ class Receiver:
 
     def _take_doubt(self, change: _Change, count: int) -> None:
         model.check_size("the results", count, 0, self._bytes_max)
-        if change.kind == "marked" or self._doubts_open or change.path in self._in_progress:
-            self._doubts[change.path] = change.kind
+        self._doubts[change.path] = change.kind
 
     def _date_unchanged(self) -> None:
         """Mark the doubtful files that an earlier fetch has brought, and unmark those whose jobs have ended cleanly since."""

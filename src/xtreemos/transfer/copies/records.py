@@ -31,7 +31,7 @@ KEPT_DAYS: Final = 30
 UNFETCHED_DAYS: Final = 90
 FETCHED_MAX: Final = 100
 MARKED_MAX: Final = 100
-SHARED: Final = "folder-"
+SHARED: Final = tree.SHARED
 KEY: Final = re.compile(r"[a-z]+-[0-9a-f]{16}")
 
 

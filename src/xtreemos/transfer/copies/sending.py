@@ -24,7 +24,7 @@ from xtreemos.transfer.wire import Frame, shown
 PROGRESS_S: Final = 10.0
 NAMES_MAX: Final = 100_000
 Request = Callable[..., Future[Frame]]
-"""Calls a method of `far.FarCopy`."""
+"""Calls a method of `recorded.RecordedCopy`."""
 _TITLES: Final = {
     "aside": "a job's version has changed too, and is now in",
     "moved": "moved in the copy with a renamed folder:",

@@ -39,6 +39,8 @@ class Caller(NamedTuple):
     bytes_max: int = model.SENT_BYTES_MAX
     is_early: bool = False
     """The user fetches files without waiting for a job's end."""
+    unlisted_at: float | None = None
+    """The start of the job that has just ended cleanly, if its node could not list all its edits."""
 
 
 def rules_of(record: Record) -> tree.Rules:
@@ -223,16 +225,16 @@ class Syncer:
         receiver = Receiver(record, rules, bytes_max=bytes_max, removes=bool(record.sent_ns), origins=origins)
         if before_ns:
             receiver.date_before(before_ns)
-        if caller.is_early or record.tasks:  # the copy of a submission serves no local `make -j`
-            receiver.doubt_open_attempts()
+        if caller.unlisted_at is not None:
+            self._request(record, "note_unlisted", since_at=caller.unlisted_at - CLOCK_SKEW_S)
         agreed = record.signatures()
         with contextlib.closing(receiver), self._records.receiving(record.root):
             try:
                 find_open = self._ask_attempts(record.name, attempts.OPEN)
-                is_whole = receiver.run(self._changes(record, rules))
+                is_whole = receiver.run(self._changes(record, rules, is_early=caller.is_early))
                 has_new_marks = self._settle(record, find_open())
                 if self._mark_reported(record, receiver) or has_new_marks or receiver.needs_second_run:
-                    is_whole = receiver.run(self._changes(record, rules))
+                    is_whole = receiver.run(self._changes(record, rules, is_early=caller.is_early))
                 record.note_marked()
                 if is_last:
                     if 0 < record.sent_ns < record.inputs_ns:  # a run has sent edits while an earlier one was working
@@ -275,10 +277,9 @@ class Syncer:
         if not (starts := self.unrecorded(record.name, record.killed, record.retried)):
             return False
         until_at = max(record.retried[key] for key in starts) if starts.keys() <= record.retried.keys() else None
-        backdate = functools.partial(
-            self._request, record, "backdate", since_at=min(starts.values()) - CLOCK_SKEW_S, until_at=until_at
-        )
-        for answer in [backdate(path=path) for path in receiver.results()]:
+        backdate = functools.partial(self._request, record, "mark", since_at=min(starts.values()) - CLOCK_SKEW_S, until_at=until_at)
+        answers = [self._request(record, "distrust", job=key.split()[0]) for key in starts.keys() - record.retried.keys()]
+        for answer in answers + [backdate(path=path) for path in receiver.results()]:
             answer.result()
         return True
 
@@ -292,9 +293,9 @@ class Syncer:
             said = answer.result().head.get("paths")
             return list(map(str, said if isinstance(said, list) else ()))
 
-    def _changes(self, record: Record, rules: tree.Rules) -> Iterator[Frame]:
+    def _changes(self, record: Record, rules: tree.Rules, *, is_early: bool = False) -> Iterator[Frame]:
         self._tell(record)
-        return self.link.parts("copy", place=record.place, do="changes", rules=rules)
+        return self.link.parts("copy", place=record.place, do="changes", rules=rules, is_early=is_early)
 
     def has_results(self, record: Record) -> bool:
         """Ask whether a copy holds a file that this machine has not had. The record cannot know about the work of a late job."""

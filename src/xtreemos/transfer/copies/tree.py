@@ -15,6 +15,9 @@ from xtreemos.transfer import databases, guard
 
 TOP: Final = ".xos-copies"
 """Holds the copies, in the grid home."""
+SHARED: Final = "folder-"
+"""Begins the name of the copy that all foreground jobs of a folder use."""
+LOG: Final = ".attempts"
 CHUNK_BYTES: Final = 1 << 20
 TICK_NS: Final = 20_000_000
 SUSPECT_NS: Final = range(315_748_800 * 10**9, 315_752_400 * 10**9, 1000)

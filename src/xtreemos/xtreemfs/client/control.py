@@ -4,7 +4,8 @@ Methods (parameters and answers are maps): `fs.status` {} -> counts; `fs.flush` 
 OSDs and told, but for `failed` files, some of which have their `names` here; `fs.sync` {} -> the same, and on their disks; `fs.forget` {"uid": n or
 None}: tickets are asked for anew; `fs.stop` {}: writes back, unmounts and ends; `fs.unmount` {"lazy"} -> as `fs.sync`, and "mounted": see `_unmount`;
 `fs.part` {} -> as `fs.sync`, and everything that is held of the metadata servers is given back; `fs.waiting` {"paused"} -> {"jobs"}: see
-`Waiting.jobs` and `lock_waits`; `fs.drain` {"job", "wait_s", "since_at", "sync_as"?} -> {"settled", "lost", "name", "refused"?, "syncs"?}: see `_drain`.
+`Waiting.jobs` and `lock_waits`; `fs.drain` {"job", "wait_s", "since_at", "sync_as"?} -> {"settled", "lost", "name", "refused"?, "syncs"?}: see `_drain`;
+`fs.edits` {"job", "since_at"} -> a pair: see `Edits.take`.
 No other method waits for an absent server for longer than a program outside jobs does.
 """
 
@@ -56,7 +57,7 @@ class Control:
         table: dict[str, Handler] = {**more,
             "fs.status": self._status, "fs.flush": self._flush, "fs.sync": self._sync, "fs.forget": self._forget, "fs.stop": self._end,
             "fs.unmount": self._unmount, "fs.part": self._part, "fs.waiting": self._waiting,
-            "fs.drain": self._drain,
+            "fs.drain": self._drain, "fs.edits": self._edits,
         }  # fmt: skip
         self._server = await rpc.serve_unix(path, table, mode=0o600, allowed_uid=os.geteuid())
 
@@ -191,6 +192,9 @@ class Control:
             answer["syncs"] = True
         refused = stakes.refusals.report(job, since_at)
         return {**answer, "refused": refused} if refused else answer
+
+    async def _edits(self, call: ServerCall) -> tuple[list[tuple[int, int, int]], bool]:
+        return self._client.stakes.edits.take(call.params["job"], call.params["since_at"])
 
     async def _forget(self, call: ServerCall) -> None:
         uid = call.params.get("uid")

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from xtreemos.foundation.tasknames import ALL_JOBS, container_in, covers, task_of
 from xtreemos.xtreemfs.client.cache.inodes import Inode, Inodes
 from xtreemos.xtreemfs.client.data.file import FileData
+from xtreemos.xtreemfs.client.jobs.edits import Edits
 from xtreemos.xtreemfs.client.jobs.outputs import RefusedOutputs
 from xtreemos.xtreemfs.client.jobs.roll import job_of
 from xtreemos.xtreemfs.client.jobs.writers import DURABLE_S, Writers
@@ -80,6 +81,7 @@ class Stakes:
         """Job's key -> the files that it had open under an earlier mount process."""
         self._losses = {key: Loss(at, name) for key, at, name in ledger.inherit_losses(time.time())}
         self.unsynced = UnsyncedFiles(ledger)
+        self.edits = Edits(time.time())
         self._began_s = time.monotonic()
         self._all_jobs_as_one = False
         self.refusals = RefusedOutputs()
@@ -105,6 +107,8 @@ class Stakes:
         if job := self.note(job, ino):
             self._handles[fh] = job, ino
             self._opens.update({(job, ino), (container_in(job), ino)})
+            if (inode := self._inodes.get(ino)) is not None and not inode.size:
+                self.edits.add(job, ino, found_ns=0, left_ns=inode.mtime_ns, now_at=time.time())
 
     def closed(self, fh: int) -> None:
         """An open file has ended, and with it the mappings by which a job could change it unseen."""
@@ -117,7 +121,7 @@ class Stakes:
     def changed(self, thread: int, ino: int) -> str:
         """A thread changes an inode; return its job. Thread 0 is the kernel, which writes the pages of mappings back."""
         if not thread:
-            for mapper in [job for job in self._written.get(ino, ()) if (job, ino) in self._opens]:
+            for mapper in self._mappers(ino):
                 self._note_time(mapper, ino)
             return ""
         job = self._threads.get(thread)
@@ -125,6 +129,18 @@ class Stakes:
             job = self._threads[thread] = self.task_of(thread)
         self.note(job, ino)
         return job
+
+    def _mappers(self, ino: int) -> list[str]:
+        return [job for job in self._written.get(ino, ()) if (job, ino) in self._opens]
+
+    def edited(self, thread: int, inode: Inode, found_ns: int) -> None:
+        """A thread, as in `changed`, has just given a file a new mtime; see `Edit.found_ns`."""
+        if not thread:
+            job = mappers[0] if len(mappers := self._mappers(inode.ino)) == 1 else ""
+        else:
+            job = self._threads[thread] if thread in self._threads else self.task_of(thread)
+        if job:
+            self.edits.add(job, inode.ino, found_ns=found_ns, left_ns=inode.mtime_ns, now_at=time.time())
 
     def job_of(self, thread: int) -> str:
         """Return the container that a thread belongs to, or changes files for."""

@@ -34,7 +34,10 @@ def test_only_a_job_that_may_write_to_its_users_copy_is_recorded_and_synced(home
     ("record", "fields", "closes"),
     [
         ({"code": 1}, {}, True),
-        ({"signal": signal.SIGINT}, {}, True),
+        ({"signal": signal.SIGINT}, {}, False),
+        ({"code": 143}, {}, False),
+        ({"code": 1}, {"killed_s": 1.0}, False),
+        ({"code": 0}, {"killed_s": 1.0}, True),
         ({"signal": signal.SIGHUP}, {}, False),
         ({"code": 137}, {}, False),
         ({"code": 2, "reason": REASON_MEMORY}, {}, False),

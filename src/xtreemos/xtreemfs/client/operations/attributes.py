@@ -268,11 +268,17 @@ class Attrs:
         inode = self.client.inodes.get(ino)
         if inode is None:
             return None
+        found_ns = inode.size and inode.mtime_ns
         if inode.unborn is not None:
             self.client.ahead_of(session).amend(inode, q)
         if self._set_times_now(session, inode, q) or self.client.ahead_of(session).alter(inode, q):
+            self._note_edit(q, inode, found_ns)
             return self.client.answers.attr_reply(session, inode)
         return None
+
+    def _note_edit(self, q: m.SetAttr, inode: Inode, found_ns: int) -> None:
+        if inode.attr.is_file and (q.mtime_ns is not None or q.mtime_now):
+            self.client.stakes.edited(q.pid, inode, found_ns)
 
     def _set_times_now(self, session: Session, inode: Inode, q: m.SetAttr) -> bool:
         """Set the times of a file that its owner has alone here: like those of a write they are told a little later. False if more changes, or it is not so."""
@@ -310,8 +316,10 @@ class Attrs:
             if not others and q.mtime_ns is None and q.atime_ns is None:
                 return client.answers.attr_reply(session, inode)
         if others or times_given or q.size is None:  # chown to nobody new is no change, but one of ctime
+            found_ns = inode.size and inode.mtime_ns
             try:
                 inode = await self._set(session, inode, q)
+                self._note_edit(q, inode, found_ns)
             except FuseError as error:
                 await self._set_removed(as_removed(inode, error), q)
         return client.answers.attr_reply(session, inode)

@@ -465,7 +465,8 @@ class Files:
     def _take_write(self, handle: FileHandle, inode: Inode, q: m.Write) -> int:
         offset, appends, found_ns = place_of(inode, q), is_append(handle, q), inode.size and inode.mtime_ns
         end, lost_bits = offset + len(q.data), self.handles.lost_bits(inode, q, able=not q.write_flags & c.WRITE_KILL_SUIDGID)
-        self.client.stakes.changed(0 if q.write_flags & c.WRITE_CACHE else q.pid, inode.ino)
+        thread = 0 if q.write_flags & c.WRITE_CACHE else q.pid
+        self.client.stakes.changed(thread, inode.ino)
         for first, last in inode.kernel.missed.counting(offset, q.data) if q.write_flags & c.WRITE_CACHE else [(offset, end)]:
             self.take(inode, first, memoryview(q.data)[first - offset : last - offset], lost_bits=lost_bits)
         if appends:
@@ -473,6 +474,7 @@ class Files:
         else:
             inode.kernel.note_pages(q.offset + len(q.data))
             self.client.pages.note_write(inode, q, offset)
+        self.client.stakes.edited(thread, inode, found_ns)
         if self.on_written is not None:
             self.on_written(q, inode, found_ns)
         return len(q.data)

@@ -447,11 +447,13 @@ class Leases:
                 inode.kernel.length.note_cut(now_s())
             await truncate_all_or_none(data, size, alone=not go.direct)
             self.client.stakes.changed(q.pid, inode.ino)
+            found_ns = min(size, inode.size) and inode.mtime_ns
             inode.resize(size)
             inode.kernel.length.cut(size, q.pid, run_ns(q.pid))
             inode.note_write(
                 0, session.clock.now_ns(inode.ctime_ns), lost_bits=self.handles.lost_bits(inode, q, able=not kill_suid)
             )
+            self.client.stakes.edited(q.pid, inode, found_ns)
             inode.kernel.note_served(min(size, inode.size), 1 << 62)
 
         with inode.kernel.length.answering():

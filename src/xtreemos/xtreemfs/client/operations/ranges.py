@@ -81,9 +81,11 @@ class Holes:
             except FuseError:  # an OSD has refused, and others may have done it
                 await self.client.pages.drop(inode, [(q.offset, end)])
                 raise
+            found_ns = inode.size and inode.mtime_ns
             if grows:
                 inode.resize(end)
             inode.note_write(0, session.clock.now_ns(inode.ctime_ns), lost_bits=self.handles.lost_bits(inode, q, able=q.uid == 0))
+            self.client.stakes.edited(q.pid, inode, found_ns)
             inode.kernel.note_served(q.offset, end)
 
         await self.leases.with_quota(session, inode, q, lambda: self.leases.relying(session, inode, Level.WRITE, q, work))
@@ -184,7 +186,9 @@ class Copies:
             data = self.client.data_of(inode)
             length = await data.room_for(at, len(part))
             self.client.stakes.changed(q.pid, inode.ino)
+            found_ns = inode.size and inode.mtime_ns
             self.files.take(inode, at, part[:length], lost_bits=self.handles.lost_bits(inode, q, able=q.uid == 0))
+            self.client.stakes.edited(q.pid, inode, found_ns)
             await self.client.pages.supersede(inode, Lacking([(at, at + length)]))
             return length
 

@@ -44,7 +44,7 @@ class CopiedRun:
         self._lines = asyncio.Queue[str | None]()
         self._exit: dict[str, Any] = {}
         self._next = deque[RunEvent]()
-        self._was_raw = False
+        self._was_raw = self._was_interrupted = False
 
     async def read(self) -> RunEvent:
         while not self._next:
@@ -63,6 +63,8 @@ class CopiedRun:
         if event.is_given_up:
             await self._note_kill()
             return [Message(STAYS), event]
+        if self._was_interrupted and event.exit.get("code"):  # the program has caught the signal, which its node cannot know
+            await self._note_kill()
         self._exit = event.exit
         self._fetching = asyncio.create_task(self._fetch(self._lines.put_nowait, event.exit), name=f"results of {self.token}")
         self._fetching.add_done_callback(lambda _task: self._lines.put_nowait(None))
@@ -94,6 +96,7 @@ class CopiedRun:
 
     async def signal(self, number: int, *, group: bool = False) -> None:
         if self._fetching is None:
+            self._was_interrupted |= number in ENDING_SIGNALS
             await self._run.signal(number, group=group)
             if number == SIGKILL:
                 await self._note_kill()

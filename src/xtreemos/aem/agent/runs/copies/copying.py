@@ -30,7 +30,7 @@ from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.submission import again, exposed
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import COPY_NOTE, JobSpec, is_everywhere
-from xtreemos.aem.status import ExitRecord, JobStatus, was_cut_off
+from xtreemos.aem.status import EDITS_LISTED, ExitRecord, JobStatus, was_cut_off
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 from xtreemos.foundation import query
 from xtreemos.foundation.cancelling import Tasks
@@ -39,7 +39,7 @@ from xtreemos.foundation.words import readable, text_of
 from xtreemos.images.model import MINE, VARIABLE
 from xtreemos.names import array_of, unix_name
 from xtreemos.transfer import guard, launch
-from xtreemos.transfer.copies import far, looking, model, sending, tree
+from xtreemos.transfer.copies import looking, model, recorded, sending, tree
 from xtreemos.transfer.copies.attempts import Attempt
 from xtreemos.transfer.copies.keeper import IDLE_S, Keeper, local_errors
 from xtreemos.transfer.copies.records import KEY, SHARED, UNFETCHED_DAYS, Record, Records, flow_key
@@ -174,7 +174,7 @@ class Copier:
     async def _start(self, say: Say) -> FarEnd:
         if self._is_closed:
             raise CopyFailed("no files are copied, because the session has ended", "log in again")
-        return await launch.start(far.MODULES, vo=self._core.vo, paths=(), idle_s=int(IDLE_S) + 60, say=say)
+        return await launch.start(recorded.MODULES, vo=self._core.vo, paths=(), idle_s=int(IDLE_S) + 60, say=say)
 
     async def _liveness(self, attempts: Sequence[Attempt]) -> dict[Attempt, bool]:
         own = {job.split()[0] for jobs in self._running.values() for job in jobs - self._ended}
@@ -312,6 +312,9 @@ class Copier:
 
         async def fetch(say: Say, exit_record: ExitRecord) -> None:
             caller, back = _caller(say, bytes_max), plan.record.back if plan else None
+            if not (exit_record.get(EDITS_LISTED) or was_cut_off(exit_record)):
+                spec = getattr(run, "spec", None)
+                caller = caller._replace(unlisted_at=(spec.first_submitted_at or spec.submitted_at) if spec else 0.0)
 
             def step(syncer: Syncer) -> None:
                 syncer.fetch(key, caller, is_last=self._running[key] <= set(jobs), back=back)
