@@ -1,19 +1,31 @@
 """pip or git replaces the files of running processes by a release that has nothing in common with theirs."""
 
 import os
+import shutil
+import subprocess
 import sys
 
 import pytest
 
-from kits import old_session
+from kits import old_session, released
 from kits.grid import ROOT, until
 from xtreemos.aem.agent.commands.table import COMMANDS
+from xtreemos.foundation.releases import Release
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")
 
 COPY = "/var/tmp/replaced"
 XOS = f"PYTHONPATH={COPY}/src {sys.executable} -m xtreemos.cli"
 AGENT = "$(pgrep -u $UID -f '[m] xtreemos.aem.agent --grid')"
+END_AGENT = f"old={AGENT}; : >/proc/$old/fd/2; kill -9 $old; while kill -0 $old; do sleep 0.05; done"
+FLOWS = r"""
+set -e
+flow() { mkdir $1; cd $1; shift; printf '[one]\nrun = "echo step >out"\nmakes = ["out"]\n' >f.toml; xos flow "$@" f.toml >&2; cat out; }
+flow ~/old-flow
+flow /tmp/old-flow --cwd copy
+xos run -n -- sh -c 'echo half >partial; exit 137' || date -r partial +%Y
+xos copies --forget --force >&2
+"""
 RESTARTED = ("xosd", "osd.demo", "mount.demo")
 
 
@@ -27,9 +39,8 @@ def copy(grid):
 
 def test_every_command_works_in_an_old_session(grid, copy):
     assert not [name for name in COMMANDS if f"xos {name}" not in old_session.SCRIPT]
-    end_agent = f"old={AGENT}; : >/proc/$old/fd/2; kill -9 $old; while kill -0 $old; do sleep 0.05; done"
     try:
-        agent = grid.out(f"{end_agent}; {XOS} whoami >&2; echo {AGENT}", node="n2").strip()
+        agent = grid.out(f"{END_AGENT}; {XOS} whoami >&2; echo {AGENT}", node="n2").strip()
         assert COPY.encode() in grid.file("n2", f"/proc/{agent}/environ").read_bytes()
         until(lambda: "pinned" in grid.file("n2", f"/proc/{agent}/fd/2").read_text(), "the agent has pinned its modules")
         for path in copy.rglob("*.py"):
@@ -37,8 +48,33 @@ def test_every_command_works_in_an_old_session(grid, copy):
         grid.out(old_session.SCRIPT, node="n2", timeout_s=240)
         assert grid.out(f"echo {AGENT}", node="n2").strip() == agent
     finally:
-        grid.out(f"{end_agent}; xos whoami", node="n2")
+        grid.out(f"{END_AGENT}; xos whoami", node="n2")
         grid.kill_all()
+
+
+def test_an_agent_of_release_0_4_works_with_the_files_of_this_release(grid, copy):
+    """That agent pins nothing: it imports flows late, and reads the far end's modules at their first use."""
+
+    def install(checkout):
+        shutil.rmtree(copy)
+        shutil.copytree(checkout / "src/xtreemos", copy)
+
+    install(released.checkout(Release(0, 4)))
+    try:
+        agent = grid.out(f"{END_AGENT}; {XOS} whoami >&2; echo {AGENT}", node="n2").strip()
+        install(ROOT)
+        assert grid.out(FLOWS, node="n2", timeout_s=120).split() == ["step", "step", "1980"]
+        assert "0.4" in grid.out("xos whoami", node="n2")
+        assert grid.out(f"echo {AGENT}", node="n2").strip() == agent
+    finally:
+        grid.out(f"{END_AGENT}; xos whoami; rm -rf ~/.xos-copies ~/old-flow /tmp/old-flow", node="n2")
+        grid.kill_all()
+    late = f"""import sys, xtreemos.aem.agent.jobsagent
+for name, module in list(sys.modules.items()):
+    if name.startswith("xtreemos") and hasattr(module, "__path__"):
+        module.__path__ = ["{ROOT}/src/" + name.replace(".", "/")]
+import xtreemos.aem.shell.injob, xtreemos.aem.flow.command"""
+    subprocess.run([released.checkout(Release(0, 4)) / ".venv/bin/python", "-Ic", late], check=True)
 
 
 def test_a_restart_needs_all_successors_and_uses_them(grid, copy):

@@ -5,7 +5,8 @@ its `from xtreemos... import` statements can still reach, and later imports thos
 another release is refused. The packages also keep each release in a directory of its own (packaging/README.md).
 
 Agents of release 0.4 or older pin nothing. The modules that they import late begin by importing this one, whose last line refuses
-them. So this module may use only those parts of ours that every release has.
+those of release 0.3 or older. They must work inside an agent of 0.4, as `tests/t5_system/test_replaced_software.py` checks.
+This module may use only those parts of ours that every release has.
 """
 
 from __future__ import annotations
@@ -137,4 +138,5 @@ def _check_installed() -> None:
         )
 
 
-_check_installed()
+if not xtreemos.__version__.startswith("0.4."):
+    _check_installed()
