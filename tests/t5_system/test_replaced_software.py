@@ -21,8 +21,8 @@ END_AGENT = f"old={AGENT}; : >/proc/$old/fd/2; kill -9 $old; while kill -0 $old;
 FLOWS = r"""
 set -e
 flow() { mkdir $1; cd $1; shift; printf '[one]\nrun = "echo step >out"\nmakes = ["out"]\n' >f.toml; xos flow "$@" f.toml >&2; cat out; }
-flow ~/old-flow
-flow /tmp/old-flow --cwd copy
+flow ~/old-flow-$$
+flow /tmp/old-flow-$$ --cwd copy
 xos run -n -- sh -c 'echo half >partial; exit 137' || date -r partial +%Y
 xos copies --forget --force >&2
 """
@@ -42,13 +42,14 @@ def test_every_command_works_in_an_old_session(grid, copy):
     try:
         agent = grid.out(f"{END_AGENT}; {XOS} whoami >&2; echo {AGENT}", node="n2").strip()
         assert COPY.encode() in grid.file("n2", f"/proc/{agent}/environ").read_bytes()
-        until(lambda: "pinned" in grid.file("n2", f"/proc/{agent}/fd/2").read_text(), "the agent has pinned its modules")
+        until(lambda: grid.file("n2", f"/proc/{agent}/fd/2").read_text().count("pinned") == 2, "both kinds of modules are pinned")
         for path in copy.rglob("*.py"):
             path.write_text("raise ImportError('another release')")
         grid.out(old_session.SCRIPT, node="n2", timeout_s=240)
+        assert grid.out(FLOWS, node="n2", timeout_s=120).split() == ["step", "step", "1980"]
         assert grid.out(f"echo {AGENT}", node="n2").strip() == agent
     finally:
-        grid.out(f"{END_AGENT}; xos whoami", node="n2")
+        grid.out(f"{END_AGENT}; xos whoami; rm -rf ~/.xos-copies /tmp/old-flow* ~/old-flow*", node="n2")
         grid.kill_all()
 
 
@@ -67,7 +68,7 @@ def test_an_agent_of_release_0_4_works_with_the_files_of_this_release(grid, copy
         assert "0.4" in grid.out("xos whoami", node="n2")
         assert grid.out(f"echo {AGENT}", node="n2").strip() == agent
     finally:
-        grid.out(f"{END_AGENT}; xos whoami; rm -rf ~/.xos-copies ~/old-flow /tmp/old-flow", node="n2")
+        grid.out(f"{END_AGENT}; xos whoami; rm -rf ~/.xos-copies /tmp/old-flow* ~/old-flow*", node="n2")
         grid.kill_all()
     late = f"""import sys, xtreemos.aem.agent.jobsagent
 for name, module in list(sys.modules.items()):

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import logging
 import re
 from collections.abc import Iterable
 from typing import Final
 
 from xtreemos.foundation import distribution, tools
 from xtreemos.names import ENV_FAR_END
+
+log = logging.getLogger(__name__)
 
 VARIABLE: Final = ENV_FAR_END
 SFTP_SERVER: Final = distribution.SFTP_SERVER
@@ -63,6 +66,7 @@ def pin_sources() -> None:
     """Read the far end's modules now, in a client that may outlive an upgrade."""
     for module in MODULES:
         source(module)
+    log.info("pinned %d modules for far ends", len(MODULES))
 
 
 @functools.cache
