@@ -765,6 +765,7 @@ def test_after_a_power_cut_of_all_replicas_only_the_job_that_has_lost_data_gets_
     with two_nodes(power_grid) as nodes, contextlib.closing(Groups()) as groups:
         survivor, loser, grid = Job(nodes, groups), Job(nodes, groups), nodes[0].grid
         survivor.does("echo one >kept")
+        survivor.start("python3", "-c", "held = open('kept', 'r+'); print(flush=True); input()")
         survivor.take()
         survivor.other("for n in $(seq 40); do echo lost >$n; done")
         loser.does("echo lost >log")
@@ -772,12 +773,12 @@ def test_after_a_power_cut_of_all_replicas_only_the_job_that_has_lost_data_gets_
         lose_power(grid, *grid.osds)
         survivor.does("echo two >>kept")
         survivor.take()
-        for _again in range(2):
-            with pytest.raises(XosError, match="Input/output error"):
-                loser.take()
         survivor.start("python3", "-c", f"log = open('../{loser.id}/log', 'a'); print(flush=True); input()")
         survivor.does("echo three >>kept")
         survivor.take()
+        for _again in range(2):
+            with pytest.raises(XosError, match="Input/output error"):
+                loser.take()
         lose_power(grid, *grid.osds)
         assert survivor.far("cat kept").split() == ["one", "two", "three"]
 
