@@ -48,8 +48,8 @@ class Verdict:
     reason: str = ""
     is_at_start: bool = False
 
-    def is_acceptable(self, *, allow_failed_starts: bool) -> bool:
-        return self.outcome in {Class.EXACT, Class.PERMITTED, Class.REFUSED} or (self.is_at_start and allow_failed_starts)
+    def is_acceptable(self) -> bool:
+        return self.outcome in {Class.EXACT, Class.PERMITTED, Class.REFUSED}
 
 
 def classify(history: History) -> list[Verdict]:
@@ -60,11 +60,11 @@ def classify(history: History) -> list[Verdict]:
     return [_judge(one, processes[one.order.name], history.faults) for one in history.submissions]
 
 
-def passes(history: History, *, allow_failed_starts: bool) -> bool:
+def passes(history: History) -> bool:
     """Tell whether the grid kept its promises. A run without an exact result, or with a blind witness, proves nothing and fails."""
     verdicts = classify(history)
     has_evidence = bool(history.processes) and any(one.outcome is Class.EXACT for one in verdicts)
-    are_acceptable = all(one.is_acceptable(allow_failed_starts=allow_failed_starts) for one in verdicts)
+    are_acceptable = all(one.is_acceptable() for one in verdicts)
     return has_evidence and are_acceptable and is_clean(history.aftermath)
 
 

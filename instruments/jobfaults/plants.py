@@ -51,14 +51,14 @@ def spoiled(testbed: Testbed) -> Iterator[None]:
     testbed.lab("heal", "n2")
 
 
-def mistakes(history: History, *, allow_failed_starts: bool = False) -> Iterator[str]:
+def mistakes(history: History) -> Iterator[str]:
     """Yield each planted error that the checker missed, and each ordinary submission that would fail a run."""
     expected = {
         kind.name: (outcome, is_at_start) for kind, outcome, is_at_start in (*_PLANTS, (DOOMED.kind, Class.PERMITTED, False))
     }
     for verdict in check.classify(history):
         order = verdict.submission.order
-        if order.kind.name not in expected and verdict.is_acceptable(allow_failed_starts=allow_failed_starts):
+        if order.kind.name not in expected and verdict.is_acceptable():
             continue
         outcome, is_at_start = expected.pop(order.kind.name, (Class.EXACT, False))
         if (verdict.outcome, verdict.is_at_start) != (outcome, is_at_start):

@@ -46,7 +46,6 @@ def _parser() -> argparse.ArgumentParser:
     add("--calm", type=float, default=12, help="the mean number of seconds between a recovery and the next burst of faults")
     add("--timeout", type=float, default=180, help="seconds without progress until a job is hung, and for the grid to clean up")
     add("--kinds", nargs="+", choices=names, default=names, metavar="KIND", help="the kinds of submission")
-    add("--allow-failed-starts", action="store_true", help="list the jobs that ended at a start, but let the run pass")
     add("--plant", action="store_true", help="test the checker: plant an error of each class, and pass if it finds just these")
     add("--keep", type=Path, default=os.environ.get(RUN_VARIABLE, ROOT / "build/failures"), help="the folder for the evidence")
     add("--judge", type=Path, metavar="FILE", help="start no lab, and judge a kept history.json")
@@ -95,7 +94,7 @@ def _run(seed: int, options: argparse.Namespace, folder: Path) -> int:
         (folder / "history.json").write_bytes(msgspec.json.encode(history))
         testbed.say(f"the host's load is {os.getloadavg()[1]:.0f}")
     code = _judge(history, options)
-    if code == PASSED and (options.plant or check.passes(history, allow_failed_starts=False)):
+    if code == PASSED:
         shutil.rmtree(folder)
     return code
 
@@ -103,7 +102,7 @@ def _run(seed: int, options: argparse.Namespace, folder: Path) -> int:
 def _judge(history: History, options: argparse.Namespace) -> int:
     print(*report.summary(history), sep="\n")
     if options.plant:
-        mistakes = list(plants.mistakes(history, allow_failed_starts=options.allow_failed_starts))
+        mistakes = list(plants.mistakes(history))
         print(*mistakes or ["the checker found all planted errors"], sep="\n")
         return FAILED if mistakes else PASSED
-    return PASSED if check.passes(history, allow_failed_starts=options.allow_failed_starts) else FAILED
+    return PASSED if check.passes(history) else FAILED

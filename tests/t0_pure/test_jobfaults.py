@@ -127,9 +127,9 @@ def test_a_submission_gets_its_class(outcome, case):
         ((failed(), ran()), False),
     ],
 )
-def test_only_a_failed_start_can_be_allowed(evidence, is_at_start):
-    assert verdict(*evidence).is_acceptable(allow_failed_starts=True) == is_at_start
-    assert not verdict(*evidence).is_acceptable(allow_failed_starts=False)
+def test_a_failed_start_is_told_apart_and_fails_the_run(evidence, is_at_start):
+    assert verdict(*evidence).is_at_start == is_at_start
+    assert not verdict(*evidence).is_acceptable()
 
 
 @pytest.mark.parametrize(
@@ -165,18 +165,17 @@ GOOD = History((succeeded(),), (fault(Action.CUT),), (ran(),), Aftermath())
     ],
 )
 def test_a_run_fails_with_bad_health_or_an_orphan_or_without_evidence(change):
-    assert check.passes(GOOD, allow_failed_starts=False)
-    assert not check.passes(replace(GOOD, **change), allow_failed_starts=True)
+    assert check.passes(GOOD)
+    assert not check.passes(replace(GOOD, **change))
 
 
 def test_a_kept_history_is_judged_again_and_lists_the_failed_starts(tmp_path, capsys):
     unstarted = failed(order=replace(succeeded("parallel").order, number=2))
     (path := tmp_path / "history.json").write_bytes(msgspec.json.encode(replace(GOOD, submissions=(succeeded(), unstarted))))
-    for options, code in ([], 1), (["--allow-failed-starts"], 0):
-        assert run.main(["--judge", str(path), *options]) == code
-        printed = capsys.readouterr().out
-        for text in "ENDED THOUGH PROTECTED, AT A START: 1\ns00002 parallel", "reason: code 75", "network cut on n2", "1 exact":
-            assert text in printed
+    assert run.main(["--judge", str(path)]) == 1
+    printed = capsys.readouterr().out
+    for text in "ENDED THOUGH PROTECTED, AT A START: 1\ns00002 parallel", "reason: code 75", "network cut on n2", "1 exact":
+        assert text in printed
 
 
 def test_a_planted_run_fails_for_each_error_that_is_not_found():
