@@ -52,6 +52,7 @@ class _Clock:
     files: ReportedWait = field(default_factory=ReportedWait)
     commands: ReportedWait = field(default_factory=ReportedWait)
     """Of its `xos` commands and its children."""
+    mount: ReportedWait = field(default_factory=ReportedWait)
     parts: ReportedWait = field(default_factory=ReportedWait)
     unreachable: str = ""
     """The kind of the server in `files`, unless that server is merely slow."""
@@ -81,6 +82,11 @@ class JobClocks(JobHook, Component):
             clock = self._clock_of(running)
             clock.files.note(wait, time.monotonic())
             clock.unreachable = unreachable
+
+    def note_mount(self, running: Running, wait: Wait | None) -> None:
+        """Take the silence of a mount process. It cannot say which jobs wait for it, so all idle ones count as waiting."""
+        if wait or running.key in self._clocks:
+            self._clock_of(running).mount.note(wait, time.monotonic())
 
     async def agent_waits(self, account: Account, call: ServerCall) -> Any:
         """Take `{attempt, wait}` from the agent of an account's jobs, and answer `{paused_s}`."""
@@ -148,7 +154,8 @@ class JobClocks(JobHook, Component):
         unreachable = clock.unreachable if files else ""
         # No member can cause these outages, so CPU time does not count in them. MPI ranks spin while they wait.
         is_outage = unreachable == "mrc" or self._is_cut_off(running.vo)
-        commands, others = clock.commands.at(now_s), longest((clock.parts.at(now_s), _wait_for_agent(running)))
+        commands = longest((clock.commands.at(now_s), clock.mount.at(now_s)))
+        others = longest((clock.parts.at(now_s), _wait_for_agent(running)))
         if not (is_outage or clock.idle.is_idle):
             commands = others = None
         shown = files or commands or others

@@ -56,6 +56,8 @@ class Node:
             asyncio.run(self.clocks.agent_waits(Account(user, "demo", 1000), call))
         elif source == "part":
             asyncio.run(self.clocks.methods()["part.waits"](call))
+        elif source == "mount":
+            self.clocks.note_mount(self.job, Wait(**wait))
         else:
             self.clocks.note_files(self.job, Wait(**wait), "" if source == "slow" else source)
 
@@ -70,8 +72,8 @@ def node(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("source", "cores", "fields", "credited_s"),
     [
-        *((source, 0, {}, 10) for source in ("slow", "osd", "child", "part")),
-        *((source, 1, {}, 0) for source in ("slow", "osd", "child", "part")),
+        *((source, 0, {}, 10) for source in ("slow", "osd", "mount", "child", "part")),
+        *((source, 1, {}, 0) for source in ("slow", "osd", "mount", "child", "part")),
         ("slow", 0.25, {}, 7.5),
         ("slow", 0.25, {"use": Use(cpus=0.25, ends_at=100)}, 0),
         ("mrc", 8, {}, 10),
