@@ -114,6 +114,15 @@ async def test_a_job_whose_node_dies_in_a_save_goes_on_from_the_last_stored_one(
     assert (await job.end() == 0, beginnings(job)[1:]) == (bool(resumed), resumed)
 
 
+@pytest.mark.parametrize(("step", "resumed"), [("stored", [10]), ("store", [0])])
+@scenario
+async def test_a_job_with_retry_begins_anew_only_if_its_unconfirmed_first_save_is_incomplete(grid, step, resumed):
+    grid.fault(step, "n2", action=lambda node: grid.crash(node, 20))
+    grid.fault("checkpoint.read", error=AWAY, count=99)
+    job = grid.run(f"{KEPT} --retry 1", Program(60))
+    assert (await job.end(), beginnings(job)[1:]) == (0, resumed)
+
+
 @pytest.mark.parametrize("names", [NAMES, NAMES[::-1]])
 @scenario
 async def test_a_new_driver_takes_the_later_of_two_checkpoints(grid, names):

@@ -1,6 +1,7 @@
 """A foreground job on one node: its placement, the loss of its node, and the departure of its ghost."""
 
 import asyncio
+import errno
 import math
 from signal import SIGHUP, SIGKILL, SIGTERM
 
@@ -12,7 +13,8 @@ from kits.simagent.faults import now_s
 from kits.simagent.grid import PARENT, scenario
 from xtreemos.aem.agent.ghost.ports import How
 from xtreemos.aem.discovery.nodes import WANTED
-from xtreemos.foundation.jobd.reasons import REASON_FENCED
+from xtreemos.aem.recovery.timeouts import FENCE_S
+from xtreemos.foundation.jobd.reasons import REASON_FENCED, REASON_NO_FOLDER
 from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.moves.shelf import NoCheckpoint
 
@@ -139,3 +141,29 @@ async def test_a_job_that_no_other_node_takes_waits_for_its_own(grid, words, ref
     grid.crash("n1", back_s)
     assert (await job.end() == 0) == succeeds
     assert ends_s <= now_s() <= ends_s + 90
+
+
+@pytest.mark.parametrize(("command", "words"), [("run", "--retry 1"), ("sub", "")])
+@pytest.mark.parametrize(("number", "code"), [(errno.ENOTCONN, 0), (errno.ENOENT, 75)])
+@scenario
+async def test_an_outage_of_the_working_folder_at_a_start_costs_no_retry(grid, command, words, number, code):
+    program = Program(1, ends={0: (1, {"code": 75, "reason": REASON_NO_FOLDER, "errno": number})})
+    job = getattr(grid, command)(words, program)
+    program.may_repeat = True
+    asyncio.get_running_loop().call_later(6, program.ends.clear)
+    assert (await job.end(), len(program.acted) > 2) == (code, not code)
+
+
+@pytest.mark.parametrize("command", ["run", "sub"])
+@pytest.mark.parametrize("is_cut", [False, True])
+@scenario
+async def test_a_retry_after_a_quick_loss_waits_only_if_a_child_may_be_cut_off(grid, command, is_cut):
+    job = getattr(grid, command)("--retry 1")
+    first = await grid.acting(job, 0, 3)
+    if is_cut:
+        grid.cut(min(grid.nodes.keys() - {first.node.name}))
+    first.node.crash()
+    grid.disconnect(first.node.name)
+    grid.bring_back(first.node.name)
+    await asyncio.sleep(FENCE_S)
+    assert (len(job.program.acted), await job.end()) == (1 if is_cut else 2, 0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -99,6 +100,34 @@ def test_an_overloaded_core_node_changes_no_result():
     with lab_of_three() as grid, unharmed(grid, "overload"):
         for stall_s in (3, 8, 12, 17, 5, 25, 9, 40):
             outage(grid, "freeze", "thaw", "n1", lasts_s=stall_s)
+
+
+@contextlib.contextmanager
+def stopped(grid, node, daemon):
+    pid = grid.pid(node, daemon)
+    assert pid
+    grid.out(f"kill -STOP {pid}", user=None, node=node)
+    yield
+    grid.out(f"kill -CONT {pid}", user=None, node=node)
+
+
+@pytest.mark.soak(case="outages")
+def test_a_stopped_daemon_is_named_and_uses_none_of_the_time_limit():
+    with lab_of_three() as grid:
+        job = grid.out("xos sub -n --node n2 --time 25s -- sh -c 'until [ -e ~/go ]; do date >~/tick; sleep 1; done'").strip()
+        grid.out("until [ -e ~/tick ]; do sleep 0.2; done")
+        with stopped(grid, "n2", "mount.demo"):
+            until(lambda: grid.row(job).get("paused_s", 0) > 30, "the job outlives its limit", SETTLE_S)
+            assert grid.row(job)["reason"] == "waits for the mount process of node n2"
+        grid.out(f"touch ~/go; xos wait {job}", timeout_s=SETTLE_S)
+        job = grid.out("xos sub -n --node n2 -- sleep 1000").strip()
+        until(lambda: grid.row(job)["state"] == "running", "the job runs", SETTLE_S)
+        with stopped(grid, "n2", "jobd"):
+            until(lambda: "jobd of node n2 does not answer" in grid.row(job)["reason"], "the row names jobd", SETTLE_S)
+            assert "n2" not in grid.out("for i in 1 2 3 4; do xos run -n -- printenv XOS_NODE & done; wait")
+            grid.out(f"xos kill -9 {job}")
+        assert grid.sh(f"xos wait {job}", timeout_s=SETTLE_S).returncode == 137
+        grid.wait_takes_jobs("n2")
 
 
 @pytest.mark.soak(case="outages")

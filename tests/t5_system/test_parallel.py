@@ -127,6 +127,17 @@ else:
     assert grid.out(f"{BOTH} --each -- python3 -c '{program}'") == "20000000\n"
 
 
+def test_every_login_knows_that_a_job_outlives_its_first_part(grid, own_shell):
+    own_shell.sendline(f"{BOTH} --each -- sh -c '[ $XOS_PART = 0 ] || {{ trap \"exit 3\" USR1; echo up$XOS_PART; sleep 1000 & wait; }}'")
+    own_shell.expect("up1")
+    job = next(row["part_of"] for row in grid.ps() if row.get("part") == 1 and not row["exit"])
+    until(lambda: grid.row(job).get("exit"), "the first part has ended")
+    assert all(grid.out(f"xos stat {job}", node=node).startswith(f"job {job}: running") for node in ("n1", "n2"))
+    assert grid.sh(f"xos wait {job} & xos kill -USR1 --all {job}; wait $!", node="n2").returncode == 3
+    own_shell.answer()
+    assert all("exit code 3" in grid.out(f"xos stat {job}", node=node) for node in ("n1", "n2"))
+
+
 def test_a_job_that_wants_more_nodes_than_there_are_is_told_so(grid):
     done = grid.sh("xos run --nodes 3 -- true")
     assert (done.returncode, done.stderr) == (75, b"xos: the job wants 3 nodes, and 2 can take it; see `xos nodes`\n")

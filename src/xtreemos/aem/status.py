@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Collection, Mapping
-from signal import SIGKILL
+from signal import SIGKILL, SIGTERM
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -76,6 +76,18 @@ def was_cut_off(record: ExitRecord) -> bool:
     if record.get("lost") or has_lost_data(record):
         return True
     return (record.get("code"), record.get("signal")) in ((None, None), (None, SIGKILL), (128 + SIGKILL, None))
+
+
+OTHER_PARTS: Final = "other_parts"
+
+
+class OtherParts(msgspec.Struct, frozen=True):
+    """The field OTHER_PARTS in the exit record of a first part that has succeeded, while `count` parts run the program."""
+
+    count: int
+    may_fail: bool
+    may_be_gone: bool
+    """The job was restored, so some parts may have ended before its checkpoint."""
 
 
 class EarlierAttempt(msgspec.Struct, frozen=True):
@@ -255,6 +267,11 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
         return msgspec.structs.replace(self, reported=reported, newer=other.newer | self.newer, **fields)
 
     # -- its end ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def has_failed_alone(self) -> bool:
+        """Whether a part has failed in another way than by the signals with which the end of its job stops it."""
+        return self.has_failed and bool(self.exit_reason or self.signal not in (SIGTERM, SIGKILL))
 
     @property
     def has_ended(self) -> bool:

@@ -8,7 +8,6 @@ from typing import Final
 from urllib.parse import quote
 
 from xtreemos.aem import verdict
-from xtreemos.aem.agent.commands.listings import has_failed_alone
 from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.status import JobStatus
 
@@ -20,7 +19,7 @@ STEPS_NAMED: Final = 6
 
 def ended_with_its_job(status: JobStatus) -> bool:
     """Tell whether this is a further part of a parallel job, stopped by the job's end. Part 0 has the job's result."""
-    return bool(status.part) and status.has_failed and not has_failed_alone(status)
+    return bool(status.part) and status.has_failed and not status.has_failed_alone
 
 
 def summary_of(status: JobStatus, stderr: str) -> str:

@@ -11,6 +11,7 @@ from xtreemos.node.context import Node
 from xtreemos.node.jobs import auxiliary
 from xtreemos.node.jobs.guard import Guard
 from xtreemos.node.jobs.hooks import JobHook
+from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import NodeLeaves, OwnerRefuses
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.lending.hours import parse
@@ -22,7 +23,8 @@ from xtreemos.vo.errors import VoClosing
 class Availability(JobHook):
     """Refuses jobs while the node is paused, is not lent, or leaves their VO, and while that VO is closing."""
 
-    def __init__(self, node: Node, guard: Guard, reachability: Reachability, lending: Lending) -> None:
+    def __init__(self, node: Node, guard: Guard, reachability: Reachability, lending: Lending, jobs: LocalJobs) -> None:
+        self._jobs = jobs
         self._lending = lending
         self._node = node
         self._guard = guard
@@ -75,7 +77,7 @@ class Availability(JobHook):
         return vo in self._node.vos and "closing.vo" in self._node.vos[vo].public
 
     def takes_none(self, vo: str) -> bool:
-        """Tell whether schedulers must avoid this node: it is unreachable, paused, not lent or leaving, or its clock or firewall is wrong."""
+        """Tell whether schedulers must avoid this node: it is unreachable, paused, not lent or leaving, or its clock, firewall or jobd fails."""
         return bool(self.why_closed(vo))
 
     def why_closed(self, vo: str) -> str:
@@ -89,6 +91,8 @@ class Availability(JobHook):
             why = "its clock is wrong"
         elif self._guard.trouble:
             why = "its firewall rules for jobs are missing"
+        elif self._jobs.is_jobd_silent:
+            why = "its jobd does not answer"
         elif self._reachability.is_shut(vo) and not self._reachability.relays(vo):
             why = "it cannot be reached"
         else:

@@ -375,7 +375,7 @@ class Features:
             holds_lock=lambda running: self.moves.saver.holds_lock(running),  # noqa: PLW0108  # built later
             may_freeze=lambda running: self.detached.may_freeze(running),  # noqa: PLW0108
         )
-        self.availability = Availability(node, self.guard, self.reachability, self.lending)
+        self.availability = Availability(node, self.guard, self.reachability, self.lending, self.jobs)
         self.moving = Moving(node)
         self.selection = Selection(node.vos, node.spawn)
         self.relay = Relay(lambda vo: node.config.relay_bytes_per_s if vo in node.vos and node.vos[vo].is_head else 0)

@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -24,7 +25,7 @@ from xtreemos.aem.agent.ghost.ports import Hello, Owned, Run
 from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.outbox.model import Entry
 from xtreemos.aem.agent.runs.attributes import Attributes
-from xtreemos.aem.agent.runs.control import finding, locating, logs, moving
+from xtreemos.aem.agent.runs.control import finding, locating, logs, moving, wholes
 from xtreemos.aem.agent.runs.control.details import JobDetails, details_of
 from xtreemos.aem.agent.runs.control.finding import JobFinder, until_manager_answers
 from xtreemos.aem.agent.runs.control.locating import JobUnconfirmed
@@ -53,8 +54,9 @@ from xtreemos.aem.jobspec import Input, JobSpec
 from xtreemos.aem.manager.model import JobUnknown, NoManager
 from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.status import ExitRecord, Guest, JobStatus
-from xtreemos.errors import NotFound, UsageError, XosError
+from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 from xtreemos.foundation import attested, query
+from xtreemos.foundation.clocks import span
 from xtreemos.names import check_node, task_index
 
 POLL_S: Final = 0.2
@@ -109,6 +111,7 @@ class JobsApi:
         self.vo, self.user, self.grid = core.vo, core.user, core.grid
         self.whoami = whoami
         self.copier = copier
+        self.outwait = core.outwait
         self.attributes = Attributes(core.pool, core.user, core.local.name if core.local else "")
         self._core = core
         self._detached = detached
@@ -432,9 +435,23 @@ class JobsApi:
 
     async def _exit_of(self, status: JobStatus, warn: Warn) -> ExitRecord:
         leader = self._finder.followed_run(status.job)
-        if (whole := await self._core.parallel_end(status.job)) is not None:
-            of_part = status.exit or (leader.exit if leader else {})
-            return of_part | {"signal": None, "reason": None} | whole
+        if (end := self._core.parallel_end(status.job)) is not None and (whole := await asyncio.shield(end)) is not None:
+            return wholes.with_result(status.exit or (leader.exit if leader else {}), whole)
+        first = status.having(state="exited", exit=await self._exit_on_node(status, warn))
+        limit_s, heard_s, said = self._core.away.policy.default_s, time.monotonic(), ""
+        while not (part := await until_manager_answers(lambda: self._finder.deciding_part(first), warn)).has_ended:
+            if part.state != "away":
+                await self._exit_on_node(part, warn)
+                heard_s = time.monotonic()
+            elif time.monotonic() - heard_s > limit_s:
+                raise TryLater(f"job {status.job}: {part.reason}", "see `xos nodes`")
+            elif part.reason != said:
+                said = part.reason
+                await warn(f"job {status.job}: {part.reason}; waiting up to {span(limit_s)}")
+            await asyncio.sleep(POLL_S + (time.monotonic() - heard_s) / 10)
+        return part.exit or {}
+
+    async def _exit_on_node(self, status: JobStatus, warn: Warn) -> ExitRecord:
         while not (status.node or status.exit):  # a foreground job of this agent that waits for a node
             await asyncio.sleep(POLL_S)
             try:

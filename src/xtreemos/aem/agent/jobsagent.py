@@ -199,7 +199,8 @@ class Calling:
             if self._is_of_shell(hello):
                 return await self._launch_in_shell(hello)
             children.check(hello)
-            waits = table.split_command(hello.words)[0].name in PATIENT_COMMANDS
+            command = table.split_command(hello.words)[0]
+            waits = command.name in PATIENT_COMMANDS or dispatch.is_repeated(command, self._parent.spec, hello)
             agent = await (self._connected_agent() if waits else self.agent())
         except XosError as error:
             return Done(error.exit_code, b"", error_output(error, hello))

@@ -737,11 +737,11 @@ class Machine:
         else:
             job.awaits_until_s = self._now_s + self._silence.longest_s(job)
             self._requeue(job, losses=row.losses + 1, reason=reason, before=_with(row, reason))
-        if decision.starts_again and job.parts is not None and row.state is State.PLACED:
-            self._outwait_parts(job, self._node(row.node).last_s + SAFE_S)
+        if decision.starts_again and row.state is State.PLACED:
+            self._outwait_children(job, self._node(row.node).last_s + SAFE_S)
 
-    def _outwait_parts(self, job: Job, until_s: float) -> None:
-        """Rest a job while parts of its lost attempt may act on a node that is cut off. Their lease is over at `until_s`."""
+    def _outwait_children(self, job: Job, until_s: float) -> None:
+        """Rest a job while parts or children of its lost attempt may act on a node that is cut off. Their lease is over at `until_s`."""
         if self._now_s < until_s and parallel.may_have_strays(self._now_s, self._shared.values(), self._now_s):
             self._queue.remove(job)
             self._resting[job.row.job], job.lost_s = until_s, self._now_s

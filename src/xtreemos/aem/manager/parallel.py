@@ -71,7 +71,7 @@ def anchor_silence_s(job: Job | None, attempt: int, nodes: Mapping[str, NodeView
 
 
 def may_have_strays(lost_s: float, nodes: Iterable[NodeView], now_s: float) -> bool:
-    """Tell whether parts of an attempt that was lost at `lost_s` may still act: a node has not reported since, and has its lease."""
+    """Tell whether children of an attempt that was lost at `lost_s` may still act: a node has not reported since, and has its lease."""
     return any(node.reported and now_s - SAFE_S < node.last_s < lost_s for node in nodes)
 
 

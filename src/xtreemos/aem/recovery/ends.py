@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from xtreemos.aem.manager import model
 from xtreemos.aem.recovery.failures import BY_CODE, Failure
 from xtreemos.aem.status import NOT_RESTORED, has_lost_data
 from xtreemos.errors import EXIT_TRY_LATER, EXIT_UNREACHABLE, RemoteError, XosError
 from xtreemos.foundation.jobd.reasons import HUNG_UP, REASON_FENCED, REASON_JOBD, REASON_ORPHANED
+
+OUTAGE_ERRNOS: Final = (103, 107, 110, 112, 113)
+"""ECONNABORTED, ENOTCONN, ETIMEDOUT, EHOSTDOWN and EHOSTUNREACH of Linux: a mount process has died, or its servers are silent."""
 
 
 class End(enum.Enum):
@@ -48,6 +51,8 @@ def of_record(record: dict[str, Any], *, is_part: bool) -> End:
     """Return the end of a foreground attempt. A part that its node has ended as an orphan is lost."""
     if model.moved_to(record) is not None:
         return End.MOVED
+    if record.get("errno") in OUTAGE_ERRNOS:
+        return End.LOST if is_part else End.REFUSED  # other parts may have run
     reason = str(record.get("reason"))
     is_orphaned = is_part and reason.startswith((HUNG_UP, REASON_ORPHANED))
     return End.LOST if is_orphaned or reason in (REASON_JOBD, REASON_FENCED) or has_lost_data(record) else End.EXITED
@@ -59,6 +64,8 @@ def of_report(end: model.Ended, *, lacks_parts_end: bool) -> End:
         return End[end.cause.name]
     if model.moved_to(end.exit) is not None:
         return End.PREEMPTED if model.is_preempted(end.exit) else End.MOVED
+    if (end.exit or {}).get("errno") in OUTAGE_ERRNOS:
+        return End.REFUSED
     return End.LOST if lacks_parts_end and may_be_of_grid(end.exit or {}) else End.EXITED
 
 

@@ -67,8 +67,13 @@ class Lost:
     has_input: bool = True
     is_cancelled: bool = False
     is_unsaved: bool = False
-    is_restore: bool = False
-    """Not all parts were restored. The next restore undoes what the others did, so this counts as a failed start."""
+    is_failed_start: bool = False
+    """The program has not run. Or not all parts were restored, and the next restore undoes what the others did."""
+
+    @property
+    def fenced_s(self) -> float:
+        """When the leases of the attempt's children have expired."""
+        return self.since_s + LOST_S
 
 
 class Pause(NamedTuple):
@@ -168,6 +173,11 @@ class JobMachine:
         """Whether the job may lose one more attempt."""
         return policy.decide(self._terms.retry, self.losses - self._free_losses).starts_again
 
+    @property
+    def backoff_s(self) -> float:
+        """The pause after a loss that was a failed start."""
+        return policy.backoff_s(Failure.BROKEN, self._free_losses)
+
     def awaits_down_nodes(self, event: Unplaced) -> bool:
         """Tell whether the nodes that are down must be named by `note_awaited`. Other jobs wait only for nodes that they have met."""
         is_busy = event.obstacle is Failure.FULL or any(map(is_full, event.refusals.values()))
@@ -204,7 +214,7 @@ class JobMachine:
         decision = policy.decide(
             self._terms.retry,
             self.losses - self._free_losses,
-            is_free=event.is_restore and self._free_losses < policy.RESTORE_TRIES,
+            is_free=event.is_failed_start and self._free_losses < policy.RESTORE_TRIES,
             is_cancelled=event.is_cancelled,
             has_input=event.has_input,
             is_unsaved=event.is_unsaved,

@@ -281,6 +281,7 @@ class JobMachine:
         self._wall_s = wall_s
         self._said: SaidEnded | None = None
         self._not_run: str | None = None
+        self._errno = 0
         self._out_of_time = False
         self._unwell = False
         self._told_to_end_s: float | None = None
@@ -455,7 +456,7 @@ class JobMachine:
         return ()
 
     def _on_no_folder(self, event: SaidNoFolder, _now_s: float) -> Effects:
-        self._not_run = event.reason
+        self._not_run, self._errno = event.reason, event.errno
         return ()
 
     def _on_unwell(self, _event: SaidUnwell, _now_s: float) -> Effects:
@@ -533,6 +534,7 @@ class JobMachine:
             reason=self._reason(event),
             stdin_consumed=event.stdin_consumed,
             moved=self._moved,
+            errno=self._errno,
         )
         return (Persist(self.exit), Announce())
 

@@ -29,7 +29,7 @@ from xtreemos.aem.scheduling.fit import memory_remark
 from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.holds import Use
 from xtreemos.aem.scheduling.model import WITHHELD
-from xtreemos.aem.status import OF_NODE, JobStatus, has_lost_data, usage_of, with_lost_data
+from xtreemos.aem.status import OF_NODE, OTHER_PARTS, JobStatus, OtherParts, has_lost_data, is_success, usage_of, with_lost_data
 from xtreemos.aem.verdict import SENT
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric import rpc
@@ -73,6 +73,8 @@ Request = Literal["run", "restore"]
 
 class LocalJobs:
     """Starts, follows and lists the jobs of this node."""
+
+    is_jobd_silent = False
 
     def __init__(
         self,
@@ -267,6 +269,10 @@ class LocalJobs:
         """Tell whether the kernel is still freeing an attempt that has moved away: see jobd's `Job.leave`."""
         return running.has_moved and self.cgroups.is_populated(self.group_of(running))
 
+    def note_jobd(self, *, is_silent: bool) -> None:
+        """Take the result of the periodic call to jobd."""
+        self.is_jobd_silent = is_silent
+
     def _on_jobd_event(self, body: dict[str, Any]) -> None:
         running = self.live.get(str(body.get("job", "")))
         if running is None:
@@ -309,6 +315,7 @@ class LocalJobs:
             record = with_lost_data(record, record["reason"])
         if running.spare and _may_leave_data(running, record):
             self.spares.discard(lambda spare: spare.name == running.spare)
+        record = self._with_other_parts(running, record)
         running.ends(record)
         cause = Cause.LOST if record.get("reason") == REASON_JOBD or has_lost_data(record) else Cause.EXITED
         if running.is_attempt and not running.detached:  # the end of a detached job is recorded by its hook
@@ -335,6 +342,16 @@ class LocalJobs:
             await recorded
         if running.detached or running.arrives:
             await self.forget(running)
+
+    def _with_other_parts(self, running: Running, record: dict[str, Any]) -> dict[str, Any]:
+        """Mark the success of a first part that is not yet the success of its job."""
+        if (part := running.part) is None or not part.each or part.of != running.job or not is_success(record):
+            return record
+        try:
+            is_restored = bool(self.spec_of(running).resume)
+        except NoSuchJob:  # an earlier xosd has recorded this end
+            return self.former_exit(running.job, running.vo, running.user, running.attempt) or record
+        return record | {OTHER_PARTS: msgspec.to_builtins(OtherParts(part.count, part.lose_part, is_restored))}
 
     def _tell(self) -> None:
         self._changed.set()
@@ -963,6 +980,8 @@ class LocalJobs:
             status = status.having(part=running.part.index, part_of=running.part.of)
         if running.waits_for:
             status = status.having(waits_for=running.waits_for, reason=f"waits for {running.waits_for}")
+        elif self.is_jobd_silent and running.exit is None:
+            status = status.having(reason=f"jobd of node {self.node} does not answer, so starts, signals and ends are delayed")
         if running.exit is not None:
             cpu_s, memory_bytes = usage_of(running.exit)
             return status.having(cpu_s=cpu_s, memory_bytes=memory_bytes)

@@ -18,7 +18,8 @@ from msgspec.structs import replace
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.keep import GONE_MEANWHILE
 from xtreemos.aem.manager.model import PREEMPTED, MovedTo, short_name
-from xtreemos.aem.recovery.policy import RESTORE_TRIES
+from xtreemos.aem.recovery import policy
+from xtreemos.aem.recovery.failures import Failure
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation import filescope
 from xtreemos.foundation.cancelling import Tasks
@@ -358,7 +359,7 @@ class Checkpoints:
         self._failures[run] = self._failures.pop(run, 0) + 1
         if len(self._failures) > FAILING_MAX:
             self._failures.popitem(last=False)
-        return self._failures[run] >= RESTORE_TRIES
+        return policy.after_tries(Failure.RESTORE, self._failures[run]).is_permanent
 
     @contextlib.asynccontextmanager
     async def _laid_out(self, running: Running, spec: JobSpec) -> AsyncIterator[Restore | None]:

@@ -15,13 +15,14 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
 
+from xtreemos.aem import interactive
 from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.commands import later, table
 from xtreemos.aem.agent.commands.invocation import Invocation, error_output
 from xtreemos.aem.agent.ghost.ports import Done, Ended, GoTo, Hello, NotMine, Owned, Run, RunEvent
 from xtreemos.aem.agent.login.presence import Presence
 from xtreemos.aem.agent.outbox.box import Outbox
-from xtreemos.aem.jobspec import Winsize
+from xtreemos.aem.jobspec import JobSpec, Winsize
 from xtreemos.aem.options import HelpWanted
 from xtreemos.errors import EXIT_FAILURE, InternalError, UsageError, XosError
 from xtreemos.foundation.words import bytes_of
@@ -57,6 +58,8 @@ async def launch(api: JobsApi, hello: Hello, presence: Presence | None = None, o
         run = module.run if presence is None or command.is_local else presence.as_command(module.run)
 
         async def work(call: Invocation) -> int:
+            if api.own_job is not None and is_repeated(command, api.own_job, hello):
+                return int(await api.outwait(lambda: run(api, args, call)))
             return await later.run(outbox, command.name, args, call, lambda rest: run(api, rest, call))
 
         return CommandRun(command.name, work, hello, stdin)
@@ -64,6 +67,11 @@ async def launch(api: JobsApi, hello: Hello, presence: Presence | None = None, o
         return Done(0, str(text).encode())
     except XosError as error:
         return Done(error.exit_code, b"", error_output(error, hello))
+
+
+def is_repeated(command: table.Command, job: JobSpec, hello: Hello) -> bool:
+    """Tell whether a command of a job is repeated during an outage. A person would rather see the error."""
+    return command.is_repeatable and not (hello.isatty[2] or interactive.is_session(job))
 
 
 def wanted_grid(hello: Hello) -> Path | None:

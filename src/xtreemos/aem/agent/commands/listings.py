@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import signal
 import time
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
@@ -60,13 +59,8 @@ def fold_parts(statuses: Sequence[JobStatus]) -> list[JobStatus]:
         elif (starter := status.started_by or (status.exit or {}).get("started_by")) in drivers:
             jobs.setdefault(str(starter), []).append(status)
         else:
-            jobs.setdefault(status.job if has_failed_alone(status) else status.part_of, []).append(status)
+            jobs.setdefault(status.job if status.has_failed_alone else status.part_of, []).append(status)
     return [_one_row(rows) if len(rows) > 1 or rows[0].parts else rows[0] for rows in jobs.values()]
-
-
-def has_failed_alone(part: JobStatus) -> bool:
-    """Tell whether a part has failed in another way than by the signals with which the end of its job stops it."""
-    return part.has_failed and bool(part.exit_reason or part.signal not in (signal.SIGTERM, signal.SIGKILL))
 
 
 def _one_row(rows: Sequence[JobStatus]) -> JobStatus:

@@ -39,6 +39,8 @@ class Command(NamedTuple):
     name: str
     group: str
     summary: str
+    is_repeatable: bool = False
+    """It has done nothing when it raises the error of an outage."""
     in_jobs: bool = False
     """Whether a job may use the command. This is a security boundary: the agent of jobs runs outside the sandbox and sees the
     node's files, so a command that opens a file, socket or program named by its caller must never have this flag."""
@@ -86,14 +88,16 @@ class Command(NamedTuple):
 _ROWS = (
     Command("run", JOBS, "Run a program on a node as if it were local.", in_jobs=True, takes_program=True, follows_job=True),
     Command("sub", JOBS, "Submit a detached job and print its id.", in_jobs=True, takes_program=True, reads_stdin=True),
-    Command("ps", JOBS, "List your jobs.", in_jobs=True),
-    Command("kill", JOBS, "Send a signal to jobs.", in_jobs=True),
+    Command("ps", JOBS, "List your jobs.", in_jobs=True, is_repeatable=True),
+    Command("kill", JOBS, "Send a signal to jobs.", in_jobs=True, is_repeatable=True),
     Command("wait", JOBS, "Wait until jobs have ended.", in_jobs=True),
-    Command("logs", JOBS, "Print the output of detached jobs.", in_jobs=True),
-    Command("stat", JOBS, "Show a job's resource usage, placement and events.", in_jobs=True),
-    Command("why", JOBS, "Explain where a job runs or would run, who refuses it, and what would help.", in_jobs=True),
+    Command("logs", JOBS, "Print the output of detached jobs.", in_jobs=True, is_repeatable=True),
+    Command("stat", JOBS, "Show a job's resource usage, placement and events.", in_jobs=True, is_repeatable=True),
+    Command(
+        "why", JOBS, "Explain where a job runs or would run, who refuses it, and what would help.", in_jobs=True, is_repeatable=True
+    ),
     Command("top", JOBS, "Show your jobs and the nodes, refreshed every second.", in_jobs=True),
-    Command("nodes", JOBS, "List the nodes of the VO.", in_jobs=True),
+    Command("nodes", JOBS, "List the nodes of the VO.", in_jobs=True, is_repeatable=True),
     Command("attr", JOBS, "Set, list or remove your own attributes of nodes.", in_jobs=True),
     Command("job-vo", JOBS, "In a job: create a temporary VO that ends with this job.", in_jobs=True),
     Command("attach", JOBS, "Connect this terminal to a running job.", follows_job=True),

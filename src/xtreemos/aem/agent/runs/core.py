@@ -16,7 +16,7 @@ import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -79,6 +79,7 @@ log = logging.getLogger(__name__)
 
 ENDS_MAX = 1000
 
+T = TypeVar("T")
 Before = Callable[[JobSpec, Say], Awaitable[None]]
 Vouch = Callable[[JobSpec, Placement], Awaitable[None]]
 
@@ -196,20 +197,15 @@ class AgentCore:
             spec = await self._locality.with_data(spec, is_urgent=not chosen.why)
         return await within_standing(self.registry, spec)
 
-    async def _prepare_patiently(self, chosen: JobDefinition, hello: Hello) -> JobSpec:
-        """Inside a job, wait for core nodes that do not answer: the job would fail with its command."""
-        if self.own_job is None:
-            return await self.prepare(chosen, hello)
-
-        async def warn(text: str) -> None:
-            self.away.tell(text, log.info)
-
-        limit_s = chosen.lost_after_s or self.away.policy.lost_after_s(self.own_job)
-        return await OutageWait(None, warn, limit_s).retry(lambda: self.prepare(chosen, hello))
+    async def outwait(self, step: Callable[[], Awaitable[T]], limit_s: float | None = None) -> T:
+        """Run a step that is safe to repeat. Inside a job, wait for silent core nodes: the job would fail with its command."""
+        if self.own_job is None or self.away.notice is None:
+            return await step()
+        return await OutageWait(None, self.away.notice, limit_s or self.away.policy.lost_after_s(self.own_job)).retry(step)
 
     async def run(self, chosen: JobDefinition, hello: Hello, before: Before | None = None) -> Run:
         """Begin to place and start a program; what becomes of it are the run's events. No node is asked until `before` has ended."""
-        spec = await self._prepare_patiently(chosen, hello)
+        spec = await self.outwait(lambda: self.prepare(chosen, hello), chosen.lost_after_s)
         lines = chosen.remark, await startable.shared_cards(spec, self.pool), self.secrets_warning(spec, hello)
         remarks = [f"xos: {line}" for line in lines if line]
         if before is not None and (chosen.nodes or chosen.part):
@@ -266,10 +262,9 @@ class AgentCore:
         """Return the unfinished parallel job of this agent that has or had this id."""
         return next((run for run in self._parallel if run.has_id(job) and not run.end.done()), None)
 
-    async def parallel_end(self, job: str) -> dict[str, Any] | None:
-        """Wait for the end of a recent parallel job of this agent, over all its attempts; None for any other job."""
-        end = next((end for ids, end in self._parallel_ends if job in ids), None)
-        return None if end is None else await asyncio.shield(end)
+    def parallel_end(self, job: str) -> asyncio.Future[dict[str, Any] | None] | None:
+        """Return `ParallelRun.end` of a recent parallel job of this agent; None for any other job."""
+        return next((end for ids, end in self._parallel_ends if job in ids), None)
 
     def _machine(self, spec: JobSpec, *, whole: bool = False) -> JobMachine:
         """Return the machine of a job; with `whole`, of the parallel job that `spec` leads."""

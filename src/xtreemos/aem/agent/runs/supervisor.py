@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable
@@ -49,13 +50,17 @@ class Supervised(Protocol):
         """Tell the user why no attempt follows."""
 
 
-async def supervise(job: Supervised, machine: JobMachine) -> None:
+async def supervise(job: Supervised, machine: JobMachine, away: Away) -> None:
     """Run a job's attempts until it has ended. Raises as `place`."""
     while (lost := await job.run_attempt()) is not None:
         if not (decision := machine.on_lost(lost)).starts_again:
             await job.end_as_lost(lost, decision)
             return
         await job.prepare_retry(lost)
+        if lost.is_failed_start:
+            await asyncio.sleep(machine.backoff_s)
+        elif time.monotonic() < lost.fenced_s and not await away.all_answer():
+            await asyncio.sleep(lost.fenced_s - time.monotonic())  # the attempt may have a child on a node that is cut off
 
 
 async def place(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 from xtreemos.errors import XosError
 from xtreemos.foundation.cgroups import Group
@@ -18,6 +18,8 @@ from xtreemos.node.jobs.running import SANDBOX, split_key
 log = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 10.0
+SILENT_S: Final = 10.0
+"""Schedulers avoid a node whose jobd takes longer to answer, and the rows of its jobs say so."""
 ANSWER_S: Final = 30.0
 """A jobd that is silent for longer is reported. Nothing is removed without its answer."""
 
@@ -61,11 +63,21 @@ class Reconciler(Component):
         if any(one.kind is Kind.RECORD for one in due):
             await self._jobs.tell_jobd_again()
 
+    async def _ask_jobd(self) -> Any:
+        """Return the rows of jobd. It counts as silent from SILENT_S on, until it answers."""
+        silence = asyncio.get_running_loop().call_later(SILENT_S, lambda: self._jobs.note_jobd(is_silent=True))
+        try:
+            rows = await (await self._jobs.jobd()).call("list", timeout_s=ANSWER_S)
+        finally:
+            silence.cancel()
+        self._jobs.note_jobd(is_silent=False)
+        return rows
+
     async def _read(self, groups: set[str]) -> Tables:
         jobs = self._jobs
         started = {key: one for key, one in jobs.live.items() if one.started.is_set()}
         detached = {key for key, one in started.items() if one.detached and one.is_attempt}
-        rows = await (await jobs.jobd()).call("list", timeout_s=ANSWER_S)
+        rows = await self._ask_jobd()
         recorded = await jobs.commit.do_lightly(jobs.store.live) if detached else []
         live = {
             key: Entry(

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from xtreemos.aem.agent.ghost.ports import Run
-from xtreemos.aem.agent.runs.control import locating
+from xtreemos.aem.agent.runs.control import locating, wholes
 from xtreemos.aem.agent.runs.control.named import Named, ids_of, mark_arrays, meaning_of, resolve
 from xtreemos.aem.agent.runs.control.proofs import Proofs, Weight, sifted
 from xtreemos.aem.agent.runs.core import AgentCore
@@ -31,6 +31,7 @@ ENDS_MAX: Final = 2000
 """A node lists no more ended jobs than this."""
 ENDS_S: Final = 0.5
 """The nodes are asked without the manager's ends after this time, so that a silent site and a silent node are awaited together."""
+CLOCKS_APART_S: Final = 600.0
 T = TypeVar("T")
 
 
@@ -288,7 +289,28 @@ class JobFinder:
                 silent = {own[job] for job in one.jobs if own.get(job)} - attendance.heard
                 raise self._detached.unless_absent(_unknown(one.word, Absent(tuple(sorted(silent))) or attendance.late))
         arrays = {array_of(one.jobs[0]) for one in named if one.word != one.jobs[0]}
-        return mark_arrays([found[job] for job in jobs if job in found], arrays)
+        return mark_arrays([await self._whole(found[job]) for job in jobs if job in found], arrays)
+
+    async def _whole(self, first: JobStatus) -> JobStatus:
+        """Return a foreground parallel job in place of its ended first part, and any other job as it is."""
+        if first.has_ended and (end := self._core.parallel_end(first.job)) is not None:
+            if not end.done():
+                return first.having(state="running", exit=None)
+            if record := end.result():
+                return first.having(exit=wholes.with_result(first.exit or {}, record))
+        part = await self.deciding_part(first)
+        return first if part is first else first.having(state=part.state, exit=part.exit, reason=part.reason)
+
+    async def deciding_part(self, status: JobStatus) -> JobStatus:
+        """See `wholes.deciding_part`. Any other job decides its own result."""
+        if (terms := wholes.other_parts(status)) is None:
+            return status
+        since_at, attendance = (status.started_at or 0.0) - CLOCKS_APART_S, Attendance()
+        ids = {one.job for one in await self.statuses(ended_since=since_at, attendance=attendance) if one.part_of == status.job}
+        proven = await self.statuses(jobs=sorted(ids | {status.job}), ended_since=since_at, attendance=attendance)
+        parts = [one for one in proven if one.job in ids]  # only the ends of named jobs are checked for proofs
+        is_complete = len(parts) >= terms.count or (not attendance.late and await self._core.away.all_answer())
+        return wholes.deciding_part(status, terms, parts, is_complete=is_complete)
 
     async def of_others(self, name: str) -> list[JobStatus]:
         """Return another user's detached job, task or array as an administrator's listing has it; [] if there is none."""
@@ -329,6 +351,10 @@ class JobFinder:
         if status is None:
             raise self._detached.unless_absent(_unknown(name or job, attendance.late))
         return status
+
+    async def live_parts(self, job: str) -> list[JobStatus]:
+        """Return the running parts of a foreground parallel job."""
+        return [status for status in await self.statuses(live=True) if status.part_of == job and not status.has_ended]
 
     def own_run(self, job: str) -> Run | None:
         """Return the run of a foreground job of this agent, whether it waits or has a node."""

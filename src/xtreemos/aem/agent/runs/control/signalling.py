@@ -15,7 +15,7 @@ from xtreemos.aem.agent.runs.control.named import Named, ids_of
 from xtreemos.aem.agent.runs.foreground.attachment import ENDING_SIGNALS
 from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.discovery.nodes import NodePool
-from xtreemos.aem.manager.model import NoManager, NoProcess
+from xtreemos.aem.manager.model import JobUnknown, NoManager, NoProcess
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, TryLater, Unreachable, XosError
 from xtreemos.foundation.cancelling import cancel_all, side_by_side
@@ -134,11 +134,21 @@ class Signaller:
         listed = await self._finder.listed_together(ids_of(named.values()))
         for name, one in named.items():
             try:
-                statuses = [listed.get(job) or await self._finder.find(job, name) for job in one.jobs]
+                statuses = [status for job in one.jobs for status in await self._processes_of(job, name, listed.get(job))]
                 found[name] = _to_signal(statuses)
             except XosError as error:
                 found[name] = self._unless_outage(error)
         return {name: found[name] for name in names}
+
+    async def _processes_of(self, job: str, name: str, listed: JobStatus | None) -> list[JobStatus]:
+        """Return a job, or the remaining parts of another login's parallel job whose first part has ended."""
+        try:
+            status = listed or await self._finder.find(job, name)
+        except (JobUnknown, JobUnconfirmed):
+            if parts := await self._finder.live_parts(job):
+                return parts
+            raise
+        return (await self._finder.live_parts(job) if status.has_ended and status.part_of else []) or [status]
 
     def _unless_outage(self, error: XosError) -> XosError:
         """Return one name's error, or raise it if every other name would wait for the same manager."""
@@ -203,7 +213,13 @@ class Signaller:
         """Send a signal once to each of `jobs` and their descendants, and return the failures. Raises NotFound: none is alive."""
         done, errors = set[str](), list[XosError]()
         for _ in range(ROUNDS):
-            fresh = [one for one in subtrees(await self._finder.statuses(), jobs) if not one.has_ended and one.job not in done]
+            try:
+                listed = await self._finder.statuses()
+            except NoManager as outage:
+                if done:  # the caller would send the signal again
+                    return [*errors, outage]
+                raise
+            fresh = [one for one in subtrees(listed, jobs) if not one.has_ended and one.job not in done]
             if not fresh:
                 break
             done.update(status.job for status in fresh)

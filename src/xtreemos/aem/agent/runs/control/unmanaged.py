@@ -94,7 +94,7 @@ class Unmanaged:
         self, names: Sequence[str], number: int, outage: NoManager, *, all_processes: bool, descendants: bool = False
     ) -> AsyncIterator[Signalled]:
         """End the named jobs, and yield a result for each name. An array or a tree may have further jobs, which is an error."""
-        if number not in STOPPING_SIGNALS:
+        if number not in STOPPING_SIGNALS or self._core.own_job is not None:
             raise outage
         found = await self.running()
         for name in names:

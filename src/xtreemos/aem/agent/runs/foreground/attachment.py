@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import math
 import time
 from collections import deque
@@ -50,8 +49,6 @@ from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.frames import Frame, Kind
 from xtreemos.names import login_node_of
-
-log = logging.getLogger(__name__)
 
 EVENTS_MAX = 64
 SIGNALS_MAX = 64
@@ -240,8 +237,10 @@ class Attachment:
                 if not error.retry:  # a faulty node may accept each attachment, and fail it at once
                     await asyncio.sleep(AGAIN_S)
             else:
-                if ends.of_record(record, is_part=self.spec.part is not None) is ends.End.LOST:
-                    return Lost(f"node {self.node} lost the job ({record.get('reason')})", frozenset({self.node}), time.monotonic())
+                end = ends.of_record(record, is_part=self.spec.part is not None)
+                if end is ends.End.LOST or (end is ends.End.REFUSED and self._retryable):
+                    why = f"node {self.node} lost the job ({record.get('reason')})"
+                    return Lost(why, frozenset({self.node}), time.monotonic(), is_failed_start=end is ends.End.REFUSED)
                 if (to := moved_to(record)) is None:
                     return record
                 self._placement = Placement(to.node, self.placement.call, self.placement.attempt + 1, arrives=to.arrives)

@@ -156,7 +156,7 @@ class RemoteRun(Attachment):
 
     async def _follow(self) -> None:
         try:
-            await supervise(self, self.machine)
+            await supervise(self, self.machine, self._absence)
         except XosError as error:
             if self._placement is None and error.definite and not self.machine.losses:
                 self.refusal = error

@@ -98,6 +98,8 @@ class PartCheckpoints:
         self.saved: Saved | None = None
         self._unsure: Saved | None = None
         """A later save whose parts were being stored, until it is known whether all are."""
+        self._unconfirmed: Saved | None = None
+        """Such a save from which a restore is tried."""
         self._frozen_s = math.inf
         """When the present save froze the parts."""
         self.is_told_to_end = False
@@ -161,14 +163,24 @@ class PartCheckpoints:
     async def settle_after_loss(self, run: PartGroup) -> None:
         """Find out which checkpoint the job has. If the volume does not answer, a restore waits for it and finds out."""
         await self._settle(run)
-        if self.is_lacking:
-            self.saved = self._unsure
+        if self.saved is None:
+            self.saved = self._unconfirmed = self._unsure
         self._unsure = None
+
+    def drop_unconfirmed(self, error: XosError) -> bool:
+        """Tell whether a restore has found the job's first save incomplete, and the job may do without it."""
+        if error.code != keep.NO_CHECKPOINT or self.saved is None or self.saved is not self._unconfirmed:
+            return False
+        self.saved = None
+        if self.is_lacking:
+            raise LostUnsaved from error
+        return True
 
     # -- saving ----------------------------------------------------------------------------------------------------------
 
     async def save_periodically(self, run: PartGroup) -> None:
         """Save the parts of one attempt until they end."""
+        self._unconfirmed = None
         wall_s = run.spec.wall_s or math.inf
         began_s, ran_s, has_warned = time.monotonic(), self.saved.ran_s if self.saved else 0.0, False
         schedule = keep.Schedule(began_s + min(self._every_s or FIRST_S, FIRST_S), limit_s=began_s + wall_s, wall_s=wall_s)

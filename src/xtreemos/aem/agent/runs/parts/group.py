@@ -143,9 +143,8 @@ class PartGroup:
             await side_by_side(lambda index: self._join(index, roster), self._runs)
         except XosError as error:
             if self._outcome is None:
-                self.loss = Lost(
-                    error.message, frozenset(self.nodes), time.monotonic(), is_restore=bool(self.spec.resume and self.spec.retry)
-                )
+                is_restore = bool(self.spec.resume and self.spec.retry)
+                self.loss = Lost(error.message, frozenset(self.nodes), time.monotonic(), is_failed_start=is_restore)
                 self.is_ended_by_loss = True
                 await self._emit(Message(f"xos: {error.line()}"))
                 await self._end({"code": error.exit_code}, signal.SIGKILL)

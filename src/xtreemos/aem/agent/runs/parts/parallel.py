@@ -120,7 +120,7 @@ class ParallelRun:
 
     async def _supervise(self) -> None:
         try:
-            await supervisor.supervise(self, self.machine)
+            await supervisor.supervise(self, self.machine, self._agent.away)
         except supervisor.Requeued:
             self._record, self._report = {"code": EXIT_TRY_LATER}, {"how": "no-room"}
         except XosError as error:
@@ -138,7 +138,7 @@ class ParallelRun:
             self._report = {"how": "refused", "reason": f"{NOT_RESTORED}: {error.message}"}
         else:
             self._report = {"how": "refused", "reason": error.message, "code": error.exit_code * failures.has_own_exit_code(error)}
-        await self._say(error.line())
+        await self._warn(error.line(), is_notice=False)
 
     async def _finish(self) -> None:
         await asyncio.wait([self._supervising])
@@ -193,6 +193,10 @@ class ParallelRun:
         group, self._group = self._group, None
         assert group is not None
         group.detach()
+        await self._search_anew()
+        await asyncio.sleep(max(0.0, group.fenced_s - time.monotonic()))  # another part may have lost contact later
+
+    async def _search_anew(self) -> None:
         specs = restored(self._checkpoints.specs, self._checkpoints.saved, job_id(os.urandom(8)))
         self.spec, self._search = specs[0], PartSearch(self._agent, specs, self.machine, self.say)
         self.ids.add(self.spec.job)
@@ -200,13 +204,12 @@ class ParallelRun:
             self.retried_at = time.time()
         how = "resume from their checkpoint" if self.spec.resume else "begin anew, and their files are not rolled back"
         await self._warn(f"all parts {how}" + ("" if self._driver else f", as job {self.spec.job}"))
-        await asyncio.sleep(max(0.0, group.fenced_s - time.monotonic()))  # another part may have lost contact later
 
     async def end_as_lost(self, lost: Lost, decision: Decision) -> None:
         if decision is Decision.NO_CHECKPOINT:
             raise LostUnsaved
         if decision is Decision.NO_INPUT:
-            await self._say("the job cannot resume: its standard input is used up")
+            await self._warn("the job cannot resume: its standard input is used up", is_notice=False)
         if self._group is not None and self._group.is_ended_by_loss:
             self._report = {"how": "lost", "reason": lost.why}
 
@@ -220,7 +223,14 @@ class ParallelRun:
                 if not ends.of_error(error).may_pass:
                     raise
                 return Unplaced(error, obstacle=Failure.STORAGE, restores=self._is_protected)
-        return await self._search.try_nodes()
+        try:
+            return await self._search.try_nodes()
+        except XosError as error:
+            if not self._checkpoints.drop_unconfirmed(error):
+                raise
+        self.close()
+        await self._search_anew()
+        return await self.try_nodes()
 
     async def _first_parts(self) -> list[JobSpec]:
         driver, own = self._driver, self._agent.own_job
@@ -281,19 +291,13 @@ class ParallelRun:
         with contextlib.suppress(asyncio.QueueFull):
             self._events.put_nowait(Message(text))
 
-    async def _say(self, text: str) -> None:
-        if self._driver is None or not await self._driver.diverts(Message(text)):
-            await self._events.put(Message(f"xos: {text}"))
-
-    async def _warn(self, text: str, *, is_advice: bool = False) -> None:
-        if self._driver is None or not await self._driver.diverts(Message(text), is_advice=is_advice):
-            await self._notice(text, is_advice=is_advice)
-            await self._say(text)
-
-    async def _notice(self, text: str, *, is_advice: bool = False) -> None:
-        """Put a message into `xos stat` of a detached job. The cause of its end needs none: that is the end of its standard error."""
-        if self._driver is not None and self._driver.notice is not None:
-            await self._driver.notice(text, is_advice)
+    async def _warn(self, text: str, *, is_advice: bool = False, is_notice: bool = True) -> None:
+        """Tell the user, and record a notice for `xos stat` of a detached job. That shows the cause of an end anyway."""
+        if (driver := self._driver) is not None and await driver.diverts(Message(text), is_advice=is_advice):
+            return
+        if is_notice and driver is not None and driver.notice is not None:
+            await driver.notice(text, is_advice)
+        await self._events.put(Message(f"xos: {text}"))
 
     # -- what the ghost side calls ---------------------------------------------------------------------------------------
 
