@@ -12,7 +12,7 @@ from kits.simagent.grid import PARENT, scenario
 from xtreemos.aem import keep, verdict
 from xtreemos.foundation.jobd.reasons import REASON_TIME
 from xtreemos.node.files.servers import HomeMissing, _missing
-from xtreemos.node.jobs.refusals import CannotRestore, NodeLeaves
+from xtreemos.node.jobs.refusals import CannotRestore, NodeLeaves, OwnerRefuses
 from xtreemos.node.moves.shelf import ShelfAway
 from xtreemos.xtreemfs.errors import HomeCutOff, VolumeLost
 
@@ -246,3 +246,12 @@ async def test_a_node_is_not_left_out_for_a_part_that_another_node_has_saved(gri
     grid.nodes["n1"].unfit_parts, grid.nodes["n3"].unfit_parts = {0, 1}, {0}
     grid.crash("n2", 100)
     assert await job.end() == 0
+
+
+@scenario
+async def test_a_detached_restore_outwaits_a_spent_budget_in_the_queue(grid):
+    job = grid.run(KEPT, Program(60), agent=grid.driver())
+    grid.crash((await grid.acting(job, 1, 15)).node.name)
+    grid.refuse(OwnerRefuses("your budget is spent", is_budget=True))
+    await job.end(100)
+    assert grid.reports[-1].how == "no-room"

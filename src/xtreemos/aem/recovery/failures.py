@@ -119,6 +119,11 @@ def is_reserved(error: XosError) -> bool:
     return bool(wire_of(error).get("reserved", released_texts.says_reserved(error.message)))
 
 
+def is_over_budget(error: XosError) -> bool:
+    """Tell whether a node declines a job because a budget is spent, which may last for weeks."""
+    return bool(wire_of(error).get("budget"))
+
+
 def may_have_started(error: XosError) -> bool:
     """Tell whether the program may run although its start has ended with this error. Its node must then be asked."""
     return not error.definite or error.code in ("internal", "job-store-broken", "job-not-here")

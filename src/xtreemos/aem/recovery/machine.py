@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from xtreemos.aem.recovery import policy
-from xtreemos.aem.recovery.failures import Failure, Scope, classify, is_full, uses_attempt
+from xtreemos.aem.recovery.failures import Failure, Scope, classify, is_full, is_over_budget, uses_attempt
 from xtreemos.aem.recovery.policy import Decision
 from xtreemos.aem.recovery.timeouts import LOST_S, RETRY_S_MAX, START_S
 from xtreemos.errors import XosError
@@ -272,7 +272,8 @@ class JobMachine:
         if self._has_queue:
             if failure is Failure.RESTORE:
                 return math.inf  # the next driver would count the tries anew
-            if not (self.losses and (event.refusals or event.obstacle)):  # else a return to the queue would cut the job's output
+            may_pass_soon = event.obstacle or not all(map(is_over_budget, event.refusals.values()))
+            if not (self.losses and may_pass_soon):  # else a return to the queue would cut the job's output
                 return -math.inf
         contact_ends_s = search.failing_since_s + terms.contact_s
         if waits:
