@@ -94,7 +94,10 @@ def _run(seed: int, options: argparse.Namespace, folder: Path) -> int:
         (folder / "history.json").write_bytes(msgspec.json.encode(history))
         testbed.say(f"the host's load is {os.getloadavg()[1]:.0f}")
     code = _judge(history, options)
-    if code == PASSED:
+    crashed = [path for path in sorted(folder.rglob("*.log")) if b"Traceback" in path.read_bytes()]
+    for path in crashed:
+        print(f"{path.relative_to(folder)} has a traceback")
+    if code == PASSED and not crashed:
         shutil.rmtree(folder)
     return code
 
