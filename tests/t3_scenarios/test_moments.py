@@ -791,7 +791,8 @@ def test_the_edits_of_a_job_have_the_mtimes_that_another_node_sees(job):
     job.does(
         f"cp moved copied; cp -p moved preserved; fallocate -l 9 allocated; truncate -s 9 mapped; python3 -c {shlex.quote(store)}"
     )
-    job.other("echo 1 >.foreign")
+    job.other("echo 1 >.foreign; : >.begun")
+    job.does(": >>.begun")
     rows, is_whole = job.node.mount.ask("fs.edits", {"job": job.name, "since_at": 0})
     assert not is_whole, "the mount is younger"
     assert {f"{ino} {left}" for ino, _, left in rows} == set(job.far("stat -c '%i %.9Y' *").replace(".", "").splitlines())

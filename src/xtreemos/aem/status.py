@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Collection, Mapping
-from signal import SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM
+from signal import SIGKILL, SIGTERM
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -51,6 +51,7 @@ NOT_RESTORED = "no node can restore its checkpoint"
 """Begins the manager's reason for such an end, in every release."""
 _LIMIT_CODES: Final = {REASON_TIME: 124, REASON_MEMORY: 137, REASON_NODE_MEMORY: 137}
 """The exit status of a program that a limit has cut short and that still exits with 0: those of timeout(1) and of SIGKILL."""
+_SHELL_SIGNAL_CODES: Final = range(129, 193)
 
 
 def is_success(record: ExitRecord) -> bool:
@@ -77,7 +78,7 @@ def was_cut_off(record: ExitRecord) -> bool:
     """Tell whether a job may have left unfinished files: a signal has ended it or its shell's command, or it has lost data."""
     if record.get("lost") or has_lost_data(record):
         return True
-    return record.get("code") in (None, *(128 + number for number in (SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGTERM)))
+    return (code := record.get("code")) is None or code in _SHELL_SIGNAL_CODES
 
 
 OTHER_PARTS: Final = "other_parts"

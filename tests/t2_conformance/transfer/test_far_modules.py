@@ -10,10 +10,12 @@ from xtreemos.remotefs import dbconflicts, settling
 from xtreemos.remotefs.cp import driver
 from xtreemos.transfer import launch
 from xtreemos.transfer.copies import far as copies
+from xtreemos.transfer.copies import recorded
 
 LISTS = {
     "images": images.MODULES,
-    "copied folders": copies.MODULES,
+    "copied folders": recorded.MODULES,
+    "copied folders of release 0.4": copies.MODULES,
     "cp": driver.MODULES + driver.COPIER_MODULES,
     "settling": settling.MODULES,
     "conflicts": dbconflicts.MODULES,

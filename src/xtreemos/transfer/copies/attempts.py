@@ -154,7 +154,7 @@ class AttemptLog:
                 names = [entry.name for entry in itertools.islice(entries, ENTRIES_MAX + 1)]
         except FileNotFoundError:
             return []
-        if len(names) > ENTRIES_MAX:
+        if len(names) > ENTRIES_MAX and state != DONE:  # a list that is left out only causes needless marks
             raise OSError(errno.E2BIG, f"{LOG}/{state} has more than {ENTRIES_MAX} entries")
         return names
 
@@ -284,6 +284,8 @@ class AttemptLog:
 
     def _read_list(self, name: str, bytes_max: int) -> bytes:
         rows = b""
+        if not bytes_max:
+            return rows
         with (
             contextlib.suppress(FileNotFoundError),
             self._folder(LOG, DONE) as folder,
@@ -338,8 +340,9 @@ class AttemptLog:
         return [range(int(name), at_ns + 1) for name, at_ns in self._times(UNLISTED).items() if name.isdecimal()]
 
     def distrust(self, job: str) -> None:
-        """Remove the list of a job whose end only its node has taken for a clean one."""
-        self._remove(DONE, (one.name for one in self.attempts(DONE) if one.job == job))
+        """Remove the lists of a job and its children, whose end only its node has taken for a clean one."""
+        done = self.attempts(DONE)
+        self._remove(DONE, (one.name for one in with_descendants((one for one in done if job in (one.job, one.parent)), done)))
 
     def forget_finished(self, open_ns: float) -> None:
         """Remove the entries of jobs that ended before the start of all open attempts. A list stays until it has been read."""

@@ -101,13 +101,13 @@ class Stakes:
 
     # ------------------------------------------------------------------------------------------------------------ changes
 
-    def opened(self, thread: int, ino: int, fh: int) -> None:
-        """A thread opens a file for writing. Its job is not cached: it may be about to enter one."""
+    def opened(self, thread: int, ino: int, fh: int, *, empties: bool) -> None:
+        """A thread opens a file for writing, and `empties` or creates it. Its job is not cached: it may be about to enter one."""
         job = self._threads[thread] if thread in self._threads else self.task_of(thread)
         if job := self.note(job, ino):
             self._handles[fh] = job, ino
             self._opens.update({(job, ino), (container_in(job), ino)})
-            if (inode := self._inodes.get(ino)) is not None and not inode.size:
+            if empties and (inode := self._inodes.get(ino)) is not None and not inode.size:
                 self.edits.add(job, ino, found_ns=0, left_ns=inode.mtime_ns, now_at=time.time())
 
     def closed(self, fh: int) -> None:

@@ -36,6 +36,7 @@ def test_only_a_job_that_may_write_to_its_users_copy_is_recorded_and_synced(home
         ({"code": 1}, {}, True),
         ({"signal": signal.SIGINT}, {}, False),
         ({"code": 143}, {}, False),
+        ({"code": 139}, {}, False),
         ({"code": 1}, {"killed_s": 1.0}, False),
         ({"code": 0}, {"killed_s": 1.0}, True),
         ({"signal": signal.SIGHUP}, {}, False),

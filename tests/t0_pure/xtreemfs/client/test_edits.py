@@ -16,3 +16,11 @@ def test_a_list_is_incomplete_if_an_edit_since_the_start_was_dropped(monkeypatch
     for at, job in enumerate("aab", 1):
         known.add(job, at, found_ns=0, left_ns=9, now_at=at)
     assert [known.take("a", 1), known.take("b", 3)] == [([(2, 0, 9)], False), ([(3, 0, 9)], True)]
+
+
+def test_a_job_with_very_many_edits_displaces_only_its_own(monkeypatch):
+    monkeypatch.setattr(edits, "EDITS_MAX", 20)
+    known = edits.Edits(0)
+    for at, job in enumerate("a" + "b" * 100, 1):
+        known.add(job, at, found_ns=0, left_ns=9, now_at=at)
+    assert (known.take("a", 1), known.take("b", 1)[1]) == (([(1, 0, 9)], True), False)

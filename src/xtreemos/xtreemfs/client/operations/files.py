@@ -192,7 +192,7 @@ class Opening:
             self.client.ledger.prove(inode.ino, inode.proof)
         handle = self.keep_open(session, inode, fh, flags, uid)
         if handle.writes:
-            self.client.stakes.opened(q.pid, inode.ino, fh)
+            self.client.stakes.opened(q.pid, inode.ino, fh, empties=isinstance(q, m.Create) or bool(flags & os.O_TRUNC))
         if inode.kernel.backing is not None:
             # Of the kernel's file: reads and writes come to us.
             bypass = c.FOPEN_DIRECT_IO if handle.writes or flags & os.O_DIRECT else 0
