@@ -18,7 +18,7 @@ Recommends: acl, attr, bubblewrap, fuse-sshfs, openssh-server, restic, unison
 Suggests: catatonit, fakeroot, skopeo, squashfs-tools, xorg-x11-xauth
 
 %description
-"xos up" makes this machine the first of a grid, "xos join TOKEN" one more.
+"xos up --found VO" makes this machine the first of a grid, "xos join TOKEN" one more.
 The software is in /opt/xtreemos, with its own Python, crun and CRIU.
 
 %install

@@ -41,6 +41,7 @@ UP_WAIT_S = 180.0
 QUIET_S = 1.0
 PROMPT = "next-command> "
 PROGRESS = re.compile(r"xos: (still waiting for|\w+ is still starting) ")  # only a slow machine prints these
+PASSWORD_PROMPTS = {"xos login": 1, "xos vo accept": 2, "xos up --found": 2}
 KEYS = {"^Z": "\x1a", "^C": "\x03"}
 _PROMPTS = re.compile(r"(host#|alice@n\d\$|me@laptop\$|me@login\$|root@n\d#) (.*)")
 _BLOCK = re.compile(r"((?:^<!-- .*? -->\n)*)(?:^<!--\n)?^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -223,9 +224,8 @@ class Reader:
 
     def press(self, command: Command, window: Window) -> None:
         """Type into the program that the command started, as its block says."""
-        for _ in range(
-            command.text.count("xos login") + 2 * command.text.count("xos vo accept") if "type" in command.directives else 0
-        ):
+        prompts = sum(count * command.text.count(text) for text, count in PASSWORD_PROMPTS.items())
+        for _ in range(prompts if "type" in command.directives else 0):
             window.child.expect("assword[^\n]*: ?", timeout=WAIT_S)
             window.text += f"{window.child.before}{window.child.after}"
             window.child.sendline(command.directives["type"])

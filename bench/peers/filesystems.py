@@ -372,8 +372,6 @@ class Ours(FileSystem):
         Ours.users.add(self.name)
         if first:
             _run([self.xos, "lab", "up", "--name", self.lab, "--nodes", "3"], 180)
-        if "--encrypt" in self.options:
-            _run(self._in(["xos", "vo", "oldest-release", "0.4"]), 60)
         name = f"bench-{type(self).__name__.lower()}"
         self.mounted = Path(json.loads(_run(self._in(["xos", "fs", "mkvol", name, *self.options, "--json"]), 60))["path"])
         del work

@@ -39,9 +39,7 @@ class Machines:
 
     def _make_volumes(self) -> None:
         number = 0
-        if self._encrypt:
-            self.ask("n1", "vo oldest-release 0.4")
-        else:
+        if not self._encrypt:
             self.volumes = {row["mrc"]: row["path"] for row in self.ask("n1", "fs volumes") if row["name"] == f"home-{USER}"}
         while len(self.volumes) < len(CORES):  # the name decides where it is kept
             number += 1

@@ -80,7 +80,7 @@ def test_an_encrypted_volume_comes_back_encrypted_and_never_into_a_plain_one(gri
     write_secrets(grid)
     try:
         grid.out(
-            f"xos vo oldest-release 0.4 && xos fs mkvol sealed --encrypt && cd {path} && {FILL} seq -f CLASSIFIED%g 30000 > dossier"
+            f"xos fs mkvol sealed --encrypt && cd {path} && {FILL} seq -f CLASSIFIED%g 30000 > dossier"
         )
         before = described(grid, path)
         as_root(grid, f"backup sealed --to {folder}")
@@ -98,19 +98,15 @@ def test_an_encrypted_volume_comes_back_encrypted_and_never_into_a_plain_one(gri
     finally:
         grid.sh("xos fs rmvol sealed --force --yes")
         grid.sh(f"rm -rf {folder}", user=None)
-        grid.out("xos vo oldest-release any")
 
 
 def test_only_administrators_set_the_default_for_the_encryption_of_homes(grid):
     assert grid.sh("xos fs encryption --homes on", user="bob").returncode == 77
     try:
-        assert b"xos vo oldest-release 0.4" in grid.sh("xos fs encryption --homes on").stderr
-        grid.out("xos vo oldest-release 0.4")
         assert grid.out("xos fs encryption --homes on").strip() == "new homes are encrypted"
         assert grid.out("xos fs encryption home-alice").strip() == "volume home-alice is not encrypted"
     finally:
         assert grid.out("xos fs encryption --homes off").strip() == "new homes are not encrypted"
-        grid.out("xos vo oldest-release any")
 
 
 @pytest.mark.timeout(300)
@@ -245,7 +241,7 @@ def test_a_grid_that_has_lost_all_its_machines_is_founded_anew_and_gets_its_volu
     with own_lab(f"t5-{os.getpid()}-lost", "--nodes", "2", "--core", "1") as old:
         write_secrets(old)
         old.out(carol.format(token=old.out(invite).strip()), user=None)
-        old.out("xos vo oldest-release 0.4 && xos vo group alice staff && xos vo group bob staff")
+        old.out("xos vo group alice staff && xos vo group bob staff")
         until(lambda: old.sh("getent group staff.demo && id carol.demo", user=None).returncode == 0, "the group and carol")
         old.out(f"xos fs mkvol shared --group staff --encrypt && cd /xos/demo/shared && {FILL} setfacl -m u:carol.demo:r big")
         old.out("cd /xos/demo/shared/sub && echo of bob > b && chmod o+r b && echo thesis > ~/thesis", user="bob")
@@ -259,7 +255,7 @@ def test_a_grid_that_has_lost_all_its_machines_is_founded_anew_and_gets_its_volu
     with own_lab(f"t5-{os.getpid()}-anew", "--nodes", "1") as new:
         subprocess.run(["cp", "-a", tmp_path / "s3", new.file("n1", S3_FOLDER)], check=True)
         write_secrets(new)
-        new.out("xos vo oldest-release 0.4 && xos vo group alice other")
+        new.out("xos vo group alice other")
         with s3_server(new) as repository:
             assert "home-bob was kept on 'site==s1'" in refused(new, f"recover home-bob --from {repository}", 1)
             new.out("xos fs disks --homes 'site==s1'")

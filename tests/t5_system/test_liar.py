@@ -48,9 +48,9 @@ A service's node gets a ticket only by asking as a released node does. A foregro
 
 @pytest.fixture(scope="module")
 def lab():
-    """bob has a private service on each node, and both admit alice."""
+    """bob has a private service on each node, and both admit alice. The VO admits every release, which gives the liar most."""
     with own_lab(f"t5-{os.getpid()}-liar", "--nodes", "2", "--core", "1", "--sites", "2") as grid:
-        grid.out("xos vo group alice friends")
+        grid.out("xos vo oldest-release any && xos vo group alice friends")
         liar = Liar(grid, "n2")
         starts = (f"xos sub --node {node} --name on-{node} --share group:friends {WEB}" for node in ("n1", "n2"))
         grid.out(f"set -e; cat >server.py; {'; '.join(starts)}", user="bob", stdin=SERVER.encode())
@@ -157,6 +157,8 @@ def test_a_node_uses_topics_only_for_members_whose_jobs_it_runs(lab):
     grid, liar = lab
     liar.switch()
     assert show(grid, "n2", [], "").bare_topics == "", "a VO that admits release 0.3 believes any node"
+    until(lambda: "xos vo oldest-release" in grid.out("xos status"), "the setting is suggested to an administrator")
+    assert "oldest-release" not in grid.out("xos status", user=None)
     grid.out("xos vo oldest-release 0.4")
     try:
         assert show(grid, "n2", [], "").bare_topics == "ticket-needed"

@@ -67,7 +67,7 @@ def test_a_tree_goes_up_to_another_volume_and_down_again(laptop, grid):
 
 def test_an_encrypted_volume_is_transferred_only_by_a_node_that_has_its_keys_or_was_named(laptop, grid):
     """n2 only lends its disk, and the standing `--on` keeps all jobs off the core node n1."""
-    grid.out("xos vo oldest-release 0.4 && xos fs mkvol t5-sealed --encrypt")
+    grid.out("xos fs mkvol t5-sealed --encrypt")
     try:
         laptop.out("mkdir cases && echo secret > cases/a && xos fs cp cases/a t5-sealed: && xos vo standing-on 'node!=n1'")
         for command in (
@@ -83,7 +83,7 @@ def test_an_encrypted_volume_is_transferred_only_by_a_node_that_has_its_keys_or_
         assert laptop.out("cat fetched 'my grid/a' && xos fs umount 'my grid' >&2") == "secret\nsecret\n"
     finally:
         laptop.sh("xos vo standing-on --clear")
-        grid.out("xos fs rmvol t5-sealed --force --yes && xos vo oldest-release any")
+        grid.out("xos fs rmvol t5-sealed --force --yes")
 
 
 def test_another_members_home_is_closed_to_copies_and_mounts(laptop, grid):

@@ -116,10 +116,8 @@ xos ssh-config >/tmp/limited/ssh; ssh -F /tmp/limited/ssh -o BatchMode=yes n2 tr
 @pytest.mark.guard
 def test_a_token_with_files_works_in_its_volume_and_nowhere_else(grid):
     whole, limited, shell = laptop("whole"), laptop("limited"), laptop("shell")
-    until(lambda: "xos vo oldest-release" in grid.out("xos status"), "the setting is suggested to an administrator")
-    assert "oldest-release" not in grid.out("xos status", user=None)
     try:
-        grid.out("xos vo robot add dropper; xos vo oldest-release 0.4")
+        grid.out("xos vo robot add dropper")
         for name, options in (("whole", ""), ("limited", "--files drop:rw"), ("shell", "--allow login")):
             token = grid.out(f"xos vo robot token dropper {options}").encode()
             script = f"{laptop(name)} cp /var/lib/xtreemos/grid.json /tmp/{name}; xos login dropper@demo --password-stdin"
@@ -133,4 +131,4 @@ def test_a_token_with_files_works_in_its_volume_and_nowhere_else(grid):
         assert (done.stdout, b"does not allow the action run" in done.stderr) == (b"one\n", True), done.stderr
     finally:
         grid.sh(f"{whole} xos fs rmvol drop --force --yes; xos logout; {limited} xos logout; {shell} xos logout", user=None)
-        grid.sh("xos vo oldest-release any; xos vo remove dropper")
+        grid.sh("xos vo remove dropper")

@@ -21,6 +21,7 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import need_node
 
 if TYPE_CHECKING:
+    from xtreemos.cli.founding import Founding
     from xtreemos.node.files.space import Gives
 
 WHOAMI_S = 2.0
@@ -46,6 +47,10 @@ GUESTS_HELP = "What running jobs do while the machine is not lent. yield, the de
 CONSOLE_HELP = "Serve the web console to the members of this machine's VOs at this address, such as https://console.example.org; off ends that."
 CERTIFICATE_HELP = "The console's certificate chain in PEM, which is read again when it changes. Apps need it to cover *.NAME, too."
 KEY_HELP = "The key of that certificate, unless it is in the same file."
+RESTART_HELP = "Restart xosd and the file system's processes with the current software and settings; jobs continue."
+FOUND_HELP = "Also found this VO, log in as its administrator, and print the command with which other machines join."
+ADMIN_HELP = "With --found: your name in the VO; by default that of the account which has called sudo."
+INVITE_HELP = "With --found: how many machines may join with the printed command; 2 by default."
 
 MOVED_S = 60.0  # a core node that moves tells the others sooner
 TMP_BYTES_MIN = 16 << 20
@@ -207,9 +212,7 @@ def up(
     address: Annotated[str | None, typer.Option(help=ADDRESS_HELP)] = None,
     grid_name: Annotated[str, typer.Option(help="Name of the grid, if this founds one.")] = "grid",
     core: Annotated[bool, typer.Option("--core", help="Require this node to be a core node, as a founding node is. Other machines use: xos join --core TOKEN.")] = False,
-    restart: Annotated[
-        bool, typer.Option("--restart", help="Restart xosd and the file system's processes with the current software and settings; jobs continue.")
-    ] = False,
+    restart: Annotated[bool, typer.Option("--restart", help=RESTART_HELP)] = False,
     storage: Annotated[str | None, typer.Option(metavar="SIZE", help=STORAGE_HELP)] = None,
     disk: Annotated[list[Path] | None, typer.Option(metavar="DIR", help=DISK_HELP)] = None,
     drop_disk: Annotated[list[Path] | None, typer.Option(metavar="DIR", help=DROP_DISK_HELP)] = None,
@@ -232,6 +235,10 @@ def up(
     console_certificate: Annotated[Path | None, typer.Option(metavar="FILE", help=CERTIFICATE_HELP)] = None,
     console_key: Annotated[Path | None, typer.Option(metavar="FILE", help=KEY_HELP)] = None,
     user: User = False,
+    found: Annotated[str | None, typer.Option(metavar="VO", help=FOUND_HELP)] = None,
+    admin: Annotated[str | None, typer.Option(metavar="USER", help=ADMIN_HELP)] = None,
+    invite: Annotated[int | None, typer.Option(metavar="N", help=INVITE_HELP)] = None,
+    password_stdin: Annotated[bool, typer.Option("--password-stdin", help="With --found: read your new password from standard input.")] = False,
 ) -> None:
     """Start this machine's node; the first one founds a grid."""
     options = dict(locals())
@@ -247,7 +254,8 @@ def up(
         shares, devices, lent_bytes = vo_shares(share), lent_devices(gpus, rdma, rdma_fabric), lent_memory_bytes(memory)
         new_terms = terms.changes_of(hours, when_idle, idle_after, guests)
         shared, networks = switch.chosen(console, console_certificate, console_key), local_networks_state(local_networks)
-        _make_node(paths, name, given, grid_name, core=core)
+        founding = _founding(found, admin, invite, password_stdin=password_stdin)
+        _make_node(paths, name, given, grid_name, core=core, founds_vo=founding is not None)
         if console is not None:
             switch.save(paths, shared)
         dropped = tuple(folder.resolve() for folder in drop_disk or ())
@@ -257,10 +265,7 @@ def up(
         _set_shares(paths, shares)
         if new_terms:
             print(terms.change(paths, new_terms).text())
-        for full in full_disks(paths):
-            print(f"xos: {line(full)}", file=sys.stderr)
-        status = start.up(paths, restart=restart)
-        print(f"node {status['node']} is up ({status['address']})")
+        status = _start(paths, founding, restart=restart)
         if shared is not None:
             asyncio.run(switch.wait_serving(paths, shared.origin))
             print(f"members sign in at {shared.origin}")
@@ -268,6 +273,32 @@ def up(
             _confirm_terms(status)
 
     context.guarded(lambda: _rootless().up(options) if user else work())
+
+
+def _founding(vo: str | None, admin: str | None, invite: int | None, *, password_stdin: bool) -> Founding | None:
+    """Read --found and its options."""
+    if vo is None:
+        if admin is not None or invite is not None or password_stdin:
+            raise UsageError("--admin, --invite and --password-stdin go with --found VO")
+        return None
+    from xtreemos.cli.founding import prepare
+
+    return prepare(vo, admin, invite, password_stdin=password_stdin)
+
+
+def _start(paths: NodePaths, founding: Founding | None, *, restart: bool) -> dict[str, Any]:
+    """Start the node, found the VO if there is one, and return the node's status."""
+    from xtreemos.node import start
+
+    for full in full_disks(paths):
+        print(f"xos: {line(full)}", file=sys.stderr)
+    status = start.up(paths, restart=restart)
+    print(f"node {status['node']} is up ({status['address']})")
+    if founding is not None:
+        from xtreemos.cli.founding import carry_out
+
+        carry_out(founding)
+    return status
 
 
 def _set_files(paths: NodePaths, gives: Gives) -> None:
@@ -288,7 +319,7 @@ def _confirm_terms(status: Mapping[str, Any]) -> None:
     _print_lending(status["lending"] | {"terms": ""})
 
 
-def _make_node(paths: NodePaths, name: str | None, address: str | None, grid_name: str, *, core: bool) -> None:
+def _make_node(paths: NodePaths, name: str | None, address: str | None, grid_name: str, *, core: bool, founds_vo: bool) -> None:
     """Found a grid, unless this machine is a node already."""
     from xtreemos.node import start
     from xtreemos.vo.founding import has_grid_keys
@@ -297,7 +328,8 @@ def _make_node(paths: NodePaths, name: str | None, address: str | None, grid_nam
         _settle_address(paths, address)
     else:
         start.found(paths, name or host_name(), address or own_address(), grid_name)
-        print(f"founded grid {grid_name} on {name or host_name()}; make a VO next: xos vo create NAME --admin USER")
+        hint = "" if founds_vo else "; make a VO next: xos vo create NAME --admin USER"
+        print(f"founded grid {grid_name} on {name or host_name()}{hint}")
     if core and not has_grid_keys(paths.private):
         raise UsageError("this node does not carry the fabric", "let it, with a token for core nodes: xos join --core TOKEN")
 
@@ -386,7 +418,8 @@ def _release_lines(row: Mapping[str, Any]) -> list[str]:
     """Say if the VO does not admit this node's release, and tell an administrator when the oldest release can be raised."""
     oldest, upgraded_to = row.get("oldest_release"), row.get("upgraded_to")
     if not releases.admits(oldest or "", releases.CURRENT):
-        return [f"it admits only release {oldest} or later, so this node gets no jobs; upgrade it"]
+        remedy = f"upgrade it, or let an administrator admit it: xos vo oldest-release {releases.CURRENT}"
+        return [f"it admits only release {oldest} or later, so this node gets no jobs; {remedy}"]
     if upgraded_to and _administers(row["vo"]):
         command = f"xos vo oldest-release {upgraded_to}"
         return [f"all nodes run release {upgraded_to}; switch off the weaker paths for earlier releases: {command}"]
@@ -440,6 +473,7 @@ def join(
     tmp: Annotated[str | None, typer.Option(metavar="SIZE", help=TMP_HELP)] = None,
     overbook: Annotated[float | None, typer.Option(metavar="FACTOR", help=OVERBOOK_HELP)] = None,
     local_networks: LocalNetworks = None,
+    no_trial: Annotated[bool, typer.Option("--no-trial", help="Do not run the trial job, which shows whether jobs start on this machine.")] = False,
     user: Annotated[bool, typer.Option("--user", help="Join without root, for your own jobs only. The token is from `xos vo personal invite`.")] = False,
     no_sandbox: Annotated[bool, typer.Option("--no-sandbox", help="With --user: run jobs as plain processes, which see the machine's files but not the grid's.")] = False,
     unenforced_limits: Annotated[bool, typer.Option("--unenforced-limits", help="With --user: take jobs with --cpus or --memory, although nothing enforces those limits.")] = False,
@@ -456,6 +490,7 @@ def join(
         from xtreemos.node import start
         from xtreemos.node.core.growing import is_candidate
         from xtreemos.node.files.space import Gives
+        from xtreemos.node.trial import report_trial_job
 
         if not slurm and (pilots or idle or setup or sbatch):
             raise UsageError("--pilots, --idle, --setup and further arguments go with --slurm")
@@ -480,6 +515,8 @@ def join(
         _tell_local_networks(context.node_paths())
         if core and not is_candidate(context.node_paths(), status["joined"]):
             print("it is no core node: the token is for an ordinary node; for a core node an administrator runs: xos vo node invite --core")
+        if not no_trial:
+            report_trial_job()
 
     context.guarded(work)
 

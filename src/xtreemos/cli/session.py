@@ -60,15 +60,20 @@ def login(
 
         password = context.read_password(password_stdin, f"Password of {user}@{vo}") if user else ""
         answer = with_code(attempt, password, stdin=password_stdin)
-        still = "still " if answer.get("prolonged") else ""
-        print(f"{still}logged in as {answer['user']}@{vo}; the session renews itself until {moment(answer['ends_at'])}")
-        if others := answer.get("others"):
-            print(f"commands go to VO {vo} from now on; to {others[0]} with --vo {others[0]}, or for good: xos vo default {others[0]}")
-        if problem := answer.get("home_problem"):
-            print(f"xos: your home is not mounted on this machine: {problem}", file=sys.stderr)
+        report_login(answer["user"], vo, answer)
         remind(vo)
 
     context.guarded(work)
+
+
+def report_login(user: str, vo: str, answer: dict[str, Any]) -> None:
+    """Print the agent's answer to a login."""
+    still = "still " if answer.get("prolonged") else ""
+    print(f"{still}logged in as {user}@{vo}; the session renews itself until {moment(answer['ends_at'])}")
+    if others := answer.get("others"):
+        print(f"commands go to VO {vo} from now on; to {others[0]} with --vo {others[0]}, or for good: xos vo default {others[0]}")
+    if problem := answer.get("home_problem"):
+        print(f"xos: your home is not mounted on this machine: {problem}", file=sys.stderr)
 
 
 def logout(vo: Annotated[str | None, typer.Option(help="The VO, if you are logged in to several.")] = None) -> None:

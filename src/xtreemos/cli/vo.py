@@ -114,12 +114,12 @@ def create(
         return
     params = {"vo": name, "admin": admin, "attested": _given(site, owner, label)}
     answer = context.run(context.admin_call("vo.create", params, timeout_s=None))  # xosd bounds each step
-    _print(
-        answer,
-        as_json,
-        f"VO {name} exists. Its root key is in {answer['root_key']}: move it off this machine and keep it safe.\n"
-        f"{admin} becomes its administrator by:\n  xos vo accept {answer['invite']}",
-    )
+    _print(answer, as_json, f"{created_line(answer)}\n{admin} becomes its administrator by:\n  xos vo accept {answer['invite']}")
+
+
+def created_line(answer: dict[str, Any]) -> str:
+    """Describe the answer to `vo.create`."""
+    return f"VO {answer['vo']} exists. Its root key is in {answer['root_key']}: move it off this machine and keep it safe."
 
 
 @app.command("list")
@@ -420,7 +420,7 @@ def oldest_release(
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Show or set the oldest release that the VO admits on its nodes. Setting it switches off the weaker paths for earlier releases."""
+    """Show or set the oldest release that the VO admits on its nodes. A new VO starts with its founder's release; `any` opens weaker paths for earlier ones."""
     from xtreemos.cli.health import warn_of_older_daemons
     from xtreemos.vo.member_calls import ask_new
 
@@ -497,11 +497,19 @@ def resource_invite(
     site: Site = None,
     owner: Owner = None,
     label: Labels = None,
+    count: Annotated[int, typer.Option(metavar="N", help="How many machines may join with this token.")] = 1,
 ) -> None:
-    """Make a one-time token with which a machine's owner lets it join (administrators)."""
+    """Make a token with which a machine's owner lets it join (administrators). It is valid for a day, and by default for one use."""
+    from xtreemos.vo.member_calls import ask_new
+
     given = _given(site, owner, label)
-    answer = _cda("resource_invite", {"core": core, "attested": given} if given else {"core": core}, vo)  # earlier core nodes do not know `attested`
-    _print(answer, as_json, f"on the machine, its owner says:\n  xos join {'--core ' if core else ''}{answer['token']}")
+    params = {"core": core, "attested": given} if given else {"core": core}  # earlier core nodes know neither `attested` nor `count`
+    if count == 1:
+        answer, where = _cda("resource_invite", params, vo), "the machine"
+    else:
+        answer = context.run(ask_new(vo_members.asker(vo), "resource_invite", {**params, "count": count}))
+        where = f"each of {count} machines"
+    _print(answer, as_json, f"on {where}, its owner says:\n  xos join {'--core ' if core else ''}{answer['token']}")
 
 
 @resource.command("list")

@@ -92,12 +92,13 @@ OUTLINES: Final = {
     ),
     "xos up": Outline(
         (
-            ("Start this machine's node", "xos up"),
+            ("Found a grid and a VO, and become its administrator", "xos up --found physics --admin carol"),
             ("Lend the machine only at night and on weekends", "xos up --hours 'Mon-Fri 18-8, Sat-Sun'"),
             ("Restart the daemons after an upgrade; jobs continue", "xos up --restart"),
         ),
         (
             Section("Node", "--name --address --restart", "--grid-name --core --user"),
+            Section("A new VO", "--found --admin", "--invite --password-stdin"),
             Section("Resources for jobs", "--memory --gpus", "--overbook --share --rdma --rdma-fabric"),
             Section("Disks", "--storage --disk", "--drop-disk --files --tmp --images"),
             Section("Lending times", "--hours --when-idle", "--idle-after --guests"),
@@ -112,7 +113,7 @@ OUTLINES: Final = {
             ("Without root: run your own jobs on a Slurm cluster", "xos join --slurm TOKEN -- --partition=batch --time=4:00:00"),
         ),
         (
-            Section("Node", "--name --address --core --yes"),
+            Section("Node", "--name --address --core --yes", "--no-trial"),
             Section("Disks", "--storage --disk", "--files --tmp"),
             Section("Jobs", "--local-networks", "--overbook"),
             Section("Without root", "--user --slurm", "--no-sandbox --unenforced-limits --pilots --idle --setup"),

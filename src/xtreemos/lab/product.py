@@ -78,7 +78,7 @@ def join(lab: Lab, node: Node, token: str) -> None:
     _xos(
         lab,
         node,
-        ["join", "-", "--name", node.name, *address, *core, "--yes", "--files", lab.files, *_OVERBOOK],
+        ["join", "-", "--name", node.name, *address, *core, "--yes", "--no-trial", "--files", lab.files, *_OVERBOOK],
         stdin=token + "\n",
     )
 

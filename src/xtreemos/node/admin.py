@@ -71,6 +71,7 @@ from xtreemos.node.vo.dissolving import Dissolving
 from xtreemos.node.vo.runtime import VoRuntime, save_credential
 from xtreemos.vo.founding import VoSecrets, found_vo, save
 from xtreemos.vo.grid import VoEntry, load_grid
+from xtreemos.vo.oldest_release import OF_NEW_VO
 
 CREATED_S = 600.0  # a new VO's services start together with its file servers, which takes minutes on an overloaded machine
 FOUNDED_S = 60.0  # the services of a VO that was just joined answer by then
@@ -281,6 +282,7 @@ class Admin(Component):
         assert runtime.cda is not None
         try:
             await runtime.cda.desk.set_guard(is_on=True)
+            await runtime.cda.desk.registry.settings.put("vo", OF_NEW_VO)
             save_credential(folder, await joining.join_self(runtime.cda, trust, node.paths, node.config, attested))
             invitation = await runtime.cda.call("invite", Caller("local", uid=0), {"user": admin, "roles": ["admin", "member"]})
         except XosError:

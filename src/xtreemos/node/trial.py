@@ -1,4 +1,4 @@
-"""The trial job of `xos doctor`: a real sandbox, started by a jobd of its own.
+"""The trial job of `xos doctor`, `xos join` and `xos up --found`: a real sandbox, started by a jobd of its own.
 
 That jobd is launched as a node's is, with the same bundle, crun, init and control group code. It has its own folder and its own
 control group, so a running node does not notice the trial.
@@ -26,6 +26,7 @@ from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.tools import SYSTEM_PATH, modules
 from xtreemos.names import LAST_GRID_UID
 from xtreemos.node.jobs.spares import PIDS_MAX
+from xtreemos.node.vo.joining import say
 
 TRIAL_S_MAX = 120.0  # it takes under a second; an emulator needs thirty times as long
 END_S_MAX = 30.0
@@ -39,6 +40,13 @@ OUTPUT = "ran\n"
 def run_trial_job() -> Check:
     """Run a job in a sandbox and return the row for it. Nothing is left behind."""
     return judge_trial_job(None if os.geteuid() else _try(containers=False))
+
+
+def report_trial_job() -> None:
+    """Run the trial job on a machine that has just entered a VO, and print the outcome. The machine stays a node either way."""
+    row = run_trial_job()
+    advice = "" if row.state == "ok" else f"; {row.effect}; see `xos doctor`, and keep jobs away meanwhile with `xos pause`"
+    say(f"a trial job {row.detail}{advice}")
 
 
 def try_containers() -> list[Check]:

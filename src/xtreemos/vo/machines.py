@@ -1,7 +1,7 @@
 """CDA methods of machines: invite a resource, join, renew, leave, list; and what strangers and core nodes may fetch.
 
-Joining needs two yeses: the VO's (a one-time token) and the owner's (a consent signed by a key that stays on the machine). The token
-is consumed by compare-and-set before anything is issued. Who re-joins under a name must hold the same owner's key.
+Joining needs two yeses: the VO's (a token) and the owner's (a consent signed by a key that stays on the machine). One use of
+the token is consumed by compare-and-set before anything is issued. Who re-joins under a name must hold the same owner's key.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from xtreemos import names
+from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.foundation.attested import Attested, checked
@@ -46,6 +47,7 @@ NodeExtra = Callable[[str, Mapping[str, Any]], Awaitable[Mapping[str, Any]]]
 StatedRelease = Annotated[str, msgspec.Meta(pattern=r"\A([0-9]{1,3}\.[0-9]{1,3})?\Z")]
 CONSENT_S_MAX: Final = 3600
 ADDRESSES_MAX: Final = 8
+TOKEN_COUNT_MAX: Final = 1000
 _BAD_TOKEN = "this token is not valid (any more)"  # noqa: S105  # a message, not a secret
 
 
@@ -55,6 +57,7 @@ class ResourceInviteParams(msgspec.Struct, forbid_unknown_fields=True):
     core: bool = False
     life_s: int = JOIN_S
     attested: Attested = Attested()
+    count: int = 1
 
 
 class JoinParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -116,6 +119,15 @@ class MoveParams(msgspec.Struct, forbid_unknown_fields=True):
     addresses: list[str]
 
 
+def check_token_count(count: int, *, core: bool) -> int:
+    """Return `count` if so many machines may share a token; raise UsageError otherwise."""
+    if not 1 <= count <= TOKEN_COUNT_MAX:
+        raise UsageError(f"a token admits 1 to {TOKEN_COUNT_MAX} machines")
+    if core and count > 1:
+        raise UsageError("a token for a core node works only once", "make one for each core node")
+    return count
+
+
 class Machines:
     """The handlers; state is in the registry."""
 
@@ -124,7 +136,7 @@ class Machines:
         self.node_extra = node_extra
 
     async def resource_invite(self, caller: Caller, params: ResourceInviteParams) -> dict[str, Any]:
-        """Make a one-time token for a machine, which gets the `attested` site, owner and labels; answers `{token, expires_at, core}`."""
+        """Make a token for `count` machines, which get the `attested` site, owner and labels; answers `{token, expires_at, core}`."""
         desk, now = self.desk, self.desk.now()
         token = make_token("join", vo=desk.vo, endpoints=desk.endpoints, ca=desk.keys.secrets.root_sha256, rng=desk.rng)
         life_s = max(60, min(params.life_s, JOIN_S))
@@ -135,6 +147,7 @@ class Machines:
             made_by=str(caller),
             core=params.core,
             attested=checked(params.attested),
+            uses_left=check_token_count(params.count, core=params.core),
         )
         await desk.registry.tokens.create(token.id, record, ttl_s=life_s)
         return {"token": token.text(), "expires_at": record.expires_at, "core": params.core}
@@ -143,9 +156,7 @@ class Machines:
         """Make a machine a node; answers `{credentials, document, core, extra}`."""
         desk, now = self.desk, self.desk.now()
         name, addresses = names.check_full_node(params.node), check_addresses(params.addresses)
-        token = await desk.registry.tokens.get(check_token_id(params.id))
-        if token is None or not holds(token.record, kind="join", secret=params.secret, now=now):
-            raise BadToken(_BAD_TOKEN, "ask an administrator of the VO for a new one")
+        token = await self._valid_token(params)
         challenge = pop.open_challenge(
             params.challenge, desk.keys.secrets.challenge_key, purpose="join", vo=desk.vo, subject=name, now=now
         )
@@ -153,6 +164,8 @@ class Machines:
         owner = check_consent(desk.vo, params, core=token.record.core, now=now)
         await oldest_release.check_node(desk, name, params.release)
         held = await desk.registry.nodes.get(name)
+        if held and held.record.sid == challenge.sid:
+            raise Replayed(f"{name} has joined by this request already", "run `xos join` again")
         if await desk.registry.clusters.get(name):
             raise AlreadyThere(f"VO {desk.vo} has a cluster named {name}", "join under another name: --name")
         if held and held.record.owner != owner:
@@ -170,10 +183,7 @@ class Machines:
         if held and (token.record.core or token.record.attested):
             await self._check_stays_head(name, "" if token.record.core else token.record.attested.site)
         extra = await self._extra(name, addresses, params, core=token.record.core)  # may refuse, so before anything is changed
-        try:
-            await desk.registry.tokens.delete(params.id, token)
-        except RevisionMismatch as error:
-            raise BadToken(_BAD_TOKEN, "ask an administrator of the VO for a new one") from error
+        await self._spend(params, token)
         serial, now = desk.serial(), await desk.registry.first_valid("node", name, now)
         issue = Issue(serial=serial, nats_key=params.keys.nats, expires_at=now + NODE_CREDENTIAL_S)
         before = held.record.attested if held else Attested()
@@ -196,6 +206,28 @@ class Machines:
         credentials = desk.issuer.issue_node(node, params.keys, serial=serial, now=now)
         await self.publish(node.name, params.keys.ssh)
         return {"credentials": credentials.to_bytes(), "document": desk.keys.secrets.document, "core": node.core, "extra": extra}
+
+    async def _valid_token(self, params: JoinParams) -> Held[TokenRecord]:
+        token = await self.desk.registry.tokens.get(check_token_id(params.id))
+        if token is None or not holds(token.record, kind="join", secret=params.secret, now=self.desk.now()):
+            raise BadToken(_BAD_TOKEN, "ask an administrator of the VO for a new one: xos vo node invite")
+        return token
+
+    async def _spend(self, params: JoinParams, token: Held[TokenRecord]) -> None:
+        """Take one use of a token. Each lost race means that another machine has taken one, which bounds the attempts."""
+        shelf = self.desk.registry.tokens
+        for _ in range(token.record.uses_left):
+            rest = msgspec.structs.replace(token.record, uses_left=token.record.uses_left - 1)
+            try:
+                if rest.uses_left:
+                    await shelf.replace(params.id, token, rest, ttl_s=rest.expires_at - self.desk.now())
+                else:
+                    await shelf.delete(params.id, token)
+            except RevisionMismatch:
+                token = await self._valid_token(params)
+            else:
+                return
+        raise BadToken(_BAD_TOKEN, "ask an administrator of the VO for a new one: xos vo node invite")
 
     async def _note_leaving(self, node: Node) -> None:
         await self.desk.registry.former_nodes.change(node.name, functools.partial(former.after_leaving, node, self.desk.now()))
@@ -319,6 +351,7 @@ class Machines:
 
     async def state_release(self, caller: Caller, params: ReleaseParams) -> dict[str, Any]:
         """Note the release of the calling node; answers `{}`."""
+        await oldest_release.note_stated(self.desk, params.release)
         await self.note_release(caller.name, params.release)
         return {}
 

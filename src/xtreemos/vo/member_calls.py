@@ -22,7 +22,7 @@ class Outcome(NamedTuple):
 
 
 async def ask_new(ask: Ask, method: str, params: dict[str, Any]) -> Any:
-    """Make a call whose method or parameters release 0.3 lacks."""
+    """Make a call whose method or parameters an earlier release lacks."""
     try:
         return await ask(method, params)
     except XosError as error:

@@ -265,6 +265,8 @@ class JobSettings(Record, frozen=True, kw_only=True):
     `preempt_s`: a job that has waited so long may preempt others; None: never. Earlier core nodes drop it, which is the safe value.
     `catalogue`: which programs of a grid shell go into the grid, see `aem.shell.catalogue`.
     `oldest_release`: see `releases.admits`; "": all are admitted. It can be set only when no core node would drop it.
+    `has_no_older_nodes`: the VO has never admitted a release before that one, so jobs need no condition against such nodes.
+    Release 0.4 drops it, which is the safe value.
     """
 
     lost_after_s: float | None = None
@@ -272,6 +274,7 @@ class JobSettings(Record, frozen=True, kw_only=True):
     catalogue: str = ""
     preempt_s: float | None = None
     oldest_release: str = ""
+    has_no_older_nodes: bool = False
 
 
 class Shares(Record, frozen=True, kw_only=True):
@@ -516,7 +519,7 @@ class ClusterNames(Record, frozen=True, kw_only=True):
 
 
 class TokenRecord(Record, frozen=True, kw_only=True):
-    """A one-time token, key `token.ID` in bucket `vo`; only the hash of its secret is kept."""
+    """A token, key `token.ID` in bucket `vo`; only the hash of its secret is kept."""
 
     kind: Literal["invite", "join"]
     secret_sha256: bytes
@@ -527,6 +530,8 @@ class TokenRecord(Record, frozen=True, kw_only=True):
     roles: tuple[str, ...] = ()
     core: bool = False
     attested: Attested = Attested()
+    uses_left: int = 1
+    """Only a token for machines can have more. A core node of release 0.4 or older spends them all at once."""
 
 
 class Revocation(Record, frozen=True, kw_only=True):

@@ -6,19 +6,30 @@ that claims a later release than it runs is treated like one of that release, wi
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from typing import Final
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, Final
+
+from msgspec.structs import replace
 
 from xtreemos.errors import UsageError
 from xtreemos.foundation import releases
 from xtreemos.foundation.namelists import first_names
 from xtreemos.vo.desk import Desk
 from xtreemos.vo.errors import NotAllowed, ReleaseTooOld
-from xtreemos.vo.model import PublicNode
+from xtreemos.vo.model import JobSettings, PublicNode
 
 FIRST: Final = releases.Feature.OLDEST_RELEASE.since
 NAMED_MAX: Final = 20
 _ENCRYPTION: Final = releases.Feature.ENCRYPTION
+OF_NEW_VO: Final = JobSettings(oldest_release=str(releases.CURRENT), has_no_older_nodes=True)
+"""Stored at the founding. A VO without stored settings admits every release."""
+
+
+def changed(old: JobSettings, changes: Mapping[str, Any]) -> JobSettings:
+    """Return the settings after a change. Once the oldest release is raised, the VO may have older nodes. Pure."""
+    new = replace(old, **changes)
+    is_raised = not releases.admits(new.oldest_release, releases.parse(old.oldest_release))
+    return replace(new, has_no_older_nodes=False) if is_raised else new
 
 
 def older_than(oldest: str, nodes: Iterable[PublicNode]) -> list[PublicNode]:
@@ -60,9 +71,17 @@ async def check_setting(desk: Desk, oldest: str, *, force: bool) -> None:
         raise NotAllowed(why, "upgrade and start them, or add --force to give them no further jobs")
 
 
+async def note_stated(desk: Desk, release: str) -> None:
+    """Record that the VO has an older node, if one was downgraded to a release that is not admitted."""
+    if not releases.admits(await desk.registry.oldest_release(), releases.parse(release)):
+        await desk.registry.settings.change("vo", lambda old: replace(old or JobSettings(), has_no_older_nodes=False))
+
+
 async def check_node(desk: Desk, node: str, release: str) -> None:
     """Raise ReleaseTooOld unless the VO admits a node that states this release."""
     oldest = await desk.registry.oldest_release()
     if not releases.admits(oldest, releases.parse(release)):
         why = f"VO {desk.vo} admits only release {oldest} or later, and {node} runs {release or releases.UNNUMBERED}"
-        raise ReleaseTooOld(why, "upgrade XtreemOS on that machine")
+        setting = release if releases.admits(str(FIRST), releases.parse(release)) else "any"
+        hint = f"upgrade XtreemOS on that machine, or let an administrator admit it: xos vo oldest-release {setting}"
+        raise ReleaseTooOld(why, hint)

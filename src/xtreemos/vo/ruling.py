@@ -138,7 +138,7 @@ def table(desk: Desk) -> dict[str, Method]:
             raise NotAllowed("the wait before a preemption is 1 second at least and 30 days at most")
         if "oldest_release" in changes:
             await oldest_release.check_setting(desk, wanted.oldest_release, force=force)
-        stored = await desk.registry.settings.change("vo", lambda old: msgspec.structs.replace(old or JobSettings(), **changes))
+        stored = await desk.registry.settings.change("vo", lambda old: oldest_release.changed(old or JobSettings(), changes))
         if "oldest_release" in changes and not await stored_secrets.settle(desk):  # a downgrade may follow at once
             raise TryLater("the oldest release is set, but some stored secrets are not converted yet", "repeat the command")
         return msgspec.structs.asdict(stored)

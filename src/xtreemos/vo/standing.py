@@ -13,7 +13,7 @@ from xtreemos.names import check_user
 from xtreemos.vo import budgets, defaults
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NoSuchMember, NotAllowed
-from xtreemos.vo.model import ClusterNames, DefaultLimits, StandingOn, VoImages
+from xtreemos.vo.model import ClusterNames, DefaultLimits, JobSettings, StandingOn, VoImages
 from xtreemos.vo.sessions import NoParams
 
 
@@ -36,15 +36,15 @@ def answer_of(
     clusters: ClusterNames | None,
     is_closing: bool,
     spent: str,
-    lost_after_s: float | None,
-    oldest_release: str,
+    settings: JobSettings,
     limits: DefaultLimits,
 ) -> dict[str, Any]:
     """Return the answer to `standing_on`, for the CDA and for the heads of sites."""
     answer: dict[str, Any] = {"where": own.where if own else ""} | ({"image": images.default} if images else {})
     answer |= {"clusters": list(clusters.names)} if clusters else {}
-    answer |= {"lost_after_s": lost_after_s} if lost_after_s else {}
-    answer |= {"oldest_release": oldest_release} if oldest_release else {}
+    answer |= {"lost_after_s": settings.lost_after_s} if settings.lost_after_s else {}
+    answer |= {"oldest_release": settings.oldest_release} if settings.oldest_release else {}
+    answer |= {"has_no_older_nodes": True} if settings.has_no_older_nodes else {}
     answer |= {"defaults": limits.stated()} if limits.stated() else {}
     return answer | ({"closing": True} if is_closing else {}) | ({"spent": spent} if spent else {})
 
@@ -78,7 +78,7 @@ def table(desk: Desk) -> dict[str, Method]:
         """Answer `{where}`, the caller's own standing `--on`; empty if there is none. Jobs may ask, too.
 
         If the VO has a default image, `image` names it. `closing` is true in a closing VO, and `spent` describes a spent budget of the
-        caller. `clusters` names the VO's clusters, and `lost_after_s` and `oldest_release` are the VO's settings.
+        caller. `clusters` names the VO's clusters, and `lost_after_s`, `oldest_release` and `has_no_older_nodes` are the VO's settings.
         `defaults` has the caller's default limits. `removed` says when nodes were removed, and `fabric_size` counts the nodes of the site. Every submission needs all of these.
         """
         held, images, closing, (spent, limits), clusters, settings = await asyncio.gather(
@@ -96,8 +96,7 @@ def table(desk: Desk) -> dict[str, Method]:
             is_closing=closing is not None,
             spent=spent,
             limits=limits,
-            lost_after_s=settings.record.lost_after_s if settings else None,
-            oldest_release=settings.record.oldest_release if settings else "",
+            settings=settings.record if settings else JobSettings(),
         )
 
     async def set_standing_on(caller: Caller, params: StandingParams) -> dict[str, Any]:

@@ -104,6 +104,29 @@ def test_a_node_that_is_too_old_neither_joins_nor_renews_until_it_is_upgraded(wo
     assert join(world, "n5").name == "n5"
 
 
+@pytest.mark.parametrize(("stated", "setting"), [("", "any"), ("0.4", "0.4")])
+def test_a_new_vo_refuses_an_older_node_and_names_the_command_that_admits_it(world, stated, setting):
+    run(world.registry.settings.put("vo", oldest_release.OF_NEW_VO))
+    params = run(world.join_params("n2")) | {"release": stated}
+    with pytest.raises(ReleaseTooOld) as refusal:
+        call(world, "join_node", NOBODY, **params)
+    assert refusal.value.hint.endswith(f"xos vo oldest-release {setting}")
+    call(world, "set_settings", oldest_release=stated)
+    assert call(world, "join_node", NOBODY, **params)["credentials"], "the refusal has not spent the token"
+
+
+@pytest.mark.parametrize(
+    ("settings", "stated", "has_none"),
+    [([OWN, "0.4"], OWN, True), (["0.4", OWN], OWN, False), (["", "0.4"], OWN, False), ([], "0.4", False)],
+)
+def test_a_new_vo_may_have_older_nodes_only_after_a_raise_or_a_downgrade(world, settings, stated, has_none):
+    run(world.registry.settings.put("vo", oldest_release.OF_NEW_VO))
+    call(world, "state_release", join(world, "n2", release=OWN), release=stated)
+    for setting in settings:
+        call(world, "set_settings", oldest_release=setting)
+    assert call(world, "set_settings", keep_s=60.0)["has_no_older_nodes"] is has_none
+
+
 def test_encryption_and_older_nodes_exclude_each_other(world):
     with pytest.raises(UsageError, match="encrypted homes need release"):
         call(world, "set_storage", encrypt_homes=True)

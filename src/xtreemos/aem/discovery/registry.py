@@ -278,7 +278,7 @@ class RegistryView:
     async def standing_on(self) -> str:
         """Return the user's standing `--on`, "" for none; the last known one while no core node answers.
 
-        It includes the condition for the VO's oldest release.
+        It includes the condition for the VO's oldest release, if the VO may have older nodes.
 
         Raises:
             NoConnection: it is not known at all.
@@ -452,7 +452,8 @@ class RegistryView:
         self.oldest_release = str(answer.get("oldest_release", ""))
         self.is_personal_grid = bool(answer.get(rootless.PERSONAL_GRID))
         self._defaults = msgspec.convert(answer.get("defaults", {}), DefaultLimits)
-        admitted = f"{releases.FACT}>={self.oldest_release}" if self.oldest_release else ""
+        may_have_older = self.oldest_release and not answer.get("has_no_older_nodes")
+        admitted = f"{releases.FACT}>={self.oldest_release}" if may_have_older else ""
         return query.narrowed(str(answer["where"]), admitted) or ""
 
     async def _fetch_images(self) -> Mapping[str, OfferedImage]:
