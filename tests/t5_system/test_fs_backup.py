@@ -79,9 +79,7 @@ def test_an_encrypted_volume_comes_back_encrypted_and_never_into_a_plain_one(gri
     folder, path = "/var/tmp/backup-of-sealed", "/xos/demo/sealed"
     write_secrets(grid)
     try:
-        grid.out(
-            f"xos fs mkvol sealed --encrypt && cd {path} && {FILL} seq -f CLASSIFIED%g 30000 > dossier"
-        )
+        grid.out(f"xos fs mkvol sealed --encrypt && cd {path} && {FILL} seq -f CLASSIFIED%g 30000 > dossier")
         before = described(grid, path)
         as_root(grid, f"backup sealed --to {folder}")
         grid.out("xos fs rmvol sealed --force --yes && xos fs mkvol sealed")

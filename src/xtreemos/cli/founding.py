@@ -39,7 +39,9 @@ def prepare(name: str, admin: str | None, invited_count: int | None, *, password
         check_token_count(invited_count, core=False)
     paths = context.node_paths()
     if start.is_node(paths) and name in load_node(paths).vos:
-        hint = f"use `xos login {admin}@{name}` and `xos vo node invite`; if no administrator can log in, see `xos vo rescue --help`"
+        hint = (
+            f"use `xos login {admin}@{name}` and `xos vo node invite`; if no administrator can log in, see `xos vo rescue --help`"
+        )
         raise UsageError(f"VO {name} exists already", hint)
     password = context.read_password(password_stdin, f"New password of {admin}@{name}", twice=True)
     return Founding(name, admin, INVITED_COUNT if invited_count is None else invited_count, check_new(password, admin))

@@ -45,7 +45,7 @@ def run_trial_job() -> Check:
 def report_trial_job() -> None:
     """Run the trial job on a machine that has just entered a VO, and print the outcome. The machine stays a node either way."""
     row = run_trial_job()
-    advice = "" if row.state == "ok" else f"; {row.effect}; see `xos doctor`, and keep jobs away meanwhile with `xos pause`"
+    advice = "" if row.state == "ok" else "; see `xos doctor`, and keep jobs away meanwhile with `xos pause`"
     say(f"a trial job {row.detail}{advice}")
 
 
