@@ -37,6 +37,7 @@ xos sub --node n2 -- sleep 1000
 
 def prepare(grid) -> dict[str, str]:
     """Give the guest's VO another volume, and the member everything that the rows name. Return the jobs."""
+    grid.out("xos vo oldest-release any")  # the table shows the most that each caller can get
     invite = json.loads(grid.out("xos vo create phys --admin carol --json", user=None))["invite"]
     grid.out(f"set -e; xos fs mkvol lent; xos fs share lent --with phys; invite={invite}; {GUESTS}")
     grid.out("cat > rules; xos vo policy --set rules", stdin=RULES.encode())
