@@ -111,6 +111,11 @@ def _accepted(child: JobSpec, session: Session) -> JobSpec:
     return msgspec.structs.replace(child, where=both(child.where, accepting))
 
 
+def _refuse_into(host: str | None) -> None:
+    if host:
+        raise NotInJobs("a job cannot run a program beside another one", "use --into where you are logged in")
+
+
 class Kin:
     """Makes children of one job, and knows its descendants."""
 
@@ -125,8 +130,7 @@ class Kin:
 
     def child(self, wish: JobSpec, certified: str | None = None) -> JobSpec:
         """Return what is started for a wish. `certified` is the query in the job's certificate."""
-        if wish.into:
-            raise NotInJobs("a job cannot run a program beside another one", "use --into where you are logged in")
+        _refuse_into(wish.into)
         spec = family.inherit(wish, self.parent, time.time() - self._paused_s(), certified)
         if spec.part is not None and (course := self.parent.spec.course) is not None and course.parts is not None:
             spec = msgspec.structs.replace(spec, command=self.parent.spec.command)  # checkpoints are listed by it
@@ -219,6 +223,8 @@ class _Core(AgentCore):
 
         The kept parts of any other job need nodes that know `Part.series`.
         """
+        if not chosen.part:
+            _refuse_into(chosen.into)  # the search for that job could fail first, with an error that suggests a retry
         spec, own = await super().prepare(chosen, hello), self._kin.parent.spec
         if self.driver is None and chosen.nodes and spec.keep_s is not None:
             return msgspec.structs.replace(spec, where=both(spec.where, releases.query_for(releases.Feature.JOBS_RESTORE_PARTS)))
