@@ -11,8 +11,6 @@ import pytest
 from kits import levels
 
 REASON = "needs a full machine"
-TIERS_WITH_TOOLS = ("t2", "t3")
-"""Their tests use the system packages that set-up installs only on a full machine. A run that names their files tries them."""
 
 
 @functools.cache
@@ -21,10 +19,9 @@ def missing() -> str:
     return subprocess.check_output([Path(__file__).resolve().parents[2] / "tools/privileges.sh"], text=True).strip()
 
 
-def pytest_collection_modifyitems(config, items):
-    tiers = ("t5", *(TIERS_WITH_TOOLS if config.getoption("level") else ()))
+def pytest_collection_modifyitems(items):
     for item in items:
-        if item.get_closest_marker("root") or (levels.tier(item) in tiers and not item.get_closest_marker("unprivileged")):
+        if item.get_closest_marker("root") or (levels.tier(item) == "t5" and not item.get_closest_marker("unprivileged")):
             item.add_marker(pytest.mark.skipif(True, reason=REASON), append=False)  # before the test's own reasons
 
 

@@ -7,10 +7,16 @@ import pytest
 
 from kits import container, privileges
 from kits.grid import until
+from xtreemos.aem.definition import wrappers
 from xtreemos.console import assets
 
 pytestmark = [pytest.mark.story, pytest.mark.unprivileged, pytest.mark.timeout(600)]
 OTHER_UID = 47123
+WITH_PORT_TAKEN = """
+import socket, subprocess, sys
+with socket.create_server(("127.0.0.1", int(sys.argv[1]))):
+    subprocess.run(sys.argv[2:], check=True)
+"""
 BROWSER = """
 import http.client, subprocess, urllib.parse
 with subprocess.Popen(["xos", "console", "--no-open"], stdout=subprocess.PIPE, text=True) as console:
@@ -73,6 +79,33 @@ def test_a_batch_script_lies_in_the_nodes_private_folder(me):
     assert me.out("cat place").startswith(status(me)["folder"])
 
 
+def test_the_input_of_a_shell_reaches_it_unchanged(me):
+    script = shlex.quote(f"cat <<'END'\n{wrappers.FOLDER}END")
+    assert me.out(f"job=$(echo {script} | xos sub -- sh -s); xos wait $job; xos logs $job") == wrappers.FOLDER
+
+
+@pytest.mark.parametrize("top", ["/tmp", "/var/tmp"])
+def test_a_detached_job_starts_below_a_temporary_folder(me, top):
+    me.out(f"cd $(mktemp -dp {top}); job=$(xos sub -- touch ran); xos wait $job; rm ran; rmdir $PWD")
+
+
+def test_a_flow_runs_and_a_job_reports_events(me):
+    flow = '[a]\nrun = "touch first"\n[b]\nrun = "mv first second"\nneeds = ["a"]'
+    me.out(f"echo '{flow}' >flow.toml; xos flow flow.toml; test -e second")
+    assert "loss" in me.out("job=$(xos sub -- xos event loss=0.25); xos wait $job; xos stat $job | grep -v 'xos event'")
+
+
+def test_listings_show_the_vo_and_a_core_node_without_slots(me):
+    assert me.out("xos vo list").split() == ["personal", f"127.0.0.1:{status(me)['ports'][0]}", "(default)"]
+    assert me.out("xos nodes | grep '^core '").split()[7] == "0"
+
+
+@pytest.mark.root
+def test_the_state_lies_in_the_home(me):
+    assert status(me)["folder"].startswith("/home/u0/.local/state/")
+    assert not me.out("ls /var/tmp")
+
+
 def test_wrong_passwords_do_not_lock_the_person_out(me):
     grid = status(me)
     login = f"echo wrong-password | xos --grid {grid['folder']} login {grid['user']}@personal --password-stdin"
@@ -94,6 +127,11 @@ def test_the_console_shows_the_accounts_home(me):
     [
         ("run --checkpoint-every -- true", "checkpoints"),
         ("sub --nodes 2 -- true", "parallel jobs"),
+        ("run --nodes 2 -- true", "parallel jobs"),
+        ("run --into jaaaaaaaaaaaa -- true", "--into"),
+        ("reserve --cpus 1 --time 1h", "reservations"),
+        ("restart jaaaaaaaaaaaa", "checkpoints"),
+        ("notebook", "services"),
         ("sub --image any -- true", "images"),
         ("sub --files home:ro -- true", "volumes"),
         ("run --spread -- true", "--spread"),
@@ -103,7 +141,7 @@ def test_the_console_shows_the_accounts_home(me):
 )
 def test_what_needs_privileges_is_refused_in_one_line(me, command, missing):
     done = me.sh(f"xos {command}")
-    (line,) = done.stderr.splitlines()
+    (line,) = (done.stdout + done.stderr).splitlines()
     assert done.returncode
     assert "a personal grid" in line
     assert missing in line
@@ -122,12 +160,13 @@ def test_two_people_on_one_server_have_separate_grids(me, accounts):
     other.out("xos personal up")
     assert [one.out("xos run -- id -u") for one in (me, other)] == ["0\n", f"{OTHER_UID}\n"]
     assert "Permission denied" in other.sh(f"cat {folder}/personal.json").stderr
+    me.out("chmod 755 ~")
     for verb in ("down", "remove --yes"):
         assert "not a folder of yours" in other.sh(f"XOS_PERSONAL_DIR={folder} xos personal {verb}").stderr
     by_my_agent = "XOS_AGENT_DIR=/tmp/xtreemos-0 xos run --cwd home -- true"
     assert [bool(one.sh(by_my_agent).returncode) for one in (me, other)] == [False, True]
     me.out(f"mkdir /tmp/public; cp {folder}/grid.json /tmp/public")
-    own_password = f"""grep '"password"' /var/tmp/xtreemos-{OTHER_UID}-grid/personal.json | cut -d'"' -f4"""
+    own_password = f"""grep '"password"' {status(other)["folder"]}/personal.json | cut -d'"' -f4"""
     login = "XOS_AGENT_DIR=~/agent xos --grid /tmp/public login me@personal --password-stdin"
     assert other.sh(f"{own_password} | {login}").returncode == 77
     assert other.out(f"pgrep -u {OTHER_UID} -f 'xtreemo[s]'")
@@ -136,12 +175,15 @@ def test_two_people_on_one_server_have_separate_grids(me, accounts):
     me.out("xos run -- true")
 
 
-def test_jobs_outlast_a_restart_and_removal_leaves_the_files(me):
+def test_jobs_outlast_a_restart_on_other_ports_and_removal_leaves_the_files(me):
     ended = me.out("job=$(xos sub -- echo early); xos wait $job; echo $job").strip()
     job = me.out("xos sub --retry -- sh -c 'test -e begun && exec echo again; touch begun; sleep 600'").strip()
     until(lambda: me.sh("test -e begun").returncode == 0, "the job runs")
     me.out("xos personal down")
     assert "xos personal up" in me.sh("xos run -- true").stderr
-    assert me.out(f"xos personal up >&2; xos wait {job}; xos logs {ended}; xos logs {job}") == "early\nagain\n"
+    port = status(me)["ports"][1]
+    me.out(f"python -c {shlex.quote(WITH_PORT_TAKEN)} {port} xos personal up")
+    assert port not in status(me)["ports"]
+    assert me.out(f"xos run -- true; xos wait {job}; xos logs {ended}; xos logs {job}") == "early\nagain\n"
     assert "--yes" in me.sh("xos personal remove").stderr
     me.out(f"xos personal remove --yes; test ! -e {status(me)['folder']}; test -e begun")

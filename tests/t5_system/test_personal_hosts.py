@@ -46,6 +46,10 @@ def test_three_machines_form_a_grid_over_ssh_without_root():
         assert anna(processes, "n2")
         anna("xos personal down")
         until(lambda: not anna(processes, "n2"), "the node stops")
+        port = json.loads(anna("xos personal status --json"))["ports"][0]
+        grid.out(
+            f"/usr/sbin/sshd -f /dev/null -h /run/key -o ListenAddress=127.0.0.1:{port}", node="n2", user=None
+        )  # takes the port
         anna("xos personal up")
         assert anna(everywhere) == "n1\nn2\nn3\n"
 
@@ -60,7 +64,7 @@ def test_three_machines_form_a_grid_over_ssh_without_root():
         anna("xos personal remove --yes")
         for node in addresses:
             until(lambda node=node: not anna(processes, node), "nothing runs")
-            assert not anna("find /var/tmp .local/share -maxdepth 1 -name 'xtreemos-*'", node)
+            assert not anna("find /var/tmp .local -maxdepth 3 -name 'xtreemos-*' -o -name 'node-*' -o -name 'grid-*'", node)
 
 
 def test_pilots_serve_a_personal_grid_on_a_login_node():
@@ -72,6 +76,7 @@ def test_pilots_serve_a_personal_grid_on_a_login_node():
         join = "xos vo personal invite | xos join --slurm - --name hpc"
         assert "add --no-sandbox" in me(f"xos personal up; ! {join}")
         me(f"{join} --no-sandbox --pilots 1")
+        me("xos personal down; xos personal up --new-ports")
         assert me("job=$(xos sub --node hpc_me -- sh -c 'hostname >ran'); xos wait $job; cat ran").split()[-1] in ("c1", "c2")
         assert "xos leave --user" in me("! xos personal remove --yes")
         me("xos leave --user; xos personal remove --yes")

@@ -27,6 +27,7 @@ from xtreemos.foundation.tools import need_node
 
 if TYPE_CHECKING:
     from xtreemos.fabric.rpc import Peer
+    from xtreemos.vo.grid import GridFile
 
 ROOT_NEEDED = "this needs root on the machine"
 _state: dict[str, str | None] = {"grid": None, "vo": None}
@@ -43,6 +44,19 @@ def choose(grid: str | None, vo: str | None) -> None:
 def grid_dir() -> Path:
     """The folder of the grid in use."""
     return find_grid_dir(_state["grid"])
+
+
+def known_vos() -> GridFile:
+    """Return the grid file in use. Unless a grid is named, the VO of the caller's personal grid is added. Raises NoGrid."""
+    from msgspec.structs import replace
+
+    from xtreemos.vo.grid import load_grid
+
+    if os.environ.get("XOS_GRID") or not os.path.exists(personal_dir() / "grid.json"):
+        return load_grid(grid_dir())
+    own = load_grid(personal_dir())
+    usual = load_grid(grid_dir()) if os.path.exists(grid_dir() / "grid.json") else own
+    return replace(usual, vos=own.vos | usual.vos)
 
 
 def node_paths() -> NodePaths:

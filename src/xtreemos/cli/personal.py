@@ -41,12 +41,16 @@ def up(
     nodes: Annotated[
         int | None, typer.Option(metavar="N", min=1, max=16, help="Run N nodes on this machine, to try out a grid of several.")
     ] = None,
+    new_ports: Annotated[
+        bool, typer.Option("--new-ports", help="Choose other ports, for a machine on which they are taken.")
+    ] = False,
 ) -> None:
     """Start your personal grid and log in to it. The first call founds it."""
     with _own_grid() as places:
         from xtreemos.node.personal import grid
 
-        print(f"your grid is up, and you are logged in as {grid.up(places, nodes).user}@personal; try: xos run -- hostname")
+        record = grid.up(places, nodes, new_ports=new_ports)
+        print(f"your grid is up, and you are logged in as {record.user}@personal; try: xos run -- hostname")
 
 
 @app.command()

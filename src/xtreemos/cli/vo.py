@@ -127,9 +127,7 @@ def list_(as_json: Json = False) -> None:
     """List the VOs that this machine knows."""
 
     def work() -> None:
-        from xtreemos.vo.grid import load_grid
-
-        grid = load_grid(context.grid_dir())
+        grid = context.known_vos()
         session = default_vo(agent_dir())
         default = session if session in grid.vos else grid.default_vo
         rows = [{"vo": vo, "default": vo == default, "endpoints": entry.endpoints} for vo, entry in sorted(grid.vos.items())]
@@ -162,10 +160,9 @@ def moved(
 @app.command()
 def link(vo: Vo = None) -> None:
     """Print the VO's link, which holds no secret. On a new machine, a member logs in with: xos login USER@LINK."""
-    from xtreemos.vo.grid import load_grid
     from xtreemos.vo.tokens import Token
 
-    grid = load_grid(context.grid_dir())
+    grid = context.known_vos()
     entry = grid.entry(vo or context.vo_option() or default_vo(agent_dir()) or grid.default_vo)
     print(Token(kind="invite", vo=entry.vo, id="", secret=b"", endpoints=tuple(entry.endpoints), ca=entry.root_sha256).text())
 

@@ -15,6 +15,7 @@ from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.console.pages.run import check_image
 from xtreemos.errors import UsageError
 from xtreemos.foundation import documents
+from xtreemos.foundation.paths import is_personal_session
 from xtreemos.jobs.client import submission_of
 from xtreemos.names import check_reservation
 
@@ -55,9 +56,9 @@ def order_of(path: str, data: bytes, arguments: str, *, caller: Hello, grid: Gri
     return dataclasses.replace(order, wanted=dataclasses.replace(order.wanted, cwd=cwd))
 
 
-def params_of(order: Order, caller: Hello) -> dict[str, object]:
+def params_of(order: Order, caller: Hello, vo: str) -> dict[str, object]:
     """Return the parameters of the agent's `jobs.submit`."""
-    extras, words, text, env = submission_of(order.wanted, caller.environment)
+    extras, words, text, env = submission_of(order.wanted, caller.environment, is_personal=is_personal_session(vo))
     rows = tuple(os.fsencode(f"{name}={value}") for name, value in env.items())
     if any(word != word.encode(errors="replace").decode() for word in (*extras, *words)):
         raise UsageError("the script's path or options are not UTF-8 text")

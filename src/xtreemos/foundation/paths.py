@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import binascii
 import os
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
@@ -17,7 +18,10 @@ GRID_FILES = Path("/xos")
 SEATS = Path("/run/xtreemos/seats")
 """Folders of the agents' sockets of grid users who sit at this machine, by uid. xosd makes them; they outlive log-outs, as /run/user does not."""
 
+PERSONAL_VO = "personal"
 PERSONAL_VARIABLE = "XOS_PERSONAL_DIR"
+PERSONAL_JOB = "XOS_PERSONAL_JOB"
+"""This variable is set in the jobs of a personal grid. They share /tmp and /dev/shm with other accounts, so it names a private folder."""
 
 NODE_PORTS = range(7600, 7700)
 """TCP ports that nodes keep for themselves: no job reaches one, on whatever machine."""
@@ -184,8 +188,19 @@ def has_node(directory: Path) -> bool:
 
 
 def personal_dir() -> Path:
-    """Folder of the calling user's personal grid. Check its owner before use."""
-    return Path(os.path.abspath(os.environ.get(PERSONAL_VARIABLE) or f"/var/tmp/xtreemos-{os.getuid()}-grid"))  # noqa: S108
+    """Folder of the calling user's personal grid. Check its owner before use.
+
+    Machines may share a home, so the name depends on the host. It is short, because the folder holds sockets.
+    """
+    if named := os.environ.get(PERSONAL_VARIABLE):
+        return Path(os.path.abspath(named))
+    return user_state_dir() / f"grid-{binascii.crc32(os.fsencode(os.uname().nodename)) >> 8:06x}"
+
+
+def is_personal_session(vo: str | None) -> bool:
+    """Tell whether commands for this VO, or for the default one, go to the caller's personal grid."""
+    is_named = vo == PERSONAL_VO if vo else os.path.realpath(agent_dir() / "agent.sock").endswith(f"/agent-{PERSONAL_VO}.sock")
+    return is_named and (PERSONAL_JOB in os.environ or os.access(personal_dir(), os.W_OK))
 
 
 def user_state_dir() -> Path:

@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from xtreemos.aem.scheduling.model import Request, Resources
-from xtreemos.foundation.paths import GRID_FILES, personal_dir
+from xtreemos.foundation import plantable
+from xtreemos.foundation.paths import GRID_FILES, is_personal_session
 from xtreemos.foundation.tools import xos_path
 from xtreemos.futures import worker
 from xtreemos.futures.errors import CannotSend, NoWorker
@@ -105,7 +106,8 @@ def _setup(initializer: Callable[..., object] | None, initargs: tuple[Any, ...])
     except Exception as error:
         raise CannotSend(f"the initializer or its arguments cannot be sent: {error}") from error
     modules = {name: (name == "cloudpickle", _code(name)) for name in ("cloudpickle", "cloudpickle.cloudpickle")}
-    return pickle.dumps({"modules": modules, "paths": _paths(), "initializer": begin}, worker.PROTOCOL)
+    setup = {"modules": modules, "paths": _paths(), "plantable": _code(plantable.__name__), "initializer": begin}
+    return pickle.dumps(setup, worker.PROTOCOL)
 
 
 def _code(name: str) -> bytes:
@@ -131,8 +133,7 @@ def _python(vo: str | None) -> str:
     are found all the same, see `_paths`. Only a personal grid counts on the package's Python, because its machine may have no other.
     """
     base = Path(sys.base_prefix)
-    is_personal = worker.PERSONAL_JOB in os.environ or (vo in (None, "personal") and os.access(personal_dir(), os.W_OK))
-    is_everywhere = base.is_relative_to(Path.home()) or (is_personal and base.is_relative_to("/opt/xtreemos"))
+    is_everywhere = base.is_relative_to(Path.home()) or (base.is_relative_to("/opt/xtreemos") and is_personal_session(vo))
     return sys.executable if is_everywhere else "python3"
 
 

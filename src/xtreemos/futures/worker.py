@@ -35,9 +35,6 @@ READY, DONE, FAILED, RETURNED, OUTPUT = range(11, 16)
 INLINE = 0xFFFFFFFF
 """In place of a kept function's number: the function comes with the call."""
 
-PERSONAL_JOB = "XOS_PERSONAL_JOB"
-"""This variable is set in the jobs of a personal grid, which share /tmp with other accounts."""
-
 JOB_MODULES = "/run/xos/app"
 """Where each job finds futures, jobs, topics, replicated and shared objects. Searched last: the user's own package comes first."""
 
@@ -282,21 +279,13 @@ def _is_here(names: Mapping[str, Any]) -> bool:
     return getattr(sys.modules.get(names.get("__name__", "")), "__dict__", None) is names
 
 
-def is_plantable(path: str, links_left: int = 40) -> bool:
-    """Tell whether an absolute path passes a name in a world-writable folder that is missing, or another account's."""
-    folder, names = "/", path.split("/") if path.startswith("/") else []
-    for at, name in enumerate(names):
-        step, is_open = os.path.normpath(os.path.join(folder, name)), False
-        try:
-            is_open = name not in ("", ".", "..") and bool(os.stat(folder).st_mode & 0o002)
-            if is_open and os.lstat(step).st_uid not in (0, os.getuid()):
-                return True
-            if os.path.islink(step):
-                return not links_left or is_plantable(os.path.join(folder, os.readlink(step), *names[at + 1 :]), links_left - 1)
-        except OSError:
-            return is_open
-        folder = step
-    return False
+def trusted(paths: list[str | None], plantable: bytes) -> list[str | None]:
+    """Drop the paths that another account could supply. `plantable` is the code of `foundation.plantable`."""
+    if "XOS_PERSONAL_JOB" not in os.environ:  # other jobs have a /tmp of their own
+        return paths
+    names: dict[str, Any] = {}
+    exec(marshal.loads(plantable), names)  # noqa: S102, S302  # it is the caller's own
+    return [path for path in paths if path is None or not names["is_plantable"](path)]
 
 
 def search(paths: list[str | None]) -> None:
@@ -305,7 +294,6 @@ def search(paths: list[str | None]) -> None:
     library = [path for path in here if not path.endswith("-packages")]
     at = paths.index(None)
     found = [path for path in paths if path and path not in here and os.path.exists(path)]
-    found = [path for path in found if not (PERSONAL_JOB in os.environ and is_plantable(path))]
     before = [path for path in found if path in paths[:at]]
     after = [path for path in found if path not in before]
     sys.path[:] = [*before, *library, *after, *(path for path in here if path not in library), JOB_MODULES]
@@ -361,7 +349,7 @@ def main(source: BinaryIO) -> None:
     output, calls = Output(line), Calls(source, line)
     threading.Thread(target=calls.listen, daemon=True).start()
     sys.meta_path.insert(0, Sent(setup["modules"]))
-    search(setup["paths"])
+    search(trusted(setup["paths"], setup["plantable"]))
     try:
         given = initialize(setup["initializer"])
     except BaseException as error:  # noqa: BLE001  # the caller is told, whatever it was

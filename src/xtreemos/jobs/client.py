@@ -22,6 +22,7 @@ from xtreemos.aem.definition.wrappers import STREAMS_VARIABLE
 from xtreemos.errors import EXIT_USAGE, JSON_ERRORS, UsageError, XosError
 from xtreemos.foundation import gpus
 from xtreemos.foundation.demands import BadArgument
+from xtreemos.foundation.paths import is_personal_session
 from xtreemos.foundation.tools import ToolMissing, xos_path
 from xtreemos.jobs import reports
 from xtreemos.jobs.model import EVALUATE, LABEL_NOTE, SCRIPT_VARIABLE, Job, State, job_of, ranges
@@ -125,7 +126,9 @@ def _environment(wanted: Wanted, caller: Mapping[str, str]) -> dict[str, str]:
     return env
 
 
-def submission_of(wanted: Wanted, caller: Mapping[str, str]) -> tuple[list[str], list[str], bytes, dict[str, str]]:
+def submission_of(
+    wanted: Wanted, caller: Mapping[str, str], *, is_personal: bool = False
+) -> tuple[list[str], list[str], bytes, dict[str, str]]:
     """Return the call of `xos sub` for a job: dispensable options, other arguments, standard input and variables."""
     count = sum(map(len, ranges(wanted.tasks))) if wanted.tasks else 1
     options = {
@@ -137,7 +140,7 @@ def submission_of(wanted: Wanted, caller: Mapping[str, str]) -> tuple[list[str],
         "--begin": wanted.begin_at and datetime.fromtimestamp(wanted.begin_at, UTC).isoformat(),
     }
     words = [*(text for name, value in options.items() if value for text in (name, value)), *_demands(wanted)]
-    text, env, extras = _checked(script(wanted)), _environment(wanted, caller), _extras(wanted)
+    text, env, extras = _checked(script(wanted, is_personal=is_personal)), _environment(wanted, caller), _extras(wanted)
     if wanted.nodes > 1:
         # Only part 0 gets standard input. In a variable, every part has the script, and its node's rules see the program.
         words += ["--env", SCRIPT_VARIABLE, "--", "sh", "-c", EVALUATE, *wanted.label.words()[2:]]
@@ -169,6 +172,7 @@ class Jobs:
         path = xos_path()
         if path is None:
             raise ToolMissing("there is no command xos here", "put it on your PATH")
+        self._vo = vo
         self._command = [path, *(["--vo", vo] if vo else [])]
 
     def submit(self, wanted: Wanted, *, warn: Callable[[str], None] | None = None) -> list[str]:
@@ -182,7 +186,7 @@ class Jobs:
         """
         if not isinstance(wanted, Wanted):
             raise BadArgument(f"submit takes a Wanted, not {wanted!r:.60}", 'write Wanted(["program", "argument"])')
-        extras, words, text, env = submission_of(wanted, os.environ)
+        extras, words, text, env = submission_of(wanted, os.environ, is_personal=is_personal_session(self._vo))
         done = self._call("sub", [*extras, *words], given=text, env=env)
         if done.returncode and extras and _is_unknown_option(reports.last_error(done.returncode, done.stderr), extras):
             done = self._call("sub", words, given=text, env=env)
@@ -204,7 +208,8 @@ class Jobs:
         """Go on as a foreground job with our streams. `terminal`: the job gets one even if we have none. Raises UsageError."""
         if wanted.tasks or wanted.after or wanted.begin_at:
             raise UsageError("a foreground job is no array, and waits neither for other jobs nor for a time")
-        env = {**_environment(wanted, os.environ), SCRIPT_VARIABLE: os.fsdecode(_checked(script(wanted, foreground=True)))}
+        text = _checked(script(wanted, foreground=True, is_personal=is_personal_session(self._vo)))
+        env = {**_environment(wanted, os.environ), SCRIPT_VARIABLE: os.fsdecode(text)}
         env |= {name: os.environ[name] for name in ("TERM",) if name in os.environ}
         words = [*_demands(wanted), *(["-t"] if terminal else []), "--", "sh", "-c", EVALUATE, *wanted.label.words()[2:]]
         os.execve(self._command[0], [*self._command, "run", *words], env)  # noqa: S606  # no shell on purpose

@@ -16,7 +16,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from xtreemos.aem.definition.wrappers import FOLDER, NUMBER, STREAMS_VARIABLE, TASK
+from xtreemos.aem.definition.wrappers import FOLDER, NUMBER, PERSONAL_FOLDER, STREAMS_VARIABLE, TASK
 from xtreemos.errors import JSON_ERRORS, UsageError
 from xtreemos.foundation.demands import BadArgument, Demands, checked
 from xtreemos.jobs.model import SCRIPT_VARIABLE, Label, ranges
@@ -146,10 +146,11 @@ class Wanted:
         return Label(self.kind, self.name or (self.argv[0].rpartition("/")[2] if self.argv else "script"), self.tasks)
 
 
-def script(wanted: Wanted, *, foreground: bool = False) -> str:
+def script(wanted: Wanted, *, foreground: bool = False, is_personal: bool = False) -> str:
     """Write what `sh -s` reads. It is one compound command, so that it is read whole before it changes its own standard input.
 
     A `foreground` job gets the text in a variable instead, and keeps the streams for which `wanted` names no file.
+    `is_personal`: the job is for a personal grid.
 
     Raises:
         UsageError: a variable has a name that no shell takes, or a text has a NUL byte.
@@ -166,7 +167,7 @@ def script(wanted: Wanted, *, foreground: bool = False) -> str:
         lines.append(f"export {name}={word(value)}\n")
     program = " ".join(map(word, wanted.argv))
     if wanted.text is not None or wanted.setup:
-        lines.append(FOLDER)
+        lines.append(PERSONAL_FOLDER if is_personal else FOLDER)
     if wanted.text is not None:
         file = f'"$_dir"/{word(f"{wanted.kind}_script")}'
         lines.append(f"cat >{file} {here_document(wanted.text)}[ $? = 0 ] || exit\n")

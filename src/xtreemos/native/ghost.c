@@ -970,7 +970,10 @@ static void mirror(void)
 /* `xos event` in a job needs no agent: XOS_JOB and the words go to the node, each with its NUL; back come an exit code and a line. */
 static void tell_event(char **words, const char *job)
 {
-    char answer[2048];
+    char answer[2048], door[256] = "/run/xos/app/events.sock";
+    const char *node_folder = getenv("XOS_PERSONAL_JOB"); /* such a job has no sandbox */
+    if (node_folder && access("/run/xos/app", F_OK))
+        snprintf(door, sizeof door, "%s/app/personal/events.sock", node_folder);
     size_t size = 0;
     for (size_t i = 0; !i || words[i - 1]; i++) {
         const char *word = i ? words[i - 1] : job;
@@ -980,7 +983,7 @@ static void tell_event(char **words, const char *job)
         size += n;
     }
     for (int64_t give_up_at = now_ms() + 5000; now_ms() < give_up_at; poll(NULL, 0, RECONNECT_EVERY_MS)) {
-        int node = connect_agent("/run/xos/app/events.sock");
+        int node = connect_agent(door);
         ssize_t n = node < 0 || send(node, message, size, MSG_NOSIGNAL) < 0 ? -1 : recv(node, answer, sizeof answer, 0);
         if (n > 0)
             _exit(write(answer[0] ? 2 : 1, answer + 1, (size_t)n - 1) < 0 ? 1 : answer[0]);

@@ -346,7 +346,7 @@ class Features:
             paths=paths,
             node=config.name,
             facts=self.facts,
-            slots=config.slots or SLOTS_PER_CPU * int(self.machine.static["cpus"]),
+            slots=0 if config.core and config.rootless else config.slots or SLOTS_PER_CPU * int(self.machine.static["cpus"]),
             store=store,
             commit=GroupCommit(store, ThreadPoolExecutor(1, "store")),
             accounts=accounts,

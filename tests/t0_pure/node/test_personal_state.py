@@ -62,5 +62,6 @@ def test_search_paths_lose_what_another_account_could_create(tmp_path):
 def test_removal_leaves_files_that_are_not_the_grids(tmp_path):
     for name in ("personal.json", "grid.json", "lock", "thesis"):
         (tmp_path / name).touch()
-    assert not Places(tmp_path).delete()
+    Places(tmp_path).delete()
+    assert not Places(tmp_path).delete_folder()
     assert [one.name for one in tmp_path.iterdir()] == ["thesis"]

@@ -105,7 +105,7 @@ def test_the_node_itself_refuses_options_that_need_root(option):
 @pytest.mark.parametrize("has_rebooted", [False, True])
 def test_process_numbers_of_an_earlier_boot_get_no_signal(tmp_path, monkeypatch, has_rebooted):
     paths, signalled = NodePaths(tmp_path), []
-    monkeypatch.setattr(life, "check_folder", lambda _folder: None)
+    monkeypatch.setattr(life, "check_folder", lambda _folder, **_: None)
     monkeypatch.setattr(life, "end_process", lambda pid, *_how: signalled.append(pid) or True)
     paths.run.mkdir()
     (paths.run / "pids.json").write_text(json.dumps({"xosd": {"pid": os.getpid(), "start_ticks": start_ticks(os.getpid())}}))

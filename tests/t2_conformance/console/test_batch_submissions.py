@@ -22,7 +22,9 @@ CALLER = Hello(argv=(b"xos",), cwd=b"/home/ann.demo")
 
 
 def spec_of(text, folder="/xos/demo/v"):
-    params: Any = batch.params_of(batch.order_of(f"{folder}/job.sh", text.encode(), "", caller=CALLER, grid=NO_GRID), CALLER)
+    params: Any = batch.params_of(
+        batch.order_of(f"{folder}/job.sh", text.encode(), "", caller=CALLER, grid=NO_GRID), CALLER, "demo"
+    )
     spec = describe(options.parse("sub", params["words"]), params["caller"], "demo", "ann", detached=True)
     return msgspec.structs.replace(spec, input=Input(data=params["stdin"]))
 

@@ -286,11 +286,12 @@ def _job_script() -> re.Pattern[str]:
     inside = rf'"\$\(\[ -d {_VALUE} \] && printf %s/%s {_VALUE} {_VALUE} \|\| printf %s(?:-%s {_VALUE})? {_VALUE}\)"'
     plain = rf"export {_VALUE}\n|exec (?:<|2?>>?)(?:{_VALUE}|{inside}) \|\| exit\n|exec 2>&1\n"
     text = rf"""cat >(?P<file>"\$_dir"/{_WORD}) <<'(?P<end>_END_*)'\n(?>(?:.*\n)*?(?P=end)\n)\[ \$\? = 0 \] \|\| exit\n"""
+    folder = "|".join(map(re.escape, (wrappers.FOLDER, wrappers.PERSONAL_FOLDER)))
     return re.compile(
         r"\{\nunset [A-Z_ ]+\n(?:_driven= _s=\$XOS_JOB|_driven=\$XOS_DRIVER _s=\$\{XOS_DRIVER:-\$XOS_JOB\})\n"
         + re.escape(wrappers.NUMBER)
         + rf"(?:set -- [0-9 ]+\n_i=\$_index _count=[0-9]+\n{re.escape(wrappers.TASK)})?"
-        + rf"(?>{plain})*(?:(?P<folder>{re.escape(wrappers.FOLDER)})(?:{text})?(?>{plain}|{_prologues()})*)?"
+        + rf"(?>{plain})*(?:(?P<folder>{folder})(?:{text})?(?>{plain}|{_prologues()})*)?"
         + rf"\nexec (?P<argv>{_WORDS})(?(file) (?P=file)(?: {_WORDS})?)\n\}}\n"
         + rf"|\{{\nexec (?P<jsdl>{_WORDS}) <{_WORD}(?: 2?>{_WORD}| 2>&1)*\n\}}\n"
     )

@@ -53,3 +53,5 @@ _dir=/dev/shm/xos-job.$$
 mkdir -m 700 "$_dir" || exit
 """
 """The job's /dev/shm goes with the job, also when it migrates. Tasks of an array may share one, so each removes what ended tasks have left."""
+PERSONAL_FOLDER = FOLDER.replace("/dev/shm", '"${XOS_PERSONAL_JOB:-/dev/shm}"')  # noqa: S108
+"""The same for a personal grid, whose /dev/shm all accounts share. Nodes of release 0.4 recognise only `FOLDER`."""

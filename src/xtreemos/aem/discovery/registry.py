@@ -27,6 +27,7 @@ from xtreemos.fabric.roundtrip import UPLINK
 from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation import query, releases
 from xtreemos.foundation.attested import Attested
+from xtreemos.foundation.paths import PERSONAL_VO
 from xtreemos.images.model import MINE
 from xtreemos.names import member_of
 from xtreemos.vo import member_pages
@@ -522,6 +523,14 @@ async def core_nodes(cda: CdaClient, params: dict[str, Any]) -> list[str]:
 async def narrowed(registry: RegistryView | None, where: str | None) -> str | None:
     """Return a query that also demands the user's standing `--on`. Raises NoConnection, BadQuery."""
     return query.narrowed(where, await registry.standing_on()) if registry else where
+
+
+async def is_personal_grid(registry: RegistryView | None, vo: str) -> bool:
+    """Tell whether a VO is a personal grid. A VO of another name causes no call. Raises NoConnection."""
+    if registry is None or vo != PERSONAL_VO:
+        return False
+    await registry.standing_on()
+    return registry.is_personal_grid
 
 
 async def within_cluster(registry: RegistryView | None, spec: JobSpec) -> JobSpec:

@@ -59,8 +59,7 @@ def check_personal_grid(spec: JobSpec) -> None:
     if spec.gpu_count and not wants_personal(spec.node, spec.where):
         raise UsageError("a personal grid books GPUs only in a Slurm cluster", "name that with --node, or leave out --gpus")
     if spec.copy or "xtreemos.transfer.copies." in spec.env.get(ENV_FAR_END, ""):
-        hint = "jobs start in your folder itself; below /tmp, add --folder /tmp"
-        raise UsageError("a personal grid has no grid home for --cwd copy", hint)
+        raise UsageError("a personal grid has no grid home for --cwd copy", "jobs start in your folder itself")
 
 
 def check_rootless(request: Request, node: NodeState) -> Refusal | None:

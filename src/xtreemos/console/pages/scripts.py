@@ -65,10 +65,10 @@ async def _submit(request: web.Request) -> web.Response:
                 raise
             warnings.append(f"there is no folder {path}; the job fails unless the folder exists when it starts")
     try:
-        answer = await session.agent.call("jobs.submit", batch.params_of(order, caller), timeout_s=None)
+        answer = await session.agent.call("jobs.submit", batch.params_of(order, caller, session.who.vo), timeout_s=None)
     except XosError as error:
         if (plain := mail.dropped(order, error)) is None:
             raise
         warnings += plain.notes
-        answer = await session.agent.call("jobs.submit", batch.params_of(plain, caller), timeout_s=None)
+        answer = await session.agent.call("jobs.submit", batch.params_of(plain, caller, session.who.vo), timeout_s=None)
     return done(request, page_of(answer["jobs"]), warnings=[*warnings, *answer["warnings"]])

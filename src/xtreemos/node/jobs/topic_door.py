@@ -41,7 +41,7 @@ CLIENT: Final = (
     "names.py", "foundation/demands.py", "foundation/gpus.py", "foundation/attributes.py", "foundation/namelists.py", "foundation/paths.py", "foundation/signals.py", "foundation/tools.py",
     "foundation/jobd/__init__.py", "foundation/jobd/reasons.py", "aem/__init__.py",
     "xosaga/__init__.py", "xosaga/model.py", "xosaga/temporary.py", "foundation/portable.py",
-    "foundation/platform.py", "foundation/exits.py", "foundation/distribution.py", "foundation/releases.py",
+    "foundation/plantable.py", "foundation/platform.py", "foundation/exits.py", "foundation/distribution.py", "foundation/releases.py",
     *(
         str(path.relative_to(modules() / "xtreemos"))
         for pattern in ("futures/*.py", "jobs/*.py", "aem/scheduling/*.py", "aem/scheduling/attributes/*.py")

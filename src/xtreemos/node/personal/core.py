@@ -12,7 +12,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from xtreemos.aem.agent.login import launcher
-from xtreemos.errors import TryLater, Unreachable, UsageError
+from xtreemos.errors import Unreachable, UsageError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.natsserver import write_config
 from xtreemos.foundation import releases
@@ -22,7 +22,7 @@ from xtreemos.node.config import load_node, save_node
 from xtreemos.node.core.certificate import renew_server_certificate
 from xtreemos.node.kept import refuse_newer
 from xtreemos.node.personal import hosts, member
-from xtreemos.node.personal.state import LOOPBACK, VO, Places, Record, are_free
+from xtreemos.node.personal.state import LOOPBACK, VO, Places, Record
 from xtreemos.node.rootless import life, services
 from xtreemos.node.rootless.settings import Rootless
 from xtreemos.node.supervisor.startup import Startup
@@ -53,7 +53,7 @@ def found(places: Places, record: Record) -> Record:
 def up(places: Places, record: Record) -> None:
     """Start the core node unless it runs, and keep one tunnel for each machine of the record."""
     paths = places.core
-    config, _wanted = life.load(paths)
+    config, wanted = life.load(paths)
     rows = [*services.listed(paths, config), *(hosts.tunnel(places, host, record.port) for host in record.hosts)]
     if pid := life.running_supervisor(paths):
         services.write_list(paths, rows)
@@ -61,8 +61,10 @@ def up(places: Places, record: Record) -> None:
         return
     life.down(paths)
     refuse_newer(paths)
-    if not are_free(record.port):
-        raise TryLater(f"another program has port {record.port} or {record.port + 1} of your grid", "try again when it has ended")
+    config = replace(config, rootless=replace(wanted, port=record.port))
+    save_node(paths, config)
+    if record.is_founded:
+        member.write_port(paths.dir, record.port)
     renew_server_certificate(paths, config)
     write_config(start.server_config(paths, config, load_grid(paths.private)))
     life.start_supervisor(paths, rows, [], locked=places.dir)
@@ -117,6 +119,9 @@ def log_in(places: Places, record: Record) -> None:
 
     check_session(places)
     asyncio.run(Startup(places.core, "xosd", "nats-server").wait(is_serving))
+    if not member.has_port(places.dir, record.port):
+        log_out(places)
+        member.write_port(places.dir, record.port)
     launcher.login(places.dir, VO, record.user, record.password)
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from xtreemos.errors import NotFound, TryLater, Unreachable, UsageError, XosError
 from xtreemos.node import start
 from xtreemos.node.personal import core, hosts, member
-from xtreemos.node.personal.state import LOOPBACK, VO, Host, Places, Record, label_for
+from xtreemos.node.personal.state import VO, Host, Places, Record, are_free, free_port, label_for
 from xtreemos.node.renewing import renew, stop_service
 from xtreemos.node.rootless import life
 from xtreemos.node.rootless.settings import has_own_node, own_paths
@@ -21,21 +21,26 @@ from xtreemos.vo.grid import load_grid
 
 CONNECT_S: Final = 180.0
 LOOK_S: Final = 0.1
+REMOTE_PORT_TRIES: Final = 3
 _OR_FORCE: Final = "try again, or add --force to leave its node and software there"
 
 
-def up(places: Places, nodes: int | None = None) -> Record:
+def up(places: Places, nodes: int | None = None, *, new_ports: bool = False) -> Record:
     """Found the grid if necessary, start it with so many nodes on this machine, and log in. Other machines may stay away."""
     life.check_system()
     core.check_session(places)
     places.create()
     with places.locked() as stored:
         record = _with_nodes(stored, nodes or stored.nodes)
+        if not (was_running := record.is_founded and life.running_supervisor(places.core)):
+            life.down(places.core)  # the daemons of a killed supervisor may hold the ports
+            record = replace(record, port=_choose_port(record, is_new=new_ports))
+        elif new_ports:
+            raise UsageError("a running grid cannot change its ports", "first: xos personal down")
         ended = [host for host in record.hosts if hosts.ended_mark(places, host).exists()]
         for host in ended:
             hosts.ended_mark(places, host).unlink()
         if record.is_founded:
-            was_running = life.running_supervisor(places.core)
             core.up(places, places.save(record))
             core.log_in(places, record)
             for host in ended if was_running else ():
@@ -48,6 +53,16 @@ def up(places: Places, nodes: int | None = None) -> Record:
             if why := asyncio.run(_wait_connected(places, record, host)):
                 say(f"{host.destination} is not connected, and is tried again every {hosts.RECONNECT_S} s: {why}")
         return record
+
+
+def _choose_port(record: Record, *, is_new: bool) -> int:
+    """Return a port that is free here and on the added machines. A machine that refuses all of them must not stop the grid."""
+    port = record.port if not is_new and are_free(record.port) else free_port()
+    for _ in range(REMOTE_PORT_TRIES):
+        if not any(hosts.refuses(host, port) for host in record.hosts):
+            break
+        port = free_port()
+    return port
 
 
 def _with_nodes(record: Record, count: int) -> Record:
@@ -68,7 +83,10 @@ def _start_local_nodes(places: Places, record: Record) -> None:
     for index, label in enumerate(record.local_labels()):
         if not start.is_node(paths := places.node(index)):
             member.enrol(paths, _token_for(record, label), label, is_first=index == 0)
+        member.follow(paths, record.port)
         life.start_unless_running(paths)
+    if _has_cluster(places):
+        member.follow(own_paths(), record.port)
     for index in range(record.nodes):
         life.up(places.node(index))
 
@@ -78,7 +96,7 @@ async def _wait_connected(places: Places, record: Record, host: Host) -> str:
     end_s = time.monotonic() + CONNECT_S
     while record.name_of(host.label) not in await asyncio.to_thread(core.connected, places):
         if hosts.ended_mark(places, host).exists():
-            return hosts.last_line((places.core.log / f"{hosts.service_of(host)}.log").read_bytes()) or "ssh has ended"
+            return hosts.why_ended((places.core.log / f"{hosts.service_of(host)}.log").read_bytes()) or "ssh has ended"
         if time.monotonic() > end_s:
             return f"its node does not answer; see {host.folder}/log there"
         await asyncio.sleep(LOOK_S)
@@ -191,17 +209,19 @@ def down(places: Places) -> None:
         raise Unreachable(f"the grid is down here, but its nodes may still run on {'; '.join(failures.values())}", "try again")
 
 
-def _check_no_cluster(record: Record) -> None:
-    """A node that has joined by a token needs the core node in order to leave, and to cancel its pilots."""
-    entry = load_grid(own_paths().dir).vos.get(VO) if has_own_node() else None
-    if entry is not None and f"{LOOPBACK}:{record.port}" in entry.endpoints:
-        raise UsageError("a node that you have added with `xos join` is still in your grid", "first: xos leave --user")
+def _has_cluster(places: Places) -> bool:
+    """Tell whether the account's own node, such as that of a Slurm cluster, has joined this grid by a token."""
+    if not has_own_node() or not (places.dir / "grid.json").exists():
+        return False
+    entry = load_grid(own_paths().dir).vos.get(VO)
+    return entry is not None and entry.root_sha256 == load_grid(places.dir).entry(VO).root_sha256
 
 
 def remove(places: Places, *, force: bool) -> None:
     """Stop the grid, and delete its state on all machines. `force`: also if some cannot be reached."""
     with places.locked() as record:
-        _check_no_cluster(record)
+        if _has_cluster(places):  # it needs the core node in order to leave, and to cancel its pilots
+            raise UsageError("a node that you have added with `xos join` is still in your grid", "first: xos leave --user")
         _check_reachable([] if force else record.hosts)
         for host in record.hosts:
             places.save(_clear(places, places.load(), host, force=force, keeps_logs=False))
@@ -209,8 +229,9 @@ def remove(places: Places, *, force: bool) -> None:
         places.save(replace(record, is_founded=False, hosts=()))
         for paths in (*map(places.node, range(record.nodes)), places.core):
             member.remove(paths)
-        if not places.delete():
-            say(f"{places.dir} stays, because it has files that are not the grid's")
+        places.delete()
+    if not places.delete_folder():
+        say(f"{places.dir} stays, because it has files that are not the grid's")
 
 
 def status(places: Places) -> dict[str, Any]:

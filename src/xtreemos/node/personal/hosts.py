@@ -16,9 +16,11 @@ from typing import IO, Any, Final
 
 from xtreemos import __version__
 from xtreemos.errors import Unreachable, UsageError
+from xtreemos.foundation.paths import PERSONAL_VARIABLE
 from xtreemos.foundation.tools import ToolMissing, ending_with_us
 from xtreemos.node.personal import member, software
 from xtreemos.node.personal.state import LOOPBACK, Host, Places
+from xtreemos.node.rootless.settings import PERSONAL_FOLDER_BYTES_MAX
 from xtreemos.transfer.wire import shown
 
 RECONNECT_S: Final = 30
@@ -31,6 +33,7 @@ _OPTIONS: Final = (
     "RemoteCommand=none",
 )
 _SSH_FAILED: Final = 255
+_NO_FORWARD: Final = "remote port forwarding failed"
 
 
 def check_destination(text: str) -> None:
@@ -56,18 +59,24 @@ def last_line(output: bytes) -> str:
     return shown(output.decode(errors="replace").strip().rpartition("\n")[2])
 
 
+def why_ended(output: bytes) -> str:
+    """Return the last line of the errors of ssh, with the cure if a port may be taken."""
+    line = last_line(output)
+    return line + " (if the port is taken: xos personal down; xos personal up --new-ports)" * (_NO_FORWARD in line)
+
+
 def _run(destination: str, script: str, given: bytes | IO[bytes] = b"", options: Sequence[str] = ()) -> str:
     """Return the script's last line, because a login may print others. Raises Unreachable."""
     stdin: dict[str, Any] = {"input": given} if isinstance(given, bytes) else {"stdin": given}
     done = subprocess.run(_command(destination, script, options), capture_output=True, check=False, **stdin)
     if done.returncode:
         hint = f"`ssh {destination}` must work without a prompt, and allow port forwarding" * (done.returncode == _SSH_FAILED)
-        raise Unreachable(f"{destination}: {last_line(done.stderr) or f'exit code {done.returncode}'}", hint)
+        raise Unreachable(f"{destination}: {why_ended(done.stderr) or f'exit code {done.returncode}'}", hint)
     return last_line(done.stdout)
 
 
-def _member(host: Host, verb: str) -> str:
-    return shlex.join([host.python, "-P", "-m", member.__name__, verb, host.folder, host.label])
+def _member(host: Host, verb: str, *words: str) -> str:
+    return shlex.join([host.python, "-P", "-m", member.__name__, verb, host.folder, *words])
 
 
 def check_no_forwards(destination: str) -> None:
@@ -83,15 +92,29 @@ def probe(host: Host) -> None:
     _run(host.destination, ":")
 
 
+def refuses(host: Host, port: int) -> bool:
+    """Tell whether the machine answers, but does not open these ports."""
+    try:
+        _run(host.destination, ":", options=_forwards(port))
+    except Unreachable as error:
+        return _NO_FORWARD in error.message
+    return False
+
+
 def examine(destination: str, label: str) -> Host:
     """Return where a machine's node and software will be. Nothing is changed there. Raises Unreachable, UsageError."""
-    python, name = shlex.quote(sys.executable), f"xtreemos-{secrets.token_hex(6)}"
+    python, name = shlex.quote(sys.executable), secrets.token_hex(6)
     # At this path another user of that machine could have put a program, unless the path is in the account's own home.
     version = f'case {python} in "$HOME"/*) {python} -Pc "import xtreemos; print(xtreemos.__version__)" 2>/dev/null;; esac'
-    answer = _run(destination, f'v=`{version}`; echo; echo "$(uname -sm)|$v|$HOME"').split("|", 2)
-    if len(answer) != 3 or answer[0] != f"Linux {os.uname().machine}":
+    answer = _run(destination, f'v=`{version}`; echo; echo "$(uname -sm)|$v|${PERSONAL_VARIABLE}|$HOME"').split("|", 3)
+    if len(answer) != 4 or answer[0] != f"Linux {os.uname().machine}":
         raise UsageError(f"{destination} is {answer[0]!r}, but this software is for Linux {os.uname().machine}")
-    folder, place = f"/var/tmp/{name}", f"{answer[2]}/.local/share/{name}"  # noqa: S108  # the node checks the folder's owner
+    stem = answer[2] if answer[2].startswith("/") else f"{answer[3]}/.local/state/xtreemos/node"
+    folder, place = f"{stem}-{name[:10]}", f"{answer[3]}/.local/share/xtreemos-{name}"
+    if len(os.fsencode(folder)) > PERSONAL_FOLDER_BYTES_MAX:
+        raise UsageError(
+            f"{destination}:{folder} is too long for sockets", f"have your shell there export a short {PERSONAL_VARIABLE}"
+        )
     if answer[1] == __version__:
         return Host(destination=destination, label=label, python=sys.executable, folder=folder)
     return Host(destination=destination, label=label, python=f"{place}/bin/python", folder=folder, software=place)
@@ -114,7 +137,7 @@ def install(host: Host) -> None:
 
 def enrol(host: Host, token: str, port: int) -> None:
     """Have the machine join. Raises Unreachable."""
-    _run(host.destination, _member(host, "enrol"), token.encode(), _forwards(port))
+    _run(host.destination, _member(host, "enrol", host.label), token.encode(), _forwards(port))
 
 
 def down(host: Host) -> None:
@@ -124,13 +147,13 @@ def down(host: Host) -> None:
 
 def keep_output(host: Host) -> str:
     """Stop the machine's node, and return the folder there that now has its jobs' logs; "" if it had none. Raises Unreachable."""
-    script = f"echo; printf =; if [ -e {host.folder} ]; then {_member(host, 'keep')}; fi"
+    script = f"echo; printf =; if [ -e {shlex.quote(host.folder)} ]; then {_member(host, 'keep')}; fi"
     return _run(host.destination, script).removeprefix("=")
 
 
 def removal(host: Host) -> str:
     """Return the script that removes the machine's node, and the software that was installed for it."""
-    script = f"if [ -e {host.folder} ]; then {_member(host, 'remove')}; fi"
+    script = f"if [ -e {shlex.quote(host.folder)} ]; then {_member(host, 'remove')}; fi"
     return f"{script} && rm -rf {shlex.quote(host.software)}" if host.software else script
 
 
@@ -152,6 +175,6 @@ def ended_mark(places: Places, host: Host) -> Path:
 def tunnel(places: Places, host: Host, port: int) -> dict[str, Any]:
     """Return the supervisor's row for the machine's tunnel, which also starts its node after a reboot."""
     wrapper = ["/bin/sh", "-c", f'"$@" >/dev/null; : >"$0"; exec sleep {RECONNECT_S}', str(ended_mark(places, host))]
-    ssh = _command(host.destination, f"exec {_member(host, 'serve')}", _forwards(port))
+    ssh = _command(host.destination, f"exec {_member(host, 'serve', str(port))}", _forwards(port))
     agent = f"SSH_AUTH_SOCK={os.environ.get('SSH_AUTH_SOCK', '')}"  # an argument, so that a new ssh-agent renews the tunnel
     return {"name": service_of(host), "argv": [*wrapper, "env", agent, *ending_with_us("TERM"), *ssh], "renews": True}

@@ -5,21 +5,19 @@ from __future__ import annotations
 import dataclasses
 import functools
 import os
-import shlex
 import sys
 from pathlib import Path
 from typing import Any, Final
 
 from xtreemos.aem import folders
-from xtreemos.aem.definition import wrappers
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling import rootless
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation import filescope
-from xtreemos.foundation.paths import GRID_FILES
+from xtreemos.foundation.paths import GRID_FILES, PERSONAL_JOB
+from xtreemos.foundation.plantable import is_plantable
 from xtreemos.foundation.sandbox import Bind, SandboxSpec, Submounts
 from xtreemos.foundation.words import bytes_of, text_of
-from xtreemos.futures.worker import PERSONAL_JOB, is_plantable
 from xtreemos.names import ENV_FILE_WORK, unix_name
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook, Start
@@ -41,17 +39,15 @@ def without_plantable(env: dict[str, str]) -> dict[str, str]:
     return {name: ":".join(kept.get(name, [value])) for name, value in env.items() if kept.get(name) != []}
 
 
-async def _find_image(_call: ServerCall) -> None:
-    """`image.find` of a user: always refused."""
-    raise rootless.lacking_error("images")
+async def _refuse(what: str, _call: ServerCall) -> None:
+    raise rootless.lacking_error(what)
 
 
 class AccountJobs(JobHook, Component):
     """Takes the place of `OwnerFolders`: each top-level folder is shown, and a path counts as the same data on all nodes."""
 
     def __init__(self, node: str, role: str, private: Path) -> None:
-        base = text_of(os.fsencode(shlex.quote(str(private))))
-        self._batch_folder = wrappers.FOLDER.replace("/dev/shm", base)  # noqa: S108  # all accounts share that one
+        self._private = text_of(os.fsencode(private))
         self._node = node
         self._role = role
         self._account = account_name()
@@ -63,7 +59,9 @@ class AccountJobs(JobHook, Component):
         return {rootless.PERSONAL_GRID: self._role, folders.FACT: self._folders, folders.IDS_FACT: ids}
 
     def methods(self) -> dict[str, Handler]:
-        return {"image.find": guarded(frozenset({"user"}), _find_image)}
+        """Users may call these, and are told what the grid lacks."""
+        lacking = {"image.find": "images", "checkpoint.read": "checkpoints"}
+        return {name: guarded(frozenset({"user"}), functools.partial(_refuse, what)) for name, what in lacking.items()}
 
     def admit(self, spec: JobSpec) -> None:
         if ENV_FILE_WORK in spec.env and self._role != "first" and not spec.node:  # else `home:` would be any machine's
@@ -79,22 +77,10 @@ class AccountJobs(JobHook, Component):
         start.mount(Bind(home, f"/home/{unix_name(spec.user, spec.vo)}"), Bind(home, volume))
         start.set_env({HOME_VARIABLE: volume} if ENV_FILE_WORK in spec.env else {})
         start.adapt(functools.partial(self._as_account, spec))
-        start.adapt(functools.partial(self._with_private_script, spec))
-
-    def _with_private_script(self, spec: JobSpec, sandbox: SandboxSpec) -> SandboxSpec:
-        """Move a batch job's folder into the node's. Only this node's copy of the submitted text changes."""
-        env, shared = dict(sandbox.env), wrappers.FOLDER.encode()
-        if wrappers.SCRIPT_VARIABLE in env:
-            env[wrappers.SCRIPT_VARIABLE] = env[wrappers.SCRIPT_VARIABLE].replace(wrappers.FOLDER, self._batch_folder, 1)
-        if spec.argv[:2] == ["sh", "-s"] and spec.input and sandbox.input and not spec.input.path and shared in spec.input.data:
-            (copy,) = (Path(bind.source) for bind in sandbox.work if bind.target == sandbox.input[0])
-            copy.unlink()  # it may be read-only
-            copy.write_bytes(spec.input.data.replace(shared, bytes_of(self._batch_folder), 1))
-        return dataclasses.replace(sandbox, env=tuple(env.items()))
 
     def _as_account(self, spec: JobSpec, sandbox: SandboxSpec) -> SandboxSpec:
         """The end of PATH is for a machine whose only Python is that of the tar file."""
-        env = dict(sandbox.env) | {PERSONAL_JOB: "1"}
+        env = dict(sandbox.env) | {PERSONAL_JOB: self._private}
         own = {"USER": self._account, "LOGNAME": self._account, "PATH": f"{env['PATH']}:{os.path.dirname(sys.executable)}"}
         env |= {name: value for name, value in own.items() if name not in spec.env_named}
         renamed = tuple(bind for bind in sandbox.work if bind.target)  # a plain process needs no mount point for the others

@@ -1,4 +1,4 @@
-"""One node of a personal grid. Over ssh its account runs `python -m xtreemos.node.personal.member VERB FOLDER [LABEL]`."""
+"""One node of a personal grid. Over ssh its account runs `python -m xtreemos.node.personal.member VERB FOLDER [LABEL | PORT]`."""
 
 from __future__ import annotations
 
@@ -6,17 +6,22 @@ import os
 import select
 import shutil
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
+
+from msgspec.structs import replace
 
 from xtreemos.errors import XosError
 from xtreemos.foundation import batchfiles
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node import start
-from xtreemos.node.personal.state import LOOPBACK
+from xtreemos.node.personal.state import LOOPBACK, VO
+from xtreemos.node.renewing import renew
 from xtreemos.node.rootless import life
 from xtreemos.node.rootless.settings import Rootless
 from xtreemos.node.slurm.exchange import kept_output
+from xtreemos.vo.grid import load_grid, save_grid, with_entry
 
 HEARTBEAT_S: Final = 10.0
 
@@ -26,6 +31,28 @@ def enrol(paths: NodePaths, token: str, label: str, *, is_first: bool = False) -
     batchfiles.provide(Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share") / "xtreemos/batch/lib")
     wanted = Rootless(sandbox=False, takes_limits=True, personal_grid="first" if is_first else "further")
     life.enrol(paths, token, label=label, address=LOOPBACK, wanted=wanted)
+
+
+def write_port(folder: Path, port: int) -> None:
+    """Write the core node's ports into a folder's `grid.json`."""
+    grid = load_grid(folder)
+    entry = replace(grid.entry(VO), endpoints=[f"{LOOPBACK}:{port}"], fabric=[f"{LOOPBACK}:{port + 1}"])
+    if entry != grid.entry(VO):
+        save_grid(folder, with_entry(grid, entry))
+
+
+def has_port(folder: Path, port: int) -> bool:
+    """Tell whether a folder's `grid.json` has the core node at this port."""
+    return load_grid(folder).entry(VO).endpoints == [f"{LOOPBACK}:{port}"]
+
+
+def follow(paths: NodePaths, port: int) -> None:
+    """Give the node the core node's present ports. If it runs with others, its xosd is replaced, and its jobs continue."""
+    life.load(paths)
+    if not has_port(paths.dir, port):
+        write_port(paths.dir, port)
+        if life.running_supervisor(paths):
+            renew(paths, "xosd")
 
 
 def remove(paths: NodePaths) -> None:
@@ -42,8 +69,9 @@ def _keep(paths: NodePaths) -> None:
         sys.stdout.write(f"{kept_output()}\n")
 
 
-def _serve(paths: NodePaths) -> None:
+def _serve(paths: NodePaths, port: int) -> None:
     """Start the node, and stay until the connection ends. Without traffic, sshd would hold the ports of a broken one for hours."""
+    follow(paths, port)
     life.start_unless_running(paths)
     closed = select.poll()
     closed.register(1, 0)
@@ -51,11 +79,16 @@ def _serve(paths: NodePaths) -> None:
         os.write(1, b"\n")
 
 
-def main(verb: str, folder: str, label: str = "") -> None:
+def main(verb: str, folder: str, word: str = "") -> None:
     """Carry out one request. The token of `enrol` comes on standard input."""
     paths = NodePaths(Path(folder))
-    verbs = {"enrol": lambda one: enrol(one, sys.stdin.readline(), label), "serve": _serve, "down": life.down, "remove": remove}
-    verbs["keep"] = _keep
+    verbs: dict[str, Callable[[NodePaths], object]] = {
+        "enrol": lambda one: enrol(one, sys.stdin.readline(), word),
+        "serve": lambda one: _serve(one, int(word)),
+        "down": life.down,
+        "keep": _keep,
+        "remove": remove,
+    }
     try:
         verbs[verb](paths)
     except XosError as error:

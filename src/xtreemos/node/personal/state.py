@@ -19,9 +19,9 @@ import msgspec
 from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.foundation import formats
 from xtreemos.foundation.files import write_atomically
-from xtreemos.foundation.paths import PERSONAL_VARIABLE, NodePaths
+from xtreemos.foundation.paths import PERSONAL_VARIABLE, PERSONAL_VO, NodePaths
 from xtreemos.names import BadName, check_user, personal_node
-from xtreemos.node.rootless.settings import FOLDER_BYTES_MAX, PERSONAL_VO, check_folder
+from xtreemos.node.rootless.settings import PERSONAL_FOLDER_BYTES_MAX, check_folder
 
 VO: Final = PERSONAL_VO
 LOOPBACK: Final = "127.0.0.1"
@@ -80,7 +80,7 @@ class Places:
 
     def check(self) -> None:
         """Raise UsageError unless the folder is absent or private to the caller."""
-        check_folder(self.dir, PERSONAL_VARIABLE, FOLDER_BYTES_MAX - len("/core"))
+        check_folder(self.dir, PERSONAL_VARIABLE, PERSONAL_FOLDER_BYTES_MAX - len("/core"))
 
     def load(self) -> Record:
         """Return the record. Raises NotFound, UsageError, NewerFormat."""
@@ -116,13 +116,16 @@ class Places:
             if os.listdir(self.dir) != ["lock"]:
                 raise UsageError(f"{self.dir} has other files", f"name a new folder in {PERSONAL_VARIABLE}")
             user, label = user_for(account_name()), label_for(socket.gethostname())
-            self.save(Record(user=user, password=secrets.token_urlsafe(32), label=label, port=_free_port()))
+            self.save(Record(user=user, password=secrets.token_urlsafe(32), label=label, port=free_port()))
 
-    def delete(self) -> bool:
-        """Delete the grid's own files, the record last, and then the folder if it is empty. Tell whether the folder is gone."""
+    def delete(self) -> None:
+        """Delete the grid's own files, the record last."""
         unfinished = [*self.dir.glob(".grid.json.*"), *self.dir.glob(f".{self.record.name}.*")]
         for path in (*unfinished, self.dir / "grid.json", self.dir / "lock", self.record):
             path.unlink(missing_ok=True)
+
+    def delete_folder(self) -> bool:
+        """Delete the folder if it is empty, and tell whether it is gone. On NFS it is not empty while the lock is open."""
         if os.listdir(self.dir):
             return False
         self.dir.rmdir()
@@ -161,7 +164,8 @@ def are_free(port: int) -> bool:
         return False
 
 
-def _free_port() -> int:
+def free_port() -> int:
+    """Return a random port for which `are_free` holds. Raises TryLater."""
     for _ in range(PORT_TRIES):
         if are_free(port := secrets.choice(PORTS)):
             return port

@@ -20,6 +20,7 @@ from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.output.saving import SavedOutput
 from xtreemos.node.jobs.pinning import Pinning
 from xtreemos.node.jobs.processes import Processes
+from xtreemos.node.personal.jobs import AccountJobs
 from xtreemos.node.programs.service import Programs
 from xtreemos.node.rootless.jobs import OwnAccounts, RootlessJobs, make_local_home
 from xtreemos.node.slurm import allocation
@@ -39,8 +40,6 @@ class RootlessFeatures(Features):
         """The order is that of `Features.in_order`."""
         node, jobs = self._node, self.jobs
         assert node.config.rootless is not None
-        from xtreemos.node.personal.jobs import AccountJobs  # here: it loads `futures`, which a full node does not need
-
         role, part = node.config.rootless.slurm, node.config.rootless.personal_grid
         of_files: list[Component | JobHook] = [
             SharedVolumes(node.vos),

@@ -33,7 +33,14 @@ from xtreemos.node.jobs.output.copier import streams_of
 from xtreemos.node.kept import refuse_newer
 from xtreemos.node.renewing import end_process, holding_jobs_back, renew, renew_files
 from xtreemos.node.rootless import namespace, services, trial
-from xtreemos.node.rootless.settings import FOLDER_VARIABLE, Rootless, check_folder, is_personal_grid
+from xtreemos.node.rootless.settings import (
+    FOLDER_BYTES_MAX,
+    FOLDER_VARIABLE,
+    PERSONAL_FOLDER_BYTES_MAX,
+    Rootless,
+    check_folder,
+    is_personal_grid,
+)
 from xtreemos.node.slurm.exchange import kept_output
 from xtreemos.node.succession import successors_loaded
 from xtreemos.node.supervisor import supervise
@@ -77,7 +84,7 @@ def _forget_earlier_boot(paths: NodePaths) -> None:
 
 def load(paths: NodePaths) -> tuple[NodeConfig, Rootless]:
     """Return the settings of the caller's node. Raises NotFound, UsageError."""
-    check_folder(paths.dir)
+    check_folder(paths.dir, bytes_max=PERSONAL_FOLDER_BYTES_MAX)
     config = load_node(paths) if start.is_node(paths) else None
     if config is None or config.rootless is None:
         hint = "make one: xos join --user TOKEN; if a node's state was lost, first `xos vo personal remove NODE`"
@@ -104,7 +111,7 @@ def enrol(
         raise UsageError("this token is not for a personal node", "get one with: xos vo personal invite")
     name = personal_node(label, token.member)
     wanted = _as_its_grid_needs(wanted, token)
-    _make_folder(paths)
+    _make_folder(paths, PERSONAL_FOLDER_BYTES_MAX if wanted.personal_grid else FOLDER_BYTES_MAX)
     config = NodeConfig(name=name, address=address, created_at=time.time(), slots=slots, memory_bytes=memory_bytes)
     start.enrol(paths, token, without_privileges(config, wanted, gpus))
 
@@ -123,14 +130,14 @@ def without_privileges(config: NodeConfig, wanted: Rootless, gpus: str = "none")
     return replace(config, rootless=wanted, network="none", storage_bytes=0, tmp_bytes=0, image_cache_bytes=0, gpus=gpus)
 
 
-def _make_folder(paths: NodePaths) -> None:
+def _make_folder(paths: NodePaths, bytes_max: int) -> None:
     other = f"name another folder in {FOLDER_VARIABLE}"
-    check_folder(paths.dir)
+    check_folder(paths.dir, bytes_max=bytes_max)
     try:
         paths.dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
         raise UsageError(f"cannot make {paths.dir}: {error.strerror}", other) from error
-    check_folder(paths.dir)  # another user may have been faster
+    check_folder(paths.dir, bytes_max=bytes_max)  # another user may have been faster
     if start.is_node(paths):
         raise UsageError(f"you run node {load_node(paths).name} here already", f"first `xos leave --user`, or {other}")
     is_ours = (paths.private / "rootless").exists()  # a join was cut short
@@ -264,7 +271,7 @@ def foreground(paths: NodePaths) -> Iterator[subprocess.Popen[bytes]]:
 
 def down(paths: NodePaths) -> bool:
     """Stop the node, whose jobs end as lost; tell whether anything ran."""
-    check_folder(paths.dir)
+    check_folder(paths.dir, bytes_max=PERSONAL_FOLDER_BYTES_MAX)
     _forget_earlier_boot(paths)
     running = supervise.read_pids(str(paths.run))
     for name in sorted(running, key=lambda name: (name != supervise.SELF, name)):  # then jobd, the mount, and last xosd

@@ -11,13 +11,14 @@ from typing import Final, Literal
 import msgspec
 
 from xtreemos.errors import UsageError
-from xtreemos.foundation.paths import RPC_PORT, NodePaths
+from xtreemos.foundation.paths import PERSONAL_VO, RPC_PORT, NodePaths
 from xtreemos.node.slurm.model import Role
 
-PERSONAL_VO: Final = "personal"
 FOLDER_VARIABLE: Final = "XOS_NODE_DIR"
 FOLDER_BYTES_MAX: Final = 50
 """The path of a socket has at most 107 bytes, and those of the node contain the name of its VO."""
+PERSONAL_FOLDER_BYTES_MAX: Final = 107 - len(f"/run/app/{PERSONAL_VO}/events.sock")
+"""The same for a node of a personal grid, whose longest socket is known."""
 
 
 class Rootless(msgspec.Struct, frozen=True, kw_only=True):
