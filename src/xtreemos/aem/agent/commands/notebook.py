@@ -62,8 +62,9 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     services = api.services
     name, words = submission(api.user, args, await services.owners())
     if (status := await services.job_of(name)) is None or status.has_ended:
+        submitted = await api.submit(sub.parse(words), call.hello, stdin=new_input(), warn=call.warn)
         await call.write("JupyterLab starts as job ")
-        await sub.show(await api.submit(sub.parse(words), call.hello, stdin=new_input(), warn=call.warn), call)
+        await sub.show(submitted, call)
     elif given := [f"--{option}" for option in OPTIONS if getattr(args, option)]:
         await call.warn(
             f"your JupyterLab is running already, so {', '.join(given)} had no effect; to change that, first: xos kill {status.job}"

@@ -58,13 +58,14 @@ from xtreemos.aem.definition.defaults import with_defaults
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery import groups
 from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode, is_for_bursts
-from xtreemos.aem.discovery.registry import RegistryView, within_standing
+from xtreemos.aem.discovery.registry import RegistryView, is_personal_grid, within_standing
 from xtreemos.aem.jobspec import DISPLAY, NARROW_PARTS_MAX, JobSpec, to_wire
 from xtreemos.aem.recovery.failures import Failure, Scope, classify, uses_attempt
 from xtreemos.aem.recovery.machine import JobMachine, Terms
 from xtreemos.aem.recovery.timeouts import LOST_S, START_S
 from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.rank import Verdict
+from xtreemos.aem.scheduling.rootless import lacking_error
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import RemoteError, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
@@ -172,7 +173,7 @@ class AgentCore:
         if chosen.output and chosen.output.startswith("~/"):
             chosen = dataclasses.replace(chosen, output=f"/home/{unix_name(other_user or self.user, self.vo)}{chosen.output[1:]}")
         chosen = await self.imaging.resolved(chosen, hello, self.own_job, wrapper=wrapper)
-        return await self._folders.resolved(chosen, hello)
+        return await self._folders.resolved(chosen, hello, has_sandbox=not await is_personal_grid(self.registry, self.vo))
 
     async def prepare(self, chosen: JobDefinition, hello: Hello) -> JobSpec:
         """Check a command line of `xos run`, and return the job that it asks for."""
@@ -185,6 +186,8 @@ class AgentCore:
         ):
             env = {name: value for name, value in spec.env.items() if name != "WAYLAND_DISPLAY"}  # so that toolkits speak X11
             spec = msgspec.structs.replace(spec, display=True, env=env | {"DISPLAY": DISPLAY})
+        if (chosen.nodes or chosen.into or spec.reservation) and await is_personal_grid(self.registry, self.vo):
+            raise lacking_error("parallel jobs" if chosen.nodes else "--into" if chosen.into else "reservations")
         if chosen.into is not None and not chosen.part:
             spec = self._like_host(*await beside.place_beside(spec, chosen, self.pool, self.locator))
         if chosen.where:

@@ -19,11 +19,12 @@ from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, NodePool, NoNode
 from xtreemos.aem.discovery.personal import full_nodes
-from xtreemos.aem.discovery.registry import RegistryView, narrowed
+from xtreemos.aem.discovery.registry import RegistryView, is_personal_grid, narrowed
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX, JobSpec
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.scheduling.holds import Hold
 from xtreemos.aem.scheduling.model import state_of_answer
+from xtreemos.aem.scheduling.rootless import lacking_error
 from xtreemos.errors import NotFound, PermissionRefused, RemoteError, TryLater, Unreachable, UsageError, XosError
 from xtreemos.foundation import query, releases
 from xtreemos.names import check_node, check_reservation, reservation_id
@@ -81,6 +82,8 @@ class Reserving:
 
     async def reserve(self, request: ReservationRequest) -> Reservation:
         """Choose nodes, and reserve on all of them or on none."""
+        if await is_personal_grid(self._registry, self._vo):
+            raise lacking_error("reservations")
         request = await self._within_cluster(request)
         named = {check_node(node) for node in request.nodes}
         count = (len(named) or 1) if request.count is None else request.count

@@ -23,7 +23,8 @@ from xtreemos.foundation.words import readable, text_of
 REMEMBER_S: Final = 30.0
 ASKED_MAX: Final = 16  # paths in one query
 _SOFTWARE: Final = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc", "/opt", "/nix", "/gnu", "/snap", "/var/lib", "/var/cache")
-_NO_FOLDERS: Final = (*_SOFTWARE, "/dev", "/proc", "/sys", "/run", "/tmp", "/var/tmp", "/xos")  # noqa: S108
+_NO_FOLDERS: Final = (*_SOFTWARE, "/dev", "/proc", "/sys", "/run", "/xos")
+_OF_SANDBOX: Final = ("/tmp", "/var/tmp")  # noqa: S108
 
 
 class _Answer(NamedTuple):
@@ -43,13 +44,13 @@ class ImpliedFolders:
         self._parent = parent
         self._answers: dict[tuple[str, str], tuple[float, _Answer]] = {}
 
-    async def resolved(self, chosen: JobDefinition, hello: Hello) -> JobDefinition:
+    async def resolved(self, chosen: JobDefinition, hello: Hello, *, has_sandbox: bool = True) -> JobDefinition:
         """Return the definition with its implied folders. A job in the grid's files, with the node's software, causes no query.
 
         Raises UsageError if it is unclear which data the job means, or if its `--node` has other data.
         Raises TryLater if a path may be in a folder of a node that is up and has not answered.
         """
-        if chosen.again or chosen.resume or chosen.into or not (paths := self._paths(chosen, hello)):
+        if chosen.again or chosen.resume or chosen.into or not (paths := self._paths(chosen, hello, has_sandbox)):
             return chosen
         asked = sorted({one for path in paths for one in folders.holders_of(path)}, key=lambda one: (one.count("/"), one))
         nodes, absent = await self._ask(both(chosen.node and f"node=={chosen.node}", folders.any_of(asked[:ASKED_MAX])))
@@ -62,11 +63,11 @@ class ImpliedFolders:
             )
         return dataclasses.replace(chosen, folders=(*chosen.folders, *implied), folder_ids=(*chosen.folder_ids, *implied.values()))
 
-    def _paths(self, chosen: JobDefinition, hello: Hello) -> list[str]:
+    def _paths(self, chosen: JobDefinition, hello: Hello, has_sandbox: bool) -> list[str]:
         cwd = working_folder(chosen.cwd or hello.environment.get("XOS_CWD", ""), text_of(hello.cwd))
         files = [chosen.output or "", *chosen.stream_files, *hello.environment.get(STREAMS_VARIABLE, "").split("\n")]
         paths = folders.paths_used(cwd, chosen.argv, {} if chosen.image_ref else hello.environment, files)
-        settled = [*_NO_FOLDERS, *chosen.folders]
+        settled = [*_NO_FOLDERS, *(_OF_SANDBOX if has_sandbox else ()), *chosen.folders]
         if self._parent is not None:
             above = self._parent.spec
             if above.course and above.course.parts:  # the parts inherit the driver's query, which has the submitter's identities
