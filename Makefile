@@ -17,13 +17,13 @@ browser:  ## the same, and Chromium for the tests of the console
 	@tools/setup.sh --browser
 
 demo: setup  ## start a small grid on this machine, use it, take it down
-	@$(PYTHON) -m xtreemos.lab.demo
+	@$(PYTHON) -m xtreemos.lab.demo $(if $(filter-out 0,$(SHORT)),--short)
 
 check: dev  ## lint, types, house checks, pure tests: for while one works
 	@tools/test.sh tests/test_house.py tests/t0_pure tests/t1_wire
 
 test: browser  ## lint, types, pages, pure tests, simulations, every guard, and one real story for each feature
-	@tools/test.sh --level=basic
+	@tools/test.sh --level=basic $(TESTS)
 
 test-extended: browser  ## the remaining tests of real servers and machines
 	@tools/test.sh --level=extended

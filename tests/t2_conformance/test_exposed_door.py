@@ -6,11 +6,14 @@ import ssl
 import subprocess
 from types import SimpleNamespace
 
+import pytest
 import uvloop
 
 from xtreemos.node.config import Exposed
 from xtreemos.node.services.exposing import Door
 from xtreemos.vo.model import Service
+
+pytestmark = pytest.mark.needs("openssl")
 
 PIECES = [b"head\n", bytes(1 << 20), b"tail\n"]
 

@@ -99,6 +99,7 @@ def test_each_test_is_in_one_level_and_guards_stories_and_pure_tests_are_basic(r
     assert collected("extended") == ["test_variant"]
 
 
+@pytest.mark.root
 def test_an_unexpected_skip_fails_only_in_ci(run):
     files = {
         "t0_pure/test_a.py": "def test_a(): pytest.skip('no Chromium')\ndef test_b(): pytest.skip('no IPv6')",

@@ -23,6 +23,8 @@ from xtreemos.xtreemfs.fuse import acl
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
 
+pytestmark = pytest.mark.needs("uid 0")
+
 ALICE, BOB = PEOPLE["alice"], PEOPLE["bob"]
 
 

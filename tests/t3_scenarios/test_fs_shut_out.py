@@ -16,7 +16,7 @@ from xtreemos.xtreemfs.client.access import NodeGuard, OwnerGuard
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
 
-pytestmark = pytest.mark.integrity
+pytestmark = [pytest.mark.needs("uid 0"), pytest.mark.integrity]
 
 ALICE, BOB = PEOPLE["alice"], PEOPLE["bob"]
 END = (1 << 63) - 1

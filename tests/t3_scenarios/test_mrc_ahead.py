@@ -24,6 +24,8 @@ from xtreemos.xtreemfs.mrc.store.disk import FolderDisk
 from xtreemos.xtreemfs.protocol_ahead import AskAhead, GoAhead, SetAhead
 from xtreemos.xtreemfs.protocol_snapshots import MakeSnapshot
 
+pytestmark = pytest.mark.needs("uid 0")
+
 
 async def world(grid, name="vol"):
     """Return (client, root of a new volume, the lease of that and numbers)."""

@@ -13,6 +13,8 @@ from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import make_ino
 from xtreemos.xtreemfs.mrc.methods.core import CLOSING_GRACE_S
 
+pytestmark = pytest.mark.needs("uid 0")
+
 
 def test_no_node_changes_the_files_of_a_closing_vo_after_the_grace_period(tmp_path):
     async def work(grid):

@@ -25,6 +25,8 @@ from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.protocol import Grant, Held, Recall
 from xtreemos.xtreemfs.protocol_copies import Judged, SetCopies, Strike, Struck, Wish
 
+pytestmark = pytest.mark.needs("uid 0")
+
 
 async def written(grid, **policy):
     """Return (its writer, another client, grant) of a new file with two copies."""

@@ -22,7 +22,7 @@ from xtreemos.xtreemfs.protocol_backup import Manifest, Recreate, Recreated
 from xtreemos.xtreemfs.protocol_copies import SetCopies, SetDisks
 from xtreemos.xtreemfs.protocol_repair import OsdDrain
 
-pytestmark = pytest.mark.log_warnings("this object server is")
+pytestmark = [pytest.mark.needs("uid 0"), pytest.mark.log_warnings("this object server is")]
 
 
 @pytest.fixture

@@ -14,6 +14,8 @@ from xtreemos.xtreemfs.protocol import Release
 from xtreemos.xtreemfs.protocol_ahead import AskAhead, AskSmallFiles, GoAhead, SmallFiles
 from xtreemos.xtreemfs.protocol_backup import Manifest, Recreate, Recreated
 
+pytestmark = pytest.mark.needs("uid 0")
+
 
 async def code_of(call):
     with pytest.raises(XosError) as refusal:

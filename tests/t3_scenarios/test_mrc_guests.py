@@ -22,6 +22,8 @@ from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import Principal, Share, make_ino, volume_of
 from xtreemos.xtreemfs.neighbours import Neighbour
 
+pytestmark = pytest.mark.needs("uid 0")
+
 CAROL = 7010
 
 

@@ -32,7 +32,11 @@ from xtreemos.xtreemfs.protocol_copies import SetCopies, Strike
 from xtreemos.xtreemfs.protocol_health import FileCounts
 from xtreemos.xtreemfs.protocol_repair import PIECE_BYTES, Hashes, Healed, Only, OnlyAt, OsdDrain
 
-pytestmark = [pytest.mark.log_warnings("is damaged|this object server is|it is repaired|disks? of this OSD"), pytest.mark.integrity]
+pytestmark = [
+    pytest.mark.needs("uid 0"),
+    pytest.mark.log_warnings("is damaged|this object server is|it is repaired|disks? of this OSD"),
+    pytest.mark.integrity,
+]
 NODES = ("n1", "n2", "n3")
 
 

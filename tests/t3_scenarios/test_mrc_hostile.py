@@ -17,7 +17,7 @@ from xtreemos.xtreemfs.mrc import executed, leases
 from xtreemos.xtreemfs.mrc.methods import sessions
 from xtreemos.xtreemfs.protocol import Executing
 
-pytestmark = pytest.mark.guard
+pytestmark = [pytest.mark.needs("uid 0"), pytest.mark.guard]
 
 
 async def refused(call, *numbers):

@@ -302,6 +302,7 @@ def test_a_detached_job_works_on_its_files_until_its_ticket_is_over(tmp_path):
 
 
 @pytest.mark.guard
+@pytest.mark.needs("uid 0")
 def test_root_of_the_servers_own_machine_needs_tickets_too_where_there_is_a_grid(tmp_path):
     async def use(mrc, tls):
         with pytest.raises(FsError):

@@ -21,6 +21,8 @@ from xtreemos.xtreemfs.mrc.repair.transfers import Transfers
 from xtreemos.xtreemfs.protocol_copies import SetCopies
 from xtreemos.xtreemfs.protocol_repair import Only, OnlyAt, OsdDrain
 
+pytestmark = pytest.mark.needs("uid 0")
+
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):

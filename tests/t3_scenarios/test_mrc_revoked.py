@@ -15,7 +15,7 @@ from xtreemos.xtreemfs.errors import FsError, TicketRefused
 from xtreemos.xtreemfs.model import make_ino
 from xtreemos.xtreemfs.ticket import Holder
 
-pytestmark = pytest.mark.guard
+pytestmark = [pytest.mark.needs("uid 0"), pytest.mark.guard]
 
 HOUR_S = 3600
 

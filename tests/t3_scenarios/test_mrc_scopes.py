@@ -22,7 +22,7 @@ from xtreemos.xtreemfs.mrc.methods.core import CAPABILITY_S
 from xtreemos.xtreemfs.mrc.placements import Placements
 from xtreemos.xtreemfs.ticket import Holder
 
-pytestmark = pytest.mark.guard
+pytestmark = [pytest.mark.needs("uid 0"), pytest.mark.guard]
 
 JOBS = Claim("alice", "n1")
 ABOUT_NO_VOLUME = {"mrc.status", "mrc.onlyat", "mrc.unlock"}

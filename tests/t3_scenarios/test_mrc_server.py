@@ -39,6 +39,8 @@ from xtreemos.xtreemfs.mrc.store.database import open_store
 from xtreemos.xtreemfs.mrc.store.disk import FolderDisk
 from xtreemos.xtreemfs.ticket import Holder
 
+pytestmark = pytest.mark.needs("uid 0")
+
 
 async def world(grid, name="vol", **policy):
     """Return (client, root of a new volume)."""

@@ -130,6 +130,7 @@ def test_a_recovered_volume_is_confined_to_its_site_again(tmp_path):
     with_osds(tmp_path, use, "n2")
 
 
+@pytest.mark.needs("uid 0")
 def test_an_object_server_believes_a_head_only_about_the_volumes_of_its_site(tmp_path):
     async def use(osds):
         async with with_head(osds) as (core, site):
@@ -164,6 +165,7 @@ def test_an_object_server_believes_a_head_only_about_the_volumes_of_its_site(tmp
     with_osds(tmp_path, use, "n2", "n3")
 
 
+@pytest.mark.needs("uid 0")
 def test_a_head_creates_no_volume_and_copies_no_metadata_of_others(tmp_path):
     async def use(osds):
         async with with_head(osds) as (core, site):

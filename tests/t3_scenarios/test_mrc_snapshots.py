@@ -29,6 +29,8 @@ from xtreemos.xtreemfs.protocol import Update
 from xtreemos.xtreemfs.protocol_backup import CORE_TICKET
 from xtreemos.xtreemfs.protocol_health import AskHealth, Health
 
+pytestmark = pytest.mark.needs("uid 0")
+
 
 async def world(grid, *, keeps=True, **more):
     """Return (client, root of a new volume) beside object servers that keep old bytes."""

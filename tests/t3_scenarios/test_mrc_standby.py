@@ -409,6 +409,7 @@ def test_a_new_disk_never_takes_the_last_copy_of_the_names(tmp_path):
 
 
 @pytest.mark.guard
+@pytest.mark.needs("uid 0")
 def test_a_copy_serves_nobody(tmp_path):
     async def work(group):
         group.begin("n2")

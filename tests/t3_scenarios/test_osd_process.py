@@ -208,6 +208,7 @@ def test_over_tls_a_node_uses_its_own_capabilities_and_nobody_elses(tmp_path):
 
 
 @pytest.mark.guard
+@pytest.mark.needs("uid 0")
 def test_with_a_listener_the_unix_socket_takes_capabilities_of_its_own_node_only(tmp_path):
     async def use(osd, _grid, _away):
         local = OsdConnections(osd.directory)
@@ -278,6 +279,7 @@ def test_a_renewed_certificate_is_taken_without_a_restart(tmp_path):
 
 @pytest.mark.guard
 @pytest.mark.parametrize("kind", ["osd --disk", "mrc --folder"])
+@pytest.mark.needs("uid 0")
 def test_nobody_is_let_in_before_the_directory_was_seen(tmp_path, kind):
     """What is withdrawn, who is a member and who signs is not known until then."""
     name, _space, option = kind.partition(" ")

@@ -38,6 +38,8 @@ from xtreemos.xtreemfs.osd.space import Space
 from xtreemos.xtreemfs.protocol import FenceRow, OsdFence, OsdMemory, OsdPart, OsdPatch, OsdWrites
 from xtreemos.xtreemfs.protocol_ahead import BATCH_BYTES_MAX, OsdReads
 
+pytestmark = pytest.mark.needs("uid 0")
+
 DATA = bytes(range(256)) * 512  # 128 KiB
 
 

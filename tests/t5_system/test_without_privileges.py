@@ -26,9 +26,14 @@ def test_the_extended_tests_and_so_ci_refuse_such_a_machine(accounts, uid, lacks
     assert (done.returncode, f"lacks {lacks}." in done.stderr) == (77, True)
 
 
-def test_a_run_says_how_many_tests_it_has_left_out(accounts):
-    pytest_run = "CI=true python -m pytest -p no:cacheprovider --level=basic tests/t5_system/test_personal_grid.py -k loopback"
-    said = accounts(0).out(f"cd {CHECKOUT}; {pytest_run}")
+def test_make_demo_passes(accounts):
+    assert "six tasks went through the queue" in accounts(0).out(f"cd {CHECKOUT}; make demo SHORT=1")
+
+
+def test_make_test_passes_and_says_how_many_tests_it_has_left_out(accounts):
+    tests = "tests/t2_conformance/test_beneath.py tests/t5_system/test_personal_grid.py -k 'beneath or loopback'"
+    said = accounts(0).out(f'cd {CHECKOUT}; CI=true WORKERS=1 make test TESTS="{tests}"')
+    assert " passed, 1 skipped" in said
     assert "LEFT OUT: 1 tests" in said
     assert LACKS in said
 

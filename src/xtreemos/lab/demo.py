@@ -571,14 +571,16 @@ def main() -> int:
     """Entry point of `make demo`."""
     parser = argparse.ArgumentParser(prog="demo", description="Start a small grid on this machine, use it, take it down.")
     parser.add_argument("--name", default=LAB, help="name of the lab, which is removed first if it exists")
-    name = parser.parse_args().name
+    parser.add_argument("--short", action="store_true", help="in a personal grid, leave out the wait for a dead node")
+    chosen = parser.parse_args()
+    name = chosen.name
     root = checkout()
     missing = subprocess.check_output([root / "tools/privileges.sh", "--sudo"], text=True).strip() if root else ""
     if os.geteuid() != 0 and not missing:
         os.execvp("sudo", ["sudo", sys.executable, "-m", "xtreemos.lab.demo", "--name", name])  # noqa: S606  # as set-up does
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _terminate)
-    return personal_demo.play(missing) if missing else play(name)
+    return personal_demo.play(missing, is_short=chosen.short) if missing else play(name)
 
 
 if __name__ == "__main__":

@@ -84,14 +84,14 @@ def _stage_in(folder: Path) -> Stage:
     return Stage("", who="$", before=("env", "-i", *(f"{name}={value}" for name, value in env.items())))
 
 
-def play(missing: str) -> int:
+def play(missing: str, *, is_short: bool = False) -> int:
     """Run the demo, and return the exit code. `missing` says what the machine lacks for a lab."""
     folder, began_s = Path(tempfile.mkdtemp(prefix="xos-demo-", dir="/var/tmp")), time.monotonic()
     stage, places = _stage_in(folder), Places(folder / "grid")
     stage.say(f"This run lacks {missing}, so the demo shows a personal grid, which needs no privilege.")
     try:
         try:
-            for title, work in STEPS:
+            for title, work in STEPS[:-1] if is_short else STEPS:
                 stage.step(title, functools.partial(work, places))
         finally:
             signal.signal(signal.SIGINT, signal.SIG_IGN)  # the removal must be whole

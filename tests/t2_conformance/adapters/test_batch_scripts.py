@@ -150,6 +150,7 @@ def test_scripts_from_windows_are_read_from_files_and_from_standard_input(tmp_pa
         os.close(saved)
 
 
+@pytest.mark.needs("mpirun")
 def test_srun_names_mpirun_for_an_mpi_program_and_runs_a_single_rank(run, tmp_path):
     (tmp_path / "sim.c").write_text(
         "int MPI_Init(void *, void *), MPI_Finalize(void);\nint main(void) { MPI_Init(0, 0); MPI_Finalize(); return 7; }"
@@ -162,6 +163,7 @@ def test_srun_names_mpirun_for_an_mpi_program_and_runs_a_single_rank(run, tmp_pa
     assert (code, lines[3:5]) == (7, ["127.0.0.1"] * 2), lines
 
 
+@pytest.mark.needs("mpirun")
 def test_srun_warns_if_a_library_can_initialize_mpi(run, tmp_path):
     (tmp_path / "solver.c").write_text("int MPI_Init(void *, void *);\nint solve(void) { return MPI_Init(0, 0); }")
     (tmp_path / "app.c").write_text("int solve(void);\nint main(int count, char **words) { return count > 1 && solve(); }")

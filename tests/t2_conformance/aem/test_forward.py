@@ -11,6 +11,8 @@ import pytest
 
 from xtreemos.foundation.tcptable import owner_of
 
+pytestmark = pytest.mark.root
+
 OTHER_UID = 54321
 
 

@@ -389,6 +389,7 @@ def class_volume(tmp_path):
 
 
 @pytest.mark.parametrize("into", ["", "new", "new/deeper"])
+@pytest.mark.root
 def test_what_is_copied_into_a_volume_of_a_group_is_the_groups_to_change(class_volume, tmp_path, monkeypatch, into):
     monkeypatch.setattr(os, "geteuid", lambda: 1)  # root would keep owners
     source = tmp_path / "source"

@@ -6,6 +6,8 @@ import subprocess
 import tarfile
 from types import SimpleNamespace
 
+import pytest
+
 from kits import images
 from kits.images import converted, entry, file, hard_link, layer, listing
 from xtreemos.images import importing
@@ -28,6 +30,7 @@ def test_a_layer_of_umoci_insert_needs_no_padding(tmp_path):
     assert imported(tmp_path)["/opt/a"][-1] == b"last"
 
 
+@pytest.mark.needs("skopeo")
 def test_an_oci_manifest_may_have_dockers_layer_type(tmp_path):
     images.write_layout(
         tmp_path / "u", "t", [layer([file("a", b"x")])] * 2, layer_type="application/vnd.docker.image.rootfs.diff.tar.gzip"

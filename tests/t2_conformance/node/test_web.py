@@ -76,6 +76,7 @@ def test_a_provider_gets_no_redirect_followed_and_only_bounded_time_and_memory(m
         fetch(None, requests)
 
 
+@pytest.mark.needs("openssl")
 def test_https_needs_a_trusted_certificate_and_a_name_is_judged_by_its_addresses(tmp_path):
     chain, key = tmp_path / "chain.pem", tmp_path / "key.pem"
     make = (

@@ -20,6 +20,8 @@ from xtreemos.remotefs.errors import SyncIncomplete
 from xtreemos.remotefs.model import GridPath
 from xtreemos.remotefs.session import Session
 
+pytestmark = pytest.mark.needs("unison", "a working bwrap")
+
 
 class LocalSession(Session):
     def path_of(self, place):

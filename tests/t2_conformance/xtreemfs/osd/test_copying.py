@@ -15,6 +15,8 @@ from xtreemos.xtreemfs.calls import answer_of
 from xtreemos.xtreemfs.model import SUM_BYTES
 from xtreemos.xtreemfs.protocol_repair import COPIER, OsdEmpty, OsdHashes, OsdPull, Pulled
 
+pytestmark = pytest.mark.needs("uid 0")
+
 LENGTHS = (0, 1, SUM_BYTES - 1, SUM_BYTES, 3 * SUM_BYTES + 77, 70 * SUM_BYTES, 130 * SUM_BYTES + 5)
 
 
