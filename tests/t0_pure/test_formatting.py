@@ -32,6 +32,7 @@ def test_the_list_has_not_grown_and_names_existing_files():
     assert not [name for name in LISTED if not (ROOT / name).is_file()], "take these off ruff-unformatted.toml"
 
 
+@pytest.mark.needs("git")
 def test_no_new_file_is_on_the_list():
     argv = ["git", "ls-tree", "-r", "--name-only", LAST_UNFORMATTED]
     old = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, check=False)

@@ -90,6 +90,7 @@ def test_no_secret_of_etc_travels(machine):
     assert found["/etc/passwd"][3] == b""
 
 
+@pytest.mark.needs("rpmbuild")
 def test_settings_travel_as_rpm_installed_them(machine):
     install_rpm(machine.root, "1", {"/etc/kept": "packaged", "/etc/wgetrc": "packaged"})
     machine.put("/etc/kept", b"packaged")

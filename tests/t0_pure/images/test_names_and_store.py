@@ -220,6 +220,7 @@ def test_an_image_overrides_the_caller_but_not_the_identity_or_an_option():
     }  # fmt: skip
 
 
+@pytest.mark.needs("skopeo")
 def test_root_unpacks_no_sif_file(tmp_path, monkeypatch):
     (tmp_path / "a.sif").touch()
     monkeypatch.setattr("os.geteuid", lambda: 0)

@@ -42,6 +42,7 @@ def test_machines_with_the_same_files_have_the_same_fingerprint(root):
     assert Fingerprint(root).refresh() == Fingerprint(other).refresh()
 
 
+@pytest.mark.needs("rpmbuild")
 def test_the_fingerprint_follows_rpms_packages_and_not_their_history(tmp_path):
     install_rpm(tmp_path / "one", "1", {})
     install_rpm(tmp_path / "two", "2", {})

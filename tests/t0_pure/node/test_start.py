@@ -102,6 +102,7 @@ def test_object_servers_are_told_to_say_that_they_go_only_if_they_do(monkeypatch
     assert told == [["demo"]] * ends
 
 
+@pytest.mark.needs("crun")
 def test_an_owner_says_how_much_each_vo_gets(paths):
     def limits(*said):
         for text in said:

@@ -27,5 +27,6 @@ def test_what_a_program_shows_is_replaced_when_it_is_whole(mark, order):
 
 
 @pytest.mark.parametrize(("program", "display", "has"), [("xdpyinfo", ":0", True), ("xdpyinfo", "", False), ("ls", ":0", False), ("none", ":0", False)])
+@pytest.mark.needs("xdpyinfo")
 def test_only_programs_with_windows_get_the_display_unasked(program, display, has):
     assert has_windows(program, {"DISPLAY": display}) == has

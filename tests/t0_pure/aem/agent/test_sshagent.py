@@ -111,6 +111,7 @@ def test_the_snippet_names_every_node_and_trusts_only_the_vos_hosts():
 
 
 @pytest.mark.parametrize("has_old_ssh", [False, True])
+@pytest.mark.needs("ssh")
 def test_only_a_machine_without_an_old_ssh_reads_the_option_that_asks_about_revoked_hosts(tmp_path, monkeypatch, has_old_ssh):
     if has_old_ssh:
         (tmp_path / "ssh").write_text("#!/bin/sh\necho 'Bad configuration option: knownhostscommand' >&2; exit 255\n")
