@@ -380,12 +380,14 @@ def tracked() -> list[Path]:
     return [ROOT / name for name in done.stdout.decode().split("\0") if name and (ROOT / name).is_file()]
 
 
+@pytest.mark.needs("git")
 def test_no_registry_host_in_any_file():
     hosts = [host.replace("./", "/").encode() for host in REGISTRY_HOSTS]
     texts = {path: path.read_bytes().lower() for path in tracked()}
     assert not [f"{path.relative_to(ROOT)}: {host.decode()}" for path, text in texts.items() for host in hosts if host in text]
 
 
+@pytest.mark.needs("git")
 def test_what_may_only_shrink_does():
     """Long functions, circles of imports, chains of classes, fields that others assign, pages that tell dates and commits."""
     accepted = ratchet.recorded()
@@ -409,6 +411,7 @@ def test_no_test_syncs_all_file_systems():
     assert not [path.name for path in Path(__file__).parent.glob("t[0-9]_*/**/*.py") if "os.sync()" in path.read_text()]
 
 
+@pytest.mark.needs("git")
 def test_no_source_cites_what_a_clone_lacks():
     absent = re.compile(r"\b(?:DESIGN|HOUSE-[A-Z]+)\.md|\bnotes/[\w-]+\.md|\.\./shared\b")
     assert not [str(path.relative_to(ROOT)) for path in tracked() if absent.search(path.read_text(errors="replace"))]

@@ -53,6 +53,7 @@ def send(server, scheme="smtp", *, to="dave", password=PASSWORD, listed=True, tr
 
 
 @pytest.mark.parametrize(("scheme", "mechanism"), [("smtp", "PLAIN"), ("smtps", "LOGIN")])
+@pytest.mark.needs("openssl")
 def test_mail_arrives_unchanged_with_tls_and_a_log_in(server, scheme, mechanism):
     server.mechanism, server.begins_with_tls = mechanism, scheme == "smtps"
     send(server, scheme)
@@ -65,6 +66,7 @@ def test_mail_arrives_unchanged_with_tls_and_a_log_in(server, scheme, mechanism)
     )
 
 
+@pytest.mark.needs("openssl")
 def test_nothing_is_sent_to_a_server_that_is_not_allowed_or_not_proven(server):
     with pytest.raises(UrlRefused):
         send(server, listed=False)
@@ -81,6 +83,7 @@ def test_nothing_is_sent_to_a_server_that_is_not_allowed_or_not_proven(server):
     assert not server.got
 
 
+@pytest.mark.needs("openssl")
 def test_refusals_are_told_apart_and_do_not_repeat_the_password(server):
     for how, error in (
         ({"to": "unknown"}, MessageRefused),
@@ -99,12 +102,14 @@ def test_the_webhook_gets_json():
     assert json.loads(web.got[0]["body"]) == {"id": "1", "vo": "demo", "kind": "test", "text": f"[demo] {TEXT}"}
 
 
+@pytest.mark.needs("openssl")
 def test_an_oversized_reply_is_refused(server):
     server.greeting = "220-more\r\n" * 10_000 + "220 here"
     with pytest.raises(DeliveryFailed, match="does not speak SMTP"):
         send(server)
 
 
+@pytest.mark.needs("openssl")
 def test_a_mail_without_a_reply_may_have_arrived(server, monkeypatch):
     assert smtp.ENVELOPE_S + smtp.CONTENT_S + smtp.QUIT_S < CLAIM_S
     monkeypatch.setattr(smtp, "CONTENT_S", 0.2)
