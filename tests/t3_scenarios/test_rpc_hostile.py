@@ -82,7 +82,7 @@ def test_a_caller_cannot_fill_the_memory_with_answers_that_it_asked_for_before(t
             for _call in range(9):
                 peer.open("big")
         await until(lambda: len(server.peers) < 4)
-        assert sum(peer.unsent_bytes for peer in server.peers) <= 16 * MIB
+        await until(lambda: sum(peer.unsent_bytes for peer in server.peers) <= 16 * MIB)  # small socket buffers: two must go
         assert await other.call("echo", {}) == {}
 
     run(work, tmp_path, {"big": big, "echo": echo})
