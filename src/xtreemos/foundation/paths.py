@@ -200,7 +200,12 @@ def personal_dir() -> Path:
 def is_personal_session(vo: str | None) -> bool:
     """Tell whether commands for this VO, or for the default one, go to the caller's personal grid."""
     is_named = vo == PERSONAL_VO if vo else os.path.realpath(agent_dir() / "agent.sock").endswith(f"/agent-{PERSONAL_VO}.sock")
-    return is_named and (PERSONAL_JOB in os.environ or os.access(personal_dir(), os.W_OK))
+    return is_named and (PERSONAL_JOB in os.environ or os.access(personal_link(), os.W_OK))
+
+
+def personal_link() -> Path:
+    """Link to the folder of the personal grid that the caller has logged in to, for shells that lack its variable."""
+    return agent_dir() / "personal-grid"
 
 
 def user_state_dir() -> Path:

@@ -1,5 +1,6 @@
 """The names, the folder and the ssh destinations of a personal grid."""
 
+import fcntl
 import tempfile
 from pathlib import Path
 
@@ -9,6 +10,7 @@ from xtreemos.errors import UsageError
 from xtreemos.foundation.rootless.bundles import plain_order
 from xtreemos.node.personal import hosts, jobs
 from xtreemos.node.personal.state import Places, label_for, user_for
+from xtreemos.node.rootless import life
 from xtreemos.node.rootless.settings import is_personal_grid
 
 
@@ -65,3 +67,16 @@ def test_removal_leaves_files_that_are_not_the_grids(tmp_path):
     Places(tmp_path).delete()
     assert not Places(tmp_path).delete_folder()
     assert [one.name for one in tmp_path.iterdir()] == ["thesis"]
+
+
+def test_a_grid_that_another_machine_runs_from_a_shared_home_is_left_alone(tmp_path):
+    paths = Places(tmp_path).core
+    paths.run.mkdir(parents=True)
+    (paths.run / "boot_id").write_text("of another machine")
+    (pids := paths.run / "pids.json").write_text("{}")
+    with (paths.run / "supervise.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(UsageError, match="another machine"):
+            life.running_supervisor(paths)
+    assert pids.exists()
+    assert (life.running_supervisor(paths), pids.exists()) == (None, False)

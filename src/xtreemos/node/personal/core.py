@@ -15,8 +15,7 @@ from xtreemos.aem.agent.login import launcher
 from xtreemos.errors import Unreachable, UsageError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.natsserver import write_config
-from xtreemos.foundation import releases
-from xtreemos.foundation.paths import agent_dir
+from xtreemos.foundation.paths import agent_dir, personal_link
 from xtreemos.node import start
 from xtreemos.node.config import load_node, save_node
 from xtreemos.node.core.certificate import renew_server_certificate
@@ -46,7 +45,6 @@ def found(places: Places, record: Record) -> Record:
     start.accept_invitation(places.dir, invitation, record.password)
     log_in(places, record)
     ask_vo("set_personal_limit", count=NODES_MAX)
-    ask_vo("set_settings", oldest_release=str(releases.CURRENT))
     return places.save(replace(record, is_founded=True))
 
 
@@ -123,9 +121,12 @@ def log_in(places: Places, record: Record) -> None:
         log_out(places)
         member.write_port(places.dir, record.port)
     launcher.login(places.dir, VO, record.user, record.password)
+    personal_link().unlink(missing_ok=True)
+    personal_link().symlink_to(places.dir)
 
 
 def log_out(places: Places) -> None:
     """End the session, if there is one in this grid."""
     if _grid_of_session() == places.dir.resolve():
+        personal_link().unlink(missing_ok=True)
         _ask_agent("logout")

@@ -29,6 +29,8 @@ def up(places: Places, nodes: int | None = None, *, new_ports: bool = False) -> 
     """Found the grid if necessary, start it with so many nodes on this machine, and log in. Other machines may stay away."""
     life.check_system()
     core.check_session(places)
+    if not places.record.exists() and (others := places.others()):
+        say(others)
     places.create()
     with places.locked() as stored:
         record = _with_nodes(stored, nodes or stored.nodes)
@@ -57,11 +59,11 @@ def up(places: Places, nodes: int | None = None, *, new_ports: bool = False) -> 
 
 def _choose_port(record: Record, *, is_new: bool) -> int:
     """Return a port that is free here and on the added machines. A machine that refuses all of them must not stop the grid."""
-    port = record.port if not is_new and are_free(record.port) else free_port()
-    for _ in range(REMOTE_PORT_TRIES):
-        if not any(hosts.refuses(host, port) for host in record.hosts):
-            break
-        port = free_port()
+    first = record.port if not is_new and are_free(record.port) else free_port()
+    ports = [first, *(free_port() for _ in range(REMOTE_PORT_TRIES - 1))]
+    port = next((port for port in ports if not any(hosts.refuses(host, port) for host in record.hosts)), first)
+    if port != record.port and record.is_founded:
+        say(f"your grid now uses the ports {port} and {port + 1}")
     return port
 
 
@@ -220,6 +222,7 @@ def _has_cluster(places: Places) -> bool:
 def remove(places: Places, *, force: bool) -> None:
     """Stop the grid, and delete its state on all machines. `force`: also if some cannot be reached."""
     with places.locked() as record:
+        life.running_supervisor(places.core)  # refuses a grid that another machine runs
         if _has_cluster(places):  # it needs the core node in order to leave, and to cancel its pilots
             raise UsageError("a node that you have added with `xos join` is still in your grid", "first: xos leave --user")
         _check_reachable([] if force else record.hosts)

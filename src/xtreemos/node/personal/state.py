@@ -19,7 +19,7 @@ import msgspec
 from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.foundation import formats
 from xtreemos.foundation.files import write_atomically
-from xtreemos.foundation.paths import PERSONAL_VARIABLE, PERSONAL_VO, NodePaths
+from xtreemos.foundation.paths import PERSONAL_VARIABLE, PERSONAL_VO, NodePaths, user_state_dir
 from xtreemos.names import BadName, check_user, personal_node
 from xtreemos.node.rootless.settings import PERSONAL_FOLDER_BYTES_MAX, check_folder
 
@@ -82,11 +82,16 @@ class Places:
         """Raise UsageError unless the folder is absent or private to the caller."""
         check_folder(self.dir, PERSONAL_VARIABLE, PERSONAL_FOLDER_BYTES_MAX - len("/core"))
 
+    def others(self) -> str:
+        """Name a grid that the account has founded under another host name; "" if there is none."""
+        found = min(user_state_dir().glob(f"grid-*/{self.record.name}"), default=None)
+        return f"to use the grid of another host name instead, set {PERSONAL_VARIABLE}={found.parent}" if found else ""
+
     def load(self) -> Record:
         """Return the record. Raises NotFound, UsageError, NewerFormat."""
         self.check()
         if not self.record.exists():
-            raise NotFound(f"you have no personal grid in {self.dir} on this machine", "make one: xos personal up")
+            raise NotFound(f"you have no personal grid in {self.dir} on this machine", self.others() or "make one: xos personal up")
         return formats.read_edited(self.record, Record)
 
     def save(self, record: Record) -> Record:
@@ -105,7 +110,8 @@ class Places:
     def create(self) -> None:
         """Make the folder and the record, unless they exist. The folder must be new or empty."""
         self.check()
-        self.dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for folder in (*reversed(self.dir.parents), self.dir):  # whoever may write to a parent can replace the grid
+            folder.mkdir(mode=0o700, exist_ok=True)
         self.check()  # another user may have been faster
         if (names := set(os.listdir(self.dir))) and not names & {"lock", self.record.name}:
             raise UsageError(f"{self.dir} has other files", f"name a new folder in {PERSONAL_VARIABLE}")

@@ -79,6 +79,11 @@ def check_system() -> None:
 def _forget_earlier_boot(paths: NodePaths) -> None:
     """Unlike /run, the run folder outlives a reboot, after which its process numbers may name other programs of the lender."""
     if (noted := paths.run / "boot_id").exists() and noted.read_bytes() != BOOT_FILE.read_bytes():
+        with (paths.run / "supervise.lock").open("a+") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError as error:
+                raise UsageError(f"another machine that shares {paths.dir} runs this node", "type the command there") from error
         (paths.run / "pids.json").unlink(missing_ok=True)
 
 
