@@ -7,18 +7,21 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from xtreemos.aem.agent.login import launcher
-from xtreemos.cli import context, session, vo
+from xtreemos.cli import context, session, vo, vo_members
 from xtreemos.errors import UsageError
 from xtreemos.names import BadName, check_user, check_vo
 from xtreemos.node import start
 from xtreemos.node.config import load_node
 from xtreemos.node.trial import report_trial_job
 from xtreemos.node.vo.joining import say
+from xtreemos.vo.founding import has_grid_keys
 from xtreemos.vo.machines import check_token_count
+from xtreemos.vo.member_calls import ask_new
 from xtreemos.vo.passwords import check_new
 
 INVITED_COUNT: Final = 2
-"""Kept small, because the unused part of a token admits whoever has seen it."""
+TOKEN_S: Final = 3600
+"""Both are small, because the unused part of a token admits whoever has seen it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +46,8 @@ def prepare(name: str, admin: str | None, invited_count: int | None, *, password
             f"use `xos login {admin}@{name}` and `xos vo node invite`; if no administrator can log in, see `xos vo rescue --help`"
         )
         raise UsageError(f"VO {name} exists already", hint)
+    if start.is_node(paths) and not has_grid_keys(paths.private):
+        raise UsageError("this machine has joined a grid, and is not one of its core nodes", "found the VO on a core node")
     password = context.read_password(password_stdin, f"New password of {admin}@{name}", twice=True)
     return Founding(name, admin, INVITED_COUNT if invited_count is None else invited_count, check_new(password, admin))
 
@@ -66,4 +71,5 @@ def carry_out(founding: Founding) -> None:
         say(f"this session is root's; to work without sudo: xos login {admin}@{name}")
     report_trial_job()
     if founding.invited_count:
-        vo.resource_invite(vo=name, count=founding.invited_count)
+        asking = ask_new(vo_members.asker(name), "resource_invite", {"count": founding.invited_count, "life_s": TOKEN_S})
+        print(vo.join_lines(context.run(asking)["token"], founding.invited_count))

@@ -502,11 +502,16 @@ def resource_invite(
     given = _given(site, owner, label)
     params = {"core": core, "attested": given} if given else {"core": core}  # earlier core nodes know neither `attested` nor `count`
     if count == 1:
-        answer, where = _cda("resource_invite", params, vo), "the machine"
+        answer = _cda("resource_invite", params, vo)
     else:
         answer = context.run(ask_new(vo_members.asker(vo), "resource_invite", {**params, "count": count}))
-        where = f"each of {count} machines"
-    _print(answer, as_json, f"on {where}, its owner says:\n  xos join {'--core ' if core else ''}{answer['token']}")
+    _print(answer, as_json, join_lines(answer["token"], count, core=core))
+
+
+def join_lines(token: str, count: int, *, core: bool = False) -> str:
+    """Say how so many machines join with a token."""
+    where = "the machine" if count == 1 else f"each of {count} machines"
+    return f"on {where}, its owner says:\n  xos join {'--core ' if core else ''}{token}"
 
 
 @resource.command("list")

@@ -19,6 +19,7 @@ from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation import releases
 from xtreemos.foundation.attested import Attested, checked
+from xtreemos.foundation.cancelling import run_to_end
 from xtreemos.names import check_user, check_vo
 from xtreemos.node import ownerfiles, start
 from xtreemos.node.address import reaching
@@ -238,6 +239,9 @@ class Admin(Component):
 
     async def _vo_create(self, call: ServerCall) -> Any:
         """`vo.create {vo, admin, attested?}` of root: founds a VO on this grid and makes this node its first resource, with that site, owner and labels; answers the administrator's invitation."""
+        return await run_to_end(self._create(call), "the founding of a VO")  # its caller's Ctrl-C must not leave half a VO
+
+    async def _create(self, call: ServerCall) -> Any:
         node, features = self.node, self._features
         vo, admin = check_vo(str(call.params.get("vo"))), check_user(str(call.params.get("admin")))
         if features.core.grid is None or features.core.system is None:

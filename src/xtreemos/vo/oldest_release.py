@@ -26,10 +26,11 @@ OF_NEW_VO: Final = JobSettings(oldest_release=str(releases.CURRENT), has_no_olde
 
 
 def changed(old: JobSettings, changes: Mapping[str, Any]) -> JobSettings:
-    """Return the settings after a change. Once the oldest release is raised, the VO may have older nodes. Pure."""
+    """Return the settings after a change. Once the oldest release is raised or confirmed, each job demands it. Pure."""
     new = replace(old, **changes)
     is_raised = not releases.admits(new.oldest_release, releases.parse(old.oldest_release))
-    return replace(new, has_no_older_nodes=False) if is_raised else new
+    is_confirmed = changes.get("oldest_release") == old.oldest_release
+    return replace(new, has_no_older_nodes=False) if is_raised or is_confirmed else new
 
 
 def older_than(oldest: str, nodes: Iterable[PublicNode]) -> list[PublicNode]:

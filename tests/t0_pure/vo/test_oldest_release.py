@@ -117,9 +117,9 @@ def test_a_new_vo_refuses_an_older_node_and_names_the_command_that_admits_it(wor
 
 @pytest.mark.parametrize(
     ("settings", "stated", "has_none"),
-    [([OWN, "0.4"], OWN, True), (["0.4", OWN], OWN, False), (["", "0.4"], OWN, False), ([], "0.4", False)],
+    [(["0.4"], OWN, True), ([OWN], OWN, False), (["0.4", OWN], OWN, False), (["", "0.4"], OWN, False), ([], "0.4", False)],
 )
-def test_a_new_vo_may_have_older_nodes_only_after_a_raise_or_a_downgrade(world, settings, stated, has_none):
+def test_a_new_vo_may_have_older_nodes_only_after_a_raise_a_confirmation_or_a_downgrade(world, settings, stated, has_none):
     run(world.registry.settings.put("vo", oldest_release.OF_NEW_VO))
     call(world, "state_release", join(world, "n2", release=OWN), release=stated)
     for setting in settings:
