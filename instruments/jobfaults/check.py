@@ -119,10 +119,14 @@ def _unsaved_bytes(submission: Submission, result: str, processes: list[Process]
     """Return how much of a result may be left from attempts that were replaced before the job's first checkpoint."""
     own = [one for one in processes if one.task in submission.order.kind.results[result]]
     attempts = [[one for one in own if one.nonce == nonce] for nonce in dict.fromkeys(one.nonce for one in own)]
-    if submission.saved_s is not None and any(attempt[0].appeared_s > submission.saved_s for attempt in attempts):
-        return 0
+    replaced = attempts[:-1]
+    if (saved_s := submission.saved_s) is not None and any(attempt[0].appeared_s > saved_s for attempt in attempts):
+        # Parts can be saved before their programs begin. Only the programs of still earlier parts may then have left output.
+        starts = [one.started_s or 0.0 for one in submission.jobs if one.job not in submission.ids]
+        began_s = max((start_s for start_s in starts if start_s <= saved_s), default=0.0)
+        replaced = [attempt for attempt in replaced if attempt[0].appeared_s < began_s]
     lines = submission.order.expected()[result].splitlines(keepends=True)
-    return sum(len(line) for attempt in attempts[:-1] for line in lines[: max(one.step for one in attempt) + UNSEEN_STEPS])
+    return sum(len(line) for attempt in replaced for line in lines[: max(one.step for one in attempt) + UNSEEN_STEPS])
 
 
 def _double_runs(submission: Submission, processes: list[Process], faults: Sequence[Fault]) -> Iterator[str]:

@@ -49,9 +49,11 @@ UNPROTECTED = failed("unprotected-detached")
 PARTS = succeeded("checkpointed-parallel").results
 REPEATED = succeeded("checkpointed-parallel", results=PARTS | {"out.0": WHOLE[:400] + WHOLE}, saved_s=150)
 ANEW = (ran(step=2), ran(140, 160, nonce="bbb"), fault(Action.POWER))
+FIRST_PART, LATER_PART = (Job(f"j{at_s}", "n2", 1, at_s, has_failed=True) for at_s in (105, 125))
 CASES = {
     Class.EXACT: {
         "anew before the first checkpoint": (REPEATED, *ANEW),
+        "saved before the programs began": (replace(REPEATED, saved_s=130, jobs=(FIRST_PART, LATER_PART)), *ANEW),
         "undisturbed": (succeeded(), ran()),
         "retried": (succeeded(), ran(), ran(140, 160, node="n3", nonce="bbb")),
         "old attempt frozen": (succeeded(), replace(ran(), seen_s=300), ran(140, 160, node="n3", nonce="bbb")),
@@ -64,7 +66,7 @@ CASES = {
         "retry repeats output": (succeeded("foreground", results={STDOUT: WHOLE[:50] + WHOLE}),),
     },
     Class.WRONG: {
-        "anew after a checkpoint": (replace(REPEATED, saved_s=130), *ANEW),
+        "anew after a checkpoint": (replace(REPEATED, saved_s=130, jobs=(FIRST_PART, replace(LATER_PART, started_s=135))), *ANEW),
         "anew without a fault": (REPEATED, *ANEW[:2]),
         "restored without a rollback": (REPEATED, ran(step=2), ran(140, 160), fault(Action.POWER)),
         "more than the lost attempt wrote": (replace(REPEATED, results=PARTS | {"out.0": WHOLE * 2}), *ANEW),
