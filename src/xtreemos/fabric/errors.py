@@ -39,6 +39,11 @@ class CannotStore(Unreachable):
     code = "cannot-store"
 
 
+def is_disk_full(error: BaseException | None) -> bool:
+    """Tell a full disk from a lost quorum, which is an outage. Core nodes report both only as a text (`node/core/disk.py`)."""
+    return isinstance(error, CannotStore) and not error.message.endswith(" for another one")
+
+
 class StreamFull(Unreachable):
     """A stream of the fabric has reached its size limit. It takes messages again when older ones have been deleted."""
 

@@ -32,7 +32,7 @@ from xtreemos.aem.manager.model import (
 from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.errors import RemoteError, UsageError, XosError
 from xtreemos.fabric import subjects
-from xtreemos.fabric.errors import CannotStore, StreamFull, Unreachable
+from xtreemos.fabric.errors import CannotStore, StreamFull, Unreachable, is_disk_full
 from xtreemos.names import array_of
 
 SUBMIT_S_MAX = 20.0
@@ -165,7 +165,7 @@ class JobsClient:
                 patience_s = FULL_S_MAX if isinstance(error, StreamFull) else SUBMIT_S_MAX
                 if not certainly_not and not spec.outbox:  # an outbox repeats by itself
                     patience_s = IN_DOUBT_S_MAX
-                if isinstance(error, CannotStore) or self._clock_s() - began_s >= patience_s:
+                if is_disk_full(error) or self._clock_s() - began_s >= patience_s:
                     raise _not_stored(job, error, is_certain=certainly_not) from error
                 await asyncio.sleep(RETRY_S)
             else:

@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 from xtreemos.aem.manager.client import IN_DOUBT_S_MAX, SubmitUnknown
 from xtreemos.aem.recovery import failures
 from xtreemos.errors import XosError
-from xtreemos.fabric.errors import CannotStore
+from xtreemos.fabric.errors import is_disk_full
 from xtreemos.foundation.clocks import span
 
 T = TypeVar("T")
@@ -21,7 +21,7 @@ RETRY_S: Final = 1.0
 def _is_outage(error: XosError) -> bool:
     """Tell whether a service has not answered, and the job is certainly not stored. A full disk or queue is an answer."""
     if isinstance(error, SubmitUnknown):
-        return error.definite and not isinstance(error.__cause__, CannotStore)
+        return error.definite and not is_disk_full(error.__cause__)
     if isinstance(error.__cause__, XosError) and not error.__cause__.retry:  # a refusal, which the registry's client has wrapped
         return False
     return failures.is_silence(error)
