@@ -98,7 +98,7 @@ nav:
   - Concepts:
       - Jobs, scheduling and failures: concepts.md
       - The file system: xtreemfs.md
-      - Guarantees for files: guarantees.md
+      - Guarantees for files and jobs: guarantees.md
       - Security: security.md
   - Reference:
       - Commands: reference/commands.md
