@@ -87,6 +87,23 @@ def test_a_failover_and_a_lost_quorum_of_three_core_nodes_change_no_result():
 
 
 @pytest.mark.soak(case="outages")
+def test_a_submission_outwaits_a_lost_quorum_and_runs_once():
+    with (
+        own_lab(f"t5-{os.getpid()}-quorum", "--nodes", "3", "--core", "3", timeout_s=SETTLE_S) as grid,
+        ThreadPoolExecutor() as pool,
+    ):
+        grid.out("xos wait $(xos sub -n -- true)", timeout_s=SETTLE_S)
+        for node in ("n2", "n3"):
+            grid.lab("cut", node)
+        until(lambda: b"only n1 of 3" in grid.sh("xos status 2>&1", user=None).stdout, "the quorum is lost", SETTLE_S)
+        submitting = pool.submit(grid.out, "cd /; xos sub -n --cwd home -- sh -c 'echo ran >>runs'", timeout_s=SETTLE_S)
+        time.sleep(OUTAGE_S)
+        for node in ("n2", "n3"):
+            grid.lab("heal", node)
+        assert grid.out(f"xos wait {submitting.result().strip()} && cat ~/runs", timeout_s=SETTLE_S) == "ran\n"
+
+
+@pytest.mark.soak(case="outages")
 def test_a_full_state_disk_of_the_core_node_changes_no_result():
     with lab_of_three("--with", "small-disk") as grid, unharmed(grid, "full"):
         assert b"No space left" in grid.sh("dd if=/dev/zero of=/var/lib/xtreemos/others bs=64k", user=None).stderr

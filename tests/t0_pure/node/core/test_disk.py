@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from xtreemos.fabric import diskroom
 from xtreemos.fabric.diskroom import Room, may_start_anew
+from xtreemos.fabric.errors import CannotStore, is_disk_full
 from xtreemos.node.core.disk import WAIT, Told, judge
 
 FULL = "JetStream stream 'A > KV_vo' write error: write /x/1.blk: no space left on device"
@@ -62,3 +63,4 @@ IS_FULL = "the disk of the message service on n1 is full: 12 MB free at /f"
 )  # fmt: skip
 def test_one_line_says_what_is_wrong_and_users_hear_it_if_they_have_to_wait(room, health, servers, told):
     assert judge("n1", "n1", "/f", room, health, servers) == told
+    assert not told.users or is_disk_full(CannotStore(told.users)) == ("disk" in told.users)
