@@ -29,6 +29,7 @@ def up(places: Places, nodes: int | None = None, *, new_ports: bool = False) -> 
     """Found the grid if necessary, start it with so many nodes on this machine, and log in. Other machines may stay away."""
     life.check_system()
     core.check_session(places)
+    places.check()
     if not places.record.exists() and (others := places.others()):
         say(others)
     places.create()

@@ -62,10 +62,15 @@ def check_folder(folder: Path, variable: str = FOLDER_VARIABLE, bytes_max: int =
     other = f"name another folder on a local disk in {variable}"
     if len(os.fsencode(folder)) > bytes_max:
         raise UsageError(f"the node's folder {folder} has a path of more than {bytes_max} bytes", other)
-    if os.path.lexists(folder):
+    refusal = UsageError(f"{folder} is not a folder of yours with mode 700", other)
+    try:
         found = folder.lstat()
-        if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o077:
-            raise UsageError(f"{folder} is not a folder of yours with mode 700", other)
+    except (FileNotFoundError, NotADirectoryError):
+        return
+    except PermissionError as error:
+        raise refusal from error
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o077:
+        raise refusal
 
 
 def local_home() -> Path:
