@@ -11,8 +11,10 @@ from xtreemos.aem.status import OTHER_PARTS, ExitRecord, JobStatus, OtherParts
 
 def other_parts(first: JobStatus) -> OtherParts | None:
     """Return what else decides the result of a job; None if its exit record is the result."""
+    if (terms := (first.exit or {}).get(OTHER_PARTS)) is None:
+        return None
     try:
-        return msgspec.convert((first.exit or {}).get(OTHER_PARTS), OtherParts | None)
+        return msgspec.convert(terms, OtherParts)
     except msgspec.ValidationError:  # a node can report any result of its own part anyway
         return None
 
