@@ -84,7 +84,7 @@ def _judge(submission: Submission, processes: list[Process], faults: Sequence[Fa
         return Verdict(submission, Class.DOUBLE, double)
     if submission.ended_s is None:
         return Verdict(submission, Class.HUNG, submission.reason)
-    if wrong := "; ".join(_wrong_results(submission, processes, faults)):
+    if wrong := "; ".join(_wrong_results(submission)):
         return Verdict(submission, Class.WRONG, wrong)
     if submission.has_succeeded:
         return Verdict(submission, Class.EXACT)
@@ -97,7 +97,7 @@ def _judge(submission: Submission, processes: list[Process], faults: Sequence[Fa
     return Verdict(submission, outcome, submission.reason, _has_ended_at_start(submission, processes))
 
 
-def _wrong_results(submission: Submission, processes: list[Process], faults: Sequence[Fault]) -> Iterator[str]:
+def _wrong_results(submission: Submission) -> Iterator[str]:
     kind = submission.order.kind
     for name, expected in submission.order.expected().items():
         found = submission.results.get(name)
@@ -108,25 +108,9 @@ def _wrong_results(submission: Submission, processes: list[Process], faults: Seq
         if found is None:
             yield f"{name} is missing"
             continue
-        if kind.may_begin_anew and faults_during(submission, faults):
-            may_repeat = len(found) - len(expected) <= _unsaved_bytes(submission, name, processes)
         if not (may_repeat and found.endswith(expected)):
             same = len(os.path.commonprefix([found, expected]))  # noqa: RUF071  # these are no paths
             yield f"{name} has {len(found)} of {len(expected)} bytes, and differs from byte {same} on: {found[same : same + 30]!r}"
-
-
-def _unsaved_bytes(submission: Submission, result: str, processes: list[Process]) -> int:
-    """Return how much of a result may be left from attempts that were replaced before the job's first checkpoint."""
-    own = [one for one in processes if one.task in submission.order.kind.results[result]]
-    attempts = [[one for one in own if one.nonce == nonce] for nonce in dict.fromkeys(one.nonce for one in own)]
-    replaced = attempts[:-1]
-    if (saved_s := submission.saved_s) is not None and any(attempt[0].appeared_s > saved_s for attempt in attempts):
-        # Parts can be saved before their programs begin. Only the programs of still earlier parts may then have left output.
-        starts = [one.started_s or 0.0 for one in submission.jobs if one.job not in submission.ids]
-        began_s = max((start_s for start_s in starts if start_s <= saved_s), default=0.0)
-        replaced = [attempt for attempt in replaced if attempt[0].appeared_s < began_s]
-    lines = submission.order.expected()[result].splitlines(keepends=True)
-    return sum(len(line) for attempt in replaced for line in lines[: max(one.step for one in attempt) + UNSEEN_STEPS])
 
 
 def _double_runs(submission: Submission, processes: list[Process], faults: Sequence[Fault]) -> Iterator[str]:

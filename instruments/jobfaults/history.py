@@ -87,8 +87,6 @@ class Submission:
     results: dict[str, str] = field(default_factory=dict)
     marked: tuple[str, ...] = ()
     """The results in a copied folder that are dated as possibly unfinished."""
-    saved_s: float | None = None
-    """When `xos checkpoint` first listed a complete checkpoint. It is observed only for kinds that `may_begin_anew`."""
 
 
 @dataclass(frozen=True, slots=True)

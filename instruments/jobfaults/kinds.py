@@ -52,11 +52,6 @@ class Kind:
         return "--checkpoint-every" in self.script
 
     @property
-    def may_begin_anew(self) -> bool:
-        """Whether a loss before the first checkpoint restarts the job without a rollback, although later losses have one."""
-        return self.is_checkpointed and "--nodes" in self.script and self.retries > 0
-
-    @property
     def tasks(self) -> set[str]:
         return set("".join(self.results.values()))
 

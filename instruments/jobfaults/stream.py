@@ -7,14 +7,12 @@ import re
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import replace
 from typing import Any
 
 from instruments.jobfaults.history import Event, Submission
 from instruments.jobfaults.kinds import STDOUT, Order, Place
-from instruments.jobfaults.testbed import POLL_S, Testbed, machine_of, one_line
-from xtreemos.aem.keep import checkpoints_of
+from instruments.jobfaults.testbed import Testbed, machine_of, one_line
 from xtreemos.names import name_of_number
 
 RETRY_S = 3.0
@@ -56,12 +54,7 @@ class Stream:
     def carry_out(self, order: Order) -> Submission:
         """Submit an order, wait for its end, and record it."""
         submission = self._submit(order)
-        if submission.ids and order.kind.may_begin_anew:
-            with ThreadPoolExecutor(1) as pool:
-                end = pool.submit(self._wait, submission)
-                saved_s = self._wait_saved(submission, end)
-                submission = replace(end.result(), saved_s=saved_s)
-        elif submission.ids:
+        if submission.ids:
             submission = self._wait(submission)
         self.submissions.append(submission)
         self.progress_s = self._testbed.now_s()
@@ -93,15 +86,6 @@ class Stream:
         if not ids:
             raise RuntimeError(f"{order.name} {kind.name} printed no job: {output!r}, {reason}")
         return replace(submission, ids=ids)
-
-    def _wait_saved(self, submission: Submission, end: Future[Submission]) -> float | None:
-        """Return the time at which a parallel job is first seen with a complete checkpoint; None if the job ends before that."""
-        names = checkpoints_of(submission.ids[0])
-        while not wait([end], POLL_S).done:
-            rows = json.loads(self._type(submission.order, "cd /; xos checkpoint --json").stdout or "[]")
-            if any(row["id"] in names and not row.get("incomplete") for row in rows):
-                return self._testbed.now_s()
-        return None
 
     def _wait(self, submission: Submission) -> Submission:
         """Repeat `xos wait` until it reports how the jobs ended. Its own failure, as in an outage, is no verdict on them."""

@@ -66,7 +66,7 @@ class Testbed(Machines):
         return self
 
     def _prepare_users(self) -> None:
-        self.insist("xos vo oldest-release 0.4")
+        self.insist("xos vo oldest-release 0.5")
         disks = f"'node!={LOGIN}'"
         for user in USERS:
             self.insist(f"xos fs disks home-{user} {disks}", user=user)

@@ -47,13 +47,10 @@ WHOLE = succeeded().results["out"]
 OVERLAP = (ran(110, 152), ran(140, 160, node="n3", nonce="bbb"))
 UNPROTECTED = failed("unprotected-detached")
 PARTS = succeeded("checkpointed-parallel").results
-REPEATED = succeeded("checkpointed-parallel", results=PARTS | {"out.0": WHOLE[:400] + WHOLE}, saved_s=150)
+REPEATED = succeeded("checkpointed-parallel", results=PARTS | {"out.0": WHOLE[:400] + WHOLE})
 ANEW = (ran(step=2), ran(140, 160, nonce="bbb"), fault(Action.POWER))
-FIRST_PART, LATER_PART = (Job(f"j{at_s}", "n2", 1, at_s, has_failed=True) for at_s in (105, 125))
 CASES = {
     Class.EXACT: {
-        "anew before the first checkpoint": (REPEATED, *ANEW),
-        "saved before the programs began": (replace(REPEATED, saved_s=130, jobs=(FIRST_PART, LATER_PART)), *ANEW),
         "undisturbed": (succeeded(), ran()),
         "retried": (succeeded(), ran(), ran(140, 160, node="n3", nonce="bbb")),
         "old attempt frozen": (succeeded(), replace(ran(), seen_s=300), ran(140, 160, node="n3", nonce="bbb")),
@@ -66,10 +63,8 @@ CASES = {
         "retry repeats output": (succeeded("foreground", results={STDOUT: WHOLE[:50] + WHOLE}),),
     },
     Class.WRONG: {
-        "anew after a checkpoint": (replace(REPEATED, saved_s=130, jobs=(FIRST_PART, replace(LATER_PART, started_s=135))), *ANEW),
-        "anew without a fault": (REPEATED, *ANEW[:2]),
+        "parts anew without a rollback": (REPEATED, *ANEW),
         "restored without a rollback": (REPEATED, ran(step=2), ran(140, 160), fault(Action.POWER)),
-        "more than the lost attempt wrote": (replace(REPEATED, results=PARTS | {"out.0": WHOLE * 2}), *ANEW),
         "single job anew without a rollback": (succeeded("checkpointed", results={"out": WHOLE[:400] + WHOLE}), *ANEW),
         "short": (succeeded(results={"out": WHOLE[:-1]}), fault(Action.POWER)),
         "zeros": (succeeded(results={"out": "\0" + WHOLE[1:]}),),

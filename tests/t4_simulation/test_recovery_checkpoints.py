@@ -50,6 +50,7 @@ async def test_the_drivers_clock_stops_from_the_loss_of_a_part_until_the_new_par
 )
 @scenario
 async def test_parts_that_have_run_are_replaced_only_with_a_checkpoint_or_retry(grid, words, resume, is_replaced):
+    grid.oldest_release = "0.4"
     grid.store(SAVED, 1)
     job = grid.run(f"{KEPT} {words}", resume=resume)
     await grid.acting(job, 1)
@@ -108,6 +109,7 @@ async def test_parts_that_exit_with_0_at_their_drivers_time_limit_keep_their_che
 async def test_a_job_whose_node_dies_in_a_save_goes_on_from_the_last_stored_one(
     grid, is_detached, save, step, failed_reads, resumed
 ):
+    grid.oldest_release = "0.4"
     grid.fault(step, "n2", skip=save - 1, action=lambda node: grid.crash(node, 20))
     grid.fault("checkpoint.read", error=AWAY, count=failed_reads)
     job = grid.run(KEPT, Program(60), agent=grid.driver() if is_detached else None)
@@ -136,6 +138,7 @@ async def test_a_new_driver_takes_the_later_of_two_checkpoints(grid, names):
 @pytest.mark.parametrize(("words", "has_run", "fails"), [("", True, True), ("", False, False), ("--retry 3", True, False)])
 @scenario
 async def test_a_job_without_a_checkpoint_begins_anew_only_with_retry_or_if_nothing_has_run(grid, lost, words, has_run, fails):
+    grid.oldest_release = "0.4"
     job = grid.run(f"{KEPT} {words}", agent=grid.driver(2, was_lost=has_run) if lost == "driver" else None)
     if lost == "part" and has_run:
         grid.crash((await grid.acting(job, 1)).node.name, 20)
@@ -144,9 +147,37 @@ async def test_a_job_without_a_checkpoint_begins_anew_only_with_retry_or_if_noth
     assert (await job.end() != 0, "before its first checkpoint" in job.said) == (fails, fails)
 
 
+@pytest.mark.parametrize("command", ["run", "sub", "child"])
+@pytest.mark.parametrize("node", ["n1", "n2"])
+@scenario
+async def test_a_job_that_is_lost_before_its_first_checkpoint_begins_anew_from_its_baseline(grid, command, node):
+    job = getattr(grid, command)(KEPT)
+    await grid.acting(job, 1)
+    grid.crash(node)
+    assert (await job.end(200), beginnings(job), grid.volume) == (0, [0, 0], {})
+    assert all(one.spec.baseline for one in job.program.acted)
+
+
+@scenario
+async def test_a_job_that_fails_before_its_first_checkpoint_leaves_no_baseline(grid):
+    job = grid.run(KEPT, Program(ends={0: (2, {"code": 3})}))
+    assert (await job.end(), grid.volume, "xos restart" in job.said) == (3, {}, False)
+
+
+@scenario
+async def test_a_job_that_ran_without_a_baseline_gets_none_after_an_upgrade(grid):
+    grid.oldest_release = "0.4"
+    job = grid.sub(KEPT)
+    await grid.acting(job, 1)
+    grid.oldest_release = "0.5"
+    grid.crash("n1", 20)
+    assert (await job.end(), beginnings(job)) == (1, [0])
+
+
 @pytest.mark.parametrize("node", ["n1", "n2"], ids=["driver", "part"])
 @scenario
 async def test_a_loss_before_the_first_checkpoint_is_not_the_programs_fault(grid, node):
+    grid.oldest_release = "0.4"
     job = grid.sub(KEPT)
     await grid.acting(job, 1)
     grid.crash(node, 20)

@@ -18,6 +18,15 @@ echo p$XOS_PART >>log; echo p$XOS_PART goes on
 until [ -e ../kept.end ]; do sleep 0.05; done
 echo $secret >last$XOS_PART; echo p$XOS_PART ends
 """
+NEVER_SAVED = """
+import os, socket, time
+UDP_CORK = 1  # CRIU refuses it
+(kept := socket.socket(type=socket.SOCK_DGRAM)).setsockopt(socket.IPPROTO_UDP, UDP_CORK, 1)
+with open("log", "a") as log:
+    log.write(f"p{os.environ['XOS_PART']}\\n")
+while not os.path.exists("../kept.end"):
+    time.sleep(0.05)
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -123,6 +132,23 @@ def test_kept_parts_go_on_together_when_one_is_lost_and_no_output_is_lost_or_rep
         grid.out("cd moves/kept; echo $(cat code; sort out)") == "0 p0 begins p0 ends p0 goes on p1 begins p1 ends p1 goes on\n"
     ), said
     check_kept(grid, secrets)
+
+
+@pytest.mark.integrity
+@pytest.mark.parametrize(
+    "command", ["xos wait $(xos sub {})", pytest.param("xos run {}", marks=pytest.mark.soak)], ids=["detached", "foreground"]
+)
+def test_the_files_of_parts_that_are_lost_before_their_first_checkpoint_go_back_to_the_start(grid, command):
+    script = f"""
+        cat >program.py; ln -sfn $PWD ../kept; rm -f ../kept.end; echo old >log
+        ({command.format("--keep 1h --nodes 2 --each -- python3 program.py")} && echo 0 >code || echo $? >code) </dev/null >err 2>&1 &
+        until [ $(wc -l <log) = 3 -o -s code ]; do sleep 0.05; done
+    """
+    run(grid, script, stdin=NEVER_SAVED.encode())
+    grid.out(f"kill -9 {grid.pid('n2', 'jobd')}", user=None, node="n2")
+    said = grid.out("cd moves/kept; touch ../kept.end; until [ -s code ]; do sleep 0.05; done; cat err", timeout_s=150)
+    assert grid.out("cd moves/kept; echo $(cat code; sort log)") == "0 old p0 p1\n", said
+    until(lambda: ".image" not in grid.out("ls /xos/demo/checkpoints-alice"), "the baseline is removed")
 
 
 def test_a_parallel_job_with_retry_begins_anew_with_its_input_when_a_part_is_lost(grid):

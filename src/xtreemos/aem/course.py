@@ -49,6 +49,8 @@ class Parts(msgspec.Struct, frozen=True):
     memory_bytes: Annotated[int, msgspec.Meta(gt=0)] | None = None
     gpus: Annotated[int, msgspec.Meta(ge=0, le=GPUS_MAX)] = 0
     gpu_query: Annotated[str, msgspec.Meta(max_length=QUERY_CHARS_MAX)] = ""
+    has_baseline: bool = False
+    """Every attempt gives its parts a `Part.baseline`. If a driver finds none, no program has run."""
 
     def __post_init__(self) -> None:
         query.parse(self.gpu_query)

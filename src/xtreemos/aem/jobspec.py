@@ -126,9 +126,13 @@ class Part(msgspec.Struct, frozen=True):
     """The lowest part in the checkpoint from which the job was restored. It has the id `of`, and rolls the files of all back."""
     has_pinned_driver: bool = False
     """It belongs to a detached parallel job for which the scheduler looks ahead (`Request.is_pinned`)."""
+    baseline: str = ""
+    """The name of a checkpoint without an image, to which the job's files are rolled back until the parts have been saved."""
 
     def __post_init__(self) -> None:
         check_job(self.of)
+        if self.baseline:
+            check_checkpoint(self.baseline)
         if not 0 <= self.index < self.count <= PARTS_MAX:
             raise BadSpec(f"a job has 1 to {PARTS_MAX} parts")
 
@@ -458,6 +462,11 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     def drives_parts(self) -> bool:
         """Whether it is the driver of a detached parallel job, and the manager knows that."""
         return self.course is not None and self.course.parts is not None
+
+    @property
+    def baseline(self) -> str:
+        """`Part.baseline` of a part that starts from its beginning; otherwise ""."""
+        return self.part.baseline if self.part and not self.resume else ""
 
     @property
     def whole_job(self) -> str:

@@ -75,6 +75,8 @@ class Feature(enum.Enum):
     TOPIC_TICKETS = Release(0, 4), "shows a member's ticket to use topics in that member's name"
     VOLUME_MOVES = Release(0, 4), "follows a volume that moves to another site"
 
+    PARALLEL_BASELINE = Release(0, 5), "rolls the files of a parallel job back to its start"
+
     def __init__(self, since: Release, description: str) -> None:
         self.since = since
         self.description = description

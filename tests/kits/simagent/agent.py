@@ -59,7 +59,12 @@ class _Cda:
         return self
 
     async def call(self, method, _params, *, timeout_s):
-        standing = {"where": "", "lost_after_s": self._agent.grid.lost_after_s}
+        standing = {
+            "where": "",
+            "lost_after_s": self._agent.grid.lost_after_s,
+            "oldest_release": self._agent.grid.oldest_release,
+            "has_no_older_nodes": True,
+        }
         answers = {"cda.standing_on": standing, "cda.node_list": {"nodes": [{"node": name} for name in self._agent.grid.nodes]}}
         return await self._agent.request(method, timeout_s, lambda: answers[method])
 

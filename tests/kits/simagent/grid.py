@@ -21,6 +21,7 @@ from kits.simagent.manager import Manager, Submission
 from kits.simagent.node import Image, Node
 from kits.virtualtime import run_virtual
 from xtreemos.aem import options
+from xtreemos.aem.agent.runs.parts import baseline
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.definition.wrappers import DRIVER
 from xtreemos.aem.discovery.nodes import PING_LOST_S
@@ -44,6 +45,7 @@ class Grid:
         self.manager: Manager | None = None
         self.lost_after_s: float | None = None
         """The VO's `--lost-after`, as agents learn it."""
+        self.oldest_release = "0.5"
         self.reports: list = []
         """The `PartsEnd` of the drivers that `driver` has made."""
         self._programs: dict[str, Program] = {}
@@ -92,7 +94,8 @@ class Grid:
         definition, program = self._define("sub", words, program)
         self.manager = self.manager or Manager(self)
         definition = dataclasses.replace(definition, job=job_name(len(self._programs)))
-        return Submission(self.manager, describe(definition, hello_on(""), "demo", "alice", detached=True), program)
+        spec = describe(definition, hello_on(""), "demo", "alice", detached=True)
+        return Submission(self.manager, baseline.for_submission(spec, self), program)
 
     def store(self, name: str, done_s: float, nodes: tuple[str, ...] = ("n1", "n2")) -> None:
         """Put the checkpoint of an earlier parallel job into the volume."""

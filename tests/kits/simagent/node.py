@@ -117,6 +117,10 @@ class Node:
             attempt.exit = {"refused": error.code}
             del self.attempts[spec.job, attempt.number]
             return error
+        if spec.baseline and spec.baseline not in volume and not attempt.is_given_up:
+            if spec.part.index or attempt.program.acted:
+                self.trace.violation(f"{spec.job[:5]} begins without its baseline")
+            volume[spec.baseline] = Image(spec, 0.0, time.time())
         attempt.restored_s = image.done_s if image else 0.0
         if spec.part:
             attempt.hold("join")
@@ -287,7 +291,9 @@ class Node:
         return {"id": call.params["id"], "bytes": 1}
 
     async def _checkpoint_read(self, call):
-        if (image := self.grid.volume.get(part_name(call.params["id"], call.params.get("part", 0)))) is None:
+        if (
+            image := self.grid.volume.get(part_name(call.params["id"], call.params.get("part", 0)))
+        ) is None or not image.roster.nodes:
             raise NoCheckpoint(f"there is no checkpoint {call.params['id']}")
         return to_wire(image.spec) | {"roster": image.roster.to_wire(), "made_at": image.made_at}
 

@@ -66,6 +66,8 @@ def test_a_node_starts_no_foreground_child_that_is_wider_than_its_parent():
     limited = Caller("user", vo="demo", name="alice", roles=JOB.roles | {Limits(where="site==s1", line=(A,)).as_role()})
     specs = [spec(ancestors=(Ancestor(A, 1),), where=where) for where in ("cpus and site==s1", "cpus", None)]
     assert [is_let_in(limited, "run.start", spec=to_wire(one)) for one in specs] == [True, False, False]
+    specs = [spec(ancestors=(Ancestor(A, 1),), part=Part(B, 0, 2, baseline=name)) for name in (own, other)]
+    assert [is_let_in(JOB, "run.start", spec=to_wire(one)) for one in specs] == [True, False]
 
 
 def test_a_job_starts_its_own_children_only():
@@ -97,6 +99,8 @@ def test_a_job_saves_reads_removes_and_restores_only_the_checkpoints_of_its_own_
     children = [(own, Part(B, 0, 2)), (other, Part(B, 0, 2)), (own, None)]
     specs = [spec(ancestors=(Ancestor(A, 1),), resume=name, part=part) for name, part in children]
     assert [is_let_in(JOB, "run.start", spec=to_wire(one)) for one in specs] == [True, False, False]
+    specs = [spec(ancestors=(Ancestor(A, 1),), part=Part(B, 0, 2, baseline=name)) for name in (own, other)]
+    assert [is_let_in(JOB, "run.start", spec=to_wire(one)) for one in specs] == [True, False]
 
 
 @pytest.mark.parametrize(

@@ -118,7 +118,7 @@ class JobsApi:
         self._finder = finder
         self._ssh_config = ssh_config
         self._services = services
-        self._signaller = Signaller(core.pool, detached, finder)
+        self._signaller = Signaller(core.pool, detached, finder, core.outwait)
         self._unmanaged = Unmanaged(core, detached)
         self._attacher = Attacher(core, finder)
         self._moving = moving.Moving(core, detached, finder)

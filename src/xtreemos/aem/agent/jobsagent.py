@@ -46,7 +46,6 @@ log = logging.getLogger("xtreemos.aem.agent.jobsagent")
 
 PATIENCE_S: Final = 60.0
 """So long a job waits for its credentials: a core node may have died, or a daemon be starting."""
-PATIENT_COMMANDS: Final = frozenset({"run", "sub", "wait"})
 AGAIN_S: Final = 0.5
 ASK_S: Final = 30.0
 ANNOUNCE_S: Final = 5.0
@@ -200,7 +199,7 @@ class Calling:
                 return await self._launch_in_shell(hello)
             children.check(hello)
             command = table.split_command(hello.words)[0]
-            waits = command.name in PATIENT_COMMANDS or dispatch.is_repeated(command, self._parent.spec, hello)
+            waits = command.outwaits or dispatch.is_repeated(command, self._parent.spec, hello)
             agent = await (self._connected_agent() if waits else self.agent())
         except XosError as error:
             return Done(error.exit_code, b"", error_output(error, hello))

@@ -633,7 +633,7 @@ class Machine:
         elif kind is End.MOVED and (to := model.moved_to(record)) is not None:
             self._follow(job, to)
         elif kind is End.REFUSED:
-            self._on_refused(job, node, end.reason, record)
+            self._on_refused(job, node, end.reason or str(record.get("reason", "")), record)
         elif kind is End.EXITED and (job.always or is_requeued) and not job.row.cancelled:
             self._start_again(job, record)
         elif kind is End.EXITED:

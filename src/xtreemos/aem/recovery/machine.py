@@ -70,11 +70,6 @@ class Lost:
     is_failed_start: bool = False
     """The program has not run. Or not all parts were restored, and the next restore undoes what the others did."""
 
-    @property
-    def fenced_s(self) -> float:
-        """When the leases of the attempt's children have expired."""
-        return self.since_s + LOST_S
-
 
 class Pause(NamedTuple):
     """Search again after `pause_s`. The job waits for the end of `failure`, for `left_s` at most; `is_news`: tell its user."""
@@ -173,10 +168,11 @@ class JobMachine:
         """Whether the job may lose one more attempt."""
         return policy.decide(self._terms.retry, self.losses - self._free_losses).starts_again
 
-    @property
-    def backoff_s(self) -> float:
-        """The pause after a loss that was a failed start."""
-        return policy.backoff_s(Failure.BROKEN, self._free_losses)
+    def rest_s(self, event: Lost, now_s: float, *, all_answer: bool = False) -> float:
+        """Return the pause before the next attempt. Unless all nodes answer, the lost one may have a child that is cut off."""
+        if event.is_failed_start:
+            return policy.backoff_s(Failure.BROKEN, self._free_losses)
+        return 0.0 if all_answer else max(0.0, event.since_s + LOST_S - now_s)
 
     def awaits_down_nodes(self, event: Unplaced) -> bool:
         """Tell whether the nodes that are down must be named by `note_awaited`. Other jobs wait only for nodes that they have met."""

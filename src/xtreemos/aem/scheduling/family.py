@@ -137,13 +137,11 @@ def why_no_child(spec: JobSpec, signer: Caller) -> str:
     limits, course = bounds_of(signer), spec.course
     if tuple(one.job for one in spec.ancestors[-len(limits.line) :]) != limits.line:
         return f"job {signer.job} signed a job that is not its child"
-    is_kept_part = spec.part is not None and spec.resume in (
-        *keep.checkpoints_of(*limits.line, series=spec.part.series),
-        limits.restores,
-    )
+    own = keep.checkpoints_of(*limits.line, series=spec.part.series) if spec.part else ()
+    is_kept_part = spec.part is not None and spec.resume in (*own, limits.restores)
     for_logins = {
         "--into": spec.into,
-        "a checkpoint": spec.resume and not is_kept_part,
+        "a checkpoint": (spec.resume and not is_kept_part) or (spec.baseline and spec.baseline not in own),
         "--name": spec.service,
         "a flow": course and course.step,
     }

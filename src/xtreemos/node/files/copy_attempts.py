@@ -34,7 +34,9 @@ def attempt_of(spec: JobSpec, number: int) -> Attempt:
 def continued_by(spec: JobSpec, new: Attempt, others: Sequence[Attempt]) -> list[Attempt]:
     """Return the attempts whose files a restored one rolls back and completes. A kept job that is submitted again restores none."""
     earlier = {one.whole for one in others if spec.resume and one.job in spec.predecessors} - {new.whole}
-    return [one for one in others if one.whole in earlier or (new.follows(one) and (spec.resume or one.run == new.run))]
+    return [
+        one for one in others if one.whole in earlier or (new.follows(one) and (spec.resume or spec.baseline or one.run == new.run))
+    ]
 
 
 def ended_before(spec: JobSpec, new: Attempt, others: Sequence[Attempt]) -> set[Attempt]:

@@ -138,6 +138,8 @@ class Running:
     label: str = ""
     command: str = ""
     """Of a detached job: its label, and its user's command if `name` is a wrapper. Listings need them while its manager is silent."""
+    is_rolled_back: bool = False
+    """Its start has rolled the files of earlier attempts back."""
     copy: str = ""
     """The copied folder in which it is recorded (`node.files.copies`). Its files must be durable before that record is closed."""
     away_s: float = 0.0
@@ -161,6 +163,10 @@ class Running:
     def waits(self, awaited: str) -> None:
         """See `waits_for`; "" ends the wait."""
         self.waits_for = awaited
+
+    def note_rollback(self) -> None:
+        """See `is_rolled_back`."""
+        self.is_rolled_back = True
 
     def note_copy(self, name: str) -> None:
         """See `copy`."""

@@ -159,6 +159,16 @@ class Checkpoints:
         saved = await in_volume(whose, found[0].describe, spec.job)
         return found if saved.spec.submitted_at == spec.submitted_at else None
 
+    async def _find_baseline(self, whose: Whose, spec: JobSpec) -> tuple[Shelf, bytes] | None:
+        """Find the baseline of a parallel job. Only its leader, which starts first, may find none."""
+        place = await self.shelf(whose)  # the leader's node may just have made the volume
+        record = await in_volume(whose, place.record, spec.baseline)
+        if record and not shelf.label_of(record)[0].size_bytes:
+            return place, record
+        if not _leads(spec):
+            raise shelf.ShelfAway(f"node {self._jobs.node} does not find the record of the job's start", "try again")
+        return None
+
     async def _need(self, whose: Whose, name: str) -> tuple[Shelf, bytes]:
         found = await self._find(whose, name)
         if found is None:
@@ -296,7 +306,7 @@ class Checkpoints:
 
     def origin_of(self, spec: JobSpec) -> Origin | None:
         """Tell where a job comes from that is to start here; None: it just starts."""
-        is_saved = (spec.resume and not spec.drives_parts) or spec.keep_s is not None
+        is_saved = (spec.resume and not spec.drives_parts) or spec.keep_s is not None or spec.baseline
         return Origin(functools.partial(self._prepared, spec=spec)) if is_saved else None
 
     async def furnish(self, start: Start) -> None:
@@ -324,6 +334,8 @@ class Checkpoints:
 
     async def _locate(self, whose: Whose, running: Running, spec: JobSpec) -> tuple[Shelf, bytes] | None:
         """Find the checkpoint from which an attempt goes on. Raises NoCheckpoint."""
+        if spec.baseline:
+            return await self._find_baseline(whose, spec)
         found = await self._find_own(whose, spec) if spec.keep_s is not None and running.attempt > 1 else None
         name = shelf.part_name(spec.resume, spec.part.index, spec.part.leader) if spec.part else spec.resume
         return found or (await self._need(whose, name) if spec.resume and not spec.drives_parts else None)
@@ -373,7 +385,7 @@ class Checkpoints:
                 yield None
                 return
             label = await self._verify(found[1], whose)
-            if not label.size_bytes and label.id != spec.job:  # its description would simply start, and any node may sign such a label
+            if not label.size_bytes and label.id not in (spec.job, spec.baseline):  # its description would simply start, and any node may sign such a label
                 raise NoCheckpoint(f"{label.id} is no checkpoint: its job had not been saved", "see `xos checkpoint`")
             self._saver.book_restore(running, label.size_bytes - label.layers_bytes, label.memory_bytes)
             image = await in_volume(whose, found[0].get, label, self._saver.folder(running))
@@ -388,9 +400,13 @@ class Checkpoints:
                 if label.id != spec.job:
                     await threads.locally(_reset_time_used, self._saver.folder(running) / SAVED_NAME)
                 await self._saver.restore_tmp(running)
-            if spec.part is None or spec.part.index == spec.part.leader:  # it comes first, and takes the files of all back
-                running.notes.extend([_goes_on(label), *await self._roll_back(running, spec, found[0], label, image)])
+            if _leads(spec):  # it comes first, and takes the files of all back
+                said = [] if spec.baseline else [_goes_on(label)]  # only the agent knows whether any part has run
+                running.notes.extend([*said, *await self._roll_back(running, spec, found[0], label, image)])
                 running.notes.extend(folderfiles.notices(image))
+                running.note_rollback()
+            elif spec.baseline:
+                await self._saver.moments.follow_others(whose, image.moment, running.container)
             if spec.forced == shelf.checkpoint_of(label.id):
                 image = replace(image, locked=())
             self._saver.note_moment(running, image.moment)
@@ -401,8 +417,9 @@ class Checkpoints:
     async def _begin_anew(self, whose: Whose, running: Running, spec: JobSpec) -> None:
         """Record the files of now, to which a job returns if it is lost before its first save. One with `--always` takes them as they are."""
         if not spec.always:
-            began = await self._saver.moments.take(whose, running.container, None, name=spec.job)
-            await self.store(await self.shelf(whose), running, spec.job, replace(self._saver.describe(running, spec), moment=began))
+            name = spec.baseline or spec.job
+            began = await self._saver.moments.take(whose, running.container, None, name=name)
+            await self.store(await self.shelf(whose), running, name, replace(self._saver.describe(running, spec), moment=began))
         elif running.attempt > 1:
             running.notes.append("it has no checkpoint to resume from, and begins anew with the files as they are")
             try:
@@ -500,6 +517,8 @@ class Checkpoints:
         """Return what a checkpoint, or a part of one, says of its job."""
         place, _record = await self._need(whose, name)
         image = await in_volume(whose, place.describe, name)
+        if image.spec.part and not image.members:
+            raise NoCheckpoint(f"{name} is no checkpoint: its job had not been saved", "see `xos checkpoint`")
         if whose.shelf != filescope.checkpoints_of(whose.user, image.spec.volumes, image.spec.within):  # its node has written it, and the user will sign it
             raise BadImage(f"checkpoint {name} names other --files than its job had")
         return image
@@ -532,6 +551,10 @@ class Checkpoints:
             for one in names:
                 await in_volume(whose, place.remove, one)
             await self._saver.moments.drop(whose, label.moment, has_ended=has_ended or up_to is not None)
+
+
+def _leads(spec: JobSpec) -> bool:
+    return spec.part is None or spec.part.index == spec.part.leader
 
 
 def _run_of(spec: JobSpec) -> str:

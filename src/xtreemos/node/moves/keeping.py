@@ -222,13 +222,13 @@ class Keeping(JobHook):
             return
         if running.keep_s is not None:
             self._beside.start(self._remove(running), f"remove the checkpoint of {running.key}")
-        if of_parts and keep.ended_well(running.exit or {}):
-            self._beside.start(self._remove_named(of_parts), f"remove the checkpoints of the parts of {running.key}")
+        if of_parts:
+            self._beside.start(self._remove_named(running, of_parts), f"remove the checkpoints of the parts of {running.key}")
 
-    async def _remove_named(self, checkpoints: dict[str, Whose]) -> None:
+    async def _remove_named(self, running: Running, checkpoints: dict[str, Whose]) -> None:
         for name, whose in checkpoints.items():
             try:
-                await self._checkpoints.remove(whose, name)
+                await self._checkpoints.remove(whose, name, only_empty=not keep.ended_well(running.exit or {}))
             except XosError as error:
                 log.info("checkpoint %s is not removed: %s", name, error)
 

@@ -289,9 +289,14 @@ class Saver:
     async def saving_turn(self, running: Running, *, drop: bool) -> AsyncIterator[None]:
         """Take the `turn` of a running job and `check` it. In the other order, an earlier save's CRIU would look like a debugger."""
         async with self.turn(running):
-            await self.check(running, drop=drop)
-            await self.captures.refresh()
-            yield
+            try:
+                await self.check(running, drop=drop)
+                await self.captures.refresh()
+                yield
+            except OSError as error:  # the job's processes, control group and folder vanish at its end
+                if running.exit is None and self.pids(running):
+                    raise
+                raise TryLater(f"job {running.job} {GONE_MEANWHILE}", "see `xos ps -a`") from error
 
     async def wait_turn_over(self, running: Running) -> None:
         """Wait for the end of the save, move or restore that is under way, if any."""

@@ -41,6 +41,8 @@ class Command(NamedTuple):
     summary: str
     is_repeatable: bool = False
     """It has done nothing when it raises the error of an outage."""
+    outwaits: bool = False
+    """Inside a job, the command itself waits for the end of an outage."""
     in_jobs: bool = False
     """Whether a job may use the command. This is a security boundary: the agent of jobs runs outside the sandbox and sees the
     node's files, so a command that opens a file, socket or program named by its caller must never have this flag."""
@@ -86,11 +88,21 @@ class Command(NamedTuple):
 
 
 _ROWS = (
-    Command("run", JOBS, "Run a program on a node as if it were local.", in_jobs=True, takes_program=True, follows_job=True),
-    Command("sub", JOBS, "Submit a detached job and print its id.", in_jobs=True, takes_program=True, reads_stdin=True),
+    Command(
+        "run",
+        JOBS,
+        "Run a program on a node as if it were local.",
+        in_jobs=True,
+        outwaits=True,
+        takes_program=True,
+        follows_job=True,
+    ),
+    Command(
+        "sub", JOBS, "Submit a detached job and print its id.", in_jobs=True, outwaits=True, takes_program=True, reads_stdin=True
+    ),
     Command("ps", JOBS, "List your jobs.", in_jobs=True, is_repeatable=True),
     Command("kill", JOBS, "Send a signal to jobs.", in_jobs=True, is_repeatable=True),
-    Command("wait", JOBS, "Wait until jobs have ended.", in_jobs=True),
+    Command("wait", JOBS, "Wait until jobs have ended.", in_jobs=True, outwaits=True),
     Command("logs", JOBS, "Print the output of detached jobs.", in_jobs=True, is_repeatable=True),
     Command("stat", JOBS, "Show a job's resource usage, placement and events.", in_jobs=True, is_repeatable=True),
     Command(

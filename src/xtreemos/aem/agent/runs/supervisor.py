@@ -57,10 +57,9 @@ async def supervise(job: Supervised, machine: JobMachine, away: Away) -> None:
             await job.end_as_lost(lost, decision)
             return
         await job.prepare_retry(lost)
-        if lost.is_failed_start:
-            await asyncio.sleep(machine.backoff_s)
-        elif time.monotonic() < lost.fenced_s and not await away.all_answer():
-            await asyncio.sleep(lost.fenced_s - time.monotonic())  # the attempt may have a child on a node that is cut off
+        if machine.rest_s(lost, time.monotonic()):
+            all_answer = await away.all_answer()
+            await asyncio.sleep(machine.rest_s(lost, time.monotonic(), all_answer=all_answer))
 
 
 async def place(

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Protocol, TypeVar
 
 from xtreemos.aem.agent.runs.control.finding import JobFinder, subtrees
 from xtreemos.aem.agent.runs.control.locating import JobUnconfirmed, on_each_claimant
@@ -25,6 +25,14 @@ ROUNDS: Final = 8
 AT_ONCE: Final = 32
 ENDING_S: Final = 5.0
 GONE: Final = frozenset({"job-not-here", "no-such-job"})
+
+T = TypeVar("T")
+
+
+class Outwait(Protocol):
+    """Runs a step, and repeats it during an outage."""
+
+    def __call__(self, step: Callable[[], Awaitable[T]], /) -> Awaitable[T]: ...
 
 
 class JobEnded(NotFound):
@@ -47,7 +55,9 @@ class Signalled:
 class Signaller:
     """Sends the signals of one session. With `all_processes` a signal goes to every process of a job, not only to its program."""
 
-    def __init__(self, pool: NodePool, detached: Detached, finder: JobFinder) -> None:
+    def __init__(self, pool: NodePool, detached: Detached, finder: JobFinder, outwait: Outwait = lambda step: step()) -> None:
+        """`outwait`: see `AgentCore.outwait`. A repetition of the whole command would signal the other jobs twice."""
+        self._outwait = outwait
         self._pool = pool
         self._detached = detached
         self._finder = finder
@@ -55,7 +65,7 @@ class Signaller:
     async def _send(self, status: JobStatus, number: int, *, all_processes: bool) -> str:
         """Send a signal to one job; return a warning, or ""."""
         if status.detached:
-            return await self._detached.kill(status.job, number, tree=all_processes)
+            return await self._outwait(lambda: self._detached.kill(status.job, number, tree=all_processes))
         followed = self._finder.followed_run(status.job)
         if not status.node or (followed is not None and followed.is_placing):  # only this agent has the job
             if (run := self._finder.own_run(status.job)) is not None:
@@ -214,7 +224,7 @@ class Signaller:
         done, errors = set[str](), list[XosError]()
         for _ in range(ROUNDS):
             try:
-                listed = await self._finder.statuses()
+                listed = await (self._outwait(self._finder.statuses) if done else self._finder.statuses())
             except NoManager as outage:
                 if done:  # the caller would send the signal again
                     return [*errors, outage]

@@ -82,7 +82,7 @@ class Start:
             self._agent.unwanted(call, self._spec, self._node)
             raise
         error = self._give_up(f"node {self._node} has not answered for {span(count * START_S)}")
-        if self._can_repeat:
+        if self._can_repeat or self._spec.baseline:  # a late leader would replace the baseline, or roll back to it
             call.peer.close()  # only the end of the connection lets the attempt's lease expire
             await asyncio.sleep(LOST_S)
         call.close()

@@ -2,6 +2,7 @@
 
 The images of several parts cannot replace older ones atomically, so checkpoints alternate between two names (`keep.checkpoints_of`),
 and the older one is removed when the newer is complete. A new attempt of a detached job's driver finds its checkpoint by these names.
+Until the first save, the second name holds the job's baseline.
 A save that fails while the parts are stored may be complete all the same, so the volume is asked (`_settle`).
 """
 
@@ -19,6 +20,7 @@ import msgspec
 
 from xtreemos.aem import keep
 from xtreemos.aem.agent.ghost.ports import InputSaved, RunEvent
+from xtreemos.aem.agent.runs.parts import baseline
 from xtreemos.aem.agent.runs.parts.driver import Driver
 from xtreemos.aem.agent.runs.parts.group import PartGroup
 from xtreemos.aem.agent.runs.parts.search import PartStarter
@@ -37,7 +39,7 @@ from xtreemos.foundation.cancelling import side_by_side
 log = logging.getLogger(__name__)
 
 FIRST_S: Final = 10.0
-"""The first checkpoint comes early: before it, a restart cannot roll the job's files back."""
+"""The first checkpoint comes early: before it, the files of a job without a baseline cannot be rolled back."""
 USUAL_S: Final = 600.0
 """Without an interval from the user or from a node."""
 LOOK_S: Final = 0.5
@@ -49,7 +51,7 @@ READERS_MAX: Final = 3
 
 
 class LostUnsaved(XosError):
-    """A parallel job with `--checkpoint-every` has lost a node before its first checkpoint, so its files cannot be rolled back."""
+    """A parallel job with `--checkpoint-every` has lost a node before its first checkpoint, and its VO admits releases that cannot roll its files back."""
 
     fault = "environment"
     code = "lost-unsaved"
@@ -95,6 +97,9 @@ class PartCheckpoints:
         self._names = keep.checkpoints_of(*(agent.own_line or [first.job]), series=self._series)
         self.specs = [_in_series(one, self._series) for one in specs] if first.retry else specs
         """The parts as they began."""
+        has_baseline = baseline.is_submitted(agent.own_job) if agent.driver else baseline.is_assured(agent.registry)
+        if has_baseline and self._every_s is not None and first.retry and not first.resume:
+            self.specs = [baseline.for_part(one, self._names[1]) for one in self.specs]
         self.saved: Saved | None = None
         self._unsure: Saved | None = None
         """A later save whose parts were being stored, until it is known whether all are."""
@@ -111,6 +116,11 @@ class PartCheckpoints:
     def is_lacking(self) -> bool:
         """Whether the job would begin anew without its user's consent."""
         return self.saved is None and needs_checkpoint(self.specs[0])
+
+    @property
+    def has_only_baseline(self) -> bool:
+        """Whether there is nothing from which `xos restart` could resume."""
+        return bool(self.specs[0].baseline) and not (self.saved or self._unsure)
 
     @property
     def latest(self) -> str:
@@ -246,9 +256,9 @@ class PartCheckpoints:
         self.is_told_to_end &= not was_told
         if 0 in parts:
             await self._events.put(InputSaved(made.stdin))
-        if before is not None:
+        if older := before.name if before else self.specs[0].baseline:
             with contextlib.suppress(XosError):  # the next save tries again
-                await self._remove(node, before.name)
+                await self._remove(node, older)
         return self._every_s or made.usual_s or USUAL_S
 
     async def _settle(self, run: PartGroup) -> bool:
@@ -276,7 +286,7 @@ class PartCheckpoints:
         await _unless_missing(self._pool.call(node, "checkpoint.remove", {"id": name, "series": self._series, **when}, ASK_S))
 
     async def remove_all(self, run: PartGroup) -> None:
-        """Remove the checkpoints after the parts have succeeded. A driver may still be lost, so its node waits for its success."""
+        """Remove the checkpoints that no restart needs. A driver may still be lost, so its node waits for its end."""
         try:
             for name in self._names if self._every_s is not None else ():
                 await self._remove(self._own_node or run.last_node, name, at_success=self._driver is not None)

@@ -143,8 +143,8 @@ class PartGroup:
             await side_by_side(lambda index: self._join(index, roster), self._runs)
         except XosError as error:
             if self._outcome is None:
-                is_restore = bool(self.spec.resume and self.spec.retry)
-                self.loss = Lost(error.message, frozenset(self.nodes), time.monotonic(), is_failed_start=is_restore)
+                is_undone = bool((self.spec.resume or self.spec.baseline) and self.spec.retry)
+                self.loss = Lost(error.message, frozenset(self.nodes), time.monotonic(), is_failed_start=is_undone)
                 self.is_ended_by_loss = True
                 await self._emit(Message(f"xos: {error.line()}"))
                 await self._end({"code": error.exit_code}, signal.SIGKILL)

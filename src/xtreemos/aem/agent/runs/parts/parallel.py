@@ -134,7 +134,11 @@ class ParallelRun:
         self._record = {"code": error.exit_code}
         if isinstance(error, LostUnsaved):  # after `lost` the manager would start another attempt
             self._report = {"how": "ended", "reason": REASON_UNSAVED}
-        elif self._checkpoints.latest or (self._is_protected and self._search is None):
+        elif (
+            self._checkpoints.latest
+            or failures.classify(error) is Failure.UNRESTORABLE
+            or (self._is_protected and self._search is None)
+        ):
             self._report = {"how": "refused", "reason": f"{NOT_RESTORED}: {error.message}"}
         else:
             self._report = {"how": "refused", "reason": error.message, "code": error.exit_code * failures.has_own_exit_code(error)}
@@ -145,7 +149,9 @@ class ParallelRun:
         record, driver, checkpoints = self._record, self._driver, self._checkpoints
         if self._report.get("how") != "no-room":
             # A driver's time limit reaches the parts as a plain signal, and they may answer it with exit code 0.
-            if self._group is not None and keep.ended_well(record) and not (driver and checkpoints.is_told_to_end):
+            if (self._group is not None and keep.ended_well(record) and not (driver and checkpoints.is_told_to_end)) or (
+                self._group is not None and self._group.loss is None and checkpoints.has_only_baseline
+            ):
                 await checkpoints.remove_all(self._group)
             elif checkpoints.latest and self._is_protected:
                 await self._warn(keep.how_to_go_on(checkpoints.latest, detach=driver is not None), is_advice=True)
@@ -200,9 +206,9 @@ class ParallelRun:
         specs = restored(self._checkpoints.specs, self._checkpoints.saved, job_id(os.urandom(8)))
         self.spec, self._search = specs[0], PartSearch(self._agent, specs, self.machine, self.say)
         self.ids.add(self.spec.job)
-        if not self.spec.resume:
-            self.retried_at = time.time()
-        how = "resume from their checkpoint" if self.spec.resume else "begin anew, and their files are not rolled back"
+        how = "resume from their checkpoint" if self.spec.resume else "begin anew, after a rollback of their files"
+        if not (self.spec.resume or self.spec.baseline):
+            how, self.retried_at = "begin anew, and their files are not rolled back", time.time()
         await self._warn(f"all parts {how}" + ("" if self._driver else f", as job {self.spec.job}"))
 
     async def end_as_lost(self, lost: Lost, decision: Decision) -> None:

@@ -25,6 +25,7 @@ from xtreemos.aem.agent.runs.parts.specs import named, part_of
 from xtreemos.aem.discovery.need import PREFERRED_MAX, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NoNode
 from xtreemos.aem.discovery.personal import full_nodes
+from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.jobspec import (
     JobSpec,
     both,
@@ -49,6 +50,7 @@ class PartStarter(Starter, Protocol):
     """The services of an agent for a parallel job; see `AgentCore`."""
 
     driver: Driver | None
+    registry: RegistryView | None
     own_job: JobSpec | None
     own_line: tuple[str, ...]
 

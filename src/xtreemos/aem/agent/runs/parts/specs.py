@@ -37,7 +37,7 @@ def charged(spec: JobSpec, *, of_driver: bool) -> JobSpec:
 
 def needs_checkpoint(spec: JobSpec) -> bool:
     """Tell whether a part may start again only from a checkpoint that is yet to be made. `--keep` without `--retry` gives RETRY_MAX."""
-    return part_of(spec).keep_s is not None and spec.retry == RETRY_MAX and not spec.resume
+    return part_of(spec).keep_s is not None and spec.retry == RETRY_MAX and not (spec.resume or spec.baseline)
 
 
 def named(specs: Sequence[JobSpec], job: str) -> list[JobSpec]:
