@@ -50,7 +50,7 @@ class Parts(msgspec.Struct, frozen=True):
     gpus: Annotated[int, msgspec.Meta(ge=0, le=GPUS_MAX)] = 0
     gpu_query: Annotated[str, msgspec.Meta(max_length=QUERY_CHARS_MAX)] = ""
     has_baseline: bool = False
-    """Every attempt gives its parts a `Part.baseline`. If a driver finds none, no program has run."""
+    """Every attempt gives its parts a `Part.baseline`."""
 
     def __post_init__(self) -> None:
         query.parse(self.gpu_query)

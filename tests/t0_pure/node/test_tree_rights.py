@@ -66,8 +66,6 @@ def test_a_node_starts_no_foreground_child_that_is_wider_than_its_parent():
     limited = Caller("user", vo="demo", name="alice", roles=JOB.roles | {Limits(where="site==s1", line=(A,)).as_role()})
     specs = [spec(ancestors=(Ancestor(A, 1),), where=where) for where in ("cpus and site==s1", "cpus", None)]
     assert [is_let_in(limited, "run.start", spec=to_wire(one)) for one in specs] == [True, False, False]
-    specs = [spec(ancestors=(Ancestor(A, 1),), part=Part(B, 0, 2, baseline=name)) for name in (own, other)]
-    assert [is_let_in(JOB, "run.start", spec=to_wire(one)) for one in specs] == [True, False]
 
 
 def test_a_job_starts_its_own_children_only():

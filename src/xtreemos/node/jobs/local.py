@@ -53,6 +53,7 @@ from xtreemos.node.jobs.hooks import HookChain, JobHook, Start
 from xtreemos.node.jobs.ledger import Ledger
 from xtreemos.node.jobs.line import Lines, wait_reviewed
 from xtreemos.node.jobs.origin import Origin
+from xtreemos.node.jobs.orphans import UnattendedStarts
 from xtreemos.node.jobs.refusals import CannotRestore, JobdRestarted, NodeFull, NoSuchJob
 from xtreemos.node.jobs.running import SANDBOX, AwayBounds, Running, meta_of, running_of, split_key
 from xtreemos.node.jobs.sandbox import Sandboxes
@@ -113,6 +114,7 @@ class LocalJobs:
         self.away_bounds = away_bounds
         self._followers = Followers()
         self.live: dict[str, Running] = {}
+        self.unattended = UnattendedStarts(self)
         self.ledger = Ledger(
             node, slots, facts, self.live, overbooking=overbooking, reserve_bytes=reserve_bytes, transfers_max=transfers_max
         )
@@ -632,6 +634,7 @@ class LocalJobs:
     async def _restore(self, start: Start, params: dict[str, Any], origin: Origin, asked_s: float | None) -> None:
         """Have jobd make the job again from what was saved of it, if there is anything; it runs then, unless it only arrives, or is a part, which waits for the others."""
         running = start.running
+        await self.unattended.wait_attended(running)
         try:
             async with origin.prepared(running) as restore:
                 if restore is None:
@@ -754,7 +757,8 @@ class LocalJobs:
         spec = start.spec
         await self.hooks.before_start(start.running)
         await self.hooks.prepare(start)
-        if start.origin is None and spec.image is None:  # else the folder may come with the job
+        is_new = start.origin is None or (spec.baseline and not start.origin.arrives)
+        if is_new and spec.image is None:  # else the folder may come with the job
             await self.sandboxes.check_folder(spec, start.binds)
         if start.has_background:
             await asyncio.sleep(0)  # the home is asked for; while the answer is on its way the folder is made

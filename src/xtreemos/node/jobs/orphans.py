@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from xtreemos.aem.recovery.timeouts import FENCE_S
-from xtreemos.errors import XosError
+from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation.clocks import boot_clock_s
 
 if TYPE_CHECKING:
@@ -59,6 +59,14 @@ class UnattendedStarts:
             running = self._jobs.live.get(key)
             if call.peer.is_lost and running and (running.vo, running.user) == (call.caller.vo, call.caller.name):
                 asyncio.get_running_loop().call_later(call.peer.heard_s + FENCE_S - boot_clock_s(), self._expire, running)
+
+    async def wait_attended(self, running: Running) -> None:
+        """Hold a rollback back until the attempt's agent waits for it. A daemon that was stopped may have read a stale request."""
+        for _ in range(round(FENCE_S / LOOK_S)):
+            if self._waiting[running.key] or running.detached or running.arrives or not running.leased:
+                return
+            await asyncio.sleep(LOOK_S)
+        raise TryLater(f"the agent of job {running.job} has left during its start", "try again")
 
     def _expire(self, running: Running) -> None:
         if running.leased and not (running.detached or running.started.is_set() or self._waiting[running.key]):

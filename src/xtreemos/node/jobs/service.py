@@ -92,7 +92,6 @@ class JobService(Component):
         self.deposits = deposits
         self.moves = moves
         self.links = Links(jobs.paths)
-        self._unattended = orphans.UnattendedStarts(jobs)
 
     def methods(self) -> dict[str, Handler]:
         """Return the table for users' connections."""
@@ -169,7 +168,7 @@ class JobService(Component):
         order = next((one for one in Order if one == call.params.get("order")), Order.OUTSIDE)
         starting = asyncio.ensure_future(self.jobs.run(spec, attempt=attempt, sid=call.caller.sid, fds=fds, follow={"carry": way}, order=order))
         try:
-            with self._unattended.awaiting(call, spec.job, attempt):
+            with self.jobs.unattended.awaiting(call, spec.job, attempt):
                 running = await asyncio.shield(starting)
         except asyncio.CancelledError:
             if call.peer.is_lost:  # the caller asks again what became of it; if not, it ends as an orphan
@@ -191,7 +190,7 @@ class JobService(Component):
             await self.moves.take_arrival(call.caller, str(call.params.get("job")), int(call.params.get("attempt") or 0), str(call.params["arrives"]))
         try:
             running = self._find(call)
-            with self._unattended.awaiting(call, running.job, running.attempt):
+            with self.jobs.unattended.awaiting(call, running.job, running.attempt):
                 await running.started.wait()
             running = self._find(call)  # it may have failed to start
         except NoSuchJob:

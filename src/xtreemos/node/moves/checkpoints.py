@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import RETRY_MAX, JobSpec
 from xtreemos.aem.keep import GONE_MEANWHILE
 from xtreemos.aem.manager.model import PREEMPTED, MovedTo, short_name
 from xtreemos.aem.recovery import policy
@@ -158,16 +158,6 @@ class Checkpoints:
             return found
         saved = await in_volume(whose, found[0].describe, spec.job)
         return found if saved.spec.submitted_at == spec.submitted_at else None
-
-    async def _find_baseline(self, whose: Whose, spec: JobSpec) -> tuple[Shelf, bytes] | None:
-        """Find the baseline of a parallel job. Only its leader, which starts first, may find none."""
-        place = await self.shelf(whose)  # the leader's node may just have made the volume
-        record = await in_volume(whose, place.record, spec.baseline)
-        if record and not shelf.label_of(record)[0].size_bytes:
-            return place, record
-        if not _leads(spec):
-            raise shelf.ShelfAway(f"node {self._jobs.node} does not find the record of the job's start", "try again")
-        return None
 
     async def _need(self, whose: Whose, name: str) -> tuple[Shelf, bytes]:
         found = await self._find(whose, name)
@@ -334,8 +324,6 @@ class Checkpoints:
 
     async def _locate(self, whose: Whose, running: Running, spec: JobSpec) -> tuple[Shelf, bytes] | None:
         """Find the checkpoint from which an attempt goes on. Raises NoCheckpoint."""
-        if spec.baseline:
-            return await self._find_baseline(whose, spec)
         found = await self._find_own(whose, spec) if spec.keep_s is not None and running.attempt > 1 else None
         name = shelf.part_name(spec.resume, spec.part.index, spec.part.leader) if spec.part else spec.resume
         return found or (await self._need(whose, name) if spec.resume and not spec.drives_parts else None)
@@ -380,12 +368,12 @@ class Checkpoints:
         found = await self._locate(whose, running, spec)
         async with self._saver.turn(running):
             if found is None:
-                await self._begin_anew(whose, running, spec)
+                await (self._begin_part if spec.baseline else self._begin_anew)(whose, running, spec)
                 self._begins(running, "")
                 yield None
                 return
             label = await self._verify(found[1], whose)
-            if not label.size_bytes and label.id not in (spec.job, spec.baseline):  # its description would simply start, and any node may sign such a label
+            if not label.size_bytes and label.id != spec.job:  # its description would simply start, and any node may sign such a label
                 raise NoCheckpoint(f"{label.id} is no checkpoint: its job had not been saved", "see `xos checkpoint`")
             self._saver.book_restore(running, label.size_bytes - label.layers_bytes, label.memory_bytes)
             image = await in_volume(whose, found[0].get, label, self._saver.folder(running))
@@ -400,19 +388,45 @@ class Checkpoints:
                 if label.id != spec.job:
                     await threads.locally(_reset_time_used, self._saver.folder(running) / SAVED_NAME)
                 await self._saver.restore_tmp(running)
-            if _leads(spec):  # it comes first, and takes the files of all back
-                said = [] if spec.baseline else [_goes_on(label)]  # only the agent knows whether any part has run
-                running.notes.extend([*said, *await self._roll_back(running, spec, found[0], label, image)])
+            if spec.part is None or spec.part.index == spec.part.leader:  # it comes first, and takes the files of all back
+                running.notes.extend([_goes_on(label), *await self._roll_back(running, spec, found[0], label, image)])
                 running.notes.extend(folderfiles.notices(image))
-                running.note_rollback()
-            elif spec.baseline:
-                await self._saver.moments.follow_others(whose, image.moment, running.container)
             if spec.forced == shelf.checkpoint_of(label.id):
                 image = replace(image, locked=())
             self._saver.note_moment(running, image.moment)
             async with (replay or self._saver).restoring(running, image) if image.members else contextlib.nullcontext() as restore:
                 self._begins(running, shelf.checkpoint_of(label.id) if image.members else "")
                 yield restore
+
+    async def _begin_part(self, whose: Whose, running: Running, spec: JobSpec) -> None:
+        """Part 0 starts first, and stores the job's baseline or rolls back to it. The others add their changes to its notes."""
+        place, moments, leads = await self.shelf(whose), self._saver.moments, not (spec.part and spec.part.index)
+        record = await in_volume(whose, place.record, spec.baseline)
+        label = await self._verify(record, whose) if record else None
+        if label is not None and label.id == spec.baseline and not label.size_bytes:
+            self._saver.note_moment(running, label.moment)
+            if leads:
+                await self._roll_back_parts(running, spec, place, label)
+            else:
+                await moments.follow_others(whose, label.moment, running.container)
+        elif label is not None:
+            raise NoCheckpoint(f"its checkpoint {spec.baseline} is incomplete, and its files cannot go back", "see `xos checkpoint`")
+        if leads and not running.is_rolled_back:
+            await self._begin_anew(whose, running, spec)
+        elif not moments.is_followed(whose, running.container):
+            raise shelf.ShelfAway(f"node {self._jobs.node} does not find the record of the job's start", "try again")
+
+    async def _roll_back_parts(self, running: Running, spec: JobSpec, place: Shelf, label: Label) -> None:
+        """A parallel job that also has `--retry` begins anew even if the rollback is refused."""
+        image = await in_volume(place.whose, place.get, label, self._saver.folder(running))
+        try:
+            running.notes.extend(await self._roll_back(running, spec, place, label, image))
+        except NoCheckpoint as error:
+            if spec.retry == RETRY_MAX:
+                raise
+            running.notes.append(f"its files are not rolled back: {error.message}")
+        else:
+            running.note_rollback()
 
     async def _begin_anew(self, whose: Whose, running: Running, spec: JobSpec) -> None:
         """Record the files of now, to which a job returns if it is lost before its first save. One with `--always` takes them as they are."""
@@ -441,7 +455,7 @@ class Checkpoints:
         except FilesCannotGoBack as error:
             if image.members or not error.is_lasting:
                 raise
-            again = f"`xos sub --again {spec.job}`" if spec.detached else "the job again"
+            again = f"`xos sub --again {spec.whole_job}`" if spec.detached or spec.whole_job != spec.job else "the job again"
             raise NoCheckpoint(
                 f"it had not been saved yet, and {error.message.replace(' the checkpoint', ' its start')}",
                 f"check what the job has written so far, and run {again}, which begins anew with the files as they are; "
@@ -551,10 +565,6 @@ class Checkpoints:
             for one in names:
                 await in_volume(whose, place.remove, one)
             await self._saver.moments.drop(whose, label.moment, has_ended=has_ended or up_to is not None)
-
-
-def _leads(spec: JobSpec) -> bool:
-    return spec.part is None or spec.part.index == spec.part.leader
 
 
 def _run_of(spec: JobSpec) -> str:

@@ -7,6 +7,7 @@ No checkpoint waits for a capture of the node's software. When the capture is st
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import time
@@ -15,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from xtreemos.aem import keep
-from xtreemos.aem.manager.model import Cause
+from xtreemos.aem.manager.model import LEASE_S, Cause
 from xtreemos.aem.status import UNSAVED
 from xtreemos.errors import XosError
 from xtreemos.foundation.cancelling import Tasks
@@ -30,6 +31,7 @@ from xtreemos.node.moves.volume import Whose
 
 log = logging.getLogger(__name__)
 
+CONFIRM_LOOK_S = 0.05
 FIRST_S = 60.0  # until the first checkpoint has told what one costs
 EVERY_S = (30.0, 3600.0)
 SAME_DEATH_S = 60.0
@@ -217,24 +219,27 @@ class Keeping(JobHook):
         of_parts = self._of_parts.pop(running.key, {})
         if (running.keep_s is None and not of_parts) or running.always or running.has_moved or running.why == REASON_FENCED:
             return
-        rows = self._jobs.store.get(running.vo, running.job, running.user)
-        if not any((one.attempt, one.cause) == (running.attempt, Cause.EXITED) for one in rows):
-            return
-        if running.keep_s is not None:
-            self._beside.start(self._remove(running), f"remove the checkpoint of {running.key}")
-        if of_parts:
-            self._beside.start(self._remove_named(running, of_parts), f"remove the checkpoints of the parts of {running.key}")
+        self._beside.start(self._remove(running, of_parts), f"remove the checkpoints of {running.key}")
 
-    async def _remove_named(self, running: Running, checkpoints: dict[str, Whose]) -> None:
-        for name, whose in checkpoints.items():
+    async def _is_final(self, running: Running) -> bool:
+        """Tell whether an attempt's exit is its job's end. Until the manager has it, this node's death causes another attempt."""
+        for _ in range(round(LEASE_S / CONFIRM_LOOK_S)):
+            rows = self._jobs.store.get(running.vo, running.job, running.user)
+            row = next((one for one in rows if (one.attempt, one.cause) == (running.attempt, Cause.EXITED)), None)
+            if row is None or not (running.detached and row.outbox):
+                return row is not None
+            await asyncio.sleep(CONFIRM_LOOK_S)
+            if running.lease.has_expired:  # the manager also confirms the end of an attempt that it has replaced
+                break
+        return False
+
+    async def _remove(self, running: Running, of_parts: dict[str, Whose]) -> None:
+        if not await self._is_final(running):
+            return
+        own = {} if running.keep_s is None else {running.job: self._saver.whose_job(running)}
+        for name, whose in (own | of_parts).items():
+            up_to = running.attempt if name in own else None
             try:
-                await self._checkpoints.remove(whose, name, only_empty=not keep.ended_well(running.exit or {}))
+                await self._checkpoints.remove(whose, name, up_to=up_to, only_empty=not keep.ended_well(running.exit or {}))
             except XosError as error:
                 log.info("checkpoint %s is not removed: %s", name, error)
-
-    async def _remove(self, running: Running) -> None:
-        whose = self._saver.whose_job(running)
-        try:
-            await self._checkpoints.remove(whose, running.job, up_to=running.attempt, only_empty=not keep.ended_well(running.exit or {}))
-        except XosError as error:
-            log.info("the checkpoint of %s is not removed: %s", running.key, error)

@@ -110,6 +110,10 @@ class Moments:
         if (followed := await self._share(whose, _moment(moment).line, self._followed(whose, group))) is not None:
             await self._tell(whose, group, followed)
 
+    def is_followed(self, whose: Whose, group: str) -> bool:
+        """Tell whether the mount notes a job's changes."""
+        return self._followed(whose, group) is not None
+
     async def _share(self, whose: Whose, line: str, own: Followed | None = None) -> Followed | None:
         folder = await folder_of(self._paths, whose, make=False)
         try:
@@ -204,7 +208,8 @@ class Moments:
         task = msgspec.structs.replace(_task("undo", whose, folder, at), aside=f"{folder.name}/{REPLACED}/{group}", anywhere=anywhere, terms=terms)
         # Later moments need what is replaced now: the job may be restarted from one of those next.
         async with _program() as program, self._as_job(whose, group, program.pid, whole=moments[-1] > at.number):
-            done = await _do(program, task, lambda inos: self._find_uses(whose, at.line, inos))
+            with file_operation(program.pid):
+                done = await _do(program, task, lambda inos: self._find_uses(whose, at.line, inos))
         if done.refusal is not None:
             raise FilesCannotGoBack(*done.refusal, is_lasting=done.is_lasting, is_outage=done.is_outage, number=done.errno)
         return done.lines

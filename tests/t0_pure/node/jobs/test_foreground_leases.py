@@ -137,6 +137,15 @@ def test_a_start_that_outlasts_its_lease_is_revoked_unless_the_agent_has_returne
     assert job.lease.is_revoked is not returns
 
 
+def test_files_are_rolled_back_only_for_an_agent_that_still_waits(monkeypatch):
+    job = Node(monkeypatch, leased=True).job
+    starts = orphans.UnattendedStarts(SimpleNamespace(live={}))
+    with starts.awaiting(SimpleNamespace(peer=SimpleNamespace(is_lost=True)), job.job, 1):
+        run_virtual(starts.wait_attended(job))
+    with pytest.raises(TryLater, match="has left"):
+        run_virtual(starts.wait_attended(job))
+
+
 def test_a_new_daemon_does_not_thaw_a_job(monkeypatch):
     node = Node(monkeypatch, leased=True)
     node.job.lease.renew(10)

@@ -12,6 +12,7 @@ from xtreemos.aem.agent.runs.foreground.attachment import Agent, Placement
 from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
 from xtreemos.aem.agent.runs.foreground.search import NodeDied, Say
 from xtreemos.aem.agent.runs.parts.parallel import ParallelRun
+from xtreemos.aem.agent.runs.parts.specs import part_of
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.recovery import ends
 from xtreemos.aem.recovery.failures import is_voided, may_have_started
@@ -82,7 +83,8 @@ class Start:
             self._agent.unwanted(call, self._spec, self._node)
             raise
         error = self._give_up(f"node {self._node} has not answered for {span(count * START_S)}")
-        if self._can_repeat or self._spec.baseline:  # a late leader would replace the baseline, or roll back to it
+        may_roll_back = self._spec.baseline and not part_of(self._spec).index
+        if self._can_repeat or may_roll_back:
             call.peer.close()  # only the end of the connection lets the attempt's lease expire
             await asyncio.sleep(LOST_S)
         call.close()

@@ -206,7 +206,7 @@ class ParallelRun:
         specs = restored(self._checkpoints.specs, self._checkpoints.saved, job_id(os.urandom(8)))
         self.spec, self._search = specs[0], PartSearch(self._agent, specs, self.machine, self.say)
         self.ids.add(self.spec.job)
-        how = "resume from their checkpoint" if self.spec.resume else "begin anew, after a rollback of their files"
+        how = "resume from their checkpoint" if self.spec.resume else "begin anew"
         if not (self.spec.resume or self.spec.baseline):
             how, self.retried_at = "begin anew, and their files are not rolled back", time.time()
         await self._warn(f"all parts {how}" + ("" if self._driver else f", as job {self.spec.job}"))
