@@ -548,6 +548,7 @@ class LocalJobs:
         running = Running(
             spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), spec.retry > 0, spec.detached, spec.tty is not None, time.time(),
             state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,
+            requeue_signal=spec.requeue_signal,
             has_display=spec.display, volumes=spec.volumes, part=spec.part, service=spec.service, always=spec.always, gpus=spec.gpu_count,
             ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives, into=spec.into, use=Use.of(spec, time.time()),
             expected=self.ledger.expected_of(spec), pipes=spec.pipes, cards=self.ledger.cards_for(spec, f"{spec.job}.{attempt}"),

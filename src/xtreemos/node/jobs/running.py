@@ -138,6 +138,7 @@ class Running:
     label: str = ""
     command: str = ""
     """Of a detached job: its label, and its user's command if `name` is a wrapper. Listings need them while its manager is silent."""
+    requeue_signal: int = 0
     is_rolled_back: bool = False
     """Its start has rolled the files of earlier attempts back."""
     copy: str = ""
@@ -381,6 +382,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "cards": running.cards, "expected": (running.expected.cpus, running.expected.memory_bytes), "pipes": msgspec.to_builtins(running.pipes),
         "away_s": running.away_s, "anchor": msgspec.to_builtins(running.anchor), "subleased": running.subleased,
         "transfer": running.is_transfer, "label": running.label, "command": running.command, "copy": running.copy,
+        "requeue_signal": running.requeue_signal,
     }  # fmt: skip
 
 
@@ -411,6 +413,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         service=str(meta.get("service", "")),
         volumes=meta.get("volumes"),
         keep_s=meta.get("keep_s"),
+        requeue_signal=meta.get("requeue_signal", 0),
         always=bool(meta.get("always")),
         drop_connections=bool(meta.get("drop_connections")),
         arrives=str(meta.get("arrives", "")) if row.get("state") == "held" else "",

@@ -223,6 +223,8 @@ class Keeping(JobHook):
 
     async def _is_final(self, running: Running) -> bool:
         """Tell whether an attempt's exit is its job's end. Until the manager has it, this node's death causes another attempt."""
+        if running.requeue_signal and (running.exit or {}).get("signal") == running.requeue_signal:
+            return False
         for _ in range(round(LEASE_S / CONFIRM_LOOK_S)):
             rows = self._jobs.store.get(running.vo, running.job, running.user)
             row = next((one for one in rows if (one.attempt, one.cause) == (running.attempt, Cause.EXITED)), None)

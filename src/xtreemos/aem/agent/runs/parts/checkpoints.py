@@ -90,7 +90,6 @@ class PartCheckpoints:
         first = specs[0]
         self._pool, self._driver = agent.pool, agent.driver
         self._own_node = own_node
-        self._may_requeue = bool(agent.driver and agent.own_job and agent.own_job.requeue_signal)
         self._events = events
         self._warn = warn
         self._every_s = part_of(first).keep_s
@@ -120,8 +119,8 @@ class PartCheckpoints:
 
     @property
     def has_only_baseline(self) -> bool:
-        """Whether neither `xos restart` nor a requeued attempt needs any of its checkpoints."""
-        return bool(self.specs[0].baseline) and not (self.saved or self._unsure or self._may_requeue)
+        """Whether there is nothing from which `xos restart` could resume."""
+        return bool(self.specs[0].baseline) and not (self.saved or self._unsure)
 
     @property
     def latest(self) -> str:
