@@ -9,6 +9,7 @@ import inspect
 import math
 import random
 import time
+from typing import Any, cast
 
 import pytest
 from msgspec.structs import replace
@@ -95,7 +96,7 @@ class Grid:
         self.manager = self.manager or Manager(self)
         definition = dataclasses.replace(definition, job=job_name(len(self._programs)))
         spec = describe(definition, hello_on(""), "demo", "alice", detached=True)
-        return Submission(self.manager, baseline.for_submission(spec, self), program)
+        return Submission(self.manager, baseline.for_submission(spec, cast("Any", self)), program)
 
     def store(self, name: str, done_s: float, nodes: tuple[str, ...] = ("n1", "n2")) -> None:
         """Put the checkpoint of an earlier parallel job into the volume."""

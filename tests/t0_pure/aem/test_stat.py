@@ -137,3 +137,11 @@ def test_a_parallel_job_runs_until_its_last_part_has_ended():
     first = JobStatus(job="j1", part_of="j1", part=0, state="ended", exit={"code": 0})
     [row] = fold_parts([first, JobStatus(job="j2", part_of="j1", part=1, state="running")])
     assert (row.job, row.has_ended) == ("j1", False)
+
+
+@pytest.mark.parametrize("end", [{"signal": 15}, {"code": 7}])
+def test_a_listing_shows_the_failure_of_any_part_with_each_as_the_jobs(end):
+    others = {"count": 2, "may_fail": False, "may_be_gone": False}
+    first = JobStatus(job="j1", part_of="j1", part=0, state="ended", exit={"code": 0, "other_parts": others})
+    row = fold_parts([first, JobStatus(job="j2", part_of="j1", part=1, state="ended", exit=end)])[0]
+    assert (row.job, row.exit) == ("j1", end)

@@ -48,10 +48,12 @@ class ScopedVolumes(JobHook):
         start.forbid_spare()
 
     async def _check_there(self, vo: str, name: str) -> None:
+        is_mounted = False
         try:
+            is_mounted = (await self._looks.look(os.fsencode(GRID_FILES / vo), HOME_S)).st_dev != GRID_FILES.stat().st_dev
             await self._looks.look(os.fsencode(GRID_FILES / vo / name), HOME_S)
         except OSError as error:
-            if error.errno == errno.ENOENT:
+            if error.errno == errno.ENOENT and is_mounted:
                 raise VolumeUnknown(f"--files: there is no volume {name}", "`xos fs volumes` lists them") from error
             raise TryLater(f"volume {name} does not answer here", "try again later") from error
 

@@ -50,8 +50,8 @@ class Looks:
     def __init__(self) -> None:
         self._under_way: dict[bytes, asyncio.Future[os.stat_result]] = {}
 
-    async def look(self, folder: bytes, within_s: float) -> None:
-        """Return when a folder answers. OSError: its file system's own word; a TimeoutError without words: none came in time."""
+    async def look(self, folder: bytes, within_s: float) -> os.stat_result:
+        """Return the status of a folder. OSError: its file system's own word; a TimeoutError without words: none came in time."""
         look = self._under_way.get(folder)
         if look is None:
             look = self._under_way[folder] = asyncio.ensure_future(in_mount_thread(os.stat, folder))
@@ -59,7 +59,7 @@ class Looks:
         done, _late = await asyncio.wait({look}, timeout=within_s)
         if not done:
             raise TimeoutError
-        look.result()
+        return look.result()
 
 
 log = logging.getLogger(__name__)

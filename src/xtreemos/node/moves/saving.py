@@ -293,8 +293,8 @@ class Saver:
                 await self.check(running, drop=drop)
                 await self.captures.refresh()
                 yield
-            except OSError as error:  # the job's processes, control group and folder vanish at its end
-                if running.exit is None and self.pids(running):
+            except (OSError, XosError) as error:  # the job's processes, control group and folder vanish at its end
+                if running.is_leaving or running.has_moved or (running.exit is None and self.pids(running)):
                     raise
                 raise TryLater(f"job {running.job} {GONE_MEANWHILE}", "see `xos ps -a`") from error
 
@@ -424,7 +424,7 @@ class Saver:
         try:
             folder.mkdir(mode=0o700)
         except FileNotFoundError as error:
-            raise NotSaved("the job has just ended") from error
+            raise NotSaved(f"job {running.job} {GONE_MEANWHILE}") from error
         async with self._cut_off(running), self._held(running, replace(about, roster=self.roster(running)), target, hide, replaces=replaces) as held:
             yield held
 

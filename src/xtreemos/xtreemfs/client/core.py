@@ -173,6 +173,16 @@ class Core:
         self._news.set()
         self._news = asyncio.Event()
 
+    async def knows_volumes(self) -> bool:
+        """Wait briefly for the first view of the directory. Until then, a volume that is unknown here may well exist."""
+        if self.directory.state.volumes:
+            return True
+        try:
+            await asyncio.wait_for(self.directory.wait_synced(), HEARD_S)
+        except TimeoutError:
+            return False
+        return True
+
     async def wait_known(self, ino: int) -> None:
         """Wait until the directory has told of the volume of an inode, but not for long."""
         with contextlib.suppress(TimeoutError):

@@ -324,6 +324,8 @@ class VolumeService:
         `names`: what is to be said of the volume's metadata server. `disks`: the query in force; "" allows every machine.
         """
         self._uid(call)
+        if not await self._client.knows_volumes():
+            raise TryLater("this node has not read the VO's list of volumes yet", "see `xos status`")
         mrcs = self._client.directory.state.mrcs
         said = {name: line_of(record, mrcs) for name, record in mrcs.items()}
         found = sorted(self._client.directory.state.volumes.values(), key=lambda record: record.name)

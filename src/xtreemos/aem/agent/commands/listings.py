@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from xtreemos.aem.agent.runs.control import wholes
 from xtreemos.aem.discovery import groups
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX
 from xtreemos.aem.scheduling.fit import names_text
@@ -49,17 +50,20 @@ def explanation(found: Explanation, *, as_json: bool) -> bytes:
 def fold_parts(statuses: Sequence[JobStatus]) -> list[JobStatus]:
     """Return one row for each parallel job, with the usage of all parts: that of its driver if it is detached, else of its first part.
 
-    A part of a foreground job that has failed by itself keeps its row, because the first part's end does not show that failure.
+    A part of a foreground job that has failed by itself keeps its row, which names its node.
     """
     drivers = {status.job for status in statuses if status.parts}
     jobs: dict[str, list[JobStatus]] = {}
+    parts = [status for status in statuses if status.part_of]
     for status in statuses:
         if not status.part_of:
             jobs.setdefault(status.job, []).append(status)
         elif (starter := status.started_by or (status.exit or {}).get("started_by")) in drivers:
             jobs.setdefault(str(starter), []).append(status)
         else:
-            jobs.setdefault(status.job if status.has_failed_alone else status.part_of, []).append(status)
+            jobs.setdefault(status.job if status.has_failed_alone else status.part_of, []).append(
+                wholes.with_failure(status, parts)
+            )
     return [_one_row(rows) if len(rows) > 1 or rows[0].parts else rows[0] for rows in jobs.values()]
 
 
@@ -243,7 +247,7 @@ def ps_table(statuses: Sequence[JobStatus], width: int | None, *, users: bool = 
     lines = [f"{'JOB':<14} {user('USER')}{'NODE':<{wide}} {'STATE':<9} {ended('ENDED')}{figures} {label('LABEL')}COMMAND"]
     for status in statuses:
         note = status.reason or status.exit_reason or _remark(status)
-        if status.has_ended and status.part and status.part_of:
+        if status.part and status.part_of not in (None, status.job):
             note = "; ".join(filter(None, (f"part p{status.part} of job {status.part_of}", note)))
         command = label(status.label or "-") + status.command + (f"   ({note})" if note else "")
         end = ended(moment(status.ended_at) if dates and status.ended_at else "-")

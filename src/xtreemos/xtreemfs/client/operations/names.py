@@ -183,6 +183,8 @@ class Names:
 
     async def _lookup_volume(self, q: m.Lookup) -> m.Entry:
         client = self.client
+        if not await client.knows_volumes():
+            raise FuseError(errno.ETIMEDOUT)
         record = client.directory.state.volumes.get(q.name.decode("utf-8", "surrogateescape"))
         if record is None or record.removed:
             raise FuseError(errno.ENOENT)

@@ -36,6 +36,12 @@ def deciding_part(first: JobStatus, terms: OtherParts, others: Iterable[JobStatu
     return first.having(exit={"code": None, "signal": None, "reason": f"no node has the result of part p{missing}"})
 
 
+def with_failure(first: JobStatus, listed: Iterable[JobStatus]) -> JobStatus:
+    """Return a job with the end of a listed part that has made it fail."""
+    part = first if (terms := other_parts(first)) is None else deciding_part(first, terms, listed, is_complete=False)
+    return first.having(exit=part.exit) if part is not first and part.has_failed else first
+
+
 def with_result(of_part: ExitRecord, of_job: ExitRecord) -> ExitRecord:
     """Return the times and the usage of a first part with the result that the job's own agent knows."""
     return of_part | {"signal": None, "reason": None} | of_job
