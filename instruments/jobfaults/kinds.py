@@ -131,6 +131,7 @@ KINDS = (
     Kind("checkpointed-encrypted", f"{_SUB} {_CHECKPOINTS} -- {_APPENDS}", place=Place.ENCRYPTED),
     Kind("checkpointed-foreground", f"xos run -n {{retry}} {_CHECKPOINTS} -- {_PRINTS}", {STDOUT: "0"}),
     Kind("checkpointed-parallel", f"{_SUB} {_CHECKPOINTS} {_PARTS % '+'}", _files(2)),
+    Kind("scoped-parallel", f"{_SUB} --files home:rw {_CHECKPOINTS} {_PARTS % '+'}", _files(2)),
     Kind("parent-of-detached", f"{_SUB} -- {_DETACHED_CHILD}"),
     Kind("spread", f"{_SUB} --spread -- sh -c 'seq 0 2 | xargs -P3 -I% {{work}} % {{steps}} out.%'", _files(3)),
     Kind("flow", _FLOW, {"first": "0", "out": "01"}),

@@ -134,3 +134,12 @@ def test_a_job_that_spreads_shares_memory_with_children_that_have_its_volumes(gr
         lambda: filescope.suffix_of(filescope.parse(FILES.split()[1], "bob")) not in grid.out("ls /xos/demo | sed /^volatile/!d"),
         "its removal",
     )
+
+
+def test_parts_with_files_are_saved_by_a_node_that_may_not_read_their_users_other_checkpoints(grid):
+    grid.out("xos run --node n1 --keep 1h -- true", user="bob")
+    grid.renew("bob")
+    job = grid.out(f"cd; xos sub --nodes 1 --on node==n2 --keep 1s {FILES} -- sleep 1000", user="bob").strip()
+    until(lambda: job in grid.out("xos checkpoint", user="bob"), "a checkpoint of the parts", 60)
+    remove = "for id in $(xos checkpoint | awk 'NR>1 {print $1}'); do xos checkpoint --remove $id; done"
+    grid.out(f"xos kill {job}; xos wait {job}; {remove}", user="bob")

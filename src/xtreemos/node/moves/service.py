@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -13,6 +14,7 @@ from xtreemos.aem.manager.model import Cause
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation import filescope
 from xtreemos.foundation.accounts import Account
 from xtreemos.foundation.cancelling import run_to_end
 from xtreemos.names import check_checkpoint, check_node, checkpoint_id
@@ -173,6 +175,13 @@ class MoveService(JobHook, Component):
             raise UsageError(f"node {self._jobs.node} has no checkpoints: it has no files of the grid", "ask another one")
         return self.saver.whose(call.caller.name, call.caller.vo)
 
+    async def _locate(self, call: ServerCall, name: str) -> Whose:
+        """The agent of a running job names the `volume`, because a node may lack the rights to search the user's other ones."""
+        whose, volume = self._whose(call), str(call.params.get("volume", ""))
+        if volume and not filescope.is_checkpoints_of(whose.user, volume):
+            raise UsageError(f"{volume[:64]!r} is no volume of your checkpoints")
+        return dataclasses.replace(whose, shelf=volume) if volume else await self.checkpoints.locate(whose, name)
+
     async def move(self, call: ServerCall) -> Any:
         """`job.move {job, node?, drop_connections?}` of a user: moves a job of theirs, and answers `{node, pause_s, bytes, precopied_bytes}` when it has left. EVENTs `{note}` say what takes time."""
         node = check_node(str(call.params["node"])) if call.params.get("node") else None
@@ -217,11 +226,11 @@ class MoveService(JobHook, Component):
         return await self.checkpoints.rows(self._whose(call))
 
     async def read(self, call: ServerCall) -> Any:
-        """`checkpoint.read {id, part?}` of a user: the `spec` that the job of a checkpoint of theirs, or a part of it, was started with; without `part` that of its lowest part, with `roster`, `made_at` and `restored`, the generation and id of the job that was last restored with the same files."""
+        """`checkpoint.read {id, part?, volume?}` of a user: the `spec` that the job of a checkpoint of theirs, or a part of it, was started with; without `part` that of its lowest part, with `roster`, `made_at` and `restored`, the generation and id of the job that was last restored with the same files."""
         name, index = check_checkpoint(str(call.params.get("id"))), call.params.get("part", 0)
         if not isinstance(index, int):
             raise UsageError("a part has a number")
-        whose = await self.checkpoints.locate(self._whose(call), name)
+        whose = await self._locate(call, name)
         image = await self.checkpoints.describe(whose, part_name(name, index))
         if index:
             return to_wire(image.spec)
@@ -230,12 +239,12 @@ class MoveService(JobHook, Component):
         return to_wire(image.spec) | about | ({"roster": image.roster.to_wire()} if image.roster else {})
 
     async def remove(self, call: ServerCall) -> Any:
-        """`checkpoint.remove {id, ended?, at_success?}` of a user: removes a checkpoint of theirs; with `at_success`, once the calling job has succeeded on this node.
+        """`checkpoint.remove {id, ended?, at_success?, volume?}` of a user: removes a checkpoint of theirs; with `at_success`, once the calling job has succeeded on this node.
 
         If a job other than `ended` may read old inputs that only this checkpoint keeps, nothing is removed, and the answer is `{reader}`. Without `ended`, the checkpoint is removed and these inputs stay.
         """
         name = check_checkpoint(str(call.params.get("id")))
-        whose = await self.checkpoints.locate(self._whose(call), name)
+        whose = await self._locate(call, name)
         if call.params.get("at_success"):
             running = self._jobs.find(call.caller.job, call.caller.vo, call.caller.name, None)
             if not running.always:  # its next run begins anew in any case

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import math
 import time
@@ -34,6 +35,7 @@ from xtreemos.aem.jobspec import (
 from xtreemos.aem.roster import roster_in
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import TryLater, XosError
+from xtreemos.foundation import filescope
 from xtreemos.foundation.cancelling import side_by_side
 
 log = logging.getLogger(__name__)
@@ -88,7 +90,7 @@ class PartCheckpoints:
         warn: Callable[[str], Awaitable[None]],
     ) -> None:
         first = specs[0]
-        self._pool, self._driver = agent.pool, agent.driver
+        self._pool, self._driver, self._own = agent.pool, agent.driver, agent.own
         self._own_node = own_node
         self._events = events
         self._warn = warn
@@ -111,6 +113,12 @@ class PartCheckpoints:
         """Such a job is not restored, unless it has outlived the signal until its next checkpoint."""
         self._signalled: set[int] = set()
         """The parts that ran when the job was told to end."""
+
+    @functools.cached_property
+    def _place(self) -> dict[str, str]:
+        """The parameters that tell a node where the checkpoints are."""
+        spec = self._own(self.specs[0])
+        return {"series": self._series, "volume": filescope.checkpoints_of(spec.user, spec.volumes, spec.within)}
 
     @property
     def is_lacking(self) -> bool:
@@ -283,7 +291,7 @@ class PartCheckpoints:
 
     async def _remove(self, node: str, name: str, **when: bool) -> None:
         """Remove a checkpoint if it exists, by a node that has the user's files."""
-        await _unless_missing(self._pool.call(node, "checkpoint.remove", {"id": name, "series": self._series, **when}, ASK_S))
+        await _unless_missing(self._pool.call(node, "checkpoint.remove", {"id": name, **self._place, **when}, ASK_S))
 
     async def remove_all(self, run: PartGroup) -> None:
         """Remove the checkpoints that no restart needs. A driver may still be lost, so its node waits for its end."""
@@ -297,7 +305,7 @@ class PartCheckpoints:
         """Have a node read all parts of a checkpoint. Raises XosError, with `keep.NO_CHECKPOINT` if any is missing."""
 
         async def read(index: int) -> Any:
-            params = {"id": name, "part": index, "series": self._series}
+            params = {"id": name, "part": index, **self._place}
             return await self._pool.call(node, "checkpoint.read", params, READ_S)
 
         first = await read(0)
