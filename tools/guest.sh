@@ -82,6 +82,7 @@ install_package() {
 	cp build/xtreemos_*_amd64.deb "$root/root/"
 	inside "$root" 'apt-get -q update && apt-get -q -y install /root/xtreemos_*.deb'
 	inside "$root" 'apt-get -q -y install --no-install-recommends ibverbs-providers ibverbs-utils' # for the test of RDMA
+	inside "$root" 'apt-get -q -y install --no-install-recommends polkitd' # it lets users enable lingering
 	# An institute's file server and module system. Their test starts the services.
 	inside "$root" 'apt-get -q -y install --no-install-recommends environment-modules nfs-kernel-server
 		systemctl disable nfs-server.service nfs-client.target nfs-blkmap.service rpcbind.service rpcbind.socket'

@@ -53,7 +53,7 @@ SETTINGS = {
     "XOS_HOME_VOLUME": "Set in a personal grid for the jobs that transfer files: the volume for which the account's home stands.",
     "XOS_PERSONAL_JOB": "Set in the jobs of a personal grid, to a private folder of their node.",
     "XOS_PERSONAL_DIR": "The folder of your personal grid. The default is `~/.local/state/xtreemos/grid-ID`, where ID depends on the host name.",
-    "XOS_NODE_DIR": "The folder of your node without root, for the commands with `--user`. The default is `/var/tmp/xtreemos-UID`.",
+    "XOS_NODE_DIR": "The folder of your node without root, for the commands with `--user`. The default is `~/.local/state/xtreemos/joined-ID`, where ID depends on the host name.",
     "XOS_GATEWAY": "Set by a Slurm pilot for its daemons: the file that names the login node's gateway.",
     "XOS_GRID": "Folder of the grid that commands speak to, as `--grid` does.",
     "XOS_INDEX": "Set in a job: its place in its array, from 0.",

@@ -13,6 +13,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 CHECKOUT = "/mnt"
 """Where the container has this checkout. Its changes there are discarded."""
+LONG = "-long" * 22
+"""Ends the name of a home, so that no path below it fits into the address of a socket."""
 _SET_UP = f"""
 mount -t tmpfs -o mode=755 run /run
 mkdir /run/upper /run/work /run/dev
@@ -64,7 +66,7 @@ def container() -> Iterator[Callable[[int], Account]]:
 
         def account(uid: int) -> Account:
             drop = ("setpriv", "--bounding-set=-all", "--inh-caps=-all", f"--reuid={uid}", f"--regid={uid}", "--clear-groups")
-            env = ("env", "-i", f"PATH={CHECKOUT}/.venv/bin:/usr/bin:/bin", f"HOME=/home/u{uid}", "LANG=C.UTF-8")
+            env = ("env", "-i", f"PATH={CHECKOUT}/.venv/bin:/usr/bin:/bin", f"HOME=/home/u{uid}{LONG}", "LANG=C.UTF-8")
             return Account(("nsenter", "-t", init, *kinds, "/run/confine", *drop, *env))
 
         yield account
@@ -72,10 +74,10 @@ def container() -> Iterator[Callable[[int], Account]]:
 
 @contextlib.contextmanager
 def own_account() -> Iterator[Account]:
-    """Yield the caller with a home, a session and a personal grid's folder of its own, for machines that allow no container."""
+    """Yield the caller with a home and a session of its own, for machines that allow no container."""
     with (
-        tempfile.TemporaryDirectory(prefix=".xos-test-", dir=Path.home()) as home,
+        tempfile.TemporaryDirectory(prefix=".xos-test-", suffix=LONG, dir=Path.home()) as home,
         tempfile.TemporaryDirectory(dir="/var/tmp") as state,
     ):
-        places = f"HOME={home}", f"XOS_PERSONAL_DIR={state}/grid", f"XOS_AGENT_DIR={state}/agent"
+        places = f"HOME={home}", f"XOS_AGENT_DIR={state}/agent"
         yield Account(("env", "-i", f"PATH={ROOT}/.venv/bin:{os.environ['PATH']}", "LANG=C.UTF-8", *places))

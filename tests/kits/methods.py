@@ -388,6 +388,7 @@ CDA = (
     Row("cda.close",            "A X A A F + F A A", lambda s: {"unknown": 1}, then=BAD),
     Row("cda.reopen",           "A X A A F + F A A"),
     Row("cda.resource_invite",  "A X A A F + F A A"),
+    Row("cda.revoke_join_tokens", "A X A A F + F A A"),
     Row("cda.storage",          "A X + + F + F + +"),
     Row("cda.home_site",        "A X + + F + F A A"),
     Row("cda.set_storage",      "A X A A F + F A A"),

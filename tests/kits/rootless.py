@@ -7,6 +7,7 @@ import json
 import shlex
 from collections.abc import Iterator
 
+from kits.container import LONG
 from kits.grid import USER, Grid
 
 NO_NAMESPACES = (
@@ -20,7 +21,8 @@ class Lender:
 
     def __init__(self, grid: Grid, machine: str, uid: int, member: str = USER) -> None:
         self.grid, self.machine, self.uid, self.member = grid, machine, uid, member
-        self.node, self.home, self.folder = f"u{uid}_{member}", f"/home/u{uid}", f"/var/tmp/xtreemos-{uid}"
+        self.node, self.home = f"u{uid}_{member}", f"/home/u{uid}{LONG}"
+        self.folder = f"{self.home}/.local/state/xtreemos/joined-*"
         self._root = "root" if machine == "laptop" else None
         grid.out(f"install -d -m 700 -o {uid} -g {uid} {self.home}", node=machine, user=self._root)
         grid.out("xos vo personal limit 64")

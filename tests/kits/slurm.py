@@ -45,7 +45,7 @@ class Cluster:
             yield
         except BaseException:
             print(self.grid.sh("xos ps -a | tail").stdout.decode())
-            print(self.out(f"squeue; tail -n 60 {FOLDER}/*.log $(find /var/tmp -name xosd.log); true"))
+            print(self.out(f"squeue; tail -n 60 {FOLDER}/*.log $(find ~/.local/state -name xosd.log); true"))
             raise
         finally:
             self.grid.kill_all()

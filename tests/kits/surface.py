@@ -119,6 +119,7 @@ xos vo erase carol --yes --json
 xos vo resource list --json
 xos site list --json
 xos vo resource invite --json
+xos vo node revoke-tokens --json
 """
 AS_ROOT = """
 xos whoami

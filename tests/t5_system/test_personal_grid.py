@@ -102,7 +102,7 @@ def test_listings_show_the_vo_and_a_core_node_without_slots(me):
 
 @pytest.mark.root
 def test_the_state_lies_in_the_home(me):
-    assert status(me)["folder"].startswith("/home/u0/.local/state/")
+    assert status(me)["folder"].startswith(f"/home/u0{container.LONG}/.local/state/")
     assert not me.out("ls /var/tmp")
 
 
@@ -131,6 +131,7 @@ def test_the_console_shows_the_accounts_home(me):
         ("run --into jaaaaaaaaaaaa -- true", "--into"),
         ("reserve --cpus 1 --time 1h", "reservations"),
         ("restart jaaaaaaaaaaaa", "checkpoints"),
+        ("ssh-config", "ssh"),
         ("notebook", "services"),
         ("sub --image any -- true", "images"),
         ("sub --files home:ro -- true", "volumes"),

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import subprocess
 from pathlib import Path
 
@@ -392,6 +393,27 @@ def test_a_batch_script_uses_a_module_and_a_groups_nfs_folder_that_others_cannot
         assert node.out(f"{nfs} {RUN} /apps/hello/hello; {nfs} xos kill {waits} >/dev/null") == "hello"
     finally:
         node.out("rpc.nfsd 2")
+
+
+@second_guest
+def test_a_personal_grid_in_an_nfs_home_outlives_a_logout_that_kills(guest):
+    def erik(script):
+        return guest.out(
+            f"ssh -F none -oLogLevel=ERROR -oStrictHostKeyChecking=no erik@127.0.0.1 {shlex.quote(f'set -e; {script}')}"
+        )
+
+    guest.out(institute.STRICT_SERVER)
+    try:
+        assert erik("xos personal up").count("ask its administrator for: loginctl enable-linger erik") == 1
+        guest.out("systemctl unmask polkit")
+        assert "enabled lingering" in erik("xos personal up; setsid -f sleep 9999 >/dev/null 2>&1")
+        job = erik("xos sub -- sh -c 'touch begun; until test -e go; do sleep 1; done'")
+        guest.wait("test -e /export/homes/erik/begun")
+        guest.out("systemctl stop erik-stays")
+        guest.wait("! pgrep -xf 'sleep 9999' && loginctl show-user erik -p State | grep -q lingering")
+        erik(f"touch go; xos wait {job}; xos personal remove --yes; rmdir .local/state/xtreemos")
+    finally:
+        guest.sh(institute.END_STRICT_SERVER)
 
 
 def test_the_kernel_has_logged_no_io_error(node):

@@ -514,6 +514,15 @@ def join_lines(token: str, count: int, *, core: bool = False) -> str:
     return f"on {where}, its owner says:\n  xos join {'--core ' if core else ''}{token}"
 
 
+@resource.command("revoke-tokens")
+def resource_revoke_tokens(as_json: Json = False, vo: Vo = None) -> None:
+    """Revoke all open tokens of `xos vo node invite` and `xos up --found` (administrators). Machines that have joined stay."""
+    from xtreemos.vo.member_calls import ask_new
+
+    answer = context.run(ask_new(vo_members.asker(vo), "revoke_join_tokens", {}))
+    _print(answer, as_json, f"join tokens revoked: {answer['revoked']}; `xos vo node list` shows the machines that have joined")
+
+
 @resource.command("list")
 def resource_list(as_json: Json = False, vo: Vo = None) -> None:
     """List the nodes of your VO, including those that are down."""

@@ -40,6 +40,7 @@ from xtreemos.foundation.frames import Frame, Kind
 from xtreemos.foundation.guestsockets import GuestSocket, discard
 from xtreemos.foundation.listener import accept_each
 from xtreemos.foundation.peers import peer_ids
+from xtreemos.foundation.socketpaths import address_of, bind_path
 
 log = logging.getLogger(__name__)
 
@@ -756,7 +757,7 @@ async def serve_unix(
     with contextlib.suppress(FileNotFoundError):
         path.unlink()
     listener = (GuestSocket if mode & 0o077 else socket.socket)(socket.AF_UNIX, socket.SOCK_STREAM)
-    listener.bind(str(path))
+    bind_path(listener, path)
     inode = path.lstat().st_ino
     path.chmod(mode)
     listener.listen(512)
@@ -798,7 +799,8 @@ async def connect_unix(path: Path, handlers: Mapping[str, Method] | None = None)
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     sock.setblocking(False)
     try:
-        await asyncio.get_running_loop().sock_connect(sock, str(path))
+        with address_of(path) as address:
+            await asyncio.get_running_loop().sock_connect(sock, address)
     except OSError as error:
         sock.close()
         raise NoConnection(f"nothing listens on {path}", "is the node up? try `xos status`") from error

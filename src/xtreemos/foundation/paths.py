@@ -188,13 +188,15 @@ def has_node(directory: Path) -> bool:
 
 
 def personal_dir() -> Path:
-    """Folder of the calling user's personal grid. Check its owner before use.
-
-    Machines may share a home, so the name depends on the host. It is short, because the folder holds sockets.
-    """
+    """Folder of the calling user's personal grid. Check its owner before use."""
     if named := os.environ.get(PERSONAL_VARIABLE):
         return Path(os.path.abspath(named))
-    return user_state_dir() / f"grid-{binascii.crc32(os.fsencode(os.uname().nodename)) >> 8:06x}"
+    return host_state_dir("grid")
+
+
+def host_state_dir(kind: str) -> Path:
+    """Folder of the caller's grid or node on this machine. Machines may share a home, so the name depends on the host."""
+    return user_state_dir() / f"{kind}-{binascii.crc32(os.fsencode(os.uname().nodename)) >> 8:06x}"
 
 
 def is_personal_session(vo: str | None) -> bool:

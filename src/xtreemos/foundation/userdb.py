@@ -35,6 +35,7 @@ from typing import Any
 
 from xtreemos.foundation.guestsockets import GuestSocket
 from xtreemos.foundation.peers import peer_ids
+from xtreemos.foundation.socketpaths import bind_path
 from xtreemos.foundation.useranswers import SERVICE, Directory, Reply, error
 
 CONNECTIONS_MAX = 128
@@ -148,7 +149,7 @@ class Server:
         os.makedirs(os.path.dirname(path), mode=0o755, exist_ok=True)
         temporary = os.path.join(os.path.dirname(path), f".#{os.getpid()}.{SERVICE}")
         listener = GuestSocket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-        listener.bind(temporary)
+        bind_path(listener, temporary)
         os.chmod(temporary, 0o666)  # noqa: S103  # every program on the machine looks names up
         listener.listen(CONNECTIONS_MAX)
         os.rename(temporary, path)

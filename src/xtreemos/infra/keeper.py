@@ -28,6 +28,7 @@ from xtreemos.fabric.rpc import Peer, ServerCall
 from xtreemos.foundation.exits import exit_descriptor
 from xtreemos.foundation.files import unlink_own
 from xtreemos.foundation.guestsockets import GuestSocket
+from xtreemos.foundation.socketpaths import bind_path
 from xtreemos.foundation.tools import modules
 
 log = logging.getLogger(__name__)
@@ -69,7 +70,7 @@ class Keeper:
         with contextlib.suppress(FileNotFoundError):
             self._path.unlink()
         with GuestSocket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
-            listener.bind(str(self._path))
+            bind_path(listener, self._path)
             inode = self._path.lstat().st_ino
             self._path.chmod(self._mode)
             listener.listen(BACKLOG)

@@ -46,6 +46,7 @@
 
 #include "ghost_streams.h"
 #include "pack.h"
+#include "socketpaths.h"
 
 enum {
     PART_BYTES = 60000,      /* one message of a long hello */
@@ -158,12 +159,8 @@ static void output_broke(int stream)
 
 static int connect_agent(const char *path)
 {
-    struct sockaddr_un a = {.sun_family = AF_UNIX};
-    if (strlen(path) >= sizeof a.sun_path)
-        return -1;
-    strcpy(a.sun_path, path);
     int s = socket(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0);
-    if (s >= 0 && connect(s, (struct sockaddr *)&a, sizeof a) < 0) {
+    if (s >= 0 && connect_path(s, path) < 0) {
         close(s);
         return -1;
     }
@@ -970,7 +967,7 @@ static void mirror(void)
 /* `xos event` in a job needs no agent: XOS_JOB and the words go to the node, each with its NUL; back come an exit code and a line. */
 static void tell_event(char **words, const char *job)
 {
-    char answer[2048], door[256] = "/run/xos/app/events.sock";
+    char answer[2048], door[PATH_MAX] = "/run/xos/app/events.sock";
     const char *node_folder = getenv("XOS_PERSONAL_JOB"); /* such a job has no sandbox */
     if (node_folder && access("/run/xos/app", F_OK))
         snprintf(door, sizeof door, "%s/app/personal/events.sock", node_folder);

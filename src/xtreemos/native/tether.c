@@ -33,6 +33,8 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "socketpaths.h"
+
 #define FAILED 125
 #define JOB_FDS 6 /* jobd gives a job at most the descriptors 0 to 5 */
 #define KILL_32 37 /* the number of kill on i386 and on 32-bit ARM */
@@ -95,7 +97,6 @@ static void forbid_killing_all(void)
 /* Take a new terminal as 0, 1 and 2, and send its master end to jobd. */
 static void take_terminal(const char *console)
 {
-    struct sockaddr_un at = {.sun_family = AF_UNIX};
     union { struct cmsghdr head; char room[CMSG_SPACE(sizeof(int))]; } control = {0};
     struct iovec io = {"t", 1};
     struct msghdr m = {.msg_iov = &io, .msg_iovlen = 1, .msg_control = &control, .msg_controllen = sizeof control};
@@ -104,8 +105,7 @@ static void take_terminal(const char *console)
     if (slave < 0 || ioctl(slave, TIOCSCTTY, 0)) die("a terminal");
     control.head = (struct cmsghdr){.cmsg_len = CMSG_LEN(sizeof master), .cmsg_level = SOL_SOCKET, .cmsg_type = SCM_RIGHTS};
     memcpy(CMSG_DATA(&control.head), &master, sizeof master);
-    snprintf(at.sun_path, sizeof at.sun_path, "%s", console);
-    if (connect(line, (struct sockaddr *)&at, sizeof at) || sendmsg(line, &m, 0) < 0) die(console);
+    if (connect_path(line, console) || sendmsg(line, &m, 0) < 0) die(console);
     for (int fd = 0; fd < 3; fd++) dup2(slave, fd);
 }
 

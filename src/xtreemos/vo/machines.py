@@ -152,6 +152,15 @@ class Machines:
         await desk.registry.tokens.create(token.id, record, ttl_s=life_s)
         return {"token": token.text(), "expires_at": record.expires_at, "core": params.core}
 
+    async def revoke_join_tokens(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
+        """Revoke all open tokens of `resource_invite`; answers `{revoked}`, their number. Machines that have joined stay."""
+        shelf, now = self.desk.registry.tokens, self.desk.now()
+        tokens = await shelf.all_held()
+        revoked = [name for name, held in tokens.items() if held.record.kind == "join" and now < held.record.expires_at]
+        for name in revoked:
+            await shelf.delete(name)
+        return {"revoked": len(revoked)}
+
     async def join_node(self, _caller: Caller, params: JoinParams) -> dict[str, Any]:
         """Make a machine a node; answers `{credentials, document, core, extra}`."""
         desk, now = self.desk, self.desk.now()
@@ -529,6 +538,7 @@ def table(desk: Desk, node_extra: NodeExtra | None) -> dict[str, Method]:
     reader = kinds("user", "node", "local")
     return {
         "resource_invite": Method(admin, ResourceInviteParams, machines.resource_invite, admin=True),
+        "revoke_join_tokens": Method(admin, NoParams, machines.revoke_join_tokens, admin=True),
         "attest_node": Method(admin, AttestParams, machines.attest_node, admin=True),
         "join_node": Method(anybody, JoinParams, machines.join_node),
         "readmit_node": Method(anybody, ReadmitParams, machines.readmit_node),

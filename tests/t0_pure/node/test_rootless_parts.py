@@ -1,5 +1,6 @@
 """The decisions of a node without root. Nothing here starts a job."""
 
+import errno
 import json
 import os
 from types import SimpleNamespace
@@ -22,7 +23,7 @@ from xtreemos.foundation.rootless.trees import ProcessTrees
 from xtreemos.foundation.sandbox import Bind, SandboxSpec, SystemTree, bundle_config
 from xtreemos.foundation.tools import ToolMissing
 from xtreemos.names import ENV_FAR_END
-from xtreemos.node.rootless import life
+from xtreemos.node.rootless import life, logout, settings
 from xtreemos.node.rootless.services import check_installed
 from xtreemos.node.rootless.settings import check_folder
 
@@ -105,7 +106,7 @@ def test_the_node_itself_refuses_options_that_need_root(option):
 @pytest.mark.parametrize("has_rebooted", [False, True])
 def test_process_numbers_of_an_earlier_boot_get_no_signal(tmp_path, monkeypatch, has_rebooted):
     paths, signalled = NodePaths(tmp_path), []
-    monkeypatch.setattr(life, "check_folder", lambda _folder, **_: None)
+    monkeypatch.setattr(life, "check_folder", lambda _folder: None)
     monkeypatch.setattr(life, "end_process", lambda pid, *_how: signalled.append(pid) or True)
     paths.run.mkdir()
     (paths.run / "pids.json").write_text(json.dumps({"xosd": {"pid": os.getpid(), "start_ticks": start_ticks(os.getpid())}}))
@@ -129,7 +130,7 @@ def test_the_state_is_kept_only_in_a_private_folder_of_the_lender(tmp_path, monk
         (here / name).chmod(mode)
     (here / "link").symlink_to("own")
     check_folder(here / "own")
-    for name in ("open", "link", "x" * 51):
+    for name in ("open", "link"):
         with pytest.raises(UsageError):
             check_folder(here / name)
     monkeypatch.setattr(os, "getuid", lambda: os.geteuid() + 1)
@@ -145,3 +146,33 @@ def test_a_restart_is_refused_after_the_installation_was_moved(tmp_path):
     program.unlink()
     with pytest.raises(UsageError, match="is gone"):
         check_installed(paths)
+
+
+def test_a_new_node_lives_in_the_home_and_an_earlier_one_stays_where_it_is(tmp_path, monkeypatch):
+    monkeypatch.setattr(settings, "TEMPORARY", tmp_path)
+    earlier, planted = (NodePaths(tmp_path / f"xtreemos-{os.getuid() + more}") for more in (0, 1))
+    monkeypatch.setenv("HOME", str(tmp_path / "absent"))
+    assert settings.own_paths() == earlier
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert (new := settings.own_paths()).dir.parent == tmp_path / ".local/state/xtreemos"
+    for paths in (earlier, planted):
+        paths.private.mkdir(parents=True)
+        (paths.private / "node.json").touch()
+    assert settings.own_paths() == earlier
+    monkeypatch.setattr(os, "getuid", lambda: os.geteuid() + 1)
+    assert settings.own_paths() == new
+
+
+def test_a_file_system_without_locks_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(settings.fcntl, "flock", Mock(side_effect=OSError(errno.ENOLCK, "No locks available")))
+    with pytest.raises(UsageError, match="No locks available"):
+        settings.make_folder(tmp_path / "node")
+    assert not os.listdir(tmp_path / "node")
+
+
+@pytest.mark.parametrize(
+    ("rules", "killed"),
+    [((False, [], []), []), ((True, [], []), ["anna"]), ((False, ["anna"], []), ["anna"]), ((True, [], ["anna"]), ["root"])],
+)
+def test_the_settings_of_logind_decide_whose_processes_end_at_logout(rules, killed):
+    assert [account for account in ("anna", "root") if logout.kills(account, *rules)] == killed

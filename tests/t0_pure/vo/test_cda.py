@@ -485,7 +485,7 @@ def test_members_cannot_administer_and_strangers_cannot_ask(world):
         member = world.caller(await world.login())
         strangers = [NOBODY, Caller("user", vo="other", name="alice", roles=frozenset({"admin"})), Caller("local", uid=1000)]
         for caller in (member, *strangers):
-            for method, params in (("invite", {"user": "eve"}), ("suspend", {"user": "alice"}), ("resource_invite", {})):
+            for method, params in (("invite", {"user": "eve"}), ("suspend", {"user": "alice"}), ("resource_invite", {}), ("revoke_join_tokens", {})):
                 with pytest.raises(NotAllowed):
                     await world.cda.call(method, caller, params)
 

@@ -46,3 +46,16 @@ def test_a_replayed_request_is_refused_and_spends_nothing(world):
 def test_the_count_is_bounded_and_core_nodes_share_no_token(world, params):
     with pytest.raises(UsageError, match="a token"):
         asyncio.run(world.cda.call("resource_invite", ROOT, params))
+
+
+def test_a_revoked_token_admits_no_further_machine(world):
+    async def scene():
+        first, second = await requests(world, count=3, machines=2)
+        await world.cda.call("invite", ROOT, {"user": "eve"})  # an invitation of a person stays
+        await world.cda.call("join_node", NOBODY, first)
+        assert [await world.cda.call("revoke_join_tokens", ROOT, {}) for _ in range(2)] == [{"revoked": 1}, {"revoked": 0}]
+        with pytest.raises(BadToken):
+            await world.cda.call("join_node", NOBODY, second)
+        assert len((await world.cda.call("node_list", ROOT, {}))["nodes"]) == 1
+
+    asyncio.run(scene())

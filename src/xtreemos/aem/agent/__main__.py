@@ -57,8 +57,9 @@ from xtreemos.aem.discovery.asking import gather_on, has_sites, is_large
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, LISTING, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, candidate
-from xtreemos.aem.discovery.registry import CHANGING_METHODS, RegistryView
+from xtreemos.aem.discovery.registry import CHANGING_METHODS, RegistryView, is_personal_grid
 from xtreemos.aem.discovery.sites import gather_across
+from xtreemos.aem.scheduling.rootless import lacking_error
 from xtreemos.aem.shell.desk import Desk
 from xtreemos.aem.shell.folder import Folder
 from xtreemos.aem.shell.learning import Learning
@@ -460,6 +461,8 @@ class Agent:
 
     async def ssh_config(self) -> str:
         """Return what `xos ssh-config` prints."""
+        if await is_personal_grid(self.registry, self.core.vo):
+            raise lacking_error("logins by ssh")
         await self.registry.standing_on_to_show()  # the names of clusters come with it
         return await self.ssh.configuration(self.pool, self.session.cda, self.registry.clusters)
 

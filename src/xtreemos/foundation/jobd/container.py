@@ -24,6 +24,7 @@ from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.foundation.guestsockets import GuestSocket, discard
 from xtreemos.foundation.jobd.model import FDS_FROM, RESTORE_CONFIG, SOFTWARE, StartFailed, StartRequest, Stdio
 from xtreemos.foundation.jobd.sealed import SealedProgram
+from xtreemos.foundation.socketpaths import bind_path
 
 PROGRAM_FD = 15  # the runtime's program in the child
 SAFE_FD = 16  # sources of dup2 in the child lie above its targets
@@ -169,11 +170,7 @@ def listen_in(folder: Path, name: str, backlog: int, kind: int = socket.SOCK_SEQ
     """Return a new socket in a folder that a job's sandbox has mounted, to which the job's processes can connect. Raises OSError."""
     (folder / name).unlink(missing_ok=True)
     with GuestSocket(socket.AF_UNIX, kind | socket.SOCK_NONBLOCK) as listener:
-        place = os.open(folder, os.O_PATH | os.O_CLOEXEC)
-        try:
-            listener.bind(f"/proc/self/fd/{place}/{name}")  # a socket's path is short
-        finally:
-            os.close(place)
+        bind_path(listener, folder / name)
         (folder / name).chmod(0o666)
         listener.listen(backlog)
         return listener.dup()
@@ -272,7 +269,7 @@ class Console:
         self.path = str(path)
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
         path.unlink(missing_ok=True)
-        self._listener.bind(self.path)
+        bind_path(self._listener, path)
         self._listener.listen(1)
         self._listener.setblocking(False)
 

@@ -48,6 +48,7 @@ from xtreemos.foundation.jobd.spare import Spare
 from xtreemos.foundation.jobd.store import FormerJob, end_groups, recover, remove_spares
 from xtreemos.foundation.jobd.task import Task, Tasks
 from xtreemos.foundation.peers import peer_ids
+from xtreemos.foundation.socketpaths import bind_path
 
 CONNECTIONS_MAX = 4096  # one per attached job
 JOBS_MAX = 8192
@@ -391,7 +392,7 @@ def _listen(path: Path) -> socket.socket:
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
     before = os.umask(0o177)
     try:
-        listener.bind(str(path))
+        bind_path(listener, path)
     finally:
         os.umask(before)
     listener.listen(64)

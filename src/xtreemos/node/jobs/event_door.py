@@ -19,6 +19,7 @@ from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.guestsockets import GuestSocket
 from xtreemos.foundation.listener import accept_each
 from xtreemos.foundation.peers import peer_ids
+from xtreemos.foundation.socketpaths import bind_path
 from xtreemos.node.jobs import notices
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.samples import Samples
@@ -89,7 +90,7 @@ async def serve_events(vo: str, jobs: LocalJobs, samples: Samples) -> None:
     path = folder_of(jobs.paths, vo) / EVENTS_SOCKET
     path.unlink(missing_ok=True)
     listener = GuestSocket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    listener.bind(str(path))
+    bind_path(listener, path)
     path.chmod(0o666)
     listener.listen(128)
     door = _Door(vo, jobs, samples)

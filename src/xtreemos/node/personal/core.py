@@ -22,7 +22,7 @@ from xtreemos.node.core.certificate import renew_server_certificate
 from xtreemos.node.kept import refuse_newer
 from xtreemos.node.personal import hosts, member
 from xtreemos.node.personal.state import LOOPBACK, VO, Places, Record
-from xtreemos.node.rootless import life, services
+from xtreemos.node.rootless import life, logout, services
 from xtreemos.node.rootless.settings import Rootless
 from xtreemos.node.supervisor.startup import Startup
 from xtreemos.vo.founding import load_grid
@@ -65,7 +65,7 @@ def up(places: Places, record: Record) -> None:
         member.write_port(paths.dir, record.port)
     renew_server_certificate(paths, config)
     write_config(start.server_config(paths, config, load_grid(paths.private)))
-    life.start_supervisor(paths, rows, [], locked=places.dir)
+    life.start_supervisor(paths, rows, logout.outliving(), locked=places.dir)
 
 
 def _vo_row(places: Places) -> dict[str, Any]:
@@ -120,7 +120,7 @@ def log_in(places: Places, record: Record) -> None:
     if not member.has_port(places.dir, record.port):
         log_out(places)
         member.write_port(places.dir, record.port)
-    launcher.login(places.dir, VO, record.user, record.password)
+    launcher.login(places.dir, VO, record.user, record.password, scope=logout.outliving())
     personal_link().unlink(missing_ok=True)
     personal_link().symlink_to(places.dir)
 

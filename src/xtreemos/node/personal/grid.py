@@ -55,6 +55,8 @@ def up(places: Places, nodes: int | None = None, *, new_ports: bool = False) -> 
         for host in record.hosts:
             if why := asyncio.run(_wait_connected(places, record, host)):
                 say(f"{host.destination} is not connected, and is tried again every {hosts.RECONNECT_S} s: {why}")
+            elif not was_running and (notice := hosts.protect(host)):
+                say(notice)
         return record
 
 
@@ -136,6 +138,8 @@ def _join(places: Places, record: Record, host: Host) -> None:
         say(f"installing XtreemOS in {host.destination}:{host.software}")
         hosts.install(host)
     hosts.enrol(host, _token_for(record, host.label), record.port)
+    if notice := hosts.protect(host):
+        say(notice)
     hosts.ended_mark(places, host).unlink(missing_ok=True)
     core.up(places, record)
     if why := asyncio.run(_wait_connected(places, record, host)):

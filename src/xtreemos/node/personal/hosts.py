@@ -20,7 +20,6 @@ from xtreemos.foundation.paths import PERSONAL_VARIABLE
 from xtreemos.foundation.tools import ToolMissing, ending_with_us
 from xtreemos.node.personal import member, software
 from xtreemos.node.personal.state import LOOPBACK, Host, Places
-from xtreemos.node.rootless.settings import PERSONAL_FOLDER_BYTES_MAX
 from xtreemos.transfer.wire import shown
 
 RECONNECT_S: Final = 30
@@ -111,10 +110,6 @@ def examine(destination: str, label: str) -> Host:
         raise UsageError(f"{destination} is {answer[0]!r}, but this software is for Linux {os.uname().machine}")
     stem = answer[2] if answer[2].startswith("/") else f"{answer[3]}/.local/state/xtreemos/node"
     folder, place = f"{stem}-{name[:10]}", f"{answer[3]}/.local/share/xtreemos-{name}"
-    if len(os.fsencode(folder)) > PERSONAL_FOLDER_BYTES_MAX:
-        raise UsageError(
-            f"{destination}:{folder} is too long for sockets", f"have your shell there export a short {PERSONAL_VARIABLE}"
-        )
     if answer[1] == __version__:
         return Host(destination=destination, label=label, python=sys.executable, folder=folder)
     return Host(destination=destination, label=label, python=f"{place}/bin/python", folder=folder, software=place)
@@ -138,6 +133,15 @@ def install(host: Host) -> None:
 def enrol(host: Host, token: str, port: int) -> None:
     """Have the machine join. Raises Unreachable."""
     _run(host.destination, _member(host, "enrol", host.label), token.encode(), _forwards(port))
+
+
+def protect(host: Host) -> str:
+    """Have the machine's node outlive a logout there, and return a notice for the user, or ""."""
+    try:
+        notice = _run(host.destination, f"echo; printf =; {_member(host, 'protect')}").removeprefix("=")
+    except Unreachable as error:
+        return error.message
+    return notice and f"{host.destination}: {notice}"
 
 
 def down(host: Host) -> None:

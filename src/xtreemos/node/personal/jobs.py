@@ -23,7 +23,8 @@ from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.refusals import FolderMissing, NotMatching
 from xtreemos.node.jobs.service import guarded
-from xtreemos.node.personal.state import VO, account_name
+from xtreemos.node.personal.state import VO
+from xtreemos.node.rootless.logout import account_name
 from xtreemos.transfer.serving import HOME_VARIABLE
 
 SEARCH_PATHS: Final[tuple[str, ...]] = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")

@@ -18,7 +18,7 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.node import start
 from xtreemos.node.personal.state import LOOPBACK, VO
 from xtreemos.node.renewing import renew
-from xtreemos.node.rootless import life
+from xtreemos.node.rootless import life, logout
 from xtreemos.node.rootless.settings import Rootless
 from xtreemos.node.slurm.exchange import kept_output
 from xtreemos.vo.grid import load_grid, save_grid, with_entry
@@ -85,6 +85,7 @@ def main(verb: str, folder: str, word: str = "") -> None:
     verbs: dict[str, Callable[[NodePaths], object]] = {
         "enrol": lambda one: enrol(one, sys.stdin.readline(), word),
         "serve": lambda one: _serve(one, int(word)),
+        "protect": lambda _one: sys.stdout.write(logout.protect().notice),
         "down": life.down,
         "keep": _keep,
         "remove": remove,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import pwd
 import re
 import secrets
 import socket
@@ -21,7 +20,8 @@ from xtreemos.foundation import formats
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import PERSONAL_VARIABLE, PERSONAL_VO, NodePaths, user_state_dir
 from xtreemos.names import BadName, check_user, personal_node
-from xtreemos.node.rootless.settings import PERSONAL_FOLDER_BYTES_MAX, check_folder
+from xtreemos.node.rootless.logout import account_name
+from xtreemos.node.rootless.settings import TRIAL_PREFIX, check_folder, make_folder
 
 VO: Final = PERSONAL_VO
 LOOPBACK: Final = "127.0.0.1"
@@ -80,7 +80,7 @@ class Places:
 
     def check(self) -> None:
         """Raise UsageError unless the folder is absent or private to the caller."""
-        check_folder(self.dir, PERSONAL_VARIABLE, PERSONAL_FOLDER_BYTES_MAX - len("/core"))
+        check_folder(self.dir, PERSONAL_VARIABLE)
 
     def others(self) -> str:
         """Name a grid that the account has founded under another host name; "" if there is none."""
@@ -109,20 +109,22 @@ class Places:
 
     def create(self) -> None:
         """Make the folder and the record, unless they exist. The folder must be new or empty."""
-        self.check()
-        for folder in (*reversed(self.dir.parents), self.dir):  # whoever may write to a parent can replace the grid
-            folder.mkdir(mode=0o700, exist_ok=True)
-        self.check()  # another user may have been faster
-        if (names := set(os.listdir(self.dir))) and not names & {"lock", self.record.name}:
+        if self.record.exists():
+            return
+        make_folder(self.dir, PERSONAL_VARIABLE)
+        if (names := self._names()) and not names & {"lock", self.record.name}:
             raise UsageError(f"{self.dir} has other files", f"name a new folder in {PERSONAL_VARIABLE}")
         with (self.dir / "lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if self.record.exists():
                 return
-            if os.listdir(self.dir) != ["lock"]:
+            if self._names() != {"lock"}:
                 raise UsageError(f"{self.dir} has other files", f"name a new folder in {PERSONAL_VARIABLE}")
             user, label = user_for(account_name()), label_for(socket.gethostname())
             self.save(Record(user=user, password=secrets.token_urlsafe(32), label=label, port=free_port()))
+
+    def _names(self) -> set[str]:
+        return {name for name in os.listdir(self.dir) if not name.startswith(TRIAL_PREFIX)}
 
     def delete(self) -> None:
         """Delete the grid's own files, the record last."""
@@ -136,14 +138,6 @@ class Places:
             return False
         self.dir.rmdir()
         return True
-
-
-def account_name() -> str:
-    """Return the name of the caller's account; its number if it has none, as in many containers."""
-    try:
-        return pwd.getpwuid(os.getuid()).pw_name
-    except KeyError:
-        return str(os.getuid())
 
 
 def user_for(account: str) -> str:

@@ -12,7 +12,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,7 +22,7 @@ from xtreemos.errors import NotFound, TryLater, Unreachable, UsageError
 from xtreemos.fabric import rpc
 from xtreemos.foundation import portable
 from xtreemos.foundation.accounts import Account, write_snapshot
-from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.paths import NodePaths, user_state_dir
 from xtreemos.foundation.tools import ToolMissing, ending_with_us, native
 from xtreemos.names import FIRST_GRID_UID, member_of, personal_node
 from xtreemos.node import start
@@ -32,15 +32,8 @@ from xtreemos.node.jobs.folders import UNSAVED
 from xtreemos.node.jobs.output.copier import streams_of
 from xtreemos.node.kept import refuse_newer
 from xtreemos.node.renewing import end_process, holding_jobs_back, renew, renew_files
-from xtreemos.node.rootless import namespace, services, trial
-from xtreemos.node.rootless.settings import (
-    FOLDER_BYTES_MAX,
-    FOLDER_VARIABLE,
-    PERSONAL_FOLDER_BYTES_MAX,
-    Rootless,
-    check_folder,
-    is_personal_grid,
-)
+from xtreemos.node.rootless import logout, namespace, services, trial
+from xtreemos.node.rootless.settings import FOLDER_VARIABLE, Rootless, check_folder, is_personal_grid, make_folder
 from xtreemos.node.slurm.exchange import kept_output
 from xtreemos.node.succession import successors_loaded
 from xtreemos.node.supervisor import supervise
@@ -89,10 +82,12 @@ def _forget_earlier_boot(paths: NodePaths) -> None:
 
 def load(paths: NodePaths) -> tuple[NodeConfig, Rootless]:
     """Return the settings of the caller's node. Raises NotFound, UsageError."""
-    check_folder(paths.dir, bytes_max=PERSONAL_FOLDER_BYTES_MAX)
+    check_folder(paths.dir)
     config = load_node(paths) if start.is_node(paths) else None
     if config is None or config.rootless is None:
         hint = "make one: xos join --user TOKEN; if a node's state was lost, first `xos vo personal remove NODE`"
+        if other := min(user_state_dir().glob("joined-*/grid.json"), default=None):
+            hint += f"; if this machine had another host name, set {FOLDER_VARIABLE}={other.parent}"
         raise NotFound(f"you have no node without root in {paths.dir} on this machine", hint)
     _forget_earlier_boot(paths)
     return config, config.rootless
@@ -116,7 +111,7 @@ def enrol(
         raise UsageError("this token is not for a personal node", "get one with: xos vo personal invite")
     name = personal_node(label, token.member)
     wanted = _as_its_grid_needs(wanted, token)
-    _make_folder(paths, PERSONAL_FOLDER_BYTES_MAX if wanted.personal_grid else FOLDER_BYTES_MAX)
+    _make_folder(paths)
     config = NodeConfig(name=name, address=address, created_at=time.time(), slots=slots, memory_bytes=memory_bytes)
     start.enrol(paths, token, without_privileges(config, wanted, gpus))
 
@@ -135,14 +130,9 @@ def without_privileges(config: NodeConfig, wanted: Rootless, gpus: str = "none")
     return replace(config, rootless=wanted, network="none", storage_bytes=0, tmp_bytes=0, image_cache_bytes=0, gpus=gpus)
 
 
-def _make_folder(paths: NodePaths, bytes_max: int) -> None:
+def _make_folder(paths: NodePaths) -> None:
     other = f"name another folder in {FOLDER_VARIABLE}"
-    check_folder(paths.dir, bytes_max=bytes_max)
-    try:
-        paths.dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-    except OSError as error:
-        raise UsageError(f"cannot make {paths.dir}: {error.strerror}", other) from error
-    check_folder(paths.dir, bytes_max=bytes_max)  # another user may have been faster
+    make_folder(paths.dir)
     if start.is_node(paths):
         raise UsageError(f"you run node {load_node(paths).name} here already", f"first `xos leave --user`, or {other}")
     is_ours = (paths.private / "rootless").exists()  # a join was cut short
@@ -165,7 +155,7 @@ def _choose_level(paths: NodePaths) -> NodeConfig:
     return config
 
 
-def _launch(paths: NodePaths, before: list[str]) -> subprocess.Popen[bytes]:
+def _launch(paths: NodePaths, before: Sequence[str] = (), *, outlives_logout: bool = True) -> subprocess.Popen[bytes]:
     """Start the supervisor behind the words `before`. Daemons that a killed one has left end first: their namespaces are lost."""
     (check_system if load(paths)[1].personal_grid else check_machine)()
     down(paths)
@@ -178,10 +168,13 @@ def _launch(paths: NodePaths, before: list[str]) -> subprocess.Popen[bytes]:
         if not paths.snapshot.exists():  # userdb would notice xosd's first one a second late, when jobs may run already
             write_snapshot(paths.snapshot, [Account(member_of(config.name), vo, FIRST_GRID_UID)])
         before = [sys.executable, "-m", namespace.__name__, str(paths.run / "root"), vo, *before]
-    return start_supervisor(paths, services.listed(paths, config), before, locked=paths.dir)
+    scope = logout.outliving() if outlives_logout else ()
+    return start_supervisor(paths, services.listed(paths, config), [*scope, *before], locked=paths.dir)
 
 
-def start_supervisor(paths: NodePaths, rows: list[dict[str, Any]], before: list[str], *, locked: Path) -> subprocess.Popen[bytes]:
+def start_supervisor(
+    paths: NodePaths, rows: list[dict[str, Any]], before: Sequence[str], *, locked: Path
+) -> subprocess.Popen[bytes]:
     """Start the supervisor of these services, which holds a lock on the folder `locked`."""
     for folder in (paths.run, paths.log, paths.jobs, paths.userdb):
         folder.mkdir(parents=True, exist_ok=True)
@@ -240,14 +233,14 @@ def start_unless_running(paths: NodePaths) -> None:
     """Start the node's processes, and do not wait for them."""
     load(paths)
     if running_supervisor(paths) is None:
-        _launch(paths, [])
+        _launch(paths)
 
 
 def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
     """Start the node unless it runs, and return its status. `restart`: as for `start.up`."""
     config, _wanted = load(paths)
     if (pid := running_supervisor(paths)) is None:
-        _launch(paths, [])
+        _launch(paths)
     elif restart:
         services.check_installed(paths)
         rows = services.listed(paths, config)
@@ -264,7 +257,7 @@ def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
 @contextlib.contextmanager
 def foreground(paths: NodePaths) -> Iterator[subprocess.Popen[bytes]]:
     """Run the node for the length of the block, or until the calling thread dies. Yields the supervisor."""
-    supervisor = _launch(paths, ending_with_us("TERM"))
+    supervisor = _launch(paths, ending_with_us("TERM"), outlives_logout=False)
     try:
         _wait_serving(paths)
         yield supervisor
@@ -276,7 +269,7 @@ def foreground(paths: NodePaths) -> Iterator[subprocess.Popen[bytes]]:
 
 def down(paths: NodePaths) -> bool:
     """Stop the node, whose jobs end as lost; tell whether anything ran."""
-    check_folder(paths.dir, bytes_max=PERSONAL_FOLDER_BYTES_MAX)
+    check_folder(paths.dir)
     _forget_earlier_boot(paths)
     running = supervise.read_pids(str(paths.run))
     for name in sorted(running, key=lambda name: (name != supervise.SELF, name)):  # then jobd, the mount, and last xosd
@@ -301,7 +294,7 @@ def leave(paths: NodePaths, *, drain: bool = False) -> None:
     """Leave the VO, stop the node and remove its state. With `drain`, wait for its jobs first."""
     for vo in load(paths)[0].vos:
         if start.supervisor_pid(paths) is None:
-            _launch(paths, [])
+            _launch(paths, outlives_logout=False)
         if drain and (count := status(paths)["jobs"]):
             say(f"waiting for {count} jobs to end")
         answer = call(paths, "leave", {"vo": vo, "drain": drain}, None)

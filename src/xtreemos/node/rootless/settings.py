@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
+import socket
 import stat
+import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, Literal
@@ -11,14 +14,13 @@ from typing import Final, Literal
 import msgspec
 
 from xtreemos.errors import UsageError
-from xtreemos.foundation.paths import PERSONAL_VO, RPC_PORT, NodePaths
+from xtreemos.foundation.paths import PERSONAL_VO, RPC_PORT, NodePaths, host_state_dir
+from xtreemos.foundation.socketpaths import bind_path
 from xtreemos.node.slurm.model import Role
 
 FOLDER_VARIABLE: Final = "XOS_NODE_DIR"
-FOLDER_BYTES_MAX: Final = 50
-"""The path of a socket has at most 107 bytes, and those of the node contain the name of its VO."""
-PERSONAL_FOLDER_BYTES_MAX: Final = 107 - len(f"/run/app/{PERSONAL_VO}/events.sock")
-"""The same for a node of a personal grid, whose longest socket is known."""
+TRIAL_PREFIX: Final = ".xos-trial-"
+TEMPORARY: Final = Path("/var/tmp")  # noqa: S108  # see `check_folder`
 
 
 class Rootless(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,8 +50,17 @@ def is_personal_grid(vo: str, endpoints: Iterable[str]) -> bool:
 
 
 def own_paths() -> NodePaths:
-    """Return the paths of the calling user's node. A home is often shared by many machines, so it is not the default."""
-    return NodePaths(Path(os.path.abspath(os.environ.get(FOLDER_VARIABLE) or f"/var/tmp/xtreemos-{os.getuid()}")))  # noqa: S108  # see `check_folder`
+    """Return the paths of the calling user's node.
+
+    The system may clean /var/tmp. It holds only the nodes of releases up to 0.4, and those of accounts that cannot write to a home.
+    """
+    if named := os.environ.get(FOLDER_VARIABLE):
+        return NodePaths(Path(os.path.abspath(named)))
+    in_home, temporary = NodePaths(host_state_dir("joined")), NodePaths(TEMPORARY / f"xtreemos-{os.getuid()}")
+    for paths in (in_home, temporary):
+        if os.path.exists(paths.private / "node.json") and paths.dir.lstat().st_uid == os.getuid():
+            return paths
+    return in_home if os.access(os.path.expanduser("~"), os.W_OK) else temporary
 
 
 def has_own_node() -> bool:
@@ -57,11 +68,9 @@ def has_own_node() -> bool:
     return os.geteuid() != 0 and os.path.exists(own_paths().private / "node.json")
 
 
-def check_folder(folder: Path, variable: str = FOLDER_VARIABLE, bytes_max: int = FOLDER_BYTES_MAX) -> None:
-    """Raise UsageError unless the folder's path is short, and the folder is absent or private to the caller."""
+def check_folder(folder: Path, variable: str = FOLDER_VARIABLE) -> None:
+    """Raise UsageError unless the folder is absent or private to the caller."""
     other = f"name another folder on a local disk in {variable}"
-    if len(os.fsencode(folder)) > bytes_max:
-        raise UsageError(f"the node's folder {folder} has a path of more than {bytes_max} bytes", other)
     refusal = UsageError(f"{folder} is not a folder of yours with mode 700", other)
     try:
         found = folder.lstat()
@@ -71,6 +80,30 @@ def check_folder(folder: Path, variable: str = FOLDER_VARIABLE, bytes_max: int =
         raise refusal from error
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o077:
         raise refusal
+
+
+def make_folder(folder: Path, variable: str = FOLDER_VARIABLE) -> None:
+    """Make a private folder for a node's state, unless it exists. Raises UsageError, also if its file system is unfit."""
+    other = f"name another folder on a local disk in {variable}"
+    check_folder(folder, variable)
+    try:
+        for one in (*reversed(folder.parents), folder):  # whoever may write to a parent can replace the node
+            one.mkdir(mode=0o700, exist_ok=True)
+        check_folder(folder, variable)  # another user may have been faster
+        _try_locks_and_sockets(folder)
+    except OSError as error:
+        raise UsageError(f"cannot make {folder} with file locks and sockets in it: {error.strerror}", other) from error
+
+
+def _try_locks_and_sockets(folder: Path) -> None:
+    """NFS without its lock service, Lustre without `flock`, AFS and SMB lack one or the other."""
+    with (
+        tempfile.TemporaryDirectory(prefix=TRIAL_PREFIX, dir=folder) as trial,
+        Path(trial, "lock").open("w") as lock,
+        socket.socket(socket.AF_UNIX) as listener,
+    ):
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        bind_path(listener, Path(trial, "socket"))
 
 
 def local_home() -> Path:

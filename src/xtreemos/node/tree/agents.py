@@ -19,6 +19,7 @@ from xtreemos.fabric import rpc
 from xtreemos.foundation.accounts import Account
 from xtreemos.foundation.jobd.launch import init_path
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.socketpaths import bind_path
 from xtreemos.foundation.tools import SYSTEM_PATH, as_user, modules
 from xtreemos.node.people.scope import member_scope
 from xtreemos.node.renewing import end_process
@@ -95,7 +96,7 @@ class Agents:
         path.unlink(missing_ok=True)
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener, log.open("ab") as written:
             log.chmod(0o640)
-            listener.bind(str(path))
+            bind_path(listener, path)
             listener.listen()
             agent = [sys.executable, "-s", "-m", MODULE, str(self._paths.dir), account.vo, self._node]
             scope, become = member_scope(f"agent of the jobs of {account.unix_name}"), as_user(account.uid)

@@ -16,6 +16,7 @@ from xtreemos.foundation.grouppaths import path_of_process
 from xtreemos.foundation.guestsockets import GuestSocket
 from xtreemos.foundation.reaping import stat_fields
 from xtreemos.foundation.rootless.trees import ProcessTrees
+from xtreemos.foundation.socketpaths import bind_path
 from xtreemos.foundation.tools import modules, native
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import SANDBOX, Running
@@ -58,7 +59,7 @@ def listen(folder: Path) -> socket.socket:
     listener = GuestSocket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
     fresh = folder / f".{SOCKET}"
     fresh.unlink(missing_ok=True)
-    listener.bind(str(fresh))
+    bind_path(listener, fresh)
     fresh.chmod(0o666)
     listener.listen(WAITING_MAX)
     fresh.replace(folder / SOCKET)

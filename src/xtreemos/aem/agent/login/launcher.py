@@ -24,15 +24,17 @@ from xtreemos.foundation.tools import SYSTEM_PATH, as_user, ending_with_us, modu
 ANSWER_S = 60.0
 
 
-def login(directory: Path, vo: str, user: str, password: str) -> dict[str, Any]:
-    """Log in and leave an agent running; returns its first words: `{ends_at, ...}`.
+def login(directory: Path, vo: str, user: str, password: str, *, scope: Sequence[str] = ()) -> dict[str, Any]:
+    """Log in and leave an agent running; returns its first words: `{ends_at, ...}`. `scope` goes before the agent's command.
 
     Raises:
         RemoteError: the VO refused, or a service is away; as the agent said. TryLater: the agent did not answer.
     """
     if (SEATS / str(os.getuid())).is_dir() and pwd.getpwuid(os.getuid()).pw_gecos == f"{user}.{vo}":
         return asyncio.run(_by_node(directory, password))
-    return _start(vo, ["--grid", str(directory), "--vo", vo, "--user", user], password)
+    return _start(
+        vo, ["--grid", str(directory), "--vo", vo, "--user", user], password, before=["setsid", "--fork", *scope] if scope else ()
+    )
 
 
 async def _by_node(directory: Path, password: str) -> dict[str, Any]:

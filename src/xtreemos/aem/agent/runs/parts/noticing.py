@@ -11,6 +11,7 @@ from typing import Final
 from xtreemos.aem.trail import ADVICE_FOR, EVENTS_SOCKET, LOGGED, NOTICE_FOR
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.socketpaths import address_of
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +40,8 @@ async def _send(grid: Path, vo: str, job: str, text: str, *, is_advice: bool, pr
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as door:
             door.setblocking(False)
             async with asyncio.timeout(UPLINK.allow(WAIT_S, CONNECT_TRIPS)):
-                await loop.sock_connect(door, str(NodePaths(grid).run / "app" / vo / EVENTS_SOCKET))
+                with address_of(NodePaths(grid).run / "app" / vo / EVENTS_SOCKET) as address:
+                    await loop.sock_connect(door, address)
                 await loop.sock_sendall(door, packet)
                 answer = await loop.sock_recv(door, TEXT_BYTES_MAX)
     except OSError as error:
