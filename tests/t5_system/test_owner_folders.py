@@ -223,5 +223,9 @@ def test_a_node_without_root_shows_a_folder_read_only(lab):
     with lender.joined():
         lender.out("xos folder add --user /srv/data --to demo")
         said = lender.use("run --cwd /srv/data sh -c 'cat note; ! touch new'")
+        lender.out("xos folder add --user ~ --to demo")
+        look = "find .local -name 'joined-*' -o -name node.json"
+        assert "node.json" in lender.out(look)
+        assert [one.rpartition("/")[2][:6] for one in lender.use(f"run --cwd {lender.home} -- {look}").split()] == ["joined"]
     assert "secret" in said
     assert "Read-only file system" in said

@@ -75,8 +75,9 @@ def test_arrays_batch_scripts_and_python_functions_run(me):
 
 
 def test_a_batch_script_lies_in_the_nodes_private_folder(me):
-    me.out("printf '#!/bin/sh\\necho $0' >where; $(xos batch path)/sbatch --wait -o place where")
+    me.out("printf '#!/bin/sh\\necho $0; command -v sbatch' >where; $(xos batch path)/sbatch --wait -o place where")
     assert me.out("cat place").startswith(status(me)["folder"])
+    assert me.out("cat place").endswith("/batch/login/sbatch\n")
 
 
 def test_the_input_of_a_shell_reaches_it_unchanged(me):
@@ -98,6 +99,14 @@ def test_a_flow_runs_and_a_job_reports_events(me):
 def test_listings_show_the_vo_and_a_core_node_without_slots(me):
     assert me.out("xos vo list").split() == ["personal", f"127.0.0.1:{status(me)['ports'][0]}", "(default)"]
     assert me.out("xos nodes | grep '^core '").split()[7] == "0"
+    assert "core" not in me.out("xos batch sinfo")
+    assert "2 of 2 up" in me.sh("xos health").stdout
+
+
+@pytest.mark.root
+def test_root_of_a_container_is_refused_a_full_node_before_anything_is_made(me):
+    assert "xos personal up" in me.sh("xos --grid ~/full up --address 127.0.0.1").stderr
+    me.out("test ! -e full")
 
 
 @pytest.mark.root
@@ -132,6 +141,9 @@ def test_the_console_shows_the_accounts_home(me):
         ("reserve --cpus 1 --time 1h", "reservations"),
         ("restart jaaaaaaaaaaaa", "checkpoints"),
         ("ssh-config", "ssh"),
+        ("usage", "usage"),
+        ("fs sync . home:p", "volumes"),
+        ("fs mount home: .", "volumes"),
         ("notebook", "services"),
         ("sub --image any -- true", "images"),
         ("sub --files home:ro -- true", "volumes"),
@@ -158,7 +170,7 @@ def test_a_personal_grid_listens_only_on_loopback(me):
 @pytest.mark.root
 def test_two_people_on_one_server_have_separate_grids(me, accounts):
     other, folder = accounts(OTHER_UID), status(me)["folder"]
-    other.out("xos personal up")
+    assert "VO personal" in other.out("xos personal up; xos doctor")
     assert [one.out("xos run -- id -u") for one in (me, other)] == ["0\n", f"{OTHER_UID}\n"]
     assert "Permission denied" in other.sh(f"cat {folder}/personal.json").stderr
     me.out("chmod 755 ~")

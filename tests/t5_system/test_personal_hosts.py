@@ -30,6 +30,8 @@ def test_three_machines_form_a_grid_over_ssh_without_root():
         anna(f"printf 'Host busy\\nHostName {addresses['n2']}\\nLocalForward 8888 127.0.0.1:8888\\n' >>.ssh/config")
         assert "Host alias" in anna("! xos personal add busy")
         anna("xos personal add n2 n3")
+        assert "already, as n2" in anna(f"! xos personal add {addresses['n2']}")
+        assert "first machine" in anna("! xos run --node n2_anna -- xos run true")
         everywhere = "for node in n1 n2 n3; do xos run --node ${node}_anna -- hostname; done"
         assert anna(everywhere) == "n1\nn2\nn3\n"
 
@@ -39,8 +41,10 @@ def test_three_machines_form_a_grid_over_ssh_without_root():
             "mkdir only; cd only; jobs=$(xos sub --count 6 --cpus 1 -- sh -c 'sleep 1; hostname'); xos wait $jobs; xos logs $jobs"
         )
         assert anna(only_here) == "n1\n" * 6
+        assert "xos fs cp" in anna("cd only; ! xos run --node n2_anna -- true")
 
         grid.out("kill -9 $(pgrep -u anna)", node="n3", user=None)
+        assert "n3_anna" in anna("! xos health")
         until(lambda: anna("xos run --node n3_anna -- hostname || true") == "n3\n", "the tunnel starts the node again", 180)
         processes = "pgrep -u anna -f 'xtreemo[s]' || true"
         assert anna(processes, "n2")

@@ -22,7 +22,7 @@ from xtreemos.errors import (
     XosError,
     error_report,
 )
-from xtreemos.foundation.paths import NodePaths, agent_dir, find_grid_dir, personal_dir
+from xtreemos.foundation.paths import PERSONAL_JOB, NodePaths, agent_dir, find_grid_dir, is_personal_session, personal_dir
 from xtreemos.foundation.tools import need_node
 
 if TYPE_CHECKING:
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from xtreemos.vo.grid import GridFile
 
 ROOT_NEEDED = "this needs root on the machine"
+_CAP_SYS_ADMIN = 21
 _state: dict[str, str | None] = {"grid": None, "vo": None}
 
 
@@ -83,6 +84,24 @@ def need_root() -> None:
     need_node()
     if os.geteuid() != 0:
         raise PermissionRefused(ROOT_NEEDED, _unless_rootless("run it with sudo"))
+
+
+def need_privileges() -> None:
+    """As `need_root`, before a full node starts. Root of a container lacks what its daemons need."""
+    need_root()
+    effective = Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0]
+    if not int(effective, 16) >> _CAP_SYS_ADMIN & 1:
+        raise PermissionRefused(
+            "a full node needs CAP_SYS_ADMIN, which root lacks here", "a personal grid does not: xos personal up"
+        )
+
+
+def refuse_in_personal_grid(what: str, vo: str | None) -> None:
+    """Raise UsageError if commands for this VO go to the caller's personal grid, which lacks a feature."""
+    if is_personal_session(vo or vo_option()):
+        from xtreemos.aem.scheduling.rootless import lacking_error
+
+        raise lacking_error(what)
 
 
 def _for_a_job(error: XosError) -> XosError:
@@ -184,6 +203,9 @@ def login_command(vo: str = "VO") -> str:
 
 def not_logged_in() -> NotLoggedIn:
     """Return the error for a caller without a session."""
+    if PERSONAL_JOB in os.environ:
+        hint = "run this job on the first one with --node, and keep its session open with `xos personal up`"
+        return NotLoggedIn("jobs of a personal grid have your session only on the grid's first machine", hint)
     return NotLoggedIn("you are not logged in here", f"log in first: {login_command()}")
 
 

@@ -12,11 +12,12 @@ from xtreemos.cli import context
 from xtreemos.errors import XosError
 from xtreemos.foundation.checks import Check, ok
 from xtreemos.foundation.clocks import moment
+from xtreemos.foundation.paths import is_personal_session
 from xtreemos.foundation.platform import can_run_node
 from xtreemos.names import ENV_EXCLUDE
 from xtreemos.remotefs import doctor as of_files
 from xtreemos.vo.client import client_for
-from xtreemos.vo.grid import HOW_TO_KNOW, NoGrid, VoEntry, load_grid, split_endpoint
+from xtreemos.vo.grid import HOW_TO_KNOW, NoGrid, VoEntry, split_endpoint
 
 CONNECT_S = 10.0
 _NO_JOBS = "no job can be started from here"
@@ -24,7 +25,7 @@ _NO_JOBS = "no job can be started from here"
 
 def examine() -> list[Check]:
     """Check what a client needs."""
-    return [*asyncio.run(_of_vos()), _of_variables(), *of_files.examine()]
+    return [*asyncio.run(_of_vos()), _of_variables(), *(() if is_personal_session(None) else of_files.examine())]
 
 
 def summary(checks: Sequence[Check]) -> str:
@@ -36,7 +37,7 @@ def summary(checks: Sequence[Check]) -> str:
 
 async def _of_vos() -> list[Check]:
     try:
-        entries = list(load_grid(context.grid_dir()).vos.values())
+        entries = list(context.known_vos().vos.values())
     except NoGrid:
         entries = []
     except XosError as error:
@@ -66,7 +67,7 @@ async def _is_open(endpoint: str) -> bool:
 
 
 async def _of_session(entry: VoEntry) -> Check:
-    mend = f"xos login USER@{entry.vo}"
+    mend = context.login_command(entry.vo)
     try:
         me = await context.agent_call("whoami", vo=entry.vo)
     except XosError as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -73,6 +74,8 @@ def add(
     with store.editing(paths) as folders:
         others = [place for one in folders.values() if one.path != path for place in one.places]
         of_node = [os.path.realpath(one) for one in (str(paths.dir), *config.disks)]
+        if config.rootless and Path(os.path.realpath(path)) in paths.dir.resolve().parents:
+            del of_node[0]  # the lender's home holds the node's folder, which `OwnerFolders` hides
         found = store.examine(path, [*others, *of_node], config.vos)
         old = folders.get(path, found)
         if old.source != found.source:

@@ -39,6 +39,7 @@ def mount(vo: str | None, place: model.GridPath, folder: Path, *, read_only: boo
     """Mount without root, and report it."""
     from xtreemos.remotefs import mounts
 
+    context.refuse_in_personal_grid("volumes to mount", vo or place.vo)
     made = mounts.mount(session_of(vo, [place]), place, folder, read_only=read_only, program=program, node=node)
     print(f"{made.path} is mounted at {made.dir}")
     if made.mounter == "rclone-nfs":
@@ -110,6 +111,7 @@ def sync(
         place = model.parse(grid)
         if place is None or not place.volume or model.parse(str(local)):
             raise UsageError("name the local folder first, then the folder of the grid", model.SPELLING)
+        context.refuse_in_personal_grid("volumes to synchronize", vo or place.vo)
         syncing.remember(session_of(vo, [place]), local, place, ignore or (), node=node)
         fs_text.note(f"never synchronized: {', '.join(syncing.REFUSED)}")
     vo = vo or context.vo_option()

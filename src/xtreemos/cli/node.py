@@ -249,7 +249,7 @@ def up(
         from xtreemos.node.files.space import Gives
         from xtreemos.node.lending import terms
 
-        context.need_root()
+        context.need_privileges()
         paths, given, factor = context.node_paths(), given_address(address), overbook_factor(overbook)
         shares, devices, lent_bytes = vo_shares(share), lent_devices(gpus, rdma, rdma_fabric), lent_memory_bytes(memory)
         new_terms = terms.changes_of(hours, when_idle, idle_after, guests)
@@ -499,7 +499,7 @@ def join(
             if no_sandbox or unenforced_limits:
                 raise UsageError("--no-sandbox and --unenforced-limits go with --user")
             _refuse_personal(text)
-            context.need_root()
+            context.need_privileges()
         chosen = name or host_name()
         if user or slurm:
             _rootless().join(text, chosen, own_address(), options)

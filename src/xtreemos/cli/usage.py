@@ -77,6 +77,7 @@ async def _of_vo(period: Period, by: By, vo: str | None) -> dict[str, Any]:
     from xtreemos.aem.usage.tables import answer_of
     from xtreemos.fabric.rpc import NoSuchMethod
 
+    context.refuse_in_personal_grid("usage reports", vo)
     try:
         found = await context.agent_call("usage", {"first": period.first, "last": period.last, "by": by.value}, vo=vo)
     except NotLoggedIn as error:

@@ -306,7 +306,8 @@ def failure(error: BaseException) -> bytes:
     text = "".join(traceback.format_exception(type(error), error, error.__traceback__ and error.__traceback__.tb_next))
     text = f"on node {os.environ.get('XOS_NODE', '?')}:\n{text}"
     if isinstance(error, ModuleNotFoundError):
-        error.add_note(f"(node {os.environ.get('XOS_NODE', '?')} does not have it: install it in a venv in your home, which is there, too)")
+        where = "at the same path on that machine" if "XOS_PERSONAL_JOB" in os.environ else "in a venv in your home, which is there, too"
+        error.add_note(f"(node {os.environ.get('XOS_NODE', '?')} does not have it: install it {where})")
     try:
         data = dump(error)
         load(data)  # exceptions whose __init__ wants other words than it passes on fail only here

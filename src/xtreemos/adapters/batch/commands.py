@@ -98,9 +98,9 @@ class Call:
         return list(self.jobs.ask("nodes", *(["--where", where] if where else [])))
 
     def all_nodes(self) -> list[dict[str, object]]:
-        """Return the rows of all nodes, also of those that do not answer."""
+        """Return the rows of all nodes for jobs, also of those that do not answer."""
         try:
-            return list(self.jobs.ask("nodes", "--all"))
+            return [row for row in self.jobs.ask("nodes", "--all") if row.get("personal_grid") != "core"]
         except UsageError:  # the agent of this login is of an earlier release
             return self.nodes()
 

@@ -56,7 +56,8 @@ _TO_STEPS: Final = 'for _f in "$_dir"/steps/*; do kill -{number} "${{_f##*/}}"; 
 
 def commands(system: str) -> str:
     """Return the text that puts a system's commands for jobs on the PATH."""
-    path = '"$_f/batch/slurm:$_f/batch/bin"' if system == "slurm" else '"$_f/batch/bin"'
+    personal = "${XOS_PERSONAL_JOB:+:$_f/batch/login}"  # without a sandbox, the machine's own sbatch would reach its cluster
+    path = f'"$_f/batch/slurm:$_f/batch/bin{personal}"' if system == "slurm" else '"$_f/batch/bin"'
     return f"""\
 for _f in {PLACES}; do
   [ -f "$_f/batch/bash_env" ] || continue

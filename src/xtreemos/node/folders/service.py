@@ -32,6 +32,7 @@ class OwnerFolders(Component, JobHook):
         self._node = node
         self._is_isolated = is_isolated
         self._file = str(node.paths.private / store.FILE)
+        self._state = os.path.realpath(node.paths.dir)
         self._version: tuple[int, int] | None = None
         self._folders: tuple[Folder, ...] = ()
         self._probes = Probes()
@@ -86,8 +87,15 @@ class OwnerFolders(Component, JobHook):
         store.note(start.make_folder(), shown)
         start.forbid_spare()
         start.adapt(_with_own_root)
+        start.adapt(self._without_state)
         if (spec.part or spec).keep_s is not None and start.running.attempt == 1:
             start.running.notes.extend(keep_notices(shown))
+
+    def _without_state(self, sandbox: SandboxSpec) -> SandboxSpec:
+        """Hide the keys and sockets of a node without root from jobs that are shown its lender's home."""
+        holders = [one for one in sandbox.work if one.submounts and is_in(self._state, [one.source])]
+        places = [(one.target or one.source) + self._state.removeprefix(one.source) for one in holders]
+        return dataclasses.replace(sandbox, hidden=(*sandbox.hidden, *places))
 
     async def _answering(self, start: Start, chosen: Sequence[Choice]) -> list[Choice]:
         spec, origin = start.spec, start.origin

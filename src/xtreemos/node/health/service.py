@@ -141,7 +141,13 @@ class Health(Component):
             failovers=names_of(runtime.public),
             authority_left_s=left_s,
             is_authority_ending=left_s < authority.WARN_S,
+            personal=self._of_personal_grid(runtime) if self._node.config.rootless else {},
         )
+
+    def _of_personal_grid(self, runtime: VoRuntime) -> dict[str, bool]:
+        """Pilots come and go, and are left out."""
+        connected = {one["node"] for row in self._status()["vos"] for one in row["relayed"]}
+        return {name: name in connected for name, record in runtime.personal.items() if not record.ends_at}
 
     async def _ask_sites(self, runtime: VoRuntime, fresh_s: float) -> dict[str, verdict.SiteFacts]:
         if not runtime.synced.is_set():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from xtreemos.aem.manager.ports import Fill
@@ -61,6 +61,8 @@ class Facts:
     is_authority_ending: bool = False
     has_excerpt: bool = False
     """Whether this node has to ask its heads for the list of nodes."""
+    personal: Mapping[str, bool] = field(default_factory=dict)
+    """The nodes for jobs of a personal grid, and whether each is connected."""
 
 
 def judge(facts: Facts) -> Report:
@@ -157,7 +159,12 @@ class _Verdict:
         if down:
             remedy = f"{_START}; if it is gone for good: `xos vo node remove NODE`"
             self._add("nodes", "warn", f"the job manager has no reports from {_named(down)}", remedy)
-        summary = f"{len(up)} of {sum(len(site.nodes) for site in sites.values())} up"
+        personal = self._facts.personal
+        if away := [node for node, is_connected in personal.items() if not is_connected]:
+            self._add(
+                "nodes", "warn", f"there is no connection to {_named(away)}", "`xos personal up` tries again, and says why it fails"
+            )
+        summary = f"{len(up) + sum(personal.values())} of {sum(len(site.nodes) for site in sites.values()) + len(personal)} up"
         if unknown := sites.keys() - self._states.keys():
             for area in ("nodes", "certificates", "stores"):
                 self._add(area, "unknown", f"the nodes of site {_named(unknown)} were not checked", "see the problem of the queue")

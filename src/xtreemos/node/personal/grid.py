@@ -123,7 +123,7 @@ def add(places: Places, destination: str) -> str:
             raise UsageError(f"your grid has a node {before.name_of(label)} already", "see `xos personal status`")
         _need_session(places, before)
         hosts.check_no_forwards(destination)
-        host = hosts.examine(destination, label)
+        host = hosts.examine(destination, label, before.hosts)
         record = places.save(replace(before, hosts=(*before.hosts, host)))  # first, so that a kill leaves nothing unrecorded
         try:
             _join(places, record, host)

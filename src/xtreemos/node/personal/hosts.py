@@ -32,6 +32,7 @@ _OPTIONS: Final = (
     "RemoteCommand=none",
 )
 _SSH_FAILED: Final = 255
+_IDENTITY: Final = "$(uname -n) $(cat /proc/sys/kernel/random/boot_id) $(readlink /proc/self/ns/net)"
 _NO_FORWARD: Final = "remote port forwarding failed"
 
 
@@ -100,19 +101,25 @@ def refuses(host: Host, port: int) -> bool:
     return False
 
 
-def examine(destination: str, label: str) -> Host:
+def examine(destination: str, label: str, added: Sequence[Host]) -> Host:
     """Return where a machine's node and software will be. Nothing is changed there. Raises Unreachable, UsageError."""
     python, name = shlex.quote(sys.executable), secrets.token_hex(6)
     # At this path another user of that machine could have put a program, unless the path is in the account's own home.
     version = f'case {python} in "$HOME"/*) {python} -Pc "import xtreemos; print(xtreemos.__version__)" 2>/dev/null;; esac'
-    answer = _run(destination, f'v=`{version}`; echo; echo "$(uname -sm)|$v|${PERSONAL_VARIABLE}|$HOME"').split("|", 3)
-    if len(answer) != 4 or answer[0] != f"Linux {os.uname().machine}":
+    answer = _run(destination, f'v=`{version}`; echo; echo "$(uname -sm)|$v|${PERSONAL_VARIABLE}|{_IDENTITY}|$HOME"').split("|", 4)
+    if len(answer) != 5 or answer[0] != f"Linux {os.uname().machine}":
         raise UsageError(f"{destination} is {answer[0]!r}, but this software is for Linux {os.uname().machine}")
+    own = last_line(subprocess.check_output(["/bin/sh", "-c", f'echo "{_IDENTITY}"']))
+    known = {own: "its first machine"} | {host.identity: host.destination for host in added}
+    if (identity := answer.pop(3)) in known:
+        raise UsageError(f"{destination} is in your grid already, as {known[identity]}", "see `xos personal status`")
     stem = answer[2] if answer[2].startswith("/") else f"{answer[3]}/.local/state/xtreemos/node"
     folder, place = f"{stem}-{name[:10]}", f"{answer[3]}/.local/share/xtreemos-{name}"
     if answer[1] == __version__:
-        return Host(destination=destination, label=label, python=sys.executable, folder=folder)
-    return Host(destination=destination, label=label, python=f"{place}/bin/python", folder=folder, software=place)
+        return Host(destination=destination, label=label, python=sys.executable, folder=folder, identity=identity)
+    return Host(
+        destination=destination, label=label, python=f"{place}/bin/python", folder=folder, identity=identity, software=place
+    )
 
 
 def install(host: Host) -> None:

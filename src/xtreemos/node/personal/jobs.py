@@ -40,6 +40,12 @@ def without_plantable(env: dict[str, str]) -> dict[str, str]:
     return {name: ":".join(kept.get(name, [value])) for name, value in env.items() if kept.get(name) != []}
 
 
+def _top_folders() -> list[str]:
+    """Root of a container may create another one while the node runs."""
+    tops = {entry.path for entry in os.scandir("/") if entry.is_symlink() or entry.is_dir()}
+    return sorted(filter(folders.is_plain, tops - {"/proc", "/sys", "/dev", "/run", str(GRID_FILES)}))
+
+
 async def _refuse(what: str, _call: ServerCall) -> None:
     raise rootless.lacking_error(what)
 
@@ -52,12 +58,11 @@ class AccountJobs(JobHook, Component):
         self._node = node
         self._role = role
         self._account = account_name()
-        tops = {entry.path for entry in os.scandir("/") if entry.is_symlink() or entry.is_dir()}
-        self._folders = sorted(filter(folders.is_plain, tops - {"/proc", "/sys", "/dev", "/run", str(GRID_FILES)}))
 
     def facts(self, _vo: str) -> dict[str, Any]:
-        ids = [folders.identity(path, self._node, VO) for path in self._folders]
-        return {rootless.PERSONAL_GRID: self._role, folders.FACT: self._folders, folders.IDS_FACT: ids}
+        tops = _top_folders()
+        ids = [folders.identity(path, self._node, VO) for path in tops]
+        return {rootless.PERSONAL_GRID: self._role, folders.FACT: tops, folders.IDS_FACT: ids}
 
     def methods(self) -> dict[str, Handler]:
         """Users may call these, and are told what the grid lacks."""
@@ -74,7 +79,7 @@ class AccountJobs(JobHook, Component):
         spec, home = start.spec, str(Path.home())
         volume = str(GRID_FILES / spec.vo / filescope.home_of(spec.user))
         start.allow_root()
-        start.mount(*(Bind(path, submounts=Submounts.PRESENT) for path in self._folders))
+        start.mount(*(Bind(path, submounts=Submounts.PRESENT) for path in _top_folders()))
         start.mount(Bind(home, f"/home/{unix_name(spec.user, spec.vo)}"), Bind(home, volume))
         start.set_env({HOME_VARIABLE: volume} if ENV_FILE_WORK in spec.env else {})
         start.adapt(functools.partial(self._as_account, spec))

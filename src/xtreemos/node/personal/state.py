@@ -38,6 +38,8 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     python: str
     folder: str
     software: str = ""
+    identity: str = ""
+    """Tells the machine from others until its next boot."""
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):

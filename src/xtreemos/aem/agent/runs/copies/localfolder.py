@@ -8,6 +8,7 @@ from typing import Final
 from xtreemos.aem.folders import is_in
 from xtreemos.aem.jobspec import JobSpec, is_everywhere
 from xtreemos.errors import UsageError
+from xtreemos.foundation.paths import is_personal_session
 from xtreemos.foundation.words import readable
 
 NEVER_COPIED: Final = ("/tmp", "/var/tmp", "/private/tmp")  # noqa: S108  # other users and the session's sockets are there
@@ -19,8 +20,10 @@ def is_too_wide(folder: str) -> bool:
     return folder in NEVER_COPIED or Path.home().resolve().is_relative_to(folder)
 
 
-def folder_hint(folder: str) -> str:
+def folder_hint(folder: str, vo: str | None = None) -> str:
     """Return the advice for a folder that the nodes lack."""
+    if is_personal_session(vo):
+        return "send the folder there with `xos fs cp -r FOLDER home: --node NODE`, or write --cwd home"
     home = "--cwd home to start in your grid home (for all programs: export XOS_CWD=home)"
     return f"write {home}" if is_too_wide(folder) else f"write --cwd copy to send this folder along, or {home}"
 
@@ -37,4 +40,4 @@ def check(spec: JobSpec, here: str) -> None:
     """Refuse a detached job that would start in or below the caller's local folder, and so be lost. Raises UsageError."""
     folder = spec.cwd or "/"
     if f"{folder}/".startswith(f"{here}/") and is_local(spec):
-        raise UsageError(f"the nodes do not have the folder {readable(folder)}", folder_hint(folder))
+        raise UsageError(f"the nodes do not have the folder {readable(folder)}", folder_hint(folder, spec.vo))
