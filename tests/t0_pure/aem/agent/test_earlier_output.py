@@ -31,7 +31,7 @@ def test_the_output_of_a_lost_attempt_is_shown_or_named_as_missing(fields, is_ke
     async def show(what, _stream=None):
         shown.append(what)
 
-    async def copy_any(_job, attempt, _streams, write):
+    async def copy_any(_job, attempt, _streams, write, **_where):
         if attempt == 1:
             await write(b"first\n", 1)
         return attempt == 1

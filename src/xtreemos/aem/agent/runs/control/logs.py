@@ -25,7 +25,7 @@ from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.window import ReceiveWindow
-from xtreemos.names import login_node_of
+from xtreemos.names import login_node_of, member_of
 
 AHEAD = 32
 """Outputs that are fetched while an earlier one is shown."""
@@ -295,12 +295,16 @@ class Sources:
 
     async def _copy_attempts(self, log: Log, last: int, streams: Sequence[int], *, write: Write, say: Say) -> int:
         found = 0
+        personal = {login_node_of(one.node) or one.node for one in log.status.before if member_of(one.node)}
+        keepers = [node for node in sorted(personal) if await self._does_answer(node)]
         for attempt in range(max(1, last + 1 - EARLIER_MAX), last + 1):
             lines = Lines(log.prefix, write)
-            if self._saved is not None and await self._saved.copy_any(log.status.job, attempt, streams, lines.write):
-                found += 1
-                await lines.end()
-                await say(f"that was attempt {attempt} of job {log.name}; if it was lost, the end may be missing")
+            for keeper in ("", *keepers):
+                if self._saved and await self._saved.copy_any(log.status.job, attempt, streams, lines.write, keeper=keeper):
+                    found += 1
+                    await lines.end()
+                    await say(f"that was attempt {attempt} of job {log.name}; if it was lost, the end may be missing")
+                    break
         return found
 
     async def is_lost_with_node(self, status: JobStatus) -> bool:

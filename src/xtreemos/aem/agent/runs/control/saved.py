@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.status import JobStatus
-from xtreemos.errors import XosError
+from xtreemos.errors import TryLater, XosError
 from xtreemos.names import login_node_of
 
 log = logging.getLogger(__name__)
@@ -61,7 +61,9 @@ class SavedCopies:
             return True
         return False
 
-    async def copy_any(self, job: str, attempt: int, streams: Sequence[int], write: Write, *, only_interim: bool = False) -> bool:
+    async def copy_any(
+        self, job: str, attempt: int, streams: Sequence[int], write: Write, *, only_interim: bool = False, keeper: str = ""
+    ) -> bool:
         """Write what there is of an attempt's output, which may lack its end; tell whether there is anything.
 
         Raises:
@@ -72,13 +74,13 @@ class SavedCopies:
             for interim in (True,) if only_interim else (False, True):
                 which = _Stream(job, attempt, stream, interim)
                 try:
-                    firsts[which] = await self._read(which, 0)
+                    firsts[which] = await self._read(which, 0, keeper)
                     break
                 except XosError as error:
-                    if error.code != NOT_SAVED:
+                    if error.code != NOT_SAVED and not (keeper and error.code == TryLater.code):  # that node keeps none
                         raise
         for which, first in firsts.items():
-            await self._write(which, first, write)
+            await self._write(which, first, write, keeper)
         return bool(firsts)
 
     async def _write(self, which: _Stream, part: Any, write: Write, keeper: str = "") -> None:
@@ -90,7 +92,7 @@ class SavedCopies:
             await write(part["data"], which.stream)
 
     async def _read(self, which: _Stream, offset: int, keeper: str = "") -> Any:
-        """`keeper`: a Slurm cluster's login node, which has the output of pilots that lacked the grid's home."""
+        """`keeper`: a personal node, which has its own output, or that of its pilots, for lack of the grid's home."""
         params = {**which._asdict(), "offset": offset}
         if keeper:
             return await self._pool.call(keeper, "job.output", params, READ_S)
