@@ -31,6 +31,7 @@ mkdir -p /export/homes /homes /run/systemd/logind.conf.d
 useradd -u 5002 -p '*' -s /bin/bash -d /homes/erik erik
 mkdir -m 700 /export/homes/erik; cp -r /root/.ssh /export/homes/erik; chown -R erik: /export/homes/erik
 echo '/export/homes 127.0.0.1(rw,fsid=0,root_squash,no_subtree_check)' >/etc/exports
+nfsconf --set nfsd grace-time 10; nfsconf --set nfsd lease-time 10
 systemctl start nfs-server; mount -t nfs4 127.0.0.1:/ /homes
 printf '[Login]\nKillUserProcesses=yes\nUserStopDelaySec=0\n' >/run/systemd/logind.conf.d/kill.conf
 systemctl mask --now polkit; systemctl restart systemd-logind

@@ -190,7 +190,7 @@ def test_two_people_on_one_server_have_separate_grids(me, accounts):
 
 def test_jobs_outlast_a_restart_on_other_ports_and_removal_leaves_the_files(me):
     ended = me.out("job=$(xos sub -- echo early); xos wait $job; echo $job").strip()
-    job = me.out("xos sub --retry -- sh -c 'test -e begun && exec echo again; touch begun; sleep 600'").strip()
+    job = me.out("xos sub --retry -- sh -c 'test -e begun && exec echo again; echo first; touch begun; sleep 600'").strip()
     until(lambda: me.sh("test -e begun").returncode == 0, "the job runs")
     me.out("xos personal down")
     assert "xos personal up" in me.sh("xos run -- true").stderr
@@ -198,5 +198,6 @@ def test_jobs_outlast_a_restart_on_other_ports_and_removal_leaves_the_files(me):
     me.out(f"python -c {shlex.quote(WITH_PORT_TAKEN)} {port} xos personal up")
     assert port not in status(me)["ports"]
     assert me.out(f"xos run -- true; xos wait {job}; xos logs {ended}; xos logs {job}") == "early\nagain\n"
+    assert me.out(f"xos logs --earlier {job}") == "first\n"
     assert "--yes" in me.sh("xos personal remove").stderr
     me.out(f"xos personal remove --yes; test ! -e {status(me)['folder']}; test -e begun")

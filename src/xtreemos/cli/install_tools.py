@@ -50,4 +50,6 @@ def _fetch(prefix: Path) -> None:
         done = subprocess.run(words, env=env, input=b"", stdout=subprocess.PIPE, stderr=subprocess.STDOUT, umask=0o022, check=False)
     if done.returncode:
         last = done.stdout.decode(errors="replace").strip().rpartition("\n")[2]
-        raise ToolMissing(f"crun and CRIU cannot be fetched: {last}", "run `apt-get update` as root, and try again")
+        raise ToolMissing(
+            f"crun and CRIU cannot be fetched: {last}", "this needs the network: check that `apt-get update` reaches the mirror"
+        )

@@ -85,7 +85,7 @@ def status(as_json: Json = False) -> None:
 
 @app.command()
 def down() -> None:
-    """Stop your personal grid on all machines. Running jobs end; waiting jobs and those with --retry run after the next start."""
+    """Stop your personal grid on all machines. Running jobs end; waiting jobs and those with a retry left run after the next start."""
     with _own_grid() as places:
         from xtreemos.node.personal import grid
 

@@ -56,7 +56,12 @@ class RootlessFeatures(Features):
             self.policy,
             self.service,
             *([self.results] if self._has_grid_files else []),
-            SavedOutput(jobs, has_files=self._has_grid_files, kept=kept_output() if role and not role.pilot else None),
+            SavedOutput(
+                jobs,
+                has_files=self._has_grid_files,
+                kept=kept_output() if role and not role.pilot else None,
+                reads_spools=bool(part),
+            ),
             *allocation.features(node, jobs, self.detached, self.availability),
             self.fencing,
             self.reconciler,

@@ -76,7 +76,9 @@ def unsaved(jobs: Path) -> list[tuple[str, str, Copy]]:
 class SavedOutput(JobHook, Component):
     """Of one node. A node without the grid's files saves nothing; a login node finds its pilots' output in `kept`."""
 
-    def __init__(self, jobs: LocalJobs, *, has_files: bool, kept: Path | None = None) -> None:
+    def __init__(self, jobs: LocalJobs, *, has_files: bool, kept: Path | None = None, reads_spools: bool = False) -> None:
+        """`reads_spools`: the node has one user and no grid home, so an attempt's own folder stands for its copy."""
+        self._reads_spools = reads_spools
         self._kept = kept
         self._jobs = jobs
         self._has_files = has_files
@@ -154,11 +156,15 @@ class SavedOutput(JobHook, Component):
         except msgspec.ValidationError as error:
             raise UsageError(f"job.output: {error}") from error
         name = f"{check_job(asked.job)}.{asked.attempt}.{SPOOL_NAMES[asked.stream]}{interim.SUFFIX if asked.interim else ''}"
-        if not self._has_files and self._kept is None:
+        if not self._has_files and self._kept is None and not self._reads_spools:
             raise TryLater(f"node {self._jobs.node} has no files of the grid", "ask another one")
         try:
             if self._kept is not None:  # only the node's member can call
                 data = await _in(self._readers, _read_kept, self._kept / name, asked.offset)
+            elif self._reads_spools:
+                attempt = f"{asked.job}.{asked.attempt}"
+                spool = self._jobs.paths.jobs / attempt / name.removeprefix(f"{attempt}.")
+                data = await _in(self._readers, _read_kept, spool, asked.offset)
             else:
                 data = await _in(self._readers, self._folder(call.caller.name, call.caller.vo).read, name, asked.offset, READ_BYTES)
         except FileNotFoundError as error:
