@@ -201,3 +201,4 @@ def test_jobs_outlast_a_restart_on_other_ports_and_removal_leaves_the_files(me):
     assert me.out(f"xos logs --earlier {job}") == "first\n"
     assert "--yes" in me.sh("xos personal remove").stderr
     me.out(f"xos personal remove --yes; test ! -e {status(me)['folder']}; test -e begun")
+    assert not me.out("find .local/state -name '*@personal*'")

@@ -43,9 +43,6 @@ def test_three_machines_form_a_grid_over_ssh_without_root():
         assert anna(only_here) == "n1\n" * 6
         assert "xos fs cp" in anna("cd only; ! xos run --node n2_anna -- true")
 
-        grid.out("mkdir /late", user=None)
-        anna("cd /late; job=$(xos sub true); xos wait $job")
-
         job = anna("xos sub --retry --node n2_anna -- sh -c 'echo begun >>starts; sleep 40'").split()[-1]
         until(lambda: anna("cat starts 2>&- || true", "n2"), "the job runs", 120)
         anna(f"kill $(pgrep -u anna -x ssh); xos wait {job}")

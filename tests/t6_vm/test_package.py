@@ -411,7 +411,8 @@ def test_a_personal_grid_in_an_nfs_home_outlives_a_logout_that_kills(guest):
         guest.wait("test -e /export/homes/erik/begun")
         guest.out("systemctl stop erik-stays")
         guest.wait("! pgrep -xf 'sleep 9999' && loginctl show-user erik -p State | grep -q lingering")
-        erik(f"touch go; xos wait {job}; xos personal remove --yes; rmdir .local/state/xtreemos")
+        erik(f"touch go; xos wait {job}; xos personal remove --yes")
+        assert not guest.out("find /export/homes/erik/.local/state -mindepth 2 ! -name outbox")
     finally:
         guest.sh(institute.END_STRICT_SERVER)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shutil
 import signal
 from pathlib import Path
 from typing import Any, Final
@@ -12,6 +13,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from xtreemos.aem.agent.login import launcher
+from xtreemos.aem.agent.outbox import store as outbox
 from xtreemos.errors import Unreachable, UsageError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.natsserver import write_config
@@ -25,6 +27,7 @@ from xtreemos.node.personal.state import LOOPBACK, VO, Places, Record
 from xtreemos.node.rootless import life, logout, services
 from xtreemos.node.rootless.settings import Rootless
 from xtreemos.node.supervisor.startup import Startup
+from xtreemos.vo import grid as grid_file
 from xtreemos.vo.founding import load_grid
 
 NODES_MAX: Final = 256
@@ -130,3 +133,11 @@ def log_out(places: Places) -> None:
     if _grid_of_session() == places.dir.resolve():
         personal_link().unlink(missing_ok=True)
         _ask_agent("logout")
+
+
+def remove_outbox(places: Places, record: Record) -> None:
+    """Delete the submissions that the ended session kept for this grid."""
+    if (places.dir / "grid.json").exists():
+        folder = outbox.folder_of(user=record.user, vo=grid_file.load_grid(places.dir).entry(VO))
+        if folder.exists():
+            shutil.rmtree(folder)

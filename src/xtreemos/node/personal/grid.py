@@ -237,6 +237,7 @@ def remove(places: Places, *, force: bool) -> None:
         places.save(replace(record, is_founded=False, hosts=()))
         for paths in (*map(places.node, range(record.nodes)), places.core):
             member.remove(paths)
+        core.remove_outbox(places, record)
         places.delete()
     if not places.delete_folder():
         say(f"{places.dir} stays, because it has files that are not the grid's")
