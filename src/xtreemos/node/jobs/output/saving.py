@@ -163,7 +163,7 @@ class SavedOutput(JobHook, Component):
                 data = await _in(self._readers, _read_kept, self._kept / name, asked.offset)
             elif self._reads_spools:
                 attempt = f"{asked.job}.{asked.attempt}"
-                spool = self._jobs.paths.jobs / attempt / name.removeprefix(f"{attempt}.")
+                spool = self._jobs.paths.jobs / attempt / "spool" / name.removeprefix(f"{attempt}.")
                 data = await _in(self._readers, _read_kept, spool, asked.offset)
             else:
                 data = await _in(self._readers, self._folder(call.caller.name, call.caller.vo).read, name, asked.offset, READ_BYTES)
