@@ -162,7 +162,7 @@ def test_seeking_may_hide_holes_but_no_data(data_at, hole_at, right):
 
 def test_a_failure_can_be_replayed(tmp_path):
     saved = tmp_path / "failure.json"
-    ops = [list(op) for op in operations(Setting(2, files=2), 50)]
+    ops = [list(op) for op in operations(Setting(2, files=2, kinds=("read", "write", "reopen")), 50)]  # tmpfs lacks some others
     saved.write_text(json.dumps({"setting": {"seed": 2, "files": 2}, "problem": "", "ops": ops}))
     command = [sys.executable, "-m", "instruments.fsx", tmp_path, "--replay", saved]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
