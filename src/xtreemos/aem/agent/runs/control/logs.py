@@ -22,7 +22,7 @@ from xtreemos.aem.recovery.timeouts import LOST_S, SAY_AFTER_S
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, RemoteError, Unreachable, UsageError, XosError
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
-from xtreemos.fabric.rpc import ClientCall
+from xtreemos.fabric.rpc import ClientCall, NoSuchMethod
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.window import ReceiveWindow
 from xtreemos.names import login_node_of, member_of
@@ -322,7 +322,9 @@ class Sources:
         try:
             async with asyncio.timeout(UPLINK.allow(NODE_S, CONNECT_TRIPS)):
                 await self.pool.call(node, "ping")
-        except (XosError, TimeoutError):
+        except XosError as error:
+            return error.code == NoSuchMethod.code  # the answer of a node without root
+        except TimeoutError:
             return False
         return True
 
