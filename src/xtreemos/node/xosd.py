@@ -20,7 +20,6 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.config import carries
 from xtreemos.node.context import Node
 from xtreemos.node.features import Features
-from xtreemos.node.rootless.features import RootlessFeatures
 from xtreemos.node.vo import purging
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.grid import VoEntry, load_grid
@@ -34,7 +33,12 @@ class Xosd:
     def __init__(self, directory: Path) -> None:
         purging.finish_marked(NodePaths(directory))  # blocks; nothing else runs yet
         self._node = Node(NodePaths(directory))
-        self._features = (RootlessFeatures if self._node.config.rootless else Features)(self._node, self.open_vo)
+        features = Features
+        if self._node.config.rootless:
+            from xtreemos.node.rootless.features import RootlessFeatures  # a full node needs none of its modules
+
+            features = RootlessFeatures
+        self._features = features(self._node, self.open_vo)
 
     async def main(self) -> int:
         """Serve until a signal arrives, a component asks for a restart, or a task fails."""
