@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shutil
 import signal
 from pathlib import Path
 from typing import Any, Final
@@ -12,6 +13,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from xtreemos.aem.agent.login import launcher
+from xtreemos.aem.agent.outbox import store as outbox
 from xtreemos.errors import Unreachable, UsageError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.natsserver import write_config
@@ -22,9 +24,10 @@ from xtreemos.node.core.certificate import renew_server_certificate
 from xtreemos.node.kept import refuse_newer
 from xtreemos.node.personal import hosts, member
 from xtreemos.node.personal.state import LOOPBACK, VO, Places, Record
-from xtreemos.node.rootless import life, services
+from xtreemos.node.rootless import life, logout, services
 from xtreemos.node.rootless.settings import Rootless
 from xtreemos.node.supervisor.startup import Startup
+from xtreemos.vo import grid as grid_file
 from xtreemos.vo.founding import load_grid
 
 NODES_MAX: Final = 256
@@ -65,7 +68,7 @@ def up(places: Places, record: Record) -> None:
         member.write_port(paths.dir, record.port)
     renew_server_certificate(paths, config)
     write_config(start.server_config(paths, config, load_grid(paths.private)))
-    life.start_supervisor(paths, rows, [], locked=places.dir)
+    life.start_supervisor(paths, rows, logout.outliving(), locked=places.dir)
 
 
 def _vo_row(places: Places) -> dict[str, Any]:
@@ -120,7 +123,7 @@ def log_in(places: Places, record: Record) -> None:
     if not member.has_port(places.dir, record.port):
         log_out(places)
         member.write_port(places.dir, record.port)
-    launcher.login(places.dir, VO, record.user, record.password)
+    launcher.login(places.dir, VO, record.user, record.password, scope=logout.outliving())
     personal_link().unlink(missing_ok=True)
     personal_link().symlink_to(places.dir)
 
@@ -130,3 +133,11 @@ def log_out(places: Places) -> None:
     if _grid_of_session() == places.dir.resolve():
         personal_link().unlink(missing_ok=True)
         _ask_agent("logout")
+
+
+def remove_outbox(places: Places, record: Record) -> None:
+    """Delete the submissions that the ended session kept for this grid."""
+    if (places.dir / "grid.json").exists():
+        folder = outbox.folder_of(user=record.user, vo=grid_file.load_grid(places.dir).entry(VO))
+        if folder.exists():
+            shutil.rmtree(folder)

@@ -55,6 +55,8 @@ def up(places: Places, nodes: int | None = None, *, new_ports: bool = False) -> 
         for host in record.hosts:
             if why := asyncio.run(_wait_connected(places, record, host)):
                 say(f"{host.destination} is not connected, and is tried again every {hosts.RECONNECT_S} s: {why}")
+            elif not was_running and (notice := hosts.protect(host)):
+                say(notice)
         return record
 
 
@@ -121,7 +123,7 @@ def add(places: Places, destination: str) -> str:
             raise UsageError(f"your grid has a node {before.name_of(label)} already", "see `xos personal status`")
         _need_session(places, before)
         hosts.check_no_forwards(destination)
-        host = hosts.examine(destination, label)
+        host = hosts.examine(destination, label, before.hosts)
         record = places.save(replace(before, hosts=(*before.hosts, host)))  # first, so that a kill leaves nothing unrecorded
         try:
             _join(places, record, host)
@@ -136,6 +138,8 @@ def _join(places: Places, record: Record, host: Host) -> None:
         say(f"installing XtreemOS in {host.destination}:{host.software}")
         hosts.install(host)
     hosts.enrol(host, _token_for(record, host.label), record.port)
+    if notice := hosts.protect(host):
+        say(notice)
     hosts.ended_mark(places, host).unlink(missing_ok=True)
     core.up(places, record)
     if why := asyncio.run(_wait_connected(places, record, host)):
@@ -233,6 +237,7 @@ def remove(places: Places, *, force: bool) -> None:
         places.save(replace(record, is_founded=False, hosts=()))
         for paths in (*map(places.node, range(record.nodes)), places.core):
             member.remove(paths)
+        core.remove_outbox(places, record)
         places.delete()
     if not places.delete_folder():
         say(f"{places.dir} stays, because it has files that are not the grid's")

@@ -20,11 +20,20 @@ from xtreemos.foundation.paths import PERSONAL_VARIABLE
 from xtreemos.foundation.tools import ToolMissing, ending_with_us
 from xtreemos.node.personal import member, software
 from xtreemos.node.personal.state import LOOPBACK, Host, Places
-from xtreemos.node.rootless.settings import PERSONAL_FOLDER_BYTES_MAX
 from xtreemos.transfer.wire import shown
 
 RECONNECT_S: Final = 30
-"""The pause after a tunnel has ended. Servers ban clients that fail to log in every few seconds."""
+"""The pause between tunnels that fail. Servers ban clients that fail to log in every few seconds."""
+WORKED_S: Final = 10
+_RECONNECTING: Final = f"""
+pause={RECONNECT_S}
+while :; do
+  began=$(date +%s); "$@" >/dev/null; : >"$0"
+  [ $(($(date +%s) - began)) -lt {WORKED_S} ] || pause=0
+  [ $pause -lt {WORKED_S} ] || exec sleep {RECONNECT_S}
+  sleep $pause; pause=$((2 * pause + 2))
+done"""
+"""A tunnel that has lasted WORKED_S is tried again after 0, 2 and 6 s, before the leases of the machine's jobs expire."""
 _OPTIONS: Final = (
     "BatchMode=yes",
     "ConnectTimeout=30",
@@ -33,6 +42,7 @@ _OPTIONS: Final = (
     "RemoteCommand=none",
 )
 _SSH_FAILED: Final = 255
+_IDENTITY: Final = "$(uname -n) $(cat /proc/sys/kernel/random/boot_id) $(readlink /proc/self/ns/net)"
 _NO_FORWARD: Final = "remote port forwarding failed"
 
 
@@ -101,23 +111,25 @@ def refuses(host: Host, port: int) -> bool:
     return False
 
 
-def examine(destination: str, label: str) -> Host:
+def examine(destination: str, label: str, added: Sequence[Host]) -> Host:
     """Return where a machine's node and software will be. Nothing is changed there. Raises Unreachable, UsageError."""
     python, name = shlex.quote(sys.executable), secrets.token_hex(6)
     # At this path another user of that machine could have put a program, unless the path is in the account's own home.
     version = f'case {python} in "$HOME"/*) {python} -Pc "import xtreemos; print(xtreemos.__version__)" 2>/dev/null;; esac'
-    answer = _run(destination, f'v=`{version}`; echo; echo "$(uname -sm)|$v|${PERSONAL_VARIABLE}|$HOME"').split("|", 3)
-    if len(answer) != 4 or answer[0] != f"Linux {os.uname().machine}":
+    answer = _run(destination, f'v=`{version}`; echo; echo "$(uname -sm)|$v|${PERSONAL_VARIABLE}|{_IDENTITY}|$HOME"').split("|", 4)
+    if len(answer) != 5 or answer[0] != f"Linux {os.uname().machine}":
         raise UsageError(f"{destination} is {answer[0]!r}, but this software is for Linux {os.uname().machine}")
+    own = last_line(subprocess.check_output(["/bin/sh", "-c", f'echo "{_IDENTITY}"']))
+    known = {own: "its first machine"} | {host.identity: host.destination for host in added}
+    if (identity := answer.pop(3)) in known:
+        raise UsageError(f"{destination} is in your grid already, as {known[identity]}", "see `xos personal status`")
     stem = answer[2] if answer[2].startswith("/") else f"{answer[3]}/.local/state/xtreemos/node"
     folder, place = f"{stem}-{name[:10]}", f"{answer[3]}/.local/share/xtreemos-{name}"
-    if len(os.fsencode(folder)) > PERSONAL_FOLDER_BYTES_MAX:
-        raise UsageError(
-            f"{destination}:{folder} is too long for sockets", f"have your shell there export a short {PERSONAL_VARIABLE}"
-        )
     if answer[1] == __version__:
-        return Host(destination=destination, label=label, python=sys.executable, folder=folder)
-    return Host(destination=destination, label=label, python=f"{place}/bin/python", folder=folder, software=place)
+        return Host(destination=destination, label=label, python=sys.executable, folder=folder, identity=identity)
+    return Host(
+        destination=destination, label=label, python=f"{place}/bin/python", folder=folder, identity=identity, software=place
+    )
 
 
 def install(host: Host) -> None:
@@ -138,6 +150,15 @@ def install(host: Host) -> None:
 def enrol(host: Host, token: str, port: int) -> None:
     """Have the machine join. Raises Unreachable."""
     _run(host.destination, _member(host, "enrol", host.label), token.encode(), _forwards(port))
+
+
+def protect(host: Host) -> str:
+    """Have the machine's node outlive a logout there, and return a notice for the user, or ""."""
+    try:
+        notice = _run(host.destination, f"echo; printf =; {_member(host, 'protect')}").removeprefix("=")
+    except Unreachable as error:
+        return error.message
+    return notice and f"{host.destination}: {notice}"
 
 
 def down(host: Host) -> None:
@@ -174,7 +195,7 @@ def ended_mark(places: Places, host: Host) -> Path:
 
 def tunnel(places: Places, host: Host, port: int) -> dict[str, Any]:
     """Return the supervisor's row for the machine's tunnel, which also starts its node after a reboot."""
-    wrapper = ["/bin/sh", "-c", f'"$@" >/dev/null; : >"$0"; exec sleep {RECONNECT_S}', str(ended_mark(places, host))]
+    wrapper = ["/bin/sh", "-c", _RECONNECTING, str(ended_mark(places, host))]
     ssh = _command(host.destination, f"exec {_member(host, 'serve', str(port))}", _forwards(port))
     agent = f"SSH_AUTH_SOCK={os.environ.get('SSH_AUTH_SOCK', '')}"  # an argument, so that a new ssh-agent renews the tunnel
     return {"name": service_of(host), "argv": [*wrapper, "env", agent, *ending_with_us("TERM"), *ssh], "renews": True}
