@@ -21,6 +21,7 @@ _ROWS_MAX: Final = 1024
 _NAME_BYTES: Final = 16
 _AT: Final = 20  # of the address in it
 _IFF_BROADCAST: Final = 0x2
+_ROUTE_MASK: Final = 7  # a column of /proc/net/route
 
 
 class Own(NamedTuple):
@@ -51,15 +52,23 @@ def own_networks() -> list[IPv4Network]:
     return [IPv4Network((row.get("address", row["local"]), row["prefixlen"]), strict=False) for row in rows]  # "address" is a tunnel's peer
 
 
-def leads_out(own: Own) -> bool:
-    """Tell whether others may reach the machine there: not by loopback, a tunnel, or what joins programs on this machine."""
-    address, facts = IPv4Address(own.address), Path("/sys/class/net") / own.interface
-    if address.is_loopback or address.is_link_local or own.interface.startswith(JOBS):
-        return False
+def uplinks() -> set[str]:
+    """Return the interfaces that have a default route, without tunnels. Source: proc_net(5)."""
+    rows = [line.split() for line in Path("/proc/net/route").read_text(errors="replace").splitlines()[1:]]
+    return {row[0] for row in rows if int(row[_ROUTE_MASK], 16) == 0 and _can_broadcast(row[0])}
+
+
+def _can_broadcast(interface: str) -> bool:
     try:
-        return bool(int((facts / "flags").read_text(), 16) & _IFF_BROADCAST) and not (facts / "bridge").exists()
+        return bool(int(Path("/sys/class/net", interface, "flags").read_text(), 16) & _IFF_BROADCAST)
     except OSError:  # it has just gone
         return False
+
+
+def leads_out(own: Own) -> bool:
+    """Tell whether other machines can possibly reach this address. Pure."""
+    address = IPv4Address(own.address)
+    return not (address.is_loopback or address.is_link_local or own.interface.startswith(JOBS))
 
 
 def has_address(address: str) -> bool:

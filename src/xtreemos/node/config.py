@@ -13,7 +13,7 @@ import msgspec
 from xtreemos.aem.scheduling.tenants import SHARE_MAX, SHARE_MIN
 from xtreemos.errors import UsageError
 from xtreemos.foundation import documents, formats, jobranges
-from xtreemos.foundation.addresses import has_address
+from xtreemos.foundation.addresses import Own, has_address
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import NATS_PORT, RPC_PORT, NodePaths
 from xtreemos.names import BadName, check_node
@@ -52,6 +52,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     interface: str = ""
     """Network interface that has `address`, or had it when it was looked last; "" if none had it ever."""
+    lost_addresses: list[Own] = []
+    """The addresses that the node left because the machine lost them, the oldest first. It returns to the first one that comes back."""
     former: list[str] = []
     """Addresses that it had before, the last one first: others may know it by them."""
     moved: dict[str, str] = {}

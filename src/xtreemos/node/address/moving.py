@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -17,7 +17,7 @@ import msgspec
 from xtreemos.errors import PermissionRefused, RemoteError, UsageError, XosError
 from xtreemos.fabric.natsserver import write_config
 from xtreemos.fabric.rpc import ServerCall
-from xtreemos.foundation.addresses import Own, leads_out, own_addresses
+from xtreemos.foundation.addresses import Own, leads_out, own_addresses, uplinks
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import ROUTE_PORT, NodePaths
 from xtreemos.node import start
@@ -43,39 +43,49 @@ CALLS_MAX: Final = 32
 FORMER_MAX: Final = 8
 
 
-def settle(config: NodeConfig, there: Sequence[Own], outer: Sequence[Own], *, elsewhere: bool) -> tuple[NodeConfig, str]:
+def settle(config: NodeConfig, there: Sequence[Own], fallbacks: Container[str] = ()) -> tuple[NodeConfig, str]:
     """Return the settings with the address that the node should have, and what its owner must decide, "" if nothing. Pure.
 
-    An address that no interface has ever had was given on purpose: a router passes on what comes there. It stays.
+    The node prefers its earliest interface, and on that its earliest address. An address that no interface has ever had was given
+    on purpose: a router passes on what comes there. It stays.
 
     Args:
         config: the settings.
         there: all addresses of the machine.
-        outer: those of them at which others may reach it.
-        elsewhere: whether it may be one of another interface.
+        fallbacks: the other interfaces to which the node may change.
     """
-    if has := next((own.interface for own in there if own.address == config.address), ""):
-        return msgspec.structs.replace(config, interface=has), ""
+    current = Own(config.interface, config.address)
+    if current not in there and (has := next((own.interface for own in there if own.address == config.address), "")):
+        return msgspec.structs.replace(config, interface=has, lost_addresses=[]), ""
     if not config.interface:
         return config, ""
-    near = [own for own in outer if own.interface == config.interface]
-    found = near or (outer if elsewhere else ())
+    history, outer = [*config.lost_addresses, current], [own for own in there if leads_out(own)]
+    for interface in dict.fromkeys(own.interface for own in history):
+        known = [own for own in history if own.interface == interface and own in there]
+        found = known[:1] or [own for own in outer if own.interface == interface]
+        if len(found) == 1:
+            return _changed_to(config, found[0], history), ""
+    found = [own for own in outer if own.interface == config.interface or own.interface in fallbacks]
     if len(found) == 1:
-        return msgspec.structs.replace(config, address=found[0].address, interface=found[0].interface), ""
+        return _changed_to(config, found[0], history), ""
+    lost = f"this machine has lost its address {config.address}"
     if not outer:
-        return config, f"this machine has lost its address {config.address}, and has no other one"
-    known = ", ".join(own.address for own in outer)
-    return (
-        config,
-        f"this machine has lost its address {config.address}; it has {known}: say which one others reach, by `xos up --address`",
-    )
+        return config, f"{lost}, and has no other one"
+    return config, f"{lost}; it has {', '.join(own.address for own in outer)}: say which one others reach, by `xos up --address`"
+
+
+def _changed_to(config: NodeConfig, new: Own, history: list[Own]) -> NodeConfig:
+    """Forget the addresses and interfaces that the node likes less than `new`."""
+    order = [own.interface for own in (*history, new)]
+    earlier = history[: history.index(new)] if new in history else history
+    lost = [own for own in earlier if order.index(own.interface) <= order.index(new.interface)]
+    del lost[1:-FORMER_MAX]
+    return msgspec.structs.replace(config, address=new.address, interface=new.interface, lost_addresses=lost)
 
 
 def look(config: NodeConfig, *, elsewhere: bool = False) -> tuple[NodeConfig, str]:
-    """As `settle`, by what the machine has now."""
-    there = own_addresses()
-    is_there = any(own.address == config.address for own in there)
-    return settle(config, there, [] if is_there else [own for own in there if leads_out(own)], elsewhere=elsewhere)
+    """As `settle`, by what the machine has now. `elsewhere`: the node may change to an interface with a default route."""
+    return settle(config, own_addresses(), uplinks() if elsewhere else ())
 
 
 def renamed(endpoints: Iterable[str], old: str, new: str) -> list[str]:
@@ -143,12 +153,15 @@ def set_address(paths: NodePaths, address: str) -> None:
     config = load_node(paths)
     if config.address != address:
         interface = next((own.interface for own in own_addresses() if own.address == address), "")
-        move(paths, msgspec.structs.replace(config, address=address, interface=interface))
+        move(paths, msgspec.structs.replace(config, address=address, interface=interface, lost_addresses=[]))
+        renew(paths, "xosd")
+    elif config.lost_addresses:
+        save_node(paths, msgspec.structs.replace(config, lost_addresses=[]))
         renew(paths, "xosd")
 
 
 def follow(paths: NodePaths) -> tuple[str, str]:
-    """Take the machine's new address if its old one is gone and there is no doubt. Returns the old one and the new one, or "" twice."""
+    """Take the address that `look` chooses. Returns the old one and the new one, or "" twice."""
     before = load_node(paths)
     after, _doubt = look(before)
     if after.address == before.address:
@@ -200,12 +213,14 @@ class Moving(Component):
         self._gone = self._gone + 1 if self.doubt else 0
         if after == before:
             return
-        current = msgspec.structs.replace(load_node(self.node.paths), address=after.address, interface=after.interface)
+        current = msgspec.structs.replace(
+            load_node(self.node.paths), address=after.address, interface=after.interface, lost_addresses=after.lost_addresses
+        )
         if after.address == before.address:
             save_node(self.node.paths, current)
             self.node.take_config(current)
             return
-        log.warning("this machine has lost its address %s and has %s: others are told", before.address, after.address)
+        log.warning("this node changes its address from %s to %s: others are told", before.address, after.address)
         await asyncio.to_thread(move, self.node.paths, current)
         self.node.start_anew()
 

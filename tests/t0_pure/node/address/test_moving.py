@@ -6,8 +6,9 @@ import pytest
 
 from xtreemos.errors import UsageError
 from xtreemos.foundation.addresses import Own, check_address, has_address, own_addresses
+from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.address.moving import hear_move, renamed, reroute, settle, still_moved, where_now
-from xtreemos.node.config import NodeConfig, listens_at
+from xtreemos.node.config import NodeConfig, listens_at, load_node, save_node
 from xtreemos.vo.grid import VoEntry
 
 LO, OLD, NEW, OTHER = Own("lo", "127.0.0.1"), Own("eth0", "10.0.0.1"), Own("eth0", "10.0.0.2"), Own("eth1", "10.9.0.1")
@@ -29,21 +30,48 @@ def node(**more):
     ],
 )
 def test_a_node_takes_the_machines_new_address_if_there_is_no_doubt(there, elsewhere, address, doubt):
-    config, said = settle(node(), [LO, *there], there, elsewhere=elsewhere)
+    config, said = settle(node(), [LO, *there], ["eth1"] * elsewhere)
     assert config.address == address
     assert doubt in said
     assert bool(said) is bool(doubt)
 
 
+THIRD = Own("eth0", "10.0.0.3")
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [([OTHER], OTHER), ([OTHER], OTHER), ([OTHER, OLD], OLD)],
+        [([OTHER], OTHER), ([OTHER, NEW], NEW), ([OTHER, NEW], NEW)],
+        [([OTHER], OTHER), ([OTHER, NEW, THIRD], OTHER)],
+        [([NEW], NEW), ([THIRD], THIRD), ([THIRD, NEW], NEW), ([NEW, OLD], OLD)],
+        [*(([one], one) for one in (Own("eth1", f"10.9.1.{n}") for n in range(20))), ([OTHER, OLD], OLD)],
+    ],
+)
+def test_a_node_returns_to_its_interface_and_its_address(steps, tmp_path):
+    paths, config = NodePaths(tmp_path), node()
+    for there, wanted in steps:
+        save_node(paths, settle(config, there, ["eth1"])[0])
+        config = load_node(paths)
+        assert (config.interface, config.address) == wanted
+        assert len(config.lost_addresses) < 10
+
+
+def test_a_node_that_has_returned_does_not_leave_at_once_again():
+    back = settle(settle(node(), [OTHER], ["eth1"])[0], [OTHER, NEW])[0]
+    assert settle(back, [OTHER])[0] == back
+
+
 def test_an_address_that_the_machine_never_had_is_a_routers_and_stays():
     behind = node(address="198.51.100.7", interface="")
-    assert settle(behind, [LO, NEW], [NEW], elsewhere=True) == (behind, "")
+    assert settle(behind, [LO, NEW], ["eth0"]) == (behind, "")
     assert listens_at(behind) == "0.0.0.0"
     assert listens_at(node(address="198.51.100.7", interface="eth0")) == "198.51.100.7"
 
 
 def test_the_interface_of_an_address_is_noted_so_that_its_loss_is_seen():
-    assert settle(node(interface=""), [LO, OLD], [], elsewhere=False)[0].interface == "eth0"
+    assert settle(node(interface=""), [LO, OLD])[0].interface == "eth0"
 
 
 def test_this_machine_has_its_loopback_address():
