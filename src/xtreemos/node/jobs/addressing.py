@@ -1,7 +1,8 @@
 """Which address ranges a running node uses for its jobs, and what it undoes in the machine's network when it goes down.
 
 Jobs keep their addresses when xosd restarts. So the ranges are chosen once, when the node comes up, and noted in its run folder
-until `xos down`. A changed setting waits until then.
+until `xos down`. A changed setting waits until then. A spare range is also stored on disk: at the next boot, the network that the
+node avoided may come up later than the node.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ log = logging.getLogger(__name__)
 
 ROW = "jobs' addresses"
 APPLY = "`xos down` and `xos up`, which ends the running jobs"
+_SPARE_FILE = "job-addresses"
 _COSTS = {
     "jobs": "this machine does not reach hosts whose addresses it has given to jobs",
     "parts": "parallel jobs do not reach these hosts, nor does this machine during a reload of its firewall",
@@ -56,13 +58,32 @@ def in_use(paths: NodePaths) -> Addressing | None:
         return Addressing() if any(_networks(paths).glob("*")) else None
 
 
-def chosen_ranges(config: NodeConfig | None, routes: Sequence[Route]) -> Ranges:
-    """Return the ranges of a node that comes up now. Pure."""
+def chosen_ranges(config: NodeConfig | None, routes: Sequence[Route], spare: str = "") -> Ranges:
+    """Return the ranges of a node that comes up now; `spare` is the range for jobs that it chose earlier. Pure."""
     try:
         wanted = wanted_ranges(config) if config else DEFAULTS
     except ValueError:  # `xos up` says so
         return jobranges.avoiding(DEFAULTS, routes)
-    return wanted if config and config.job_addresses else jobranges.avoiding(wanted, routes)
+    if config and config.job_addresses:
+        return wanted
+    if spare in jobranges.spare_ranges("jobs", wanted, routes):
+        return msgspec.structs.replace(wanted, jobs=spare)
+    return jobranges.avoiding(wanted, routes)
+
+
+def _stored_spare(paths: NodePaths) -> str:
+    try:
+        return (paths.private / _SPARE_FILE).read_text(errors="replace")
+    except (FileNotFoundError, PermissionError):  # any user may run `xos doctor`
+        return ""
+
+
+def _store_spare(paths: NodePaths, spare: str) -> None:
+    try:
+        if spare != _stored_spare(paths):
+            write_atomically(paths.private / _SPARE_FILE, spare.encode())
+    except OSError as error:  # a node starts with a full disk, too
+        log.warning("the range of the jobs' addresses is not stored: %s", error)
 
 
 def begin(paths: NodePaths, config: NodeConfig) -> Addressing:
@@ -73,7 +94,8 @@ def begin(paths: NodePaths, config: NodeConfig) -> Addressing:
             end(paths)
         return Addressing()
     if found is None:
-        ranges = chosen_ranges(config, jobranges.machine_routes())
+        ranges = chosen_ranges(config, jobranges.machine_routes(), _stored_spare(paths))
+        _store_spare(paths, "" if config.job_addresses or ranges.jobs == DEFAULTS.jobs else ranges.jobs)
         found = Addressing(ranges, forwarding.owners_interfaces(), forwarding.closed_interfaces())
         write_atomically(_path(paths), msgspec.json.encode(found), mode=0o644)
     return found
@@ -128,5 +150,5 @@ def judge(config: NodeConfig | None, ranges: Ranges, routes: Sequence[Route]) ->
 def examine(paths: NodePaths, config: NodeConfig | None) -> tuple[Ranges, list[Check]]:
     """Return the ranges, and judge them against the machine's routes of now; `config` is None where no settings can be read."""
     found, routes = in_use(paths), jobranges.machine_routes()
-    ranges = found.ranges if found else chosen_ranges(config, routes)
+    ranges = found.ranges if found else chosen_ranges(config, routes, _stored_spare(paths))
     return ranges, judge(config, ranges, routes)

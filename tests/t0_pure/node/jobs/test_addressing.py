@@ -131,3 +131,15 @@ def test_the_address_of_a_job_tells_which_nodes_may_have_it(jobs):
         assert all(map(ranges.has_job_address, addresses))
         assert [ranges.may_have(node, address) for address in addresses] == [True, True, True, False]
     assert not any(map(ranges.has_job_address, (ranges.gateway, "10.245.0.2", "192.0.2.2")))
+
+
+def test_a_node_keeps_its_spare_range_if_it_boots_before_the_network_that_it_avoided(tmp_path, monkeypatch):
+    paths = NodePaths(tmp_path)
+
+    def boot(*routes, **settings):
+        monkeypatch.setattr(jobranges, "machine_routes", lambda: jobranges.routes_in(routes))
+        (paths.run / "addressing.json").unlink(missing_ok=True)
+        return addressing.begin(paths, config(**settings)).ranges.jobs
+
+    assert boot(FLANNEL) == boot() == "10.247.0.0/16"
+    assert boot(job_addresses=DEFAULTS.jobs) == boot() == DEFAULTS.jobs
