@@ -180,14 +180,14 @@ def split_user_at_vo(text: str) -> tuple[str, str]:
     return check_user(user), check_vo(vo)
 
 
-def is_local_person(number: int) -> bool:
-    """Tell whether a uid or gid belongs neither to the system nor to the grid. Source: systemd's UIDS-GIDS.md."""
-    return 1000 <= number < FIRST_GRID_UID - 1 and not 61184 <= number <= 65535
+def is_regular_id(number: int) -> bool:
+    """Tell whether a uid or gid is not reserved for the system. The grid may have given it away. Source: systemd's UIDS-GIDS.md."""
+    return 1000 <= number < LAST_GRID_UID and number != FIRST_GRID_UID - 1 and not 61184 <= number <= 65535
 
 
 def own_gid(uid: int) -> int:
     """Return the group of a member's processes outside jobs. The uid of a mapped member may be the number of somebody else's group."""
-    return NOGROUP if is_local_person(uid) else uid
+    return NOGROUP if is_regular_id(uid) and uid < FIRST_GRID_UID else uid  # in our range, `mapping.look_up` rules that out
 
 
 def unix_name(user: str, vo: str) -> str:

@@ -13,9 +13,9 @@ import typer
 
 from xtreemos.cli import agent_commands, context
 from xtreemos.errors import NotFound
+from xtreemos.foundation.ownaccount import is_grid_account
 from xtreemos.foundation.paths import has_node
 from xtreemos.foundation.tools import need_node, xos_path
-from xtreemos.names import FIRST_GRID_UID
 
 
 def shell(
@@ -30,7 +30,7 @@ def shell(
         need_node("the grid shell")
         agent_commands.ensure_agent(["xos"])
         grid = context.grid_dir()
-        if here or os.getuid() >= FIRST_GRID_UID or not (has_node(grid) and own_node(load_grid(grid), grid)):
+        if here or is_grid_account() or not (has_node(grid) and own_node(load_grid(grid), grid)):
             _become_shell(words or [])
         account = context.run(context.agent_call("sit"))["account"]
         command = shlex.join(["exec", xos_path() or "xos", "shell", "--", *(words or [])])
@@ -61,4 +61,4 @@ def _become_shell(words: list[str]) -> NoReturn:
 def _own_shell() -> str:
     """Return the user's shell. That of a grid user's account is only the door to one."""
     named = os.environ.get("SHELL", "")
-    return "bash" if not named or (os.getuid() >= FIRST_GRID_UID and named == pwd.getpwuid(os.getuid()).pw_shell) else named
+    return "bash" if not named or (is_grid_account() and named == pwd.getpwuid(os.getuid()).pw_shell) else named

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import secrets
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -24,6 +24,8 @@ from xtreemos.foundation import formats
 
 PASSWD = Path("/etc/passwd")
 GROUP = Path("/etc/group")
+DIRECTORY_BLOCK = 200_000
+"""The size and alignment of the block of ids that SSSD and FreeIPA give a domain."""
 FORMAT = 1
 FORMAT_QUERY = "PRAGMA user_version"
 """Of a version that did not write its format: 0."""
@@ -107,7 +109,9 @@ class AccountMapping(NamedTuple):
 class Accounts:
     """The node's table of numbers, in `path` (SQLite). Not for several threads."""
 
-    def __init__(self, path: Path, *, passwd: Path = PASSWD, group: Path = GROUP) -> None:
+    def __init__(self, path: Path, *, passwd: Path = PASSWD, group: Path = GROUP, directory: Container[int] = ()) -> None:
+        """`directory` has the numbers of the machine's directory service."""
+        self._directory = directory
         self._files = (passwd, group)
         self._db = sqlite3.connect(path, isolation_level=None)
         with ExitStack() as opened:
@@ -161,7 +165,7 @@ class Accounts:
         return self._insert(insert, [name], vo, local_ids)[0]
 
     def _insert(self, insert: str, new: list[str], vo: str, local_ids: set[int]) -> list[int]:
-        numbers = []
+        numbers, local_ids = [], local_ids | {one.uid for one in self.mappings()}
         self._db.execute("BEGIN IMMEDIATE")
         try:
             for name in new:
@@ -178,11 +182,19 @@ class Accounts:
             "SELECT max(number) FROM (SELECT max(uid) AS number FROM account UNION ALL SELECT max(gid) FROM team)"
         ).fetchone()
         number = names.FIRST_GRID_UID if last is None else last + 1
-        while number in local_ids:
-            number += 1
-        if number > names.LAST_GRID_UID:
-            raise UidsUsedUp("no uid is left for grid users on this machine", "found the node anew on an empty machine")
-        return int(number)
+        while number <= names.LAST_GRID_UID:
+            if number in local_ids:
+                number += 1
+            elif number in self._directory:  # its later accounts will get the rest of the block
+                number += DIRECTORY_BLOCK - number % DIRECTORY_BLOCK
+            else:
+                return int(number)
+        raise UidsUsedUp("no uid is left for grid users on this machine", "found the node anew on an empty machine")
+
+    def has_given(self, number: int) -> bool:
+        """Tell whether a member or a group of a VO has ever got this number."""
+        query = "SELECT 1 FROM account WHERE uid = :number UNION ALL SELECT 1 FROM team WHERE gid = :number"
+        return self._db.execute(query, {"number": number}).fetchone() is not None
 
     def find(self, user: str, vo: str) -> int | None:
         """Return the uid of a user who was entered before, else None."""

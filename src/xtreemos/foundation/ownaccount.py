@@ -7,6 +7,21 @@ import pwd
 
 from xtreemos.names import FIRST_GRID_UID, LAST_GRID_UID
 
+_SHELL = "/bin/xos-ssh"
+_ONLY_IN_SANDBOXES = "/run/xos/init"
+
+
+def is_grid_account() -> bool:
+    """Tell whether this process runs as an account of the grid. The uid does not settle that: a directory's may be in the same range."""
+    uid = os.geteuid()
+    if not FIRST_GRID_UID <= uid <= LAST_GRID_UID:
+        return False
+    try:
+        entry = pwd.getpwuid(uid)
+    except KeyError:  # a removed member, or a node without root
+        return True
+    return entry.pw_shell.endswith(_SHELL) or (entry.pw_dir == f"/home/{entry.pw_gecos}" and os.path.exists(_ONLY_IN_SANDBOXES))
+
 
 def own_vo() -> str | None:
     """Return the VO of a grid account, None for an account of the machine's own.
@@ -18,12 +33,11 @@ def own_vo() -> str | None:
 
 def own_name() -> str | None:
     """Return the full name of a grid account, None for an account of the machine's own."""
-    uid = os.geteuid()
-    if not FIRST_GRID_UID <= uid <= LAST_GRID_UID:
+    if not is_grid_account():
         folder, _slash, name = os.environ.get("HOME", "").rpartition("/")
         is_mapped = "XOS_JOB" in os.environ and folder == "/home" and name.endswith(f".{os.environ.get('XOS_VO')}")
         return name if is_mapped else None  # a job of a member who runs as a local account
     try:
-        return pwd.getpwuid(uid).pw_gecos
+        return pwd.getpwuid(os.geteuid()).pw_gecos
     except KeyError:
         return None

@@ -69,12 +69,17 @@ def _names_in(files: tuple[tuple[str, object], ...]) -> frozenset[str]:
 
 def has_directory(nsswitch: str = NSSWITCH) -> bool:
     """Tell whether the machine takes people or groups from somewhere else than files and systemd: LDAP, SSSD, winbind, NIS."""
+    return bool(directories(nsswitch))
+
+
+def directories(nsswitch: str = NSSWITCH) -> list[str]:
+    """Return the names that NSS has for the machine's directory services."""
     if not os.path.exists(nsswitch):
-        return False
+        return []
     with open(nsswitch, encoding="utf-8", errors="replace") as file:
         rows = [line.partition("#")[0].partition(":") for line in file]
     words = {word for database, _colon, row in rows if database.strip() in {"passwd", "group"} for word in row.split()}
-    return any(word[0].isalpha() and word not in {"files", "compat", "systemd"} for word in words)  # `[!UNAVAIL=return]` is no source
+    return sorted(word for word in words - {"files", "compat", "systemd"} if word[0].isalpha())  # `[!UNAVAIL=return]` is no source
 
 
 def makes_accounts(pid: int) -> bool:

@@ -11,7 +11,7 @@ from xtreemos.aem.scheduling.holds import Hold
 from xtreemos.aem.usage.machine import Booking
 from xtreemos.fabric import meeting
 from xtreemos.fabric.rpc import Handler
-from xtreemos.foundation import carrying
+from xtreemos.foundation import carrying, directoryids
 from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.cgroups import Cgroups
 from xtreemos.node import metrics
@@ -323,7 +323,7 @@ class Features:
     # -- construction ----------------------------------------------------------------------------------------------------
 
     def _accounts(self) -> Accounts:
-        return Accounts(self._node.paths.private / "accounts.sqlite")
+        return Accounts(self._node.paths.private / "accounts.sqlite", directory=directoryids.of_machine())
 
     def _cgroups(self) -> Cgroups:
         return Cgroups.detect(self._node.config.name)

@@ -76,10 +76,11 @@ from xtreemos.foundation.attested import ANY_DISK
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.daemon import run_daemon
 from xtreemos.foundation.keyring import KeyringFailed, possess_user_keyring
+from xtreemos.foundation.ownaccount import is_grid_account
 from xtreemos.foundation.paths import RPC_PORT, agent_dir
 from xtreemos.foundation.tools import native
 from xtreemos.infra.keeper import Keeper
-from xtreemos.names import FIRST_GRID_UID, ISOLATION_FACT
+from xtreemos.names import ISOLATION_FACT
 from xtreemos.transfer import sealed
 from xtreemos.vo import limits
 from xtreemos.vo.client import client_for
@@ -245,7 +246,7 @@ class Agent:
 
     def _open_outbox(self, detached: Detached) -> Outbox | None:
         """Begin to send the outbox. An account of the grid has none, because its home needs the network."""
-        if self.api.copier is None or os.getuid() >= FIRST_GRID_UID:
+        if self.api.copier is None or is_grid_account():
             return None
         store = Store(folder_of(self.core.user, self.session.entry))
         if not self._resumed and (not self.local.name or os.path.isdir(store.folder)):

@@ -7,8 +7,10 @@ leave the uid alone, but NFS refuses them.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
+import grp
 import hashlib
 import os
 import pwd
@@ -24,7 +26,7 @@ from xtreemos.foundation.accounts import PASSWD, Account, AccountMapping
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.jobd.reasons import REASON_UNMAPPED
 from xtreemos.foundation.sandbox import Bind, SandboxSpec
-from xtreemos.names import is_local_person
+from xtreemos.names import FIRST_GRID_UID, is_regular_id, own_gid
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.jobs import eviction_mark
@@ -43,7 +45,7 @@ POLL_S: Final = 0.1
 
 
 class LocalAccount(NamedTuple):
-    """An account of the machine, without its system groups."""
+    """An account of the machine."""
 
     name: str
     uid: int
@@ -52,15 +54,26 @@ class LocalAccount(NamedTuple):
 
 
 def look_up(name: str) -> LocalAccount:
-    """Return a person's account. Blocks, perhaps for a directory server. Raises UsageError."""
+    """Return an account. Blocks, perhaps for a directory server. Raises UsageError."""
     try:
         entry = pwd.getpwnam(name)
     except (KeyError, ValueError):
         raise UsageError(f"the machine has no account {name[:80]!r}") from None
-    groups = tuple(gid for gid in os.getgrouplist(name, entry.pw_gid) if is_local_person(gid) or gid == USERS_GID)
-    if not is_local_person(entry.pw_uid) or entry.pw_gid not in groups:
-        raise UsageError(f"{name} is an account of the system or the grid", "name a person's account, with ids from 1000 on")
+    groups = tuple(os.getgrouplist(name, entry.pw_gid))
+    if own_gid(entry.pw_uid) >= FIRST_GRID_UID and entry.pw_uid not in groups:
+        with contextlib.suppress(KeyError):
+            other = grp.getgrgid(entry.pw_uid).gr_name
+            raise UsageError(f"the uid of {name} is in the grid's range, and is also the gid of {other}", "change one of the two")
     return LocalAccount(name, entry.pw_uid, entry.pw_gid, groups)
+
+
+def as_person(found: LocalAccount, is_of_grid: Callable[[int], bool]) -> LocalAccount:
+    """Return the account without the groups of the system and the grid. Raises UsageError if it is no person's."""
+    allowed = {number for number in (found.uid, *found.groups) if is_regular_id(number) and not is_of_grid(number)}
+    groups = tuple(gid for gid in found.groups if gid in allowed or gid == USERS_GID)
+    if found.uid not in allowed or found.gid not in groups:
+        raise UsageError(f"{found.name} is an account of the system or the grid", "name a person's account, with ids from 1000 on")
+    return found._replace(groups=groups)
 
 
 class MappedAccounts(Component, JobHook):
@@ -196,9 +209,10 @@ class MappedAccounts(Component, JobHook):
 
     async def _look_up(self, name: str) -> LocalAccount:
         try:
-            return await asyncio.wait_for(asyncio.get_running_loop().run_in_executor(self._directory, look_up, name), LOOK_UP_S)
+            found = await asyncio.wait_for(asyncio.get_running_loop().run_in_executor(self._directory, look_up, name), LOOK_UP_S)
         except TimeoutError:
             raise TryLater(f"the user database of node {self._jobs.node} does not answer", "try again") from None
+        return as_person(found, self._accounts.has_given)
 
     async def prepare(self, start: Start) -> None:
         """Look the account up for each job, so that its removal and changes of its groups count."""
