@@ -9,17 +9,23 @@ import sys
 
 import pytest
 
-from kits.grid import LABS, own_lab
+from kits.grid import LABS, ROOT, own_lab
 from kits.moves import run
+from xtreemos.lab import directory
 
 pytestmark = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")]
 
 UPLINK = "10.78.1.1"  # the lab's switch, the only machine that is none of the grid's
 NAME_SERVER = """
-import socket, sys
+import socket, sys, threading
 asked = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 asked.bind((sys.argv[1], 53))
 server = socket.create_server((sys.argv[1], 80))
+def send_much(listener):
+    while True:
+        with listener.accept()[0] as client:
+            client.sendall(bytes(100_000))
+threading.Thread(target=send_much, args=[socket.create_server((sys.argv[1], 81))]).start()
 print("up", flush=True)
 while True:
     question, who = asked.recvfrom(512)
@@ -79,6 +85,42 @@ def test_the_doctor_names_the_rules_that_let_jobs_through_a_foreign_firewall(fir
 def test_names_resolve_in_jobs_though_the_machine_asks_a_stub_on_its_loopback(grid, firewall):
     assert grid.out("readlink /etc/resolv.conf", user=None).strip() == "../run/systemd/resolve/stub-resolv.conf"
     assert grid.out("xos run -- getent ahostsv4 far.example").split()[0] == "192.0.2.7"
+
+
+def test_a_job_downloads_over_a_link_that_silently_drops_large_packets(grid, firewall):
+    download = f"bash -c 'timeout 10 cat </dev/tcp/{UPLINK}/81 | wc -c'"
+    assert grid.out(download) == "100000\n"
+    assert grid.out(f"xos run -- {download}") == "100000\n"
+
+
+def test_no_member_gets_a_number_in_the_block_of_a_directory(grid):
+    assert int(grid.out("xos run -- id -u")) > directory.UID + 100_000
+
+
+def test_programs_tell_a_directory_user_from_a_member(grid):
+    ask = f"{sys.executable} -c 'from xtreemos.foundation.ownaccount import own_vo; print(own_vo())'"
+    assert grid.out(f"setpriv --reuid {directory.USER} {ask}; setpriv --reuid alice.demo {ask}", user=None) == "None\ndemo\n"
+    assert grid.out(f"xos run -- env -i PYTHONPATH=/run/xos/app {ask.replace(sys.executable, 'python3')}") == "demo\n"
+
+
+@pytest.mark.needs("pam-auth-update")
+def test_interactive_logins_do_not_lock_out_a_directory_user(grid):
+    script = f"""set -e; export DEBIAN_FRONTEND=noninteractive
+        cp -r /usr/share/pam-configs /run; cp {ROOT}/packaging/pam-config /run/pam-configs/xtreemos
+        mount --bind /run/pam-configs /usr/share/pam-configs; pam-auth-update --enable xtreemos
+        trap 'pam-auth-update --package --remove xtreemos' EXIT
+        su {directory.USER} -c 'id -u'"""
+    assert int(grid.out(script, user=None)) == directory.UID
+
+
+def test_a_member_can_run_as_a_directory_user_but_not_as_another_member(grid):
+    assert b"of the system or the grid" in grid.sh("xos account map alice@demo bob.demo", user=None).stderr
+    grid.out(f"xos account map alice@demo {directory.USER}", user=None)
+    try:
+        grid.out(f"xos account accept {directory.USER} n1")
+        assert int(grid.out("xos run -- sh -c 'id -u >~/uid; cat ~/uid'")) == directory.UID
+    finally:
+        grid.out("xos account unmap alice@demo --force", user=None)
 
 
 def test_a_job_that_starts_later_has_the_name_servers_of_then(grid):

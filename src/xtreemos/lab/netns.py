@@ -23,6 +23,7 @@ from xtreemos.lab.model import PRIVATE_ADDRESS, Lab, LabError, Node, Running
 SWITCH = "switch"
 _LINKS = "links"  # the control group of `slowlink.py`
 _PREFIX = 24
+_SMALL_MTU = 1400
 _BATCH = ["ip", "-batch", "-"]
 _DROP_RULES = """
 table bridge lab {
@@ -82,6 +83,23 @@ def plug_in(lab: Lab, node: Node, pid: int) -> None:
         _run(["nsenter", f"--net={outer}", "nft", "-f", "-"], _ROUTING % ("" if node.index % 2 else "fully-random"))
         _run(["nsenter", f"--net={outer}", "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"])
         _bring_up(own, PRIVATE_ADDRESS, _ROUTER)
+    if "second-interface" in lab.unkind:
+        _add_second_interface(own, node)
+    if "small-mtu" in lab.unkind:
+        _narrow_link(lab, own, node)
+
+
+def _add_second_interface(network: str, node: Node) -> None:
+    """Add eth1, which stands for a storage network: no user reaches its address."""
+    address = node.address.replace("10.78.", "10.79.", 1)
+    lines = ["link add eth1 up type veth peer name storage", "link set storage up", f"addr add {address}/{_PREFIX} dev eth1"]
+    _run(["nsenter", f"--net={network}", *_BATCH], "\n".join(lines))
+
+
+def _narrow_link(lab: Lab, network: str, node: Node) -> None:
+    """Lower the MTU at the node's end only, so that larger packets vanish without an ICMP error."""
+    _run(["nsenter", f"--net={network}", *_BATCH], f"link set eth0 mtu {_SMALL_MTU}")
+    _in_switch(lab, _BATCH, f"link set s{node.site} gso_max_segs 1")  # a veth passes unsegmented packets of any size
 
 
 def _bring_up(network: str, address: str, gateway: str) -> None:

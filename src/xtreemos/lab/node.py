@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from xtreemos.foundation.paths import GRID_FILES
-from xtreemos.lab import gpus, groups, laptop, linux, software
+from xtreemos.lab import directory, gpus, groups, laptop, linux, software
 from xtreemos.lab.launch import launch
 from xtreemos.lab.model import FORGETFUL, GPUS, SLURM_LOGIN, Lab, Node, Running, hosts_file, laptop_uid, slurm_uid
 from xtreemos.lab.view import search_path, visible_trees
@@ -93,6 +93,8 @@ def build_root(machine: Machine) -> None:
         linux.set_read_only(f"{sys.prefix}/bin")
     _mount_v1(v1)
     _write_identity(machine, machine_id)
+    if "directory" in machine.lab.unkind:
+        directory.install()
     if machine.node.is_laptop:
         laptop.furnish(laptop_uid(machine.lab.name))
     if machine.node.is_of_slurm:
