@@ -13,6 +13,8 @@ import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+REFUSALS = {"<unknown": "550 no such user", "<full": "452 full", "<limit": "550 5.4.5 Daily user sending limit exceeded."}
+
 
 def tell(what):
     sys.stdout.write(json.dumps(what) + "\n")
@@ -64,7 +66,7 @@ class Mail(socketserver.StreamRequestHandler):
             self.say("334 ")
             answer = self.rfile.readline()
         given = base64.b64decode(answer).decode().rpartition("\0")[2]
-        self.say("235 welcome" if given == self.server.password else f"535 {given} is wrong")
+        self.say("235 welcome" if given == self.server.password else f"535 5.7.139 {given} is wrong")
         return given == self.server.password
 
     def handle(self):
@@ -87,7 +89,7 @@ class Mail(socketserver.StreamRequestHandler):
                 self.say("530 log in first")
             elif verb == "RCPT":
                 to.append(line[8:].strip())
-                self.say({"<unknown": "550 no such user", "<full": "452 full"}.get(to[-1].partition("@")[0], "250 ok"))
+                self.say(REFUSALS.get(to[-1].partition("@")[0], "250 ok"))
             else:
                 if verb == "DATA":
                     self.say("354 go on")

@@ -7,8 +7,10 @@ import contextlib
 import email.policy
 import json
 import socket
+import ssl
 import subprocess
 import threading
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -127,3 +129,45 @@ def test_a_post_without_an_answer_may_have_arrived_but_not_one_without_a_connect
         deaf.bind(("127.0.0.1", 0))
         with pytest.raises(ProviderFailed):
             post(f"http://127.0.0.1:{deaf.getsockname()[1]}")
+
+
+@pytest.mark.needs("openssl")
+def test_a_daily_limit_is_a_failure_of_the_server_and_not_of_the_message(server):
+    with pytest.raises(DeliveryFailed) as refused:
+        send(server, to="limit")
+    assert refused.type is DeliveryFailed
+
+
+@pytest.mark.needs("openssl")
+def test_a_refused_log_in_shows_its_enhanced_status(server):
+    with pytest.raises(DeliveryFailed, match=r"535 5\.7\.139") as refused:
+        send(server, password="other")
+    assert "relay" in refused.value.hint
+
+
+@pytest.mark.needs("openssl")
+def test_an_authority_without_key_usage_is_trusted_under_the_defaults_of_python_3_13(server, tmp_path, monkeypatch):
+    def strict(usual=ssl.create_default_context):
+        context = usual()
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", strict)
+    command = mailbox.certificate_command("leaf.pem", "leaf.key").replace("CN=mail", "CN=leaf") + " -CA mail.pem -CAkey mail.key"
+    subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
+    server.tls.load_cert_chain(tmp_path / "leaf.pem", tmp_path / "leaf.key")
+    send(server)
+    assert server.got
+
+
+def test_google_chat_gets_only_the_text_and_teams_also_a_card():
+    def posted(host):
+        web = AsyncMock(**{"fetch.return_value": (202, b"")})
+        asyncio.run(Network("demo", web).post(Secret(text=f"https://{host}/x"), "1", Message(kind="alarm", subject="", text="hot")))
+        return json.loads(web.fetch.call_args.args[2])
+
+    assert posted("chat.googleapis.com") == {"text": "[demo] hot"}
+    for host in ("prod-15.uksouth.logic.azure.com:443", "a.environment.api.powerplatform.com"):
+        body = posted(host)
+        card = body["attachments"][0]["content"]
+        assert (body["kind"], card["type"], card["body"][0]["text"]) == ("alarm", "AdaptiveCard", "[demo] hot")

@@ -19,8 +19,34 @@ from email.message import EmailMessage
 from email.utils import formatdate, make_msgid
 from typing import Any
 
+_VERIFY_PARTIAL_CHAIN = 0x80000  # `ssl` has a name for it only since Python 3.10
 PAUSES_S = (0.0, 2.0, 20.0, 120.0)
 ANSWER_S = 20.0
+_TEAMS_DOMAINS = (".logic.azure.com", ".logic.azure.us", ".api.powerplatform.com")
+
+
+def webhook_body(url: str, fields: dict[str, Any]) -> str:
+    """Return the JSON that the service at this URL understands. A VO's own webhook uses this, too.
+
+    Google Chat refuses unknown fields. A workflow of Teams accepts any post, but shows only an Adaptive Card; other workflows on
+    the same hosts may read our fields.
+    """
+    host = urllib.parse.urlsplit(url).hostname or ""
+    if host == "chat.googleapis.com":
+        return json.dumps({"text": fields["text"]})
+    if host.endswith(_TEAMS_DOMAINS):
+        block = {"type": "TextBlock", "text": fields["text"].replace("\n", "\n\n"), "wrap": True}
+        card = {"type": "AdaptiveCard", "version": "1.2", "body": [block]}
+        attachment = {"contentType": "application/vnd.microsoft.card.adaptive", "content": card}
+        return json.dumps({**fields, "type": "message", "attachments": [attachment]})
+    return json.dumps(fields)
+
+
+def client_tls() -> ssl.SSLContext:
+    """Return a context that verifies alike in every Python. By default, 3.13 refuses an authority of a plain `openssl req -x509`."""
+    context = ssl.create_default_context()
+    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | _VERIFY_PARTIAL_CHAIN
+    return context
 
 
 def notice(ended: dict[str, Any], flow: str, vo: str) -> dict[str, Any]:
@@ -64,8 +90,8 @@ def _post(told: dict[str, Any], url: str) -> None:
     login, at, host = parts.netloc.rpartition("@")
     if at:
         headers["Authorization"] = "Basic " + base64.b64encode(urllib.parse.unquote_to_bytes(login)).decode()
-    request = urllib.request.Request(parts._replace(netloc=host).geturl(), json.dumps(told).encode(), headers)  # noqa: S310  # http or https
-    urllib.request.build_opener(_Stay).open(request, timeout=ANSWER_S).close()
+    request = urllib.request.Request(parts._replace(netloc=host).geturl(), webhook_body(url, told).encode(), headers)  # noqa: S310  # http or https
+    urllib.request.build_opener(_Stay, urllib.request.HTTPSHandler(context=client_tls())).open(request, timeout=ANSWER_S).close()
 
 
 def _send(told: dict[str, Any], to: str, server: str) -> None:
@@ -73,7 +99,7 @@ def _send(told: dict[str, Any], to: str, server: str) -> None:
     with smtplib.SMTP(host, int(port or 25), local_hostname=os.uname().nodename, timeout=ANSWER_S) as smtp:
         smtp.ehlo()
         if smtp.has_extn("starttls"):
-            smtp.starttls(context=ssl.create_default_context())
+            smtp.starttls(context=client_tls())
         smtp.send_message(mail(told, to))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import socket
 import ssl
 from collections.abc import Iterator
@@ -25,6 +26,12 @@ CONTENT_S: Final = 600.0
 QUIT_S: Final = 2.0
 _ABOUT_SERVER: Final = (421, 530)
 """The server shuts down, or wants a log-in."""
+_SENDING_LIMITS: Final = ("5.4.5", "5.1.90", "5.7.232", "5.7.233")
+"""The enhanced status codes of the daily limits of Gmail and Microsoft 365. They concern every message, and they pass."""
+_LOG_IN_HINTS: Final = {
+    "5.7.139": "check the password, and that Microsoft 365 allows SMTP log-ins by password; otherwise use a relay",
+    "5.7.9": "the server wants an application password",
+}
 
 
 async def submit(web: Web, origin: Origin, settings: Settings, *, password: Secret, to: str, content: str) -> None:
@@ -63,14 +70,20 @@ async def _connect(addresses: list[str], port: int) -> socket.socket:
     return await reached_by(None, addresses[-1], port, ENVELOPE_S)
 
 
+def _enhanced_status(reply: SMTPResponseException) -> str:
+    """Return the code of RFC 3463 with which a reply begins, or ""."""
+    found = re.match(r"[45]\.[0-9]{1,3}\.[0-9]{1,3}(?!\S)", reply.message)
+    return found[0] if found else ""
+
+
 async def _log_in(smtp: SMTP, login: str, password: Secret) -> None:
     """The errors have neither the reply's text nor a cause, since these may repeat the password."""
     try:
         await smtp.login(login, password.text)
     except SMTPAuthenticationError as error:
-        raise DeliveryFailed(
-            f"the mail server refuses the log-in with code {error.code}", "check the name and the password"
-        ) from None
+        status = _enhanced_status(error)
+        hint = _LOG_IN_HINTS.get(status, "check the name and the password")
+        raise DeliveryFailed(f"the mail server refuses the log-in with code {error.code} {status}".rstrip(), hint) from None
     except OSError:
         raise
     except (SMTPException, ValueError):  # the latter: a challenge that is not Base64
@@ -95,7 +108,7 @@ def _asking(what: str, *, of_message: bool = False) -> Iterator[None]:
         if not 400 <= error.code < 600:
             raise ConnectionError("the reply is not valid SMTP") from error
         kind: type[XosError] = DeliveryFailed
-        if of_message and error.code not in _ABOUT_SERVER:
+        if of_message and error.code not in _ABOUT_SERVER and _enhanced_status(error) not in _SENDING_LIMITS:
             kind = MessageRefused if error.code >= 500 else MessageDeferred
         raise kind(f"the mail server refuses {what}: {error.code} {one_line(error.message, 200)}") from error
     except OSError as error:

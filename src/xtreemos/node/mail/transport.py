@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import ssl
 from email.message import EmailMessage
 from email.policy import SMTP
 from email.utils import formatdate
 from typing import Final
 
+from xtreemos.aem.flow.notice import webhook_body
 from xtreemos.node.mail import smtp
 from xtreemos.node.vo.web import Origin, Web
 from xtreemos.vo.errors import DeliveryFailed, MessageRefused, MessageUnconfirmed, ProviderFailed
@@ -55,7 +55,7 @@ class Network:
         body = {"id": key, "vo": self._vo, "kind": message.kind, "text": f"[{self._vo}] {message.text}"}
         sent = asyncio.Event()
         try:
-            status, _ = await self._web.fetch(url.text, {}, json.dumps(body), sent=sent)
+            status, _ = await self._web.fetch(url.text, {}, webhook_body(url.text, body), sent=sent)
         except ProviderFailed as error:
             if sent.is_set():
                 raise MessageUnconfirmed("the webhook has not confirmed the message, which may have arrived") from error

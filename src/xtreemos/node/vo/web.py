@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import unquote, urlencode, urlsplit
 
+from xtreemos.aem.flow.notice import client_tls
 from xtreemos.vo.errors import Busy, ProviderFailed, UrlRefused
 
 REQUEST_S: Final = 8.0
@@ -214,7 +215,7 @@ def _tls_context(ca: str) -> ssl.SSLContext:
 
 @functools.lru_cache(1)
 def _trusting(ca: str, _changed_ns: int) -> ssl.SSLContext:
-    context = ssl.create_default_context()
+    context = client_tls()
     if ca:
         context.load_verify_locations(ca)
     return context
