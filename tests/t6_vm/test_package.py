@@ -292,7 +292,9 @@ def test_a_reload_of_the_owners_firewall_leaves_the_jobs_network_and_its_guard(n
     node.out("systemctl restart nftables")
     assert node.out(f"{RUN} -- bash -c '{REACHES}; touch look'").splitlines() == REACHED
     assert node.out(f"xos wait {job}; xos logs {job}").splitlines() == [*REACHED, "ready", *REACHED]
-    assert "This machine can be a node" in node.out("xos doctor")
+    said = node.out("xos doctor")
+    assert "This machine can be a node" in said
+    assert "sshd accepted a trial" in said, said
 
 
 @pytest.mark.guard
@@ -301,6 +303,7 @@ def test_the_node_forwards_for_jobs_only_until_the_owner_makes_the_machine_a_rou
     chain = "nft list chain inet xtreemos_jobs forward"
     assert node.out("cat /proc/sys/net/ipv4/ip_forward") == "0"
     assert all(rule in node.out(chain) for rule in ("meta nfproto ipv4 drop", "ip daddr 169.254.0.0/16 reject"))
+    assert node.out(chain).count("tcp option maxseg size set rt mtu") == 2
     for switch, wait in (("1", "!"), ("0", "")):
         node.out(f"echo {switch} >/proc/sys/net/ipv4/ip_forward")
         node.wait(f"{wait} {chain} | grep -q 'meta nfproto ipv4 drop'")

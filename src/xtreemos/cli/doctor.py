@@ -124,10 +124,21 @@ def _of_folders(paths: NodePaths) -> list[Check]:
     return [Check("folders", "warn", trouble, f"jobs cannot use {path}", probes.ADVICE) for path, trouble in found.items()]
 
 
+def _of_logins(paths: NodePaths) -> list[Check]:
+    from xtreemos.foundation import directoryids, userdb, weborigin
+    from xtreemos.node.people import ssh_doctor
+
+    sources = userdb.directories()
+    users, groups = userdb.load_snapshot(str(paths.snapshot)) if sources and os.access(paths.snapshot, os.R_OK) else ([], [])
+    numbers = [weborigin.FRONT_UID, *(one["uid"] for one in users if "gid" not in one), *(one["gid"] for one in groups)]
+    return [*directoryids.examine(numbers, sources), *ssh_doctor.examine()]
+
+
 def _as_node() -> list[Check]:
     config, mistakes = _settings()
     of_node = [row for row in _of_node() if not any(row.detail.startswith(one.detail) for one in mistakes)]
-    return [*of_node, *mistakes, *_of_machine(config), *_of_devices(config), *_of_folders(node_paths()), run_trial_job()]
+    of_machine = [*_of_machine(config), *_of_logins(node_paths()), *_of_devices(config), *_of_folders(node_paths())]
+    return [*of_node, *mistakes, *of_machine, run_trial_job()]
 
 
 def _without_root() -> list[Check]:

@@ -38,6 +38,18 @@ def test_a_job_gets_only_the_chosen_rdma_devices_and_none_for_management(tmp_pat
         devices.check_choice("mlx5_1,mlx5_2", tmp_path)
 
 
+def test_roce_is_not_lent_under_nvidias_driver_but_infiniband_is(tmp_path):
+    classes = tmp_path / "class"
+    layers = {"infiniband/mlx5_1/ports/1/link_layer": "Ethernet", "infiniband/mlx5_10/ports/1/link_layer": "InfiniBand"}
+    for name, text in (SYSFS | layers).items():
+        (classes / name).parent.mkdir(parents=True, exist_ok=True)
+        (classes / name).write_text(f"{text}\n")
+    assert list(devices.lent("all", classes)) == ["mlx5_1", "mlx5_10"]
+    (tmp_path / "module/mlx_compat/holders/ib_core").mkdir(parents=True)
+    assert list(devices.lent("all", classes)) == ["mlx5_10"]
+    assert [(row.state, "MLNX_OFED" in row.mend) for row in devices.examine("all", classes)] == [("warn", True), ("ok", False)]
+
+
 def test_only_a_query_that_needs_the_attribute_asks_for_it():
     assert all(demands(where, "rdma") for where in ("rdma", "cpus>=2 and (rdma==a)", "rdma==a or rdma==b"))
     assert not any(demands(where, "rdma") for where in (None, "not rdma", "rdma!=a", "rdma or cpus>=2", "tags==rdma"))
