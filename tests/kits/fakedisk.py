@@ -150,6 +150,8 @@ class FakeFile:
 class FakeDisk:
     """See `osd.files.Disk`."""
 
+    counts_late = False
+
     def __init__(self, power: Power) -> None:
         self.power = power
         self.names: dict[str, _Inode] = {}

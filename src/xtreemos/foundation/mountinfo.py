@@ -70,6 +70,12 @@ def uppermost(place: str, process: Path = HERE) -> MountRow | None:
     return next((row for row in reversed(mount_rows(mount_list(process))) if row.place == place), None)
 
 
+def kind_of(path: Path) -> str:
+    """Return the type of the file system that has this path, "" if it is unknown."""
+    device = path.stat().st_dev
+    return next((row.kind for row in mount_rows(mount_list()) if os.makedev(*row.device) == device), "")
+
+
 def identity(path: bytes) -> bytes:
     """Return what tells a file from another one at the same path, b"" if there is none. No file server is asked about the root of a mount."""
     found = _Statx()

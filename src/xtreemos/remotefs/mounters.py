@@ -89,6 +89,13 @@ def command(mounter: Mounter, path: str, folder: str, *, cache: str, read_only: 
     ]
 
 
+def hint_for(complaint: str, profile: Path = Path("/etc/apparmor.d/fusermount3")) -> str:
+    """Return the advice for a failed mount, or "". Ubuntu confines fusermount3 since 25.04."""
+    if "mount failed: Permission denied" not in complaint or not os.path.exists(profile):
+        return ""
+    return "AppArmor limits the mount points: choose a folder in your home, or ask root for a rule in /etc/apparmor.d/local/fusermount3"
+
+
 def is_mounted(folder: str) -> bool:
     """Look a folder up in the system's list of mounts. A look at the folder itself would wait while the network is down."""
     from xtreemos.foundation import mountinfo

@@ -154,7 +154,8 @@ def _start(made: Mount) -> None:
         )
         if not started.stdout or not os.path.ismount(made.dir):  # the second waits for the server's first answer
             log.seek(0)
-            raise UserMountFailed(f"{made.mounter} could not mount {made.dir}: {shown(one_line(log.read()))}")
+            said = log.read()
+            raise UserMountFailed(f"{made.mounter} could not mount {made.dir}: {shown(one_line(said))}", mounters.hint_for(said))
 
 
 def unmount(folder: Path, *, lazy: bool = False) -> Mount:

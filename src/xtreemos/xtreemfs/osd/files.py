@@ -19,6 +19,7 @@ from typing import Final, Protocol
 
 from xtreemos.foundation import portable
 from xtreemos.foundation.files import allocate
+from xtreemos.foundation.mountinfo import kind_of
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX
 from xtreemos.xtreemfs.osd.model import Room, folders_with
 
@@ -67,6 +68,9 @@ class File(Protocol):
 
 class Disk(Protocol):
     """A folder of files; names are `FOLDER/NAME`, one level."""
+
+    counts_late: bool
+    """Whether a file's blocks show a write only seconds later."""
 
     def open(self, name: str, *, create: bool) -> File | None:
         """Open for reading and writing, on a disk that has become read-only for reading; None if it does not exist and is not to be created."""
@@ -250,6 +254,7 @@ class RealDisk:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        self.counts_late = kind_of(folder) == "zfs"
         self._root = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
     def open(self, name: str, *, create: bool) -> File | None:

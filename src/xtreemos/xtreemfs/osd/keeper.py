@@ -40,6 +40,9 @@ GONE_KEEP_S = 86_400
 FORGET_EVERY_S = 3600.0
 """Looks for those that need not be: they are walked all, and a day may have left a million."""
 COUNT_EVERY_S = 86_400.0
+LATE_COUNT_S = 60.0
+"""On a disk that `counts_late`, the count after a write misses its blocks. So it is counted this often, in at most 1/20 of the time."""
+LATE_COUNT_SHARE = 1 / 20
 SCRUB_BYTES_S = 64 << 20
 SCRUB_EVERY_S = 7 * 86_400.0
 IDLE_S = 60.0
@@ -376,10 +379,13 @@ class Keeper:
         while True:
             for one, at_s in due_s.items():
                 if at_s <= self._store.monotonic():
-                    is_exact = False
+                    is_exact, began_s = False, self._store.monotonic()
                     with self._going_on("the count of what the files take"):
                         is_exact = await self._count(*one)
-                    due_s[one] = self._store.monotonic() + (COUNT_EVERY_S if is_exact else AGAIN_S)
+                    now_s, pause_s = self._store.monotonic(), COUNT_EVERY_S if is_exact else AGAIN_S
+                    if one[0].disk.counts_late:
+                        pause_s = min(pause_s, max(LATE_COUNT_S, (now_s - began_s) * len(PARTS) / LATE_COUNT_SHARE))
+                    due_s[one] = now_s + pause_s
             await asyncio.sleep(min(due_s.values()) - self._store.monotonic())
 
     async def _count(self, shelf: Shelf, part: str) -> bool:

@@ -179,11 +179,14 @@ def test_a_count_that_fails_changes_nothing_and_is_soon_made_again(monkeypatch):
     run(use)
 
 
-def test_what_files_take_is_counted_anew_now_and_then(monkeypatch):
-    monkeypatch.setattr(keeper, "COUNT_EVERY_S", 0.01)
+@pytest.mark.parametrize("is_zfs", [False, True])
+def test_what_files_take_is_counted_anew_now_and_then(monkeypatch, is_zfs):
+    monkeypatch.setattr(keeper, "LATE_COUNT_S" if is_zfs else "COUNT_EVERY_S", 0.01)
+    monkeypatch.setattr(keeper, "LATE_COUNT_SHARE", len(PARTS))
     monkeypatch.setattr(keeper, "IDLE_S", -1.0)
 
     async def use(kit):
+        monkeypatch.setattr(type(kit.disk), "counts_late", is_zfs)
         await kit.write(0, DATA)
         await kit.clean()
         kit.begin()
