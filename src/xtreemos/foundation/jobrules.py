@@ -43,7 +43,9 @@ LOCAL = tuple(
     map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "192.0.0.0/24", "168.63.129.16/32"))
 )
 """The private and shared ranges (RFC 1918, 6598 and 6890), in which some clouds have their metadata service, too; and that of Azure."""
-_CLAMP_MSS = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"
+_CLAMP_MSS = "\n    ".join(
+    f'{side} "{PREFIX}*" tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu' for side in ("iifname", "oifname")
+)
 """A job's interface has an MTU of 1500, so its connections would invite packets that a narrower route drops."""
 _DELETE_FILTER = f"table inet {TABLE} {{}}\ndelete table inet {TABLE}\n"
 _DELETE_MARKS = f"table inet {MARKS_TABLE} {{}}\ndelete table inet {MARKS_TABLE}\n"
@@ -172,8 +174,7 @@ table inet {TABLE} {{
   }}
   chain forward {{
     type filter hook forward priority -5; policy accept;
-    iifname "{PREFIX}*" {_CLAMP_MSS}
-    oifname "{PREFIX}*" {_CLAMP_MSS}
+    {_CLAMP_MSS}
     iifname "{PREFIX}*" oifname "{PREFIX}*" drop
     iifname "{PREFIX}*" ip saddr != {ranges.jobs} drop
     iifname "{PREFIX}*" meta nfproto ipv6 drop

@@ -159,6 +159,7 @@ def _pretend(monkeypatch, *checks):
     monkeypatch.setattr(command, "has_node", lambda _folder: True)
     monkeypatch.setattr(command, "examine", lambda _ranges=None: iter(checks[:-1]))
     monkeypatch.setattr(command.addressing, "examine", lambda _paths, _config: (None, []))
+    monkeypatch.setattr(command, "_of_logins", lambda _paths: [])
     monkeypatch.setattr(command, "run_trial_job", lambda: checks[-1])
 
 
