@@ -100,7 +100,8 @@ def test_no_member_gets_a_number_in_the_block_of_a_directory(grid):
 def test_programs_tell_a_directory_user_from_a_member(grid):
     ask = f"{sys.executable} -c 'from xtreemos.foundation.ownaccount import own_vo; print(own_vo())'"
     assert grid.out(f"setpriv --reuid {directory.USER} {ask}; setpriv --reuid alice.demo {ask}", user=None) == "None\ndemo\n"
-    assert grid.out(f"xos run -- env -i PYTHONPATH=/run/xos/app {ask.replace(sys.executable, 'python3')}") == "demo\n"
+    grid.out(f"cd {ROOT}/src; cp --parents xtreemos/{{errors,names,foundation/ownaccount}}.py /usr/local/src", user=None)
+    assert grid.out(f"xos run -- env -i PYTHONPATH=/usr/local/src {ask.replace(sys.executable, 'python3')}") == "demo\n"
 
 
 @pytest.mark.needs("pam-auth-update")

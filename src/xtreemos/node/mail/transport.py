@@ -9,7 +9,6 @@ from email.policy import SMTP
 from email.utils import formatdate
 from typing import Final
 
-from xtreemos.aem.flow.notice import webhook_body
 from xtreemos.node.mail import smtp
 from xtreemos.node.vo.web import Origin, Web
 from xtreemos.vo.errors import DeliveryFailed, MessageRefused, MessageUnconfirmed, ProviderFailed
@@ -52,6 +51,8 @@ class Network:
             raise DeliveryFailed(f"{origin} cannot be reached, or does not speak SMTP") from error
 
     async def post(self, url: Secret, key: str, message: Message) -> None:
+        from xtreemos.aem.flow.notice import webhook_body  # only here: most nodes never need its imports
+
         body = {"id": key, "vo": self._vo, "kind": message.kind, "text": f"[{self._vo}] {message.text}"}
         sent = asyncio.Event()
         try:

@@ -25,7 +25,6 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import unquote, urlencode, urlsplit
 
-from xtreemos.aem.flow.notice import client_tls
 from xtreemos.vo.errors import Busy, ProviderFailed, UrlRefused
 
 REQUEST_S: Final = 8.0
@@ -215,6 +214,8 @@ def _tls_context(ca: str) -> ssl.SSLContext:
 
 @functools.lru_cache(1)
 def _trusting(ca: str, _changed_ns: int) -> ssl.SSLContext:
+    from xtreemos.aem.flow.notice import client_tls  # only here: most nodes never need its imports
+
     context = client_tls()
     if ca:
         context.load_verify_locations(ca)
