@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import ssl
 from email.message import EmailMessage
 from email.policy import SMTP
@@ -52,10 +51,12 @@ class Network:
             raise DeliveryFailed(f"{origin} cannot be reached, or does not speak SMTP") from error
 
     async def post(self, url: Secret, key: str, message: Message) -> None:
+        from xtreemos.aem.flow.notice import webhook_body  # only here: most nodes never need its imports
+
         body = {"id": key, "vo": self._vo, "kind": message.kind, "text": f"[{self._vo}] {message.text}"}
         sent = asyncio.Event()
         try:
-            status, _ = await self._web.fetch(url.text, {}, json.dumps(body), sent=sent)
+            status, _ = await self._web.fetch(url.text, {}, webhook_body(url.text, body), sent=sent)
         except ProviderFailed as error:
             if sent.is_set():
                 raise MessageUnconfirmed("the webhook has not confirmed the message, which may have arrived") from error

@@ -214,7 +214,9 @@ def _tls_context(ca: str) -> ssl.SSLContext:
 
 @functools.lru_cache(1)
 def _trusting(ca: str, _changed_ns: int) -> ssl.SSLContext:
-    context = ssl.create_default_context()
+    from xtreemos.aem.flow.notice import client_tls  # only here: most nodes never need its imports
+
+    context = client_tls()
     if ca:
         context.load_verify_locations(ca)
     return context
