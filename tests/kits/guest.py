@@ -29,7 +29,7 @@ KEEPALIVE_S = 5
 KEEPALIVE = (f"ServerAliveInterval={KEEPALIVE_S}", f"ServerAliveCountMax={int(COMMAND_S / KEEPALIVE_S)}")
 DIES_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
 # Without address randomisation qemu reuses its translations, and a program starts in half the time.
-KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 quiet mitigations=off norandmaps"
+KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 quiet mitigations=off norandmaps maxcpus=1"
 
 
 class Guest:
@@ -94,10 +94,19 @@ def _built(suite: str, kind: str) -> Path:
     return folder
 
 
+def _two_sockets(memory_mib: int) -> Iterator[str]:
+    """Yield the options for two NUMA nodes, each with one core of two threads. Only one thread boots, since the others slow qemu down."""
+    yield from ("-smp", "4,sockets=2,cores=1,threads=2")
+    for node in (0, 1):
+        yield from ("-object", f"memory-backend-ram,id=m{node},size={memory_mib // 2}M")
+        yield from ("-numa", f"node,nodeid={node},memdev=m{node},cpus={2 * node}-{2 * node + 1}")
+
+
 def _qemu(folder: Path, console: Path, memory_mib: int) -> list[str]:
     return [
         *("qemu-system-x86_64", "-nodefaults", "-display", "none", "-nic", "none", "-no-reboot", "-snapshot"),
-        *("-accel", "tcg,tb-size=1024", "-icount", "shift=0,sleep=on", "-cpu", "Westmere", "-smp", "1", "-m", str(memory_mib)),
+        *("-accel", "tcg,tb-size=1024", "-icount", "shift=0,sleep=on", "-cpu", "Westmere", "-m", str(memory_mib)),
+        *_two_sockets(memory_mib),
         *("-kernel", str(folder / "vmlinuz"), "-initrd", str(folder / "initrd.img"), "-append", KERNEL_OPTIONS),
         *("-drive", f"file={folder}/disk.raw,format=raw,if=virtio,cache=unsafe", "-device", "virtio-rng-pci"),
         *("-serial", f"file:{console}", "-device", "virtio-serial-pci"),

@@ -55,6 +55,8 @@ SYSTEM = (
     "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/opt", "/nix", "/gnu", "/snap",
     "/var/lib", "/var/cache",
 )  # fmt: skip
+SERVICE_DATA = ("/var/lib", "/var/cache")
+"""The system folders in which services keep their sockets and FIFOs, beside the data of packages."""
 RUN_LINKS = (("/var/run", "/run"), ("/var/lock", "/run/lock"))
 
 RLIMITS = {
@@ -83,6 +85,8 @@ class SystemTree:
     source: str = ""
     files: tuple[str, ...] = ()
     of_node: tuple[str, ...] = ()
+    empty: str = ""
+    """An empty folder. With it, the machine's SERVICE_DATA are overlays (see `hostsockets`), which need a second layer."""
 
 
 class Submounts(enum.Enum):
@@ -189,8 +193,10 @@ def bind(source: str, target: str, *, writable: bool = False) -> dict[str, Any]:
     return mount("bind", target, "bind", "nosuid", "nodev", "rw" if writable else "ro", source=source)
 
 
-def _bind_system(path: str) -> dict[str, Any]:
+def _show_system(path: str, system: SystemTree) -> dict[str, Any]:
     """Show a system folder read-only. A mount below whose server is dead does not delay this: no file system is asked."""
+    if system.empty and path in SERVICE_DATA:
+        return mount("overlay", path, "nosuid", "nodev", "ro", "xino=off", f"lowerdir={path}:{system.empty}")
     return mount("bind", path, "rbind", "rro", "rnosuid", "rnodev", source=path) if path in SOFTWARE else bind(path, path)
 
 
@@ -215,8 +221,8 @@ def _with_propagation(config: dict[str, Any]) -> dict[str, Any]:
 def _mounts(spec: SandboxSpec, resolver: ResolverFile | None) -> list[dict[str, Any]]:
     quiet = ("nosuid", "nodev", "noexec")
     image = spec.system.source
-    mounts = [bind(image + path, path) if image else _bind_system(path) for path in spec.system.folders]
-    mounts += map(_bind_system, spec.system.of_node)
+    mounts = [bind(image + path, path) if image else _show_system(path, spec.system) for path in spec.system.folders]
+    mounts += [_show_system(path, spec.system) for path in spec.system.of_node]
     mounts += [
         mount("proc", "/proc", *quiet),
         mount("tmpfs", "/dev", "nosuid", "strictatime", "mode=755", "size=65536k"),

@@ -66,6 +66,7 @@ from xtreemos.node.jobs.fencing import Fencing
 from xtreemos.node.jobs.foreground_leases import ForegroundLeases
 from xtreemos.node.jobs.guard import Guard
 from xtreemos.node.jobs.hooks import HookChain, JobHook
+from xtreemos.node.jobs.hostsockets import HostSockets
 from xtreemos.node.jobs.local import SLOTS_PER_CPU, LocalJobs
 from xtreemos.node.jobs.networks import JobNetworks, rules_of
 from xtreemos.node.jobs.output.saving import SavedOutput
@@ -196,6 +197,7 @@ class Features:
             self.reservations,
             ProgramAudit(node.vos),
             # Jobs.
+            HostSockets(node.paths, jobs.sandboxes, jobs.spares),  # before any job can start
             self.service,
             AwaitedTickets(jobs),
             self.clocks,

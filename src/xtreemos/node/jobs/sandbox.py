@@ -131,6 +131,11 @@ class Sandboxes:
         self._init = str(native("init"))
         self._roots: set[int] = set()
         self._shown = shown
+        self._sockets: tuple[str, ...] = ()
+
+    def screen(self, system: sandbox.SystemTree, sockets: tuple[str, ...]) -> None:
+        """Give later jobs this tree, and mask these paths in it."""
+        self._system, self._sockets = system, sockets
 
     def describe(self, start: Start, *, groups: tuple[int, ...], cgroup: str, stdio_fds: bool, serves_tasks: bool) -> SandboxSpec:
         """Make the folder of a job; return its sandbox with the mounts and variables of the hooks, and without a network."""
@@ -173,7 +178,7 @@ class Sandboxes:
             shown=tuple(number for number in (1, 2) if number in spec.shown),
             work=(*work, Bind(str(folder_of(self._paths, spec.vo)), INNER_FOLDER, writable=False)),
             userdb_dir=str(below(self._paths.run, "userdb", spec.vo)),
-            hidden=(str(self._paths.dir),),
+            hidden=(str(self._paths.dir), *self._sockets),
         )
 
     async def check_folder(self, spec: JobSpec, work: tuple[Bind, ...]) -> None:

@@ -39,6 +39,7 @@ WAITING_MAX = 32
 EACH_MAX = 8  # of one user
 MAKE_AFTER_S = 0.05  # a short program has given its sandbox back by then, and a long one has started undisturbed
 IDLE_S = 60.0
+AGE_S_MAX = 120.0  # its overlay of /var/lib may still show files that the owner has replaced
 LOOK_S = 1.0
 SERIES_JOBS = 3
 SERIES_S = 5.0
@@ -83,6 +84,7 @@ class Spare:
     used_s: float
     netns: str | None = None
     cpu_s: float = 0.0
+    made_s: float = dataclasses.field(default_factory=time.monotonic)
     call: rpc.ClientCall | None = None
     is_ready: bool = False
     has_job: bool = False
@@ -220,7 +222,7 @@ class Spares:
 
     def look(self, now_s: float, *, is_changed: bool = False) -> None:
         """End those whose time is over."""
-        self.discard(lambda one: is_changed or (not one.has_job and now_s - one.used_s > IDLE_S))
+        self.discard(lambda one: is_changed or now_s - one.made_s > AGE_S_MAX or (not one.has_job and now_s - one.used_s > IDLE_S))
 
 
 class SpareExpiry(Component):

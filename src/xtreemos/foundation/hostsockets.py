@@ -1,0 +1,80 @@
+"""Keeps the machine's sockets and FIFOs from jobs. A read-only mount stops neither `connect` nor the opening of a FIFO.
+
+The kernel finds a listener or a pipe by its inode, and an overlay has inodes of its own. So a sandbox gets SERVICE_DATA as overlays,
+which also stop the sockets that appear later. The other system folders stay binds, because an overlay lacks the mounts below it, does
+not notice that a file has been replaced, and begins with a cold cache. Their few sockets and FIFOs are searched for, and masked.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import stat
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from xtreemos.foundation.sandbox import SERVICE_DATA, SystemTree
+
+PACKAGE_DATA: Final = (
+    *(f"/var/lib/{name}" for name in ("alternatives", "ca-certificates", "dpkg", "ghc", "ghostscript", "rpm", "texmf")),
+    "/var/cache/fontconfig",
+)
+"""All that jobs see of SERVICE_DATA on a machine without overlays."""
+SEARCHED: Final = ("/etc", "/opt", "/usr/local")
+SEARCH_DEPTH: Final = 5
+_FSOPEN, _FSCONFIG, _FSOPEN_CLOEXEC, _SET_STRING, _CREATE = 430, 431, 1, 1, 6
+
+
+def overlay_trouble(folder: str, empty: str) -> str:
+    """Return why the kernel makes no overlay of a folder, or "". Nothing is mounted."""
+    call, layers = ctypes.CDLL(None, use_errno=True).syscall, os.fsencode(f"{folder}:{empty}")
+    if (fd := call(_FSOPEN, b"overlay", _FSOPEN_CLOEXEC)) < 0:
+        return os.strerror(ctypes.get_errno())
+    has_failed = call(_FSCONFIG, fd, _SET_STRING, b"lowerdir", layers, 0) or call(_FSCONFIG, fd, _CREATE, None, None, 0)
+    os.close(fd)
+    return os.strerror(ctypes.get_errno()) if has_failed else ""
+
+
+def screened(system: SystemTree, empty: Path) -> tuple[SystemTree, str]:
+    """Return the tree with overlays, and ""; or else the tree with PACKAGE_DATA, and the reason. The folder `empty` is made."""
+    empty.mkdir(parents=True, exist_ok=True)
+    for folder in set(SERVICE_DATA).intersection(system.folders):
+        if trouble := overlay_trouble(folder, str(empty)):
+            kept = (one for one in system.folders if one not in SERVICE_DATA)
+            return replace(system, folders=(*kept, *filter(os.path.isdir, PACKAGE_DATA))), trouble
+    return replace(system, empty=str(empty)), ""
+
+
+def bound_paths(table: str) -> set[str]:
+    """Return the absolute paths in the text of /proc/net/unix. Pure."""
+    return {row[7] for line in table.split("\n") if len(row := line.split(None, 7)) == 8 and row[7].startswith("/")}
+
+
+def search(folder: str, skipped: Collection[str], depth: int = SEARCH_DEPTH) -> Iterator[str]:
+    """Yield the special files below a folder, without following links or entering the `skipped` folders. Blocks."""
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(folder) as entries:
+        for entry in entries:
+            if entry.is_symlink() or entry.is_file() or entry.path in skipped:
+                continue
+            if not entry.is_dir():
+                yield entry.path
+            elif depth > 1:
+                yield from search(entry.path, skipped, depth - 1)
+
+
+def exposed(paths: Iterable[str], folders: Iterable[str]) -> dict[str, int]:
+    """Return the real paths of those `paths` that are sockets or FIFOs below `folders`, sorted. Blocks.
+
+    Each has a number that changes when a socket is made anew: its ctime. That of a FIFO changes with each write, so it has its inode.
+    """
+    below, found = tuple(f"{folder}/" for folder in folders), {}
+    for path in sorted({os.path.realpath(one) for one in paths if one.startswith(below)}):
+        with contextlib.suppress(OSError):  # it has gone, or crun could not reach it either
+            status = os.lstat(path)
+            is_channel = stat.S_IFMT(status.st_mode) in (stat.S_IFSOCK, stat.S_IFIFO)
+            if is_channel and path.startswith(below) and path.isprintable():  # a bundle holds only UTF-8
+                found[path] = status.st_ctime_ns if stat.S_ISSOCK(status.st_mode) else status.st_ino
+    return found
