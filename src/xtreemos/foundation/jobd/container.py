@@ -29,6 +29,7 @@ PROGRAM_FD = 15  # the runtime's program in the child
 SAFE_FD = 16  # sources of dup2 in the child lie above its targets
 COMPLAINT_BYTES = 65536  # more than it ever says
 PRELOAD = "libxoscriu.so"  # beside init
+REFUSAL_NAME = "refusal.log"  # why that library has stopped a save
 # The control groups are ours to make. The job's network has nobody in it who could send while it is saved.
 CRIU_WORDS = ("--manage-cgroups-mode=ignore", "--network-lock", "skip", "--file-locks", "--tcp-established")
 GHOST_BYTES_MAX = 1 << 30  # of a deleted file that is open
@@ -89,13 +90,16 @@ class Runtime:
         trees = {*SOFTWARE, *(one["destination"] for one in mounts if "rbind" in one["options"])}
         external = external_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes(), trees)
         config.write_bytes(b"ghost-limit %d\n" % GHOST_BYTES_MAX + external)
+        config.with_name(REFUSAL_NAME).unlink(missing_ok=True)
         return {
             "PATH": f"{self.crun.folder}:{CRUN_PATH}",
             "LD_PRELOAD": str(self.init.with_name(PRELOAD)),
             "CRIU_CONFIG_FILE": str(config),
+            "CRIU_REFUSAL": str(config.with_name(REFUSAL_NAME)),
             "CRIU_JOB_ROOT": f"/proc/{pid}/root",
             "CRIU_JOB_IDS": _ids_of(pid),
             "CRIU_DISK_RESERVE": f"{config.stat().st_dev} {reserve_bytes}",
+            "CRIU_REFUSED_COMPONENTS": os.environ.get("CRIU_REFUSED_COMPONENTS", "0"),
             # CRIU archives file systems in memory with tar, whose default format has whole seconds and no attributes.
             "TAR_OPTIONS": "--format=posix --xattrs --sparse-version=0.1 --atime-preserve=system",
         }

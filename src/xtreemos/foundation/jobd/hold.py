@@ -22,7 +22,7 @@ from xtreemos.errors import XosError
 from xtreemos.foundation.cgroups import Cgroups
 from xtreemos.foundation.frames import BadFrame, Frame, Kind
 from xtreemos.foundation.jobd.connection import Connection
-from xtreemos.foundation.jobd.container import Runtime, complaint, criu_complaint
+from xtreemos.foundation.jobd.container import REFUSAL_NAME, Runtime, complaint, criu_complaint
 from xtreemos.foundation.jobd.job import Job
 from xtreemos.foundation.jobd.loop import Loop
 from xtreemos.foundation.jobd.model import SAVED_NAME, NotSaved
@@ -133,7 +133,8 @@ class Hold:
         self._loop.on_child(child, lambda status: self._on_saved(status, said, saved.written))
 
     def _on_saved(self, status: int, said: int, written: int) -> None:
-        why = (_complaint_in(self._job.folder / "dump.log") or complaint(said, status)) if status else ""
+        folder = self._job.folder
+        why = (_complaint_in(folder / REFUSAL_NAME) or _complaint_in(folder / "dump.log") or complaint(said, status)) if status else ""
         os.close(said)
         self._saving = False
         if self._over:

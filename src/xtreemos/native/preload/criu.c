@@ -41,6 +41,7 @@
 #include <unistd.h>
 
 #include "../records.h"
+#include "amx.h"
 #include "gzip.h"
 
 /* ---- limits ---- */
