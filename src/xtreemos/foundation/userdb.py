@@ -37,7 +37,7 @@ from xtreemos.foundation.guestsockets import GuestSocket
 from xtreemos.foundation.peers import peer_ids
 from xtreemos.foundation.useranswers import SERVICE, Directory, Reply, error
 
-CONNECTIONS_MAX = 128
+CONNECTIONS_MAX = max(128, 2 * (os.cpu_count() or 1))  # the ranks of a job ask at the same moment
 MESSAGE_BYTES_MAX = 64 * 1024
 DEADLINE_S = 3.0
 BEAT_S = 1.0

@@ -25,7 +25,7 @@ from xtreemos.foundation.jobd import launch
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.tools import SYSTEM_PATH, modules
 from xtreemos.names import LAST_GRID_UID
-from xtreemos.node.jobs.spares import PIDS_MAX
+from xtreemos.node.jobs.sizes import THREADS_MIN
 from xtreemos.node.vo.joining import say
 
 TRIAL_S_MAX = 120.0  # it takes under a second; an emulator needs thirty times as long
@@ -104,7 +104,7 @@ async def _run_job(peer: rpc.Peer, folder: Path, tag: str, *, containers: bool) 
     output = b""
     with contextlib.closing(peer):
         bundle = _write_bundle(folder, tag, containers=containers)
-        call = peer.open("start", {"job": JOB, "bundle": str(bundle), "cgroup": {"pids_max": PIDS_MAX}, "attach": True})
+        call = peer.open("start", {"job": JOB, "bundle": str(bundle), "cgroup": {"pids_max": THREADS_MIN}, "attach": True})
         while (frame := await call.receive()).kind is not Kind.RESULT:
             if frame.kind is Kind.DATA:
                 output += frame.body

@@ -49,8 +49,8 @@ from xtreemos.foundation.jobd.store import FormerJob, end_groups, recover, remov
 from xtreemos.foundation.jobd.task import Task, Tasks
 from xtreemos.foundation.peers import peer_ids
 
-CONNECTIONS_MAX = 4096  # one per attached job
-JOBS_MAX = 8192
+CONNECTIONS_MAX = max(4096, 32 * (os.cpu_count() or 1))  # one per attached job, of which a node takes 16 for each core
+JOBS_MAX = 2 * CONNECTIONS_MAX  # ended ones count until xosd has dealt with them
 
 
 class Watch:

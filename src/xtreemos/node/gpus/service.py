@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import functools
 import logging
 import time
@@ -102,12 +101,11 @@ class Gpus(Component, JobHook):
         except OSError as error:
             raise NodeFull(f"a GPU of node {self._node} is gone: {error}", "wait, or ask for another node") from error
         start.forbid_spare()
-        start.adapt(functools.partial(_with_cards, devices, self._driver if nvidia else (), start.spec.memory_bytes or 0))
+        start.adapt(functools.partial(_with_cards, devices, self._driver if nvidia else ()))
         if nvidia and start.spec.image:
             start.customize(lambda sandbox: in_mount_thread(linking.linked, sandbox, cards, start.make_folder()))
 
 
-def _with_cards(devices: tuple[Device, ...], of_driver: tuple[Bind, ...], memory_bytes: int, sandbox: SandboxSpec) -> SandboxSpec:
-    """The data loaders of GPU programs pass their batches through /dev/shm, so it may be as large as the job's memory."""
-    sandbox = dataclasses.replace(with_devices(sandbox, devices), tmp_bytes=max(sandbox.tmp_bytes, memory_bytes))
+def _with_cards(devices: tuple[Device, ...], of_driver: tuple[Bind, ...], sandbox: SandboxSpec) -> SandboxSpec:
+    sandbox = with_devices(sandbox, devices)
     return driver.with_driver(sandbox, of_driver) if sandbox.system.source and of_driver else sandbox

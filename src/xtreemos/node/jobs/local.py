@@ -56,7 +56,7 @@ from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import CannotRestore, JobdRestarted, NodeFull, NoSuchJob
 from xtreemos.node.jobs.running import SANDBOX, AwayBounds, Running, meta_of, running_of, split_key
 from xtreemos.node.jobs.sandbox import Sandboxes
-from xtreemos.node.jobs.spares import PIDS_MAX, ShortSeries, Spares, kind_of
+from xtreemos.node.jobs.spares import ShortSeries, Spares, kind_of
 from xtreemos.node.people.accounts import Guests
 
 log = logging.getLogger(__name__)
@@ -800,6 +800,7 @@ class LocalJobs:
         spool = {"spool_dir": f"{folder}/spool", "spool_bytes_max": SPOOL_BYTES_MAX} if spec.detached and stdio is None else {}
         if spool:
             Path(folder, "spool").mkdir(exist_ok=True, mode=0o700)
+        bounds = auxiliary.bounds_of(spec)
         return {
             "job": running.key,
             "bundle": f"{folder}/bundle",
@@ -813,7 +814,7 @@ class LocalJobs:
             **spool,
             "backlog_bytes_max": self.away_bounds().backlog_bytes(running, self.live.values()),
             "wall_s": spec.wall_s,
-            "cgroup": {**auxiliary.bounds_of(spec)._asdict(), "pids_max": PIDS_MAX},
+            "cgroup": {**bounds._asdict(), "pids_max": self.sandboxes.sizes.threads_max(bounds.cpus)},
             "cgroup_path": described.cgroup_path,
             "cores": running.cores,
             "meta": meta_of(running),

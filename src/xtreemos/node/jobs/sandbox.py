@@ -25,6 +25,7 @@ from xtreemos.names import unix_name
 from xtreemos.node.files.threads import in_mount_thread
 from xtreemos.node.jobs.hooks import Start
 from xtreemos.node.jobs.refusals import FolderMissing
+from xtreemos.node.jobs.sizes import probe_sizes
 from xtreemos.node.jobs.topic_door import INNER_FOLDER, folder_of
 
 CHOOSE = "cd to your home or a volume, or write --cwd home (for all programs: export XOS_CWD=home)"
@@ -125,6 +126,7 @@ class Sandboxes:
 
     def __init__(self, paths: NodePaths, node: str, shown: Callable[[str, str], str]) -> None:
         """`shown`: what a member of a VO is called in jobs on this machine."""
+        self.sizes = probe_sizes()
         self._paths = paths
         self._node = node
         self._system = sandbox.probe_system()
@@ -178,6 +180,7 @@ class Sandboxes:
             shown=tuple(number for number in (1, 2) if number in spec.shown),
             work=(*work, Bind(str(folder_of(self._paths, spec.vo)), INNER_FOLDER, writable=False)),
             userdb_dir=str(below(self._paths.run, "userdb", spec.vo)),
+            tmp_bytes=self.sizes.tmp_bytes(spec.memory_bytes),
             hidden=(str(self._paths.dir), *self._sockets),
         )
 

@@ -31,6 +31,7 @@ from xtreemos.foundation.resolver import find_resolver
 from xtreemos.foundation.sandbox import SandboxSpec
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.running import Running
+from xtreemos.node.jobs.sizes import probe_sizes
 from xtreemos.node.vo.runtime import VoRuntime
 
 log = logging.getLogger(__name__)
@@ -43,7 +44,6 @@ AGE_S_MAX = 120.0  # its overlay of /var/lib may still show files that the owner
 LOOK_S = 1.0
 SERIES_JOBS = 3
 SERIES_S = 5.0
-PIDS_MAX = 4096
 SHOWN_TO_JOBS = ("rules", "user.", "volume.", "accepted.", "isolation.")  # records of a VO: when one changes, its spare sandboxes go
 
 
@@ -116,6 +116,7 @@ class Spares:
     def __init__(self, paths: NodePaths, cgroup_path: Callable[[str, Account], str], take_net: Callable[[str], Awaitable[str | None]], give_net: Callable[[str, str], None]) -> None:
         self.folder = paths.run / SPARES
         self._paths = paths
+        self._threads_max = probe_sizes().threads_max()
         self._cgroup_path = cgroup_path
         self._take_net = take_net
         self._give_net = give_net
@@ -158,7 +159,7 @@ class Spares:
             peer = await self._peer()
             if spare in self._all:
                 group = self._cgroup_path(spare.name, Account(spare.kind.vo, spare.kind.user))
-                params = {"job": spare.name, "bundle": str(self._write(spare, group)), "cgroup": {"pids_max": PIDS_MAX}, "cgroup_path": group}
+                params = {"job": spare.name, "bundle": str(self._write(spare, group)), "cgroup": {"pids_max": self._threads_max}, "cgroup_path": group}
                 spare.call = peer.open("spare", params)
                 async for event in spare.call.events():
                     self._on_ready(spare, float(event["cpu_s"]))

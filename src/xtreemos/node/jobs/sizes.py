@@ -1,0 +1,42 @@
+"""The bounds of a job that its user does not choose. They follow the job's booking, or else the machine."""
+
+from __future__ import annotations
+
+import math
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from xtreemos.foundation.sandbox import TMP_BYTES
+
+THREADS_MIN: Final = 4096
+HELPERS_PER_RANK: Final = 64
+
+
+@dataclass(frozen=True, slots=True)
+class Sizes:
+    """A machine's cores and memory, and the number of threads that its kernel allows."""
+
+    cores: int
+    memory_bytes: int
+    threads: int
+
+    def threads_max(self, cpus: float | None = None) -> int:
+        """Return a job's `pids.max`. Plain `mpirun` starts a rank for each core, in which OpenMP and BLAS each start a thread for each.
+
+        A fork bomb gets no more than a quarter of the machine's threads.
+        """
+        cores = math.ceil(cpus) if cpus else self.cores
+        return max(THREADS_MIN, min(cores * (2 * cores + HELPERS_PER_RANK), self.threads // 4))
+
+    def tmp_bytes(self, memory_bytes: int | None) -> int:
+        """Return the size of a job's /dev/shm, and of a /tmp in memory. Half of the machine is Linux's own default."""
+        return max(TMP_BYTES, memory_bytes or self.memory_bytes // 2)
+
+
+def probe_sizes() -> Sizes:
+    """Return the sizes of this machine."""
+    files = (Path("/proc/sys/kernel", name) for name in ("pid_max", "threads-max"))
+    threads = min((int(file.read_text()) for file in files if os.access(file, os.R_OK)), default=0)
+    return Sizes(len(os.sched_getaffinity(0)), os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE"), threads)
