@@ -1,5 +1,6 @@
 """A real CRIU restores as the job's user: what comes back, and what a forged image does not get."""
 
+import contextlib
 import os
 import shutil
 import socket
@@ -319,3 +320,24 @@ def test_a_failed_restore_leaves_no_name_of_a_deleted_file_behind(kit, client):
     (kit.home / "lost").unlink()
     assert "lost" in refusal(kit, client, images)
     assert not list(kit.home.glob("gone*"))
+
+
+@pytest.fixture
+def kit_with_amx(kit, monkeypatch):
+    """SSE, which every process may use, stands in for AMX."""
+    monkeypatch.setenv("CRIU_REFUSED_COMPONENTS", "2")
+    with JobKit(kit.folder / "amx", f"a{os.getpid()}") as it, contextlib.closing(it.client()) as client:
+        yield it, client
+
+
+def test_a_job_that_has_enabled_amx_is_not_saved_and_goes_on(kit_with_amx):
+    kit, client = kit_with_amx
+    job = kit.start(client, [PY, "-c", f"{WAIT}print('unharmed')"])
+    until((kit.home / "ready").exists, "the program is ready")
+    (images := kit.jobs / job / "images").mkdir()
+    with pytest.raises(RemoteError, match="it has enabled AMX"):
+        next(client.frames(client.open("hold", {"job": job, "images": str(images), "uid": UID})))
+    channel = client.open("attach", {"job": job})
+    client.send(Kind.DATA, channel, b"go\n")
+    outcome = collect(client, channel)
+    assert (outcome.exit["code"], outcome.out[1]) == (0, b"unharmed\n")
