@@ -540,16 +540,17 @@ def volume_at(path: str, user: str, vo: str) -> str:
     return filescope.home_of(user) if path.startswith("/home/") else path.removeprefix(f"{GRID_FILES}/{vo}").lstrip("/").partition("/")[0]
 
 
+UNBOUND_RANKS = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_default_binding_policy": "none"}
+"""Without these variables, Open MPI binds the ranks of every job to the node's first cores."""
+
+
 def core_variables(count: str) -> dict[str, str]:
     """Return the variables that tell a program its number of cores.
 
-    Open MPI ignores its affinity: it would count the node's cores as slots, and bind the ranks of every job to the node's first
-    cores. An explicit `mpirun -n` may exceed the slots.
+    Open MPI ignores its affinity: it would count the node's cores as slots. An explicit `mpirun -n` may exceed the slots.
     """
     counts = ("XOS_CPUS", "OMP_NUM_THREADS", "OMPI_MCA_orte_set_default_slots", "PRTE_MCA_prte_set_default_slots")
     return dict.fromkeys(counts, count) | {
-        "OMPI_MCA_hwloc_base_binding_policy": "none",
-        "PRTE_MCA_hwloc_default_binding_policy": "none",
         "OMPI_MCA_rmaps_base_oversubscribe": "1",
         "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
     }
@@ -560,7 +561,7 @@ def carried_env(env: dict[str, str]) -> dict[str, str]:
 
     What a node has told a calling job about its cores does not apply to the new job.
     """
-    told = {name for name, value in core_variables(env["XOS_CPUS"]).items() if env.get(name) == value} if "XOS_CPUS" in env else ()
+    told = dict((core_variables(env["XOS_CPUS"]) | UNBOUND_RANKS).items() & env.items()) if "XOS_CPUS" in env else {}
     return {
         k: "C.UTF-8" if k == "LC_CTYPE" and v == "UTF-8" else v  # a locale of macOS that Linux lacks
         for k, v in env.items()

@@ -21,7 +21,7 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "runtimes": "words", "tags": "words", "load": "count", "memory_free": "bytes", "disk_free": "bytes", "users": "words", "reachable": "switch",
     "clock_off": "count", "checkpoints": "switch", "layers": "count", "trusts": "words", "busy": "count", "relayed": "switch",
     "parallel": "switch", "serves": "switch", "services": "words", "trees": "switch", "spreads": "switch", "reservations": "words", "part_addresses": "word",
-    "file_scopes": "switch", "images": "switch", "software": "word",
+    "file_scopes": "switch", "images": "switch", "software": "word", "whole_cores": "switch",
     "gpu_cards": "words", "gpus_busy": "words", "containers": "switch", "rdma": "word",
     "temporary_vos": "switch", "isolation": "switch", "owner_rules": "switch",
     "programs": "words", "folders": "words", "folder_ids": "words",

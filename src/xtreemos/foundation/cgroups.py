@@ -34,7 +34,7 @@ from xtreemos.foundation.mountinfo import mount_list, mount_rows
 V2_MOUNT = Path("/sys/fs/cgroup")
 CONTROLLERS = ("memory", "pids", "cpu")
 CPU_PERIOD_US = 100_000
-CPU_WEIGHT_IN_CONTAINER = 20
+CPU_WEIGHT_LOW = 20
 """Of all jobs together, where each part of the machine's own programs (`system.slice`, `user.slice`) has 100."""
 CHARGE_BYTES_MAX = 1 << 20
 """A group whose peak is this close to its limit has reached the limit: the kernel charges memory in batches."""
@@ -173,11 +173,12 @@ class Cgroups:
         """The group that contains all jobs of the node."""
         return self._existing(node_path(self.tag))
 
-    def yield_processors(self) -> None:
+    def yield_processors(self, *, is_dedicated: bool = False) -> None:
         """Let jobs have only the processor time that the machine's other processes leave.
 
         A machine that is a container, as in a lab, competes with its host's processes. On each processor its weight is in proportion
         to the weights of what runs there, so idle jobs would lose their time to the host. There the jobs get a low weight instead.
+        So they do on a dedicated node: Linux regards a core with only idle tasks as free, and stacks threads on it.
         """
         group = self.all_jobs
         folder = group.folder("cpu")
@@ -186,9 +187,10 @@ class Cgroups:
         is_v2 = folder == group.v2
         is_container = (folder.parent / "cgroup.type").exists() if is_v2 else not (folder.parent / "release_agent").exists()
         if not is_container and (folder / "cpu.idle").exists():  # Linux 5.15
-            _write(folder / "cpu.idle", "1")
-            return
-        weight = CPU_WEIGHT_IN_CONTAINER if is_container else 1
+            _write(folder / "cpu.idle", "0" if is_dedicated else "1")  # the group outlives a change of the setting
+            if not is_dedicated:
+                return
+        weight = CPU_WEIGHT_LOW if is_container or is_dedicated else 1
         _write(folder / ("cpu.weight" if is_v2 else "cpu.shares"), str(weight if is_v2 else weight * 1024 // 100))
 
     def weigh_vos(self, shares: Mapping[str, float]) -> None:

@@ -53,6 +53,8 @@ class Card:
     has_display: bool = False
     is_accelerator: bool = True
     """False for integrated graphics and for devices with an unknown driver. Only its node knows this, too."""
+    numa: int | None = None
+    """The NUMA node to which it is attached. This is not reported either."""
 
     def as_fact(self) -> str:
         """Return the card as its node reports it."""

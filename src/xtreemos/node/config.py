@@ -72,6 +72,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """How many sealed file transfers run beside the job slots; 0: a transfer is an ordinary job."""
     overbook: Annotated[float, msgspec.Meta(ge=1, le=OVERBOOK_MAX)] = 1.0
     """How many times jobs may book each core."""
+    whole_cores: bool = False
+    """A booked core is a physical one: no job can book its further threads."""
+    dedicated: bool = False
+    """The machine exists for its jobs, so they do not run in the idle class."""
     memory_bytes: Annotated[int, msgspec.Meta(ge=0, lt=1 << 60)] = 0
     """How much memory all jobs together may book and use; 0: all but the reserve (`jobs.protection`)."""
     shares: dict[str, Annotated[float, msgspec.Meta(ge=SHARE_MIN, le=SHARE_MAX)]] = {}

@@ -10,6 +10,7 @@ from xtreemos.foundation.facts import live_facts, read_tags, static_facts
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.jobs.protection import jobs_memory_bytes, shown_memory_bytes
+from xtreemos.node.jobs.topology import lent_shape
 
 FACTS_S = 2.0  # live facts are read at most this often
 
@@ -21,6 +22,9 @@ class MachineFacts(Component):
         self._node = node
         self._tags = node.paths.private / "tags"
         self.static = static_facts(node.config.name, node.paths.dir, self._tags)
+        self.shape = lent_shape(whole_cores=node.config.whole_cores)
+        cores = sum(len(one.threads) for one in self.shape)
+        self.static |= {"cpus": cores, "whole_cores": cores == len(self.shape)}
         machine_bytes, lent_bytes = int(self.static["memory"]), node.config.memory_bytes
         self._memory_bytes = self.static["memory"] = shown_memory_bytes(machine_bytes, lent_bytes)
         self.reserve_bytes = self._memory_bytes - jobs_memory_bytes(machine_bytes, lent_bytes)

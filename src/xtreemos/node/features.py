@@ -217,12 +217,14 @@ class Features:
             self.metering.readings,
             self.metering,
             Processes(jobs),
-            Protection(jobs.cgroups, jobs.live, node.config.memory_bytes, jobs.ledger.is_driver),
+            Protection(
+                jobs.cgroups, jobs.live, node.config.memory_bytes, jobs.ledger.is_driver, is_dedicated=node.config.dedicated
+            ),
             Shares(node.paths, jobs.ledger, jobs.cgroups),
             SpareExpiry(jobs.spares, self._admission_rules),
             # The sandbox.
             self.homes,  # first, so that the home is requested while the others prepare
-            Pinning(node.config.name, jobs.ledger),
+            Pinning(node.config.name, jobs.ledger, self.machine.shape),
             *volumes,
             FileTimeouts(node.paths, node.vos),
             self.mapped,

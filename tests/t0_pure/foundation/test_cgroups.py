@@ -72,3 +72,11 @@ def test_the_groups_of_vos_are_weighted_by_their_shares(tmp_path, version, file,
     groups = Cgroups("n1", tmp_path, {}) if version == 2 else Cgroups("n1", tmp_path / "v2", {"cpu": tmp_path})
     groups.weigh_vos({"demo": 2.5, "absent": 3})
     assert [one.read_text() for one in files] == [*weights, "7"]
+
+
+def test_the_jobs_of_a_node_that_becomes_dedicated_leave_the_idle_class(tmp_path):
+    (own := tmp_path / "xtreemos-n1").mkdir()
+    for name in ("cpu.max", "cpu.weight", "cpu.idle"):
+        (own / name).write_text("1")
+    Cgroups("n1", tmp_path, {}).yield_processors(is_dedicated=True)
+    assert [(own / name).read_text() for name in ("cpu.idle", "cpu.weight")] == ["0", "20"]

@@ -8,10 +8,19 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 _DIGITS: Final = 6
+
+
+class PhysicalCore(NamedTuple):
+    """The logical processors of one physical core, and its place. `speed` only ranks the cores of one machine."""
+
+    threads: tuple[int, ...]
+    numa: int = 0
+    socket: int = 0
+    speed: int = 0
 
 
 class Assignment(NamedTuple):
@@ -32,30 +41,74 @@ def _loads(assignments: Iterable[Assignment]) -> Mapping[int, float]:
     return loads
 
 
-def choose_cores(cpus: float, siblings: Sequence[Sequence[int]], assignments: Sequence[Assignment]) -> tuple[int, ...]:
+class _Choice:
+    """The cores that one job has got so far."""
+
+    def __init__(self, shape: Sequence[PhysicalCore], assignments: Sequence[Assignment], near: Collection[int]) -> None:
+        self.chosen: list[int] = []
+        self._near = near
+        self._booked, self._loads = _loads(one for one in assignments if not one.is_lent), _loads(assignments)
+        self._busy = {one: sum(self._loads[core] for core in one.threads) for one in shape}
+        best_first = sorted(shape, key=lambda one: (self._busy[one], -one.speed))
+        self._physical = {core: one for one in best_first for core in one.threads}
+
+    def _excess(self, core: int, share: float) -> tuple[float, ...]:
+        """By how much a core would be overbooked: without the lenders, and with them, since a lender may be computing, too."""
+        return tuple(max(0.0, round(loads[core] + share - 1, _DIGITS)) for loads in (self._booked, self._loads))
+
+    def add_whole(self, cpus: float) -> None:
+        """Take the least booked cores. Among equally booked ones, take those of one NUMA node after the other."""
+        tiers: dict[tuple[float, ...], dict[int, list[int]]] = {}
+        for core, physical in self._physical.items():
+            tiers.setdefault(self._excess(core, 1), {}).setdefault(physical.numa, []).append(core)
+        for _excess, offers in sorted(tiers.items()):
+            while offers and (needed := cpus - len(self.chosen)) >= 1:
+                self.chosen += offers.pop(self._best_numa(offers, math.ceil(needed)))[: math.floor(needed)]
+
+    def _best_numa(self, offers: Mapping[int, list[int]], needed: int) -> int:
+        own = [self._physical[core] for core in self.chosen]
+        numas, sockets = {one.numa for one in own}, {one.socket for one in own}
+
+        def cost(numa: int) -> tuple[float, ...]:
+            taken = [self._physical[core] for core in offers[numa][:needed]]
+            return (
+                numa not in numas,
+                -len(taken),
+                numa not in self._near,
+                taken[0].socket not in sockets,
+                sum(self._busy[one] for one in taken),
+                -sum(one.speed for one in taken),
+                len(offers[numa]),  # the emptier ones stay free for larger jobs
+            )
+
+        return min(offers, key=cost)
+
+    def add_fraction(self, share: float) -> None:
+        """Take one more core, if there is one. Fractions fill one core, so that whole cores stay free."""
+        own = {core: self._physical[core] for core in self.chosen}
+        numas = {one.numa for one in own.values()} or self._near
+
+        def cost(core: int) -> tuple[float, ...]:
+            physical = self._physical[core]
+            is_apart = own.keys().isdisjoint(physical.threads)
+            return (*self._excess(core, share), -self._loads[core], physical.numa not in numas, is_apart)
+
+        self.chosen += sorted((core for core in self._physical if core not in own), key=cost)[:1]
+
+
+def choose_cores(
+    cpus: float, shape: Sequence[PhysicalCore], assignments: Sequence[Assignment], *, near: Collection[int] = ()
+) -> tuple[int, ...]:
     """Return `cpus` cores, rounded up; all cores if the node has no more.
 
     Args:
         cpus: the job's booking, > 0.
-        siblings: the node's cores, one row for each physical core. Among equal choices the earlier row wins.
+        shape: the node's physical cores. Among equal choices the earlier one wins.
         assignments: the other jobs on the node.
+        near: the NUMA nodes of the job's GPUs.
     """
-    booked, lent = _loads(one for one in assignments if not one.is_lent), _loads(one for one in assignments if one.is_lent)
-    row_of = {core: row for row in siblings for core in row}
-    chosen: list[int] = []
-
-    def cost(core: int) -> tuple[float, ...]:
-        share, load = min(1.0, cpus - len(chosen)), booked[core] + lent[core]
-        excess, excess_with_lenders = (max(0.0, round(one + share - 1, _DIGITS)) for one in (booked[core], load))
-        others = [one for one in row_of[core] if one != core]
-        return (
-            excess,
-            excess_with_lenders,  # a lender may be computing, too
-            -load,  # fractions fill one core, so that whole cores stay free
-            -sum(one in chosen for one in others),
-            sum(booked[one] + lent[one] for one in others),
-        )
-
-    for _ in range(min(math.ceil(cpus), len(row_of))):
-        chosen.append(min((core for core in row_of if core not in chosen), key=cost))
-    return tuple(chosen)
+    choice = _Choice(shape, assignments, near)
+    choice.add_whole(cpus)
+    if cpus % 1:
+        choice.add_fraction(cpus % 1)
+    return tuple(choice.chosen)

@@ -111,6 +111,10 @@ def _is_accelerator(device: Path, driver: str) -> bool:
     return driver == "amdgpu" and "vddnb" not in map(_text, device.glob("hwmon/*/in1_label"))
 
 
+def _numa_of(device: Path) -> int | None:
+    return int(text) if (text := _text(device / "numa_node")).isdecimal() else None
+
+
 def _card_of(node: Path, topology: Mapping[str, int]) -> Card | None:
     """Return None for an unused partition: an MI300 has seven further render nodes, whether or not it is split."""
     device, files = (node / "device").resolve(), (f"dri/{node.name}",)
@@ -129,6 +133,7 @@ def _card_of(node: Path, topology: Mapping[str, int]) -> Card | None:
         files=files,
         has_display=any(_text(status) == "connected" for status in device.glob("drm/card*/card*-*/status")),
         is_accelerator=_is_accelerator(device, driver),
+        numa=_numa_of(device),
     )
 
 
@@ -139,7 +144,8 @@ def find_cards(root: Path = ROOT) -> Inventory:
     cards, topology = [], _amd_topology(root)
     for one in sorted(nvml.cards, key=lambda one: one.slot):  # as CUDA numbers them in a job
         files = (f"nvidia{one.minor}", *([f"dri/{nodes[one.slot].name}"] if one.slot in nodes else []))
-        cards.append(Card(one.uuid, NVIDIA, one.memory_bytes, nvml.driver, one.model, files, one.has_display))
+        numa = _numa_of(root / "sys/bus/pci/devices" / one.slot)
+        cards.append(Card(one.uuid, NVIDIA, one.memory_bytes, nvml.driver, one.model, files, one.has_display, numa=numa))
     cards += [card for node in nodes.values() if (card := _card_of(node, topology)) and card.driver != NVIDIA]
     return Inventory(tuple(cards[:CARDS_MAX]), nvml)
 

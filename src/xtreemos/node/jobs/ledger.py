@@ -139,6 +139,10 @@ class Ledger:
         """Take the function that returns the GPUs which the owner lends."""
         self._cards = cards
 
+    def numa_of(self, uuids: tuple[str, ...]) -> set[int]:
+        """Return the NUMA nodes of these cards, where they are known."""
+        return {card.numa for card in self._cards() if card.uuid in uuids and card.numa is not None}
+
     def busy_cards(self) -> set[str]:
         """Return the UUIDs of the GPUs that attempts can open."""
         return {uuid for one in self._live.values() if one.cards and one.exit is None for uuid in one.cards}

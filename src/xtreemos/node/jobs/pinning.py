@@ -3,42 +3,34 @@
 from __future__ import annotations
 
 import math
-import os
-from pathlib import Path
-from typing import Final
+from collections.abc import Sequence
 
-from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.scheduling.cores import Assignment, choose_cores
+from xtreemos.aem.jobspec import UNBOUND_RANKS, JobSpec
+from xtreemos.aem.scheduling.cores import Assignment, PhysicalCore, choose_cores
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.ledger import Ledger
 from xtreemos.node.jobs.running import Running
-
-CPU_FOLDER: Final = Path("/sys/devices/system/cpu")
-
-
-def read_siblings(cores: set[int], folder: Path = CPU_FOLDER) -> list[list[int]]:
-    """Group cores by their physical core. A core whose topology the kernel does not show has no siblings."""
-    rows: dict[str, list[int]] = {}
-    for core in sorted(cores):
-        file = folder / f"cpu{core}/topology/thread_siblings_list"
-        rows.setdefault(file.read_text() if file.exists() else str(core), []).append(core)
-    return list(rows.values())
 
 
 class Pinning(JobHook):
     """Chooses the cores at every start, so a restored job gets cores of its new node."""
 
-    def __init__(self, node: str, ledger: Ledger) -> None:
+    def __init__(self, node: str, ledger: Ledger, shape: Sequence[PhysicalCore]) -> None:
         self._ledger = ledger
-        siblings = read_siblings(os.sched_getaffinity(0))
-        first = sum(node.encode()) % len(siblings)  # nodes that share a machine, as in a lab, begin at different cores
-        self._siblings = siblings[first:] + siblings[:first]
+        first = sum(node.encode()) % len(shape)  # nodes that share a machine, as in a lab, decide differently among equal cores
+        self._shape = [*shape[first:], *shape[:first]]
 
     async def prepare(self, start: Start) -> None:
         if start.spec.cpus or start.spec.into:
-            start.running.pin_to(self._choose(start.spec, self._ledger.entries()))
+            start.running.pin_to(self._choose(start.spec, self._ledger.entries(), self._ledger.numa_of(start.running.cards)))
+        if start.spec.cpus and not self._binds_ranks(start.spec.cpus):
+            start.set_env(UNBOUND_RANKS)
 
-    def _choose(self, spec: JobSpec, entries: list[Running]) -> tuple[int, ...]:
+    def _binds_ranks(self, cpus: float) -> bool:
+        """Open MPI may bind ranks if the job has all cores, and a rank could otherwise be moved away from its memory."""
+        return cpus >= sum(len(one.threads) for one in self._shape) and len({one.numa for one in self._shape}) > 1
+
+    def _choose(self, spec: JobSpec, entries: list[Running], near: set[int]) -> tuple[int, ...]:
         """A program beside a job books nothing, so it gets that job's cores if there are any."""
         for one in entries:
             if one.cores and (one.job, one.vo, one.user) == (spec.into, spec.vo, spec.user):
@@ -47,4 +39,4 @@ class Pinning(JobHook):
             return ()
         lenders = {one.key for one in (*self._ledger.lenders(spec), *self._ledger.pipeline(spec))}
         others = [Assignment(one.use.cpus, one.cores, one.key in lenders) for one in entries if one.use.cpus and not one.into]
-        return choose_cores(spec.cpus, self._siblings, others)
+        return choose_cores(spec.cpus, self._shape, others, near=near)

@@ -120,10 +120,19 @@ def _machine_memory() -> tuple[int, int]:
 class Protection(JobHook, Component):
     """Sets the limits of all jobs when xosd starts, and keeps the scores current while jobs run."""
 
-    def __init__(self, cgroups: Cgroups, live: Mapping[str, Running], lent_bytes: int, lends: Callable[[Running], bool]) -> None:
+    def __init__(
+        self,
+        cgroups: Cgroups,
+        live: Mapping[str, Running],
+        lent_bytes: int,
+        lends: Callable[[Running], bool],
+        *,
+        is_dedicated: bool = False,
+    ) -> None:
         """`live` is the node's table of attempts, which its owner keeps current. For `lent_bytes` see `jobs_memory_bytes`."""
         self._capacity_bytes = jobs_memory_bytes(_machine_memory()[0], lent_bytes)
         self._lends = lends
+        self._is_dedicated = is_dedicated
         self._limits: dict[Account, int] | None = None  # an earlier xosd may have set some
         self._cgroups = cgroups
         self._live = live
@@ -134,7 +143,7 @@ class Protection(JobHook, Component):
 
     async def startup(self) -> None:
         try:
-            self._cgroups.yield_processors()
+            self._cgroups.yield_processors(is_dedicated=self._is_dedicated)
             self._cgroups.limit_all_memory(self._capacity_bytes)
         except OSError as error:  # cgroup v1 refuses a limit below what running jobs use
             log.warning("the kernel refused the limits for all jobs together: %s", error)

@@ -64,7 +64,7 @@ class RootlessFeatures(Features):
             self.samples,
             Processes(jobs),
             self.homes,
-            Pinning(node.config.name, jobs.ledger),
+            Pinning(node.config.name, jobs.ledger, self.machine.shape),
             AccountJobs(node.config.name, part, node.paths.run) if part else OwnerFolders(node, self._is_isolated),
             *(of_files if self._has_grid_files else []),
             *([self.trees] if node.config.rootless.level == "namespace" else []),  # a ghost finds its node below /run/xos
