@@ -113,6 +113,11 @@ def test_a_dead_file_server_below_the_software_keeps_no_job_from_starting(grid):
             dead.stdin.close()
 
 
+def test_a_job_cannot_connect_to_the_owners_socket(grid):
+    connect = """python3 -c 'import socket; print(socket.socket(socket.AF_UNIX).connect_ex("/var/lib/owners.sock") == 0)'"""
+    assert grid.out(f"{connect}; xos run -- {connect}").split() == ["True", "False"]
+
+
 def test_the_node_s_state_lies_on_a_small_disk(grid):
     assert grid.out("df --output=size -BM /var/lib/xtreemos | tail -1", user=None).strip() == "512M"
 

@@ -21,7 +21,7 @@ SITES_MAX = 50
 CORES_IF_POSSIBLE = 3
 OTHER_SOFTWARE = "other-software"
 """n2 has the C library, Python and os-release of another release, and neither make nor gcc."""
-UNKIND = ("stub-resolver", "software-disk", "firewall", "small-disk", OTHER_SOFTWARE)
+UNKIND = ("stub-resolver", "software-disk", "firewall", "small-disk", "owners-socket", OTHER_SOFTWARE)
 """What real machines have and a lab's have not, if nobody asks for it. Each has brought down jobs that ran well in a lab."""
 FORGETFUL = "forgetful-disk"
 """A power cut takes what was not synced, and the machine has another boot id then."""

@@ -15,6 +15,7 @@ import contextlib
 import os
 import socket
 import stat
+import subprocess
 import sys
 import uuid
 from dataclasses import dataclass
@@ -55,6 +56,18 @@ def power_on(machine: Machine) -> Running:
 def _prepare(machine: Machine) -> None:
     socket.sethostname(machine.node.name)
     build_root(machine)
+    if "owners-socket" in machine.lab.unkind:
+        _listen_as_owner("/var/lib/owners.sock")
+
+
+def _listen_as_owner(path: str) -> None:
+    """Leave a socket to which everybody may connect, as SSSD and databases do."""
+    with socket.create_server(path, family=socket.AF_UNIX) as listener:
+        os.chmod(path, 0o666)  # noqa: S103
+        quiet = subprocess.DEVNULL
+        subprocess.run(
+            ["setsid", "--fork", "sleep", "infinity"], stdin=listener.fileno(), stdout=quiet, stderr=quiet, cwd="/", check=True
+        )
 
 
 def build_root(machine: Machine) -> None:
