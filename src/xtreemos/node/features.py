@@ -187,14 +187,7 @@ class Features:
             self.selection,
             SiteJobs(node.vos, self.selection.of),
             MemberAttributes(node.vos, jobs, self._wake_detached),
-            # Admission. A user gets the first refusal.
-            self.availability,
-            self.guard,
-            self.policy,
-            self.temporary,
-            self.spending,
-            self.serving,
-            self.reservations,
+            *self._admission(),
             ProgramAudit(node.vos),
             # Jobs.
             HostSockets(node.paths, jobs.sandboxes, jobs.spares),  # before any job can start
@@ -248,6 +241,10 @@ class Features:
             *([CopiedFolders(jobs, self.results)] if self._has_grid_files else []),
             *self._services(),
         ]
+
+    def _admission(self) -> list[Component | JobHook]:
+        """Return the part of `in_order` that admits jobs. A user gets the first refusal."""
+        return [self.availability, self.guard, self.policy, self.temporary, self.spending, self.serving, self.reservations]
 
     def _services(self) -> list[Component | JobHook]:
         """Return the end of `in_order`: the services of the node."""
