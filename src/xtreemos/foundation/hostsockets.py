@@ -16,11 +16,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from xtreemos.foundation.sandbox import SERVICE_DATA, SystemTree
+from xtreemos.foundation.jobd.model import SERVICE_DATA
+from xtreemos.foundation.sandbox import SystemTree
 
 PACKAGE_DATA: Final = (
     *(f"/var/lib/{name}" for name in ("alternatives", "ca-certificates", "dpkg", "ghc", "ghostscript", "rpm", "texmf")),
-    "/var/cache/fontconfig",
+    *(f"/var/cache/{name}" for name in ("fontconfig", "ldconfig", "man")),
 )
 """All that jobs see of SERVICE_DATA on a machine without overlays."""
 SEARCHED: Final = ("/etc", "/opt", "/usr/local")

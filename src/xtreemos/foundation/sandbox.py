@@ -24,7 +24,7 @@ import msgspec
 
 from xtreemos.errors import UsageError
 from xtreemos.foundation.gpus import Device
-from xtreemos.foundation.jobd.model import FDS_FROM, FIFO_NAME, PARK_NAME, SOFTWARE
+from xtreemos.foundation.jobd.model import FDS_FROM, FIFO_NAME, PARK_NAME, SERVICE_DATA, SOFTWARE
 from xtreemos.foundation.resolver import ResolverFile, find_resolver
 from xtreemos.foundation.seccomp import seccomp_profile
 from xtreemos.foundation.words import bytes_of
@@ -55,8 +55,6 @@ SYSTEM = (
     "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/opt", "/nix", "/gnu", "/snap",
     "/var/lib", "/var/cache",
 )  # fmt: skip
-SERVICE_DATA = ("/var/lib", "/var/cache")
-"""The system folders in which services keep their sockets and FIFOs, beside the data of packages."""
 RUN_LINKS = (("/var/run", "/run"), ("/var/lock", "/run/lock"))
 
 RLIMITS = {

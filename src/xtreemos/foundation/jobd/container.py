@@ -22,7 +22,7 @@ import msgspec
 
 from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.foundation.guestsockets import GuestSocket, discard
-from xtreemos.foundation.jobd.model import FDS_FROM, RESTORE_CONFIG, SOFTWARE, StartFailed, StartRequest, Stdio
+from xtreemos.foundation.jobd.model import FDS_FROM, RESTORE_CONFIG, SERVICE_DATA, SOFTWARE, StartFailed, StartRequest, Stdio
 from xtreemos.foundation.jobd.sealed import SealedProgram
 
 PROGRAM_FD = 15  # the runtime's program in the child
@@ -253,7 +253,10 @@ def external_mounts(mountinfo: bytes, trees: Iterable[str] = SOFTWARE) -> bytes:
     below = tuple(f"{folder}/".encode() for folder in trees)
     # The kernel escapes white space with a backslash, and CRIU 4.2 misreads quoted values in a file of several lines.
     plain = sorted(place for place in places if place.startswith(below) and set(place).isdisjoint(b'\\"#]\r\v\f'))
-    return b"".join(b"external mnt[%b]:below%d\n" % (place, number) for number, place in enumerate(plain))
+    lines = [b"external mnt[%b]:below%d\n" % (place, number) for number, place in enumerate(plain)]
+    # A released node that restores mounts has a bind in place of each overlay, which crun knows by its path.
+    overlays = (place for place in map(str.encode, SERVICE_DATA) if place in places)
+    return b"".join([*lines, *(b"external mnt[%b]:%b\n" % (place, place) for place in overlays)])
 
 
 def remove_tree(folder: Path) -> None:

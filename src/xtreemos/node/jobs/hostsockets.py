@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from xtreemos.foundation import hostsockets
+from xtreemos.foundation.jobd.model import SERVICE_DATA
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.foundation.sandbox import SERVICE_DATA, probe_system
+from xtreemos.foundation.sandbox import probe_system
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.sandbox import Sandboxes
 from xtreemos.node.jobs.spares import Spares

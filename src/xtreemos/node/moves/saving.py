@@ -397,7 +397,7 @@ class Saver:
     def _places(self, running: Running) -> frozenset[str]:
         """Return the mounts that a restore needs. CRIU mounts the job's control group by itself, also on a released node that would not."""
         config = json.loads((self.jobs.bundle_of(running) / "config.json").read_bytes())
-        mounts = frozenset(f"{mount['type']} {mount['destination']}" for mount in config["mounts"] if mount["type"] != "cgroup")
+        mounts = frozenset(software.place_of(mount["type"], mount["destination"]) for mount in config["mounts"] if mount["type"] != "cgroup")
         return mounts if config["linux"]["readonlyPaths"] else mounts | {CONTAINERS}
 
     @contextlib.asynccontextmanager

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.foundation.criu import fitness
+from xtreemos.foundation.hostsockets import PACKAGE_DATA
 from xtreemos.foundation.sandbox import SYSTEM
 from xtreemos.images.model import ImageRef, volume_of
 from xtreemos.node.jobs.hooks import Start
@@ -59,6 +60,13 @@ def note(folder: Path, software: Software | None) -> None:
         (folder / FILE).unlink(missing_ok=True)
     else:
         (folder / FILE).write_bytes(msgspec.msgpack.encode(software))
+
+
+def place_of(kind: str, path: str) -> str:
+    """Return a mount as `Image.places` names it. However a node shows /var/lib and /var/cache, they count as the binds of release 0.4."""
+    if path in PACKAGE_DATA:
+        return f"bind {path.rpartition('/')[0]}"
+    return f"{'bind' if kind == 'overlay' else kind} {path}"
 
 
 def as_seen(image: Image, here: Image) -> tuple[fitness.Machine, frozenset[str]]:
