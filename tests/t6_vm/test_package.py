@@ -200,30 +200,6 @@ def test_booked_cores_are_a_cpuset(node):
     assert node.out(f"{RUN} -- nproc") == "1"
 
 
-@pytest.fixture
-def server(node):
-    """The guest as a dedicated node with all its processors: two NUMA nodes, each with one core of two threads."""
-    settings = "/var/lib/xtreemos/node/node.json"
-    dedicate = (
-        f"import json; old = json.load(open('/run/node.json')); json.dump(old | dict(dedicated=True), open('{settings}', 'w'))"
-    )
-    node.out(f'cp {settings} /run; python3 -c "{dedicate}"; chcpu -e 1-3; xos up --restart')
-    yield node
-    node.out(f"cp /run/node.json {settings}; chcpu -d 1-3; xos up --restart")
-
-
-def test_a_jobs_cores_and_memory_lie_in_one_numa_node(server):
-    where = r'x=$(printf %99999s); cat /sys/fs/cgroup/cpuset.cpus; grep heap /proc/$$/numa_maps | grep -o "N[01]" | sort -u'
-    server.out("sync; echo 1 >/proc/sys/vm/drop_caches")  # Linux takes another node's memory rather than shrink its cache
-    job = begin(server, f"{where}; echo ready; sleep 1000", options="--cpus 2")
-    try:
-        said = server.out(f"xos logs {job}"), server.out(f"{RUN} --cpus 2 -- bash -c '{where}; echo ready'")
-    finally:
-        server.out(f"xos kill -9 {job}; xos wait {job} || :")
-    assert sorted(map(str.split, said)) == [["0-1", "N0", "ready"], ["2-3", "N1", "ready"]]
-    assert server.out(f"cat {JOBS}/cpu.idle {JOBS}/cpu.weight").split() == ["0", "20"]
-
-
 @pytest.mark.guard
 def test_jobs_cannot_take_the_nodes_memory_and_the_victim_is_told_why(node):
     daemons = node.out("cat /run/xtreemos/pids.json")
@@ -416,6 +392,30 @@ def test_a_batch_script_uses_a_module_and_a_groups_nfs_folder_that_others_cannot
         assert node.out(f"{nfs} {RUN} /apps/hello/hello; {nfs} xos kill {waits} >/dev/null") == "hello"
     finally:
         node.out("rpc.nfsd 2")
+
+
+@pytest.fixture
+def server(node):
+    """The guest as a dedicated node with all its processors: two NUMA nodes, each with one core of two threads."""
+    settings = "/var/lib/xtreemos/node/node.json"
+    dedicate = (
+        f"import json; old = json.load(open('/run/node.json')); json.dump(old | dict(dedicated=True), open('{settings}', 'w'))"
+    )
+    node.out(f'cp {settings} /run; python3 -c "{dedicate}"; chcpu -e 1-3; xos up --restart')
+    yield node
+    node.out("chcpu -d 1-3")  # the remaining tests book no cores, so the node is spared another restart
+
+
+def test_a_jobs_cores_and_memory_lie_in_one_numa_node(server):
+    where = r'x=$(printf %99999s); cat /sys/fs/cgroup/cpuset.cpus; grep heap /proc/$$/numa_maps | grep -o "N[01]" | sort -u'
+    server.out("sync; echo 1 >/proc/sys/vm/drop_caches")  # Linux takes another node's memory rather than shrink its cache
+    job = begin(server, f"{where}; echo ready; sleep 1000", options="--cpus 2")
+    try:
+        said = server.out(f"xos logs {job}"), server.out(f"{RUN} --cpus 2 -- bash -c '{where}; echo ready'")
+    finally:
+        server.out(f"xos kill -9 {job}; xos wait {job} || :")
+    assert sorted(map(str.split, said)) == [["0-1", "N0", "ready"], ["2-3", "N1", "ready"]]
+    assert server.out(f"cat {JOBS}/cpu.idle {JOBS}/cpu.weight").split() == ["0", "20"]
 
 
 def test_the_kernel_has_logged_no_io_error(node):
