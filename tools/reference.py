@@ -44,6 +44,7 @@ SETTINGS = {
     "XOS_FILE_WORK": "Set for the jobs that transfer files: the volumes that they work in, by which the agent limits their nodes.",
     "XOS_FAR_END": "Set for the job that copies files: the modules that its client needs, and their digest.",
     "XOS_IMAGE": "The [image](../use/images.md) of jobs that have no `--image`.",
+    "XOS_LAB_DISKS": "With `xfs`, a lab's forgetful disks have XFS in place of ext4. That needs `mkfs.xfs`.",
     "XOS_LINK": "Set by `xos fs cp` for its jobs: which of four TCP connections to the node, 0 to 3, carries a job's streams.",
     "XOS_LOST_AFTER": "The default of `xos run --lost-after`, such as `30s` for a script that handles a failed node itself.",
     "XOS_CHECK_PROTECTION": "For tests. With `--env XOS_CHECK_PROTECTION=1`, each pre-copy of the job tries write protection and checks it by a full hash.",
