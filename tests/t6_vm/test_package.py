@@ -420,6 +420,30 @@ def test_a_personal_grid_in_an_nfs_home_outlives_a_logout_that_kills(guest):
         guest.sh(institute.END_STRICT_SERVER)
 
 
+@pytest.fixture
+def server(node):
+    """The guest as a dedicated node with all its processors: two NUMA nodes, each with one core of two threads."""
+    settings = "/var/lib/xtreemos/node/node.json"
+    dedicate = (
+        f"import json; old = json.load(open('/run/node.json')); json.dump(old | dict(dedicated=True), open('{settings}', 'w'))"
+    )
+    node.out(f'cp {settings} /run; python3 -c "{dedicate}"; chcpu -e 1-3; xos up --restart')
+    yield node
+    node.out("chcpu -d 1-3")  # the remaining tests book no cores, so the node is spared another restart
+
+
+def test_a_jobs_cores_and_memory_lie_in_one_numa_node(server):
+    where = r'x=$(printf %99999s); cat /sys/fs/cgroup/cpuset.cpus; grep heap /proc/$$/numa_maps | grep -o "N[01]" | sort -u'
+    server.out("sync; echo 1 >/proc/sys/vm/drop_caches")  # Linux takes another node's memory rather than shrink its cache
+    job = begin(server, f"{where}; echo ready; sleep 1000", options="--cpus 2")
+    try:
+        said = server.out(f"xos logs {job}"), server.out(f"{RUN} --cpus 2 -- bash -c '{where}; echo ready'")
+    finally:
+        server.out(f"xos kill -9 {job}; xos wait {job} || :")
+    assert sorted(map(str.split, said)) == [["0-1", "N0", "ready"], ["2-3", "N1", "ready"]]
+    assert server.out(f"cat {JOBS}/cpu.idle {JOBS}/cpu.weight").split() == ["0", "20"]
+
+
 def test_the_kernel_has_logged_no_io_error(node):
     node.out(f"{RUN} -- touch /tmp/first")
     assert "loop0" in node.out("losetup")

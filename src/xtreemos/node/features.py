@@ -66,6 +66,7 @@ from xtreemos.node.jobs.fencing import Fencing
 from xtreemos.node.jobs.foreground_leases import ForegroundLeases
 from xtreemos.node.jobs.guard import Guard
 from xtreemos.node.jobs.hooks import HookChain, JobHook
+from xtreemos.node.jobs.hostsockets import HostSockets
 from xtreemos.node.jobs.local import SLOTS_PER_CPU, LocalJobs
 from xtreemos.node.jobs.networks import JobNetworks, rules_of
 from xtreemos.node.jobs.output.saving import SavedOutput
@@ -186,16 +187,10 @@ class Features:
             self.selection,
             SiteJobs(node.vos, self.selection.of),
             MemberAttributes(node.vos, jobs, self._wake_detached),
-            # Admission. A user gets the first refusal.
-            self.availability,
-            self.guard,
-            self.policy,
-            self.temporary,
-            self.spending,
-            self.serving,
-            self.reservations,
+            *self._admission(),
             ProgramAudit(node.vos),
             # Jobs.
+            HostSockets(node.paths, jobs.sandboxes, jobs.spares),  # before any job can start
             self.service,
             AwaitedTickets(jobs),
             self.clocks,
@@ -215,12 +210,14 @@ class Features:
             self.metering.readings,
             self.metering,
             Processes(jobs),
-            Protection(jobs.cgroups, jobs.live, node.config.memory_bytes, jobs.ledger.is_driver),
+            Protection(
+                jobs.cgroups, jobs.live, node.config.memory_bytes, jobs.ledger.is_driver, is_dedicated=node.config.dedicated
+            ),
             Shares(node.paths, jobs.ledger, jobs.cgroups),
             SpareExpiry(jobs.spares, self._admission_rules),
             # The sandbox.
             self.homes,  # first, so that the home is requested while the others prepare
-            Pinning(node.config.name, jobs.ledger),
+            Pinning(node.config.name, jobs.ledger, self.machine.shape),
             *volumes,
             FileTimeouts(node.paths, node.vos),
             self.mapped,
@@ -244,6 +241,10 @@ class Features:
             *([CopiedFolders(jobs, self.results)] if self._has_grid_files else []),
             *self._services(),
         ]
+
+    def _admission(self) -> list[Component | JobHook]:
+        """Return the part of `in_order` that admits jobs. A user gets the first refusal."""
+        return [self.availability, self.guard, self.policy, self.temporary, self.spending, self.serving, self.reservations]
 
     def _services(self) -> list[Component | JobHook]:
         """Return the end of `in_order`: the services of the node."""

@@ -22,7 +22,7 @@ import msgspec
 
 from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.foundation.guestsockets import GuestSocket, discard
-from xtreemos.foundation.jobd.model import FDS_FROM, RESTORE_CONFIG, SOFTWARE, StartFailed, StartRequest, Stdio
+from xtreemos.foundation.jobd.model import FDS_FROM, RESTORE_CONFIG, SERVICE_DATA, SOFTWARE, StartFailed, StartRequest, Stdio
 from xtreemos.foundation.jobd.sealed import SealedProgram
 from xtreemos.foundation.socketpaths import bind_path
 
@@ -30,6 +30,7 @@ PROGRAM_FD = 15  # the runtime's program in the child
 SAFE_FD = 16  # sources of dup2 in the child lie above its targets
 COMPLAINT_BYTES = 65536  # more than it ever says
 PRELOAD = "libxoscriu.so"  # beside init
+REFUSAL_NAME = "refusal.log"  # why that library has stopped a save
 # The control groups are ours to make. The job's network has nobody in it who could send while it is saved.
 CRIU_WORDS = ("--manage-cgroups-mode=ignore", "--network-lock", "skip", "--file-locks", "--tcp-established")
 GHOST_BYTES_MAX = 1 << 30  # of a deleted file that is open
@@ -90,13 +91,16 @@ class Runtime:
         trees = {*SOFTWARE, *(one["destination"] for one in mounts if "rbind" in one["options"])}
         external = external_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes(), trees)
         config.write_bytes(b"ghost-limit %d\n" % GHOST_BYTES_MAX + external)
+        config.with_name(REFUSAL_NAME).unlink(missing_ok=True)
         return {
             "PATH": f"{self.crun.folder}:{CRUN_PATH}",
             "LD_PRELOAD": str(self.init.with_name(PRELOAD)),
             "CRIU_CONFIG_FILE": str(config),
+            "CRIU_REFUSAL": str(config.with_name(REFUSAL_NAME)),
             "CRIU_JOB_ROOT": f"/proc/{pid}/root",
             "CRIU_JOB_IDS": _ids_of(pid),
             "CRIU_DISK_RESERVE": f"{config.stat().st_dev} {reserve_bytes}",
+            "CRIU_REFUSED_COMPONENTS": os.environ.get("CRIU_REFUSED_COMPONENTS", "0"),
             # CRIU archives file systems in memory with tar, whose default format has whole seconds and no attributes.
             "TAR_OPTIONS": "--format=posix --xattrs --sparse-version=0.1 --atime-preserve=system",
         }
@@ -246,7 +250,10 @@ def external_mounts(mountinfo: bytes, trees: Iterable[str] = SOFTWARE) -> bytes:
     below = tuple(f"{folder}/".encode() for folder in trees)
     # The kernel escapes white space with a backslash, and CRIU 4.2 misreads quoted values in a file of several lines.
     plain = sorted(place for place in places if place.startswith(below) and set(place).isdisjoint(b'\\"#]\r\v\f'))
-    return b"".join(b"external mnt[%b]:below%d\n" % (place, number) for number, place in enumerate(plain))
+    lines = [b"external mnt[%b]:below%d\n" % (place, number) for number, place in enumerate(plain)]
+    # A released node that restores mounts has a bind in place of each overlay, which crun knows by its path.
+    overlays = (place for place in map(str.encode, SERVICE_DATA) if place in places)
+    return b"".join([*lines, *(b"external mnt[%b]:%b\n" % (place, place) for place in overlays)])
 
 
 def remove_tree(folder: Path) -> None:
