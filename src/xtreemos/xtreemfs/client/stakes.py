@@ -65,6 +65,8 @@ class Stakes:
         self.helpers: dict[int, str] = {}
         """Processes outside a job that change files for it."""
         self._notes: Mapping[str, Collection[int]] = {}
+        self._superseded: set[str] = set()
+        """Of the jobs in `_notes`."""
         self._active: dict[str, set[int]] = {}
         """Job -> the inodes in which it may have unsent changes."""
         self._written: dict[int, dict[str, float]] = {}
@@ -277,6 +279,11 @@ class Stakes:
     def follow(self, notes: Mapping[str, Collection[int]]) -> None:
         """Name the files in which the mount itself writes the notes of each job that has a checkpoint."""
         self._notes = notes
+        self._superseded.intersection_update(notes)
+
+    def may_note_in(self, ino: int) -> bool:
+        """Tell whether a file holds the notes of an attempt that still counts."""
+        return any(ino in files and job not in self._superseded for job, files in self._notes.items())
 
     def supersede(self, job: str) -> None:
         """Another attempt may have started: the job's unsent changes are dropped wherever their leases have been evicted.
@@ -286,6 +293,7 @@ class Stakes:
         volumes = {row.id for row in self._directory.state.volumes.values() if row.name.startswith(CHECKPOINTS_PREFIX)}
         checkpoints = (ino for ino in self._files_of("") if volume_of(ino) in volumes)
         self._barred |= dict.fromkeys((*self._files_of(job), *self._notes.get(job, ()), *checkpoints), Bar.SUPERSEDED)
+        self._superseded.update(self._notes.keys() & {job})
 
         def is_superseded(made: Made[What]) -> bool:
             return covers(job, made.what.job) or (not made.what.job and volume_of(made.under[0]) in volumes)

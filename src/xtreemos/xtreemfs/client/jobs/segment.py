@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import secrets
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -28,6 +30,8 @@ log = logging.getLogger(__name__)
 
 SMALL_BYTES: Final = 1 << 20
 """A file of up to so many bytes is copied even if the job only adds to it: its user may remove it before a restart."""
+T = TypeVar("T")
+WRITE_TRIES: Final = 5
 PART_BYTES: Final = 1 << 20
 SNAPSHOTS_MAX: Final = 48
 """With so many of a volume none is made for a job: the rest of 64 are for nights and people."""
@@ -153,10 +157,23 @@ class Segment:
         await self._append(Note("", (), None, activity=activity))
 
     async def _append(self, note: Note) -> None:
-        file = await self.within.to_write(self.followed.notes)
-        errors = self.within.client.data_of(file).errors
-        await self.within.append(file, line_of(note))
-        await self.within.keep(file, errors)
+        await self._durably(self.followed.notes, lambda file: self.within.append(file, line_of(note)))
+
+    async def _durably(self, ino: int, write: Callable[[Inode], Awaitable[T]]) -> T:
+        """Append to one of the segment's files and sync it; again if the bytes are lost, as when another part gets the lease in an outage."""
+        client, tries = self.within.client, 0
+        while True:
+            file, tries = await self.within.to_write(ino), tries + 1
+            errors = client.data_of(file).errors
+            try:
+                place = await write(file)
+                await self.within.keep(file, errors)
+            except FuseError as error:
+                is_lost = error.errno == errno.EIO and client.data_of(file).errors != errors
+                if not (is_lost and tries < WRITE_TRIES and client.stakes.may_note_in(ino)):
+                    raise
+            else:
+                return place
 
     def _remember(self, way: tuple[Name, ...], old: Old | None) -> None:
         if len(self._names) + len(self._depths) > REMEMBERED_MAX:
@@ -187,22 +204,21 @@ class Segment:
             inode.kernel.backing is not None or inode.ino in self.within.client.passthrough.lent
         )  # stores by that reach the OSD unseen
         snapshot = await self._snapshot(volume, inode) if size > COPIED_BYTES and is_named and not is_passed else ""
-        key = sealing.new_key() if is_secret and not snapshot else b""
-        at = -1 if snapshot else await self._copy(inode, size, key)
+        at, key = (-1, b"") if snapshot else await self._copy(inode, size, is_secret=is_secret)
         return msgspec.structs.replace(old, depth=Depth.BYTES, snapshot=snapshot, at=at, writer=self.followed.writer, key=key)
 
-    async def _copy(self, inode: Inode, size: int, key: bytes) -> int:
-        """Add a file's bytes to the old ones, encrypted if there is a `key`; return where they begin."""
-        if not size:
-            return 0
-        file = await self.within.to_write(self.followed.bytes)
-        errors, begin = self.within.client.data_of(file).errors, file.size
-        encrypt = sealing.stream(key).update if key else bytes
-        for at in range(0, size, PART_BYTES):
-            length = min(PART_BYTES, size - at)
-            await self.within.append(file, encrypt((await self.within.read(inode, at, length)).ljust(length, b"\0")))
-        await self.within.keep(file, errors)
-        return begin
+    async def _copy(self, inode: Inode, size: int, *, is_secret: bool) -> tuple[int, bytes]:
+        """Add a file's bytes to the old ones; return where they begin, and their key if they are secret."""
+
+        async def write(file: Inode) -> tuple[int, bytes]:
+            key = sealing.new_key() if is_secret else b""
+            begin, encrypt = file.size, sealing.stream(key).update if key else bytes
+            for at in range(0, size, PART_BYTES):
+                length = min(PART_BYTES, size - at)
+                await self.within.append(file, encrypt((await self.within.read(inode, at, length)).ljust(length, b"\0")))
+            return begin, key
+
+        return await self._durably(self.followed.bytes, write) if size else (0, b"")
 
     async def _snapshot(self, volume: str, inode: Inode) -> str:
         """Return the name of a snapshot that has a file as it is now; "" if none can be had."""
