@@ -549,6 +549,12 @@ def volume_at(path: str, user: str, vo: str) -> str:
     return filescope.home_of(user) if path.startswith("/home/") else path.removeprefix(f"{GRID_FILES}/{vo}").lstrip("/").partition("/")[0]
 
 
+NUMA_RANKS = {
+    "OMPI_MCA_hwloc_base_binding_policy": "numa:overload-allowed",
+    "OMPI_MCA_rmaps_base_mapping_policy": "numa",
+    "PRTE_MCA_hwloc_default_binding_policy": "none",
+}
+"""By its own defaults, Open MPI would confine each of two ranks to one core, with all its threads."""
 UNBOUND_RANKS = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_default_binding_policy": "none"}
 """Without these variables, Open MPI binds the ranks of every job to the node's first cores."""
 
@@ -570,7 +576,7 @@ def carried_env(env: dict[str, str]) -> dict[str, str]:
 
     What a node has told a calling job about its cores does not apply to the new job.
     """
-    told = dict((core_variables(env["XOS_CPUS"]) | UNBOUND_RANKS).items() & env.items()) if "XOS_CPUS" in env else {}
+    told = dict(((core_variables(env["XOS_CPUS"]) | UNBOUND_RANKS).items() | NUMA_RANKS.items()) & env.items()) if "XOS_CPUS" in env else {}
     return {
         k: "C.UTF-8" if k == "LC_CTYPE" and v == "UTF-8" else v  # a locale of macOS that Linux lacks
         for k, v in env.items()

@@ -13,7 +13,7 @@ from xtreemos.aem.agent.commands import table
 from xtreemos.cli import context
 from xtreemos.errors import TryLater, Unreachable, XosError
 from xtreemos.foundation.packets import is_served
-from xtreemos.foundation.paths import user_state_dir
+from xtreemos.foundation.paths import is_personal_session, user_state_dir
 from xtreemos.foundation.tools import native
 
 RESUME_TRIES = 3
@@ -51,11 +51,12 @@ def ensure_agent(argv: list[str]) -> bool:
         _without_session(argv, context.not_logged_in())
     vo = os.path.basename(os.readlink(link)).removeprefix("ghost-").removesuffix(".sock")
     from xtreemos.aem.agent.login import launcher
+    from xtreemos.node.rootless import logout
 
     context.choose(table.option_value(table.global_options(argv), "--grid"), None)
     for _ in range(RESUME_TRIES):
         try:
-            launcher.resume(context.grid_dir(), vo)
+            launcher.resume(context.grid_dir(), vo, scope=logout.protect()[0] if is_personal_session(vo) else ())
         except TryLater:  # the new one was killed, too; the session is still in the keyring
             continue
         except XosError:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from xtreemos.foundation.jobd.model import SERVICE_DATA
+from xtreemos.foundation.mountinfo import MountRow
 from xtreemos.foundation.sandbox import SystemTree
 
 PACKAGE_DATA: Final = (
@@ -26,6 +27,7 @@ PACKAGE_DATA: Final = (
 """All that jobs see of SERVICE_DATA on a machine without overlays."""
 SEARCHED: Final = ("/etc", "/opt", "/usr/local")
 SEARCH_DEPTH: Final = 5
+REMOTE_KINDS: Final = ("nfs", "fuse", "cifs", "smb", "ceph", "lustre", "gpfs", "beegfs", "afs", "9p", "autofs")
 _FSOPEN, _FSCONFIG, _FSOPEN_CLOEXEC, _SET_STRING, _CREATE = 430, 431, 1, 1, 6
 
 
@@ -52,6 +54,12 @@ def screened(system: SystemTree, empty: Path) -> tuple[SystemTree, str]:
 def bound_paths(table: str) -> set[str]:
     """Return the absolute paths in the text of /proc/net/unix. Pure."""
     return {row[7] for line in table.split("\n") if len(row := line.split(None, 7)) == 8 and row[7].startswith("/")}
+
+
+def on_local_disks(paths: Iterable[str], mounts: Iterable[MountRow]) -> set[str]:
+    """Leave out the paths on file servers. crun looks up each mask, so a dead server would block every start. Pure."""
+    remote = tuple(f"{row.place}/" for row in mounts if row.kind.startswith(REMOTE_KINDS))
+    return {path for path in paths if not path.startswith(remote)}
 
 
 def search(folder: str, skipped: Collection[str], depth: int = SEARCH_DEPTH) -> Iterator[str]:

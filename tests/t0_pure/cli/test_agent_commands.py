@@ -25,7 +25,7 @@ def test_a_command_goes_on_with_the_agent_that_another_one_has_started_meanwhile
     tried = []
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as other:
 
-        def resume(_grid, vo):
+        def resume(_grid, vo, **_how):
             tried.append(vo)
             other.bind(str(agent_folder / "ghost-demo.sock"))
             other.listen()
@@ -37,7 +37,7 @@ def test_a_command_goes_on_with_the_agent_that_another_one_has_started_meanwhile
 
 
 def test_who_has_no_session_to_go_on_with_is_told_to_log_in(agent_folder, monkeypatch, capsys):
-    def resume(_grid, vo):
+    def resume(_grid, vo, **_how):
         raise UsageError(f"no session of {vo}", "")
 
     monkeypatch.setattr(launcher, "resume", resume)
@@ -49,7 +49,7 @@ def test_who_has_no_session_to_go_on_with_is_told_to_log_in(agent_folder, monkey
 def test_an_agent_that_is_killed_as_it_starts_is_started_again_and_nobody_is_told_to_log_in(agent_folder, monkeypatch, capsys):
     tried = []
 
-    def resume(_grid, vo):
+    def resume(_grid, vo, **_how):
         tried.append(vo)
         raise TryLater("the session's agent ended before it answered")
 

@@ -4,6 +4,7 @@ import os
 import stat
 
 from xtreemos.foundation import hostsockets
+from xtreemos.foundation.mountinfo import MountRow
 from xtreemos.foundation.sandbox import SystemTree
 
 
@@ -32,3 +33,8 @@ def test_without_overlays_jobs_see_only_package_data(tmp_path):
     assert trouble
     assert not system.empty
     assert set(system.folders) - set(hostsockets.PACKAGE_DATA) == {"/usr"}
+
+
+def test_no_socket_on_a_file_server_is_masked():
+    mounts = [MountRow("2", "1", (0, 1), "/", place, kind, "") for place, kind in (("/opt", "xfs"), ("/opt/site", "nfs4"))]
+    assert hostsockets.on_local_disks(["/opt/site/db", "/opt/site2/db"], mounts) == {"/opt/site2/db"}

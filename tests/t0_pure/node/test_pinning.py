@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from xtreemos.aem.jobspec import UNBOUND_RANKS, Ancestor, JobSpec, Pipes, carried_env, core_variables
+from xtreemos.aem.jobspec import NUMA_RANKS, UNBOUND_RANKS, Ancestor, JobSpec, Pipes, carried_env, core_variables
 from xtreemos.aem.scheduling.cores import PhysicalCore
 from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.holds import Use
@@ -58,7 +58,9 @@ def test_a_node_with_whole_cores_lends_one_thread_of_each(monkeypatch):
     assert set(Node(shape=topology.lent_shape(whole_cores=True)).start("a", cpus=2).cores) == {0, 2}
 
 
-@pytest.mark.parametrize(("shape", "cpus", "env"), [(SOCKETS, 4, {}), (SOCKETS, 3, UNBOUND_RANKS), (THREE, 3, UNBOUND_RANKS)])
+@pytest.mark.parametrize(
+    ("shape", "cpus", "env"), [(SOCKETS, 4, NUMA_RANKS), (SOCKETS, 3, UNBOUND_RANKS), (THREE, 3, UNBOUND_RANKS)]
+)
 def test_ranks_are_bound_only_in_a_job_with_all_of_several_numa_nodes(shape, cpus, env):
     node = Node(shape=shape)
     node.start("a", cpus=cpus)

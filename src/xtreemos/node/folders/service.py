@@ -12,6 +12,7 @@ from typing import Any
 from xtreemos.aem.folders import FACT, IDS_FACT, identity, is_in
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import TryLater, XosError
+from xtreemos.foundation.paths import user_state_dir
 from xtreemos.foundation.sandbox import Bind, SandboxSpec, Submounts
 from xtreemos.foundation.words import bytes_of
 from xtreemos.node.component import Component
@@ -32,7 +33,8 @@ class OwnerFolders(Component, JobHook):
         self._node = node
         self._is_isolated = is_isolated
         self._file = str(node.paths.private / store.FILE)
-        self._state = os.path.realpath(node.paths.dir)
+        of_lender = [user_state_dir()] if node.config.rootless else []  # a shared home also has the keys of other machines
+        self._state = [os.path.realpath(folder) for folder in (node.paths.dir, *of_lender)]
         self._version: tuple[int, int] | None = None
         self._folders: tuple[Folder, ...] = ()
         self._probes = Probes()
@@ -93,8 +95,12 @@ class OwnerFolders(Component, JobHook):
 
     def _without_state(self, sandbox: SandboxSpec) -> SandboxSpec:
         """Hide the keys and sockets of a node without root from jobs that are shown its lender's home."""
-        holders = [one for one in sandbox.work if one.submounts and is_in(self._state, [one.source])]
-        places = [(one.target or one.source) + self._state.removeprefix(one.source) for one in holders]
+        places = [
+            (one.target or one.source) + folder.removeprefix(one.source)
+            for one in sandbox.work
+            for folder in self._state
+            if one.submounts and is_in(folder, [one.source])
+        ]
         return dataclasses.replace(sandbox, hidden=(*sandbox.hidden, *places))
 
     async def _answering(self, start: Start, chosen: Sequence[Choice]) -> list[Choice]:

@@ -73,9 +73,10 @@ class HostSockets(Component):
 
     def _find(self) -> dict[str, int]:
         paths = {*self._masked, *hostsockets.bound_paths(os.fsdecode(Path("/proc/net/unix").read_bytes()))}
+        mounts = list(mount_rows(mount_list()))
         if time.monotonic() - self._searched_s > SEARCH_S:
             self._searched_s = time.monotonic()
-            skipped = {str(self._paths.dir), *(row.place for row in mount_rows(mount_list()))}
+            skipped = {str(self._paths.dir), *(row.place for row in mounts)}
             paths.update(path for folder in hostsockets.SEARCHED for path in hostsockets.search(folder, skipped))
-        of_owner = (path for path in paths if not path.startswith(f"{self._paths.dir}/"))
+        of_owner = (path for path in hostsockets.on_local_disks(paths, mounts) if not path.startswith(f"{self._paths.dir}/"))
         return hostsockets.exposed(of_owner, set(self._system.folders).difference(SERVICE_DATA))

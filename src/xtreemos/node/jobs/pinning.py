@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from xtreemos.aem.jobspec import UNBOUND_RANKS, JobSpec
+from xtreemos.aem.jobspec import NUMA_RANKS, UNBOUND_RANKS, JobSpec
 from xtreemos.aem.scheduling.cores import Assignment, PhysicalCore, choose_cores
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.ledger import Ledger
@@ -23,8 +23,8 @@ class Pinning(JobHook):
     async def prepare(self, start: Start) -> None:
         if start.spec.cpus or start.spec.into:
             start.running.pin_to(self._choose(start.spec, self._ledger.entries(), self._ledger.numa_of(start.running.cards)))
-        if start.spec.cpus and not self._binds_ranks(start.spec.cpus):
-            start.set_env(UNBOUND_RANKS)
+        if start.spec.cpus:
+            start.set_env(NUMA_RANKS if self._binds_ranks(start.spec.cpus) else UNBOUND_RANKS)
 
     def _binds_ranks(self, cpus: float) -> bool:
         """Open MPI may bind ranks if the job has all cores, and a rank could otherwise be moved away from its memory."""

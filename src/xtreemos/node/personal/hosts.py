@@ -28,12 +28,12 @@ WORKED_S: Final = 10
 _RECONNECTING: Final = f"""
 pause={RECONNECT_S}
 while :; do
-  began=$(date +%s); "$@" >/dev/null; : >"$0"
-  [ $(($(date +%s) - began)) -lt {WORKED_S} ] || pause=0
+  began=$(date +%s); "$@" >"$0.output"; : >"$0"
+  [ $(($(date +%s) - began)) -lt {WORKED_S} ] || [ ! -s "$0.output" ] || pause=0
   [ $pause -lt {WORKED_S} ] || exec sleep {RECONNECT_S}
   sleep $pause; pause=$((2 * pause + 2))
 done"""
-"""A tunnel that has lasted WORKED_S is tried again after 0, 2 and 6 s, before the leases of the machine's jobs expire."""
+"""A tunnel that has logged in and lasted WORKED_S is tried again after 0, 2 and 6 s, before the leases of the machine's jobs expire."""
 _OPTIONS: Final = (
     "BatchMode=yes",
     "ConnectTimeout=30",
@@ -196,6 +196,6 @@ def ended_mark(places: Places, host: Host) -> Path:
 def tunnel(places: Places, host: Host, port: int) -> dict[str, Any]:
     """Return the supervisor's row for the machine's tunnel, which also starts its node after a reboot."""
     wrapper = ["/bin/sh", "-c", _RECONNECTING, str(ended_mark(places, host))]
-    ssh = _command(host.destination, f"exec {_member(host, 'serve', str(port))}", _forwards(port))
+    ssh = _command(host.destination, f"echo; exec {_member(host, 'serve', str(port))}", _forwards(port))
     agent = f"SSH_AUTH_SOCK={os.environ.get('SSH_AUTH_SOCK', '')}"  # an argument, so that a new ssh-agent renews the tunnel
     return {"name": service_of(host), "argv": [*wrapper, "env", agent, *ending_with_us("TERM"), *ssh], "renews": True}

@@ -32,9 +32,7 @@ def login(directory: Path, vo: str, user: str, password: str, *, scope: Sequence
     """
     if (SEATS / str(os.getuid())).is_dir() and pwd.getpwuid(os.getuid()).pw_gecos == f"{user}.{vo}":
         return asyncio.run(_by_node(directory, password))
-    return _start(
-        vo, ["--grid", str(directory), "--vo", vo, "--user", user], password, before=["setsid", "--fork", *scope] if scope else ()
-    )
+    return _start(vo, ["--grid", str(directory), "--vo", vo, "--user", user], password, before=_detaching(scope))
 
 
 async def _by_node(directory: Path, password: str) -> dict[str, Any]:
@@ -77,9 +75,13 @@ def attached(directory: Path, vo: str, user: str, session: str) -> Iterator[int]
             process.terminate()
 
 
-def resume(directory: Path, vo: str) -> dict[str, Any]:
+def resume(directory: Path, vo: str, *, scope: Sequence[str] = ()) -> dict[str, Any]:
     """Start an agent again that died, from the session in the kernel's keyring; answers and errors as `login`."""
-    return _start(vo, ["--grid", str(directory), "--vo", vo, "--user", "-", "--resume"], "")
+    return _start(vo, ["--grid", str(directory), "--vo", vo, "--user", "-", "--resume"], "", before=_detaching(scope))
+
+
+def _detaching(scope: Sequence[str]) -> Sequence[str]:
+    return ["setsid", "--fork", *scope] if scope else ()
 
 
 def _start(
