@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import logging
 import math
 import shutil
@@ -53,11 +54,11 @@ from xtreemos.node.jobs.hooks import HookChain, JobHook, Start
 from xtreemos.node.jobs.ledger import Ledger
 from xtreemos.node.jobs.line import Lines, wait_reviewed
 from xtreemos.node.jobs.origin import Origin
-from xtreemos.node.jobs.orphans import UnattendedStarts
 from xtreemos.node.jobs.refusals import CannotRestore, JobdRestarted, NodeFull, NoSuchJob
 from xtreemos.node.jobs.running import SANDBOX, AwayBounds, Running, meta_of, running_of, split_key
 from xtreemos.node.jobs.sandbox import Sandboxes
 from xtreemos.node.jobs.spares import ShortSeries, Spares, kind_of
+from xtreemos.node.jobs.unattended import UnattendedStarts
 from xtreemos.node.people.accounts import Guests
 
 log = logging.getLogger(__name__)
@@ -114,7 +115,6 @@ class LocalJobs:
         self.away_bounds = away_bounds
         self._followers = Followers()
         self.live: dict[str, Running] = {}
-        self.unattended = UnattendedStarts(self)
         self.ledger = Ledger(
             node, slots, facts, self.live, overbooking=overbooking, reserve_bytes=reserve_bytes, transfers_max=transfers_max
         )
@@ -622,6 +622,11 @@ class LocalJobs:
             running.moves_out()
             return False
         return True
+
+    @functools.cached_property
+    def unattended(self) -> UnattendedStarts:
+        """Knows which starts an agent waits for."""
+        return UnattendedStarts(self.live)
 
     def say(self, running: Running, text: str, *, is_advice: bool = False) -> None:
         """Tell a job's user something, whether or not anybody follows the job (see `notices`)."""

@@ -7,22 +7,17 @@ A program that may be started again elsewhere is frozen meanwhile (`foreground_l
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 import signal
-from collections import Counter
-from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from xtreemos.aem.recovery.timeouts import FENCE_S
-from xtreemos.errors import TryLater, XosError
+from xtreemos.errors import XosError
 from xtreemos.foundation.clocks import boot_clock_s
 
 if TYPE_CHECKING:
-    from xtreemos.fabric.rpc import ServerCall
     from xtreemos.node.jobs.local import LocalJobs
-    from xtreemos.node.jobs.running import Running
 
 log = logging.getLogger(__name__)
 
@@ -37,41 +32,6 @@ def signal_due(leased: bool, away_s: float, wait_s: float = ORPHAN_S, *, freezes
     if leased:
         return signal.SIGKILL if away_s > (wait_s if freezes else FENCE_S) else 0
     return 0 if away_s <= wait_s else signal.SIGHUP if away_s <= wait_s + ORPHAN_S else signal.SIGKILL
-
-
-class UnattendedStarts:
-    """Revokes the lease of a foreground attempt that is still starting FENCE_S after its agent has left, and may be replaced."""
-
-    def __init__(self, jobs: LocalJobs) -> None:
-        self._jobs = jobs
-        self._waiting = Counter[str]()
-
-    @contextlib.contextmanager
-    def awaiting(self, call: ServerCall, job: str, attempt: int) -> Iterator[None]:
-        """Count the caller as waiting for the start of an attempt."""
-        self._waiting[key := f"{job}.{attempt}"] += 1
-        try:
-            yield
-        finally:
-            self._waiting[key] -= 1
-            if not self._waiting[key]:
-                del self._waiting[key]
-            running = self._jobs.live.get(key)
-            if call.peer.is_lost and running and (running.vo, running.user) == (call.caller.vo, call.caller.name):
-                asyncio.get_running_loop().call_later(call.peer.heard_s + FENCE_S - boot_clock_s(), self._expire, running)
-
-    async def wait_attended(self, running: Running) -> None:
-        """Hold a rollback back until the attempt's agent waits for it. A daemon that was stopped may have read a stale request."""
-        for _ in range(round(FENCE_S / LOOK_S)):
-            if self._waiting[running.key] or running.detached or running.arrives or not running.leased:
-                return
-            await asyncio.sleep(LOOK_S)
-        raise TryLater(f"the agent of job {running.job} has left during its start", "try again")
-
-    def _expire(self, running: Running) -> None:
-        if running.leased and not (running.detached or running.started.is_set() or self._waiting[running.key]):
-            running.abandoned()
-            running.lease.revoke()
 
 
 async def reap(jobs: LocalJobs) -> None:

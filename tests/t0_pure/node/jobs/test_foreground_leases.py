@@ -10,7 +10,7 @@ import pytest
 from kits.virtualtime import run_virtual
 from xtreemos.aem.jobspec import Ancestor, Anchor
 from xtreemos.errors import NotFound, TryLater
-from xtreemos.node.jobs import foreground_leases, lease, orphans
+from xtreemos.node.jobs import foreground_leases, lease, unattended
 from xtreemos.node.jobs.running import Running
 
 PARENT = ("jbbbbbbbbbbbb", 1)
@@ -121,10 +121,10 @@ def test_a_start_that_ends_after_its_agent_has_left_gets_no_fresh_lease(monkeypa
 
 @pytest.mark.parametrize("returns", [False, True])
 def test_a_start_that_outlasts_its_lease_is_revoked_unless_the_agent_has_returned(monkeypatch, returns):
-    monkeypatch.setattr(orphans, "boot_clock_s", float)
+    monkeypatch.setattr(unattended, "boot_clock_s", float)
     job = Node(monkeypatch, leased=True).job
     job.started.clear()
-    starts = orphans.UnattendedStarts(SimpleNamespace(live={job.key: job}))
+    starts = unattended.UnattendedStarts({job.key: job})
     call = SimpleNamespace(caller=SimpleNamespace(vo="demo", name="alice"), peer=SimpleNamespace(is_lost=True, heard_s=0))
 
     async def scene():
@@ -139,7 +139,7 @@ def test_a_start_that_outlasts_its_lease_is_revoked_unless_the_agent_has_returne
 
 def test_files_are_rolled_back_only_for_an_agent_that_still_waits(monkeypatch):
     job = Node(monkeypatch, leased=True).job
-    starts = orphans.UnattendedStarts(SimpleNamespace(live={}))
+    starts = unattended.UnattendedStarts({})
     with starts.awaiting(SimpleNamespace(peer=SimpleNamespace(is_lost=True)), job.job, 1):
         run_virtual(starts.wait_attended(job))
     with pytest.raises(TryLater, match="has left"):
