@@ -94,7 +94,7 @@ def test_copies_of_inputs_leave_space_for_the_spooled_round(monkeypatch):
 
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_a_checkpoint_stays_while_its_job_reads_the_old_input_that_it_keeps(has_ended):
-    node = Mock(checkpoints=AsyncMock(reader_of=AsyncMock(return_value="jbbbbbbbbbbbb")))
+    node = Mock(_locate=AsyncMock(), checkpoints=AsyncMock(reader_of=AsyncMock(return_value="jbbbbbbbbbbbb")))
     agent = Mock(
         _ask=lambda _method, params: MoveService.remove(node, Mock(params=params)), _has_ended=AsyncMock(return_value=has_ended)
     )
@@ -104,6 +104,6 @@ def test_a_checkpoint_stays_while_its_job_reads_the_old_input_that_it_keeps(has_
 
 
 def test_an_earlier_agent_removes_that_checkpoint_but_not_the_input():
-    node = Mock(checkpoints=AsyncMock())
+    node = Mock(_locate=AsyncMock(), checkpoints=AsyncMock())
     asyncio.run(MoveService.remove(node, Mock(params={"id": "jaaaaaaaaaaaa"})))
     assert standins.needless(["2.inputs", "2.used", "2.j.moment"], 2, **node.checkpoints.remove.call_args.kwargs) == []

@@ -99,8 +99,8 @@ class PartCheckpoints:
         self._names = keep.checkpoints_of(*(agent.own_line or [first.job]), series=self._series)
         self.specs = [_in_series(one, self._series) for one in specs] if first.retry else specs
         """The parts as they began."""
-        has_baseline = baseline.is_submitted(agent.own_job) if agent.driver else baseline.is_assured(agent.registry)
-        if has_baseline and self._every_s is not None and first.retry and not first.resume:
+        is_new = self._every_s is not None and first.retry and not first.resume
+        if is_new and (baseline.is_submitted(agent.own_job) if agent.driver else baseline.is_assured(agent.registry)):
             self.specs = [baseline.for_part(one, self._names[1]) for one in self.specs]
         self.saved: Saved | None = None
         self._unsure: Saved | None = None
