@@ -226,6 +226,6 @@ def test_a_node_without_root_shows_a_folder_read_only(lab):
         lender.out("xos folder add --user ~ --to demo")
         look = "find .local -name 'joined-*' -o -name node.json"
         assert "node.json" in lender.out(look)
-        assert [one.rpartition("/")[2][:6] for one in lender.use(f"run --cwd {lender.home} -- {look}").split()] == ["joined"]
+        assert lender.use(f"run --cwd {lender.home} -- find .local/state -mindepth 1").split() == [".local/state/xtreemos"]
     assert "secret" in said
     assert "Read-only file system" in said
