@@ -289,8 +289,8 @@ class Saver:
     async def saving_turn(self, running: Running, *, drop: bool) -> AsyncIterator[None]:
         """Take the `turn` of a running job and `check` it. In the other order, an earlier save's CRIU would look like a debugger."""
         async with self.turn(running):
+            await self.check(running, drop=drop)
             try:
-                await self.check(running, drop=drop)
                 await self.captures.refresh()
                 yield
             except (OSError, XosError) as error:  # the job's processes, control group and folder vanish at its end
