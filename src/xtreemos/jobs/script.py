@@ -16,6 +16,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from xtreemos.aem.definition.prologue import for_personal_grid
 from xtreemos.aem.definition.wrappers import FOLDER, NUMBER, PERSONAL_FOLDER, STREAMS_VARIABLE, TASK
 from xtreemos.errors import JSON_ERRORS, UsageError
 from xtreemos.foundation.demands import BadArgument, Demands, checked
@@ -174,7 +175,8 @@ def script(wanted: Wanted, *, foreground: bool = False, is_personal: bool = Fals
         program = f"{_interpreter(wanted.text)} {file} {program}".rstrip()
     if wanted.stdin or not foreground:
         lines.append(f"exec <{word(wanted.stdin or '/dev/null')} || exit\n")
-    text = f"{{\n{''.join(lines)}{_outputs(wanted)}{wanted.setup}\nexec {program}\n}}\n"
+    setup = for_personal_grid(wanted.setup) if is_personal else wanted.setup
+    text = f"{{\n{''.join(lines)}{_outputs(wanted)}{setup}\nexec {program}\n}}\n"
     if "\0" in text:
         raise UsageError("the job's script, arguments or variables contain a NUL byte", "submit a text file")
     return text

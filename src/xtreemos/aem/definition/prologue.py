@@ -1,6 +1,6 @@
 """Shell text that runs before a batch script: it puts `srun`, `scontrol` and `module` on the PATH, and starts the watchers of --signal and of the limits. Pure.
 
-`legacy` must recognise each text, or rules judge the job as `sh`.
+`legacy` must recognise each text, or rules judge the job as `sh`. So a released text never changes.
 """
 
 from __future__ import annotations
@@ -56,8 +56,7 @@ _TO_STEPS: Final = 'for _f in "$_dir"/steps/*; do kill -{number} "${{_f##*/}}"; 
 
 def commands(system: str) -> str:
     """Return the text that puts a system's commands for jobs on the PATH."""
-    personal = "${XOS_PERSONAL_JOB:+:$_f/batch/login}"  # without a sandbox, the machine's own sbatch would reach its cluster
-    path = f'"$_f/batch/slurm:$_f/batch/bin{personal}"' if system == "slurm" else '"$_f/batch/bin"'
+    path = '"$_f/batch/slurm:$_f/batch/bin"' if system == "slurm" else '"$_f/batch/bin"'
     return f"""\
 for _f in {PLACES}; do
   [ -f "$_f/batch/bash_env" ] || continue
@@ -68,6 +67,13 @@ for _f in {PLACES}; do
 done
 export XOS_BATCH_DIR="$_dir" TMPDIR="${{TMPDIR:-/tmp}}"
 """
+
+
+def for_personal_grid(setup: str) -> str:
+    """Put our `sbatch` on the PATH of a Slurm job, too: without a sandbox, the machine's own would reach its cluster."""
+    return setup.replace(
+        commands("slurm"), commands("slurm").replace("/batch/bin", "/batch/bin${XOS_PERSONAL_JOB:+:$_f/batch/login}")
+    )
 
 
 def host_file(ranks: Sequence[int]) -> str:
