@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import os
+import subprocess
 
 import pytest
 
 from kits.grid import as_root_of, until
+from xtreemos.fabric import rpc
 from xtreemos.foundation.placed import GRACE_S
 from xtreemos.xtreemfs.nodeidentities import read_tickets
 from xtreemos.xtreemfs.ticket import NODE_LIFE_S, Ticket, session_behind
@@ -59,6 +63,36 @@ def test_a_foreground_child_gets_a_ticket_for_its_own_node_only(grid):
     (ticket,) = [ticket for ticket, record in tickets_at(grid, "n2", "bob") if record not in before]
     assert (ticket.node, ticket.job) == ("n2", "")
     assert ticket.expires_at - ticket.issued_at <= NODE_LIFE_S
+
+
+async def expire_ticket(grid, node: str, user: str) -> None:
+    """Leave a node's mount as an outage of ten minutes does: the user's only ticket has expired."""
+    ((ticket, record),) = (row for row in tickets_at(grid, node, user) if not row[0].job)
+    expired = record.replace(ticket.expires_at.to_bytes(4), ticket.issued_at.to_bytes(4))
+    with contextlib.closing(await rpc.connect_unix(grid.file(node, "/run/xtreemos/fs/demo/mount.sock"))) as mount:
+        await mount.call("leave", {"user": user})
+        await mount.call("delegate", {"ticket": expired})
+
+
+@pytest.mark.story
+def test_a_job_that_waits_for_its_ticket_delays_no_login(grid):
+    grid.renew("bob")
+    script = "echo started; read line; mkdir ~/t5-lapsed && rmdir ~/t5-lapsed"
+    words = grid.inside("n1", "xos", "run", "--node", "n2", "--", "sh", "-c", script, user="bob")
+    mark = grid.file("n2", "/run/xtreemos/fs/demo/awaited/bob")
+    with (
+        subprocess.Popen(words, env=grid.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as job,
+        contextlib.ExitStack() as cleanup,
+    ):
+        cleanup.callback(job.kill)
+        cleanup.callback(grid.renew, "bob")
+        assert job.stdout.readline() == b"started\n"
+        until(mark.exists, "the mount knows of the job")
+        asyncio.run(expire_ticket(grid, "n2", "bob"))
+        job.stdin.close()
+        until(lambda: "waits for" in grid.out("xos ps", user="bob"), "the job waits, and keeps the home locked")
+        grid.out("xos whoami", user="bob", node="n2")  # logs in
+        assert job.wait(60) == 0
 
 
 @pytest.mark.soak

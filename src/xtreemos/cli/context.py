@@ -22,7 +22,15 @@ from xtreemos.errors import (
     XosError,
     error_report,
 )
-from xtreemos.foundation.paths import PERSONAL_JOB, NodePaths, agent_dir, find_grid_dir, is_personal_session, personal_dir
+from xtreemos.foundation.paths import (
+    DEFAULT_DIR,
+    PERSONAL_JOB,
+    NodePaths,
+    agent_dir,
+    find_grid_dir,
+    is_personal_session,
+    personal_dir,
+)
 from xtreemos.foundation.tools import need_node
 
 if TYPE_CHECKING:
@@ -40,6 +48,11 @@ def choose(grid: str | None, vo: str | None) -> None:
     _state["vo"] = vo
     if grid is not None:
         os.environ["XOS_GRID"] = grid
+
+
+def ignore_home() -> None:
+    """Use the machine's grid from now on, unless one is named, and do not look for a grid file in the home."""
+    _state["grid"] = os.environ.get("XOS_GRID") or str(DEFAULT_DIR)
 
 
 def grid_dir() -> Path:

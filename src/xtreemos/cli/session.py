@@ -13,6 +13,7 @@ from xtreemos.cli.vo_end_dates import remind
 from xtreemos.cli.vo_login import with_code
 from xtreemos.errors import NotLoggedIn, RemoteError, Unreachable, UsageError, XosError
 from xtreemos.foundation.clocks import moment
+from xtreemos.foundation.ownaccount import own_vo
 from xtreemos.foundation.paths import agent_dir
 from xtreemos.names import split_user_at_vo
 
@@ -39,6 +40,8 @@ def login(
         from xtreemos.cli import login_provider
         from xtreemos.vo.grid import load_grid
 
+        if who.rpartition("@")[2] == own_vo():  # calls in that VO's home may be waiting for this login's ticket
+            context.ignore_home()
         if home and (provider or browser):
             raise UsageError("--from does not go with --provider or --browser", "choose one way of logging in")
         if "@" in who or link or password_stdin:

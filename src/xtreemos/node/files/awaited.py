@@ -13,11 +13,17 @@ from typing import Final
 
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.running import Running
 from xtreemos.xtreemfs.nodeidentities import AWAITED
 
 log = logging.getLogger(__name__)
 
 LOOK_S: Final = 5.0
+
+
+def needs_ticket(running: Running) -> bool:
+    """An ended job stays listed until its agent returns, but needs no files once the review has delivered its data."""
+    return bool(running.away_s) and not running.why and not running.reviewed.is_set()
 
 
 def mark(folder: Path, users: set[tuple[str, str]]) -> None:
@@ -40,7 +46,7 @@ class AwaitedTickets(Component):
         await self._jobs.wait_life()
         marked = None
         while True:
-            users = {(one.vo, one.user) for one in self._jobs.live.values() if one.away_s and not one.why}
+            users = {(one.vo, one.user) for one in self._jobs.live.values() if needs_ticket(one)}
             if users != marked:
                 try:
                     mark(self._jobs.paths.run / "fs", users)

@@ -18,6 +18,7 @@ from typing import Any
 
 from xtreemos.errors import RemoteError, TryLater
 from xtreemos.foundation.keyring import KeyringFailed, join_new_session
+from xtreemos.foundation.ownaccount import own_vo
 from xtreemos.foundation.paths import SEATS, NodePaths
 from xtreemos.foundation.tools import SYSTEM_PATH, as_user, ending_with_us, modules
 
@@ -32,7 +33,8 @@ def login(directory: Path, vo: str, user: str, password: str, *, scope: Sequence
     """
     if (SEATS / str(os.getuid())).is_dir() and pwd.getpwuid(os.getuid()).pw_gecos == f"{user}.{vo}":
         return asyncio.run(_by_node(directory, password))
-    return _start(vo, ["--grid", str(directory), "--vo", vo, "--user", user], password, before=_detaching(scope))
+    env = os.environ | ({"PYTHONNOUSERSITE": "1"} if vo == own_vo() else {})  # the home needs this login
+    return _start(vo, ["--grid", str(directory), "--vo", vo, "--user", user], password, before=_detaching(scope), env=env)
 
 
 async def _by_node(directory: Path, password: str) -> dict[str, Any]:
