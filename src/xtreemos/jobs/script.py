@@ -16,8 +16,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from xtreemos.aem.definition.prologue import for_personal_grid
-from xtreemos.aem.definition.wrappers import FOLDER, NUMBER, PERSONAL_FOLDER, STREAMS_VARIABLE, TASK
+from xtreemos.aem.definition.wrappers import FOLDER, NUMBER, PERSONAL_FOLDER, STREAMS_VARIABLE, TASK, for_personal_grid
 from xtreemos.errors import JSON_ERRORS, UsageError
 from xtreemos.foundation.demands import BadArgument, Demands, checked
 from xtreemos.jobs.model import SCRIPT_VARIABLE, Label, ranges

@@ -300,7 +300,7 @@ def _job_script() -> re.Pattern[str]:
 def _prologues() -> str:
     """Return a pattern for one piece of a batch command's `Wanted.setup`. Examples are the templates, with any numbers."""
     examples = [prologue.commands("slurm"), prologue.commands("pbs"), prologue.RESTART_COUNT, prologue.GRANTED]
-    examples += [prologue.for_personal_grid(prologue.commands("slurm"))]
+    examples += [wrappers.for_personal_grid(prologue.commands("slurm"))]
     examples += [prologue.limit_lines(None), prologue.timer(1, 1, to_script=False), prologue.timer(1, 1, to_script=True)]
     hosts = r'\{ (?:yes (?:p[0-9]+|"\$XOS_NODE") 2>/dev/null \| head -n [0-9]+; )+\} >"\$_dir/nodes"\n'
     lines = [hosts, r'export \w+="\$_dir/nodes"\n', r"unset [\w ]+\n", r"umask [0-7]+\n"]

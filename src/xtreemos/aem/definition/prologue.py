@@ -69,13 +69,6 @@ export XOS_BATCH_DIR="$_dir" TMPDIR="${{TMPDIR:-/tmp}}"
 """
 
 
-def for_personal_grid(setup: str) -> str:
-    """Put our `sbatch` on the PATH of a Slurm job, too: without a sandbox, the machine's own would reach its cluster."""
-    return setup.replace(
-        commands("slurm"), commands("slurm").replace("/batch/bin", "/batch/bin${XOS_PERSONAL_JOB:+:$_f/batch/login}")
-    )
-
-
 def host_file(ranks: Sequence[int]) -> str:
     """Return the text that writes `$_dir/nodes`, in which a host has one line for each of its processes, and shows it to `mpirun`."""
     hosts = [f"p{index}" for index in range(len(ranks))] if len(ranks) > 1 else ['"$XOS_NODE"']
