@@ -26,7 +26,7 @@ test: browser  ## lint, types, pages, pure tests, simulations, every guard, and 
 	@tools/test.sh --level=basic $(TESTS)
 
 test-extended: browser  ## the remaining tests of real servers and machines
-	@tools/test.sh --level=extended
+	@tools/test.sh --level=extended $(TESTS)
 
 SUITES := $(shell . /etc/os-release; [ "$$ID" = debian ] && echo bookworm trixie || echo "$$VERSION_CODENAME")
 fresh:  ## demo and tests in fresh minimal systems of their own: SUITES="bookworm trixie" (needs debootstrap)

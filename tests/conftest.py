@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from kits import levels, privileges, skips
+from kits import deadline, levels, privileges, skips
 from kits.durations import Durations
 from kits.repeats import Repeats
 
@@ -42,12 +42,15 @@ REPORT_GRACE_S = 1.0  # what remains at least of a test's time after a report: i
 def pytest_addoption(parser):
     parser.addoption("--level", choices=levels.LEVELS, help="run only the tests of `make test` or of `make test-extended`")
     parser.addoption("--repeat-failed", action="store_true", help="run a failed file of real-machine tests once more")
+    parser.addoption("--deadline", type=float, help="start no extended test after this time, in seconds since 1970")
 
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "log_warnings(pattern): log lines of warning level or above that match are expected")
     config.pluginmanager.register(Durations(config), "xos-durations")
     config.pluginmanager.register(Repeats(config), "xos-repeats")
+    if config.getoption("deadline"):
+        config.pluginmanager.register(deadline, "xos-deadline")
     if privileges.missing():
         config.pluginmanager.register(privileges, "xos-privileges")
     elif os.environ.get("CI"):
@@ -193,8 +196,8 @@ def _leftovers() -> dict[int, str]:
 def _no_process_left_over():
     """At the end of the run nothing that a test started is alive; what is gets killed and named."""
     yield
-    deadline = time.monotonic() + LEFTOVER_GRACE_S
-    while (left := _leftovers()) and time.monotonic() < deadline:
+    end_s = time.monotonic() + LEFTOVER_GRACE_S
+    while (left := _leftovers()) and time.monotonic() < end_s:
         time.sleep(0.1)
     for pid in left:
         with contextlib.suppress(ProcessLookupError):  # it ended just now

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from kits import deadline
+
 EXPECTED = (
     "the kernel has no epochs",
     "the kernel has no prune",
@@ -12,6 +14,7 @@ EXPECTED = (
     "needs userfaultfd on x86-64",
     "no IPv6",
     "this checkout is not readable for a plain user",
+    deadline.REASON,
 )
 """The beginnings of the reasons that CI accepts: properties of the machine, which no set-up can change."""
 

@@ -100,6 +100,15 @@ def test_each_test_is_in_one_level_and_guards_stories_and_pure_tests_are_basic(r
 
 
 @pytest.mark.root
+def test_a_deadline_omits_only_extended_tests_and_names_their_files(run):
+    files = {"t3_scenarios/test_a.py": "def test_variant(): assert False\ndef test_cited_guard(): pass"}
+    code, output, _ = run(files, "--deadline=1", "-n1", "--dist=loadgroup", ci="true")
+    assert (code, output.splitlines()[-1].partition(" in ")[0]) == (0, "1 passed, 1 skipped"), output
+    assert "1 in tests/t3_scenarios/test_a.py" in output.partition("NOT RUN")[2]
+    assert run(files, "--deadline=inf", ci="true")[0] == 1
+
+
+@pytest.mark.root
 def test_an_unexpected_skip_fails_only_in_ci(run):
     files = {
         "t0_pure/test_a.py": "def test_a(): pytest.skip('no Chromium')\ndef test_b(): pytest.skip('no IPv6')",
