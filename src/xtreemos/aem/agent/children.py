@@ -201,6 +201,7 @@ class _Core(AgentCore):
                 losses=losses,
                 is_confined=lambda: session.issued.is_proxy,
                 node=kin.parent.node,
+                ask_booked=detached.booked_nodes,
             )
 
     async def with_files(self, spec: JobSpec, node: str) -> JobSpec:

@@ -41,6 +41,8 @@ class Need(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     depth: Annotated[int, msgspec.Meta(ge=0, le=DEPTHS)] = 0
     prefer: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=PREFERRED_MAX)] = ()
     """These nodes come before others that are about as busy."""
+    booked: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=ALL_NODES)] = ()
+    """These nodes come first. The manager has booked them for the asker's job, so they look full in its table."""
     from_table: bool = False
     """The nodes' last reports will do in place of their answers."""
     visitor: _Name = ""

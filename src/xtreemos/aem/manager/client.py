@@ -241,6 +241,11 @@ class JobsClient:
         """Tell the manager how the parts of a detached parallel job have ended. Safe to repeat."""
         await self._ask("parts", msgspec.to_builtins(end))
 
+    async def booked_nodes(self, job: str, attempt: int) -> list[str]:
+        """Return the nodes that are booked for the parts of a detached job. Raises RemoteError if the manager is older than 0.5."""
+        question = PartsEnd(job=job, attempt=attempt, how="starting")
+        return [str(name) for name in (await self._ask("parts", msgspec.to_builtins(question))).get("nodes", ())]
+
     async def turn(self, wish: TurnWish) -> Turn:
         """Ask once whether it is a foreground job's turn. Raises Unreachable; RemoteError if the manager is of an earlier release."""
         question = encode(Query(method="turn", params=msgspec.to_builtins(wish)))

@@ -167,7 +167,8 @@ class Directory:
         has_room = functools.partial(_has_room, request)
         found, sieve = table.search(request, limit, has_room)
         preferred = [table.live[name] for name in need.prefer if name in table.live]
-        names = dict.fromkeys(node.name for node in sorted([*filter(has_room, preferred), *found], key=level_of))
+        names = dict.fromkeys(name for name in need.booked if name in table.live)
+        names |= dict.fromkeys(node.name for node in sorted([*filter(has_room, preferred), *found], key=level_of))
         if len(names) < limit:
             known = (name for name in need.prefer if name in sieve.full)
             for name in itertools.chain(sieve.hopeful, known, sieve.full, sieve.closed, self._possible(asked, need)):

@@ -25,7 +25,7 @@ import functools
 import itertools
 import operator
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -36,7 +36,6 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import hours, model, parallel
 from xtreemos.aem.manager.access import FileAccess
 from xtreemos.aem.manager.after import Gates
-from xtreemos.aem.manager.ahead import Ahead
 from xtreemos.aem.manager.directory import Directory
 from xtreemos.aem.manager.events import (
     Answered,
@@ -62,7 +61,6 @@ from xtreemos.aem.manager.events import (
     Submitted,
 )
 from xtreemos.aem.manager.history import History
-from xtreemos.aem.manager.holding import CANDIDATES_MAX, Holding
 from xtreemos.aem.manager.model import (
     Answer,
     Ended,
@@ -83,22 +81,18 @@ from xtreemos.aem.manager.model import (
     has_failed,
 )
 from xtreemos.aem.manager.outboxes import Outboxes
-from xtreemos.aem.manager.patience import Patience
 from xtreemos.aem.manager.personal import PersonalNodes
-from xtreemos.aem.manager.placement import Job, Matches, NodeView, choose, demand_on, why_not_executed, why_nowhere
-from xtreemos.aem.manager.preemption import Preemption
-from xtreemos.aem.manager.shortlist import Shortlist, shortlist
+from xtreemos.aem.manager.placement import Job, Matches, NodeView, why_not_executed, why_nowhere
+from xtreemos.aem.manager.scheduler import Context, Scheduler
 from xtreemos.aem.manager.silence import Silence
 from xtreemos.aem.manager.sites.desk import Desk, ticket_of
 from xtreemos.aem.manager.sites.host import as_guest
 from xtreemos.aem.manager.sites.ports import NO_PEERS, Peers, Table
 from xtreemos.aem.manager.sites.wire import flows_of
 from xtreemos.aem.manager.spreading import Spreading
-from xtreemos.aem.manager.starting import Starting
 from xtreemos.aem.manager.steps import Steps
 from xtreemos.aem.manager.table import NodeTable
 from xtreemos.aem.manager.throttle import Throttle
-from xtreemos.aem.manager.turns import Turns
 from xtreemos.aem.recovery import ends, failures, policy
 from xtreemos.aem.recovery.ends import End
 from xtreemos.aem.recovery.failures import Failure
@@ -106,9 +100,8 @@ from xtreemos.aem.recovery.policy import Decision, decide
 from xtreemos.aem.recovery.timeouts import SAFE_S
 from xtreemos.aem.scheduling import lookahead
 from xtreemos.aem.scheduling.fairshare import Accounts, Share
-from xtreemos.aem.scheduling.model import ANY_JOB, NOTHING, Request
-from xtreemos.aem.scheduling.queue import FairQueue, Waiting
-from xtreemos.aem.scheduling.tenants import Wanted
+from xtreemos.aem.scheduling.model import ANY_JOB, Request
+from xtreemos.aem.scheduling.queue import Waiting
 from xtreemos.aem.scheduling.wire import is_one_job
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
@@ -217,19 +210,16 @@ class Machine:
         self._nodes, self._shared = dict[str, NodeView](), dict[str, NodeView]()  # with and without the personal nodes
         self.table, self._personal = NodeTable(self._shared), PersonalNodes(self._is_live)
         self.directory = Directory(self.table, members, now_s, oldest_release)
-        self._accounts, self._is_pool_stale = Accounts(now_s, share), True
+        self._accounts = Accounts(now_s, share)
         self._usage_due_s: float | None = None  # None: no job has run since the usage was saved
-        self._queue = FairQueue[Job](self._accounts.priority, lambda job: job.request.is_preempted)
-        self._ahead, self._starting, self._silence = Ahead(), Starting(), Silence(lost_after_s, is_removed, now_at)
-        self._holding = Holding(self._accounts, lambda effect: self._send.append(effect))  # noqa: PLW0108  # a new list each turn
-        self._patience = Patience(self._accounts)
-        self._turns = Turns(self._queue, self._holding, self._starting)
+        self._silence = Silence(lost_after_s, is_removed, now_at)
         self._ended = History(model.KEEP_ENDED_MAX, model.KEEP_ENDED_S)
         self._ended_steps = History(model.KEEP_STEPS_MAX, model.KEEP_STEPS_S)
         self._spared: deque[Job] = deque()  # due to be forgotten, and named by a job that lives or the latest of an outbox
         self._gates = Gates(lambda name: job.row if (job := self._jobs.get(name)) else None, now_at)
-        self._preemption = Preemption(self._accounts, self._queue, self._holding, self._gates, preempt_s)
-        self._steps, self._outboxes, self._throttle, self._spreading = Steps(), Outboxes(), Throttle(), Spreading(self._choose)
+        self._scheduler = Scheduler(self._for_scheduler(preempt_s))
+        self._queue = self._scheduler.queue
+        self._steps, self._outboxes, self._throttle, self._spreading = Steps(), Outboxes(), Throttle(), Spreading(self._scheduler.choose)
         self._access = FileAccess(now_s, lambda name: job.row if (job := self._jobs.get(name)) else None)
         self._resting: dict[str, float] = {}  # jobs that are kept alive or whose parts found no room, and when they start again
         self._held: list[tuple[float, Asked]] = []
@@ -245,6 +235,20 @@ class Machine:
         self._sites, self._submitters = Desk(self._for_sites(peers), epoch), Counter[str]()  # rows that are no guests, by user
         self._take_over(rows, records, usage)
 
+    def _for_scheduler(self, preempt_s: Callable[[], float | None]) -> Context:
+        return Context(
+            table=self.table,
+            personal=self._personal,
+            accounts=self._accounts,
+            gates=self._gates,
+            live_nodes=self._live_nodes,
+            room_elsewhere=lambda job: self._sites.origin.slices.room_elsewhere(job),  # noqa: PLW0108  # the desk is made later
+            send=lambda effect: self._send.append(effect),  # noqa: PLW0108  # a new list each turn
+            preempt_s=preempt_s,
+            now_s=lambda: self._now_s,
+            now_at=self._now_at,
+        )
+
     def _for_sites(self, peers: Peers) -> Table:
         def signal(job: Job, number: int, tree: bool, reply: Any) -> dict[str, Any] | None:
             return self._kill(Asked(job.user, False, model.Query(method="kill"), reply), job, number, tree=tree)
@@ -252,7 +256,7 @@ class Machine:
         return Table(
             jobs=self._jobs, queue=self._queue, gates=self._gates, access=self._access, peers=peers, allows=self._allows,
             lost_after_s=self._lost_after_s, now_s=lambda: self._now_s, now_at=self._now_at, nodes=self._live_nodes,
-            fits=lambda job, nodes: not isinstance(self._choose(job, nodes), Waiting), is_full=lambda: self._live_count >= model.LIVE_JOBS_MAX,
+            fits=lambda job, nodes: not isinstance(self._scheduler.choose(job, nodes), Waiting), is_full=lambda: self._live_count >= model.LIVE_JOBS_MAX,
             shown=lambda job: (self._shown_state(job), self._shown_reason(job)), send=lambda effect: self._send.append(effect),  # noqa: PLW0108  # a new list each turn
             fence=lambda: self._send.append(Fence()), write=self._write, end=self._end, requeue=self._requeue, lose=self._lose,
             follow=self._follow, call_off=self._call_off_guest, signal=signal, enter=self._enter_guest, forget=self._drop,
@@ -499,7 +503,7 @@ class Machine:
         elif job.row.node:
             self._access.left(job, self._now_s, moved_to=moved_to)
             self._node(job.row.node).remove(job)
-            self._starting.release(job)
+            self._scheduler.left_node(job)
             self._dirty = True
 
     # ------------------------------------------------------------------ nodes
@@ -535,13 +539,13 @@ class Machine:
         self._compare_live(node, report.live)
         node.changed()
         self._due[node.name] = None
-        want_facts, wanted = node.facts_id != report.facts_id, self._demand_on(node)
+        want_facts, wanted = node.facts_id != report.facts_id, self._scheduler.demand_on(node)
         message = ReportReply(self._epoch_for(node), acks, want_facts=want_facts, ahead_s=self._most_ahead_s(), moves=True, wanted=wanted, credits_freezes=True, knows_programs=True)
         message = msgspec.structs.replace(message, is_large=self.directory.is_large(self._now_s), superseded=self._superseded(node, live))
         asked = report.anchors[: model.ANCHORS_MAX]
         anchors = [parallel.anchor_silence_s(self._jobs.get(job), attempt, self._nodes, self._now_s) for job, attempt in asked]
-        preempt = self._preemption.reported(node, report.live)
-        held = self._holding.charged_on(node)
+        preempt = self._scheduler.preemption.reported(node, report.live)
+        held = self._scheduler.charged_on(node)
         self._send.append(AnswerNode(reply, msgspec.structs.replace(message, anchors=anchors, preempt=preempt, held=held)))
 
     def _pass_fence(self, node: NodeView, fence: int) -> None:
@@ -576,14 +580,6 @@ class Machine:
         jobs = ((key, self._current(node, *key)) for key in live)
         return [key for key, job in jobs if job is None or (job.row.cancelled and not (job.row.signalled or job.gentle))]
 
-    def _demand_on(self, node: NodeView) -> tuple[Wanted, ...]:
-        """Return the jobs that wait for a node. The node gathers room only for the first, so that is the one for which it is held."""
-        lines: Iterable[Sequence[Job]] = self._queue.lines_for_room()
-        if (large := self._holding.held_for(node.name)) is not None:
-            lines = sorted(lines, key=lambda line: line[0] is not large)
-        lines = itertools.chain(([job] for job in self._starting.bound_for(node)), lines)
-        return demand_on(node, lines, lambda job: self._holding.against(job, self._nodes, only=node.name))
-
     def _most_ahead_s(self) -> float | None:
         """Return by how much the clocks of most nodes are ahead of ours, looking once a second; None as long as too few have compared theirs."""
         if self._now_s - self._compared[0] >= model.BEAT_S:
@@ -594,7 +590,8 @@ class Machine:
 
     def _take_report(self, node: NodeView, report: Report) -> None:
         was_fresh = node.is_fresh(self._now_s)
-        self._is_pool_stale |= not was_fresh
+        if not was_fresh:
+            self._scheduler.note_new_node()
         if node.store != report.store:
             node.former = {store: until_s for store, until_s in node.former.items() if until_s > self._now_s}
             node.former[node.store] = self._now_s + FORMER_S
@@ -626,7 +623,7 @@ class Machine:
         kind = ends.of_report(end, lacks_parts_end=job.parts is not None and job.parts_end is None)
         record = end.exit or {}
         if kind in (End.EXITED, End.MOVED):
-            self._ahead.ended(job, record, self._now_s)
+            self._scheduler.ended(job, record)
         is_requeued = job.requeue_signal > 0 and record.get("signal") == job.requeue_signal
         if kind is End.PREEMPTED:
             self._on_preempted(job)
@@ -867,12 +864,12 @@ class Machine:
             self._dirty = True
             self._queue.add(job)
         if self._dirty and len(self._queue):
-            self._place()
+            self._scheduler.place(self._put)
         self._dirty = False
-        for exchange in self._preemption.review(self._live_nodes, self._now_s):
+        for exchange in self._scheduler.preemption.review(self._live_nodes, self._now_s):
             for victim, attempt in exchange.victims.items():
                 self._write(victim, yields_to=(attempt, exchange.job.user))
-        self._send += self._turns.answers(self._now_s)
+        self._send += self._scheduler.turns.answers(self._now_s)
         due, self._due = self._due, {}
         for name in due:
             self._send_orders(self._nodes[name])
@@ -882,9 +879,6 @@ class Machine:
 
     def _look_at_clock(self) -> None:
         self._dirty = True  # back-offs end, nodes go away: at most one full look at the lines in half a second
-        self._is_pool_stale = True
-        self._turns.expire(self._now_s)
-        self._starting.expire(self._now_s)
         self._silence.review(self._shared.values(), self._now_s)
         for node in self._nodes.values():
             if not node.is_fresh(self._now_s) or self._is_removed(node.name):
@@ -924,8 +918,7 @@ class Machine:
         self._end_revoked()
         self._forget_old()
         self._access.forget_old(self._now_s)
-        self._ahead.forget_old(self._now_s)
-        self._patience.review(self._queue.lines(), self._nodes.values(), self._now_s)
+        self._scheduler.look_at_clock(self._nodes.values())
         self._woken.extend(w for w in self._all_waiters if w.until_s <= self._now_s)
 
     def _set_misfits_apart(self) -> None:
@@ -1045,71 +1038,17 @@ class Machine:
     def _is_live(self, node: NodeView) -> bool:
         return node.is_fresh(self._now_s) and not self._is_removed(node.name)
 
-    def _shortlist(self, job: Job, request: Request, nodes: Mapping[str, NodeView], held: Mapping[str, Job]) -> Shortlist:
-        if not self.table.is_large:
-            return Shortlist(nodes)
-        return shortlist(self.table, job, request, held=held, now_s=self._now_s, ahead=self._ahead.slots)
-
-    def _choose(self, job: Job, nodes: Mapping[str, NodeView]) -> tuple[NodeView, int] | Waiting:
-        if reason := job.hours_reason:
-            return Waiting(lambda: reason)
-        held = self._holding.against(job, nodes)
-        if job.parts is not None:
-            here, elsewhere = self._shortlist(job, job.part, nodes, held).nodes, self._sites.origin.slices.room_elsewhere(job)
-            if (waiting := parallel.too_few(job, job.parts, here, held, elsewhere=elsewhere)) is not None:
-                return waiting
-        few = self._shortlist(job, job.request, nodes, held)
-        found = choose(job, self._personal.beside(job, few.nodes), self._now_s, ahead=self._ahead.slots, held=held, full=few.full)
-        if isinstance(found, Waiting) and self._patience.is_overdue(job):
-            few = self._shortlist(job, job.request._replace(is_overdue=True), nodes, held)
-            return choose(job, self._personal.beside(job, few.nodes), self._now_s, held=held, is_overdue=True, full=few.full)
-        return found
-
-    def _choose_in_turn(self, job: Job, nodes: Mapping[str, NodeView], blocked: list[Job]) -> tuple[NodeView, int] | Waiting:
-        """Choose a node, unless it must first be held for one of the jobs that were `blocked` earlier in this pass."""
-        found = self._choose(job, nodes)
-        while blocked and not isinstance(found, Waiting) and not found[0].member and self._holding.protect(blocked, job, found[0], nodes, self._now_s):
-            found = self._choose(job, nodes)
-        is_blocked = isinstance(found, Waiting) and job.is_large and found.is_for_room
-        if is_blocked and sum(one.user == job.user for one in blocked) < CANDIDATES_MAX:
-            blocked.append(job)
-        return found
-
-    def _place(self) -> None:
-        nodes = self._live_nodes()
-        if self._is_pool_stale:
-            self._is_pool_stale = False
-            self._accounts.set_pool(sum((node.size() for node in nodes.values()), NOTHING))
-        self._holding.review(nodes, self._queue.__contains__, self._now_s)
-        for job in self._holding.waiting():
-            if job in self._queue and not isinstance(found := self._choose(job, nodes), Waiting):  # else it rests
-                self._queue.serve(job)
-                self._put(job, *found)
-        blocked: list[Job] = []
-        for job, (node, among) in self._queue.place(lambda job: self._choose_in_turn(job, nodes, blocked)):
-            self._put(job, node, among)
-
     def _put(self, job: Job, node: NodeView, among: int) -> None:
-        held: Mapping[str, Job] = {}
         if job.parts is not None:
-            nodes = self._live_nodes()
-            held = self._holding.against(job, nodes)
-            self._starting.book(job, node, {**self._shortlist(job, job.part, nodes, held).nodes, node.name: node}, held, self._now_s)
             self._sites.origin.slices.use_room(job)
-        if job.is_foreground:
-            self._turns.grant(job, node, (name for name in held if job not in self._nodes[name].parts))
-            self._holding.granted(job, node)
-            return
         choice = 0 if job.request.node else among
-        how = {"among": choice, "won_by": job.won_by, "placed_at": self._now_at(), "preemption": self._preemption.note_for(job, node)}
+        how = {"among": choice, "won_by": job.won_by, "placed_at": self._now_at(), "preemption": self._scheduler.preemption.note_for(job, node)}
         if job.row.preempted_on:  # as after a move, its output continues: `xos logs -f` of every release repeats none
             how["moves"] = job.row.moves + 1
         self._write(job, state=State.PLACED, node=node.name, store=node.store, attempt=job.row.attempt + 1, reason="", **how)
-        job.unsent, job.placed_s, job.is_short = True, self._now_s, self._ahead.is_short(job)
+        job.unsent, job.placed_s = True, self._now_s
         job.excluded = {name: item for name, item in job.excluded.items() if item[0] > self._now_s}
         node.add(job)
-        self._holding.placed(job)
-        self._patience.placed(job, self._now_s)
         self._access.placed(job, self._now_s)
         self._due[node.name] = None
 
@@ -1231,10 +1170,11 @@ class Machine:
         row, reason = job.row, verdict.plain(end.reason[:300])
         if job.parts is None or row.state is not State.PLACED or row.attempt != end.attempt or row.user != event.user:
             return {}  # it was reported twice, or the attempt was lost meanwhile
+        if end.how == "starting":
+            return {"nodes": self._scheduler.starting.nodes_of(job)}
         job.forget_refusals()
         if end.how == "started":
-            self._holding.started(job)
-            self._starting.started(job, self._now_s)
+            self._scheduler.parts_started(job)
         elif end.how == "ended":
             job.parts_end = end
         elif end.how == "lost":
@@ -1245,7 +1185,7 @@ class Machine:
             self._end(job, Outcome.REJECTED, reason, {"code": end.code, "signal": None, "reason": reason} if end.code else None)
         else:
             self._requeue(job, reason=reason)
-            self._holding.parts_found_no_room(job, self._now_s)
+            self._scheduler.parts_found_no_room(job)
             self._rest(job, max(1.0, job.rest_s))
         return {}
 
@@ -1260,11 +1200,11 @@ class Machine:
         for text in filter(None, (wish.where, wish.gpu_query)):
             self._matches(text, {})  # placement must never meet a query that cannot be read
         if wish.is_over:
-            self._turns.withdraw(event.user, wish.job)
+            self._scheduler.turns.withdraw(event.user, wish.job)
             self._dirty = True
             return {}
-        self._dirty |= not self._turns.knows(event.user, wish)
-        return None if self._turns.ask(event.user, wish, event.reply, self._now_s) else dict(msgspec.to_builtins(Turn()))
+        self._dirty |= not self._scheduler.turns.knows(event.user, wish)
+        return None if self._scheduler.turns.ask(event.user, wish, event.reply, self._now_s) else dict(msgspec.to_builtins(Turn()))
 
     def _placed(self, params: dict[str, Any]) -> dict[str, Any]:
         """For core nodes: on which nodes the tickets of detached jobs count."""
@@ -1423,7 +1363,7 @@ class Machine:
             self._end(job, Outcome.KILLED, job.killed_early)
         elif signal == model.SIGKILL:
             self._cancel(job)
-        elif ((not job.confirmed and not job.row.arrives) or self._is_away(job) or self._starting.is_starting(job)) and ends_it:
+        elif ((not job.confirmed and not job.row.arrives) or self._is_away(job) or self._scheduler.starting.is_starting(job)) and ends_it:
             self._cancel_gently(job, signal)
         elif job.row.state is State.QUEUED:
             raise TryLater(f"job {job.row.job} {'is preempted' if job.row.preempted_on else 'did not start yet'}, so it cannot be signalled")
@@ -1519,11 +1459,11 @@ class Machine:
         if job.row.job in self._resting:
             left = span(max(1.0, self._resting[job.row.job] - self._now_s))
             if job.row.reason:
-                return f"waiting: it tries again in {left}; at its last try, {job.row.reason}{self._holding.why(job)}"
+                return f"waiting: it tries again in {left}; at its last try, {job.row.reason}{self._scheduler.why(job)}"
             where, what = job.row.before[-1]
             return f"waiting: {what} on {where}; it starts again in {left}"
         if job.row.state is State.QUEUED:
-            in_queue = self._queue.why(job) + self._holding.why(job) + self._preemption.why(job) if job in self._queue else ""
+            in_queue = self._scheduler.why(job) if job in self._queue else ""
             return self._sites.origin.slices.why(job) or in_queue or self._gates.why(job.row, self._sites.polling.silent) or self._throttle.why(job.row)
         if not self._is_away(job):
             return job.row.reason

@@ -51,6 +51,7 @@ TURN_WAIT_S = 0.5
 TURN_REFUSALS_MAX = 64
 CHARGED_USERS_MAX = 256
 """A node reports the foreground jobs of this many users, those with the most."""
+ENDS_MAX = 64
 FULL_BACKOFF_S = 1.0
 """A node that said «full» is not asked again for the same job before this."""
 RESTORE_BACKOFF_S = 300.0  # each try may read a whole checkpoint
@@ -315,6 +316,8 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The node that has saved a preempted job, until the job runs again."""
     preemption: str = ""
     """For `xos why`: the job's part in its latest preemption."""
+    priority: int = 0
+    """Among the waiting jobs of its user, those with a higher value go first."""
 
     @property
     def rank(self) -> int:
@@ -384,12 +387,13 @@ class PartsEnd(msgspec.Struct, frozen=True, kw_only=True):
     """What the agent of a parallel job's driver reports when all parts have started, and when no part is left.
 
     `how`: the parts have `started` or `ended`; they found `no-room` or were `refused`, and none ran; or a part was `lost` with its node.
+    `starting` only asks which nodes are booked for the parts.
     `where` lists the parts' nodes, and the usage is that of all parts. `code`: the exit code of a lasting refusal, else 0.
     """
 
     job: str
     attempt: int
-    how: Literal["started", "ended", "no-room", "refused", "lost"]
+    how: Literal["starting", "started", "ended", "no-room", "refused", "lost"]
     reason: str = ""
     where: str = ""
     user_s: _Seconds = 0.0
@@ -487,6 +491,8 @@ class Turn(msgspec.Struct, frozen=True, kw_only=True):
     """Whose turn it is, as the end of a reason for waiting."""
     held: tuple[str, ...] = ()
     """In the turn of a parallel job, whose agent chooses the nodes: those on which its parts must leave the room to other jobs."""
+    booked: tuple[str, ...] = ()
+    """In the turn of a parallel job: the nodes that are booked for its parts."""
 
 
 class Capacity(msgspec.Struct, frozen=True, array_like=True):
@@ -503,6 +509,8 @@ class Capacity(msgspec.Struct, frozen=True, array_like=True):
     """How many of `slots` are only places in the node's own line (`manager.ahead`). A node of an earlier version does not tell."""
     foreground: Annotated[dict[str, Resources], msgspec.Meta(max_length=CHARGED_USERS_MAX)] = {}
     """What the foreground jobs of the VO's users hold there, for their accounts."""
+    ends: Annotated[tuple[tuple[_Seconds, Resources], ...], msgspec.Meta(max_length=ENDS_MAX)] = ()
+    """Rows of (time of day, limits): when the time limits of the jobs in `ledger` expire, the earliest first."""
 
 
 class FactChanges(msgspec.Struct, frozen=True, array_like=True):

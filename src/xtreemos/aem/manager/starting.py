@@ -45,6 +45,10 @@ class Starting:
         for node in room.nodes:
             node.book_part(job, each - (clipped(job.request.resources, each) if node is first else NOTHING))
 
+    def nodes_of(self, job: Job) -> list[str]:
+        """Return the nodes that are booked for the parts that a job has yet to start."""
+        return [node.name for node in self._rooms[job].nodes] if self.is_starting(job) else []
+
     def is_starting(self, job: Job) -> bool:
         """Tell whether a job's parts have yet to start."""
         return job in self._rooms and not self._rooms[job].is_taken

@@ -106,7 +106,7 @@ class Turns:
 
     def _turn(self, entry: _Entry) -> Turn:
         if entry.node is not None:
-            return Turn(node=entry.node.name, held=entry.held)
+            return Turn(node=entry.node.name, held=entry.held, booked=tuple(self._starting.nodes_of(entry.job)))
         job = entry.job
         return Turn(is_queued=self._queue.waits_for_room(job), why=self._queue.whose_turn(job) + self._holding.why(job))
 

@@ -97,6 +97,11 @@ class Place:
         """The nodes that a parallel job should avoid in its turn."""
         return self._turn.held
 
+    @property
+    def booked(self) -> tuple[str, ...]:
+        """The nodes that are booked for a parallel job in its turn."""
+        return self._turn.booked
+
     def order_of_part(self, node: str) -> Order:
         """Return what a part of this parallel job tells a node."""
         return Order.TURN if self.node and node not in self.held else self.order

@@ -74,11 +74,14 @@ def choose(
     refused: Mapping[str, str],
     full: Sequence[str] = (),
     driver_node: str = "",
+    *,
+    booked: Collection[str] = (),
 ) -> list[str] | TooFewFree:
     """Return the nodes for `count` parts in the order in which to start them, or why the job has to wait.
 
     `refused`: why nodes were tried in vain. `full`: nodes that had no room when they were tried, the latest last. A node whose room is
     in doubt is chosen last and tried first, so that its refusal finds no part started. The others follow by name.
+    The nodes that the manager has `booked` are chosen first: any other may be kept for another job.
 
     Raises:
         NoNode: too few nodes can ever take a part; the text has the reason for each of the others.
@@ -103,7 +106,7 @@ def choose(
         return TooFewFree(f"the job wants {count} nodes at once, and {len(free)} can take it now ({explain(busy.items())})")
     ranked = [one.node for one in pool.ordered(free, frozenset(), request, neighbours_first(request, free, count, driver_node))]
     was_full = {node: at for at, node in enumerate(full)}
-    chosen = sorted(ranked, key=lambda node: was_full.get(node, -1))[:count]
+    chosen = sorted(ranked, key=lambda node: (node not in booked, was_full.get(node, -1)))[:count]
     doubtful = [node for node in reversed(chosen) if node in was_full or node in misfits]
     return doubtful + sorted(set(chosen).difference(doubtful))
 

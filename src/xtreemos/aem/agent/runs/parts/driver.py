@@ -41,6 +41,16 @@ class Driver:
     is_confined: Callable[[], bool] = bool
     """Tells whether only a head has certified the job, so that its parts stay at that site."""
     node: str = ""
+    ask_booked: Callable[[str, int], Awaitable[list[str]]] | None = None
+
+    async def booked(self) -> list[str]:
+        """Return the nodes that the manager has booked for the parts. Without an answer, the search finds nodes by itself."""
+        try:
+            async with asyncio.timeout(REPORT_S):
+                return await self.ask_booked(self.job, self.attempt) if self.ask_booked else []
+        except (XosError, TimeoutError) as error:
+            log.info("the manager has not named the nodes of %s: %s", self.job, error)
+            return []
 
     async def diverts(self, event: RunEvent, *, is_advice: bool = False) -> bool:
         """Keep a message of the grid out of the file of `-o`; tell whether the job's log has it now."""

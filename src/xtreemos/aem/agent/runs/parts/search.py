@@ -78,12 +78,13 @@ class PartSearch:
         """Choose nodes until all parts have started, a node is full, or too few nodes are left."""
         request, count = self._request, len(self.specs)
         refused = self._machine.barred(time.monotonic())
+        booked = self.turn.booked or tuple(await self._agent.driver.booked() if self._agent.driver else ())
         while True:
             found, doubtful = list[Candidate](), [*self._doubtful, *self.turn.held]
             reasons = {node: refusals.about(node, error) for node, error in refused.items()}
             try:
-                found = await self._find(request, refused, len(doubtful))
-                choice = choose(self._pool, request, found, count, reasons, doubtful, self._driver_node)
+                found = await self._find(request, refused, len(doubtful), booked)
+                choice = choose(self._pool, request, found, count, reasons, doubtful, self._driver_node, booked=frozenset(booked))
             except Unreachable as error:
                 return self._unplaced(error, refused, found, Failure.UNREACHABLE)
             except NoNode as error:
@@ -124,7 +125,9 @@ class PartSearch:
         pause_s = max(step.pause_s, CHOOSE_AGAIN_S) * random.uniform(0.5, 1.5)  # jitter
         await self.turn.wait_for_parts(event.refusals, pause_s, is_for_room=step.failure is Failure.FULL)
 
-    async def _find(self, request: Request, refused: Mapping[str, XosError], full_count: int) -> list[Candidate]:
+    async def _find(
+        self, request: Request, refused: Mapping[str, XosError], full_count: int, booked: tuple[str, ...]
+    ) -> list[Candidate]:
         """Return enough nodes for the parts, and some to spare; all nodes if their addresses, hours or releases do not suit. Raises Unreachable."""
 
         def suffices(found: list[Candidate]) -> bool:
@@ -134,7 +137,7 @@ class PartSearch:
 
         limit = len(self.specs) + len(self.specs) // PARTS_PER_SPARE + SOME + len(refused) + full_count
         wait_s = GATHER_S + (limit / ANSWERS_PER_S if part_of(self.specs[0]).is_wide else 0)
-        need = Need.of(request, limit)
+        need = msgspec.structs.replace(Need.of(request, limit), booked=booked)
         if self._driver_node:
             need = msgspec.structs.replace(need, prefer=(self._driver_node, *need.prefer[: PREFERRED_MAX - 1]))
         found = full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, need, suffices))

@@ -203,6 +203,10 @@ class Detached:
         """Return how many attempts a detached job has lost. A job may ask about itself."""
         return sum(JobStatus.from_manager(view).losses for view in await self._client.known([job]))
 
+    async def booked_nodes(self, job: str, attempt: int) -> list[str]:
+        """Return the nodes that the manager has booked for the parts of a detached parallel job."""
+        return await self._client.booked_nodes(job, attempt)
+
     async def report_parts(self, end: PartsEnd) -> None:
         """Tell the manager how the parts of a detached parallel job have ended."""
         await self._client.report_parts(end)
