@@ -12,9 +12,9 @@ OWN = "export XOS_AGENT_DIR=/tmp/wide"
 
 
 def start_agent(grid: Grid, changes: str) -> None:
-    """Start the agent on n1. `changes` is Python without single quotes that replaces names in the modules `core` and `parallel`."""
+    """Start the agent on n1. `changes` is Python without single quotes that replaces names in the modules `core` and `search`."""
     imports = "from xtreemos.aem.agent import __main__ as agent; from xtreemos.aem.agent.runs import core"
-    imports += "; from xtreemos.aem.agent.runs.parts import parallel"
+    imports += "; from xtreemos.aem.agent.runs.parts import parallel, search"
     agent = f"{sys.executable} -c '{imports}\n{changes}\nagent.main()' --grid /var/lib/xtreemos --vo demo --user alice --attached"
     password = json.loads((LABS / grid.name / "users.json").read_text())["alice"]
     grid.out(f"{OWN}; setsid -f {agent} 2>&1 | head -1", stdin=f"{password}\n".encode())

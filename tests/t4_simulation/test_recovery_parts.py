@@ -1,6 +1,7 @@
 """A parallel job without checkpoints: its placement, its exit code, and what the manager hears of a detached one."""
 
 import asyncio
+import math
 from signal import SIGTERM
 from types import SimpleNamespace
 
@@ -80,6 +81,23 @@ async def test_the_search_prefers_the_nodes_of_the_driver_and_of_the_data(grid, 
     job = grid.run(EACH, agent=grid.driver() if is_detached else None, data=Data(nodes=("n2",)))
     assert await job.end() == 0
     assert job.agent.queries[0][1].prefer == preferred
+
+
+@scenario
+async def test_the_parts_of_detached_jobs_run_on_the_nodes_that_were_booked_for_them(grid):
+    """Both searches see the same empty nodes, and would take the same one beside their drivers' nodes."""
+    jobs = [grid.sub(EACH) for _ in range(2)]
+    assert [await job.end() for job in jobs] == [0, 0]
+    booked = [sorted(command.agent.queries[0][1].booked) for command in grid.manager.commands]
+    assert sorted(map(nodes_of, jobs)) == sorted(booked)
+    assert sorted(booked[0] + booked[1]) == list(grid.nodes)
+
+
+@scenario
+async def test_parts_start_although_the_manager_does_not_name_their_nodes(grid):
+    grid.fault("manager.booked", drops="request", count=math.inf)
+    assert await grid.sub(EACH, Program(1)).end(30) == 0
+    assert grid.trace.servers_of("manager.booked")
 
 
 @scenario

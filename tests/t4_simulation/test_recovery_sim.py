@@ -304,6 +304,7 @@ def calls_of(kind):
 def test_the_sweep_meets_the_calls_of_every_phase():
     assert calls_of("detached-checkpointed-parallel").keys() >= {
         *(("start", method) for method in ("cda.standing_on", "query", "run.start", "part.join", "manager.parts")),
+        ("start", "manager.booked"),
         *(("migration", method) for method in ("move.expect", "job.follow", "job.attach", "part.moved", "part.save")),
         *(("restore", method) for method in ("run.start", "part.join")),
         ("new driver", "checkpoint.read"),

@@ -21,11 +21,11 @@ NODES, PARTS = 10, 300
 WAIT_S = 400
 CHOICE = f"""
 import functools
-def choose(pool, request, found, count, *more, real=parallel.choose):
-    nodes = real(pool, request, found, {NODES}, *more)
+def choose(pool, request, found, count, *more, real=search.choose, **named):
+    nodes = real(pool, request, found, {NODES}, *more, **named)
     return sorted(nodes) * (count // {NODES}) if isinstance(nodes, list) else nodes
-parallel.choose, parallel.GATHER_S = choose, 30
-parallel.side_by_side = functools.partial(parallel.side_by_side, window={NODES})
+search.choose, search.GATHER_S = choose, 30
+search.side_by_side = functools.partial(search.side_by_side, window={NODES})
 """
 PROGRAM = f"""
 echo $XOS_PART reaches $($XOS_RSH -n p$(({PARTS - 1} - XOS_PART)) hostname)

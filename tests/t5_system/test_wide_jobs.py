@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.soak(case="wide-jobs"), pytest.mark.timeout(600)]
 
 FIVE_PARTS = """
 core.parts_of = lambda *job: [one for one in parallel.parts_of(*job) if one.part.index in (0, 15, 255, 4091, 4092)]
-parallel.choose = lambda *_: ["n1", "n2", "n1", "n2", "n1"]
+search.choose = lambda *_, **__: ["n1", "n2", "n1", "n2", "n1"]
 """
 PROGRAM = "echo up $XOS_PART; until [ -s end$XOS_PART ]; do sleep 1; done; exit $(cat end$XOS_PART)"
 ABSENT_CHILDREN = {"p255": 10, "p15": 15, "p0": 15}

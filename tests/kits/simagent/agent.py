@@ -94,9 +94,11 @@ class Agent:
             self.core.parent, self.core.own_job, self.core.own_line = parent, parent.spec, (parent.spec.job,)
         grid.agents.append(self)
 
-    def drive(self, send, losses, *, is_confined: bool = False) -> None:
+    def drive(self, send, losses, ask_booked=None, *, is_confined: bool = False) -> None:
         job, attempt, node = self.parent.spec.job, self.parent.attempt, self.parent.node
-        self.core.driver = Driver(job, attempt, send, self._notice, losses=losses, node=node, is_confined=lambda: is_confined)
+        self.core.driver = Driver(
+            job, attempt, send, self._notice, losses=losses, node=node, is_confined=lambda: is_confined, ask_booked=ask_booked
+        )
 
     async def start(self, definition, spec=None):
         """Return the run of a definition, or of a `spec` that no command line gives."""

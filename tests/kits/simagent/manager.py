@@ -151,7 +151,7 @@ class Manager:
         if spec.retry and attempt.node.answers:
             self._kill_left_overs(spec.job, attempt.number)
         if spec.drives_parts:
-            agent.drive(functools.partial(self._send, agent), functools.partial(self._losses, agent))
+            agent.drive(*(functools.partial(call, agent) for call in (self._send, self._losses, self._booked)))
         command = Command(agent, options.parse("run", list(spec.argv[2:])), None)
         command.task.add_done_callback(lambda _task: attempt.end(_process_exit(command.exit)) if command.exit else None)
         self.commands.append(command)
@@ -168,6 +168,10 @@ class Manager:
 
     async def _send(self, agent: Agent, end: model.PartsEnd) -> None:
         await self._request(agent, "parts", lambda: self.ask("parts", **msgspec.to_builtins(end)), f"{end.how} {end.reason}")
+
+    async def _booked(self, agent: Agent, job: str, attempt: int) -> list[str]:
+        question = functools.partial(self.ask, "parts", job=job, attempt=attempt, how="starting")
+        return (await self._request(agent, "booked", question)).get("nodes", [])
 
     async def _losses(self, agent: Agent) -> int:
         return (await self._request(agent, "status", lambda: self.status(agent.parent.spec.job))).losses

@@ -1046,7 +1046,7 @@ class Machine:
         if job.row.preempted_on:  # as after a move, its output continues: `xos logs -f` of every release repeats none
             how["moves"] = job.row.moves + 1
         self._write(job, state=State.PLACED, node=node.name, store=node.store, attempt=job.row.attempt + 1, reason="", **how)
-        job.unsent, job.placed_s = True, self._now_s
+        job.unsent, job.placed_s, job.is_short = True, self._now_s, self._scheduler.is_short(job)
         job.excluded = {name: item for name, item in job.excluded.items() if item[0] > self._now_s}
         node.add(job)
         self._access.placed(job, self._now_s)

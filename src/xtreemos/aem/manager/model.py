@@ -51,7 +51,6 @@ TURN_WAIT_S = 0.5
 TURN_REFUSALS_MAX = 64
 CHARGED_USERS_MAX = 256
 """A node reports the foreground jobs of this many users, those with the most."""
-ENDS_MAX = 64
 FULL_BACKOFF_S = 1.0
 """A node that said «full» is not asked again for the same job before this."""
 RESTORE_BACKOFF_S = 300.0  # each try may read a whole checkpoint
@@ -316,8 +315,6 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The node that has saved a preempted job, until the job runs again."""
     preemption: str = ""
     """For `xos why`: the job's part in its latest preemption."""
-    priority: int = 0
-    """Among the waiting jobs of its user, those with a higher value go first."""
 
     @property
     def rank(self) -> int:
@@ -384,7 +381,7 @@ def checked_exit(record: dict[str, Any] | None) -> dict[str, Any] | None:
 
 
 class PartsEnd(msgspec.Struct, frozen=True, kw_only=True):
-    """What the agent of a parallel job's driver reports when all parts have started, and when no part is left.
+    """What the agent of a parallel job's driver reports before and after the start of the parts, and when no part is left.
 
     `how`: the parts have `started` or `ended`; they found `no-room` or were `refused`, and none ran; or a part was `lost` with its node.
     `starting` only asks which nodes are booked for the parts.
@@ -509,8 +506,6 @@ class Capacity(msgspec.Struct, frozen=True, array_like=True):
     """How many of `slots` are only places in the node's own line (`manager.ahead`). A node of an earlier version does not tell."""
     foreground: Annotated[dict[str, Resources], msgspec.Meta(max_length=CHARGED_USERS_MAX)] = {}
     """What the foreground jobs of the VO's users hold there, for their accounts."""
-    ends: Annotated[tuple[tuple[_Seconds, Resources], ...], msgspec.Meta(max_length=ENDS_MAX)] = ()
-    """Rows of (time of day, limits): when the time limits of the jobs in `ledger` expire, the earliest first."""
 
 
 class FactChanges(msgspec.Struct, frozen=True, array_like=True):

@@ -26,7 +26,7 @@ from xtreemos.aem.scheduling.queue import FairQueue, Waiting
 from xtreemos.aem.scheduling.tenants import Wanted
 
 Put = Callable[[Job, NodeView, int], None]
-"""Places a detached job on a node, which was chosen among so many."""
+"""Places a detached job on a node. The number tells how many nodes could have taken the job."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,17 +124,19 @@ class Scheduler:
         if job.parts is not None:
             nodes = self._context.live_nodes()
             held = self._holding.against(job, nodes)
-            self.starting.book(
-                job, node, {**self._shortlist(job, job.part, nodes, held).nodes, node.name: node}, held, self._now_s()
-            )
+            candidates = {**self._shortlist(job, job.part, nodes, held).nodes, node.name: node}
+            self.starting.book(job, node, candidates, held, self._now_s())
         if job.is_foreground:
             self.turns.grant(job, node, (name for name in held if job not in self._table.nodes[name].parts))
             self._holding.granted(job, node)
             return
-        job.is_short = self._ahead.is_short(job)
         put(job, node, among)
         self._holding.placed(job)
         self._patience.placed(job, self._now_s())
+
+    def is_short(self, job: Job) -> bool:
+        """Tell whether a job is expected to end within seconds."""
+        return self._ahead.is_short(job)
 
     def note_new_node(self) -> None:
         """Count the nodes' sizes again before the next pass."""

@@ -42,7 +42,7 @@ def shortlist(
             refusing.append(node.name)
         return False
 
-    found, sieve = table.search(request, max(SOME, count), accepts)
+    found, sieve = table.search(request, SOME + count - 1, accepts)  # parts need a choice, too, to find one network
     names = [node.name for node in found]
     if len(found) < count:
         names += [*refusing, *itertools.islice(sieve.full, max(NAMES_SHOWN, count)), *itertools.islice(sieve.closed, NAMES_SHOWN)]

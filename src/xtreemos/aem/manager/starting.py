@@ -1,7 +1,7 @@
 """Keeps room for the parts of a parallel job from its turn until the nodes report them. Pure, and forgotten by a new manager.
 
 The job's agent needs seconds to start the parts. The manager fills a free slot at once, so the parts would never find the room for
-which their job was served.
+which their job was served. The agent learns the booked nodes from its turn, or by asking before the start (`PartsEnd.how`).
 """
 
 from __future__ import annotations
@@ -10,9 +10,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from xtreemos.aem.discovery.need import ANSWER
 from xtreemos.aem.manager.parallel import BOOKING_S, part_verdicts
-from xtreemos.aem.manager.placement import Job, NodeView
+from xtreemos.aem.manager.placement import SCORERS, Job, NodeView
 from xtreemos.aem.scheduling.model import NOTHING
+from xtreemos.aem.scheduling.neighbours import Location, part_scorers
+from xtreemos.aem.scheduling.rank import rank
 from xtreemos.aem.scheduling.tenants import clipped
 
 PARTS_START_S: Final = 60.0
@@ -27,6 +30,11 @@ class _Room:
     """The parts have started."""
 
 
+def _location(node: NodeView) -> Location:
+    answer = node.card.get(ANSWER, {})
+    return Location(str(answer.get("address", "")), bool(answer.get("relays")))
+
+
 class Starting:
     """The parallel jobs of one VO that have left the queue, and whose parts the nodes do not report yet."""
 
@@ -34,13 +42,15 @@ class Starting:
         self._rooms: dict[Job, _Room] = {}
 
     def book(self, job: Job, first: NodeView, nodes: Mapping[str, NodeView], held: Mapping[str, Job], now_s: float) -> None:
-        """Book the parts on the emptiest nodes that fit. Call it before the job itself is booked on `first`, where it lends to a part."""
+        """Book the parts on the best nodes that fit. Call it before the job itself is booked on `first`, where it lends to a part."""
         if job.parts is None:
             return
-        fitting = [nodes[one.node] for one in part_verdicts(job, nodes, held) if one.refusal is None]
-        fitting.sort(key=lambda node: (node is not first, node.state().used.slots - node.state().capacity.slots))
+        free = [one.node for one in part_verdicts(job, nodes, held) if one.refusal is None]
+        locations = {name: _location(node) for name, node in nodes.items()}
+        scorers = part_scorers(job.part, locations, free, count=job.parts.count, driver_node=first.name)
+        ranked = rank(job.part, (nodes[name].state() for name in free), (*scorers, *SCORERS))
         count = 0 if first.name in job.refused_by else job.parts.count  # a refused job tries again without end
-        room = self._rooms[job] = _Room(fitting[:count], now_s + PARTS_START_S)
+        room = self._rooms[job] = _Room([nodes[one.node] for one in ranked[:count]], now_s + PARTS_START_S)
         each = job.part.resources
         for node in room.nodes:
             node.book_part(job, each - (clipped(job.request.resources, each) if node is first else NOTHING))

@@ -96,14 +96,15 @@ def test_a_foreground_job_does_not_take_the_room_that_a_large_job_waits_for():
     assert bench.states() == list("ep")
 
 
-def test_the_turn_of_a_parallel_job_names_the_nodes_that_are_held_against_it():
+def test_the_turn_of_a_parallel_job_names_its_booked_nodes_and_those_that_are_held_against_it():
     bench = OneNode()
     for node in ("n1", "n2"):
         bench.report(node=node)
     bench.submit(1, user="bob", memory_bytes=2 * G, node="n1")
     bench.submit(2, memory_bytes=8 * G, node="n1")
     bench.submit(3, user="bob", memory_bytes=G, node="n1")
-    assert turns_in(bench.wish("bob", resources=Resources(0, G, 1), parts=1)) == [Turn(node="n2", held=("n1",))]
+    turn = Turn(node="n2", held=("n1",), booked=("n2",))
+    assert turns_in(bench.wish("bob", resources=Resources(0, G, 1), parts=1)) == [turn]
 
 
 def test_foreground_jobs_pass_a_hold_only_while_they_would_all_fit_beside_the_large_job():

@@ -39,6 +39,13 @@ def test_a_node_that_fits_comes_before_a_booked_one_and_that_before_one_that_is_
     assert order(pool, nodes) == "small booked loaded"
 
 
+def test_parts_take_their_booked_nodes_except_one_that_has_just_been_full():
+    pool, nodes = NodePool(None, None, None), [answer("a"), answer("b"), answer("c", 1), answer("d", 1)]
+    request = Request(Resources(slots=1))
+    assert choose(pool, request, nodes, 2, {}, booked={"c", "d"}) == ["c", "d"]
+    assert choose(pool, request, nodes, 2, {}, ["d"], booked={"c", "d"}) == ["a", "c"]
+
+
 def test_a_parallel_job_waits_for_a_busy_node_and_is_told_why_each_other_node_is_out():
     nodes = [answer("a"), answer("busy", 1, booked_bytes=6 * G), answer("b", cpus=1), answer("paused", free=0), answer("c")]
     pool, request = NodePool(None, None, None), Request(Resources(2, 4 * G, 1))

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode
 from xtreemos.aem.scheduling.fit import explain, fits
-from xtreemos.aem.scheduling.lookahead import lent_for_its_time
-from xtreemos.aem.scheduling.model import NodeState, Request, Scorer
+from xtreemos.aem.scheduling.model import Request, Scorer
+from xtreemos.aem.scheduling.neighbours import Location, part_scorers
 from xtreemos.foundation.jobranges import DEFAULTS, PARTS_FACT
 
 SWAPS_MAX = 4
@@ -29,29 +29,10 @@ def of_one_range(candidates: Sequence[Candidate]) -> list[Candidate]:
 
 
 def neighbours_first(request: Request, candidates: Sequence[Candidate], count: int, driver_node: str = "") -> list[Scorer]:
-    """Return the scorers for a job of `count` parts. Pure.
-
-    After the owners' hours, they prefer nodes that others reach directly, then the network in which most nodes can start a part now.
-    There they prefer the node of the job's driver, whose failure ends the attempt anyway.
-    """
-    network = {one.node: one.address.rpartition(".")[0] for one in candidates}
-    relayed = {one.node for one in candidates if one.relays}
-    size = Counter(network[one.node] for one in candidates if not one.relays and fits(request, one.state()) is None)
-
-    def no_relay(_request: Request, node: NodeState) -> float:
-        return node.name in relayed
-
-    def network_with_most_free_nodes(_request: Request, node: NodeState) -> float:
-        return -min(size[network[node.name]], count)
-
-    def same_network(_request: Request, node: NodeState) -> str:
-        return "" if network[node.name] == network.get(driver_node) else network[node.name]
-
-    def node_of_the_driver(_request: Request, node: NodeState) -> float:
-        return node.name != driver_node
-
-    nearby: list[Scorer] = [no_relay, network_with_most_free_nodes, same_network, node_of_the_driver]
-    return [lent_for_its_time, *nearby] if request.may_overrun else nearby
+    """Return the `part_scorers` for a job of `count` parts among these nodes. Pure."""
+    locations = {one.node: Location(one.address, bool(one.relays)) for one in candidates}
+    free = (one.node for one in candidates if fits(request, one.state()) is None)
+    return part_scorers(request, locations, free, count=count, driver_node=driver_node)
 
 
 class TooFewFree(NamedTuple):
@@ -81,7 +62,7 @@ def choose(
 
     `refused`: why nodes were tried in vain. `full`: nodes that had no room when they were tried, the latest last. A node whose room is
     in doubt is chosen last and tried first, so that its refusal finds no part started. The others follow by name.
-    The nodes that the manager has `booked` are chosen first: any other may be kept for another job.
+    Among the nodes without such a doubt, those that the manager has `booked` come first: the others may be kept for another job.
 
     Raises:
         NoNode: too few nodes can ever take a part; the text has the reason for each of the others.
@@ -104,9 +85,10 @@ def choose(
     }
     if len(free := of_one_range([one for one in usable if one.node not in busy])) < count:
         return TooFewFree(f"the job wants {count} nodes at once, and {len(free)} can take it now ({explain(busy.items())})")
-    ranked = [one.node for one in pool.ordered(free, frozenset(), request, neighbours_first(request, free, count, driver_node))]
+    scorers: list[Scorer] = [lambda _request, node: node.name not in booked, *neighbours_first(request, free, count, driver_node)]
+    ranked = [one.node for one in pool.ordered(free, frozenset(), request, scorers)]
     was_full = {node: at for at, node in enumerate(full)}
-    chosen = sorted(ranked, key=lambda node: (node not in booked, was_full.get(node, -1)))[:count]
+    chosen = sorted(ranked, key=lambda node: was_full.get(node, -1))[:count]
     doubtful = [node for node in reversed(chosen) if node in was_full or node in misfits]
     return doubtful + sorted(set(chosen).difference(doubtful))
 

@@ -42,6 +42,7 @@ class Driver:
     """Tells whether only a head has certified the job, so that its parts stay at that site."""
     node: str = ""
     ask_booked: Callable[[str, int], Awaitable[list[str]]] | None = None
+    """Asks the manager, by job and attempt, which nodes are booked for the parts."""
 
     async def booked(self) -> list[str]:
         """Return the nodes that the manager has booked for the parts. Without an answer, the search finds nodes by itself."""
