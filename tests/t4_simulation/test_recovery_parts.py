@@ -15,6 +15,7 @@ from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.commands import listings
 from xtreemos.aem.agent.runs.control.finding import JobFinder
 from xtreemos.aem.jobspec import Data
+from xtreemos.aem.manager import client
 from xtreemos.aem.scheduling.model import Resources
 from xtreemos.aem.scheduling.wire import ReportedLedger
 from xtreemos.aem.status import JobStatus
@@ -94,9 +95,9 @@ async def test_the_parts_of_detached_jobs_run_on_the_nodes_that_were_booked_for_
 
 
 @scenario
-async def test_parts_start_although_the_manager_does_not_name_their_nodes(grid):
+async def test_parts_do_not_wait_for_a_manager_that_does_not_name_their_nodes(grid):
     grid.fault("manager.booked", drops="request", count=math.inf)
-    assert await grid.sub(EACH, Program(1)).end(30) == 0
+    assert await grid.sub(EACH, Program(1)).end(client.ASK_S_MAX) == 0
     assert grid.trace.servers_of("manager.booked")
 
 
