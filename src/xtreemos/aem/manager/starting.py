@@ -31,8 +31,9 @@ class _Room:
 
 
 def _location(node: NodeView) -> Location:
+    """Return a node's location by its card. A node of an earlier release has no card, and may be behind a relay."""
     answer = node.card.get(ANSWER, {})
-    return Location(str(answer.get("address", "")), bool(answer.get("relays")))
+    return Location(str(answer.get("address", "")), is_relayed=not answer or bool(answer.get("relays")))
 
 
 class Starting:

@@ -1,6 +1,6 @@
 """Scorers that keep the parts of a parallel job close together. Pure.
 
-The manager books nodes by them, and the agent chooses by them where nothing is booked.
+The manager books nodes by them, and the agent chooses by them if the booked nodes cannot take all parts.
 """
 
 from __future__ import annotations

@@ -46,6 +46,11 @@ def test_parts_are_booked_in_one_network_although_another_node_is_emptier(other)
     assert booked(grid_of(nodes, parts=2)) == ["a", "b"]
 
 
+def test_nodes_that_report_no_address_are_not_taken_for_one_network():
+    nodes = {"old": (4, {}), "older": (3, {}), "a": (1, {"address": "10.0.1.1"}), "b": (1, {"address": "10.0.1.2"})}
+    assert sorted(booked(grid_of(nodes, parts=2))) == ["a", "b"]
+
+
 def test_a_large_fabric_offers_spare_nodes_so_that_a_wide_job_finds_one_network():
     nodes = {f"n{at}": (4, {"address": f"10.0.{int(at % 8 == 7)}.{at}"}) for at in range(40)}
     assert {nodes[name][1]["address"][:6] for name in booked(grid_of(nodes, parts=20))} == {"10.0.0"}

@@ -46,6 +46,14 @@ def test_parts_take_their_booked_nodes_except_one_that_has_just_been_full():
     assert choose(pool, request, nodes, 2, {}, ["d"], booked={"c", "d"}) == ["a", "c"]
 
 
+@pytest.mark.parametrize(("refused", "full"), [({"a2": "no guests"}, []), ({}, ["a2"])])
+def test_a_booking_that_cannot_take_all_parts_does_not_split_the_job_over_networks(refused, full):
+    addresses = {"a1": "10.0.1.1", "a2": "10.0.1.2", "b1": "10.0.2.1", "b2": "10.0.2.2"}
+    nodes = [Candidate(name, address, 1, free=1) for name, address in addresses.items()]
+    request = Request(Resources(slots=1))
+    assert choose(NodePool(None, None, None), request, nodes, 2, refused, full, "b1", booked={"a1", "a2"}) == ["b1", "b2"]
+
+
 def test_a_parallel_job_waits_for_a_busy_node_and_is_told_why_each_other_node_is_out():
     nodes = [answer("a"), answer("busy", 1, booked_bytes=6 * G), answer("b", cpus=1), answer("paused", free=0), answer("c")]
     pool, request = NodePool(None, None, None), Request(Resources(2, 4 * G, 1))

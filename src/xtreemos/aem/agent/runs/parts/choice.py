@@ -62,7 +62,8 @@ def choose(
 
     `refused`: why nodes were tried in vain. `full`: nodes that had no room when they were tried, the latest last. A node whose room is
     in doubt is chosen last and tried first, so that its refusal finds no part started. The others follow by name.
-    Among the nodes without such a doubt, those that the manager has `booked` come first: the others may be kept for another job.
+    The nodes that the manager has `booked` come first, because the others may be kept for another job. If the booked nodes cannot
+    take all parts, keeping the job in one network counts more.
 
     Raises:
         NoNode: too few nodes can ever take a part; the text has the reason for each of the others.
@@ -85,7 +86,9 @@ def choose(
     }
     if len(free := of_one_range([one for one in usable if one.node not in busy])) < count:
         return TooFewFree(f"the job wants {count} nodes at once, and {len(free)} can take it now ({explain(busy.items())})")
-    scorers: list[Scorer] = [lambda _request, node: node.name not in booked, *neighbours_first(request, free, count, driver_node)]
+    scorers = neighbours_first(request, free, count, driver_node)
+    is_booking_whole = sum(one.node in booked and one.node not in full for one in free) >= count
+    scorers.insert(0 if is_booking_whole else len(scorers), lambda _request, node: node.name not in booked)
     ranked = [one.node for one in pool.ordered(free, frozenset(), request, scorers)]
     was_full = {node: at for at, node in enumerate(full)}
     chosen = sorted(ranked, key=lambda node: was_full.get(node, -1))[:count]
