@@ -2,6 +2,7 @@
 
 import fcntl
 import tempfile
+import time
 from pathlib import Path
 
 import pytest
@@ -67,6 +68,13 @@ def test_removal_leaves_files_that_are_not_the_grids(tmp_path):
     Places(tmp_path).delete()
     assert not Places(tmp_path).delete_folder()
     assert [one.name for one in tmp_path.iterdir()] == ["thesis"]
+
+
+def test_removal_waits_until_nfs_has_deleted_the_closed_lock_file(tmp_path, monkeypatch):
+    (renamed := tmp_path / ".nfs0000000000001").touch()
+    monkeypatch.setattr(time, "sleep", lambda _seconds: renamed.unlink())
+    assert Places(tmp_path).delete_folder()
+    assert not tmp_path.exists()
 
 
 def test_a_grid_that_another_machine_runs_from_a_shared_home_is_left_alone(tmp_path):

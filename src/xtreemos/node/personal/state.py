@@ -8,6 +8,7 @@ import os
 import re
 import secrets
 import socket
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,6 +29,7 @@ LOOPBACK: Final = "127.0.0.1"
 PORTS: Final = range(20000, 30000, 2)
 """A grid takes one of these and the next one. They lie below the ports that Linux gives to outgoing connections."""
 PORT_TRIES: Final = 100
+NFS_UNLINK_S: Final = 10.0
 
 
 class Host(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,7 +137,13 @@ class Places:
             path.unlink(missing_ok=True)
 
     def delete_folder(self) -> bool:
-        """Delete the folder if it is empty, and tell whether it is gone. On NFS it is not empty while the lock is open."""
+        """Delete the folder if it is empty, and tell whether it is gone. Call it after the lock is closed.
+
+        NFS renames a deleted file that is still open to `.nfs*`, and removes that file asynchronously after its close.
+        """
+        deadline_s = time.monotonic() + NFS_UNLINK_S
+        while any(self.dir.glob(".nfs*")) and time.monotonic() < deadline_s:
+            time.sleep(0.05)
         if os.listdir(self.dir):
             return False
         self.dir.rmdir()
