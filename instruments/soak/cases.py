@@ -122,6 +122,7 @@ CASES = (
     Case("precopy", f"XOS_SIM_FIRST={DAY} XOS_MOVES=<200|4> {T5}/test_precopy_soak.py -rP", 480, 30),
     Case("kept-faults", f"XOS_KEEP_ROUNDS=<200|2> {T5}/test_kept_faults.py", 480, 30),
     Case("wide-jobs", f"{T5}/test_wide_jobs.py tests/t3_scenarios/test_wide_parts.py tests/t5_system/test_hundreds_of_parts.py -rP", 30),
+    Case("busy-lab", f"{T5}/test_busy_lab.py", 30),
     Case("parts", f"XOS_PART_ROUNDS=<20|2> {T5}/test_parts_soak.py", 90, 30),
     Case("flow-deaths", f"<|XOS_DEATHS=xosd,n2> {T5}/test_flow_deaths.py", 60, 30),
     Case("outages", f"{OWN_T5}/test_outages.py", 90),

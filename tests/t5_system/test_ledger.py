@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+import time
 
 import pytest
 
@@ -64,6 +65,30 @@ def test_a_foreground_job_keeps_its_memory_over_a_restart_of_the_daemon_and_othe
         grid.kill_all()
 
 
+def test_a_short_job_fills_the_gap_before_a_large_job_whose_start_is_known(grid):
+    percent_mib = (n2(grid)["memory"] >> 20) // 100
+
+    def sub(percent, limit, user=USER):
+        return grid.out(f"xos sub --node n2 --memory {percent * percent_mib}M --time {limit} -- true", user=user).strip()
+
+    command = grid.inside(
+        "n1", "bash", "-c", f"exec xos run -n --node n2 --memory {50 * percent_mib}M --time 1h -- sleep 600", user=USER
+    )
+    with subprocess.Popen(command, env=grid.env):
+        try:
+            until(lambda: booked_mib(grid) >= 50 * percent_mib, "a foreground job has half of the node")
+            large, long = sub(80, "1h", "bob"), sub(30, "2h")
+            until(lambda: "takes only jobs whose --time ends before" in grid.row(long)["reason"], "room is kept for the large job")
+            grid.out(f"xos wait {sub(30, '10m')}")
+            why = json.loads(grid.out(f"xos why {large} --json", user="bob"))
+            assert 3000 < why["expected_start_at"] - time.time() < 3600
+            assert re.search(r"^start +unknown\nahead .* 1 waiting job$", grid.out(f"xos why {long}"), re.MULTILINE)
+            assert re.search(r" PD \d{4}-\d\d-\d\dT", grid.out("$(xos batch path slurm)/squeue --start", user="bob"))
+        finally:
+            grid.kill_all()
+            grid.kill_all("bob")
+
+
 def test_waiting_jobs_are_served_by_the_shares_that_an_administrator_sets(grid):
     percent_mib = (n2(grid)["memory"] >> 20) // 100
 
@@ -86,7 +111,7 @@ def test_waiting_jobs_are_served_by_the_shares_that_an_administrator_sets(grid):
         assert shown == {"shares": [{"holder": USER, "share": 100, "members": [USER]}]}
         until(lambda: reason(waiting).endswith(f"it is the turn of {USER}"), "the share counts")
         sub("bob", 10)
-        until(lambda: reason(waiting).endswith("room is held for it on n2"), "the small job does not overtake")
+        until(lambda: reason(waiting).endswith("room is kept for it on n2"), "the small job does not overtake")
         grid.out(f"xos kill -9 {running}")
         until(lambda: grid.row(waiting)["state"] == "running", "the job whose turn it is starts")
     finally:

@@ -190,7 +190,7 @@ def check_that_n2_is_held(grid, filling):
         until(lambda: grid.out(f"xos ps {on_n1} {on_n2}").count(" running ") == 2, "both nodes are full")
         wide, rival = grid.out(f"xos sub --nodes 2 {large} -- echo wide; {filler}").split()
         assert "trees" not in grid.out(f"xos ps --why {wide}; xos kill -9 {on_n2}")
-        until(lambda: "it is held for a parallel job of alice" in grid.out(f"xos ps {rival}"), "the rival leaves n2 free")
+        until(lambda: "it is kept for a parallel job of alice" in grid.out(f"xos ps {rival}"), "the rival leaves n2 free")
         assert grid.out(f"xos kill -9 {on_n1}; xos wait {wide}; xos logs {wide}") == "wide\n"
         until(lambda: " running " in grid.out(f"xos ps {rival}"), "the hold has ended")
     finally:
@@ -208,7 +208,7 @@ def test_a_foreground_one_leaves_the_room_that_is_held_for_a_large_job(grid):
         until(lambda: grid.row(on_n1)["state"] == "running", "n1 is full")
         wide = grid.out(f"xos sub --nodes 2 {large} -- date +%s%N", user="bob").strip()
         rival = grid.out(f"xos sub --node n2 {large} -- true").strip()
-        until(lambda: "it is held for a parallel job of bob" in grid.out(f"xos ps {rival}"), "n2 is held")
+        until(lambda: "it is kept for a parallel job of bob" in grid.out(f"xos ps {rival}"), "n2 is held")
         script = f"""
             until [ -s waits ] || [ $SECONDS -gt 30 ]; do
                 xos run -n --nodes 1 --on node==n2 {large} -- date +%s%N >started 2>waits

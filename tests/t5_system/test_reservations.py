@@ -93,7 +93,7 @@ def test_room_that_is_held_for_a_large_job_is_charged(lab):
     large = int(0.55 * json.loads(lab.out("xos nodes --where node==n2 --json"))[0]["memory"]) >> 20
     before_s = booked_s()
     jobs = " ".join(lab.out(f"xos sub --node n2 --memory {size}M -- sleep 600").strip() for size in (large, large, 64))
-    until(lambda: "room is held" in reason(lab, jobs.split()[1], "alice"), "the large job holds n2")
+    until(lambda: "room is kept" in reason(lab, jobs.split()[1], "alice"), "the large job holds n2")
     until(lambda: booked_s() > before_s + 1, "n2 charges cores, although no job books any")
     lab.out(f"xos kill {jobs}")
     lab.sh(f"xos wait {jobs}")

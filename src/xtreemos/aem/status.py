@@ -136,6 +136,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     """Whether the job never started because a job that it depends on failed."""
     awaits_turn: bool = False
     """Whether the job waits only for the jobs that it depends on, or for the manager's first look at it."""
+    expected_start_at: Annotated[float, msgspec.Meta(ge=0, le=1e11)] | None = None
+    """When a queued job will have room at the latest, if the time limits of the jobs in its way tell that."""
     cpu_s: float = 0.0
     memory_bytes: int = 0
     pids: int = 0
@@ -232,7 +234,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
             seq=view.get("seq", 0),
             first_seq=view.get("first_seq") or view.get("seq", 0),
             parts=view.get("parts", 0),
-            reported=reported,
+            expected_start_at=view.get("expected_start_at"),
+            reported=(*reported, "expected_start_at") if "expected_start_at" in view else reported,
         )
 
     def to_wire(self) -> dict[str, Any]:

@@ -101,6 +101,8 @@ class Job:
     """How much of a live job's `elapsed_s` does not count against its time limit."""
     is_notification: bool = False
     """It is the extra job of `--notify`."""
+    expected_start_at: float | None = None
+    """When a waiting job will have room at the latest; None if that is unknown."""
 
     @property
     def name(self) -> str:
@@ -150,6 +152,7 @@ def job_of(row: Mapping[str, Any]) -> Job:
         notes=notes,
         part=part,
         paused_s=row.get("paused_s") or 0.0,
+        expected_start_at=row.get("expected_start_at"),
         is_notification=row.get("command") == wrappers.NOTIFICATION_SHOWN,
         started_by=(row.get("ancestors") or [None])[-1],
     )

@@ -227,7 +227,8 @@ def squeue(
             jobs.sort(key=lambda job, text=tables.COLUMNS[name].text: tables.sort_key(text(job)), reverse=order[0] == "-")  # type: ignore[misc]
     given = chosen.last("--format", "--Format", "--long")
     key, header = given.option.key if given else "", not chosen.has("--noheader")
-    form = given.value.replace("\\n", "\n") if given and key != "--long" else tables.SQUEUE_LONG if given else tables.SQUEUE
+    usual = tables.SQUEUE_START if chosen.has("--start") else tables.SQUEUE_LONG if given else tables.SQUEUE
+    form = given.value.replace("\\n", "\n") if given and key != "--long" else usual
     lead, fields = tables.named_fields(form) if key == "--Format" else tables.letter_fields(form, tables.LETTERS)
     date = [time.ctime(now_at)] if key == "--long" and header else []
     return Listing(date + tables.squeue_lines(jobs, lead, fields, header=header), chosen.notes())

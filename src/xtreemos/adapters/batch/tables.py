@@ -131,7 +131,9 @@ COLUMNS: dict[str, Column] = {
     "timelimit": Column("TIME_LIMIT", _limit),
     "timeleft": Column("TIME_LEFT", lambda job: _limit(job, _used_s(job))),
     "submittime": Column("SUBMIT_TIME", lambda job: moment(job.submitted_at)),
-    "starttime": Column("START_TIME", lambda job: moment(job.started_at)),
+    "starttime": Column("START_TIME", lambda job: moment(job.started_at or job.expected_start_at)),
+    "start": Column("START_TIME", lambda job: moment(job.started_at)),
+    "schednodes": Column("SCHEDNODES", lambda _job: "(null)"),
     "endtime": Column("END_TIME", lambda job: moment(job.ended_at)),
     "exitcode": Column("EXIT_CODE", exit_code),
     "elapsed": Column("Elapsed", lambda job: clock(job.elapsed_s, padded=True)),
@@ -143,7 +145,7 @@ COLUMNS: dict[str, Column] = {
 }
 _SAME = {
     "jobarrayid": "jobid", "jobname": "name", "user": "username", "nnodes": "numnodes", "allocnodes": "numnodes", "ncpus": "numcpus",
-    "alloccpus": "numcpus", "reqcpus": "numcpus", "submit": "submittime", "start": "starttime", "end": "endtime",
+    "alloccpus": "numcpus", "reqcpus": "numcpus", "submit": "submittime", "end": "endtime",
     "derivedexitcode": "exitcode", "usercpu": "totalcpu", "reqmem": "minmemory", "ntasks": "numtasks", "reqnodes": "numnodes",
     "reqtres": "alloctres", "tres-alloc": "alloctres", "tres-per-node": "gres", "exit_code": "exitcode",
 }  # fmt: skip
@@ -151,7 +153,7 @@ LETTERS = {
     "i": "jobid", "A": "jobidraw", "F": "arrayjobid", "K": "arraytaskid", "j": "name", "u": "username", "t": "statecompact",
     "T": "state", "r": "reason", "R": "reasonlist", "N": "nodelist", "B": "batchhost", "P": "partition", "a": "account", "q": "qos",
     "k": "comment", "D": "numnodes", "C": "numcpus", "M": "timeused", "l": "timelimit", "V": "submittime", "S": "starttime",
-    "e": "endtime", "L": "timeleft", "m": "minmemory", "b": "gres", "w": "wckey", "v": "reservation",
+    "e": "endtime", "L": "timeleft", "m": "minmemory", "b": "gres", "w": "wckey", "v": "reservation", "Y": "schednodes",
 }  # fmt: skip
 _SACCT_TITLES = (
     "JobID JobIDRaw JobName User State Reason NodeList Partition Account QOS Comment WCKey Reservation Cluster NNodes AllocNodes "
@@ -161,6 +163,7 @@ _SACCT_TITLES = (
 SACCT_TITLES = {title.lower(): title for title in _SACCT_TITLES.split()}
 SQUEUE = "%.20i %.9P %.8j %.8u %.2t %.10M %.6D %R"
 SQUEUE_LONG = "%.20i %.9P %.8j %.8u %.8T %.10M %.10l %.6D %R"
+SQUEUE_START = "%.20i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R"
 SACCT = "JobID%-20,JobName%10,Partition%10,Account%10,AllocCPUS%10,State%10,ExitCode%8"
 SACCT_BRIEF = "JobID%-20,State%10,ExitCode%8"
 SACCT_LONG = f"{SACCT},NNodes%8,ReqMem%10,MaxRSS%10,Elapsed%10,TotalCPU%10,Timelimit%10,Start%19,End%19,NodeList%15"

@@ -30,6 +30,7 @@ from xtreemos.aem.manager.model import (
     why_too_many,
 )
 from xtreemos.aem.manager.signed import peek_spec
+from xtreemos.aem.scheduling.explanation import Ahead
 from xtreemos.errors import RemoteError, UsageError, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import CannotStore, StreamFull, Unreachable, is_disk_full
@@ -195,6 +196,11 @@ class JobsClient:
         """Return the views of named jobs; JobUnknown (as RemoteError) if one is not known or not yours."""
         result = await self._ask("status", {"jobs": list(jobs)})
         return list(result["jobs"])
+
+    async def ahead(self, job: str) -> Ahead | None:
+        """Return how much is ahead of a job; None if it is not in the queue, or if the manager is of an earlier release."""
+        result = await self._ask("status", {"jobs": [job], "known": True, "ahead": True})
+        return msgspec.convert(result.get("ahead"), Ahead | None)
 
     async def known(self, jobs: Iterable[str]) -> list[dict[str, Any]]:
         """Return the views of those named jobs that are detached ones of yours; the others may be foreground jobs, or no jobs."""

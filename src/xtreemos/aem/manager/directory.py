@@ -168,6 +168,7 @@ class Directory:
         found, sieve = table.search(request, limit, has_room)
         preferred = [table.live[name] for name in need.prefer if name in table.live]
         names = dict.fromkeys(name for name in need.booked if name in table.live)
+        names |= dict.fromkeys(node.name for node in table.for_packing(request, limit // 4, has_room))
         names |= dict.fromkeys(node.name for node in sorted([*filter(has_room, preferred), *found], key=level_of))
         if len(names) < limit:
             known = (name for name in need.prefer if name in sieve.full)

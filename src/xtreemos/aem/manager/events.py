@@ -162,7 +162,7 @@ class AuditKill:
 
 @dataclass(frozen=True, slots=True)
 class AuditHold:
-    """Record in the audit log that room on so many nodes has been held for a waiting job of `user`."""
+    """Record in the audit log that room on so many nodes has been kept for a waiting job of `user`."""
 
     user: str
     job: str

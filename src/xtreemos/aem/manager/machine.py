@@ -1250,7 +1250,8 @@ class Machine:
             names = list(mine)
         jobs = [self._mine(event, name) for name in names]
         proof = {"ticket": ticket_of(job for job in jobs if job.user == event.user)} if params.get("ticket") else {}
-        return {"jobs": [self.view(job) for job in jobs], **proof}
+        ahead = {"ahead": msgspec.to_builtins(self._scheduler.outlook.ahead(jobs[0]))} if jobs and params.get("ahead") else {}
+        return {"jobs": [self.view(job) for job in jobs], **proof, **ahead}
 
     def _list(self, event: Asked, params: dict[str, Any]) -> dict[str, Any]:
         everybody = event.admin and bool(params.get("all"))
@@ -1438,6 +1439,8 @@ class Machine:
             view.update(itertools.compress(zip(_RARE, rare, strict=True), rare))
         if job.always:
             view["always"] = True
+        if row.state is State.QUEUED and (wait_s := self._scheduler.outlook.wait_s(job, self._now_s)) is not None:
+            view["expected_start_at"] = self._now_at() + wait_s
         return view
 
     def _awaits_turn(self, job: Job) -> bool:

@@ -49,6 +49,7 @@ RESEND_S = 2.0
 TURN_WAIT_S = 0.5
 """The question `turn` is answered when it is the job's turn, or else soon after this time."""
 TURN_REFUSALS_MAX = 64
+ENDS_MAX = 64
 CHARGED_USERS_MAX = 256
 """A node reports the foreground jobs of this many users, those with the most."""
 FULL_BACKOFF_S = 1.0
@@ -506,6 +507,12 @@ class Capacity(msgspec.Struct, frozen=True, array_like=True):
     """How many of `slots` are only places in the node's own line (`manager.ahead`). A node of an earlier version does not tell."""
     foreground: Annotated[dict[str, Resources], msgspec.Meta(max_length=CHARGED_USERS_MAX)] = {}
     """What the foreground jobs of the VO's users hold there, for their accounts."""
+    ends: Annotated[tuple[tuple[_Seconds, Resources], ...], msgspec.Meta(max_length=ENDS_MAX)] = ()
+    """Rows of (time of day, limits): when the jobs in `ledger` reach their time limits, the earliest first."""
+
+    def __post_init__(self) -> None:
+        if self.ends and not all(is_bounded(amount) for _at, amount in self.ends):
+            raise ValueError("an amount that ends is negative, too large or not finite")
 
 
 class FactChanges(msgspec.Struct, frozen=True, array_like=True):

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from xtreemos.aem.course import Parts
 from xtreemos.aem.manager.model import NAME_CHARS_MAX, PartsEnd, State
-from xtreemos.aem.manager.placement import Job, NodeView, full_nodes, with_holds
+from xtreemos.aem.manager.placement import Job, Kept, NodeView, full_nodes, with_claims
 from xtreemos.aem.recovery.timeouts import SAFE_S
 from xtreemos.aem.scheduling.fit import explain, has_subleases
 from xtreemos.aem.scheduling.model import Obstacle
@@ -26,21 +26,21 @@ BOOKING_S: Final = 3.0
 """The memory that a job's parts book shows in the reports of their nodes about so long after they have started."""
 
 
-def part_verdicts(job: Job, nodes: Mapping[str, NodeView], held: Mapping[str, Job]) -> list[Verdict]:
-    """Return whether each node can start a part now, without the nodes that have refused a foreground job. `held`: see `choose`."""
+def part_verdicts(job: Job, nodes: Mapping[str, NodeView], kept: Kept) -> list[Verdict]:
+    """Return whether each node can start a part now, without the nodes that have refused a foreground job. `kept`: see `choose`."""
     request, refusing = job.part, job.refused_by if job.is_foreground else ()
-    return with_holds(request, [node.verdict(request) for name, node in nodes.items() if name not in refusing], nodes, held)
+    return with_claims(request, [node.verdict(request) for name, node in nodes.items() if name not in refusing], nodes, kept)
 
 
-def too_few(job: Job, parts: Parts, nodes: Mapping[str, NodeView], held: Mapping[str, Job], *, elsewhere: int) -> Waiting | None:
+def too_few(job: Job, parts: Parts, nodes: Mapping[str, NodeView], kept: Kept, *, elsewhere: int) -> Waiting | None:
     """Return why a parallel job has to wait, or None if enough of the live `nodes` can start a part now.
 
-    `held`: see `choose`. `elsewhere`: see `Slices.room_elsewhere`.
+    `kept`: see `choose`. `elsewhere`: see `Slices.room_elsewhere`.
     """
-    verdicts = part_verdicts(job, nodes, held)
+    verdicts = part_verdicts(job, nodes, kept)
     if (missing := parts.count - elsewhere - sum(one.refusal is None for one in verdicts)) <= 0:
         return _unfenced(job, nodes) if elsewhere and job.row.retry else None
-    return Waiting(functools.partial(_why, parts.count, elsewhere, verdicts), functools.partial(_awaited, missing, verdicts))
+    return Waiting(functools.partial(why_too_few, parts.count, elsewhere, verdicts), functools.partial(_awaited, missing, verdicts))
 
 
 def _unfenced(job: Job, nodes: Mapping[str, NodeView]) -> Waiting | None:
@@ -80,7 +80,8 @@ def _awaited(missing: int, verdicts: list[Verdict]) -> frozenset[str]:
     return full if len(full) >= missing else frozenset()
 
 
-def _why(count: int, elsewhere: int, verdicts: list[Verdict]) -> str:
+def why_too_few(count: int, elsewhere: int, verdicts: list[Verdict]) -> str:
+    """Return the reason of a job of `count` parts, by its `part_verdicts`."""
     misfits = {one.node: one.refusal for one in verdicts if one.refusal is not None}
     reasons = explain((node, f"it {why.reason}") for node, why in misfits.items() if why.obstacle is not Obstacle.NOT_MATCHING)
     line = f"waiting: the job wants {count} nodes at once, and {len(verdicts) - len(misfits) + elsewhere} can take it now"

@@ -7,13 +7,14 @@ without asking in between.
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, Protocol, TypeVar, cast
 
 import msgspec
 
@@ -26,7 +27,7 @@ from xtreemos.aem.manager.facts import Telling, received
 from xtreemos.aem.manager.model import AWAY_S, PILOT_RESTARTS_MAX, Capacity, PartsEnd, Report, Row
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.scheduling.fairshare import Accounts
-from xtreemos.aem.scheduling.fit import explain, not_matching
+from xtreemos.aem.scheduling.fit import explain, fits, not_matching
 from xtreemos.aem.scheduling.model import (
     ANY_JOB,
     NOTHING,
@@ -50,6 +51,7 @@ from xtreemos.aem.scheduling.rank import (
     deciding_scorer,
     full_node_for_shared_files,
     judge,
+    least_room_left,
     most_free_cores,
     most_free_slots,
     most_room_for_expected_needs,
@@ -65,11 +67,15 @@ from xtreemos.names import login_node_of, member_of
 Matches = Callable[[str, dict[str, Any]], bool]
 """(range query, facts of a node) -> whether it matches; raises XosError for a query that cannot be read."""
 MATCHED_MAX: Final = 1024
+DEMAND_LINES_MAX: Final = 32
+"""The reply to a report considers so many lines that suit the node."""
+_T = TypeVar("_T")
 SCORERS: Final[tuple[Scorer, ...]] = (
     books_its_gpus,
     full_node_for_shared_files,
     most_room_for_expected_needs,
     at_the_site_of_its_data,
+    least_room_left,
     most_free_slots,
     most_free_cores,
     stores_its_data,
@@ -77,7 +83,7 @@ SCORERS: Final[tuple[Scorer, ...]] = (
 
 
 @functools.lru_cache(maxsize=4096)
-def _token(_request: Request) -> object:
+def token_of(_request: Request) -> object:
     """Return one object for all equal requests. It is much quicker to look up in each node's verdicts than the request itself."""
     return object()
 
@@ -380,7 +386,8 @@ class NodeView:
     """What users are charged for their foreground jobs there."""
     _state: NodeState | None = None
     _verdicts: dict[object, Verdict] = field(default_factory=dict)
-    """By `_token`. Kept until the node changes: one placement changes one node, so the others need no second look."""
+    """By `token_of`. Kept until the node changes: one placement changes one node, so the others need no second look."""
+    _cached: dict[Hashable, object] = field(default_factory=dict)
 
     def is_fresh(self, now_s: float) -> bool:
         return self.reported and now_s - self.last_s < AWAY_S
@@ -389,7 +396,14 @@ class NodeView:
         """Forget all verdicts. Call it after each report."""
         self._state = None
         self._verdicts.clear()
+        self._cached.clear()
         self.touch(self.name)
+
+    def cached(self, key: Hashable, find: Callable[[], _T]) -> _T:
+        """Return the result of `find`, which is kept under `key` until the node changes."""
+        if key not in self._cached:
+            self._cached[key] = find()
+        return cast("_T", self._cached[key])
 
     def take_facts(self, report: Report) -> bool:
         """Take the facts of a report; tell whether it has brought any."""
@@ -590,17 +604,41 @@ def _wanted(job: Job, nodes: Mapping[str, NodeView]) -> Iterable[NodeView]:
     return [nodes[name]] if name in nodes else []
 
 
-def with_holds(request: Request, verdicts: list[Verdict], nodes: Mapping[str, NodeView], held: Mapping[str, Job]) -> list[Verdict]:
-    """Return the verdicts with a refusal for each node on which the request does not fit beside the job that it is `held` for."""
+class Claim(Protocol):
+    """Room that is kept for a waiting job (`claims.py`)."""
 
-    def beside(verdict: Verdict, other: Job) -> Verdict:
-        node = nodes[verdict.node]
-        if verdict.refusal is not None or node.verdict(request, extra=node.booking(other.part)).refusal is None:
+    @property
+    def job(self) -> Job:
+        """The waiting job."""
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether the job has a start time."""
+
+    @property
+    def key(self) -> Hashable:
+        """A value that changes whenever `amount_on` changes for the same state of a node."""
+
+    def amount_on(self, node: NodeView) -> Resources:
+        """Return how much of a node's free room the job needs, beyond the room that time limits free until its start."""
+
+
+Kept = Mapping[str, Claim]
+"""By node, the claims that some other job has to respect."""
+
+
+def with_claims(request: Request, verdicts: list[Verdict], nodes: Mapping[str, NodeView], kept: Kept) -> list[Verdict]:
+    """Return the verdicts with a refusal for each node on which the request does not fit beside the job for which room is `kept`."""
+
+    def beside(verdict: Verdict, claim: Claim) -> Verdict:
+        node, other = nodes[verdict.node], claim.job
+        if verdict.refusal is not None or fits(request, node.state_with(claim.amount_on(node))) is None:
             return verdict
         kind = "parallel" if other.parts is not None else "large" if other.is_large else "waiting"
-        return Verdict(verdict.node, Refusal(Obstacle.FULL, f"is held for a {kind} job of {other.user}"), [Obstacle.FULL])
+        gap = ", and takes only jobs whose --time ends before that job starts" if claim.is_timed else ""
+        return Verdict(verdict.node, Refusal(Obstacle.FULL, f"is kept for a {kind} job of {other.user}{gap}"), [Obstacle.FULL])
 
-    return [beside(one, held[one.node]) if one.node in held else one for one in verdicts] if held else verdicts
+    return [beside(one, kept[one.node]) if one.node in kept else one for one in verdicts] if kept else verdicts
 
 
 def choose(
@@ -609,25 +647,25 @@ def choose(
     now_s: float,
     *,
     ahead: Callable[[Job, NodeView], int] = lambda _job, _node: 0,
-    held: Mapping[str, Job] = MappingProxyType({}),
+    kept: Kept = MappingProxyType({}),
     is_overdue: bool = False,
     full: AbstractSet[str] = frozenset(),
 ) -> tuple[NodeView, int] | Waiting:
     """Return the best of the live `nodes` for a job and how many fit, or why none does now.
 
     `ahead` tells how many places in a node's own line are open to the job. They count only if no node has a free slot.
-    `held` names the nodes on which the job must leave room for another. For `is_overdue` see `Request`.
+    `kept` names the nodes on which the job must leave room for another. For `is_overdue` see `Request`.
     If `nodes` are a shortlist, `full` names all nodes that only lack room.
     """
     request = job.request._replace(is_overdue=True) if is_overdue else job.request
-    token = _token(request)
+    token = token_of(request)
     retry = request._replace(job=job.row.job) if job.row.attempt else None  # a node's reservations may still count its lost attempt
     verdicts = [node.verdict(retry) if retry and node.book else node.verdict(request, token) for node in _wanted(job, nodes)]
-    verdicts = with_holds(request, verdicts, nodes, held)
+    verdicts = with_claims(request, verdicts, nodes, kept)
     answers = {name: why for name, (until_s, why) in job.excluded.items() if until_s > now_s}
     fitting = [one for one in verdicts if one.refusal is None and one.node not in answers]
     if not fitting:
-        lines = ((node, ahead(job, node)) for node in _wanted(job, nodes) if node.name not in answers and node.name not in held)
+        lines = ((node, ahead(job, node)) for node in _wanted(job, nodes) if node.name not in answers and node.name not in kept)
         queued = (node.verdict(request, (token, slots), _places(slots)) for node, slots in lines if slots)
         fitting = [one for one in queued if one.refusal is None]
     if fitting:
@@ -644,21 +682,18 @@ def _places(slots: int) -> Resources:
     return Resources(slots=-slots)
 
 
-def demand_on(node: NodeView, lines: Iterable[Sequence[Job]], against: Callable[[Job], Mapping[str, Job]]) -> tuple[Wanted, ...]:
+def demand_on(node: NodeView, lines: Iterable[Sequence[Job]], against: Callable[[Job], Kept]) -> tuple[Wanted, ...]:
     """Return the first few sizes of waiting jobs that a node could run if it had room, with their numbers.
 
-    The node keeps room from other VOs for these jobs. So those are left out that a hold keeps from free room (`against`), and of a
+    The node keeps room from other VOs for these jobs. So those are left out that a claim keeps from free room (`against`), and of a
     line of parallel jobs only the first counts, because the others may wait long for their other nodes.
     """
     counts = Counter[Resources]()
-    for line in lines:
-        request = line[0].part
-        verdict = node.verdict(request, _token(request))
-        if verdict.refusal is None:
-            could_run = with_holds(request, [verdict], {node.name: node}, against(line[0]))[0].refusal is None
-        else:
-            could_run = verdict.refusal.obstacle is Obstacle.FULL
-        if could_run and node.name not in line[0].refused_by and is_one_job(booking := node.booking(request)):
+    judged = ((line, request := line[0].part, node.verdict(request, token_of(request))) for line in lines)
+    suiting = (row for row in judged if row[2].refusal is None or row[2].refusal.obstacle is Obstacle.FULL)
+    for line, request, verdict in itertools.islice(suiting, DEMAND_LINES_MAX):
+        is_kept = verdict.refusal is None and with_claims(request, [verdict], {node.name: node}, against(line[0])) != [verdict]
+        if not is_kept and node.name not in line[0].refused_by and is_one_job(booking := node.booking(request)):
             counts[booking] += len(line) if line[0].parts is None else 1
             if len(counts) == WANTED_MAX:
                 break
@@ -710,7 +745,7 @@ def why_not_executed(job: Job, nodes: Mapping[str, NodeView], known: dict[Reques
     if job.row.losses or job.row.restarts:
         return ""
     if (request := job.request) not in known:
-        refusals = (node.verdict(request, _token(request)).refusal for node in _wanted(job, nodes))
+        refusals = (node.verdict(request, token_of(request)).refusal for node in _wanted(job, nodes))
         is_nowhere = any(node in nodes for node, _why in request.unable) and all(one and one.is_permanent for one in refusals)
         reasons = explain((node, f"it {why}") for node, why in sorted(request.unable))
         known[request] = f"no node can run the program ({reasons})" if is_nowhere else ""

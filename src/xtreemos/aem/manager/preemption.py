@@ -1,6 +1,6 @@
 """Chooses the running jobs that are saved and queued, so that a waiting job can start. Pure, and decided anew by each manager.
 
-Nodes offer the jobs that they could preempt. An *exchange* asks one node for some jobs of one user, and holds that node for the
+Nodes offer the jobs that they could preempt. An *exchange* asks one node for some jobs of one user, and claims that node for the
 waiting job. A waiting user has one exchange at a time, and so has a node. An exchange can be dropped at any moment: its victims
 then either run on, or are queued with all their work.
 """
@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from xtreemos.aem.manager.after import Gates
-from xtreemos.aem.manager.holding import CANDIDATES_MAX, Holding, Nodes
+from xtreemos.aem.manager.claims import CANDIDATES_MAX, Claims, Nodes
 from xtreemos.aem.manager.model import Live, State
 from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.scheduling.fairshare import Accounts
@@ -56,7 +56,7 @@ class Exchange:
 
 
 def _fits_without(job: Job, node: NodeView, victims: Iterable[Job]) -> bool:
-    has_guess = job.request.expected is not NOTHING  # see `holding._wait`
+    has_guess = job.request.expected is not NOTHING  # see `forecast._ends`
     freed = sum((one.booked if has_guess else one.request.resources for one in victims), NOTHING)
     return node.verdict(job.request, extra=NOTHING - freed).refusal is None
 
@@ -77,9 +77,9 @@ class Preemption:
     """The exchanges of one VO. `wait_s` returns the VO's setting."""
 
     def __init__(
-        self, accounts: Accounts, queue: FairQueue[Job], holding: Holding, gates: Gates, wait_s: Callable[[], float | None]
+        self, accounts: Accounts, queue: FairQueue[Job], claims: Claims, gates: Gates, wait_s: Callable[[], float | None]
     ) -> None:
-        self._accounts, self._queue, self._holding, self._gates, self._wait_s = accounts, queue, holding, gates, wait_s
+        self._accounts, self._queue, self._claims, self._gates, self._wait_s = accounts, queue, claims, gates, wait_s
         self._offers: dict[str, dict[Job, float]] = {}  # by node, with the seconds of each save
         self._exchanges: dict[str, Exchange] = {}  # by node
         self._since_s: dict[Hashable, float] = {}  # by line of the queue
@@ -140,9 +140,9 @@ class Preemption:
         self._reviewed_s, nodes = now_s, live_nodes() if self._wait_s() else {}
         for name, exchange in list(self._exchanges.items()):
             if name not in nodes or not self._goes_on(exchange, now_s):
-                self._holding.started(self._exchanges.pop(name).job)
-            elif exchange.left():  # a short silence of the node ends a hold
-                self._holding.claim(exchange.job, name)
+                self._claims.started(self._exchanges.pop(name).job)
+            elif exchange.left():  # a short silence of the node ends a claim
+                self._claims.claim(exchange.job, name)
         self._offers = {name: offers for name, offers in self._offers.items() if name in nodes}
         self._paused_s = {user: until_s for user, until_s in self._paused_s.items() if until_s > now_s}
         self._stuck = {job: attempt for job, attempt in self._stuck.items() if job.row.state is State.PLACED}
@@ -154,7 +154,7 @@ class Preemption:
                 tries[job.user] += 1
                 if (found := min(self._options(job, nodes, now_s), key=self._rank, default=None)) is not None:
                     tries[job.user], self._exchanges[found.node.name] = CANDIDATES_MAX, found
-                    self._holding.claim(job, found.node.name)
+                    self._claims.claim(job, found.node.name)
                     begun.append(found)
         return begun
 
@@ -188,7 +188,7 @@ class Preemption:
             offers = self._offers[name] = self._offers.pop(name)
             node, by_user = nodes[name], dict[str, list[Job]]()
             refusal, taken = node.verdict(job.request).refusal, node.booking(job.request)
-            if refusal is None or refusal.obstacle is not Obstacle.FULL or not self._holding.may_claim(job, name):
+            if refusal is None or refusal.obstacle is not Obstacle.FULL or not self._claims.may_claim(job, name):
                 continue
             for one in sorted(offers, key=offers.__getitem__):
                 is_ripe = one.row.job in node.jobs and now_s - one.placed_s >= RAN_SAVES * offers[one] and self._may_stop(one)

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
+from xtreemos.aem.course import Parts
 from xtreemos.aem.manager import parallel
 from xtreemos.aem.manager.after import Gates
 from xtreemos.aem.manager.ahead import Ahead
+from xtreemos.aem.manager.claims import CANDIDATES_MAX, Claims
 from xtreemos.aem.manager.events import Effect
-from xtreemos.aem.manager.holding import CANDIDATES_MAX, Holding
+from xtreemos.aem.manager.forecast import Clock
+from xtreemos.aem.manager.outlook import Outlook
 from xtreemos.aem.manager.patience import Patience
 from xtreemos.aem.manager.personal import PersonalNodes
-from xtreemos.aem.manager.placement import Job, NodeView, choose, demand_on
+from xtreemos.aem.manager.placement import Job, Kept, NodeView, choose, demand_on
 from xtreemos.aem.manager.preemption import Preemption
+from xtreemos.aem.manager.shortage import Shortage
 from xtreemos.aem.manager.shortlist import Shortlist, shortlist
 from xtreemos.aem.manager.starting import Starting
 from xtreemos.aem.manager.table import NodeTable
@@ -45,6 +50,14 @@ class Context:
     now_at: Callable[[], float]
 
 
+@dataclass(slots=True)
+class _Blocked:
+    """The large jobs that have found no room in one pass, in the order of service, and their number by user."""
+
+    jobs: list[Job] = field(default_factory=list)
+    counts: Counter[str] = field(default_factory=Counter)
+
+
 class Scheduler:
     """The queue of one VO, and all state that decides its placements. A new manager starts with an empty one."""
 
@@ -53,48 +66,66 @@ class Scheduler:
         self._table, self._personal, self._accounts = context.table, context.personal, context.accounts
         self.queue = FairQueue[Job](self._accounts.priority, lambda job: job.request.is_preempted)
         self.starting = Starting()
-        self._ahead = Ahead()
-        self._holding = Holding(self._accounts, context.send)
+        self._ahead, self._shortage = Ahead(), Shortage(self._table)
+        self._claims = Claims(self._accounts, context.send, lambda: Clock(context.now_s(), context.now_at()))
         self._patience = Patience(self._accounts)
-        self.turns = Turns(self.queue, self._holding, self.starting)
-        self.preemption = Preemption(self._accounts, self.queue, self._holding, context.gates, context.preempt_s)
+        self.turns = Turns(self.queue, self._claims, self.starting)
+        self.preemption = Preemption(self._accounts, self.queue, self._claims, context.gates, context.preempt_s)
+        self.outlook = Outlook(self.queue, self._claims, self._accounts, context.live_nodes)
         self._is_pool_stale = True
 
-    def _shortlist(self, job: Job, request: Request, nodes: Mapping[str, NodeView], held: Mapping[str, Job]) -> Shortlist:
+    def _shortlist(self, job: Job, request: Request, nodes: Mapping[str, NodeView], kept: Kept) -> Shortlist:
         if not self._table.is_large:
             return Shortlist(nodes)
-        return shortlist(self._table, job, request, held=held, now_s=self._now_s(), ahead=self._ahead.slots)
+        return shortlist(self._table, job, request, kept=kept, now_s=self._now_s(), ahead=self._ahead.slots)
+
+    def _too_few(self, job: Job, parts: Parts, nodes: Mapping[str, NodeView], kept: Kept) -> Waiting | None:
+        part, elsewhere = job.part, self._context.room_elsewhere(job)
+
+        def here() -> Mapping[str, NodeView]:
+            return self._shortlist(job, part, nodes, kept).nodes
+
+        def why() -> str:
+            return parallel.why_too_few(parts.count, elsewhere, parallel.part_verdicts(job, here(), kept))
+
+        is_countable = self._table.is_large and not (job.is_foreground or part.is_pinned)
+        if is_countable and (awaited := self._shortage.awaited(part, parts.count - elsewhere, kept)) is not None:
+            return Waiting(why, lambda: awaited)
+        return parallel.too_few(job, parts, here(), kept, elsewhere=elsewhere)
 
     def choose(self, job: Job, nodes: Mapping[str, NodeView]) -> tuple[NodeView, int] | Waiting:
         """Return the node for a job and how many fit, or why the job has to wait."""
         if reason := job.hours_reason:
             return Waiting(lambda: reason)
-        held = self._holding.against(job, nodes)
-        if job.parts is not None:
-            here, elsewhere = self._shortlist(job, job.part, nodes, held).nodes, self._context.room_elsewhere(job)
-            if (waiting := parallel.too_few(job, job.parts, here, held, elsewhere=elsewhere)) is not None:
-                return waiting
-        few = self._shortlist(job, job.request, nodes, held)
-        found = choose(job, self._personal.beside(job, few.nodes), self._now_s(), ahead=self._ahead.slots, held=held, full=few.full)
+        kept = self._claims.against(job, nodes)
+        if job.parts is not None and (waiting := self._too_few(job, job.parts, nodes, kept)) is not None:
+            return waiting
+        few = self._shortlist(job, job.request, nodes, kept)
+        found = choose(job, self._personal.beside(job, few.nodes), self._now_s(), ahead=self._ahead.slots, kept=kept, full=few.full)
         if isinstance(found, Waiting) and self._patience.is_overdue(job):
-            few = self._shortlist(job, job.request._replace(is_overdue=True), nodes, held)
-            return choose(job, self._personal.beside(job, few.nodes), self._now_s(), held=held, is_overdue=True, full=few.full)
+            few = self._shortlist(job, job.request._replace(is_overdue=True), nodes, kept)
+            return choose(job, self._personal.beside(job, few.nodes), self._now_s(), kept=kept, is_overdue=True, full=few.full)
         return found
 
-    def _choose_in_turn(self, job: Job, nodes: Mapping[str, NodeView], blocked: list[Job]) -> tuple[NodeView, int] | Waiting:
-        """Choose a node, unless it must first be held for one of the jobs that were `blocked` earlier in this pass."""
+    def _choose_in_turn(self, job: Job, nodes: Mapping[str, NodeView], blocked: _Blocked) -> tuple[NodeView, int] | Waiting:
+        """Choose a node, unless room must first be kept there for one of the jobs that were `blocked` earlier in this pass."""
         found = self.choose(job, nodes)
         while (
-            blocked
+            blocked.jobs
             and not isinstance(found, Waiting)
             and not found[0].member
-            and self._holding.protect(blocked, job, found[0], nodes, self._now_s())
+            and self._claims.protect(blocked.jobs, job, found[0], nodes)
         ):
             found = self.choose(job, nodes)
-        is_blocked = isinstance(found, Waiting) and job.is_large and found.is_for_room
-        if is_blocked and sum(one.user == job.user for one in blocked) < CANDIDATES_MAX:
-            blocked.append(job)
+        if isinstance(found, Waiting) and blocked.counts[job.user] < CANDIDATES_MAX and job.is_large and found.is_for_room:
+            blocked.jobs.append(job)
+            blocked.counts[job.user] += 1
         return found
+
+    def _for_gaps(self, line: Sequence[Job], nodes: Mapping[str, NodeView]) -> list[Job]:
+        """Return the later jobs of a line that are short enough for more gaps, unless even the shortest has no room."""
+        shorter = self._claims.shorter(line)
+        return [] if not shorter or isinstance(self.choose(shorter[-1], nodes), Waiting) else shorter
 
     def place(self, put: Put) -> None:
         """Start all waiting jobs that fit, in the order of service."""
@@ -102,36 +133,39 @@ class Scheduler:
         if self._is_pool_stale:
             self._is_pool_stale = False
             self._accounts.set_pool(sum((node.size() for node in nodes.values()), NOTHING))
-        self._holding.review(nodes, self.queue.__contains__, self._now_s())
-        for job in self._holding.waiting():
+        self._claims.review(nodes, self.queue.__contains__)
+        self._shortage.forget()
+        self.outlook.forget()
+        for job in self._claims.waiting():
             if job in self.queue and not isinstance(found := self.choose(job, nodes), Waiting):  # else it rests
                 self.queue.serve(job)
                 self._put(put, job, *found)
-        blocked: list[Job] = []
-        for job, (node, among) in self.queue.place(lambda job: self._choose_in_turn(job, nodes, blocked)):
+        blocked = _Blocked()
+        served = self.queue.place(lambda job: self._choose_in_turn(job, nodes, blocked), lambda line: self._for_gaps(line, nodes))
+        for job, (node, among) in served:
             self._put(put, job, node, among)
 
     def demand_on(self, node: NodeView) -> tuple[Wanted, ...]:
-        """Return the jobs that wait for a node. The node gathers room only for the first, so that is the one for which it is held."""
+        """Return the jobs that wait for a node. The node gathers room only for the first, so that is the one that claims it."""
         lines: Iterable[Sequence[Job]] = self.queue.lines_for_room()
-        if (large := self._holding.held_for(node.name)) is not None:
+        if (large := self._claims.claimant(node.name)) is not None:
             lines = sorted(lines, key=lambda line: line[0] is not large)
         lines = itertools.chain(([job] for job in self.starting.bound_for(node)), lines)
-        return demand_on(node, lines, lambda job: self._holding.against(job, self._table.nodes, only=node.name))
+        return demand_on(node, lines, lambda job: self._claims.against(job, self._table.nodes, only=node.name))
 
     def _put(self, put: Put, job: Job, node: NodeView, among: int) -> None:
-        held: Mapping[str, Job] = {}
+        kept: Kept = {}
         if job.parts is not None:
             nodes = self._context.live_nodes()
-            held = self._holding.against(job, nodes)
-            candidates = {**self._shortlist(job, job.part, nodes, held).nodes, node.name: node}
-            self.starting.book(job, node, candidates, held, self._now_s())
+            kept = self._claims.against(job, nodes)
+            candidates = {**self._shortlist(job, job.part, nodes, kept).nodes, node.name: node}
+            self.starting.book(job, node, candidates, kept, self._now_s())
         if job.is_foreground:
-            self.turns.grant(job, node, (name for name in held if job not in self._table.nodes[name].parts))
-            self._holding.granted(job, node)
+            self.turns.grant(job, node, (name for name in kept if job not in self._table.nodes[name].parts))
+            self._claims.granted(job, node)
             return
         put(job, node, among)
-        self._holding.placed(job)
+        self._claims.placed(job)
         self._patience.placed(job, self._now_s())
 
     def is_short(self, job: Job) -> bool:
@@ -160,17 +194,17 @@ class Scheduler:
 
     def parts_started(self, job: Job) -> None:
         """Note that all parts of a detached job have started."""
-        self._holding.started(job)
+        self._claims.started(job)
         self.starting.started(job, self._now_s())
 
     def parts_found_no_room(self, job: Job) -> None:
         """Note that a detached parallel job returns to the queue after a rest."""
-        self._holding.parts_found_no_room(job, self._now_s())
+        self._claims.parts_found_no_room(job, self._now_s())
 
     def charged_on(self, node: NodeView) -> dict[str, Resources]:
         """Return `ReportReply.held` for a node."""
-        return self._holding.charged_on(node)
+        return self._claims.charged_on(node)
 
     def why(self, job: Job) -> str:
         """Return why a job waits in the queue; of a job that rests, only where room is kept for it."""
-        return self.queue.why(job) + self._holding.why(job) + (self.preemption.why(job) if job in self.queue else "")
+        return self.queue.why(job) + self._claims.why(job) + (self.preemption.why(job) if job in self.queue else "")

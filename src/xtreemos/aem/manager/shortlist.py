@@ -8,7 +8,7 @@ from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
 from xtreemos.aem.discovery.need import SOME
-from xtreemos.aem.manager.placement import Job, NodeView, with_holds
+from xtreemos.aem.manager.placement import Job, Kept, NodeView, with_claims
 from xtreemos.aem.manager.table import NodeTable
 from xtreemos.aem.scheduling.fit import NAMES_SHOWN
 from xtreemos.aem.scheduling.lookahead import check_hours
@@ -17,14 +17,14 @@ from xtreemos.foundation import query
 
 
 class Shortlist(NamedTuple):
-    """`nodes`: those that fit and are least loaded; if too few fit, also examples of the others. `full`: all that only lack room."""
+    """`nodes`: those that fit and are least loaded, or partly used; if too few fit, also examples of the others. `full`: all that only lack room."""
 
     nodes: Mapping[str, NodeView]
     full: AbstractSet[str] = frozenset()
 
 
 def shortlist(
-    table: NodeTable, job: Job, request: Request, *, held: Mapping[str, Job], now_s: float, ahead: Callable[[Job, NodeView], int]
+    table: NodeTable, job: Job, request: Request, *, kept: Kept, now_s: float, ahead: Callable[[Job, NodeView], int]
 ) -> Shortlist:
     """Return the nodes for `request`, which is the job's or that of one of its parts. For the other arguments see `placement.choose`."""
     live, count = table.live, job.width
@@ -34,11 +34,11 @@ def shortlist(
     refusing: list[str] = []
 
     def accepts(node: NodeView) -> bool:
-        refusal = with_holds(request, [node.verdict(exact)], live, held)[0].refusal
+        refusal = with_claims(request, [node.verdict(exact)], live, kept)[0].refusal
         if refusal is None and not (node.name in job.excluded and job.excluded[node.name][0] > now_s):
             return True
         is_example = len(refusing) < NAMES_SHOWN and refusal == check_hours(request, node.state())  # a sieve ignores time limits
-        if refusal is None or node.name in held or node.book is not None or is_example:
+        if refusal is None or node.name in kept or node.book is not None or is_example:
             refusing.append(node.name)
         return False
 
@@ -48,7 +48,9 @@ def shortlist(
         names += [*refusing, *itertools.islice(sieve.full, max(NAMES_SHOWN, count)), *itertools.islice(sieve.closed, NAMES_SHOWN)]
         names += [node.name for node in table.latest(SOME) if ahead(job, node)]  # quick nodes change all the time
         names = names or list(itertools.islice(live, NAMES_SHOWN))
-    elif request.data is not None:
+    else:
+        names += [node.name for node in table.for_packing(request, SOME + count - 1, accepts)]
+    if len(found) >= count and request.data is not None:
         names += [name for name in request.data.nodes if name in live]
         if near := _at_sites(request.where, request.data.sites):
             there, _sieve = table.search(request._replace(where=near), SOME, lambda node: node.is_match(near) and accepts(node))

@@ -24,7 +24,7 @@ PATIENCE_S_MAX: Final = 24 * 3600.0
 Service = tuple[str, str, int]
 """The user, the service's name, and the submission: the old and the new version of a service are spread separately."""
 Choose = Callable[[Job, Mapping[str, NodeView]], tuple[NodeView, int] | Waiting]
-"""The manager's choice of a node, which respects the room that is held for other jobs."""
+"""The manager's choice of a node, which respects the room that is kept for other jobs."""
 
 
 @dataclass(slots=True)

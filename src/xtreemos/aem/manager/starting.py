@@ -12,7 +12,7 @@ from typing import Final
 
 from xtreemos.aem.discovery.need import ANSWER
 from xtreemos.aem.manager.parallel import BOOKING_S, part_verdicts
-from xtreemos.aem.manager.placement import SCORERS, Job, NodeView
+from xtreemos.aem.manager.placement import SCORERS, Job, Kept, NodeView
 from xtreemos.aem.scheduling.model import NOTHING
 from xtreemos.aem.scheduling.neighbours import Location, part_scorers
 from xtreemos.aem.scheduling.rank import rank
@@ -42,11 +42,11 @@ class Starting:
     def __init__(self) -> None:
         self._rooms: dict[Job, _Room] = {}
 
-    def book(self, job: Job, first: NodeView, nodes: Mapping[str, NodeView], held: Mapping[str, Job], now_s: float) -> None:
+    def book(self, job: Job, first: NodeView, nodes: Mapping[str, NodeView], kept: Kept, now_s: float) -> None:
         """Book the parts on the best nodes that fit. Call it before the job itself is booked on `first`, where it lends to a part."""
         if job.parts is None:
             return
-        free = [one.node for one in part_verdicts(job, nodes, held) if one.refusal is None]
+        free = [one.node for one in part_verdicts(job, nodes, kept) if one.refusal is None]
         locations = {name: _location(node) for name, node in nodes.items()}
         scorers = part_scorers(job.part, locations, free, count=job.parts.count, driver_node=first.name)
         ranked = rank(job.part, (nodes[name].state() for name in free), (*scorers, *SCORERS))

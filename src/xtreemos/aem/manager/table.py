@@ -22,7 +22,7 @@ from xtreemos.aem.scheduling.model import Obstacle, Request
 from xtreemos.foundation import query, releases
 
 LEVELS_PER_JOB: Final = 4
-"""So many levels lie between an idle node and one with a job for each core."""
+"""The level of a node that has a job or a booking for each core. The levels between it and 0 have the partly used nodes."""
 LEVELS: Final = 18
 """The last one has the nodes without a free slot."""
 TRIES: Final = 2
@@ -42,6 +42,10 @@ class _Levels:
 
     def __iter__(self) -> Iterator[str]:
         return itertools.chain.from_iterable(self._names)
+
+    def partly_used(self) -> Iterator[str]:
+        """Yield the fullest first, and within a level the one that was put there last."""
+        return itertools.chain.from_iterable(map(reversed, self._names[LEVELS_PER_JOB - 1 : 0 : -1]))
 
     def put(self, name: str, level: int | None) -> None:
         if name in self.of:
@@ -65,11 +69,12 @@ def level_of(node: NodeView) -> int:
     state, ledger = node.state(), node.capacity.ledger
     if not state.is_open or state.used.slots >= state.capacity.slots:
         return LEVELS - 1
-    jobs = state.used.slots + (ledger.used.slots if ledger is not None else 0)
-    return max(0, min(LEVELS - 2, math.ceil(LEVELS_PER_JOB * jobs / max(state.cores, 0.1))))
+    if (jobs := state.used.slots + (ledger.used.slots if ledger is not None else 0)) <= 0:
+        return 0
+    return min(LEVELS - 2, 1 + int((LEVELS_PER_JOB - 1) * max(jobs, state.used.cpus) / max(state.cores, 0.1)))
 
 
-def _general(request: Request) -> Request:
+def general(request: Request) -> Request:
     """Leave out what only scorers and reservations read, so that many jobs share a sieve."""
     return request._replace(
         service="", wall_s=None, is_pinned=False, may_overrun=None, job="", data=None, user=request.user if request.depth else ""
@@ -116,8 +121,8 @@ class NodeTable:
             if self.live.pop(node.name, None) is None:
                 self.live[node.name] = node
 
-    def update(self) -> None:
-        """Take in the changes. A report that says nothing new changes no version."""
+    def update(self) -> int:
+        """Take in the changes, and return the table's version. A report that says nothing new changes no version."""
         touched, self._touched = self._touched, {}
         for name in touched:
             node, before = self.nodes[name], self._marks.get(name, (None, None))
@@ -132,6 +137,7 @@ class NodeTable:
                 self._versions[name] = self._version = self._version + 1
                 self._versions.move_to_end(name)
                 self._levels.put(name, room[-1])
+        return self._version
 
     def _regroup(self, node: NodeView, services: list[str]) -> None:
         facts, state, visits = node.facts, node.state(), node.card.get(VISITS, {})
@@ -158,7 +164,7 @@ class NodeTable:
         If they are fewer than `count`, there are no others, and the sieve names the nodes that suit and have no room now.
         """
         self.update()
-        request, judged = _general(request), dict[str, bool]()
+        request, judged = general(request), dict[str, bool]()
 
         def first_of(names: Iterable[str]) -> list[NodeView]:
             return [self.live[name] for name in itertools.islice(filter(is_taken, names), count)]
@@ -169,12 +175,19 @@ class NodeTable:
                 judged[name] = accepts(self.live[name])
             return judged[name]
 
-        if (sieve := self._sieves.get(request)) is None:
+        if request not in self._sieves:
             possible = self._possible(request)
             is_common = possible is None or size(possible) >= count
             if is_common and len(found := first_of(itertools.islice(self._levels, TRIES * count))) == count:
                 return found, Sieve()
-            sieve = self._sieves[request] = Sieve()
+        sieve = self.sieve(request)
+        return first_of(sieve.hopeful), sieve
+
+    def sieve(self, request: Request) -> Sieve:
+        """Return the sieve of a `general` request. Call `update` first."""
+        if (sieve := self._sieves.get(request)) is None:
+            sieve, possible = Sieve(), self._possible(request)
+            self._sieves[request] = sieve
             self._sift(request, sieve, self.live if possible is None else dict.fromkeys(itertools.chain(*possible)))
             if len(self._sieves) > SIEVES_MAX:
                 self._sieves.popitem(last=False)
@@ -182,7 +195,15 @@ class NodeTable:
             self._sieves.move_to_end(request)
             version = sieve.version
             self._sift(request, sieve, itertools.takewhile(lambda name: self._versions[name] > version, reversed(self._versions)))
-        return first_of(sieve.hopeful), sieve
+        return sieve
+
+    def for_packing(self, request: Request, count: int, accepts: Callable[[NodeView], bool]) -> list[NodeView]:
+        """Return up to `count` partly used nodes that `accepts` takes, if the request is to be packed. Call it after `search`."""
+        if not request.books:
+            return []
+        levels = self._levels if (sieve := self._sieves.get(general(request))) is None else sieve.hopeful
+        nodes = (self.live[name] for name in itertools.islice(levels.partly_used(), TRIES * count))
+        return list(itertools.islice(filter(accepts, nodes), count))
 
     def rotate(self, names: Iterable[str], sieve: Sieve) -> None:
         """Put nodes behind the others of their level, so that the next asker is sent elsewhere."""

@@ -17,8 +17,8 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.aem.course import Course, Parts
+from xtreemos.aem.manager.claims import Claims
 from xtreemos.aem.manager.events import AnswerUser
-from xtreemos.aem.manager.holding import Holding
 from xtreemos.aem.manager.model import TURN_WAIT_S, QueryReply, Row, Turn, TurnWish
 from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.manager.starting import PARTS_START_S, Starting
@@ -51,9 +51,9 @@ class _Entry:
 class Turns:
     """The waiting foreground jobs of one VO."""
 
-    def __init__(self, queue: FairQueue[Job], holding: Holding, starting: Starting) -> None:
+    def __init__(self, queue: FairQueue[Job], claims: Claims, starting: Starting) -> None:
         self._queue = queue
-        self._holding = holding
+        self._claims = claims
         self._starting = starting
         self._entries: dict[tuple[str, str], _Entry] = {}  # by user and job
         self._counts = Counter[str]()
@@ -108,7 +108,7 @@ class Turns:
         if entry.node is not None:
             return Turn(node=entry.node.name, held=entry.held, booked=tuple(self._starting.nodes_of(entry.job)))
         job = entry.job
-        return Turn(is_queued=self._queue.waits_for_room(job), why=self._queue.whose_turn(job) + self._holding.why(job))
+        return Turn(is_queued=self._queue.waits_for_room(job), why=self._queue.whose_turn(job) + self._claims.why(job))
 
 
 def _job_of(user: str, wish: TurnWish) -> Job:

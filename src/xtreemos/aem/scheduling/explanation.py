@@ -12,6 +12,7 @@ from typing import Final
 from xtreemos.aem.scheduling.fit import names_text
 from xtreemos.aem.scheduling.model import Scorer
 from xtreemos.aem.scheduling.rank import Verdict, by_name, deciding_scorer
+from xtreemos.foundation.clocks import moment
 
 GROUPS_SHOWN: Final = 8
 PROBLEMS_SHOWN: Final = 3
@@ -58,6 +59,24 @@ class Refused:
     remedy: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class Ahead:
+    """The VO's detached jobs that run, and those that wait before some job, each with the cores that they book."""
+
+    running_jobs: int
+    running_cpus: float
+    waiting_jobs: int
+    waiting_cpus: float
+
+    def text(self) -> str:
+        """Return both in one line."""
+        rows = (self.running_jobs, "running", self.running_cpus), (self.waiting_jobs, "waiting", self.waiting_cpus)
+        return "; ".join(
+            f"{count} {state} job{'s' * (count != 1)}" + (f" with {cpus:g} core{'s' * (cpus != 1)}" if cpus else "")
+            for count, state, cpus in rows
+        )
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Explanation:
     """Where a job runs or would run, or why it waits. The fields are those of `--why --json`."""
@@ -80,6 +99,10 @@ class Explanation:
     others: Sequence[Group] = ()
     unasked: Sequence[str] = ()
     """The nodes that fit, but have not said whether rules or budgets refuse the job."""
+    expected_start_at: float | None = None
+    """See `JobStatus`."""
+    ahead: Ahead | None = None
+    """Only of a detached job in the queue."""
 
     def text(self) -> str:
         """Return the explanation as the commands print it."""
@@ -87,11 +110,14 @@ class Explanation:
         width = min(max(map(len, wishes), default=0), 40)
         state = ("frozen" if self.frozen else self.state or "?") + (f": {self.remark}" if self.remark else "")
         more = len(self.problems) - PROBLEMS_SHOWN
+        start = "unknown" if self.expected_start_at is None else f"expected by {moment(self.expected_start_at)}"
         sections = {
             "job": [f"{self.job}, {state}"] if self.job else [],
             "needs": [f"{wish:<{width}}  ({need.said_by})" for wish, need in zip(wishes, self.needs, strict=True)],
             "ignored": [*self.problems[:PROBLEMS_SHOWN], *[f"and {more} more; see `xos needs`"] * (more > 0)],
             "node": [(", ".join(self.nodes) or "none") + (f": {self.reason}" if self.reason else "")],
+            "start": [start] if self.state == "queued" else [],
+            "ahead": [self.ahead.text()] if self.ahead else [],
             "others" if self.nodes else "why not": _group_lines(self.others),
             "unknown": [f"whether rules refuse the job on {names_text(self.unasked)}"] if self.unasked else [],
         }

@@ -41,7 +41,7 @@ FACT: Final = "reservations"
 RESERVED: Final = "is reserved"
 """In the line of a refusal. Its code is that of a full node, for which agents of all versions wait."""
 _ROUNDING: Final = 1e-9
-_LATEST_AT: Final = 1e10
+LATEST_AT: Final = 1e10
 """Much later times cannot be printed as dates."""
 
 
@@ -86,7 +86,7 @@ class Hold(msgspec.Struct, frozen=True, kw_only=True):
             raise BadReservation(f"--memory is below {MEMORY_BYTES_MIN >> 20}M", "write for example --memory 2G")
         if not 0 < self.ends_at - self.begins_at <= LASTS_S_MAX:
             raise BadReservation(f"a reservation lasts some time, and at most {span(LASTS_S_MAX)}", "write for example --time 2h")
-        if abs(self.begins_at) > _LATEST_AT:
+        if abs(self.begins_at) > LATEST_AT:
             raise BadReservation(f"a reservation begins between now and {span(AHEAD_S_MAX)} ahead")
         if len(self.nodes) > NARROW_PARTS_MAX:
             raise BadReservation(f"a reservation has at most {NARROW_PARTS_MAX} nodes")

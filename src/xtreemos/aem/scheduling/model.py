@@ -177,6 +177,11 @@ class Request(NamedTuple):
             needs_sublease=spec.subleased and spec.part is not None and not spec.part.is_charged,
         )
 
+    @property
+    def books(self) -> bool:
+        """Whether the job books more than a slot by its limits."""
+        return bool(self.resources.cpus or self.resources.memory_bytes or self.resources.gpus)
+
     def of_part(self) -> Request:
         """Return the request of a part, given that of its parallel job with the resources of one part."""
         return self._replace(is_pinned=False) if self.is_pinned and not self.resources.gpus else self

@@ -10,7 +10,7 @@ import functools
 import heapq
 import itertools
 from collections import deque
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Generic, Protocol, TypeVar
 
@@ -144,8 +144,13 @@ class FairQueue(Generic[Job]):
         """Yield the lines. None is empty."""
         return iter(self._lines.values())
 
-    def place(self, choose_node: Callable[[Job], Choice | Waiting]) -> Iterator[tuple[Job, Choice]]:
-        """Yield (job, choice) for each job that fits; the caller must book each before it asks for the next."""
+    def place(
+        self, choose_node: Callable[[Job], Choice | Waiting], later: Callable[[Sequence[Job]], Iterable[Job]] = lambda _line: ()
+    ) -> Iterator[tuple[Job, Choice]]:
+        """Yield (job, choice) for each job that fits; the caller must book each before it asks for the next.
+
+        `later` names the jobs of a line that may fit although its first job does not.
+        """
         self._awaited = None
         priority = self._priority if len(self._users) > 1 else lambda _user: ()
         turns = itertools.count()
@@ -161,6 +166,9 @@ class FairQueue(Generic[Job]):
                 head = self._lines[key][0]
                 if isinstance(found := choose_node(head), Waiting):
                     self._why[key] = found
+                    tried = ((job, choose_node(job)) for job in later(self._lines[key]))
+                    head, found = next((one for one in tried if not isinstance(one[1], Waiting)), (head, found))
+                if isinstance(found, Waiting):
                     continue
                 self.serve(head)
                 yield head, found

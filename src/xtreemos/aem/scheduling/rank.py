@@ -6,6 +6,7 @@ first. A caller chooses its scorers; it cannot choose what fits.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Sequence
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -95,6 +96,14 @@ def at_the_site_of_its_data(request: Request, node: NodeState) -> float:
 def stores_its_data(request: Request, node: NodeState) -> float:
     """Prefer the nodes that store the job's large files. It comes after the load, because reading within a site is cheap."""
     return request.data is not None and node.name not in request.data.nodes
+
+
+def least_room_left(request: Request, node: NodeState) -> float:
+    """Pack the jobs that book resources, so that whole nodes stay free. Once a node has a job for each core, the load decides."""
+    if not request.books:
+        return 0
+    left = node.cores - max(node.used.cpus + request.resources.cpus, node.used.slots + 1)
+    return left if left >= 0 else math.inf
 
 
 def fewest_jobs_per_core(_request: Request, node: NodeState) -> float:

@@ -13,11 +13,11 @@ from typing import Any
 import msgspec
 
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.manager.model import CHARGED_USERS_MAX, Capacity
+from xtreemos.aem.manager.model import CHARGED_USERS_MAX, ENDS_MAX, Capacity
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.foreground import INTERACTIVE_PER_USER, INTERACTIVE_SPARE, Order, claimed
 from xtreemos.aem.scheduling.gathering import Gathering
-from xtreemos.aem.scheduling.holds import Book, Use
+from xtreemos.aem.scheduling.holds import LATEST_AT, Book, Use
 from xtreemos.aem.scheduling.model import NOTHING, ONE_SLOT, OVERBOOKING, NodeState, Obstacle, Refusal, Request, Resources
 from xtreemos.aem.scheduling.tenants import Tenant, Wanted, excesses, kept_from
 from xtreemos.aem.scheduling.wire import DEPTHS, LENDERS_MAX, ReportedLedger
@@ -51,6 +51,15 @@ def _expected(attempts: Iterable[Running]) -> Resources:
 
 def _limits(attempts: Sequence[Running]) -> Resources:
     return _total(attempts) - _expected(attempts)
+
+
+def _ends(attempts: Iterable[Running]) -> tuple[tuple[float, Resources], ...]:
+    """Return `Capacity.ends`. The last row stands for all that do not fit into the report."""
+    timed = sorted(((min(at, LATEST_AT), one) for one in attempts if (at := one.ends_at) is not None), key=lambda row: row[0])
+    rows = [(at, _limits([one])) for at, one in timed[: ENDS_MAX - 1]]
+    if later := timed[ENDS_MAX - 1 :]:
+        rows.append((later[-1][0], _limits([one for _at, one in later])))
+    return tuple(rows)
 
 
 def _is_charged(one: Running) -> bool:
@@ -299,6 +308,7 @@ class Ledger:
             drivers=tuple(lent.slots for lent in summary.lent),
             ledger=summary,
             foreground=_by_user((one for one in others if one.vo == vo and _is_charged(one)), self._reserved(vo)),
+            ends=_ends(others),
         )
 
     def refusal(self, spec: JobSpec, *, needs_slot: bool, order: Order = Order.OUTSIDE) -> XosError | None:

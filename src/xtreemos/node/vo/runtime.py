@@ -478,7 +478,7 @@ class VoRuntime:
             user, what, why = one.admin, "job.kill", f"signal {one.signal} to job {one.job}"
         else:
             nodes = "one node" if one.node_count == 1 else f"{one.node_count} nodes"
-            user, what, why = one.user, "job.hold", f"room on {nodes} was held for job {one.job!r} for {one.held_s / 60:.0f} min"
+            user, what, why = one.user, "job.hold", f"room on {nodes} was kept for job {one.job!r} for {one.held_s / 60:.0f} min"
         await self.audit.write(AuditRecord(int(time.time()), self.vo, f"user {user}@{self.vo}", what, True, why, {"subject": one.user}))
 
     def check_may_start(self, submission: Submission) -> None:

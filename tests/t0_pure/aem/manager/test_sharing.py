@@ -11,7 +11,7 @@ from kits.cluster import Cluster
 from kits.manager import Bench, answer_of, job_name
 from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.jobspec import Ancestor
-from xtreemos.aem.manager import holding, model, parallel, starting
+from xtreemos.aem.manager import claims, model, parallel, starting
 from xtreemos.aem.manager.events import AnswerNode
 from xtreemos.aem.scheduling.fairshare import HALF_LIFE_S, Accounts, Share, next_on_node, share_of
 from xtreemos.aem.scheduling.model import Resources
@@ -117,13 +117,13 @@ def flooded(nodes=3, **small):
 def test_a_large_job_starts_when_one_node_has_emptied_and_the_others_stay_busy(user, small, large):
     vo = flooded(**small)
     (job,) = vo.sub(user, HOUR, **large)
-    vo.run(HOUR, until=lambda: "held" in vo.reason(job))
-    held = vo.reason(job).rpartition("; room is held for it on ")[2]
-    vo.run(HOUR, until=lambda: "held" in vo.reason(vo.flood[-1]))
-    assert f"{held}: it is held for a large job of {user}" in vo.reason(vo.flood[-1])
+    vo.run(HOUR, until=lambda: "kept" in vo.reason(job))
+    held = vo.reason(job).rpartition("; room is kept for it on ")[2]
+    vo.run(HOUR, until=lambda: "kept" in vo.reason(vo.flood[-1]))
+    assert f"{held}: it is kept for a large job of {user}" in vo.reason(vo.flood[-1])
     assert vo.run(HOUR, until=lambda: job in vo.started) < 15 * MINUTE
     assert {node for node, jobs in vo.running.items() if len(jobs) < 8} == {held}
-    assert "held" not in vo.reason(vo.flood[-1])
+    assert "kept" not in vo.reason(vo.flood[-1])
 
 
 def test_a_job_of_12_gb_does_not_wait_for_a_thousand_of_2_gb_that_came_later():
@@ -160,7 +160,7 @@ def test_a_wide_job_whose_parts_found_no_room_keeps_its_nodes_for_four_more_trie
         assert (with_room(), vo.rows[job].attempt) == (3, attempt)
         vo.report_parts(job, "no-room", "n1 is full")
         vo.run(0.6)
-        assert ("room is held" in vo.reason(job), with_room()) == ((True, 3) if attempt < 5 else (False, 0))
+        assert ("room is kept" in vo.reason(job), with_room()) == ((True, 3) if attempt < 5 else (False, 0))
         vo.run(max(rest_s, parallel.BOOKING_S))
 
 
@@ -200,8 +200,8 @@ def test_a_hold_leaves_a_node_whose_job_does_not_end():
     vo.sub("carol", 100 * HOUR, memory_bytes=2 * G, node="n2")
     vo.sub("alice", between(5 * MINUTE, 15 * MINUTE), 1000, memory_bytes=2 * G)
     (job,) = vo.sub("bob", HOUR, memory_bytes=12 * G)
-    vo.run(HOUR, until=lambda: "held" in vo.reason(job))
-    assert vo.reason(job).endswith("held for it on n2")
+    vo.run(HOUR, until=lambda: "kept" in vo.reason(job))
+    assert vo.reason(job).endswith("kept for it on n2")
     assert HOUR < vo.run(9 * HOUR, until=lambda: job in vo.started) < 3 * HOUR
 
 
@@ -250,11 +250,11 @@ def test_a_job_that_is_kept_alive_restarts_in_spite_of_a_hold():
 def test_the_work_for_one_placement_does_not_grow_with_a_users_blocked_jobs(monkeypatch):
     vo = Cluster(nodes=1)
     vo.sub("alice", 9 * HOUR, memory_bytes=9 * G)
-    for extra_bytes in range(3 * holding.CANDIDATES_MAX):
+    for extra_bytes in range(3 * claims.CANDIDATES_MAX):
         vo.sub("bob", HOUR, memory_bytes=8 * G + extra_bytes)
-    monkeypatch.setattr(holding, "_competes", competes := Mock(wraps=holding._competes))
+    monkeypatch.setattr(claims, "_competes", competes := Mock(wraps=claims._competes))
     assert vo.sub("alice", HOUR)[0] in vo.started
-    assert competes.call_count == holding.CANDIDATES_MAX
+    assert competes.call_count == claims.CANDIDATES_MAX
 
 
 def test_a_users_waiting_jobs_are_limited_also_under_the_next_manager(monkeypatch):

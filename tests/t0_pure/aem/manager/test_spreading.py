@@ -77,5 +77,5 @@ def test_no_copy_is_ended_for_room_that_is_held_for_a_large_job():
     bench.beat("n2")
     for number, gib in enumerate([1, 8, 1], start=2):
         bench.submit(number, user="bob", node="n2", memory_bytes=gib << 30)
-    assert "room is held for it on n2" in str(answer_of(bench.ask("list", user="bob")))
+    assert "room is kept for it on n2" in str(answer_of(bench.ask("list", user="bob")))
     assert run(bench, 3 * PATIENCE_S, ["n1", "n2"]) == []

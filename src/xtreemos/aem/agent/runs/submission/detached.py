@@ -28,6 +28,7 @@ from xtreemos.aem.manager.model import LISTED_S, NoManager, PartsEnd, Turn, Turn
 from xtreemos.aem.manager.role import sign_role
 from xtreemos.aem.manager.signed import sign_submission
 from xtreemos.aem.manager.sites.client import AllSitesClient
+from xtreemos.aem.scheduling.explanation import Ahead
 from xtreemos.aem.scheduling.family import limits_for, why_beyond_token
 from xtreemos.aem.status import OF_LISTING, OF_MANAGER, ExitRecord, JobStatus
 from xtreemos.errors import NotFound, PermissionRefused, Unreachable, XosError
@@ -240,6 +241,10 @@ class Detached:
     async def submission(self, job: str) -> JobSpec | None:
         """Return what the user submitted as this job or its array; None if it is not known any more."""
         return await self._client.submission(job)
+
+    async def ahead(self, job: str) -> Ahead | None:
+        """See `JobsClient.ahead`."""
+        return await self._client.ahead(job)
 
     async def kill(self, job: str, number: int, *, tree: bool = False) -> str:
         """Send a signal to its program, or with `tree` to all its processes; a job that waits is called off.

@@ -187,6 +187,8 @@ async def of_job(core: AgentCore, detached: Detached, status: JobStatus) -> Expl
         job=status.job, state=status.state, frozen=status.frozen and not status.has_ended, remark=remark, needs=needs
     )
     if status.state == "queued":
+        ahead = await detached.ahead(status.job) if status.detached else None
+        known = dataclasses.replace(known, expected_start_at=status.expected_start_at, ahead=ahead)
         if spec is None:
             return dataclasses.replace(known, reason=status.reason)
         request = Request.of(spec)

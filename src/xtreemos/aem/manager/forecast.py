@@ -1,0 +1,132 @@
+"""When a node will have room for a job, if nothing else starts there. Pure.
+
+A time limit gives the latest time at which a booking ends. For a job without a limit there is only a guess, which ranks nodes and
+promises nothing. The manager knows the limits of the VO's detached jobs, and each node reports those of its other jobs
+(`Capacity.ends`).
+"""
+
+from __future__ import annotations
+
+import bisect
+import functools
+import itertools
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from xtreemos.aem.manager.placement import Job, NodeView, token_of
+from xtreemos.aem.manager.table import general
+from xtreemos.aem.scheduling.fit import fits
+from xtreemos.aem.scheduling.holds import ASSUMED_S
+from xtreemos.aem.scheduling.model import NOTHING, Obstacle, Request, Resources
+
+LATE_S: Final = 600.0
+"""A job that outlasts its limit by so much is frozen or has started late. Its end is then a guess."""
+FOREIGN_S: Final = 24 * 3600.0
+"""Foreground jobs and those of other VOs are taken to last this long if they have no limit: the manager knows only their sum."""
+
+
+class Clock(NamedTuple):
+    """One moment on the manager's monotonic clock, and as a time of day."""
+
+    now_s: float
+    now_at: float
+
+    def seconds_of(self, at: float) -> float:
+        """Return a time of day on the monotonic clock."""
+        return self.now_s + at - self.now_at
+
+
+class _End(NamedTuple):
+    at_s: float
+    is_limit: bool
+    amount: Resources
+
+
+class Ready(NamedTuple):
+    """When a node has room for a job. Both times are minus infinity if it has room now."""
+
+    expected_s: float
+    ends: int
+    """How many bookings must end before."""
+    latest_s: float
+    """By time limits alone; infinite if they do not free enough."""
+
+
+_NOW: Final = Ready(-math.inf, 0, -math.inf)
+
+
+def limit_s(job: Job) -> float:
+    """Return how long a job can occupy a node; infinite if it has no limit, or starts again whenever it ends."""
+    return math.inf if job.request.wall_s is None or job.always or job.request.service else job.request.wall_s
+
+
+def _end(amount: Resources, *, due_s: float, guess_s: float, now_s: float) -> _End:
+    return _End(due_s, True, amount) if now_s - LATE_S < due_s < math.inf else _End(now_s + guess_s, False, amount)
+
+
+def _unsorted_ends(node: NodeView, clock: Clock, *, has_guess: bool) -> Iterator[_End]:
+    """A job without a limit is expected to last as long again as it has run, and at least ASSUMED_S."""
+    now_s = clock.now_s
+    for job in node.jobs.values():
+        if not (job.always or job.request.service):
+            due_s, guess_s = clock.seconds_of(job.row.placed_at) + limit_s(job), max(ASSUMED_S, now_s - job.placed_s)
+            yield _end(job.booked if has_guess else job.request.resources, due_s=due_s, guess_s=guess_s, now_s=now_s)
+    for job, amount in node.parts.items():
+        yield _end(amount, due_s=now_s + limit_s(job), guess_s=ASSUMED_S, now_s=now_s)
+    if (ledger := node.capacity.ledger) is not None:
+        others = ledger.used if has_guess else ledger.used - ledger.expected
+        for at, amount in node.capacity.ends:
+            others -= amount
+            yield _end(amount, due_s=clock.seconds_of(at - (node.ahead_s or 0.0)), guess_s=FOREIGN_S, now_s=now_s)
+        if others != NOTHING:
+            yield _End(now_s + FOREIGN_S, False, others)
+
+
+def _ends(node: NodeView, request: Request, clock: Clock) -> Sequence[_End]:
+    """Return the bookings that will end, the earliest first. The expected needs of other jobs are only in the way of expected needs."""
+    has_guess = request.expected is not NOTHING
+
+    def find() -> list[_End]:
+        ends = _unsorted_ends(node, clock, has_guess=has_guess)
+        return sorted(ends, key=lambda one: (one.at_s, -one.amount.memory_bytes, -one.amount.cpus))
+
+    return node.cached((_ends, has_guess), find)
+
+
+def _first_room(request: Request, node: NodeView, ends: Sequence[_End]) -> tuple[float, int]:
+    """Return the time and the number of the `ends` after which a request fits on a full node; an infinite time if it never does."""
+    freed = list(itertools.accumulate(one.amount for one in ends))
+    index = bisect.bisect_left(freed, True, key=lambda amount: fits(request, node.state_with(NOTHING - amount)) is None)
+    return (ends[index].at_s if index < len(ends) else math.inf), index + 1
+
+
+def _find_ready(request: Request, node: NodeView, clock: Clock) -> Ready | None:
+    if (refusal := node.verdict(request).refusal) is None:
+        return _NOW
+    if refusal.obstacle is not Obstacle.FULL:
+        return None
+    ends = _ends(node, request, clock)
+    expected_s, count = _first_room(request, node, ends)
+    if expected_s == math.inf:
+        return None
+    limits = [one for one in ends if one.is_limit]
+    return Ready(expected_s, count, expected_s if len(limits) == len(ends) else _first_room(request, node, limits)[0])
+
+
+def readiness(job: Job, nodes: Mapping[str, NodeView], clock: Clock) -> dict[str, Ready]:
+    """Return when each node has room for a job, or for one of its parts, without the nodes that never will."""
+    own, found = job.part, dict[str, Ready]()
+    shared = own if own.is_pinned else general(own)  # without reservations, jobs of one size share the result
+    tokens = token_of(own), token_of(shared)
+    for node in () if job.hours_reason else nodes.values():
+        request, token = (shared, tokens[1]) if node.book is None else (own, tokens[0])
+        ready = node.cached(token, functools.partial(_find_ready, request, node, clock))
+        if ready is not None and node.name not in job.refused_by:
+            found[node.name] = ready
+    return found
+
+
+def freed_by(node: NodeView, request: Request, at_s: float, clock: Clock) -> Resources:
+    """Return the room that time limits free on a node until some time, as it counts for a request."""
+    return sum((one.amount for one in _ends(node, request, clock) if one.is_limit and one.at_s <= at_s), NOTHING)

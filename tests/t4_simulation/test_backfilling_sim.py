@@ -1,0 +1,58 @@
+"""Random workloads through the real manager, the real ledgers and the real placement of parts."""
+
+import math
+import random
+
+import pytest
+
+from instruments.replaygrid import Grid, Job
+from xtreemos.aem.manager.parallel import BOOKING_S
+
+HOUR = 3600.0
+SHAPES = [(1, 16), (4, 4), (8, 1), (20, 1)]
+"""Rows of (nodes, cores of each). Above 16 nodes the manager judges only some of them."""
+
+
+def workload(seed, size, *, count, load, untimed=0.0):
+    """Return jobs of five users that offer `load` times the grid's capacity. Most end well before their limit."""
+    draw, jobs, at_s = random.Random(seed), [], 100.0
+    for number in range(1, count + 1):
+        limit_s = draw.choice([300.0, HOUR, 3 * HOUR, 8 * HOUR])
+        run_s, cores = max(1, round(limit_s * draw.choice([0.1, 0.5, 1]))), draw.choice([1, 1, 1, 2, 4, size // 2, size])
+        jobs.append(Job(number, at_s, run_s, cores, None if draw.random() < untimed else limit_s, f"u{draw.randrange(5)}"))
+        at_s += round(run_s * cores / size / load)
+    return jobs
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("nodes", "cores"), SHAPES)
+def test_backfilling_never_delays_the_job_whose_room_it_uses(nodes, cores, seed):
+    grid, jobs = Grid(nodes, cores), workload(seed, nodes * cores, count=60, load=2)
+    promised, since_s = {}, {}
+    for now_s in grid.steps(jobs):
+        for job in (job for job in jobs if job.submit_s <= now_s and job not in grid.starts):
+            (view,) = grid.ask(job.user, "status", jobs=[job.name])["jobs"]
+            if "room is kept for it" in view["reason"]:
+                assert view["expected_start_at"] <= promised.get(job, math.inf) + BOOKING_S
+                promised[job] = min(view["expected_start_at"], promised.get(job, math.inf))
+                since_s.setdefault(job, now_s)
+    assert [job for job, at_s in promised.items() if grid.starts[job] > at_s + BOOKING_S] == []
+    whole = [job for job in promised if job.size == nodes * cores]
+    assert any(since_s[job] <= at_s < grid.starts[job] for job in whole for at_s in grid.starts.values()), "no gap was filled"
+    assert grid.sent_back == 0
+
+
+@pytest.mark.parametrize("untimed", [0.0, 0.5, 1.0])
+@pytest.mark.parametrize(("nodes", "cores"), SHAPES)
+def test_no_job_starves_while_small_jobs_keep_the_grid_full(nodes, cores, untimed):
+    size, grid, draw = nodes * cores, Grid(nodes, cores), random.Random(nodes)
+    jobs, small = workload(nodes, size, count=12, load=5, untimed=untimed), []
+    for now_s in grid.steps(jobs):
+        if all(job in grid.starts for job in jobs):
+            break
+        assert now_s < 10 * 24 * HOUR, [job for job in jobs if job not in grid.starts]
+        while sum(job not in grid.starts for job in small) < size:
+            run_s, user = draw.randrange(2 * 3600, 8 * 3600), f"u{draw.randrange(8)}"
+            small.append(Job(100 + len(small), now_s, run_s, 1, None if draw.random() < untimed else float(run_s), user))
+            grid.submit(small[-1])
+    assert any(job in grid.starts for job in small)
