@@ -91,11 +91,12 @@ def summary(jobs: Sequence[Job], size: int, starts: Mapping[Job, float]) -> dict
     }
 
 
-def replay(jobs: Sequence[Job], size: int, cores: int) -> dict[str, dict[str, float | None]]:
+def replay(jobs: Sequence[Job], size: int, cores: int, save_s: float | None) -> dict[str, dict[str, float | None]]:
     """Return the figures of both schedulers."""
-    grid = Grid(size // cores, cores)
+    grid = Grid(size // cores, cores, save_s)
     deque(grid.steps(jobs), maxlen=0)
-    ours = summary(jobs, size, grid.starts) | {"mean_pass_s": fmean(grid.passes_s), "sent_back": grid.sent_back}
+    ours = summary(jobs, size, grid.starts) | {"mean_pass_s": fmean(grid.passes_s)}
+    ours |= {"sent_back": grid.sent_back, "preemptions": grid.preemptions}
     return {"xos": ours, "easy": summary(jobs, size, easy(jobs, size))}
 
 
@@ -106,10 +107,16 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=2000, help="replay N jobs; 0: all (default: 2000)")
     parser.add_argument("--cores", type=int, default=1, help="of each node (default: 1)")
     parser.add_argument("--load", type=float, default=1.0, help="the jobs arrive so many times as fast")
+    parser.add_argument("--save-s", type=float, help="jobs of one node have checkpoints, whose save and restore count as waiting")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    if min(options.skip, options.jobs) < 0 or options.cores < 1 or not options.load > 0:
-        parser.error("--skip and --jobs must not be negative, and --cores and --load must be positive")
+    if (
+        min(options.skip, options.jobs) < 0
+        or options.cores < 1
+        or not options.load > 0
+        or not (options.save_s is None or options.save_s > 0)
+    ):
+        parser.error("--skip and --jobs must not be negative, and --cores, --load and --save-s must be positive")
     try:
         size, logged = read(options.trace)
     except (OSError, EOFError, ValueError, IndexError) as error:
@@ -119,7 +126,7 @@ def main() -> None:
     if size % options.cores:
         parser.error(f"--cores must divide the machine's {size} processors")
     jobs = [job._replace(submit_s=FIRST_S + round((job.submit_s - logged[0].submit_s) / options.load)) for job in logged]
-    figures = replay(jobs, size, options.cores)
+    figures = replay(jobs, size, options.cores, options.save_s)
     if options.json:
         print(json.dumps({"jobs": len(jobs), "processors": size, **figures}))
         return

@@ -35,8 +35,12 @@ from xtreemos.node.jobs.running import Running
 
 VO = "demo"
 SLOTS_PER_CORE = 16
+NEVER_S = 1e9
+"""The VO allows preemption, but no job waits so long that it preempts for its share."""
 TICK_S = 1800.0
 """The manager looks at its clock at every event, and at least this often."""
+FILLED_TICK_S = 120.0
+"""The same while a job fills a gap."""
 
 
 class Job(NamedTuple):
@@ -59,6 +63,7 @@ class _Node:
         self.name, self.slots = name, SLOTS_PER_CORE * cores
         self.live, self.drivers, self.ended = dict[str, Running](), dict[str, Running](), list[model.Ended]()
         self.facts = {"node": name, "cpus": cores, "memory": cores << 32, "trees": True, "parallel": True, "wide_parallel": True}
+        self.facts["release"] = "0.5"
         self.ledger = Ledger(name, self.slots, lambda _vo: self.facts, self.live)
         self.ledger.follow_drivers(self.drivers.values())
 
@@ -79,28 +84,40 @@ class _NewPool:
 
 
 class Grid:
-    """A manager with `count` nodes of `cores` cores."""
+    """A manager with `count` nodes of `cores` cores. With `save_s`, the jobs of one node have checkpoints and may be preempted.
 
-    def __init__(self, count: int, cores: int) -> None:
-        self.now_s, self.cores = 0.0, cores
+    A save and a restore then each take that long, and the job does no work meanwhile.
+    """
+
+    def __init__(self, count: int, cores: int, save_s: float | None = None) -> None:
+        self.now_s, self.cores, self._save_s = 0.0, cores, save_s
         self.starts: dict[Job, float] = {}
+        """Of a job that was preempted, the start from which it would have ended at the same time without a pause."""
+        self.preemptions = 0
+        self._left_s: dict[str, float] = {}
+        self._fillers: set[str] = set()
         self.sent_back = 0
         """How often the parts of a job found no room."""
         self.passes_s: list[float] = []
         """The CPU time of each pass over a queue that was not empty."""
         self.machine = Machine(
             epoch=1, seq=0, rows=(), records={}, matches=lambda where, facts: query.parse(where).matches(facts),
-            withdrawn_at=lambda _user: 0, now_s=0.0, now_at=lambda: self.now_s,
+            withdrawn_at=lambda _user: 0, now_s=0.0, now_at=lambda: self.now_s, preempt_s=lambda: save_s and NEVER_S,
         )  # fmt: skip
         self._nodes = {node.name: node for node in (_Node(f"n{number:04}", cores) for number in range(count))}
         self._changed, self._clock = dict(self._nodes), itertools.count()
         self._jobs: dict[str, tuple[Job, JobSpec]] = {}
         self._places: dict[str, list[tuple[_Node, Running]]] = {}
-        self._timers: list[tuple[float, str]] = []  # with the job that ends then, if any
+        self._timers: list[tuple[float, str]] = []  # with the job that leaves its nodes then, if any
         self._report(with_facts=True)
 
     def _on(self, event: events.Event) -> Sequence[events.Effect]:
-        return self.machine.on(event, self.now_s).send
+        step = self.machine.on(event, self.now_s)
+        for row in step.rows:
+            (self._fillers.add if row.fills and row.state is model.State.PLACED else self._fillers.discard)(row.job)
+            if row.job in self._fillers and row.yields_to[0] == row.attempt:  # the reply to the next report has the request
+                self._changed[row.node] = self._nodes[row.node]
+        return step.send
 
     def ask(self, user: str, method: str, **params: object) -> Any:
         """Return the manager's answer to a user's question."""
@@ -108,21 +125,33 @@ class Grid:
         return next(one.message.result for one in sent if isinstance(one, events.AnswerUser))
 
     def _report(self, *, with_facts: bool = False) -> None:
-        for node in self._changed.values():
+        changed, self._changed = self._changed, {}
+        for node in changed.values():
             report = model.Report(
                 node=node.name, store="s", clock_id="boot", clock_s=next(self._clock), capacity=node.ledger.capacity(VO),
-                live=[model.Live(one.job, one.attempt, one.started_at) for one in node.live.values() if one.detached],
+                live=[model.Live(one.job, one.attempt, one.started_at, 0.0, self._save_s) for one in node.live.values() if one.detached],
                 facts=node.facts | {ANSWER: {}} if with_facts else None, ended=node.ended,
             )  # fmt: skip
             node.ended = []
-            self._on(events.Reported(report, None))
-        self._changed = {}
+            (reply,) = (one.message for one in self._on(events.Reported(report, None)) if isinstance(one, events.AnswerNode))
+            for name, _attempt in reply.preempt:
+                self._save(name)
+
+    def _save(self, name: str) -> None:
+        assert self._save_s is not None
+        if name not in self._left_s:
+            job = self._jobs[name][0]
+            self._left_s[name] = min(job.run_s, self.starts.pop(job) + job.run_s - self.now_s)
+            self._timers = sorted([(self.now_s + self._save_s, name), *(one for one in self._timers if one[1] != name)])
+            self.preemptions += 1
 
     def submit(self, job: Job) -> None:
         """Do `xos sub --time LIMIT --cpus N`, with `--nodes` if one node is too small."""
         count = math.ceil(job.size / self.cores)
         wish = JobDefinition(["true"], cpus=float(math.ceil(job.size / count)), wall_s=job.limit_s, nodes=count if count > 1 else 0)
         spec = compiled(wish, {"job": job.name, "vo": VO, "user": job.user, "detached": True})
+        if self._save_s is not None and count == 1:
+            spec = msgspec.structs.replace(spec, keep_s=3600.0, retry=20)
         self._jobs[job.name] = job, spec
         self._on(events.Submitted(len(self._jobs), job.user, job.name, b"record", spec))
 
@@ -139,17 +168,19 @@ class Grid:
         assert sum(other.use.cpus or 0 for other in node.live.values()) <= self.cores, f"{node.name} is overbooked"
 
     def _leave(self, name: str, cause: model.Cause) -> None:
+        saved = {"moved": {"node": "-", "store": "s", "arrives": model.PREEMPTED}}
         for node, one in self._places.pop(name):
             del node.live[one.key]
             node.drivers.pop(one.key, None)
             self._changed[node.name] = node
             if one.detached:
-                node.ended.append(model.Ended(name, one.attempt, cause, exit={"code": 0}))
+                node.ended.append(model.Ended(name, one.attempt, cause, exit=saved if name in self._left_s else {"code": 0}))
 
     def _begin(self, name: str) -> None:
         job = self._jobs[name][0]
-        self.starts[job] = self.now_s
-        heapq.heappush(self._timers, (self.now_s + job.run_s, name))
+        ends_s = self.now_s + (self._left_s.pop(name) + (self._save_s or 0.0) if name in self._left_s else job.run_s)
+        self.starts[job] = ends_s - job.run_s
+        heapq.heappush(self._timers, (ends_s, name))
 
     def _drive(self, spec: JobSpec, attempt: int, driver: str) -> bool:
         """Find nodes as the driver of a parallel job does, and tell whether the parts have started."""
@@ -212,7 +243,7 @@ class Grid:
         coming = deque(jobs)
         while coming or len(self.starts) < len(self._jobs):
             due_s = (coming[0].submit_s if coming else math.inf, self._timers[0][0] if self._timers else math.inf)
-            self.advance(min(*due_s, self.now_s + TICK_S))
+            self.advance(min(*due_s, self.now_s + (FILLED_TICK_S if self._fillers else TICK_S)))
             while coming and coming[0].submit_s <= self.now_s:
                 self.submit(coming.popleft())
             self.settle()

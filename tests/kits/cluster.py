@@ -2,6 +2,8 @@
 
 from collections import Counter
 
+import msgspec
+
 from kits.manager import Bench, answer_of
 from xtreemos import names
 from xtreemos.aem.jobspec import JobSpec
@@ -26,6 +28,8 @@ class Cluster(Bench):
         self.slot_seconds = Counter()
         self.drivers = {}
         """By node, see `Capacity.drivers`."""
+        self.foreign = {}
+        """By node, the room of other VOs' jobs, which the node always reports as ending in a minute."""
         self.audited = []
         self.charged = []
         """Each `ReportReply.held` that was not empty."""
@@ -81,9 +85,11 @@ class Cluster(Bench):
 
     def _report(self):
         size, reports = self.size, []
-        ledger = ReportedLedger(size.cpus, size)
         for node, jobs in self.running.items():
+            ledger = ReportedLedger(size.cpus, size, self.foreign.get(node, Resources()))
             capacity = Capacity(2 * size.slots, size.cpus, size.memory_bytes, self.drivers.get(node, ()), ledger, ahead=size.slots)
+            if node in self.foreign:
+                capacity = msgspec.structs.replace(capacity, ends=((self.now_at + 60, ledger.used),))
             ended = [self._end_of(key) for key, end_s in jobs.items() if end_s <= self.now_s]
             for end in ended:
                 del jobs[end.job, end.attempt]

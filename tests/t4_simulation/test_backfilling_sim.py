@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from instruments.replaygrid import Grid, Job
+from instruments.replaygrid import FILLED_TICK_S, Grid, Job
 from xtreemos.aem.manager.parallel import BOOKING_S
 
 HOUR = 3600.0
@@ -40,6 +40,21 @@ def test_backfilling_never_delays_the_job_whose_room_it_uses(nodes, cores, seed)
     whole = [job for job in promised if job.size == nodes * cores]
     assert any(since_s[job] <= at_s < grid.starts[job] for job in whole for at_s in grid.starts.values()), "no gap was filled"
     assert grid.sent_back == 0
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_checkpointed_jobs_leave_their_gaps_in_time(seed):
+    grid, jobs = Grid(2, 8, save_s=30), workload(seed, 8, count=60, load=4)
+    promised = {}
+    for now_s in grid.steps(jobs):
+        for job in (job for job in jobs if job.submit_s <= now_s):
+            (view,) = grid.ask(job.user, "status", jobs=[job.name])["jobs"]
+            if "room is kept for it" in view["reason"]:
+                promised[job] = min(view["expected_start_at"], promised.get(job, math.inf))
+                assert now_s <= promised[job] + 2 * FILLED_TICK_S + 30
+            else:
+                promised.pop(job, None)
+    assert grid.preemptions
 
 
 @pytest.mark.parametrize("untimed", [0.0, 0.5, 1.0])

@@ -65,6 +65,7 @@ def test_a_foreground_job_keeps_its_memory_over_a_restart_of_the_daemon_and_othe
         grid.kill_all()
 
 
+@pytest.mark.story
 def test_a_short_job_fills_the_gap_before_a_large_job_whose_start_is_known(grid):
     percent_mib = (n2(grid)["memory"] >> 20) // 100
 
@@ -74,6 +75,7 @@ def test_a_short_job_fills_the_gap_before_a_large_job_whose_start_is_known(grid)
     command = grid.inside(
         "n1", "bash", "-c", f"exec xos run -n --node n2 --memory {50 * percent_mib}M --time 1h -- sleep 600", user=USER
     )
+    until(lambda: booked_mib(grid) == 0, "no job of an earlier test books memory")
     with subprocess.Popen(command, env=grid.env):
         try:
             until(lambda: booked_mib(grid) >= 50 * percent_mib, "a foreground job has half of the node")

@@ -7,7 +7,7 @@ Where time limits tell when all those nodes have room, the claim has a start tim
 earlier, or if it fits beside the large job at that time. This is EASY backfilling (Lifka, 1995) with one reservation for each user.
 
 Behind jobs without a limit, room could stay empty for ever. Such a claim has exceptions, and pauses so that the empty room stays
-within its user's share. So does a claim with a start time once it has cost FIRM_S: limits can be long, and a node can lie about them.
+within its user's share. So does a claim with a start time while its user is far beyond that share (FIRM_S), because limits can be long.
 
 Empty room is added to its user's past use, but only every few hours and at the end: a user who fell back in the order from the first
 minute would be passed by every idle user.
@@ -24,13 +24,13 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from xtreemos.aem.manager.events import AuditHold
-from xtreemos.aem.manager.forecast import Clock, Ready, freed_by, limit_s, readiness
+from xtreemos.aem.manager.forecast import LATE_S, Clock, Ready, limit_s, readiness, state_at
 from xtreemos.aem.manager.model import State
-from xtreemos.aem.manager.placement import Job, Kept, NodeView
+from xtreemos.aem.manager.placement import Claim, Job, Kept, NodeView
 from xtreemos.aem.manager.starting import PARTS_START_S
 from xtreemos.aem.scheduling.fairshare import Accounts
 from xtreemos.aem.scheduling.fit import NAMES_SHOWN
-from xtreemos.aem.scheduling.model import NOTHING, ONE_SLOT, Obstacle, Resources
+from xtreemos.aem.scheduling.model import NOTHING, ONE_SLOT, NodeState, Obstacle, Resources
 from xtreemos.aem.scheduling.tenants import clipped, is_within
 
 LOOK_S: Final = 0.5
@@ -38,8 +38,8 @@ REVIEW_S: Final = 60.0
 """A claim on all nodes is planned again every LOOK_S, one on a tenth of them ten times less often, and each at least this often."""
 START_S: Final = 10.0
 """A job that fills a gap must leave this time for its own start."""
-FIRM_S: Final = 7 * 86400.0
-"""Claims with a start time are firm until their empty room amounts to the user's share of the grid for this long."""
+FIRM_S: Final = 3 * 86400.0
+"""Claims with a start time are firm until their empty room exceeds the user's share of the grid by that share for this long."""
 LINE_LOOKS_MAX: Final = 100
 """So many jobs of one line are considered for a gap."""
 RETRY_S: Final = 5.0
@@ -67,6 +67,10 @@ class _Claim:
     """When it is planned again; never while jobs are preempted for it."""
     start_s: float = math.inf
     """The latest time at which all its nodes have room."""
+    promised_s: float = math.inf
+    """The earliest start time since the last one that was missed."""
+    late: dict[str, float] = field(default_factory=dict)
+    """By node, the first start time that it has missed."""
     passed: dict[str, Resources] = field(default_factory=dict)
     """By node, the cores and memory of all foreground jobs that have started there during the claim."""
     starting_until_s: float = -math.inf
@@ -90,22 +94,33 @@ class _Claim:
     @property
     def is_firm(self) -> bool:
         """Whether time limits bound the wait, so that the claim needs neither pauses nor exceptions."""
-        return self.is_timed and self.allowance.firm_s < FIRM_S
+        return self.is_timed and self.allowance.is_firm
 
-    def amount_on(self, node: NodeView) -> Resources:
+    def state_of(self, node: NodeView) -> NodeState:
         """See `placement.Claim`."""
-        request = self.job.part
-        return node.booking(request) - (freed_by(node, request, self.start_s, self.clock()) if self.is_timed else NOTHING)
+        booking = node.booking(self.job.part)
+        return state_at(node, self.start_s, booking, self.clock()) if self.is_timed else node.state_with(booking)
+
+    def _with_delays(self, ready: Mapping[str, Ready], now_s: float) -> Mapping[str, Ready]:
+        """Expect a node that has made the job miss its start to be late for as long again. Its reported ends may move for ever."""
+        if now_s > self.promised_s + LATE_S:
+            last = max((name for name in self.nodes if name in ready), key=lambda name: ready[name].latest_s, default="")
+            self.late.setdefault(last, self.promised_s)
+            self.promised_s = math.inf
+        delayed = {name: ready[name].not_before(2 * now_s - due_s) for name, due_s in self.late.items() if name in ready}
+        return {**ready, **delayed} if delayed else ready
 
     def plan(self, ready: Mapping[str, Ready], nodes: Nodes) -> None:
         """Choose among the nodes that are `ready` at some time, or none if they are too few. No guess replaces a start time."""
         now_s, width = self.clock().now_s, self.job.width
+        ready = self._with_delays(ready, now_s)
         was_timed, self.start_s = self.is_timed, _start_s(ready, width)
         chosen = [] if was_timed and self.is_timed else _by_guess(ready, width, self.nodes, now_s)
         if all(ready[name].latest_s < math.inf for name in chosen):
-            chosen = _just_in_time(ready, width, self.start_s)
+            chosen = _just_in_time(ready, width, self.start_s, now_s)
         else:
             self.start_s = math.inf
+        self.promised_s = min(self.promised_s, max(now_s, self.start_s))
         self.nodes, self.empty = dict.fromkeys(chosen), _empty(self.job, (nodes[name] for name in chosen))
         self.until_s = now_s + min(REVIEW_S, LOOK_S * len(nodes) / width)
 
@@ -114,9 +129,10 @@ class _Claim:
         self.uncharged_s += seconds
         self.uncharged[self.empty] = self.uncharged.get(self.empty, 0.0) + seconds
 
-    def has_parents(self, nodes: Nodes) -> bool:
-        """Tell whether jobs start jobs on any of the claimed nodes."""
-        return any(any(nodes[name].capacity.drivers) for name in self.nodes if name in nodes)
+    def may_await(self, child: Job, nodes: Nodes) -> bool:
+        """Tell whether jobs start jobs on any of the claimed nodes. With a start time, no deadlock is possible, and only its user's count."""
+        parents = (nodes[name] for name in self.nodes if name in nodes and any(nodes[name].capacity.drivers))
+        return any(not self.is_timed or _runs_on(child.user, node) for node in parents)
 
     def lets_pass(self, job: Job, node: NodeView) -> bool:
         """Tell whether a foreground job leaves the large job a slot now, and its cores and memory once the earlier jobs have ended."""
@@ -135,8 +151,13 @@ class _Allowance:
     pause_s: float = 0.0
     """The pause that those claims have earned."""
     paused_until_s: float = -math.inf
-    firm_s: float = 0.0
-    """See FIRM_S. It counts from the last start of such a job."""
+    owed_until_s: float = -math.inf
+    """When the user's share will amount to all room that was charged."""
+    is_firm: bool = True
+
+    def settle(self, now_s: float) -> None:
+        """Compare the debt with FIRM_S."""
+        self.is_firm = self.owed_until_s - now_s < FIRM_S
 
     def renew(self, now_s: float) -> None:
         """Begin the pause, if one is due, and the next allowance."""
@@ -145,14 +166,22 @@ class _Allowance:
         self.used_s = self.pause_s = 0.0
 
 
+def _runs_on(user: str, node: NodeView) -> bool:
+    return user in node.capacity.foreground or any(job.user == user for job in (*node.jobs.values(), *node.parts))
+
+
 def _start_s(ready: Mapping[str, Ready], width: int) -> float:
     """Return the latest time at which `width` of the nodes have room."""
     return sorted(one.latest_s for one in ready.values())[width - 1] if len(ready) >= width else math.inf
 
 
-def _just_in_time(ready: Mapping[str, Ready], width: int, start_s: float) -> list[str]:
-    """Return the last nodes to have room by `start_s`. The earlier ones stay free for jobs of any length."""
-    in_time = sorted((-one.latest_s, name) for name, one in ready.items() if one.latest_s <= start_s < math.inf)
+def _just_in_time(ready: Mapping[str, Ready], width: int, start_s: float, now_s: float) -> list[str]:
+    """Return the last nodes to have room by `start_s`, so that the earlier ones stay free for jobs of any length.
+
+    When that time has come, free nodes are better than those whose fillers have yet to leave.
+    """
+    sign = -1 if start_s > now_s else 1
+    in_time = sorted((sign * one.latest_s, name) for name, one in ready.items() if one.latest_s <= start_s < math.inf)
     return sorted(name for _at_s, name in in_time[:width])
 
 
@@ -201,7 +230,9 @@ class Claims:
         return self._allowances[job.user, job.width > 1]
 
     def _charge(self, claim: _Claim) -> None:
-        job = claim.job
+        job, allowance = claim.job, claim.allowance
+        allowance.owed_until_s = max(allowance.owed_until_s, self._now_s - claim.uncharged_s) + self._due_s(claim)
+        allowance.settle(self._now_s)
         for empty, seconds in claim.uncharged.items():
             self._accounts.charge_past(job.user, empty, seconds)
         if claim.uncharged_s >= AUDITED_S:
@@ -228,9 +259,18 @@ class Claims:
         """Return the queued jobs that have claims. They are tried before all others."""
         return [claim.job for claim in self._waiting()]
 
+    def on(self, node: str) -> Claim | None:
+        """Return the claim of a queued job on a node."""
+        return next((claim for claim in self._waiting() if node in claim.nodes), None)
+
     def claimant(self, node: str) -> Job | None:
         """Return the queued job for which room is kept on a node."""
-        return next((claim.job for claim in self._waiting() if node in claim.nodes), None)
+        return None if (claim := self.on(node)) is None else claim.job
+
+    @property
+    def has_gaps(self) -> bool:
+        """Whether any claim has a start time."""
+        return any(claim.is_timed for claim in self._waiting())
 
     def charged_on(self, node: NodeView) -> dict[str, Resources]:
         """Return, by user, what a node's claim costs now. Empty memory or slots cost their fraction of the cores, if those are free."""
@@ -254,9 +294,10 @@ class Claims:
 
     def start_s(self, job: Job, nodes: Nodes) -> float:
         """Return the latest start of a job by its claim, or by the claim that it would get now; infinite if no limits tell it."""
-        if (claim := self._claims.get(job)) is not None:
-            return claim.start_s
-        return _start_s(self._unclaimed(job, readiness(job, nodes, self._clock())), job.width)
+        if (claim := self._claims.get(job)) is None:
+            claim = _Claim(job, _Allowance(), self._clock)
+            claim.plan(self._unclaimed(job, readiness(job, nodes, self._clock())), nodes)
+        return claim.start_s
 
     def _ends_s(self, job: Job) -> float:
         """Return the latest end of a job that is placed now."""
@@ -273,11 +314,11 @@ class Claims:
                 missed = bisect.bisect_left(starts, ends_s)
         return found
 
-    def against(self, job: Job, nodes: Nodes, only: str = "") -> Kept:
-        """Return the nodes on which a job must leave room. `only`: no other node is of interest.
+    def against(self, job: Job, nodes: Nodes, only: str = "", leaves_s: float = math.inf) -> Kept:
+        """Return the nodes on which a job must leave room. `only`: no other node is of interest. `leaves_s`: how soon a filler can leave.
 
-        A reservation is a promise, and a job that is kept alive gets its room back. A child passes a claim if jobs start jobs on any
-        of its nodes, because its parent would wait for it there. A claim that is not firm may last as long as the longest job, so
+        A reservation is a promise, and a job that is kept alive gets its room back. A child passes a claim on whose nodes its
+        parent may be waiting for it. A claim that is not firm may last as long as the longest job, so
         some foreground jobs pass it, and so does a user who runs nothing and comes earlier in the order of service.
         """
         if not self._claims or job.request.reservation or (job.always and job.row.restarts):
@@ -285,7 +326,7 @@ class Claims:
         waiting = [claim for claim in self._waiting() if not only or only in claim.nodes]
         for claim in waiting:
             claim.rivals.add(job.user)
-        ends_s = self._ends_s(job)
+        ends_s = min(self._ends_s(job), self._now_s + leaves_s)
         met = (claim for claim in waiting if not ends_s <= claim.start_s < math.inf)
         claims = tuple(claim for claim in met if not self._is_exempt(job, claim, nodes))
         if (kept := self._kept.get(claims)) is None:
@@ -296,7 +337,7 @@ class Claims:
         return {name: claim for name, claim in rows if claim.is_firm or not claim.lets_pass(job, nodes[name])}
 
     def _is_exempt(self, job: Job, claim: _Claim, nodes: Nodes) -> bool:
-        if claim.job is job or (job.request.depth and claim.has_parents(nodes)):
+        if claim.job is job or (job.request.depth and claim.may_await(job, nodes)):
             return True
         if claim.is_firm or self._accounts.held(job.user).slots:
             return False
@@ -361,7 +402,7 @@ class Claims:
         if (claim := self._claims.pop(job, None)) is not None:
             self._denied.clear()
             self._charge(claim)
-            claim.allowance.length_s, claim.allowance.firm_s = ALLOWED_S, 0.0
+            claim.allowance.length_s = ALLOWED_S
 
     def parts_found_no_room(self, job: Job, now_s: float) -> None:
         """Keep the claim of a parallel job that is about to rest for `job.rest_s`, or smaller jobs would fill its nodes meanwhile."""
@@ -377,13 +418,13 @@ class Claims:
             if now_s < claim.starting_until_s and job.row.state is not State.ENDED and not is_queued(job):
                 continue
             claim.count(passed_s)
+            claim.allowance.settle(now_s)
             if is_queued(job) and (now_s >= claim.until_s or not all(name in nodes for name in claim.nodes)):
                 claim.plan(self._unclaimed(job, readiness(job, nodes, clock)), nodes)
             is_wanted = is_queued(job) and claim.nodes and not self._accounts.is_spent(job.user, job.part.resources)
             allowance, is_preempting = claim.allowance, claim.until_s == math.inf
             if is_wanted and claim.is_firm:
                 if claim.uncharged_s >= ALLOWED_S:
-                    allowance.firm_s += self._due_s(claim)
                     self._charge(claim)
                 continue
             if not is_wanted or allowance.used_s + claim.uncharged_s >= allowance.length_s:

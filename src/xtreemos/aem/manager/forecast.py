@@ -18,7 +18,7 @@ from xtreemos.aem.manager.placement import Job, NodeView, token_of
 from xtreemos.aem.manager.table import general
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.holds import ASSUMED_S
-from xtreemos.aem.scheduling.model import NOTHING, Obstacle, Request, Resources
+from xtreemos.aem.scheduling.model import NOTHING, NodeState, Obstacle, Request, Resources
 
 LATE_S: Final = 600.0
 """A job that outlasts its limit by so much is frozen or has started late. Its end is then a guess."""
@@ -52,6 +52,10 @@ class Ready(NamedTuple):
     latest_s: float
     """By time limits alone; infinite if they do not free enough."""
 
+    def not_before(self, at_s: float) -> Ready:
+        """Return the same with no time before `at_s`, unless the node has room now."""
+        return Ready(max(self.expected_s, at_s), self.ends, max(self.latest_s, at_s)) if self.ends else self
+
 
 _NOW: Final = Ready(-math.inf, 0, -math.inf)
 
@@ -66,13 +70,15 @@ def _end(amount: Resources, *, due_s: float, guess_s: float, now_s: float) -> _E
 
 
 def _unsorted_ends(node: NodeView, clock: Clock, *, has_guess: bool) -> Iterator[_End]:
-    """A job without a limit is expected to last as long again as it has run, and at least ASSUMED_S."""
+    """A job without a limit is expected to last as long again as it has run, and at least ASSUMED_S. A filler leaves on request."""
     now_s = clock.now_s
     for job in node.jobs.values():
         if not (job.always or job.request.service):
             due_s, guess_s = clock.seconds_of(job.row.placed_at) + limit_s(job), max(ASSUMED_S, now_s - job.placed_s)
-            yield _end(job.booked if has_guess else job.request.resources, due_s=due_s, guess_s=guess_s, now_s=now_s)
-    for job, amount in node.parts.items():
+            amount = job.booked if has_guess else job.request.resources
+            yield _end(amount, due_s=now_s if job.row.fills else due_s, guess_s=guess_s, now_s=now_s)
+    turns = ((job, job.booked if has_guess else job.request.resources) for job in node.turns)
+    for job, amount in (*node.parts.items(), *turns):
         yield _end(amount, due_s=now_s + limit_s(job), guess_s=ASSUMED_S, now_s=now_s)
     if (ledger := node.capacity.ledger) is not None:
         others = ledger.used if has_guess else ledger.used - ledger.expected
@@ -83,9 +89,8 @@ def _unsorted_ends(node: NodeView, clock: Clock, *, has_guess: bool) -> Iterator
             yield _End(now_s + FOREIGN_S, False, others)
 
 
-def _ends(node: NodeView, request: Request, clock: Clock) -> Sequence[_End]:
-    """Return the bookings that will end, the earliest first. The expected needs of other jobs are only in the way of expected needs."""
-    has_guess = request.expected is not NOTHING
+def _ends(node: NodeView, clock: Clock, *, has_guess: bool) -> Sequence[_End]:
+    """Return the bookings that will end, the earliest first. Expected needs are only in the way of a job that `has_guess` itself."""
 
     def find() -> list[_End]:
         ends = _unsorted_ends(node, clock, has_guess=has_guess)
@@ -106,7 +111,7 @@ def _find_ready(request: Request, node: NodeView, clock: Clock) -> Ready | None:
         return _NOW
     if refusal.obstacle is not Obstacle.FULL:
         return None
-    ends = _ends(node, request, clock)
+    ends = _ends(node, clock, has_guess=request.expected is not NOTHING)
     expected_s, count = _first_room(request, node, ends)
     if expected_s == math.inf:
         return None
@@ -127,6 +132,11 @@ def readiness(job: Job, nodes: Mapping[str, NodeView], clock: Clock) -> dict[str
     return found
 
 
-def freed_by(node: NodeView, request: Request, at_s: float, clock: Clock) -> Resources:
-    """Return the room that time limits free on a node until some time, as it counts for a request."""
-    return sum((one.amount for one in _ends(node, request, clock) if one.is_limit and one.at_s <= at_s), NOTHING)
+def state_at(node: NodeView, at_s: float, extra: Resources, clock: Clock) -> NodeState:
+    """Return a node's state without the jobs whose limits end until some time, and with an `extra` booking."""
+
+    def freed(*, has_guess: bool) -> Resources:
+        return sum((one.amount for one in _ends(node, clock, has_guess=has_guess) if one.is_limit and one.at_s <= at_s), NOTHING)
+
+    state = node.state_with(extra - (whole := freed(has_guess=True)))
+    return state if state.expected == NOTHING else state._replace(expected=state.expected - (whole - freed(has_guess=False)))

@@ -33,7 +33,7 @@ import msgspec
 
 from xtreemos.aem import verdict
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.manager import hours, model, parallel
+from xtreemos.aem.manager import gaps, hours, model, parallel
 from xtreemos.aem.manager.access import FileAccess
 from xtreemos.aem.manager.after import Gates
 from xtreemos.aem.manager.directory import Directory
@@ -544,7 +544,7 @@ class Machine:
         message = msgspec.structs.replace(message, is_large=self.directory.is_large(self._now_s), superseded=self._superseded(node, live))
         asked = report.anchors[: model.ANCHORS_MAX]
         anchors = [parallel.anchor_silence_s(self._jobs.get(job), attempt, self._nodes, self._now_s) for job, attempt in asked]
-        preempt = self._scheduler.preemption.reported(node, report.live)
+        preempt = self._scheduler.to_preempt(node, report.live)
         held = self._scheduler.charged_on(node)
         self._send.append(AnswerNode(reply, msgspec.structs.replace(message, anchors=anchors, preempt=preempt, held=held)))
 
@@ -631,6 +631,8 @@ class Machine:
             self._follow(job, to)
         elif kind is End.REFUSED:
             self._on_refused(job, node, end.reason or str(record.get("reason", "")), record)
+        elif kind in (End.EXITED, End.KILLED) and gaps.was_killed(job.row, end):
+            self._lose(job, f"it could not be saved when its room on {node.name} was due to {job.row.yields_to[1]}", is_free=True)
         elif kind is End.EXITED and (job.always or is_requeued) and not job.row.cancelled:
             self._start_again(job, record)
         elif kind is End.EXITED:
@@ -684,7 +686,8 @@ class Machine:
             self._lose(job, f"node {row.node} has saved and ended it")
             return
         job.forget_checkpoint()
-        note = f"it was preempted on {row.node} for {user}, because {row.user} was far above their share"
+        why = "it had only filled a gap" if row.fills else f"{row.user} was far above their share"
+        note = f"it was preempted on {row.node} for {user}, because {why}"
         before = _with(row, f"it was preempted for {user}")
         self._requeue(job, restarts=row.restarts + 1, before=before, preempted_on=row.node, preemption=note)
         if row.cancelled:
@@ -715,17 +718,19 @@ class Machine:
         self._node(to.node).add(job)
         self._due[to.node] = None
 
-    def _lose(self, job: Job, reason: str) -> None:
-        """An attempt's result will never be known: start it again if its user allowed that."""
+    def _lose(self, job: Job, reason: str, *, is_free: bool = False) -> None:
+        """An attempt's result will never be known: start it again if its user allowed that. `is_free`: it costs no retry."""
         row = job.row
         job.forget_checkpoint()  # the attempt may have made a newer one
-        is_free = job.always or (row.state is State.PLACED and job.outlives_pilot(row.node) and self._is_over(row))
-        decision = decide(row.retry, row.losses, is_cancelled=row.cancelled, is_free=is_free)
+        outlives_pilot = row.state is State.PLACED and job.outlives_pilot(row.node) and self._is_over(row)
+        decision = decide(row.retry, row.losses, is_cancelled=row.cancelled, is_free=is_free or job.always or outlives_pilot)
         if decision is Decision.CANCELLED:
             self._end(job, Outcome.KILLED, f"killed; {reason}")
         elif decision is Decision.RESTART and job.always:
             run_from = job.run_from if job.is_kept else row.attempt + 1
             self._requeue(job, restarts=row.restarts + 1, reason=reason, before=_with(row, reason), run_from=run_from)
+        elif decision is Decision.RESTART and is_free:
+            self._requeue(job, restarts=row.restarts + 1, reason=reason, before=_with(row, reason))
         elif decision is Decision.RESTART:
             job.note_interrupted(0.0 if job.started_at is None else self._node(row.node).last_s - job.placed_s)
             self._requeue(job, restarts=row.restarts + 1, reason=reason, before=_with(row, "its pilot ended"))
@@ -866,9 +871,7 @@ class Machine:
         if self._dirty and len(self._queue):
             self._scheduler.place(self._put)
         self._dirty = False
-        for exchange in self._scheduler.preemption.review(self._live_nodes, self._now_s):
-            for victim, attempt in exchange.victims.items():
-                self._write(victim, yields_to=(attempt, exchange.job.user))
+        self._preempt()
         self._send += self._scheduler.turns.answers(self._now_s)
         due, self._due = self._due, {}
         for name in due:
@@ -876,6 +879,17 @@ class Machine:
         self._sites.settle()
         self._release_held()
         self._answer_waiters()
+
+    def _preempt(self) -> None:
+        """Log each request before a reply takes it to the node, and kill the fillers that have not left in time."""
+        for exchange in self._scheduler.preemption.review(self._live_nodes, self._now_s):
+            for victim, attempt in exchange.victims.items():
+                self._write(victim, yields_to=(attempt, exchange.job.user))
+        for job, user, is_overdue in self._scheduler.gaps.review(self.table.live, self._now_s):
+            if job.row.yields_to[0] != job.row.attempt:
+                self._write(job, yields_to=(job.row.attempt, user))
+            if is_overdue:
+                self._node(job.row.node).kills[job.row.job, job.row.attempt] = model.SIGKILL
 
     def _look_at_clock(self) -> None:
         self._dirty = True  # back-offs end, nodes go away: at most one full look at the lines in half a second
@@ -1038,14 +1052,14 @@ class Machine:
     def _is_live(self, node: NodeView) -> bool:
         return node.is_fresh(self._now_s) and not self._is_removed(node.name)
 
-    def _put(self, job: Job, node: NodeView, among: int) -> None:
+    def _put(self, job: Job, node: NodeView, among: int, fills: bool) -> None:
         if job.parts is not None:
             self._sites.origin.slices.use_room(job)
         choice = 0 if job.request.node else among
         how = {"among": choice, "won_by": job.won_by, "placed_at": self._now_at(), "preemption": self._scheduler.preemption.note_for(job, node)}
         if job.row.preempted_on:  # as after a move, its output continues: `xos logs -f` of every release repeats none
             how["moves"] = job.row.moves + 1
-        self._write(job, state=State.PLACED, node=node.name, store=node.store, attempt=job.row.attempt + 1, reason="", **how)
+        self._write(job, state=State.PLACED, node=node.name, store=node.store, attempt=job.row.attempt + 1, reason="", fills=fills, **how)
         job.unsent, job.placed_s, job.is_short = True, self._now_s, self._scheduler.is_short(job)
         job.excluded = {name: item for name, item in job.excluded.items() if item[0] > self._now_s}
         node.add(job)

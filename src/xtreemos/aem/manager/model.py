@@ -316,6 +316,8 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The node that has saved a preempted job, until the job runs again."""
     preemption: str = ""
     """For `xos why`: the job's part in its latest preemption."""
+    fills: bool = False
+    """The attempt has taken room that was kept for a large job, and leaves it in time (`gaps.py`)."""
 
     @property
     def rank(self) -> int:

@@ -39,7 +39,7 @@ class Outlook:
             for line in self._queue.lines_for_room():
                 if awaited.isdisjoint(nodes := self._queue.awaited_nodes(line[0])):
                     self._first.add(line[0])
-                    awaited |= nodes
+                awaited |= nodes
         return job in self._first
 
     def wait_s(self, job: Job, now_s: float) -> float | None:

@@ -88,7 +88,7 @@ def token_of(_request: Request) -> object:
     return object()
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, weakref_slot=True)
 class Job:
     """A job that has not ended, or a listed one that has. `row` is as in the log; the rest is guesswork that may be lost."""
 
@@ -375,6 +375,8 @@ class NodeView:
     """How many of `jobs` are short."""
     parts: dict[Job, Resources] = field(default_factory=dict)
     """The room that is kept for the parts of parallel jobs (`starting.py`)."""
+    turns: dict[Job, None] = field(default_factory=dict)
+    """The foreground jobs for which room is kept (`turns.py`)."""
     _placed: Resources = NOTHING
     """The sum of the requests of `jobs`, of `parts`, and of the foreground jobs for which room is kept."""
     _ending: Resources = NOTHING
@@ -430,6 +432,8 @@ class NodeView:
         """Book room for a job, and charge its user."""
         job.expected = self._expected_here(job.request)
         self._placed += job.booked
+        if job.is_foreground:
+            self.turns[job] = None
         if job.expected is not NOTHING:
             self._expected += job.expected
         if job.is_large and not (job.always or job.request.service):
@@ -447,6 +451,7 @@ class NodeView:
     def release(self, job: Job) -> None:
         """Undo `keep`."""
         self._placed -= job.booked
+        self.turns.pop(job, None)
         if job.expected is not NOTHING:
             self._expected -= job.expected
         if (booked := self._ending_jobs.pop(job.row.job, None)) is not None:
@@ -612,15 +617,19 @@ class Claim(Protocol):
         """The waiting job."""
 
     @property
+    def start_s(self) -> float:
+        """The latest time at which the job has its room; infinite if time limits do not tell."""
+
+    @property
     def is_timed(self) -> bool:
         """Whether the job has a start time."""
 
     @property
     def key(self) -> Hashable:
-        """A value that changes whenever `amount_on` changes for the same state of a node."""
+        """A value that changes whenever `state_of` changes for the same state of a node."""
 
-    def amount_on(self, node: NodeView) -> Resources:
-        """Return how much of a node's free room the job needs, beyond the room that time limits free until its start."""
+    def state_of(self, node: NodeView) -> NodeState:
+        """Return a node as it will be with the job, and without the jobs whose limits end before its start."""
 
 
 Kept = Mapping[str, Claim]
@@ -632,7 +641,7 @@ def with_claims(request: Request, verdicts: list[Verdict], nodes: Mapping[str, N
 
     def beside(verdict: Verdict, claim: Claim) -> Verdict:
         node, other = nodes[verdict.node], claim.job
-        if verdict.refusal is not None or fits(request, node.state_with(claim.amount_on(node))) is None:
+        if verdict.refusal is not None or fits(request, claim.state_of(node)) is None:
             return verdict
         kind = "parallel" if other.parts is not None else "large" if other.is_large else "waiting"
         gap = ", and takes only jobs whose --time ends before that job starts" if claim.is_timed else ""

@@ -92,7 +92,7 @@ class Preemption:
         offers = {
             job: one.save_s
             for one in live
-            if one.save_s is not None and (job := node.jobs.get(one.job)) and job.row.attempt == one.attempt and self._may_stop(job)
+            if one.save_s is not None and (job := node.jobs.get(one.job)) and job.row.attempt == one.attempt and self.may_stop(job)
         }
         self._offers[node.name] = offers
         if not offers:
@@ -100,8 +100,8 @@ class Preemption:
         exchange = self._exchanges.get(node.name)
         return [(one.row.job, one.row.attempt) for one in exchange.left()] if exchange and self._is_wanted(exchange) else []
 
-    def _may_stop(self, job: Job) -> bool:
-        """A victim needs a retry, because its node or this manager may fail halfway."""
+    def may_stop(self, job: Job) -> bool:
+        """Tell whether a job may be preempted. It needs a retry, because its node or this manager may fail halfway."""
         row = job.row
         is_exempt = row.cancelled or row.guest or self._gates.has_companions(row.job) or self._stuck.get(job) == row.attempt
         return job.is_preemptible and job.may_repeat and not is_exempt
@@ -191,7 +191,7 @@ class Preemption:
             if refusal is None or refusal.obstacle is not Obstacle.FULL or not self._claims.may_claim(job, name):
                 continue
             for one in sorted(offers, key=offers.__getitem__):
-                is_ripe = one.row.job in node.jobs and now_s - one.placed_s >= RAN_SAVES * offers[one] and self._may_stop(one)
+                is_ripe = one.row.job in node.jobs and now_s - one.placed_s >= RAN_SAVES * offers[one] and self.may_stop(one)
                 if is_ripe and may_yield(one.user, one.charge, taken):
                     by_user.setdefault(one.user, []).append(one)
             for user, offered in by_user.items():

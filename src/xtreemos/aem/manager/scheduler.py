@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import itertools
-from collections import Counter
+import math
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -15,6 +16,8 @@ from xtreemos.aem.manager.ahead import Ahead
 from xtreemos.aem.manager.claims import CANDIDATES_MAX, Claims
 from xtreemos.aem.manager.events import Effect
 from xtreemos.aem.manager.forecast import Clock
+from xtreemos.aem.manager.gaps import Gaps
+from xtreemos.aem.manager.model import Live
 from xtreemos.aem.manager.outlook import Outlook
 from xtreemos.aem.manager.patience import Patience
 from xtreemos.aem.manager.personal import PersonalNodes
@@ -30,8 +33,8 @@ from xtreemos.aem.scheduling.model import NOTHING, Request, Resources
 from xtreemos.aem.scheduling.queue import FairQueue, Waiting
 from xtreemos.aem.scheduling.tenants import Wanted
 
-Put = Callable[[Job, NodeView, int], None]
-"""Places a detached job on a node. The number tells how many nodes could have taken the job."""
+Put = Callable[[Job, NodeView, int, bool], None]
+"""Places a detached job on a node. The number tells how many nodes could have taken the job, and the flag is `Row.fills`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,6 +74,7 @@ class Scheduler:
         self._patience = Patience(self._accounts)
         self.turns = Turns(self.queue, self._claims, self.starting)
         self.preemption = Preemption(self._accounts, self.queue, self._claims, context.gates, context.preempt_s)
+        self.gaps = Gaps(self._claims)
         self.outlook = Outlook(self.queue, self._claims, self._accounts, context.live_nodes)
         self._is_pool_stale = True
 
@@ -93,11 +97,11 @@ class Scheduler:
             return Waiting(why, lambda: awaited)
         return parallel.too_few(job, parts, here(), kept, elsewhere=elsewhere)
 
-    def choose(self, job: Job, nodes: Mapping[str, NodeView]) -> tuple[NodeView, int] | Waiting:
-        """Return the node for a job and how many fit, or why the job has to wait."""
+    def choose(self, job: Job, nodes: Mapping[str, NodeView], leaves_s: float = math.inf) -> tuple[NodeView, int] | Waiting:
+        """Return the node for a job and how many fit, or why the job has to wait. For `leaves_s` see `Claims.against`."""
         if reason := job.hours_reason:
             return Waiting(lambda: reason)
-        kept = self._claims.against(job, nodes)
+        kept = self._claims.against(job, nodes, leaves_s=leaves_s)
         if job.parts is not None and (waiting := self._too_few(job, job.parts, nodes, kept)) is not None:
             return waiting
         few = self._shortlist(job, job.request, nodes, kept)
@@ -144,6 +148,27 @@ class Scheduler:
         served = self.queue.place(lambda job: self._choose_in_turn(job, nodes, blocked), lambda line: self._for_gaps(line, nodes))
         for job, (node, among) in served:
             self._put(put, job, node, among)
+        unclaimed = ((job, node) for job, node in self.gaps.fillers() if node.name in nodes and not self._claims.on(node.name))
+        for job, node in itertools.islice(unclaimed, CANDIDATES_MAX):  # only a claim makes a filler leave
+            self._claims.protect(blocked.jobs, job, node, nodes)
+        if self._claims.has_gaps and self._context.preempt_s():
+            self._fill_gaps(put, nodes)
+
+    def _fill_gaps(self, put: Put, nodes: Mapping[str, NodeView]) -> None:
+        """Give the kept room that is still free to the jobs that can be preempted, one of each line in turn."""
+        lines = deque(self.queue.lines_for_room())
+        while lines:
+            line = lines.popleft()
+            if not line or not self.preemption.may_stop(job := line[0]) or job in self._claims:
+                continue
+            if not isinstance(found := self.choose(job, nodes, self.gaps.least_gap_s(job)), Waiting):
+                self.queue.serve(job)
+                self._put(put, job, *found, fills=True)
+                lines.append(line)
+
+    def to_preempt(self, node: NodeView, live: Sequence[Live]) -> list[tuple[str, int]]:
+        """Take the offers of a node's report, and return `ReportReply.preempt`."""
+        return self.preemption.reported(node, live) + self.gaps.reported(node, live)
 
     def demand_on(self, node: NodeView) -> tuple[Wanted, ...]:
         """Return the jobs that wait for a node. The node gathers room only for the first, so that is the one that claims it."""
@@ -153,7 +178,7 @@ class Scheduler:
         lines = itertools.chain(([job] for job in self.starting.bound_for(node)), lines)
         return demand_on(node, lines, lambda job: self._claims.against(job, self._table.nodes, only=node.name))
 
-    def _put(self, put: Put, job: Job, node: NodeView, among: int) -> None:
+    def _put(self, put: Put, job: Job, node: NodeView, among: int, *, fills: bool = False) -> None:
         kept: Kept = {}
         if job.parts is not None:
             nodes = self._context.live_nodes()
@@ -164,7 +189,7 @@ class Scheduler:
             self.turns.grant(job, node, (name for name in kept if job not in self._table.nodes[name].parts))
             self._claims.granted(job, node)
             return
-        put(job, node, among)
+        put(job, node, among, fills)
         self._claims.placed(job)
         self._patience.placed(job, self._now_s())
 

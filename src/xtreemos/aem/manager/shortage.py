@@ -50,7 +50,7 @@ class Shortage:
         sieve, nodes = self._table.sieve(request), self._table.nodes
 
         def is_kept(name: str) -> bool:
-            refusal = fits(request, nodes[name].state_with(kept[name].amount_on(nodes[name])))
+            refusal = fits(request, kept[name].state_of(nodes[name]))
             return refusal is not None and refusal.obstacle is Obstacle.FULL
 
         claimed = (name for name in sieve.hopeful.of if name in kept)

@@ -102,7 +102,7 @@ def least_room_left(request: Request, node: NodeState) -> float:
     """Pack the jobs that book resources, so that whole nodes stay free. Once a node has a job for each core, the load decides."""
     if not request.books:
         return 0
-    left = node.cores - max(node.used.cpus + request.resources.cpus, node.used.slots + 1)
+    left = node.cores - max(node.used.cpus + (request.resources.cpus or 1), node.used.slots + 1)
     return left if left >= 0 else math.inf
 
 

@@ -7,8 +7,9 @@ import pytest
 
 from instruments.replaygrid import Grid, Job
 from kits.cluster import Cluster
-from kits.manager import answer_of
+from kits.manager import answer_of, job_name
 from xtreemos.aem.course import Course, Parts
+from xtreemos.aem.jobspec import Ancestor, Expected
 from xtreemos.aem.manager import claims, model
 from xtreemos.aem.scheduling.fairshare import Share
 from xtreemos.aem.scheduling.model import Resources
@@ -87,6 +88,61 @@ def test_a_long_limit_does_not_let_a_member_keep_the_grid_empty_beyond_their_sha
     assert vo.slot_seconds["alice"] / (15 * 40 * HOUR) > 0.8
 
 
+def test_a_member_cannot_keep_the_grid_empty_by_one_long_limit_after_another():
+    vo = Cluster(nodes=2)
+    vo.shares["alice"] = Share("alice", 9)
+    vo.sub("alice", 2 * HOUR, 2000, memory_bytes=2 * G)
+    for _ in range(12):
+        vo.sub("bob", 7 * HOUR, cpus=1.0, wall_s=7 * HOUR)
+        (wide,) = vo.sub("bob", 1, course=Course(parts=Parts(2, cpus=8.0, memory_bytes=16 * G)))
+        vo.run(8 * HOUR, until=lambda wide=wide: wide in vo.started)
+    assert vo.slot_seconds["alice"] / (16 * (vo.now_s - 100)) > 0.6
+
+
+def test_the_turn_of_a_short_foreground_job_leaves_the_start_time_as_it_is():
+    vo, large = behind(10 * HOUR)
+    vo.sub("alice", 100 * HOUR, 6, cpus=1.0)
+    turn = answer_of(vo.ask("turn", user="carol", job="j", resources={"cpus": 1.0, "slots": 1}, wall_s=MINUTE))
+    assert turn.result["node"] == "n1"
+    vo.run(1)
+    assert vo.run(20 * HOUR, until=lambda: large in vo.started) == 10 * HOUR - 1
+
+
+def test_expected_needs_that_end_in_time_are_counted_once():
+    vo = Cluster(nodes=1)
+    vo.sub("alice", 10 * HOUR, expected=Expected(memory_bytes=8 * G), wall_s=10 * HOUR)
+    vo.sub("bob", HOUR, expected=Expected(memory_bytes=14 * G))
+    (long,) = vo.sub("alice", 100 * HOUR, memory_bytes=6 * G)
+    assert long not in vo.started
+
+
+@pytest.mark.parametrize(("user", "passes"), [("alice", True), ("carol", False)])
+def test_a_child_passes_a_start_time_only_where_its_user_may_have_a_parent(user, passes):
+    vo, _large = behind(10 * HOUR)
+    vo.drivers["n1"] = (1,)
+    vo.run(1)
+    (child,) = vo.sub(user, 100 * HOUR, cpus=1.0, ancestors=(Ancestor(job_name(99), 1),))
+    assert (child in vo.started) == passes
+
+
+def test_a_claim_leaves_a_node_whose_reported_end_keeps_moving():
+    vo = Cluster(nodes=2)
+    vo.foreign["n1"] = Resources(1.0, 0, 1)
+    vo.run(1)
+    vo.sub("alice", HOUR, 400, cpus=1.0, wall_s=HOUR, node="n2")
+    (large,) = vo.sub("bob", HOUR, cpus=8.0)
+    vo.sub("alice", HOUR, cpus=1.0)
+    assert vo.run(20 * HOUR, until=lambda: large in vo.started) <= 3 * HOUR
+
+
+def test_a_job_has_no_expected_start_behind_one_that_is_itself_behind_another():
+    vo = Cluster(nodes=2)
+    for node in ("n1", "n2"):
+        vo.sub("alice", HOUR, cpus=8.0, wall_s=HOUR, node=node)
+    jobs = [vo.sub("bob", HOUR, cpus=8.0, node=node)[0] for node in ("n1", None, "n2")]
+    assert [wait_s(vo, job) for job in jobs] == [HOUR, None, None]
+
+
 def test_a_job_that_outlasts_its_limit_gives_no_start_time():
     vo, large = behind(HOUR)
     vo.sub("alice", HOUR, cpus=1.0)
@@ -123,6 +179,12 @@ def test_jobs_that_book_resources_are_packed(nodes, booking):
     vo = Cluster(nodes)
     vo.sub("alice", 24 * HOUR, 12, **booking)
     assert sorted(filter(None, map(len, vo.running.values()))) == [4, 8]
+
+
+def test_a_job_that_books_only_memory_avoids_a_node_whose_cores_are_all_booked():
+    vo = Cluster(2)
+    (first,), (second,) = vo.sub("alice", HOUR, cpus=8.0), vo.sub("bob", HOUR, memory_bytes=G)
+    assert vo.started[first][1] != vo.started[second][1]
 
 
 def test_jobs_that_book_nothing_are_spread():

@@ -1,0 +1,98 @@
+"""Lets checkpointed jobs fill any gap before a large job, and takes them off its nodes in time. Pure.
+
+Such a *filler* counts as ending at once (`forecast.py`), so it does not move the large job's start. Its node is asked to preempt it
+shortly before that start, or as soon as only fillers are in the way. Whether a job can be preempted shows only then. A filler that
+cannot is killed, and continues from its last periodic checkpoint: otherwise any job could delay the large one for as long as it liked.
+
+The log says which attempts are fillers (`Row.fills`). A new manager learns the rest from the nodes' reports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from xtreemos.aem.manager.claims import Claims, Nodes
+from xtreemos.aem.manager.model import SIGKILL, Ended, Live, Row
+from xtreemos.aem.manager.placement import Job, NodeView
+from xtreemos.aem.scheduling.fit import fits
+
+GAP_S: Final = 600.0
+"""A filler must be able to run for so long, and for as long again as it needs to leave."""
+LEAVE_S: Final = 90.0
+LEAVE_SAVES: Final = 6
+"""A filler has LEAVE_S and so many times the duration of its save to leave. By then its node has given up (`moves.preempting`)."""
+NEVER_S: Final = float("inf")
+
+
+class Leaver(NamedTuple):
+    """A filler that is to leave its node for a job of `user`."""
+
+    job: Job
+    user: str
+    is_overdue: bool
+
+
+def was_killed(row: Row, end: Ended) -> bool:
+    """Tell whether an attempt has ended because it was an overdue filler."""
+    record = end.exit or {}
+    is_asked = row.fills and row.yields_to[0] == row.attempt and not (row.cancelled or end.by_user)
+    return is_asked and (end.exit is None or (record.get("signal") == SIGKILL and not record.get("reason")))
+
+
+class Gaps:
+    """The fillers of one VO."""
+
+    def __init__(self, claims: Claims) -> None:
+        self._claims = claims
+        self._nodes: dict[str, NodeView] = {}
+        """Those that have fillers."""
+        self._save_s: WeakKeyDictionary[Job, float] = WeakKeyDictionary()
+        """The latest offer for each job that has been a filler; NEVER_S once it was overdue."""
+        self._asked_s: dict[tuple[Job, int], float] = {}  # by attempt, since when
+
+    def _leave_s(self, job: Job) -> float:
+        return LEAVE_S + LEAVE_SAVES * self._save_s.get(job, 0.0)
+
+    def least_gap_s(self, job: Job) -> float:
+        """Return the shortest gap that is worth filling for a job."""
+        return GAP_S + 2 * self._leave_s(job)
+
+    def fillers(self) -> Iterator[tuple[Job, NodeView]]:
+        """Yield one filler of each node that has any."""
+        return ((job, node) for node in self._nodes.values() if (job := next(_fillers_on(node), None)))
+
+    def reported(self, node: NodeView, live: Iterable[Live]) -> list[tuple[str, int]]:
+        """Take a node's offers, and return the attempts that it is to preempt."""
+        if not (here := {(job.row.job, job.row.attempt): job for job in _fillers_on(node)}):
+            self._nodes.pop(node.name, None)
+            return []
+        self._nodes[node.name] = node
+        for one in live:
+            if one.save_s is not None and (job := here.get((one.job, one.attempt))) and self._save_s.get(job) != NEVER_S:
+                self._save_s[job] = one.save_s
+        return [key for key, job in here.items() if (job, key[1]) in self._asked_s]
+
+    def review(self, nodes: Nodes, now_s: float) -> list[Leaver]:
+        """Return the fillers that have to leave now. A filler for which no job waits any more runs on."""
+        found, asked_s = [], dict[tuple[Job, int], float]()
+        for node in (node for name, node in self._nodes.items() if name in nodes):
+            if (claim := self._claims.on(node.name)) is None or not claim.is_timed:
+                continue
+            state = claim.state_of(node)
+            used = state.used - node.booking(claim.job.part)
+            for job in _fillers_on(node):  # the oldest may stay, as far as the large job fits beside them
+                if fits(claim.job.part, state._replace(used=used + job.booked, ending=used + job.booked)) is None:
+                    used += job.booked
+                elif (key := (job, job.row.attempt)) in self._asked_s or claim.start_s - now_s <= self._leave_s(job):
+                    asked_s[key] = self._asked_s.get(key, now_s)
+                    if now_s - asked_s[key] >= self._leave_s(job):
+                        self._save_s[job] = NEVER_S
+                    found.append(Leaver(job, claim.job.user, self._save_s.get(job) == NEVER_S))
+        self._asked_s = asked_s
+        return found
+
+
+def _fillers_on(node: NodeView) -> Iterator[Job]:
+    return (job for job in node.jobs.values() if job.row.fills)

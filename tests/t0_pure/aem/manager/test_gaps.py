@@ -1,0 +1,116 @@
+"""Checkpointed jobs that fill the gap before a large job, and how they leave it."""
+
+import pytest
+
+from kits.manager import Bench, answer_of, job_name, orders_of
+from xtreemos.aem.manager import gaps, model
+from xtreemos.aem.manager.events import Answered, AnswerNode
+from xtreemos.aem.manager.model import Cause, Ended, Outcome, State
+
+G, LIMIT_S, SAVE_S = 1 << 30, 1500.0, 5.0
+SHORT, LARGE, FILLER = 1, 2, 3
+KEPT = {"keep_s": 0.0, "retry": 1}
+SAVED = {"reason": "moved", "moved": {"node": "n1", "store": "s1", "arrives": model.PREEMPTED}}
+
+
+class Gap(Bench):
+    """Bob's large job waits for a job with a time limit on the one node. Alice then submits a job without a limit."""
+
+    def __init__(self, limit_s=LIMIT_S, preempt_s=3600, save_s=SAVE_S, **fields):
+        super().__init__()
+        self.preempt_s, self.save_s, self.began_s = preempt_s, save_s, self.now_s
+        self.asked, self.killed = [], []
+        self.report()
+        self.submit(SHORT, memory_bytes=G, wall_s=limit_s)
+        self.submit(LARGE, user="bob", memory_bytes=8 * G)
+        self.submit(FILLER, memory_bytes=4 * G, **KEPT | fields)
+
+    def report(self, *ended):
+        before = self.on(Answered("n1", None))
+        placed = [row for row in self.rows.values() if row.state is State.PLACED and row.job not in {end.job for end in ended}]
+        sent = self.beat(
+            live=[(row.job, row.attempt, 1.0, 0.0, self.save_s) for row in placed], ended=ended, facts={"release": "0.4"}
+        )
+        (self.asked,) = [one.message.preempt for one in sent if isinstance(one, AnswerNode)]
+        self.killed += [kill.job for orders in orders_of(before + sent) for kill in orders.kills]
+
+    def run(self, until):
+        """Return the seconds since the beginning at which `until()` holds; None if it does not before the first job's limit."""
+        while not until() and self.now_s < self.began_s + LIMIT_S + 10:
+            self.now_s, self.now_at = self.now_s + 4, self.now_at + 4
+            self.report()
+        return self.now_s - self.began_s if until() else None
+
+    def end(self, number, record):
+        self.report(Ended(job_name(number), self.row(number).attempt, Cause.EXITED, "", record))
+
+    def view(self, number):
+        return answer_of(self.ask("status", admin=True, jobs=[job_name(number)])).result["jobs"][0]
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_a_filler_does_not_move_the_start_and_is_saved_in_time(fails_over):
+    bench = Gap()
+    assert bench.row(FILLER).state is State.PLACED
+    if fails_over:
+        bench.machine = bench.make(2, bench.machine.seq)
+        bench.report()
+    assert bench.view(LARGE)["expected_start_at"] == bench.now_at + LIMIT_S
+    assert LIMIT_S - 150 < bench.run(lambda: bench.asked) < LIMIT_S - 100
+    assert bench.asked == [(job_name(FILLER), 1)]
+    bench.end(FILLER, SAVED)
+    assert "preempted on n1 for bob, because it had only filled a gap" in bench.view(FILLER)["reason"]
+    bench.end(SHORT, {"code": 0})
+    assert (bench.row(LARGE).state, bench.row(FILLER).losses, bench.killed) == (State.PLACED, 0, [])
+
+
+def test_a_filler_leaves_as_soon_as_nothing_else_is_in_the_way():
+    bench = Gap()
+    bench.end(SHORT, {"code": 0})
+    assert bench.run(lambda: bench.asked) < 15
+
+
+def test_a_filler_runs_on_if_the_large_job_is_killed():
+    bench = Gap()
+    bench.ask("kill", user="bob", job=job_name(LARGE))
+    assert bench.run(lambda: bench.asked or bench.killed) is None
+
+
+def test_a_filler_that_cannot_be_saved_is_killed_in_time_without_a_retry_and_fills_no_further_gap():
+    bench = Gap(save_s=None)
+    assert LIMIT_S <= bench.run(lambda: bench.killed) < LIMIT_S + 10
+    bench.end(FILLER, {"signal": 9})
+    assert (bench.row(FILLER).state, bench.row(FILLER).losses) == (State.QUEUED, 0)
+    bench.submit(4, user="carol", memory_bytes=G, wall_s=10 * LIMIT_S)
+    bench.submit(5, user="carol", memory_bytes=8 * G)
+    for number in (SHORT, LARGE):
+        bench.end(number, {"code": 0})
+    assert (bench.row(4).state, bench.row(FILLER).fills and bench.row(FILLER).attempt > 1) == (State.PLACED, False)
+
+
+@pytest.mark.parametrize("record", [{"code": 0}, {"signal": 9, "reason": "memory limit"}, {"signal": 11}])
+def test_a_filler_that_ends_by_itself_while_it_is_asked_to_leave_has_ended(record):
+    bench = Gap()
+    assert bench.run(lambda: bench.asked)
+    bench.end(FILLER, record)
+    assert bench.row(FILLER).outcome is Outcome.EXITED
+
+
+def test_a_node_gains_no_free_restart_by_killing_a_filler_unasked():
+    bench = Gap()
+    bench.end(FILLER, {"signal": 9})
+    assert bench.row(FILLER).outcome is Outcome.EXITED
+
+
+@pytest.mark.parametrize(
+    "obstacle", [{"preempt_s": None}, {"limit_s": None}, {"limit_s": gaps.GAP_S}, {"keep_s": None}, {"drop_connections": True}]
+)
+def test_no_job_fills_a_gap_that_it_could_not_leave_or_that_is_too_short(obstacle):
+    assert Gap(**obstacle).row(FILLER).state is State.QUEUED
+
+
+def test_a_job_whose_save_is_slow_does_not_return_into_the_same_gap():
+    bench = Gap(save_s=200.0)
+    assert bench.run(lambda: bench.asked) < LIMIT_S - gaps.GAP_S - 2 * gaps.LEAVE_S
+    bench.end(FILLER, SAVED)
+    assert bench.run(lambda: bench.row(FILLER).attempt > 1) is None
