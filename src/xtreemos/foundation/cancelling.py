@@ -13,6 +13,7 @@ from xtreemos.errors import XosError
 log = logging.getLogger(__name__)
 
 AGAIN_S = 2.0  # a task that has not ended by then may not have heard
+OUTAGE_AGAIN_S = 2.0
 WINDOW = 256  # so many calls at once are still answered within their timeouts
 
 T = TypeVar("T")
@@ -77,6 +78,21 @@ def _log_abandoned(task: asyncio.Task[Any]) -> None:
         log.info("%s has ended after its caller: %s", task.get_name(), error)
     elif error is not None:
         _log_failure(task)
+
+
+async def despite_outages(step: Callable[[], Awaitable[T]], name: str) -> T:
+    """Return the result of a daemon's step that is safe to repeat. It is repeated for as long as its error may pass."""
+    said = ""
+    while True:
+        try:
+            return await step()
+        except XosError as error:
+            if not error.retry:
+                raise
+            if error.message != said:
+                log.info("%s: %s; trying again", name, error)
+            said = error.message
+        await asyncio.sleep(OUTAGE_AGAIN_S)
 
 
 async def wait_and_clear(event: asyncio.Event, timeout_s: float | None) -> None:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import signal
 
+from xtreemos.foundation.cancelling import despite_outages
 from xtreemos.node.jobs import eviction_mark
 from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.running import Running
 
 TERM_S = 10.0  # programs of a VO that this node leaves have so long to end by themselves
 
@@ -39,4 +42,9 @@ async def _signal_all(jobs: LocalJobs, vo: str, number: int, why: str) -> None:
         running.evict(why)
         eviction_mark.write(jobs.paths.jobs, running)
     for running in doomed:
+        await despite_outages(functools.partial(_signal, jobs, running, number), f"the end of {running.key}")
+
+
+async def _signal(jobs: LocalJobs, running: Running, number: int) -> None:
+    if running.exit is None:  # jobd may have died with the job since the previous try
         await jobs.signal(running, number, tree=True)

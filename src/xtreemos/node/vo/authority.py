@@ -15,6 +15,7 @@ import time
 from typing import Any, Final
 
 from xtreemos.errors import UsageError, XosError
+from xtreemos.foundation.cancelling import despite_outages
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.vo.runtime import VoRuntime
@@ -144,7 +145,11 @@ async def publish(runtime: VoRuntime) -> None:
 
 async def renew_for_ever(runtime: VoRuntime) -> None:
     """On a core node: publish the document that it has, and see to the authority's life if the root key is here."""
-    await publish(runtime)
+    await despite_outages(lambda: _publish_and_renew(runtime), f"the authority of VO {runtime.vo}")
+
+
+async def _publish_and_renew(runtime: VoRuntime) -> None:
+    await publish(runtime)  # also a renewal that an outage has interrupted, which is not due again
     while True:
         if is_due(runtime.issued.trust, time.time()) and has_root(runtime.folder):
             await prolong(runtime, load_root(runtime.folder))

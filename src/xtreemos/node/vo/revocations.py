@@ -8,6 +8,7 @@ import math
 import time
 
 from xtreemos.fabric.rpc import Peer
+from xtreemos.foundation.cancelling import despite_outages
 from xtreemos.node.availability import Availability
 from xtreemos.node.config import load_node
 from xtreemos.node.context import Node
@@ -76,7 +77,10 @@ class Revocations:
         if runtime.secrets is not None and runtime.is_out:
             node.gate.remove(runtime.vo)
             runtime.stop_managing()
-        node.take_config(await growing.give_place_up(node.paths, load_node(node.paths), node.vos, self._core.system))
+        config = await despite_outages(
+            lambda: growing.give_place_up(node.paths, load_node(node.paths), node.vos, self._core.system), "leaving the fabric"
+        )
+        node.take_config(config)
 
     def _drop(self, vo: str, kind: str, name: str, record: Revocation, connected: list[Peer]) -> None:
         """End the connections of a revoked credential; those of later ones of a user who was restored stay."""

@@ -8,6 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from xtreemos.errors import Unreachable
+from xtreemos.foundation import cancelling
 from xtreemos.node.jobs import eviction
 from xtreemos.node.jobs.running import DYING_S, Running
 
@@ -44,3 +46,19 @@ def test_a_marked_job_is_ended_although_the_eviction_is_given_up(tmp_path):
 
     asyncio.run(give_up())
     assert ended == [running]
+
+
+def test_a_timeout_of_jobd_does_not_end_an_eviction(tmp_path, monkeypatch):
+    monkeypatch.setattr(cancelling, "OUTAGE_AGAIN_S", 0)
+    running, sent = attempt(), []
+    (tmp_path / running.key).mkdir()
+
+    async def send(_running, number, **_options):
+        sent.append(number)
+        if len(sent) == 1:
+            raise Unreachable("jobd did not answer")
+        jobs.live.clear()
+
+    jobs = SimpleNamespace(live={running.key: running}, paths=SimpleNamespace(jobs=tmp_path), signal=send)
+    asyncio.run(eviction.end_jobs(jobs, "demo", "node n2 left the VO"))
+    assert sent == [signal.SIGTERM] * 2
