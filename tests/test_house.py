@@ -36,6 +36,7 @@ IMPURE_CALLS = {"open", "input", "print", "datetime.now", "datetime.utcnow", "da
 # By beginning of the path, each with the reason why no event can be waited for.
 SLEEP_ALLOWED = {
     "node/personal/state.py": "no event tells when the NFS client has removed a deleted file that was open",
+    "adapters/batch/folder.py": "a file server that comes back tells nobody; that wait has a deadline",
     "node/people/leftovers.py": "`xos down` waits for processes that are not its children",
     "node/moves/writers.py": "the kernel has no wait for a file lock with a timeout",
     "cli/cluster.py": "a drain asks again whether the remaining jobs can move",

@@ -303,6 +303,9 @@ def main(words: Sequence[str], vo: str | None = None) -> int:
     except BrokenPipeError:  # as in `squeue | head -1`
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         return 128 + signal.SIGPIPE
+    except TimeoutError as error:
+        print(f"{name}: error: the file servers of {error.filename or 'a file'} do not answer; try again", file=sys.stderr)
+        return 1
     except (XosError, OSError) as error:
         print(f"{name}: error: {error.line() if isinstance(error, XosError) else error}", file=sys.stderr)
         return 1

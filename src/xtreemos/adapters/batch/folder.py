@@ -6,14 +6,19 @@ Nothing is on the PATH by itself, so the commands of a real system on the same m
 from __future__ import annotations
 
 import os
+import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from xtreemos.errors import UsageError
+from xtreemos.errors import Unreachable, UsageError
 from xtreemos.foundation import batchfiles
+from xtreemos.foundation.clocks import span
 from xtreemos.foundation.tools import ToolMissing, native, remedy
 
+WAIT_S_MAX: Final = 600.0
+AGAIN_S: Final = 1.0
 SYSTEMS: Final = {
     "slurm": batchfiles.SLURM_COMMANDS,
     "pbs": ("qsub", "qstat", "qdel", "pbsnodes"),
@@ -46,7 +51,18 @@ def path(words: Sequence[str]) -> str:
     if system == "drmaa":
         return str(_library())
     base = Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share") / "xtreemos" / "batch"
-    for name, text in scripts(system).items():
-        batchfiles.write(base / system / name, text.encode(), 0o755)
-    batchfiles.provide(base / "lib")
-    return str(base / system)
+    until_s = None
+    while True:
+        try:
+            for name, text in scripts(system).items():
+                batchfiles.write(base / system / name, text.encode(), 0o755)
+            batchfiles.provide(base / "lib")
+        except TimeoutError as error:  # ETIMEDOUT of a home in the grid
+            if until_s is None:
+                until_s = time.monotonic() + WAIT_S_MAX
+                print(f"xos: the file servers of {base} do not answer; waiting up to {span(WAIT_S_MAX)}", file=sys.stderr)
+            if time.monotonic() >= until_s:
+                raise Unreachable(f"the file servers of {base} do not answer", "see `xos fs volumes`") from error
+            time.sleep(AGAIN_S)
+        else:
+            return str(base / system)
