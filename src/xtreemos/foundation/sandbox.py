@@ -143,6 +143,8 @@ class SandboxSpec:
     """With `own_folder`: the folder of an earlier attempt is used again."""
     keep_folder: bool = False
     """With `own_folder`: the folder stays even if it is empty, and a later attempt then uses it."""
+    file_timeouts: bool = False
+    """The start does not wait for the servers of `cwd`."""
     stdio_fds: bool = False
     input: tuple[str, int] | None = None
     serves_tasks: bool = False
@@ -274,6 +276,7 @@ def _init_argv(spec: SandboxSpec) -> list[str]:
     argv += ["--own-folder"] if spec.own_folder else []
     argv += ["--same-folder"] if spec.same_folder else []
     argv += ["--keep-folder"] if spec.keep_folder else []
+    argv += ["--file-timeouts"] if spec.file_timeouts else []
     argv += ["--cwd", spec.cwd]
     if spec.input:
         argv += ["--input", spec.input[0], "--input-at", str(spec.input[1])]

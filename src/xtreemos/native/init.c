@@ -1,7 +1,7 @@
 /* PID 1 of a job's container: the parent that a shell would be to a local program.
  *
  *   init [--tty] [--umask OCTAL] [--nice N] [--rlimit RESOURCE=SOFT:HARD]... [--ignore SIG]... [--fifo PATH]
- *        [--own-folder [--same-folder] [--keep-folder]] [--cwd DIR] [--input FILE [--input-at OFFSET]] [--stdio-from FD | --stderr-from FD] [--winsize ROWSxCOLS]
+ *        [--own-folder [--same-folder] [--keep-folder]] [--cwd DIR] [--file-timeouts] [--input FILE [--input-at OFFSET]] [--stdio-from FD | --stderr-from FD] [--winsize ROWSxCOLS]
  *        [--shown FD]... [--outlive | --linger] [--beside] [--check COMMAND --check-ms N] -- PROG [ARG]...
  *
  * The job must not be PID 1 itself (the kernel drops default-action signals there) and must not be in an orphaned process
@@ -13,6 +13,7 @@
  *   | left COUNT NAME... | ended COUNT NAME... | unwell
  *
  * A start that waits for a file server is told as "started" after SLOW_START_MS, so that the job can be signalled; a failure may follow.
+ * After a timeout of its working folder it tries again, except with --file-timeouts.
  * The end of the program is told before it is reaped: until jobd has read that, the first child of init is the program.
  *
  * With --own-folder the program starts in a new folder below DIR, named by XOS_JOB; at the end it goes if nothing was left in it.
@@ -126,7 +127,7 @@ struct limit { int resource; rlim_t soft, hard; };
 struct file { uint32_t major, minor; uint64_t inode; };
 
 struct options {
-    int tty, nice, mask, own_folder, same_folder, keep_folder, no_folder, stdio_from, stderr_from, serve, outlive, linger, shown, beside;
+    int tty, nice, mask, own_folder, same_folder, keep_folder, no_folder, file_timeouts, stdio_from, stderr_from, serve, outlive, linger, shown, beside;
     long task, check_ms;
     const char *fifo, *cwd, *input, *check;
     off_t input_at;
@@ -202,6 +203,7 @@ static void parse(struct options *o, int argc, char **argv)
         if (!strcmp(name, "--own-folder")) { o->own_folder = 1; continue; }
         if (!strcmp(name, "--same-folder")) { o->same_folder = 1; continue; }
         if (!strcmp(name, "--keep-folder")) { o->keep_folder = 1; continue; }
+        if (!strcmp(name, "--file-timeouts")) { o->file_timeouts = 1; continue; }
         if (!strcmp(name, "--outlive")) { o->outlive = 1; continue; }
         if (!strcmp(name, "--linger")) { o->linger = 1; continue; }
         if (!strcmp(name, "--beside")) { o->beside = 1; continue; }
@@ -263,10 +265,23 @@ static void apply_limits(const struct options *o)
     }
 }
 
+enum { UNKNOWN_SERVER_S = 30 };
+
+/* Tell whether to repeat a call on the working folder that has just failed, and pause for it. A server of which the mount has no address may
+ * have left for good. A mount whose process has died never recovers, so only another sandbox helps there. */
+static int waits_for_folder(const struct options *o, int *tries)
+{
+    if (o->file_timeouts || (errno != ETIMEDOUT && (errno != EHOSTUNREACH || ++*tries > UNKNOWN_SERVER_S))) return 0;
+    sleep(1);
+    return 1;
+}
+
 /* Enter the working folder; else return the errno, and nothing may run: `rm -r *` in any other folder removes what it was not meant for. */
 static int enter_folder(const struct options *o)
 {
-    return o->no_folder ? o->no_folder : o->cwd && chdir(o->cwd) ? errno : 0;
+    for (int tries = 0; !o->no_folder && o->cwd && chdir(o->cwd);)
+        if (!waits_for_folder(o, &tries)) return errno;
+    return o->no_folder;
 }
 
 enum { SLOW_START_MS = 2000, REMOVE_S = 5 };
@@ -279,10 +294,11 @@ static void make_own_folder(struct options *o, char *made)
     const char *job = getenv("XOS_JOB");
     mkdir(o->cwd, 0777); /* it may be there */
     int head = snprintf(path, sizeof path - 16, "%s/%s", o->cwd, job ? job : "job");
-    for (int again = 2; mkdir(path, 0777); again++) {
+    for (int again = 2, tries = 0; mkdir(path, 0777);) {
+        if (waits_for_folder(o, &tries)) continue;
         if (errno != EEXIST || head >= (int)sizeof path - 16) { o->no_folder = errno; return; }
         if (o->same_folder || (o->keep_folder && is_empty(path))) break;
-        sprintf(path + head, ".%d", again);
+        sprintf(path + head, ".%d", again++);
     }
     o->cwd = strcpy(made, path);
 }

@@ -159,6 +159,7 @@ class Sandboxes:
             home=home,
             cwd=f"{home}/{OWN_FOLDERS}" if spec.own_folder else spec.cwd or home,
             own_folder=spec.own_folder,
+            file_timeouts=spec.file_timeouts,
             same_folder=start.running.attempt > 1 and continues_folder(spec),
             keep_folder=keeps_folder(spec),
             fifo_dir=f"{folder}/fifo",
