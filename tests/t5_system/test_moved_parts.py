@@ -36,7 +36,7 @@ def test_after_a_restore_that_fails_the_parts_talk_on(grid):
         grid.out(f"echo {text} >/var/cache/parts-differs", user=None, node=node)
     script = """
         ring 2 'exec 3</var/cache/parts-differs;'
-        xos migrate --part 1 $job n1 2>&1 | grep -o 'runs on where it is\\|has bad size'
+        xos migrate --part 1 $job n1 2>&1 | grep -o 'runs on where it is\\|differs on node n1'
         xos migrate --part 2 $job 2>&1 | grep -o 'has a part p2'; listed "p0 on n1, p1 on n2"; finish
     """
-    assert with_parts(grid, script) == ["runs on where it is", "has bad size", "has a part p2", "p0:whole p1:whole"]
+    assert with_parts(grid, script) == ["runs on where it is", "differs on node n1", "has a part p2", "p0:whole p1:whole"]

@@ -158,13 +158,23 @@ def test_nobody_moves_or_saves_the_job_of_another_and_an_owner_takes_only_from_w
     assert (grid.row(job)["node"], grid.row(job)["state"]) == ("n2", "running")
 
 
+def test_a_job_migrates_although_a_file_that_it_reads_grows(grid):
+    script = """
+        echo first >log; (while [ ! -e go ]; do echo more; sleep 0.01; done >>log) &
+        xos sub --node n2 -o lines -- sh -c 'exec 3<log; echo $XOS_JOB >job; until [ -e go ]; do sleep 0.1; done; head -1 <&3' >&2
+        job=$(job_of); xos migrate $job n1 2>&1 | grep -o 'from n2 to n1\\|runs on where.*'
+        touch go; wait; xos wait $job >&2; cat lines
+    """
+    assert run(grid, script) == "from n2 to n1\nfirst\n"
+
+
 def test_a_restore_that_fails_leaves_the_job_running_and_the_users_sandboxes_whole(grid):
     for node, text in (("n2", "long enough"), ("n1", "other")):
         grid.out(f"echo {text} >/var/cache/moves-differs", user=None, node=node)
     job = run(grid, "xos sub --node n2 -- sh -c 'exec 3</var/cache/moves-differs; echo $XOS_JOB >job; exec sleep 1000' >/dev/null; job_of").strip()
     assert b"VO demo has no node n9" in grid.sh(f"xos migrate {job} n9").stderr
     failed = grid.sh(f"xos migrate {job}")
-    assert (failed.returncode, b"moves-differs has bad size" in failed.stderr) == (75, True), failed
+    assert (failed.returncode, b"moves-differs has changed during the migration, or differs on node n1" in failed.stderr) == (75, True), failed
     assert grid.out("xos run --node n1 -- ls /bin/sh") == "/bin/sh\n"
     grid.out("echo long enough >/var/cache/moves-differs", user=None)
     assert "from n2 to n1" in grid.out(f"xos migrate {job}")

@@ -69,10 +69,11 @@ def _files_images(folder: str, names: list[str], work: str) -> dict[str, bytes]:
     kept += [
         name for name in names if name.startswith(originals.OFFERED_PREFIX) and originals.is_saved_build(f"{folder}/{name}", files)
     ]
-    readers = originals.readers(files, deleted) if kept else {}
+    same = originals.same_files(_read(folder, originals.SHARED_NAME)) if os.path.exists(f"{folder}/{originals.SHARED_NAME}") else []
+    readers = originals.readers(files, deleted) if kept or same else {}
     ghosts: dict[int, int] = {}
     stand_ins = _stand_ins(folder, files, deleted)
-    compared = set(stand_ins)
+    compared = {*stand_ins, *(number for path in same for number in readers.get(path, ()))}
     for ghost, name in enumerate(kept, originals.FIRST_GHOST_ID):
         path, is_needed = originals.compare(f"{folder}/{name}")
         compared.update(readers.get(path, ()) if is_needed is not None else ())

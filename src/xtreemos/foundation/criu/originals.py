@@ -21,6 +21,8 @@ REPORT = "Original used: "
 """Begins a line in the restore's log; the file's path follows."""
 STAND_INS_NAME = "stand-ins"
 """Paths, separated by NUL: each changed file that is too large for an original, and then a file with its old bytes."""
+SHARED_NAME = "shared-inputs.img"
+"""Of a migration. Words, separated by NUL: each file of the grid that the job only reads, and then its inode number."""
 COMPARED_BYTES_MAX = 4 << 30
 PIECE_BYTES = 1 << 20
 HEAD_BYTES_MAX = 8192
@@ -97,6 +99,18 @@ def needs_stand_in(path: bytes, stand_in: bytes) -> bool:
             return True
         with open(path, "rb") as now:
             return not _begins_with(now, kept)
+
+
+def same_files(shared: bytes) -> list[bytes]:
+    """Return the paths of SHARED_NAME that still lead to the files which the job has open. Their lengths do not matter."""
+    words, same = shared.split(b"\0"), []
+    for path, ino in zip(words[::2], words[1::2], strict=True):
+        try:
+            if b"%d" % os.stat(path).st_ino == ino:
+                same.append(path)
+        except OSError:
+            continue  # CRIU reports the file
+    return same
 
 
 def _begins_with(now: io.BufferedReader, kept: io.BufferedReader) -> bool:

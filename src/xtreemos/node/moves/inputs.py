@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Container, Sequence
+from pathlib import Path
 from typing import Final
 
+from xtreemos.foundation.criu.originals import SHARED_NAME
 from xtreemos.node.moves.model import CannotMove
 from xtreemos.node.moves.opened import opened_by
 from xtreemos.node.moves.volume import Whose, acting_as
@@ -30,3 +32,10 @@ def read_by(whose: Whose, pids: Sequence[int], copied: Container[str]) -> tuple[
         if stat.S_ISREG(found.st_mode) and found.st_nlink:  # CRIU has saved a deleted file
             inputs.append(Input(os.fsencode(below.removesuffix(DELETED)), found.st_ino, found.st_size, found.st_mtime_ns))
     return tuple(inputs)
+
+
+def note_shared(folder: Path, pids: Sequence[int]) -> None:
+    """Name the grid's files that a migrating job only reads in its image, since other programs may write them during the pause. Blocks."""
+    read = {os.fsencode(one.shown): one.ino for one in opened_by(pids, with_read_mappings=True) if one.access == os.O_RDONLY}
+    if read:
+        (folder / SHARED_NAME).write_bytes(b"\0".join(b"%b\0%d" % row for row in read.items()))

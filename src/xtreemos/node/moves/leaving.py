@@ -234,7 +234,7 @@ class Leaving:
                         await threads.locally(folderfiles.check_no_lock, held.pids, about.folders)
                     if ahead:
                         await ahead.send_last(held.room_bytes)
-                    await _send(call, self._saver.folder(running), held.image)
+                    await _send(call, self._saver.folder(running), await self._saver.for_move(held))
                     is_early = ahead is not None and await _may_end_early(held)
                     to = MovedTo(node, str((await call.result())["store"]), str(copy["arrives"]))
                     await self._check_followed(running)
@@ -344,7 +344,7 @@ async def _may_end_early(held: Held) -> bool:
 
 
 def _naming(node: str, error: XosError) -> str:
-    message = downgrade.explain(error.message)
+    message = originals.explain(error.message, node, is_move=True) or downgrade.explain(error.message)
     return message if f"node {node}" in message else f"node {node}: {message}"
 
 

@@ -134,9 +134,9 @@ def is_about_software(complaint: str) -> bool:
     return found is not None and found[1].startswith("usr/")
 
 
-def explain(complaint: str, node: str) -> str:
+def explain(complaint: str, node: str, *, is_move: bool = False) -> str:
     """Say which file CRIU did not find as it was saved, if that is its complaint; else return "". Pure."""
     if found := _CHANGED.search(complaint):
-        return f"/{found[1]} has changed since the checkpoint, or differs on node {node}"
+        return f"/{found[1]} has changed {'during the migration' if is_move else 'since the checkpoint'}, or differs on node {node}"
     found = _CLOSED.search(complaint)
     return f"/{found[1]} cannot be opened on node {node}: {found[2]}" if found else ""

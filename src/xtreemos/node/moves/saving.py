@@ -515,6 +515,12 @@ class Saver:
         downgrade.adapt(folder, pids, target)
         return _members(folder)
 
+    async def for_move(self, held: Held) -> Image:
+        """Return the image of a held job with what only a migration needs."""
+        folder = self.folder(held.running)
+        await threads.locally(inputs.note_shared, folder, held.pids)
+        return replace(held.image, members=await threads.locally(_members, folder))
+
     async def with_originals(self, held: Held) -> Image:
         """Return the image of a held job with a record of all that may change before a restore: programs, inputs and locks."""
         running, folder = held.running, self.folder(held.running)
