@@ -496,17 +496,25 @@ class NodePool:
         self, where: str | None, registered: Callable[[], Awaitable[Mapping[str, Attested]]] | None = None
     ) -> list[str]:
         """Return the nodes that may match and do not answer. `registered` lists the VO's nodes, which names those that are down."""
-        asked, attendance = parse(where), Attendance()
+        asked = parse(where)
         try:
-            await self.ask_all(where, GATHER_S, attendance, LISTING)
-            values = await registered() if registered else {}
-            silent = list(attendance.absent(values).names)
+            absent, values = await self.absent(where, registered)
+            silent = list(absent.names)
             if registered is None and silent and attested.named(asked):
                 values = await self._registry(silent)
         except XosError as error:
             log.info("no core node reports which nodes are unreachable: %s", error)
             return []
         return [node for node in silent if attested.allows(asked, node, values.get(node, Attested()))]
+
+    async def absent(
+        self, where: str | None, registered: Callable[[], Awaitable[Mapping[str, Attested]]] | None
+    ) -> tuple[Absent, Mapping[str, Attested]]:
+        """Ask all nodes, and return those that have not answered, with the result of `registered`. Raises XosError."""
+        attendance = Attendance()
+        await self.ask_all(where, GATHER_S, attendance, LISTING)
+        values = await registered() if registered else {}
+        return attendance.absent(values), values
 
     async def check_fits(self, node: str, where: str) -> None:
         """Raise NoNode if a node answers and does not match: it is not away, so there is nothing to wait for."""

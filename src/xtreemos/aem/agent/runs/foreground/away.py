@@ -12,8 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.aem.discovery.attendance import Attendance
-from xtreemos.aem.discovery.need import LISTING, SOME, Need
+from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, NodePool, NodesSilent
 from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.jobspec import JobSpec, Part
@@ -169,13 +168,12 @@ class Away:
 
     async def all_answer(self) -> bool:
         """Tell whether every node of the VO answers now."""
-        attendance = Attendance()
         try:
-            await self._pool.ask_all(None, GATHER_S, attendance, LISTING)
-            return not attendance.absent(await self._registry.attested_to_show() if self._registry else {})
+            absent, _values = await self._pool.absent(None, self._registry.attested_to_show if self._registry else None)
         except XosError as error:
             log.info("the unreachable nodes are not known: %s", error)
             return False
+        return not absent
 
     async def _is_missing(self, node: str) -> bool:
         if self._confirm is None:
