@@ -202,7 +202,7 @@ def test_a_preempted_job_goes_on_without_a_repeated_line_and_one_with_a_lock_is_
             both.out(f"cd {folder}; tr 0 1 <own >new; touch -r own new; cp -p new own; echo more >>growing")
             both.out(f"rm {shared}; xos kill {newcomer}", user="bob")
             until(lambda: len(both.out(f"cat {folder}/lines")) > len(so_far) + 30, "the restore")
-            assert b"keeps the old version of an input" in both.sh(f"xos checkpoint --remove {victim}").stderr
+            assert b"remove it when that job has ended" in both.sh(f"xos checkpoint --remove {victim}").stderr
             both.out(f"touch {folder}/stop; xos wait {victim}")
         finally:
             both.out("xos vo share bob default; xos vo preempt off")

@@ -541,6 +541,10 @@ class JobsApi:
         """Return the user's checkpoints, including incomplete ones."""
         return await self._moving.checkpoints()
 
+    async def check_unneeded(self, checkpoints: Sequence[str]) -> None:
+        """Raise UsageError if an unfinished job depends on one of these checkpoints."""
+        await self._moving.check_unneeded(checkpoints)
+
     async def remove_checkpoint(self, checkpoint: str) -> None:
         """Remove a checkpoint."""
         await self._moving.remove_checkpoint(checkpoint)

@@ -1,14 +1,16 @@
 """What `xos restart` says about the earlier jobs of a checkpoint."""
 
 import asyncio
+import contextlib
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from xtreemos.aem.agent.api import JobsApi
-from xtreemos.aem.agent.commands import restart
+from xtreemos.aem.agent.commands import checkpoint, restart
 from xtreemos.aem.agent.runs.control.moving import Moving
 from xtreemos.aem.jobspec import JobSpec, to_wire
+from xtreemos.aem.keep import checkpoints_of
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import UsageError
 from xtreemos.names import job_id
@@ -37,3 +39,15 @@ def test_the_refusal_for_an_unreachable_job_gives_the_reason_and_advises_waiting
     with pytest.raises(UsageError, match="site b has not answered") as raised:
         restart_after("", state="away")
     assert f"xos wait {JOB}" in raised.value.hint
+
+
+@pytest.mark.parametrize("name", [JOB, *checkpoints_of(JOB), "caaaaaaaaaaaa"])
+@pytest.mark.parametrize("fields", [{"state": "running"}, {"state": "ended"}, {"state": "running", "always": True}])
+def test_the_periodic_checkpoint_of_an_unfinished_job_is_not_removed(name, fields):
+    core = Mock(**{"tickets.ask_trusted": AsyncMock(return_value=[{"id": name, "job": JOB}])})
+    moving = Moving(core=core, finder=None, detached=AsyncMock(**{"statuses_of.return_value": [JobStatus(job=JOB, **fields)]}))
+    api = AsyncMock(check_unneeded=moving.check_unneeded)
+    is_needed = fields == {"state": "running"} and name != "caaaaaaaaaaaa"
+    with pytest.raises(UsageError, match="needs checkpoint") if is_needed else contextlib.nullcontext():
+        asyncio.run(checkpoint.run(api, checkpoint.parser().parse_args(["--remove", name]), Mock()))
+    assert api.remove_checkpoint.called != is_needed

@@ -42,6 +42,8 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
         )
     if args.job and args.remove:
         raise UsageError("a job is saved, or checkpoints are removed", "write: xos checkpoint --remove ID...")
+    if args.remove:
+        await api.check_unneeded(args.remove)
     for checkpoint in args.remove:
         await api.remove_checkpoint(checkpoint)
     if args.job:

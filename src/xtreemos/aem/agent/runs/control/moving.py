@@ -7,7 +7,7 @@ import contextlib
 import dataclasses
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NotRequired, TypedDict, TypeVar, cast
 
 import msgspec
@@ -207,6 +207,17 @@ class Moving:
     async def saved_job(self, checkpoint: str) -> JobSpec:
         """Return the job of a checkpoint."""
         return from_wire(await self._ask("checkpoint.read", {"id": check_checkpoint(checkpoint)}))
+
+    async def check_unneeded(self, checkpoints: Sequence[str]) -> None:
+        """Raise UsageError for the periodic checkpoint of an unfinished detached job. Its next attempt could not tell that it has run."""
+        jobs = {row["job"] for row in await self.checkpoints() if row["id"] in checkpoints}
+        for status in await self._detached.statuses_of(sorted(jobs)) if jobs else ():
+            own = {status.job, *checkpoints_of_driver(status.job, [one.job for one in status.ancestors])}
+            if not (status.has_ended or status.always) and (needed := own.intersection(checkpoints)):
+                raise UsageError(
+                    f"job {status.job} needs checkpoint {min(needed)} to roll its files back after a failure",
+                    f"remove it when that job has ended, or end the job: xos kill {status.job}",
+                )
 
     async def remove_checkpoint(self, checkpoint: str) -> None:
         """Remove a checkpoint. Raises UsageError while a job reads old inputs that only this checkpoint keeps."""
