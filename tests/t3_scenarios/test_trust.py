@@ -17,7 +17,7 @@ from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation.criu.wire import BadImage
-from xtreemos.node.moves import shelf, trust
+from xtreemos.node.moves import shelf, trust, volume
 from xtreemos.node.moves.trust import NotTrusted
 from xtreemos.node.moves.volume import Whose
 from xtreemos.node.vo.runtime import VoRuntime
@@ -286,6 +286,6 @@ def test_damaged_bindings_trust_no_name_until_the_list_is_typed_again(n1):
 def test_a_restore_waits_while_the_signer_of_its_checkpoint_cannot_be_looked_up(n1):
     issued = n1.demo.join("n2")
     n1.demo.runtime.look_up = AsyncMock(side_effect=[NoConnection("no head answers"), {}])
-    with pytest.raises(shelf.ShelfAway):
+    with pytest.raises(volume.ShelfAway):
         n1.verify(issued)
     assert n1.verify(issued) == "n2"

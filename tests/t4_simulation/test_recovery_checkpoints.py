@@ -1,6 +1,7 @@
 """A parallel job with checkpoints: which one it goes on from, and what it waits for."""
 
 import asyncio
+import dataclasses
 import math
 from signal import SIGTERM, SIGUSR1
 
@@ -13,7 +14,7 @@ from xtreemos.aem import keep, verdict
 from xtreemos.foundation.jobd.reasons import REASON_TIME
 from xtreemos.node.files.servers import HomeMissing, _missing
 from xtreemos.node.jobs.refusals import CannotRestore, NodeLeaves, OwnerRefuses
-from xtreemos.node.moves.shelf import ShelfAway
+from xtreemos.node.moves.volume import ShelfAway
 from xtreemos.xtreemfs.errors import HomeCutOff, VolumeLost
 
 KEPT = "--nodes 2 --each --checkpoint-every 10s"
@@ -202,6 +203,17 @@ async def test_a_restart_of_kept_parts_waits_out_an_outage_of_their_files_and_sa
     grid.refuse(refusal, for_s=100)
     job = grid.run(words, resume=SAVED)
     assert (await job.end(), job.said.count(refusal.message)) == (code, 1)
+
+
+@pytest.mark.parametrize("losses", [0, 1])
+@scenario
+async def test_the_successor_of_a_lost_driver_warns_that_its_file_of_output_is_not_rolled_back(grid, losses):
+    grid.store(NAMES[0], 10)
+    agent = grid.driver(2)
+    driver = dataclasses.replace(agent.core.driver, sync_output=lambda: asyncio.sleep(0), losses=lambda: asyncio.sleep(0, losses))
+    agent.core.driver = driver
+    job = grid.run(KEPT, agent=agent)
+    assert (await job.end(), "can appear twice" in job.said) == (0, bool(losses))
 
 
 @pytest.mark.parametrize("is_killed", [False, True])

@@ -23,7 +23,8 @@ from xtreemos.foundation.jobd.model import StartFailed
 from xtreemos.foundation.jobnet import NetworkFailed
 from xtreemos.node.files.servers import HomeMissing
 from xtreemos.node.jobs import refusals
-from xtreemos.node.moves.shelf import ShelfAway
+from xtreemos.node.moves.shelf import NoCheckpoint
+from xtreemos.node.moves.volume import ShelfAway
 
 SEEDS = int(os.environ.get("XOS_SIM_SEEDS", "10"))
 FIRST = int(os.environ.get("XOS_SIM_FIRST", "0"))
@@ -206,6 +207,32 @@ def test_a_first_run_of_a_login_that_every_node_refuses_fails_promptly(kind):
         assert WHY in job.said, "the job has not said why"
 
     check_errors(scene, [*(one for one in TRANSIENT if one is not refusals.NodeFull), refusals.FolderMissing, *lasting])
+
+
+@pytest.mark.parametrize("kind", ["checkpointed", "checkpointed-parallel"])
+@scenario
+async def test_a_first_run_of_a_login_waits_out_an_outage_of_its_volume_of_checkpoints_and_says_why(grid, kind):
+    grid.refuse(ShelfAway.of(WHY), for_s=100)
+    job = start(grid, kind, retry=1, runs_s=1)
+    await finishes(job, kind)
+    assert WHY in job.said
+
+
+@pytest.mark.parametrize(("words", "is_outage"), [("", False), ("--file-timeouts", True)])
+@scenario
+async def test_a_first_run_waits_neither_for_a_full_volume_nor_with_file_timeouts(grid, words, is_outage):
+    grid.refuse(ShelfAway.of(WHY, is_outage=is_outage))
+    assert await grid.run(f"{KEPT} {words}", Program(1)).end(PROMPT_S) == EXIT_TRY_LATER
+
+
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if KEPT in KINDS[kind]])
+@pytest.mark.parametrize("has_checkpoint", [True, False])
+@scenario
+async def test_a_missing_checkpoint_ends_a_job_only_if_every_node_misses_it(grid, kind, has_checkpoint):
+    job = start(grid, kind, retry=1, runs_s=30)
+    grid.crash((await grid.acting(job, last_part(kind), 12)).node.name, 5)
+    grid.fault("run.start", error=NoCheckpoint(WHY), count=1 if has_checkpoint else math.inf)
+    assert (await job.end(3 * PROMPT_S) == 0) == has_checkpoint
 
 
 @pytest.mark.parametrize("kind", ["child", "parallel-child", "detached-parallel", "detached-checkpointed-parallel"])

@@ -129,7 +129,13 @@ async def test_a_signal_ends_a_job_whose_node_is_lost_during_the_start(grid):
 @pytest.mark.parametrize("words", ["--retry 9", "--checkpoint-every 10s"])
 @pytest.mark.parametrize(
     ("refusal", "back_s", "ends_s", "succeeds"),
-    [(OTHER_OS, 200, 200, True), (None, 200, 200, True), (OTHER_OS, math.inf, 400, False), (NoCheckpoint("none"), 200, 15, False)],
+    [
+        (OTHER_OS, 200, 200, True),
+        (None, 200, 200, True),
+        (OTHER_OS, math.inf, 400, False),
+        (NoCheckpoint("none"), 200, 200, True),
+        (NoCheckpoint("none", is_everywhere=True), 200, 15, False),
+    ],
 )
 @scenario
 async def test_a_job_that_no_other_node_takes_waits_for_its_own(grid, words, refusal, back_s, ends_s, succeeds):

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
-from xtreemos.errors import Unreachable, XosError
+from typing import Any
+
+from xtreemos.errors import EXIT_TRY_LATER, EXIT_UNREACHABLE, Unreachable, XosError
 
 
 class FarEndLost(Unreachable):
     """The job that does file work in the grid has ended or could not start. Its unanswered requests may have been carried out."""
 
     code = "far-end-lost"
+
+    def __init__(self, message: str, hint: str = "", *, start_code: int | None = None) -> None:
+        """`start_code`: the exit code of the `xos run` that could not start the job."""
+        super().__init__(message, hint)
+        self.start_code = start_code
+
+    def to_wire(self) -> dict[str, Any]:
+        return super().to_wire() | {"lasting": self.start_code not in (None, EXIT_UNREACHABLE, EXIT_TRY_LATER)}
 
 
 class FarEndMisbehaves(XosError):

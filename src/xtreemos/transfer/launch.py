@@ -119,8 +119,8 @@ async def spawn(
     except BaseException as error:
         await far.close()
         if isinstance(error, FarEndLost):
-            kind = PermissionRefused if process.returncode == EXIT_PERMISSION else FarEndLost
-            raise kind(f"the job that copies files cannot start: {far.last_line}") from error
+            why, code = f"the job that copies files cannot start: {far.last_line}", process.returncode
+            raise (PermissionRefused(why) if code == EXIT_PERMISSION else FarEndLost(why, start_code=code)) from error
         raise
     return far
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from xtreemos.aem.manager.model import Cause, Ended
-from xtreemos.aem.recovery import ends, failures
+from xtreemos.aem.recovery import ends, failures, policy
 from xtreemos.aem.recovery.failures import Failure, Scope
 from xtreemos.aem.recovery.machine import Fail, JobMachine, Lost, Pause, Requeue, Terms, Unplaced
 from xtreemos.errors import RemoteError, Unreachable, XosError
@@ -66,6 +66,11 @@ def test_a_permanent_refusal_ends_no_job_whose_own_node_may_return():
     machine = lost_on("n2")
     machine.note_removed("n2")
     assert search(machine, OwnerRefuses("no"))[:2] == (Fail, 0)
+
+
+def test_a_queued_job_whose_checkpoint_one_node_misses_goes_to_another():
+    failure = failures.of_code("no-checkpoint", {})
+    assert policy.in_queue(failure, has_run=True, is_service=False)[0] is Failure.INCOMPATIBLE
 
 
 def test_a_restore_waits_for_its_files_without_a_deadline():

@@ -15,7 +15,7 @@ from xtreemos.node.moves import checkpoints, standins
 from xtreemos.node.moves.checkpoints import Checkpoints, Stop
 from xtreemos.node.moves.preempting import risk_in
 from xtreemos.node.moves.service import MoveService
-from xtreemos.node.moves.shelf import ShelfAway
+from xtreemos.node.moves.volume import ShelfAway
 from xtreemos.xtreemfs.notes import Input
 
 

@@ -14,9 +14,9 @@ from xtreemos.errors import RemoteError, XosError
 from xtreemos.node.jobs.refusals import CannotRestore, NeverRestored
 from xtreemos.node.moves import damage, locks
 from xtreemos.node.moves.checkpoints import Checkpoints
-from xtreemos.node.moves.shelf import ShelfAway
 from xtreemos.node.moves.space import NoSpaceForJob
 from xtreemos.node.moves.undoing import OUTAGE_ERRNOS, FilesCannotGoBack
+from xtreemos.node.moves.volume import ShelfAway
 from xtreemos.xtreemfs.client.jobs.heirs import LocksStay
 
 

@@ -37,7 +37,7 @@ class Failure(enum.Enum):
         Scope.NODE,
         Duration.TRANSIENT,
         "unreachable no-connection connection-lost no-responders nodes-silent no-job-manager",
-        "try-later jobd-restarted node-died start-unknown",
+        "try-later jobd-restarted node-died start-unknown far-end-lost",
     )
     BROKEN = (
         Scope.NODE,
@@ -55,7 +55,8 @@ class Failure(enum.Enum):
     NO_PROGRAM = Scope.NODE, Duration.PERMANENT, "cannot-execute program-missing"
     NO_IMAGE = Scope.NODE, Duration.PERMANENT, "image-unknown bad-image"
     INCOMPATIBLE = Scope.NODE, Duration.PERMANENT, "never-restored not-trusted"
-    UNRESTORABLE = Scope.JOB, Duration.PERMANENT, "no-checkpoint files-cannot-go-back"
+    NO_CHECKPOINT = Scope.NODE, Duration.PERMANENT, "no-checkpoint"
+    UNRESTORABLE = Scope.JOB, Duration.PERMANENT, "files-cannot-go-back"
 
     def __init__(self, scope: Scope, duration: Duration, *codes: str) -> None:
         self.scope = scope
@@ -77,10 +78,12 @@ BY_CODE: Final = {code: failure for failure in Failure for code in failure.codes
 _BY_FIELD: Final = (
     ("owner-refuses", "budget", True, Failure.UNAVAILABLE),
     ("home-missing", "retry", False, Failure.INVALID),
+    ("far-end-lost", keep.LASTING, True, Failure.INVALID),
     ("bad-image", "fault", "environment", Failure.UNRESTORABLE),
     ("cannot-restore", keep.NO_SPACE, True, Failure.NO_SPACE),
     ("cannot-restore", keep.LASTING, True, Failure.INCOMPATIBLE),
     ("never-restored", keep.EVERYWHERE, True, Failure.UNRESTORABLE),
+    ("no-checkpoint", keep.EVERYWHERE, True, Failure.UNRESTORABLE),
     ("files-cannot-go-back", keep.OUTAGE, True, Failure.STORAGE),
     ("files-cannot-go-back", keep.LASTING, False, Failure.RESTORE),
 )
@@ -112,6 +115,11 @@ def is_full(error: XosError) -> bool:
 def is_silence(error: XosError) -> bool:
     """Tell whether a service has not answered. `try-later` is an answer."""
     return classify(error) is Failure.UNREACHABLE and error.code != "try-later"
+
+
+def is_file_outage(error: XosError) -> bool:
+    """Tell whether a node has taken a job, and the servers of its checkpoint or its files have then not answered."""
+    return classify(error) is Failure.STORAGE and bool(wire_of(error).get(keep.OUTAGE))
 
 
 def is_reserved(error: XosError) -> bool:

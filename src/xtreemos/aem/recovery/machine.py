@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from xtreemos.aem.recovery import policy
-from xtreemos.aem.recovery.failures import Failure, Scope, classify, is_full, is_over_budget, uses_attempt
+from xtreemos.aem.recovery.failures import Failure, Scope, classify, is_file_outage, is_full, is_over_budget, uses_attempt
 from xtreemos.aem.recovery.policy import Decision
 from xtreemos.aem.recovery.timeouts import LOST_S, RETRY_S_MAX, START_S
 from xtreemos.errors import XosError
@@ -34,6 +34,8 @@ class Terms:
     """Even the first start waits out the grid's faults, because work depends on it: that of a calling job, or of a checkpoint."""
     is_protected: bool = False
     """The job is a child, and it or its parent has retries. Its first start also waits for nodes that are down or paused."""
+    has_file_timeouts: bool = False
+    """The job has asked not to wait for file servers."""
     has_queue: bool = False
     """The job is detached, and can wait in its manager's queue."""
 
@@ -157,6 +159,11 @@ class JobMachine:
         """A node will never take the job, for example because it has left the VO."""
         self._search.awaited.discard(node)
 
+    def forget_refusals(self) -> None:
+        """The job now asks for another start than the one that was refused."""
+        self._search.refusals.clear()
+        self.note_awaited(self.former)
+
     def note_no_queue(self) -> None:
         """The manager is of a release that takes no job back."""
         self._has_queue = False
@@ -278,6 +285,8 @@ class JobMachine:
         return contact_ends_s if failure is Failure.UNREACHABLE else -math.inf
 
     def _first_start_waits(self, failure: Failure, event: Unplaced) -> bool:
+        if failure is Failure.STORAGE and any(map(is_file_outage, event.refusals.values())) and not self._terms.has_file_timeouts:
+            return True  # a timeout is no refusal, and the program would wait for these servers, too
         if not self._terms.is_patient or any(classify(error).is_missing_path for error in event.refusals.values()):
             return False  # a mistyped name is likelier than a program that only the failed node has
         return failure.is_fault or (failure is Failure.UNAVAILABLE and self._terms.is_protected)

@@ -63,7 +63,12 @@ def backoff_s(failure: Failure, tries: int) -> float:
     if failure is Failure.FULL:
         return 0.0  # the manager's turns pace that wait
     if failure.is_permanent:
-        return REFUSED_BACKOFF_S if failure in (Failure.FORBIDDEN, Failure.NO_FOLDER) else math.inf  # owners change these
+        may_change = failure in (
+            Failure.FORBIDDEN,
+            Failure.NO_FOLDER,
+            Failure.NO_CHECKPOINT,
+        )  # by an owner, or as a mount catches up
+        return REFUSED_BACKOFF_S if may_change else math.inf
     longest_s = CONTACT_BACKOFF_S if failure in (Failure.UNREACHABLE, Failure.UNAVAILABLE, Failure.MISFIT) else REFUSED_BACKOFF_S
     return min(FIRST_BACKOFF_S * (1 << min(tries - 1, DOUBLINGS_MAX)), longest_s)
 
@@ -75,6 +80,8 @@ def in_queue(failure: Failure, *, has_run: bool, is_service: bool) -> tuple[Fail
     """
     if failure is Failure.NO_PROGRAM and has_run:
         return Failure.UNAVAILABLE, REFUSED_BACKOFF_S
+    if failure is Failure.NO_CHECKPOINT:
+        failure = Failure.INCOMPATIBLE
     if failure in (Failure.INCOMPATIBLE, Failure.UNRESTORABLE):
         return (Failure.RESTORE, RESTORE_BACKOFF_S) if is_service else (failure, math.inf)
     return failure, FULL_BACKOFF_S if failure is Failure.FULL else REFUSED_BACKOFF_S

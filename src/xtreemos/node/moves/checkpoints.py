@@ -19,7 +19,7 @@ from xtreemos.aem.jobspec import RETRY_MAX, JobSpec
 from xtreemos.aem.keep import GONE_MEANWHILE
 from xtreemos.aem.manager.model import PREEMPTED, MovedTo, short_name
 from xtreemos.aem.recovery import policy
-from xtreemos.aem.recovery.failures import Failure
+from xtreemos.aem.recovery.failures import Failure, Scope, classify, is_silence
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation import filescope
 from xtreemos.foundation.cancelling import Tasks
@@ -46,7 +46,7 @@ from xtreemos.node.moves.saving import Held, Saver
 from xtreemos.node.moves.shelf import Label, NoCheckpoint, Shelf, in_volume
 from xtreemos.node.moves.trust import NotTrusted, Trust
 from xtreemos.node.moves.undoing import FilesCannotGoBack, Terms
-from xtreemos.node.moves.volume import Whose
+from xtreemos.node.moves.volume import ShelfAway, Whose
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.statement import check_signature, sign_statement
 from xtreemos.vo.x509 import verify_node_x509
@@ -344,14 +344,14 @@ class Checkpoints:
         except (BadImage, NoCheckpoint, NotTrusted, CannotRestore, FilesCannotGoBack) as error:
             is_damaged = isinstance(error, FilesCannotGoBack) and self._damage.is_lasting(spec, error.errno, time.monotonic())
             if isinstance(error, FilesCannotGoBack) and error.is_outage and not is_damaged and (spec.detached or spec.part):
-                raise shelf.ShelfAway(error.message, error.hint) from error
-            is_lasting = error.is_lasting if isinstance(error, CannotRestore | FilesCannotGoBack) else True
-            is_preempted = spec.resume == spec.job
+                raise ShelfAway(error.message, error.hint, is_outage=True) from error
+            failure, is_preempted = classify(error), spec.resume == spec.job
             awaits_space = (is_preempted or spec.always) and isinstance(error.__cause__, space.NoSpaceForJob)
-            if spec.detached and not awaits_space and (is_lasting or self._has_failed_often(_run_of(spec))):
+            if spec.detached and not awaits_space and (failure.is_permanent or self._has_failed_often(_run_of(spec))):
                 own = spec.keep_s is not None and spec.resume in ("", spec.job) and not isinstance(error, BadImage | NoCheckpoint)
                 hint = "; ".join(filter(None, (error.hint, f"the checkpoint is kept for `xos restart {spec.job}`" * own)))
-                raise NeverRestored(error.message, hint, is_everywhere=not isinstance(error, CannotRestore | NotTrusted)) from error
+                is_everywhere = failure.scope is Scope.JOB or isinstance(error, BadImage | FilesCannotGoBack)
+                raise NeverRestored(error.message, hint, is_everywhere=is_everywhere) from error
             if is_damaged and not spec.detached:
                 raise FilesCannotGoBack(error.message, error.hint) from error
             raise
@@ -367,6 +367,11 @@ class Checkpoints:
         whose = self._saver.whose_job(spec)
         found = await self._locate(whose, running, spec)
         async with self._saver.turn(running):
+            if found is None and spec.seen is not None and spec.keep_s is not None:  # it has run, so it had a record
+                raise NoCheckpoint(
+                    f"the checkpoint of job {spec.job} is gone, so its files cannot be rolled back",
+                    "check what the job has written so far, and run it again",
+                )
             if found is None:
                 await (self._begin_part if spec.baseline else self._begin_anew)(whose, running, spec)
                 self._begins(running, "")
@@ -374,7 +379,7 @@ class Checkpoints:
                 return
             label = await self._verify(found[1], whose)
             if not label.size_bytes and label.id != spec.job:  # its description would simply start, and any node may sign such a label
-                raise NoCheckpoint(f"{label.id} is no checkpoint: its job had not been saved", "see `xos checkpoint`")
+                raise NoCheckpoint(f"{label.id} is no checkpoint: its job had not been saved", "see `xos checkpoint`", is_everywhere=True)
             self._saver.book_restore(running, label.size_bytes - label.layers_bytes, label.memory_bytes)
             image = await in_volume(whose, found[0].get, label, self._saver.folder(running))
             replay = Replay(self._saver, found[0], label.id, image.layers) if image.layers else None
@@ -410,11 +415,11 @@ class Checkpoints:
             else:
                 await moments.follow_others(whose, label.moment, running.container)
         elif label is not None:
-            raise NoCheckpoint(f"its checkpoint {spec.baseline} is incomplete, and its files cannot go back", "see `xos checkpoint`")
+            raise NoCheckpoint(f"its checkpoint {spec.baseline} is incomplete, and its files cannot go back", "see `xos checkpoint`", is_everywhere=True)
         if leads and not running.is_rolled_back:
             await self._begin_anew(whose, running, spec)
         elif not moments.is_followed(whose, running.container):
-            raise shelf.ShelfAway(f"node {self._jobs.node} does not find the record of the job's start", "try again")
+            raise ShelfAway(f"node {self._jobs.node} does not find the record of the job's start", "try again")
 
     async def _roll_back_parts(self, running: Running, spec: JobSpec, place: Shelf, label: Label) -> None:
         """A parallel job that also has `--retry` begins anew even if the rollback is refused."""
@@ -460,6 +465,7 @@ class Checkpoints:
                 f"it had not been saved yet, and {error.message.replace(' the checkpoint', ' its start')}",
                 f"check what the job has written so far, and run {again}, which begins anew with the files as they are; "
                 "--retry in place of --checkpoint-every does that without a check",
+                is_everywhere=True,
             ) from error
 
     def _begins(self, running: Running, checkpoint: str) -> None:
@@ -481,7 +487,7 @@ class Checkpoints:
             try:
                 await self._trust.look_up(signer.vo, [signer.name])
             except XosError as error:  # a parallel job waits for its restore only after this error
-                raise shelf.ShelfAway(f"checkpoint {label.id} cannot be verified now: {error.message}", error.hint) from error
+                raise ShelfAway(f"checkpoint {label.id} cannot be verified now: {error.message}", error.hint, is_outage=is_silence(error)) from error
             self._trust.check_signer(signer, statement.chain[0], issued_at)
         return label
 

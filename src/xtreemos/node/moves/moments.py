@@ -33,7 +33,7 @@ from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
 from xtreemos.node.moves.segments import Done, Task, numbers
 from xtreemos.node.moves.standins import ABANDONED_S, StandIns, needless
 from xtreemos.node.moves.undoing import OUTAGE_ERRNOS, FilesCannotGoBack, Terms
-from xtreemos.node.moves.volume import Whose, acting_as, ask, ask_mount, folder_of, unprotected
+from xtreemos.node.moves.volume import ShelfAway, Whose, acting_as, ask, ask_mount, folder_of, unprotected
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 from xtreemos.xtreemfs.client.jobs.segment import GAP_SUFFIX, FilesNotKept, Followed
 from xtreemos.xtreemfs.notes import bytes_name, snapshot_prefix
@@ -82,6 +82,7 @@ class Moments:
 
         Raises:
             FilesNotKept (also as RemoteError): there is no such moment; earlier ones are as good as they were.
+            ShelfAway: the same, because the file servers do not answer.
         """
         written = await threads.for_user(whose.uid, _written, whose, pids or ())
         before = self._followed(whose, group)
@@ -121,7 +122,7 @@ class Moments:
         except FileNotFoundError:
             return None
         except OSError as error:
-            raise FilesNotKept(f"nothing can be noted in {folder}/{LINES}: {error.strerror}") from error
+            raise _not_noted(folder, error) from error
 
     async def follow(self, whose: Whose, moment: bytes, group: str) -> None:
         """Note the changes of a job that goes on here, for this moment and all others of its line. To be called before it runs."""
@@ -223,7 +224,7 @@ class Moments:
             return []
 
     async def drop(self, whose: Whose, moment: bytes, *, has_ended: bool = False) -> None:
-        """No checkpoint needs a moment any more: free what was kept for it alone. FilesNotKept: that has not worked.
+        """No checkpoint needs a moment any more: free what was kept for it alone. FilesNotKept, ShelfAway: that has not worked.
 
         `has_ended`: see `standins.needless`.
         """
@@ -233,7 +234,7 @@ class Moments:
         try:
             await (await self.stand_ins(whose, moment)).release(has_ended=has_ended)
         except FilesCannotGoBack as error:
-            raise FilesNotKept(error.message) from error
+            raise (ShelfAway.of(error.message) if error.is_outage else FilesNotKept(error.message)) from error
         async with _program() as program:
             try:
                 with file_operation(program.pid):
@@ -241,7 +242,7 @@ class Moments:
             except TimeoutError as error:
                 raise FilesNotKept("the job's lease has expired") from error
         if done.refusal is not None:
-            raise FilesNotKept(*done.refusal)
+            raise ShelfAway.of(done.refusal[0]) if done.is_outage else FilesNotKept(*done.refusal)
         prefix = snapshot_prefix(at.line)
         for volume in done.volumes:
             with contextlib.suppress(RemoteError):  # the volume is gone or another's, or a second drop was faster
@@ -289,7 +290,7 @@ class Moments:
         try:
             return await threads.for_user(whose.uid, _make_segment, whose, folder, line, mark)
         except OSError as error:
-            raise FilesNotKept(f"nothing can be noted in {folder / LINES}: {error.strerror}") from error
+            raise _not_noted(folder, error) from error
 
     async def _tell(self, whose: Whose, group: str, followed: Followed, **more: object) -> None:
         """Large files may have to be copied: each step of that has its limit of time in the mount process."""
@@ -303,6 +304,12 @@ class Moments:
             yield
             if peer.is_lost:
                 raise Unreachable("the mount process has ended while the job's files went back", "try again")
+
+
+def _not_noted(folder: Path | None, error: OSError) -> XosError:
+    if error.errno in OUTAGE_ERRNOS:
+        return ShelfAway.of(str(error.strerror))
+    return FilesNotKept(f"nothing can be noted in {folder}/{LINES}: {error.strerror}")
 
 
 def _moment(record: bytes) -> Moment:

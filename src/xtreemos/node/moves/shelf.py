@@ -27,7 +27,8 @@ from typing import Annotated, Any, BinaryIO, TypeVar
 import msgspec
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from xtreemos.errors import NotFound, TryLater
+from xtreemos.aem.keep import EVERYWHERE
+from xtreemos.errors import NotFound
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.files import allocate
 from xtreemos.images import pins
@@ -35,7 +36,8 @@ from xtreemos.node.moves import expiry, members, space, threads
 from xtreemos.node.moves.layers import store
 from xtreemos.node.moves.model import FORMAT, LAYERED_FORMAT, Image, Software, read_image
 from xtreemos.node.moves.precopy.model import PrecopyFailed
-from xtreemos.node.moves.volume import Whose, acting_as
+from xtreemos.node.moves.undoing import OUTAGE_ERRNOS
+from xtreemos.node.moves.volume import ShelfAway, Whose, acting_as
 from xtreemos.vo.statement import Statement, read_statement
 
 T = TypeVar("T")
@@ -57,11 +59,13 @@ class NoCheckpoint(NotFound):
 
     code = "no-checkpoint"
 
+    def __init__(self, message: str, hint: str = "", *, is_everywhere: bool = False) -> None:
+        """`is_everywhere`: the node has found the job's records, so any other node would say the same."""
+        super().__init__(message, hint)
+        self.is_everywhere = is_everywhere
 
-class ShelfAway(TryLater):
-    """The volume of the user's checkpoints, or one that a restore rolls back, cannot be read or written; the text has the file system's error. Jobs keep running."""
-
-    code = "checkpoints-away"
+    def to_wire(self) -> dict[str, Any]:
+        return super().to_wire() | {EVERYWHERE: self.is_everywhere}
 
 
 async def in_volume(whose: Whose, work: Callable[..., T], *args: Any) -> T:
@@ -69,7 +73,7 @@ async def in_volume(whose: Whose, work: Callable[..., T], *args: Any) -> T:
     try:
         return await threads.for_user(whose.uid, work, *args)
     except OSError as error:
-        raise ShelfAway(f"the volume of your checkpoints cannot be used: {error.strerror}", "see `xos fs osds`") from error
+        raise ShelfAway.of(str(error.strerror), is_outage=error.errno in OUTAGE_ERRNOS) from error
 
 
 class Label(msgspec.Struct, frozen=True, kw_only=True):

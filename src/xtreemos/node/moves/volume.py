@@ -14,12 +14,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from xtreemos.errors import PermissionRefused, RemoteError, TryLater
+from xtreemos.aem.keep import OUTAGE
+from xtreemos.errors import PermissionRefused, RemoteError, TryLater, Unreachable
 from xtreemos.fabric import rpc
 from xtreemos.foundation import filescope
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import own_gid
 from xtreemos.node.jobs.lease import file_operation
+from xtreemos.node.moves.undoing import OUTAGE_ERRNOS
 
 ASK_S: Final = 30.0
 LOOK_S: Final = 0.1
@@ -28,6 +30,25 @@ MODE: Final = 0o700
 POLICY: Final = {"copies": 2, "nights": 0}
 
 _libc = ctypes.CDLL(None)
+
+
+class ShelfAway(TryLater):
+    """The volume of the user's checkpoints, or one that a restore rolls back, cannot be read or written; the text has the file system's error. Jobs keep running."""
+
+    code = "checkpoints-away"
+
+    def __init__(self, message: str, hint: str = "", *, is_outage: bool = False) -> None:
+        """`is_outage`: the file servers have not answered, as opposed to a refusal such as that of a quota."""
+        super().__init__(message, hint)
+        self.is_outage = is_outage
+
+    @classmethod
+    def of(cls, why: str, *, is_outage: bool = True) -> ShelfAway:
+        """Return the error for a call on the volume that has failed."""
+        return cls(f"the volume of your checkpoints cannot be used: {why}", "see `xos fs osds`", is_outage=is_outage)
+
+    def to_wire(self) -> dict[str, Any]:
+        return super().to_wire() | {OUTAGE: self.is_outage}
 
 
 @dataclass(frozen=True)
@@ -78,7 +99,7 @@ async def folder_of(paths: NodePaths, whose: Whose, *, make: bool) -> Path | Non
     """Return where a user's volume of checkpoints is, or that which `whose.shelf` names; None if there is none and it is not to be made.
 
     Raises:
-        PermissionRefused: a volume of that name is somebody else's. RemoteError: the VO lets the user make none. Unreachable, TryLater.
+        PermissionRefused: a volume of that name is somebody else's. RemoteError: the VO lets the user make none. ShelfAway, Unreachable, TryLater.
     """
     name = whose.shelf or filescope.checkpoints_of(whose.user, None)
     found = await _find(paths, whose, name)
@@ -86,7 +107,11 @@ async def folder_of(paths: NodePaths, whose: Whose, *, make: bool) -> Path | Non
         return found
     try:
         return Path((await ask(paths, whose, "mkvol", name=name, mode=MODE, policy=POLICY, temporary=whose.temporary))["path"])
+    except Unreachable as error:
+        raise ShelfAway.of(error.message) from error
     except RemoteError as error:
+        if error.code in map(errno.errorcode.get, OUTAGE_ERRNOS):
+            raise ShelfAway.of(error.message) from error
         if error.code != errno.errorcode[errno.EEXIST]:
             raise
     return await wait_known(paths, whose, name)

@@ -9,6 +9,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final, TypeVar
 
+from xtreemos.errors import EXIT_TRY_LATER
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.transfer.blocking import BlockingFarEnd
 from xtreemos.transfer.copies.records import Records
@@ -75,8 +76,18 @@ class Keeper:
             if self._syncer is not None and self._syncer.link.far.failure is not None:
                 self._end()
             if self._syncer is None:
-                self._syncer = Syncer(BlockingFarEnd(await self._start(say)), self._records, self._liveness)
+                self._syncer = Syncer(BlockingFarEnd(await self._start_one(say)), self._records, self._liveness)
             return self._syncer
+
+    async def _start_one(self, say: Say) -> FarEnd:
+        """A node that is gone takes the start with it, and only a second start finds another node."""
+        try:
+            return await self._start(say)
+        except FarEndLost as error:
+            if error.start_code != EXIT_TRY_LATER:
+                raise
+            log.info("another far end is started: %s", error)
+        return await self._start(say)
 
     async def _try(self, syncer: Syncer, step: Callable[[Syncer], _T]) -> _T:
         try:

@@ -279,6 +279,7 @@ class AgentCore:
             contact_s=round(UPLINK.allow(LOST_S, CONNECT_TRIPS)),
             is_patient=is_child or bool(whole and spec.resume and spec.retry),
             is_protected=is_child and bool(spec.retry or (own and own.retry)),
+            has_file_timeouts=spec.file_timeouts,
             has_queue=whole and self.driver is not None,
         )
         return JobMachine(terms)

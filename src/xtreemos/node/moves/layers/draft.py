@@ -20,7 +20,8 @@ from xtreemos.node.moves.model import Layer, Layers
 from xtreemos.node.moves.precopy.model import FORMAT, PrecopyFailed
 from xtreemos.node.moves.precopy.pager import Pager
 from xtreemos.node.moves.saving import Held, Saver
-from xtreemos.node.moves.shelf import Shelf, ShelfAway, in_volume
+from xtreemos.node.moves.shelf import Shelf, in_volume
+from xtreemos.node.moves.volume import ShelfAway
 
 PIECE_BYTES: Final = 1 << 20
 STALLED_S_MAX: Final = 60.0

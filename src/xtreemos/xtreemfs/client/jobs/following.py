@@ -355,5 +355,5 @@ async def _for_checkpoint(job: str, work: Awaitable[None], progress: Callable[[]
     try:
         await unless_stalled(work, progress)
     except FuseError as error:
-        log.info("the files of job %s cannot be saved", job, exc_info=True)
+        log.info("the files of job %s cannot be saved: %s", job, os.strerror(error.errno))
         raise FilesNotKept(f"the job's files cannot be saved: {os.strerror(error.errno)}") from error

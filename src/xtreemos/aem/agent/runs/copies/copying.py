@@ -28,6 +28,7 @@ from xtreemos.aem.agent.runs.copies.copiedrun import CopiedRun
 from xtreemos.aem.agent.runs.copies.copyusers import CopyUsers, Queries
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.submission import again, exposed
+from xtreemos.aem.agent.runs.submission.outage import OutageWait
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import COPY_NOTE, JobSpec, is_everywhere
 from xtreemos.aem.status import EDITS_LISTED, ExitRecord, JobStatus, was_cut_off
@@ -182,6 +183,14 @@ class Copier:
         others = [one for one in attempts if one not in alive]
         return alive | await self._users.liveness(others, LIVENESS_S) if others else alive
 
+    async def _for_results(self, fetch: Callable[[], Awaitable[_T]], say: Say, lost_after_s: float | None = None) -> _T:
+        """Wait out an outage of the grid, which would otherwise fail a job that has done its work."""
+
+        async def warn(line: str) -> None:
+            say(f"{line} (Ctrl-C gives up)")
+
+        return await OutageWait(None, warn, lost_after_s or self._core.away.policy.default_s).retry(fetch)
+
     async def close(self, *, for_good: bool = False) -> None:
         """End the far end. `for_good`: the session ends, so jobs must end without waiting for their results."""
         self._is_closed |= for_good
@@ -324,7 +333,7 @@ class Copier:
             if jobs:
                 self._ended.update(jobs)
                 await (note_kill() if was_cut_off(exit_record) else note_retry())
-                await self._keeper.do(key, step, say)
+                await self._for_results(lambda: self._keeper.do(key, step, say), say, plan and plan.options.lost_after_s)
                 leave()
                 if key in self._holding:
                     self._beside.start(self._release(record), "free the replaced files of a copy")
@@ -617,9 +626,13 @@ class Copier:
         async with _saying(warn) as say:
             caller = _caller(say, _limit(hello))._replace(is_early=on_request)
             key, back = record.key, list[str]() if on_request else None
-            return await self._keeper.do(
-                key, lambda syncer: syncer.fetch(key, caller, is_last=is_last, back=back), say, idle_s=BRIEF_S
-            )
+
+            def fetch() -> Awaitable[list[str]]:
+                return self._keeper.do(
+                    key, lambda syncer: syncer.fetch(key, caller, is_last=is_last, back=back), say, idle_s=BRIEF_S
+                )
+
+            return await (fetch() if on_request else self._for_results(fetch, say))
 
     # -- flows -----------------------------------------------------------------------------------------------------------
 

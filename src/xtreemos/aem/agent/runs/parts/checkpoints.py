@@ -32,6 +32,7 @@ from xtreemos.aem.jobspec import (
     Winsize,
     from_wire,
 )
+from xtreemos.aem.recovery.failures import Failure, classify
 from xtreemos.aem.roster import roster_in
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import TryLater, XosError
@@ -50,6 +51,7 @@ READ_S: Final = 60.0
 """Longer than a node's file calls wait for their servers, so that the node can say what is wrong."""
 READERS_MAX: Final = 3
 """So many nodes are asked whether a save is complete."""
+OUTPUT_REPEATS: Final = "the file of -o is not rolled back, so the output since the checkpoint can appear twice in it"
 
 
 class LostUnsaved(XosError):
@@ -155,6 +157,8 @@ class PartCheckpoints:
             name = max(own, key=lambda name: own[name].made_at)
             self.saved = Saved(name, tuple(own[name].parts))
             self.specs = restarted(self.specs, own[name].parts) if first.resume else self.specs
+            if driver.sync_output is not None and driver.losses is not None and await driver.losses():
+                await self._warn(OUTPUT_REPEATS)
             return restored(self.specs, self.saved, first.job), own[name].nodes
         if first.resume:
             parts, _made_at, nodes = await self._read(self._own_node, first.resume)
@@ -185,13 +189,13 @@ class PartCheckpoints:
             self.saved = self._unconfirmed = self._unsure
         self._unsure = None
 
-    def drop_unconfirmed(self, error: XosError) -> bool:
+    def drop_unconfirmed(self, refusals: Iterable[XosError]) -> bool:
         """Tell whether a restore has found the job's first save incomplete, and the job may do without it."""
-        if error.code != keep.NO_CHECKPOINT or self.saved is None or self.saved is not self._unconfirmed:
+        if self.saved is None or self.saved is not self._unconfirmed or Failure.NO_CHECKPOINT not in map(classify, refusals):
             return False
         self.saved = None
         if self.is_lacking:
-            raise LostUnsaved from error
+            raise LostUnsaved
         return True
 
     # -- saving ----------------------------------------------------------------------------------------------------------

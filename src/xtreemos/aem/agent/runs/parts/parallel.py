@@ -229,11 +229,10 @@ class ParallelRun:
                 if not ends.of_error(error).may_pass:
                     raise
                 return Unplaced(error, obstacle=Failure.STORAGE, restores=self._is_protected)
-        try:
-            return await self._search.try_nodes()
-        except XosError as error:
-            if not self._checkpoints.drop_unconfirmed(error):
-                raise
+        outcome = await self._search.try_nodes()
+        if not (isinstance(outcome, Unplaced) and self._checkpoints.drop_unconfirmed(outcome.refusals.values())):
+            return outcome
+        self.machine.forget_refusals()
         self.close()
         await self._search_anew()
         return await self.try_nodes()

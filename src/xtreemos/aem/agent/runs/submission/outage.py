@@ -1,4 +1,4 @@
-"""Lets a submission, or `xos run` inside a job, wait for core nodes, or for the heads of its own site, that are slow or down."""
+"""Lets a submission, `xos run` inside a job, or the fetch of a job's results wait for core nodes or heads that are slow or down."""
 
 from __future__ import annotations
 

@@ -1,0 +1,69 @@
+"""What a node and its mount report when the files of a checkpoint do not answer, or are gone."""
+
+import asyncio
+import errno
+import logging
+import os
+from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.recovery.failures import is_file_outage
+from xtreemos.errors import RemoteError, Unreachable, XosError
+from xtreemos.foundation.jobd.model import Seen
+from xtreemos.names import job_id
+from xtreemos.node.moves import moments, shelf, volume
+from xtreemos.node.moves.checkpoints import Checkpoints
+from xtreemos.xtreemfs.client.jobs import following
+from xtreemos.xtreemfs.client.jobs.segment import FilesNotKept
+from xtreemos.xtreemfs.errors import FsError
+from xtreemos.xtreemfs.fuse.errors import FuseError
+
+ALICE = volume.Whose("alice", "demo", 1000, ())
+
+
+def is_awaited(work):
+    with pytest.raises(XosError) as raised:
+        asyncio.run(work)
+    return is_file_outage(RemoteError(raised.value.to_wire()))
+
+
+@pytest.mark.parametrize(("number", "is_outage"), [(errno.ETIMEDOUT, True), (errno.EDQUOT, False)])
+def test_each_step_of_a_first_start_tells_an_outage_from_a_refusal(monkeypatch, number, is_outage):
+    def fail(*_args):
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(volume, "ask", AsyncMock(side_effect=[[], RemoteError(FsError(number).to_wire())]))
+    monkeypatch.setattr(moments, "folder_of", AsyncMock(return_value=Path("/checkpoints")))
+    monkeypatch.setattr(moments, "_make_segment", fail)
+    assert is_awaited(volume.folder_of(None, ALICE, make=True)) == is_outage
+    assert is_awaited(moments.Moments(None)._begin(ALICE, "line")) == is_outage
+    assert is_awaited(shelf.in_volume(ALICE, fail)) == is_outage
+
+
+def test_a_mount_that_makes_no_volume_in_time_is_awaited(monkeypatch):
+    monkeypatch.setattr(volume, "ask", AsyncMock(side_effect=[[], Unreachable("no answer")]))
+    assert is_awaited(volume.folder_of(None, ALICE, make=True))
+
+
+def test_a_timeout_of_a_save_is_one_line_in_the_log_of_the_mount(caplog):
+    caplog.set_level(logging.INFO)
+    with pytest.raises(FilesNotKept):
+        asyncio.run(following._for_checkpoint("j1.1", AsyncMock(side_effect=FuseError(errno.ETIMEDOUT))(), lambda: 0))
+    [line] = caplog.text.splitlines()
+    assert "timed out" in line
+
+
+def test_a_foreground_job_whose_checkpoint_was_removed_does_not_begin_anew(monkeypatch):
+    monkeypatch.setattr(volume, "folder_of", AsyncMock(return_value=None))
+    checkpoints = Checkpoints(MagicMock(), {}, None, show=None, others_differ=None, chains=None)
+    spec = JobSpec(job=job_id(b"12345678"), vo="demo", user="alice", argv=["true"], keep_s=10, seen=Seen())
+
+    async def start():
+        async with checkpoints.origin_of(spec).prepared(MagicMock(attempt=2)):
+            pass
+
+    with pytest.raises(shelf.NoCheckpoint, match="cannot be rolled back"):
+        asyncio.run(start())
