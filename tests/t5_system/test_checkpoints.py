@@ -47,7 +47,6 @@ note("secret.last", secret)
 def _nothing_left(grid):
     yield
     grid.kill_all()
-    until(lambda: len(grid.out("xos ps").splitlines()) == 1, "no job is left")
     grid.out("for one in $(xos checkpoint | awk 'NR>1 {print $1}'); do xos checkpoint --remove $one; done")
 
 

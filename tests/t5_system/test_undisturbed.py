@@ -209,7 +209,6 @@ def play(grid: Grid, seed: int, store: str, rounds: int) -> None:
         scene.check()
     finally:
         grid.kill_all()
-        until(lambda: len(grid.out("xos ps").splitlines()) == 1, "no job is left")
         grid.out("for one in $(xos checkpoint | awk 'NR>1 {print $1}'); do xos checkpoint --remove $one; done")
 
 

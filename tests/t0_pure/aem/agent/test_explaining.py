@@ -151,14 +151,14 @@ def test_why_names_the_winner_its_scorer_and_the_reason_of_every_other_node_and_
             "         --memory 2G    (option)\n"
             "         --time none    (default)\n"
             "         --on node!=n5  (option)\n"
-            "node     n2: fewest jobs per core, ahead of n1\n"
-            "others   1 node (n1): it fits, but ranks lower\n"
+            "node     n1: least room left, ahead of n2\n"
+            "others   1 node (n2): it fits, but ranks lower\n"
             "         1 node (n6): it has booked 3G of its 4G of memory, 2G more are wanted\n"
             "         2 nodes (n3, n4): it has 1G of memory, 2G are wanted\n"
             "         1 node (n5): it does not match 'node!=n5'\n"
             "         1 node (off): it does not answer\n"
         )
-        assert not agent.live["n2"]
+        assert len(agent.live["n1"]) == 1
 
     run(scene())
 

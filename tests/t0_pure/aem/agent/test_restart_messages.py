@@ -43,11 +43,14 @@ def test_the_refusal_for_an_unreachable_job_gives_the_reason_and_advises_waiting
 
 @pytest.mark.parametrize("name", [JOB, *checkpoints_of(JOB), "caaaaaaaaaaaa"])
 @pytest.mark.parametrize("fields", [{"state": "running"}, {"state": "ended"}, {"state": "running", "always": True}])
-def test_the_periodic_checkpoint_of_an_unfinished_job_is_not_removed(name, fields):
+@pytest.mark.parametrize("ends_soon", [False, True])
+def test_the_periodic_checkpoint_of_an_unfinished_job_is_not_removed(name, fields, ends_soon):
     core = Mock(**{"tickets.ask_trusted": AsyncMock(return_value=[{"id": name, "job": JOB}])})
-    moving = Moving(core=core, finder=None, detached=AsyncMock(**{"statuses_of.return_value": [JobStatus(job=JOB, **fields)]}))
+    detached = AsyncMock(**{"statuses_of.return_value": [JobStatus(job=JOB, **fields)]})
+    detached.wait.side_effect = None if ends_soon else TimeoutError
+    moving = Moving(core=core, finder=None, detached=detached)
     api = AsyncMock(check_unneeded=moving.check_unneeded)
-    is_needed = fields == {"state": "running"} and name != "caaaaaaaaaaaa"
+    is_needed = fields == {"state": "running"} and name != "caaaaaaaaaaaa" and not ends_soon
     with pytest.raises(UsageError, match="needs checkpoint") if is_needed else contextlib.nullcontext():
         asyncio.run(checkpoint.run(api, checkpoint.parser().parse_args(["--remove", name]), Mock()))
     assert api.remove_checkpoint.called != is_needed

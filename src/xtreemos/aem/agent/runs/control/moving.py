@@ -47,6 +47,7 @@ LOOK_S = 0.05
 SAY_AFTER_S = 3.0
 ASK_S = 60.0  # the volume's server may be changing its node
 OUTCOME_S = 5.0  # a cancelled migration waits so long to learn where its job is
+ENDING_S = 10.0  # the removal of a checkpoint waits so long for the end of its job
 NOTE_CHARS_MAX = 1000
 NOT_HERE = "job-not-here"
 REPEATED = "xos: warning: the job was already restored as job {job}; this restart also rolls back that job's results"
@@ -117,6 +118,10 @@ async def _with_job(word: str, work: Callable[[], Awaitable[T]], doing: str, say
         raise ConnectionLost(f"{error.message}, so job {word} may still be {doing}", "check that before you try again") from error
     finally:
         await cancel_all([answer])
+
+
+async def _say_nothing(_line: str) -> None:
+    """Drop a remark on a silent node."""
 
 
 class Moving:
@@ -213,11 +218,15 @@ class Moving:
         jobs = {row["job"] for row in await self.checkpoints() if row["id"] in checkpoints}
         for status in await self._detached.statuses_of(sorted(jobs)) if jobs else ():
             own = {status.job, *checkpoints_of_driver(status.job, [one.job for one in status.ancestors])}
-            if not (status.has_ended or status.always) and (needed := own.intersection(checkpoints)):
+            if status.has_ended or status.always or not (needed := own.intersection(checkpoints)):
+                continue
+            try:  # a script may have killed the job just before
+                await asyncio.wait_for(self._detached.wait([status.job], _say_nothing), ENDING_S)
+            except TimeoutError:
                 raise UsageError(
                     f"job {status.job} needs checkpoint {min(needed)} to roll its files back after a failure",
                     f"remove it when that job has ended, or end the job: xos kill {status.job}",
-                )
+                ) from None
 
     async def remove_checkpoint(self, checkpoint: str) -> None:
         """Remove a checkpoint. Raises UsageError while a job reads old inputs that only this checkpoint keeps."""
