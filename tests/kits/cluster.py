@@ -30,6 +30,11 @@ class Cluster(Bench):
         """By node, see `Capacity.drivers`."""
         self.foreign = {}
         """By node, the room of other VOs' jobs, which the node always reports as ending in a minute."""
+        self.fails = lambda _job, _node: False
+        """Whether a job that starts on a node exits with 1 after a second."""
+        self.failed = set()
+        self.failing = {}
+        """By node, the last `ReportReply.failing`."""
         self.audited = []
         self.charged = []
         """Each `ReportReply.held` that was not empty."""
@@ -41,7 +46,7 @@ class Cluster(Bench):
         """Submit jobs that last `lasts_s`, a number or a function that draws one; return their ids."""
         seq = self.machine.seq + 1
         job = names.array_id(seq.to_bytes(8, "big")[::-1][:4] * 2)
-        spec = JobSpec(job=job, vo="demo", user=user, argv=["true"], detached=True, count=count, **fields)
+        spec = JobSpec(job=job, vo="demo", user=user, detached=True, count=count, **{"argv": ["true"], **fields})
         for task in spec.tasks():
             self.records[task], self._lasts[task] = (spec, b"record"), lasts_s() if callable(lasts_s) else lasts_s
         self._obey(self.on(Submitted(seq, user, job, b"record", spec)))
@@ -81,7 +86,11 @@ class Cluster(Bench):
         self._report()
 
     def _end_of(self, key):
-        return Ended(*key, Cause.REFUSED) if key in self._refused else Ended(*key, Cause.EXITED, exit={"code": 0})
+        return (
+            Ended(*key, Cause.REFUSED)
+            if key in self._refused
+            else Ended(*key, Cause.EXITED, exit={"code": int(key[0] in self.failed)})
+        )
 
     def _report(self):
         size, reports = self.size, []
@@ -95,17 +104,21 @@ class Cluster(Bench):
                 del jobs[end.job, end.attempt]
             live = [Live(job, attempt, self.started[job][0]) for job, attempt in jobs]
             report = Report(node=node, store="s", clock_id="boot", clock_s=self.now_s, capacity=capacity, live=live, ended=ended)
-            reports.append(Reported(report, "reply"))
+            reports.append(Reported(report, node))
         self._obey(self.on(*reports))
 
     def _obey(self, sent):
         self.charged += [one.message.held for one in sent if isinstance(one, AnswerNode) and one.message.held]
+        self.failing |= {one.reply: one.message.failing for one in sent if isinstance(one, AnswerNode)}
         self.audited += [one for one in sent if isinstance(one, AuditHold)]
         for effect in (one for one in sent if isinstance(one, SendOrders)):
             jobs = self.running[effect.node]
             for start in effect.orders.starts:
                 jobs[start.job, start.attempt] = self.now_s + self._lasts[start.job]
                 self.started[start.job] = self.now_s, effect.node
-            assert len(jobs) <= self.size.slots, "jobs that are not short were sent ahead"
+                if self.fails(start.job, effect.node):
+                    jobs[start.job, start.attempt] = self.now_s + 1
+                    self.failed.add(start.job)
+            assert len(jobs) <= self.size.slots or self.failed, "jobs that are not short were sent ahead"
             answers = [Answer(start.job, start.attempt, Said.ACCEPTED) for start in effect.orders.starts]
             self._obey(self.on(Answered(effect.node, OrdersReply(self.machine.epoch, valid=True, answers=answers))))

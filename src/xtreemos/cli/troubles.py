@@ -71,11 +71,18 @@ def troubles(found: Mapping[str, Any]) -> list[Check]:
         rows.append(Check("console", "fail", found["console"]))
     rows += [Check(f"VO {row['vo']}", "warn", f"VO {row['vo']}: {row['ends']}") for row in found["vos"] if row.get("ends")]
     rows += [Check(f"VO {row['vo']}", "warn", f"VO {row['vo']}: {line}") for row in found["vos"] for line in row.get("names", ())]
+    rows += [_failing(row["vo"], row["failing_members"]) for row in found["vos"] if row.get("failing_members")]
     rows += [_no_registry(row["vo"]) for row in found["vos"] if row.get("lacks_registry") and not found.get("grows")]
     rows += [_closing(row["vo"], row["closing_until"]) for row in found["vos"] if row.get("closing_until")]
     rows += [Check("site", "warn", f"VO {row['vo']}: {text}") for row in found["vos"] for text in _of_site(row)]
     rows += [Check("fabric", "warn", ailment) for ailment in found.get("ailments", ())]
     return rows + [check for row in found["vos"] for check in _outdated(row["vo"], row.get("outdated", ()))]
+
+
+def _failing(vo: str, count: int) -> Check:
+    whose = "a member" if count == 1 else f"{count} members"
+    detail = f"VO {vo}: jobs of {whose} fail here at once and run on other nodes, so the job manager sends them elsewhere"
+    return Check("jobs", "warn", detail, "", "look for a missing mount, library or device; the manager tries this node again by itself")
 
 
 def older_daemons(found: Mapping[str, Any]) -> list[dict[str, str]]:

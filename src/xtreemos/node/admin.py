@@ -205,7 +205,7 @@ class Admin(Component):
                 "relayed": features.relay.statistics(vo), "share": features.jobs.ledger.share(vo), "waiting": features.jobs.ledger.is_wanted(vo),
                 "clock_off_s": round(runtime.clock_off_s), "closing_until": runtime.closing.until if runtime.closing else 0,
                 "ends": authority.trouble(runtime), "out": runtime.is_out, "names": names_of(runtime.public),
-                "lacks_registry": runtime.lacks_registry,
+                "lacks_registry": runtime.lacks_registry, "failing_members": features.detached.failing_members(vo),
                 **features.sites.status(runtime),
             })  # fmt: skip
         unusable, warnings = features.policy.report(for_owner=for_owner)

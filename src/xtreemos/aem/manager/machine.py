@@ -545,8 +545,8 @@ class Machine:
         asked = report.anchors[: model.ANCHORS_MAX]
         anchors = [parallel.anchor_silence_s(self._jobs.get(job), attempt, self._nodes, self._now_s) for job, attempt in asked]
         preempt = self._scheduler.to_preempt(node, report.live)
-        held = self._scheduler.charged_on(node)
-        self._send.append(AnswerNode(reply, msgspec.structs.replace(message, anchors=anchors, preempt=preempt, held=held)))
+        held, failing = self._scheduler.charged_on(node), self._scheduler.failing.members_on(node.name)
+        self._send.append(AnswerNode(reply, msgspec.structs.replace(message, anchors=anchors, preempt=preempt, held=held, failing=failing)))
 
     def _pass_fence(self, node: NodeView, fence: int) -> None:
         """Take an epoch above a node's fence. If we are deposed, this turn's append fails. Otherwise the log was restored from a backup."""

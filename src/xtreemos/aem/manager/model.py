@@ -583,6 +583,8 @@ class ReportReply(msgspec.Struct, frozen=True, array_like=True):
     """The attempts that the node is to save and end. The request holds only as long as the replies repeat it."""
     held: Annotated[dict[_User, Resources], msgspec.Meta(max_length=1)] = {}
     """By user, the room that stays empty on the node for a waiting job. The node charges it like an unused reservation."""
+    failing: Count = 0
+    """The number of members whose jobs fail at once on the node, and run elsewhere (`failing.py`)."""
 
     def __post_init__(self) -> None:
         if not all(is_one_job(one.resources) and one.jobs > 0 for one in self.wanted):

@@ -126,6 +126,8 @@ class Job:
     """Node -> (not before this time, why) after a refusal."""
     refused_by: frozenset[str] = frozenset()
     """Nodes that have refused it for another reason than lack of room. They are not held for it."""
+    avoided: frozenset[str] = frozenset()
+    """The nodes that are in `excluded` and `refused_by` because its work fails there (`failing.py`)."""
     without_folder: dict[str, str] = field(default_factory=dict)
     """Nodes that do not have its working folder, and what they said."""
     without_image: dict[str, str] = field(default_factory=dict)
@@ -260,6 +262,13 @@ class Job:
     def forget_refusals(self) -> None:
         """Note that a node has accepted the driver, so the rule or budget behind `refused_by` may have changed."""
         self.refused_by = frozenset()
+
+    def avoid(self, reasons: Mapping[str, str]) -> None:
+        """Treat these nodes, instead of those of the last call, as if they had refused it for these reasons."""
+        for name in self.avoided:
+            self.excluded.pop(name, None)
+        self.excluded.update((name, (math.inf, why)) for name, why in reasons.items())
+        self.refused_by, self.avoided = (self.refused_by - self.avoided).union(reasons), frozenset(reasons)
 
     def set_apart(self) -> None:
         """Give it another `line`. It must be outside the queue."""

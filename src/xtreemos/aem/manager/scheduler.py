@@ -15,6 +15,7 @@ from xtreemos.aem.manager.after import Gates
 from xtreemos.aem.manager.ahead import Ahead
 from xtreemos.aem.manager.claims import CANDIDATES_MAX, Claims
 from xtreemos.aem.manager.events import Effect
+from xtreemos.aem.manager.failing import Failing
 from xtreemos.aem.manager.forecast import Clock
 from xtreemos.aem.manager.gaps import Gaps
 from xtreemos.aem.manager.model import Live
@@ -71,6 +72,7 @@ class Scheduler:
         self.starting = Starting()
         self._ahead, self._shortage = Ahead(), Shortage(self._table)
         self._claims = Claims(self._accounts, context.send, lambda: Clock(context.now_s(), context.now_at()))
+        self.failing = Failing()
         self._patience = Patience(self._accounts)
         self.turns = Turns(self.queue, self._claims, self.starting)
         self.preemption = Preemption(self._accounts, self.queue, self._claims, context.gates, context.preempt_s)
@@ -101,6 +103,7 @@ class Scheduler:
         """Return the node for a job and how many fit, or why the job has to wait. For `leaves_s` see `Claims.against`."""
         if reason := job.hours_reason:
             return Waiting(lambda: reason)
+        self.failing.steer(job, nodes, self._now_s())
         kept = self._claims.against(job, nodes, leaves_s=leaves_s)
         if job.parts is not None and (waiting := self._too_few(job, job.parts, nodes, kept)) is not None:
             return waiting
@@ -207,11 +210,13 @@ class Scheduler:
         self.turns.expire(now_s)
         self.starting.expire(now_s)
         self._ahead.forget_old(now_s)
+        self.failing.review(self._table.nodes.values(), now_s)
         self._patience.review(self.queue.lines(), nodes, now_s)
 
     def ended(self, job: Job, record: Mapping[str, Any]) -> None:
         """Learn from the exit record of an attempt that is still placed."""
         self._ahead.ended(job, record, self._now_s())
+        self.failing.ended(job, record, self._now_s())
 
     def left_node(self, job: Job) -> None:
         """Free the bookings of an attempt that is over."""

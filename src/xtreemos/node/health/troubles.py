@@ -37,6 +37,9 @@ TROUBLES: Final = {
     "process": Trouble("fail", "a process of the node is not running", f"run `xos up` there; {SEE_STATUS}"),
     "console": Trouble("fail", "the shared console is not served"),
     "orphans": Trouble("warn", "a sandbox or booking without an owner cannot be removed"),
+    "failing": Trouble(
+        "warn", "jobs fail at once that run on other nodes", "read the output of such a job, and repair or pause the node"
+    ),
     "unchecked": Trouble("unknown", "the node cannot check itself", "read the reason in xosd.log there"),
     "disk-full": Trouble("fail", "a disk for state or logs is full", "free space there; `xos status` names the disk", "stores"),
     "disk-low": Trouble(
@@ -69,6 +72,7 @@ def in_status(status: Mapping[str, Any], vo: str) -> list[str]:
         "process": not status["jobd"] or any(name.partition(".")[2] == vo for name in status["stopped"]),
         "console": status["console"],
         "orphans": status["orphans"],
+        "failing": row["failing_members"],
         "unchecked": status["unreconciled"],
     }
     return [word for word, finding in found.items() if finding]

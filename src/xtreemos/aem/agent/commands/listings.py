@@ -277,6 +277,10 @@ def _attested_text(one: Candidate) -> str:
     )
 
 
+def _has_failing_jobs(one: Candidate) -> bool:
+    return isinstance(words := one.facts.get("troubles"), list) and "failing" in words
+
+
 def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = (), notes: Mapping[str, str] | None = None) -> str:
     """Return the listing of `xos nodes`: hints, then attested values if any node has some. `excluded`: nodes outside the user's standing `--on`."""
     tags = {one.node: ",".join(one.facts.get("tags", [])) for one in nodes}
@@ -304,6 +308,7 @@ def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = (), note
                 else f"  cannot be reached at {one.address}:{one.port}"
             )
             + (f"  {off_line(one.node, facts['clock_off'])}" if facts.get("clock_off") else "")
+            + ("  some jobs fail here at once" if _has_failing_jobs(one) else "")
             + ("  drained" if facts.get("drained") else "")
             + (f"  {why}" if (why := why_withheld(facts) or node_words(one.closed)) else "")
         )

@@ -205,6 +205,10 @@ class Launcher(JobHook, Component):
         """Tell whether a VO's manager ends a job whose program no node can execute."""
         return vo in self.by_vo and self.by_vo[vo].manager_knows_programs
 
+    def failing_members(self, vo: str) -> int:
+        """Return how many members' jobs a VO's manager keeps from this node, because they fail here at once."""
+        return self.by_vo[vo].failing_members if vo in self.by_vo else 0
+
     async def recover(self, known: KnownToJobd, life: str) -> None:
         for detached in (*self.by_vo.values(), *self._former.values()):
             live = {(one.job, one.attempt): one.started_at for one in self._jobs.live.values() if one.started.is_set()}

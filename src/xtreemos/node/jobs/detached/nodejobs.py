@@ -249,6 +249,8 @@ class NodeJobs:
         self.manager_credits_freezes = True
         """False once a manager of an earlier version has answered."""
         self.manager_knows_programs = True
+        self.failing_members = 0
+        """See `ReportReply.failing`."""
         """The same."""
         self._ahead: tuple[int, float] | None = None
         """See `Report.ahead`."""
@@ -687,6 +689,7 @@ class NodeJobs:
         await self._take_verdict(report, reply)
         self._compare_clocks(reply, now_s, now_at, now_s - report.clock_s)
         self._manager_moves, self._wanted, self._preempt = reply.moves, reply.wanted, reply.preempt
+        self.failing_members = reply.failing
         self._teller.hear(reply)
         if reply.held or self._has_held_room:
             self._has_held_room = bool(reply.held)
