@@ -43,7 +43,7 @@ class Admission(LocalJobs):
         self.node, self.slots, self.live, self.facts = "n1", slots, {}, lambda _vo: facts
         self._retiring = {}
         self.ledger = Ledger("n1", slots, self.facts, self.live, transfers_max=transfers)
-        self.availability = Availability(node, None, None, SimpleNamespace(withheld=str), self)
+        self.availability = Availability(node, None, None, SimpleNamespace(withheld=str), self, script=SimpleNamespace(trouble=""))
         self.use_hooks([self.availability, NodePolicy(folder, lambda: config, self.facts, node.vos), Spending(node.vos, self)])
 
     def admits(self, spec):

@@ -40,6 +40,7 @@ OVERBOOK_HELP = "How many times jobs may book each core with --cpus. The default
 MEMORY_HELP = "How much memory all jobs together may book and use, for example 8G; auto, the default: all but about a tenth."
 SHARE_HELP = "A VO's weight, from 0.01 to 100, when several VOs want this machine; VO=default sets it back to 1. May be given again."
 FILES_HELP = "grid: homes are the same on every node (XtreemFS); local: homes are folders of this node alone."
+HEALTH_SCRIPT_HELP = "Run this program as root every minute, and take no new jobs while it fails or hangs; none removes it."
 HOURS_HELP = "Lend this machine only at these local times, for example 'Mon-Fri 18-8, Sat-Sun'; always removes the limit."
 WHEN_IDLE_HELP = "Lend this machine only while nobody uses its keyboard, mouse or terminals."
 IDLE_AFTER_HELP = "How long you must be away before the machine counts as idle; 15m by default. Implies --when-idle."
@@ -172,6 +173,27 @@ def _set_shares(paths: NodePaths, shares: Mapping[str, float | None]) -> None:
     print("shares: " + (", ".join(f"{vo} {config.shares.get(vo, 1):g}" for vo in names) or "none"))
 
 
+def health_script_path(text: str | None) -> str | None:
+    """Read --health-script: an absolute path, "" for none, or None if it was not given."""
+    if text in (None, "none"):
+        return text and ""
+    from xtreemos.node.health.script import why_unusable
+
+    if why := why_unusable(path := str(Path(str(text)).absolute())):
+        raise UsageError(f"--health-script {path} {why}", "install it for example with: install -m 755 FILE /usr/local/sbin/")
+    return path
+
+
+def _set_health_script(paths: NodePaths, script: str | None) -> None:
+    from msgspec.structs import replace
+
+    from xtreemos.node.config import load_node, save_node
+
+    if script is not None:
+        save_node(paths, replace(load_node(paths), health_script=script))
+        print(f"this machine takes jobs only while {script} succeeds" if script else "this machine has no health script")
+
+
 def disk_folders(folders: list[Path] | None) -> tuple[Path, ...]:
     """Read --disk: folders that are there; a disk that is not mounted must not become a folder of the system's disk."""
     for folder in folders or ():
@@ -227,6 +249,7 @@ def up(
     overbook: Annotated[float | None, typer.Option(metavar="FACTOR", help=OVERBOOK_HELP)] = None,
     memory: Annotated[str | None, typer.Option(metavar="SIZE", help=MEMORY_HELP)] = None,
     share: Annotated[list[str] | None, typer.Option(metavar="VO=N", help=SHARE_HELP)] = None,
+    health_script: Annotated[str | None, typer.Option(metavar="FILE|none", help=HEALTH_SCRIPT_HELP)] = None,
     hours: Annotated[str | None, typer.Option(metavar="TIMES", help=HOURS_HELP)] = None,
     when_idle: Annotated[bool | None, typer.Option("--when-idle/--no-when-idle", help=WHEN_IDLE_HELP, show_default=False)] = None,
     idle_after: Annotated[str | None, typer.Option(metavar="TIME", help=IDLE_AFTER_HELP)] = None,
@@ -252,7 +275,7 @@ def up(
         context.need_privileges()
         paths, given, factor = context.node_paths(), given_address(address), overbook_factor(overbook)
         shares, devices, lent_bytes = vo_shares(share), lent_devices(gpus, rdma, rdma_fabric), lent_memory_bytes(memory)
-        new_terms = terms.changes_of(hours, when_idle, idle_after, guests)
+        new_terms, script = terms.changes_of(hours, when_idle, idle_after, guests), health_script_path(health_script)
         shared, networks = switch.chosen(console, console_certificate, console_key), local_networks_state(local_networks)
         founding = _founding(found, admin, invite, password_stdin=password_stdin)
         _make_node(paths, name, given, grid_name, core=core, founds_vo=founding is not None)
@@ -263,6 +286,7 @@ def up(
         _set_files(paths, gives)
         start.set_devices(paths, containers=containers, **devices)
         _set_shares(paths, shares)
+        _set_health_script(paths, script)
         if new_terms:
             print(terms.change(paths, new_terms).text())
         status = _start(paths, founding, restart=restart)
@@ -271,6 +295,8 @@ def up(
             print(f"members sign in at {shared.origin}")
         if new_terms:
             _confirm_terms(status)
+        if script and "health_script" not in status:
+            raise UsageError("the running node is of an earlier version, and runs no health script", "type: xos up --restart")
 
     context.guarded(lambda: _rootless().up(options) if user else work())
 
@@ -357,7 +383,7 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
         print(json.dumps(found, indent=1))
         return
     lending = found.get("lending", {})  # an older xosd does not tell
-    is_closed = found.get("paused") or lending.get("withheld") or found.get("job_rules") or any(row.get("clock_off_s") for row in found["vos"])
+    is_closed = any(map(found.get, ("paused", "job_rules", "health_script"))) or lending.get("withheld") or any(row.get("clock_off_s") for row in found["vos"])
     is_reserved = any(row.get("reserved") for row in found["vos"])
     free = 0 if is_closed or is_reserved or (user and any(row.get("out") for row in found["vos"])) else found["free"]
     slurm = _rootless().slurm_lines() if user else []

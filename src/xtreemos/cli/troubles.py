@@ -60,6 +60,9 @@ def troubles(found: Mapping[str, Any]) -> list[Check]:
     if found.get("job_rules"):
         detail = f"no job starts here, because the firewall rules for jobs cannot be loaded: {found['job_rules']}"
         rows.append(Check("firewall", "fail", detail, "", "remove the cause; the node keeps trying"))
+    if found.get("health_script"):
+        detail = f"this machine takes no new jobs because {found['health_script']}"
+        rows.append(Check("health script", "fail", detail, "", "remove the cause; the node keeps running the script"))
     for name, why in sorted(found.get("failed", {}).items()):
         rows.append(Check(name, "fail", f"{name} cannot start: {why}"))
     if orphans := found.get("orphans"):

@@ -99,7 +99,7 @@ OUTLINES: Final = {
         (
             Section("Node", "--name --address --restart", "--grid-name --core --user"),
             Section("A new VO", "--found --admin", "--invite --password-stdin"),
-            Section("Resources for jobs", "--memory --gpus", "--overbook --share --rdma --rdma-fabric"),
+            Section("Resources for jobs", "--memory --gpus", "--overbook --share --rdma --rdma-fabric --health-script"),
             Section("Disks", "--storage --disk", "--drop-disk --files --tmp --images"),
             Section("Lending times", "--hours --when-idle", "--idle-after --guests"),
             Section("Isolation of jobs", "--local-networks", "--containers"),

@@ -221,7 +221,7 @@ class Admin(Component):
             "tmp": features.scratch.trouble, "paused": wishes.is_paused(node.paths), "lending": features.lending.status(),
             "stopped": stopped, "failed": {name: why for name in stopped if (why := last_error(node.paths.log / f"{name}.log"))},
             "policy": unusable, "moved": features.moving.doubt, "job_rules": features.guard.trouble,
-            "orphans": features.reconciler.stuck(), "unreconciled": features.reconciler.trouble,
+            "orphans": features.reconciler.stuck(), "unreconciled": features.reconciler.trouble, "health_script": features.health_script.trouble,
             "mistakes": [*mistakes(node.paths), *ownerfiles.mistakes(node.paths), *warnings],
         }  # fmt: skip
 

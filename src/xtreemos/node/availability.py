@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.node.address.reachability import Reachability
 from xtreemos.node.context import Node
+from xtreemos.node.health.script import HealthScript
 from xtreemos.node.jobs import auxiliary
 from xtreemos.node.jobs.guard import Guard
 from xtreemos.node.jobs.hooks import JobHook
@@ -21,9 +22,12 @@ from xtreemos.vo.errors import VoClosing
 
 
 class Availability(JobHook):
-    """Refuses jobs while the node is paused, is not lent, or leaves their VO, and while that VO is closing."""
+    """Refuses jobs while the node is paused, is not lent, fails its health script or leaves their VO, and while that VO is closing."""
 
-    def __init__(self, node: Node, guard: Guard, reachability: Reachability, lending: Lending, jobs: LocalJobs) -> None:
+    def __init__(
+        self, node: Node, guard: Guard, reachability: Reachability, lending: Lending, jobs: LocalJobs, *, script: HealthScript
+    ) -> None:
+        self._script = script
         self._jobs = jobs
         self._lending = lending
         self._node = node
@@ -52,6 +56,8 @@ class Availability(JobHook):
     async def before_start(self, running: Running) -> None:
         if running.detached and not running.arrives:  # it may have waited here since the machine was lent
             self._check_lent()
+            if self._script.trouble:
+                raise self._unhealthy()
 
     def check_period(self, begins_at: float, ends_at: float) -> None:
         """Raise OwnerRefuses if the owner's hours do not cover a reservation."""
@@ -65,19 +71,24 @@ class Availability(JobHook):
         if withheld := self._lending.withheld():
             raise NodeLeaves(f"node {self._node.config.name} {withheld}", "use another node, or let the job wait with `xos sub`")
 
+    def _unhealthy(self) -> NodeLeaves:
+        return NodeLeaves(f"node {self._node.config.name} takes no new jobs because {self._script.trouble}", "use another node")
+
     def check_open(self, vo: str) -> None:
-        """Raise NodeLeaves if the node is paused or leaves the VO."""
+        """Raise NodeLeaves if the node is paused, leaves the VO or fails its health script."""
         if vo in self.leaving:
             raise NodeLeaves(f"node {self._node.config.name} is leaving VO {vo}", "use another node")
         if wishes.is_paused(self._node.paths):
             raise NodeLeaves(f"the owner of node {self._node.config.name} has paused it", "use another node")
+        if self._script.trouble:
+            raise self._unhealthy()
 
     def is_closing(self, vo: str) -> bool:
         """Tell whether a VO is being dissolved."""
         return vo in self._node.vos and "closing.vo" in self._node.vos[vo].public
 
     def takes_none(self, vo: str) -> bool:
-        """Tell whether schedulers must avoid this node: it is unreachable, paused, not lent or leaving, or its clock, firewall or jobd fails."""
+        """Tell whether schedulers must avoid this node: it is unreachable, paused, not lent or leaving, or its clock, firewall, jobd or health script fails."""
         return bool(self.why_closed(vo))
 
     def why_closed(self, vo: str) -> str:
@@ -87,6 +98,8 @@ class Availability(JobHook):
             why = "it is leaving the VO"
         elif wishes.is_paused(self._node.paths):
             why = "its owner has paused it"
+        elif self._script.trouble:
+            why = self._script.trouble
         elif vo in vos and vos[vo].clock_off_s != 0:
             why = "its clock is wrong"
         elif self._guard.trouble:

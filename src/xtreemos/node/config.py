@@ -139,6 +139,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Of each audit log, at least the newest so many bytes are kept and older segments are deleted; 0: all entries are kept."""
     metrics: str = ""
     """`ADDRESS:PORT` at which Prometheus may read this node; "": nowhere."""
+    health_script: str = ""
+    """The absolute path of a program. While it fails, the node takes no new jobs."""
+    health_every_s: Annotated[float, msgspec.Meta(ge=1, le=86400)] = 60.0
+    health_timeout_s: Annotated[float, msgspec.Meta(ge=1, le=3600)] = 30.0
     rootless: Rootless | None = None
     """Only a node without root has this entry, which `xos join --user` writes."""
     created_at: float = 0.0

@@ -46,6 +46,7 @@ from xtreemos.node.files.shared import SharedVolumes
 from xtreemos.node.files.timeouts import FileTimeouts
 from xtreemos.node.folders.service import OwnerFolders
 from xtreemos.node.gpus.service import Gpus
+from xtreemos.node.health.script import HealthScript
 from xtreemos.node.health.service import Health
 from xtreemos.node.images.jobs import Images
 from xtreemos.node.jobs import addressing
@@ -184,6 +185,7 @@ class Features:
             self.machine,
             self.reachability,
             self.lending,
+            self.health_script,
             self.selection,
             SiteJobs(node.vos, self.selection.of),
             MemberAttributes(node.vos, jobs, self._wake_detached),
@@ -376,7 +378,8 @@ class Features:
             holds_lock=lambda running: self.moves.saver.holds_lock(running),  # noqa: PLW0108  # built later
             may_freeze=lambda running: self.detached.may_freeze(running),  # noqa: PLW0108
         )
-        self.availability = Availability(node, self.guard, self.reachability, self.lending, self.jobs)
+        self.health_script = HealthScript(FollowedSettings(node.paths).now, self._wake_detached)
+        self.availability = Availability(node, self.guard, self.reachability, self.lending, self.jobs, script=self.health_script)
         self.moving = Moving(node)
         self.selection = Selection(node.vos, node.spawn)
         self.relay = Relay(lambda vo: node.config.relay_bytes_per_s if vo in node.vos and node.vos[vo].is_head else 0)

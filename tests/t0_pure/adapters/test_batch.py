@@ -489,6 +489,8 @@ def test_sinfo_groups_and_filters_nodes():
     def sinfo(*options):
         return slurm_nodes.sinfo(["-h", *options], lambda: NODES).lines
 
+    closed = [{**NODES[0], "closed": "takes no new jobs because its health script fails: no GPU"}]
+    assert slurm_nodes.sinfo(["-hR", "-o", "%t %E"], lambda: closed).lines == ["drain its health script fails: no GPU"]
     assert sinfo("-o", "%P %D %N") == ["grid* 4 n[1-4]"]
     assert sinfo("-o", "%t %N %C") == ["idle n[1,3] 0/16/0/16", "mix n2 1/7/0/8", "drain n4 0/0/8/8"]
     assert [line.split()[0] for line in sinfo("-Nl", "-n", "n[1-2]")] == ["n1", "n2"]

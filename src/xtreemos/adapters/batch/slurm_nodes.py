@@ -31,6 +31,8 @@ SINFO: Final = Table(
 DOWN: Final = "down*"
 """Slurm's star says that the node does not respond."""
 _SHORT: Final = {"idle": "idle", "mixed": "mix", "allocated": "alloc", "drained": "drain", DOWN: DOWN}
+_BECAUSE: Final = "takes no new jobs because "
+"""Precedes the reason of a node that has closed itself."""
 _REASONS: Final = {"drained": "takes no jobs", DOWN: "Not responding"}
 """Of the states in which a node is out of service."""
 _OTHER_STATES: Final = (
@@ -52,6 +54,7 @@ class Node:
     gpus: int
     tags: str
     load: float
+    why_closed: str = ""
 
     @classmethod
     def of(cls, row: Mapping[str, Any]) -> Node:
@@ -59,9 +62,10 @@ class Node:
         cpus, running = int(row.get("cpus") or 0), int(row.get("running") or 0)
         booked = ((row.get("ledger") or {}).get("used") or {}).get("cpus") or 0
         busy = min(cpus, max(running, int(booked)))
+        why_closed = str(row.get("closed") or "").partition(_BECAUSE)[2]
         if row.get("silent"):
             state = DOWN
-        elif row.get("excluded") or not row.get("serves", True):
+        elif why_closed or row.get("excluded") or not row.get("serves", True):
             state = "drained"
         else:
             state = "idle" if not running else "mixed" if busy < cpus else "allocated"
@@ -76,6 +80,7 @@ class Node:
             int(row.get("gpus") or 0),
             ",".join(row.get("tags") or ()),
             row.get("load") or 0.0,
+            why_closed if state == "drained" else "",
         )
 
 
@@ -94,7 +99,7 @@ _OF_NODE: Final[dict[str, tuple[str, str, Callable[[Node], object]]]] = {
     "cpusload": ("O", "CPU_LOAD", lambda node: f"{node.load:.2f}"),
     "features": ("f", "AVAIL_FEATURES", lambda node: node.tags or "(null)"),
     "gres": ("G", "GRES", lambda node: f"gpu:{node.gpus}" if node.gpus else "(null)"),
-    "reason": ("E", "REASON", lambda node: _REASONS.get(node.state, "none")),
+    "reason": ("E", "REASON", lambda node: node.why_closed or _REASONS.get(node.state, "none")),
 }
 """Columns by which nodes are grouped: name -> (letter, title, value)."""
 

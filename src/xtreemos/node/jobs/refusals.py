@@ -51,7 +51,7 @@ class ProgramMissing(XosError):
 
 
 class NodeLeaves(TryLater):
-    """The node is leaving the VO, or its owner has paused it or does not lend it now, and it takes no new program; nothing was started."""
+    """The node is leaving the VO or fails its health script, or its owner has paused it or does not lend it now, and it takes no new program; nothing was started."""
 
     code = "node-leaves"
 

@@ -52,6 +52,7 @@ class RootlessFeatures(Features):
             self.machine,
             self.reachability,
             RootlessJobs(node.config, jobs, self.moves),
+            self.health_script,
             self.availability,
             self.policy,
             self.service,
