@@ -29,6 +29,10 @@ _RESERVATION = re.compile(r"r[a-z2-7]{12}")
 _ARRAY = re.compile(r"(j[a-z2-7]{9})(?:\.([0-9]{1,5}))?")
 _NUMBER = re.compile(r"[0-9]{1,19}")
 _BASE32 = "abcdefghijklmnopqrstuvwxyz234567"
+CAP_MAX = 10_000_000
+"""The largest number of cores, GPUs or jobs in a cap."""
+HALF_LIVES_S = (3600.0, 90 * 86400.0)
+"""The shortest and the longest half-life of past use that a VO can set."""
 SHARES = (0.001, 10_000.0)
 """The least and the greatest share of a member or group."""
 ARRAY_TASKS_MAX = 10_000

@@ -1,4 +1,4 @@
-"""A node's real admission of jobs, without a daemon: its ledger, availability, rules and budgets. The member is a student."""
+"""A node's real admission of jobs, without a daemon: its ledger, availability, rules, budgets and caps. The member is a student."""
 
 from types import SimpleNamespace
 
@@ -6,6 +6,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.availability import Availability
 from xtreemos.node.config import NodeConfig
+from xtreemos.node.jobs.capping import Capping
 from xtreemos.node.jobs.ledger import Ledger
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.people.policy import FILE, NodePolicy
@@ -26,14 +27,15 @@ def far_end(modules=("xtreemos.transfer.guard",)):
 
 class Admission(LocalJobs):
     def __init__(
-        self, folder, *, rules="", owners="", spent=False, closing=False, slots=16, core=False, site="campus", transfers=32
+        self, folder, *, rules="", owners="", spent=False, closing=False, slots=16, core=False, site="campus", transfers=32, caps=()
     ):
         facts = {"node": "n1", "cpus": 16, "memory": 128 << 30, "site": site} | dict.fromkeys(ABILITIES, True)
         public = {"budget.bob": Budget(holder="bob", core_hours=1, level=100).to_bytes()} if spent else {}
         vo = SimpleNamespace(
             users={"bob": PublicUser(name="bob", state="active", groups=("students", "guests"))},
             rules=rules,
-            public=public | ({"closing.vo": b""} if closing else {}),
+            public=public | ({"closing.vo": b""} if closing else {}) | ({"caps.vo": b""} if caps else {}),
+            caps_of=lambda _user: caps,
             admission=SimpleNamespace(refuse=lambda *_words, **_detail: None),
         )
         if owners:
@@ -44,7 +46,11 @@ class Admission(LocalJobs):
         self._retiring = {}
         self.ledger = Ledger("n1", slots, self.facts, self.live, transfers_max=transfers)
         self.availability = Availability(node, None, None, SimpleNamespace(withheld=str), self, script=SimpleNamespace(trouble=""))
-        self.use_hooks([self.availability, NodePolicy(folder, lambda: config, self.facts, node.vos), Spending(node.vos, self)])
+        self.capping = Capping(node.vos, {})
+        self.ledger.follow_caps(self.capping.needs_turn)
+        self.use_hooks(
+            [self.availability, NodePolicy(folder, lambda: config, self.facts, node.vos), Spending(node.vos, self), self.capping]
+        )
 
     def admits(self, spec):
         return self.judge(spec)[1] is None

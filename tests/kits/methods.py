@@ -392,6 +392,8 @@ CDA = (
     Row("cda.storage",          "A X + + F + F + +"),
     Row("cda.home_site",        "A X + + F + F A A"),
     Row("cda.set_storage",      "A X A A F + F A A"),
+    Row("cda.caps",             "A X + + F + F + +"),
+    Row("cda.set_cap",          "A X A A F + F A A", then=BAD),
     Row("cda.shares",           "A X + + F + F + +"),
     Row("cda.set_share",        "A X A A F + F A A", then=BAD),
     Row("cda.set_rules",        "A X A A F + F A A", then=BAD),

@@ -109,6 +109,8 @@ xos vo preempt --json
 xos vo oldest-release --json
 xos vo lost-after 10m --json
 xos vo share --json
+xos vo cap --json
+xos vo half-life --json
 xos vo temporary --json
 xos vo isolate --json
 xos usage --json

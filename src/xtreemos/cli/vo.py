@@ -15,6 +15,7 @@ from xtreemos.cli import (
     vo_applications,
     vo_audit,
     vo_budget,
+    vo_cap,
     vo_defaults,
     vo_end_dates,
     vo_ending,
@@ -56,6 +57,7 @@ app.add_typer(vo_defaults.app)
 app.add_typer(vo_portal.app)
 app.add_typer(vo_quota.app)
 app.add_typer(vo_share.app)
+app.add_typer(vo_cap.app)
 app.add_typer(vo_temporary.app)
 
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
@@ -385,6 +387,32 @@ def keep(
         wanted = {"keep_s": None if time in (None, "auto") else _duration_s(time)}
         keep_s = (_cda("settings", {}, vo) if time is None else _cda("set_settings", wanted, vo)).get("keep_s")
         _print({"keep_s": keep_s}, as_json, f"jobs with --checkpoint-every are saved {f'every {span(keep_s)}' if keep_s else 'as often as their machine chooses'}")
+
+    context.guarded(work)
+
+
+@app.command("half-life")
+def half_life(
+    time: Annotated[str | None, typer.Argument(metavar="TIME", help="From 1h to 90d, or `default`. Administrators of the VO set it.")] = None,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Show or set after which time past use counts half in the order of waiting jobs. The default is one day."""
+
+    def work() -> None:
+        from xtreemos.aem.scheduling.fairshare import HALF_LIFE_S
+        from xtreemos.names import HALF_LIVES_S
+
+        wanted_s = None if time in (None, "default") else _duration_s(time)
+        if wanted_s is not None and not HALF_LIVES_S[0] <= wanted_s <= HALF_LIVES_S[1]:
+            raise UsageError(f"the half-life must be from {span(HALF_LIVES_S[0])} to {span(HALF_LIVES_S[1])}", "write for example 7d")
+        settings = _cda("settings", {}, vo)
+        if time is not None:
+            if "half_life_s" not in settings:
+                raise UsageError("a core node of the VO is of an earlier release, whose half-life is fixed", "upgrade all core nodes")
+            settings = _cda("set_settings", {"half_life_s": wanted_s}, vo)
+        half_life_s = settings.get("half_life_s") or HALF_LIFE_S
+        _print({"half_life_s": half_life_s}, as_json, f"past use counts half after {span(half_life_s)}")
 
     context.guarded(work)
 

@@ -182,7 +182,7 @@ OUTLINES: Final = {
             Section("Applications", "form applications approve reject"),
             Section("Other ways to log in", "provider trust robot"),
             Section("Nodes", "node personal moved oldest-release"),
-            Section("Rules and limits", "policy quota budget share preempt isolate audit"),
+            Section("Rules and limits", "policy quota budget cap share half-life preempt isolate audit"),
             Section("Defaults of jobs", "defaults image checkpoint-every lost-after catalogue"),
             Section("The VO itself", "create temporary mail portal backup recover renew rescue dissolve"),
         )

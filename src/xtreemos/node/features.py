@@ -52,6 +52,7 @@ from xtreemos.node.images.jobs import Images
 from xtreemos.node.jobs import addressing
 from xtreemos.node.jobs.advertising import Advertising
 from xtreemos.node.jobs.audit import ProgramAudit
+from xtreemos.node.jobs.capping import Capping
 from xtreemos.node.jobs.clocks import JobClocks
 from xtreemos.node.jobs.containers import Containers
 from xtreemos.node.jobs.descriptors import Deposits
@@ -246,7 +247,16 @@ class Features:
 
     def _admission(self) -> list[Component | JobHook]:
         """Return the part of `in_order` that admits jobs. A user gets the first refusal."""
-        return [self.availability, self.guard, self.policy, self.temporary, self.spending, self.serving, self.reservations]
+        return [
+            self.availability,
+            self.guard,
+            self.policy,
+            self.temporary,
+            self.spending,
+            self.capping,
+            self.serving,
+            self.reservations,
+        ]
 
     def _services(self) -> list[Component | JobHook]:
         """Return the end of `in_order`: the services of the node."""
@@ -466,6 +476,8 @@ class Features:
         self.samples = Samples(jobs)
         self.metering = Metering(node, jobs, self._reserved)
         self.spending = Spending(node.vos, jobs)
+        self.capping = Capping(node.vos, self.detached.by_vo)
+        jobs.ledger.follow_caps(self.capping.needs_turn)
         self.deposits = Deposits(node.vos)
         self.service = JobService(jobs, self.deposits, self.moves)
 
@@ -505,6 +517,7 @@ class Features:
         self.availability.check_period(hold.begins_at, hold.ends_at)
         self.policy.check_hold(hold)
         self.spending.check_hold(hold)
+        self.capping.check_hold(hold)
 
     def _why_void(self, hold: Hold) -> str:
         return self.policy.why_void(hold) or self.spending.refusal(hold.vo, hold.user)

@@ -21,7 +21,7 @@ from xtreemos.vo.errors import NoSuchMember
 from xtreemos.vo.mail.job_ends import notified
 from xtreemos.vo.mail.outbox import Outbox
 from xtreemos.vo.members import Members, UserParams
-from xtreemos.vo.model import Erased, Shares, StorageSettings, User
+from xtreemos.vo.model import Caps, Erased, Shares, StorageSettings, User
 from xtreemos.vo.oidc import accounts
 from xtreemos.vo.registry import Shelf
 from xtreemos.vo.withdrawals import withdrawn
@@ -127,6 +127,8 @@ async def _drop_from_settings(desk: Desk, name: str) -> None:
             await registry.budgets.delete(key)
     if await registry.shares.get("vo") is not None:
         await registry.shares.change("vo", lambda old: Shares(shares=without(old.shares if old else {})))
+    if await registry.caps.get("vo") is not None:
+        await registry.caps.change("vo", lambda old: Caps(caps=tuple(one for one in (old or Caps()).caps if one.holder != name)))
     if await registry.storage.get("vo") is not None:
         await registry.storage.change(
             "vo", lambda old: replace(old, member_quotas=without(old.member_quotas)) if old else StorageSettings()

@@ -267,6 +267,7 @@ class JobSettings(Record, frozen=True, kw_only=True):
     `oldest_release`: see `releases.admits`; "": all are admitted. It can be set only when no core node would drop it.
     `has_no_older_nodes`: the VO has never admitted a release before that one, so jobs need no condition against such nodes.
     Release 0.4 drops it, which is the safe value.
+    `half_life_s`: of past use in the order of service; None: as the software has it. It can be set only when no core node would drop it.
     """
 
     lost_after_s: float | None = None
@@ -275,12 +276,29 @@ class JobSettings(Record, frozen=True, kw_only=True):
     preempt_s: float | None = None
     oldest_release: str = ""
     has_no_older_nodes: bool = False
+    half_life_s: float | None = None
 
 
 class Shares(Record, frozen=True, kw_only=True):
     """The shares of members and groups by name, key `shares.vo` in bucket `pub`. It is no field of `JobSettings`, which earlier core nodes would drop."""
 
     shares: dict[str, float] = {}
+
+
+class CapRow(msgspec.Struct, frozen=True):
+    """The most that a member or a group uses at once; None: no limit. With `each` it binds each member of the group, or of the VO for ""."""
+
+    holder: str
+    each: bool = False
+    cores: int | None = None
+    gpus: int | None = None
+    jobs: int | None = None
+
+
+class Caps(Record, frozen=True, kw_only=True):
+    """All caps of the VO, key `caps.vo` in bucket `pub`."""
+
+    caps: tuple[CapRow, ...] = ()
 
 
 class DefaultLimits(msgspec.Struct, frozen=True):

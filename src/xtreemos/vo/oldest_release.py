@@ -53,8 +53,16 @@ async def _check_nothing_encrypted(desk: Desk) -> None:
         raise NotAllowed(f"{why}, and the VO has these: {first_names(volumes, NAMED_MAX)}", "upgrade the older nodes instead")
 
 
+async def _check_no_caps(desk: Desk, oldest: str) -> None:
+    """Raise NotAllowed if the VO has caps, and would admit nodes that ignore them."""
+    held, feature = await desk.registry.caps.get("vo"), releases.Feature.CAPS
+    if held is not None and held.record.caps and not releases.is_assured(oldest, feature):
+        raise NotAllowed(f"nodes before release {feature.since} ignore the VO's caps", "first remove those that `xos vo cap` lists")
+
+
 async def check_setting(desk: Desk, oldest: str, *, force: bool) -> None:
     """Raise UsageError or NotAllowed unless the VO can take this setting. Core nodes and heads enforce it, so `force` skips none of them."""
+    await _check_no_caps(desk, oldest)
     if not oldest:
         await _check_nothing_encrypted(desk)
         return

@@ -22,6 +22,7 @@ from xtreemos.vo.model import (
     Application,
     AuditHead,
     Budget,
+    Caps,
     Closing,
     Cluster,
     ClusterNames,
@@ -257,6 +258,7 @@ class Registry:
         self.storage = Shelf(pub, "storage", StorageSettings)
         self.home_sites = Shelf(pub, "home", HomeSite)
         self.defaults = Shelf(pub, "defaults", JobDefaults)
+        self.caps = Shelf(pub, "caps", Caps)
         self.shares = Shelf(pub, "shares", Shares)
         self.images = Shelf(pub, "images", VoImages)
         self.services = Shelf(pub, "service", Service)

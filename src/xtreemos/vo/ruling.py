@@ -12,8 +12,8 @@ import msgspec
 from xtreemos.errors import TryLater
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import attested, releases
-from xtreemos.names import KEEP_S_MIN, LOST_AFTER_S, SHARES, check_user
-from xtreemos.vo import isolation, oldest_release, policy_text, rule_versions, stored_secrets
+from xtreemos.names import HALF_LIVES_S, KEEP_S_MIN, LOST_AFTER_S, SHARES, check_user
+from xtreemos.vo import caps, isolation, oldest_release, policy_text, rule_versions, stored_secrets
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NoSuchMember, NotAllowed
 from xtreemos.vo.model import JobSettings, Shares, StorageSettings
@@ -36,6 +36,7 @@ class SettingsParams(msgspec.Struct, forbid_unknown_fields=True):
     lost_after_s: float | msgspec.UnsetType | None = msgspec.UNSET
     keep_s: float | msgspec.UnsetType | None = msgspec.UNSET
     preempt_s: float | msgspec.UnsetType | None = msgspec.UNSET
+    half_life_s: Annotated[float, msgspec.Meta(ge=HALF_LIVES_S[0], le=HALF_LIVES_S[1])] | msgspec.UnsetType | None = msgspec.UNSET
     catalogue: Annotated[str, msgspec.Meta(max_length=64 * 1024)] | msgspec.UnsetType = msgspec.UNSET
     oldest_release: str | msgspec.UnsetType = msgspec.UNSET
     force: bool | msgspec.UnsetType = msgspec.UNSET
@@ -136,6 +137,8 @@ def table(desk: Desk) -> dict[str, Method]:
             raise NotAllowed("a job is saved once a second at most")
         if wanted.preempt_s is not None and not 1 <= wanted.preempt_s <= LOST_AFTER_S[1]:
             raise NotAllowed("the wait before a preemption is 1 second at least and 30 days at most")
+        if wanted.half_life_s is not None:
+            releases.require_assured(await desk.registry.oldest_release(), releases.Feature.CAPS, "other half-lives of past use")
         if "oldest_release" in changes:
             await oldest_release.check_setting(desk, wanted.oldest_release, force=force)
         stored = await desk.registry.settings.change("vo", lambda old: oldest_release.changed(old or JobSettings(), changes))
@@ -164,6 +167,7 @@ def table(desk: Desk) -> dict[str, Method]:
 
     return {
         **_share_table(desk),
+        **caps.table(desk),
         "storage": Method(kinds("user", "node", "local"), NoParams, storage, audited=False),
         "set_storage": Method(kinds("user", "local"), StorageParams, set_storage, admin=True, detail=_settings_set),
         "settings": Method(kinds("user", "node", "local"), NoParams, settings, audited=False),

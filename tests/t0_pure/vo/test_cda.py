@@ -9,11 +9,11 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from kits.vo import NOBODY, ROOT, World, proven
-from xtreemos.errors import TryLater, XosError
+from xtreemos.errors import TryLater, UsageError, XosError
 from xtreemos.fabric import jwt
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.query import BadQuery
-from xtreemos.vo import ssh, tokens
+from xtreemos.vo import oldest_release, ssh, tokens
 from xtreemos.vo.audit import verify_file
 from xtreemos.vo.cda import BadParams
 from xtreemos.vo.credentials import SessionKeys
@@ -733,7 +733,7 @@ def test_administrators_set_when_jobs_are_lost_and_how_often_they_are_saved(worl
     async def scene():
         await world.member()
         alice = world.caller(await world.login())
-        assert await world.cda.call("settings", alice, {}) == {"lost_after_s": None, "keep_s": None, "catalogue": "", "preempt_s": None, "oldest_release": "", "has_no_older_nodes": False}
+        assert await world.cda.call("settings", alice, {}) == {"lost_after_s": None, "keep_s": None, "catalogue": "", "preempt_s": None, "oldest_release": "", "has_no_older_nodes": False, "half_life_s": None}
         with pytest.raises(NotAllowed):
             await world.cda.call("set_settings", alice, {"lost_after_s": 900.0})
         with pytest.raises(NotAllowed):
@@ -748,7 +748,7 @@ def test_administrators_set_when_jobs_are_lost_and_how_often_they_are_saved(worl
         await world.cda.call("set_settings", ROOT, {"keep_s": 60.0})
         return await world.cda.call("settings", alice, {})
 
-    assert run(scene()) == {"lost_after_s": 900.0, "keep_s": 60.0, "catalogue": "", "preempt_s": None, "oldest_release": "", "has_no_older_nodes": False}
+    assert run(scene()) == {"lost_after_s": 900.0, "keep_s": 60.0, "catalogue": "", "preempt_s": None, "oldest_release": "", "has_no_older_nodes": False, "half_life_s": None}
 
 
 def test_administrators_set_shares_of_members_and_groups_and_the_audit_has_them(world):
@@ -773,6 +773,45 @@ def test_administrators_set_shares_of_members_and_groups_and_the_audit_has_them(
     assert run(scene()) == {"shares": {"alice": 0.5}}
     noted = [(one["detail"]["subject"], one["detail"]["set"]) for one in world.audited() if one["what"] == "cda.set_share" and one["allowed"]]
     assert noted == [("staff", "3"), ("alice", "0.5"), ("staff", "default")]
+
+
+def test_only_administrators_set_caps_and_the_half_life_and_only_where_all_nodes_obey_them(world):
+    async def cap(holder, caller=ROOT, **params):
+        rows = (await world.cda.call("set_cap", caller, {"holder": holder, **params}))["caps"]
+        return [tuple(row.values()) for row in rows]
+
+    async def scene():
+        await world.member()
+        alice = world.caller(await world.login())
+        for method, params in (("set_cap", {"holder": "alice", "jobs": 9}), ("set_settings", {"half_life_s": 7200.0})):
+            with pytest.raises(UsageError, match=r"need release 0\.5"):
+                await world.cda.call(method, ROOT, params)
+        await world.cda.desk.registry.settings.put("vo", oldest_release.OF_NEW_VO)
+        for method, params in (("set_cap", {"holder": "alice", "jobs": None}), ("set_settings", {"half_life_s": 7200.0})):
+            with pytest.raises(NotAllowed):
+                await world.cda.call(method, alice, params)
+        for bad in (-1, 1.5, "2", 1 << 40):
+            with pytest.raises(BadParams):
+                await cap("alice", cores=bad)
+        for bad in (0.0, float("nan"), 1e9):
+            with pytest.raises(BadParams):
+                await world.cda.call("set_settings", ROOT, {"half_life_s": bad})
+        for holder, each in (("staff", False), ("alice", True), ("", False)):
+            with pytest.raises(NoSuchMember):
+                await cap(holder, each=each, jobs=1)
+        assert (await world.cda.call("set_settings", ROOT, {"half_life_s": 7200.0}))["half_life_s"] == 7200
+        await cap("alice", cores=8)
+        await cap("", each=True, gpus=0)
+        assert await cap("alice", jobs=2) == [("", True, None, 0, None), ("alice", False, 8, None, 2)]
+        assert len((await world.cda.call("caps", alice, {}))["caps"]) == 2
+        with pytest.raises(NotAllowed, match="ignore the VO's caps"):
+            await world.cda.call("set_settings", ROOT, {"oldest_release": "0.4"})
+        await cap("", each=True, gpus=None)
+        return await cap("alice", cores=None, jobs=None)
+
+    assert run(scene()) == []
+    noted = [one["detail"] for one in world.audited() if one["what"] == "cda.set_cap" and one["allowed"]]
+    assert (noted[0]["subject"], noted[0]["set"]) == ("alice", "each=False cores=8")
 
 
 def test_every_decision_is_in_the_audit_without_secrets(world):

@@ -15,6 +15,7 @@ from xtreemos.vo.document import sign_document
 from xtreemos.vo.erasing import is_personal
 from xtreemos.vo.errors import AlreadyThere, NoSuchMember, NotAllowed, VoClosing
 from xtreemos.vo.founding import IssuingKeys, sign_dissolution
+from xtreemos.vo.model import CapRow, Caps
 from xtreemos.vo.oidc import accounts
 from xtreemos.vo.oidc.model import Grant, Identity
 
@@ -119,6 +120,7 @@ def test_only_the_name_of_an_erased_member_is_left_and_others_keep_everything(wo
         call(world, "set_manager", user=user, groups=["staff"])
         call(world, "set_end_date", user=user, until=START + DAY)
         call(world, "set_share", holder=user, share=2)
+        run(desk.registry.caps.change("vo", lambda old, user=user: Caps(caps=(*(old or Caps()).caps, CapRow(user, jobs=2)))))
         call(world, "set_budget", holder=user, core_hours=2)
         call(world, "set_storage", member_quotas={user: 5})
         call(world, "invite", user=user, again=True)

@@ -36,6 +36,9 @@ _OTHER_STATES = (
 _TOO_SMALL = r"has (?!booked)[^;()]* (?:cores|of memory), [^;()]* are wanted"
 _WAITS = {
     "waiting: for job": "Dependency",
+    r"the cap of \S+ is \S+ core": "AssocGrpCpuLimit",
+    r"the cap of \S+ is \S+ GPU": "AssocGrpGRES",
+    r"the cap of \S+ is \S+ job": "AssocGrpJobsLimit",
     "its start time": "BeginTime",
     "--at-once": "JobArrayTaskLimit",
     "no node that matches takes jobs now|is not here": "ReqNodeNotAvail",

@@ -33,7 +33,7 @@ import msgspec
 
 from xtreemos.aem import verdict
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.manager import gaps, hours, model, parallel
+from xtreemos.aem.manager import capping, gaps, hours, model, parallel
 from xtreemos.aem.manager.access import FileAccess
 from xtreemos.aem.manager.after import Gates
 from xtreemos.aem.manager.directory import Directory
@@ -418,6 +418,9 @@ class Machine:
                 self._end(job, Outcome.REJECTED, f"step {step.name} is under way already, as job {other}")
                 continue
             job.take_submission(spec, event.record, request)
+            if why := capping.why_never(job, self._accounts):
+                self._end(job, Outcome.REJECTED, why)
+                continue
             self._write(job, retry=spec.retry, submitted_at=spec.submitted_at, step=step, ancestors=spec.ancestors, parts=job.parts.count if job.parts else 0)
             self._steps.add(job)
             self._line_up(job)

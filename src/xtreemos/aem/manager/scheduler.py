@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from xtreemos.aem.course import Parts
-from xtreemos.aem.manager import parallel
+from xtreemos.aem.manager import capping, parallel
 from xtreemos.aem.manager.after import Gates
 from xtreemos.aem.manager.ahead import Ahead
 from xtreemos.aem.manager.claims import CANDIDATES_MAX, Claims
@@ -74,11 +74,14 @@ class Scheduler:
         self._claims = Claims(self._accounts, context.send, lambda: Clock(context.now_s(), context.now_at()))
         self.failing = Failing()
         self._patience = Patience(self._accounts)
-        self.turns = Turns(self.queue, self._claims, self.starting)
+        self.turns = Turns(self.queue, self._claims, self.starting, self._why_capped)
         self.preemption = Preemption(self._accounts, self.queue, self._claims, context.gates, context.preempt_s)
         self.gaps = Gaps(self._claims)
         self.outlook = Outlook(self.queue, self._claims, self._accounts, context.live_nodes)
         self._is_pool_stale = True
+
+    def _why_capped(self, job: Job) -> str:
+        return capping.why_waiting(job, self._accounts)
 
     def _shortlist(self, job: Job, request: Request, nodes: Mapping[str, NodeView], kept: Kept) -> Shortlist:
         if not self._table.is_large:
@@ -103,6 +106,8 @@ class Scheduler:
         """Return the node for a job and how many fit, or why the job has to wait. For `leaves_s` see `Claims.against`."""
         if reason := job.hours_reason:
             return Waiting(lambda: reason)
+        if capped := self._why_capped(job):
+            return Waiting(lambda: f"waiting: {capped}")
         self.failing.steer(job, nodes, self._now_s())
         kept = self._claims.against(job, nodes, leaves_s=leaves_s)
         if job.parts is not None and (waiting := self._too_few(job, job.parts, nodes, kept)) is not None:
@@ -140,7 +145,7 @@ class Scheduler:
         if self._is_pool_stale:
             self._is_pool_stale = False
             self._accounts.set_pool(sum((node.size() for node in nodes.values()), NOTHING))
-        self._claims.review(nodes, self.queue.__contains__)
+        self._claims.review(nodes, lambda job: job in self.queue and not self._why_capped(job))
         self._shortage.forget()
         self.outlook.forget()
         for job in self._claims.waiting():

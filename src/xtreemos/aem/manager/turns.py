@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -51,7 +51,8 @@ class _Entry:
 class Turns:
     """The waiting foreground jobs of one VO."""
 
-    def __init__(self, queue: FairQueue[Job], claims: Claims, starting: Starting) -> None:
+    def __init__(self, queue: FairQueue[Job], claims: Claims, starting: Starting, why_capped: Callable[[Job], str]) -> None:
+        self._why_capped = why_capped
         self._queue = queue
         self._claims = claims
         self._starting = starting
@@ -108,6 +109,8 @@ class Turns:
         if entry.node is not None:
             return Turn(node=entry.node.name, held=entry.held, booked=tuple(self._starting.nodes_of(entry.job)))
         job = entry.job
+        if capped := self._why_capped(job):  # it stays in the order, or its agent would take any room
+            return Turn(why=f"; {capped}")
         return Turn(is_queued=self._queue.waits_for_room(job), why=self._queue.whose_turn(job) + self._claims.why(job))
 
 

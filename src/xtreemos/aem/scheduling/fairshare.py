@@ -12,9 +12,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from xtreemos.aem.scheduling.caps import Cap, counted
 from xtreemos.aem.scheduling.model import NOTHING, Resources
 
 HALF_LIFE_S: Final = 24 * 3600.0
+"""Of past use, unless the VO has set another."""
 SAMPLE_S: Final = 1.0
 """Holdings are added to the decayed use, and shares are looked up, at most this often."""
 FORGOTTEN_SLOTS: Final = 1e-6
@@ -38,6 +40,9 @@ class Share(NamedTuple):
     weight: float = 1.0
     spent: frozenset[str] = frozenset()
     """Which of the user's budgets are spent: "cores", "gpus" or both."""
+    caps: tuple[Cap, ...] = ()
+    """See `caps.caps_of`."""
+    half_life_s: float = HALF_LIFE_S
 
 
 def share_of(user: str, groups: Iterable[str], shares: Mapping[str, float]) -> Share:
@@ -52,6 +57,8 @@ class _Account:
     held: Resources = NOTHING
     reported: Resources = NOTHING
     """The part of `held` that is known only from the word of nodes."""
+    counted: Resources = NOTHING
+    """What `held` counts for in caps."""
     past: Use = (0.0, 0.0, 0.0, 0.0)
 
 
@@ -71,13 +78,19 @@ class Accounts:
         self._share = share
         self._accounts: dict[str, _Account] = {}
         self._members: dict[str, list[_Account]] = {}
+        self._capped: dict[str, list[_Account]] = {}  # by the holder of a cap
         self._pool: Use = (0.0, 0.0, 0.0, 0.0)
 
     def _account(self, user: str) -> _Account:
         if (account := self._accounts.get(user)) is None:
             account = self._accounts[user] = _Account(self._share(user))
-            self._members.setdefault(account.share.holder, []).append(account)
+            self._enter(account)
         return account
+
+    def _enter(self, account: _Account) -> None:
+        self._members.setdefault(account.share.holder, []).append(account)
+        for holder in {cap.holder for cap in account.share.caps}:
+            self._capped.setdefault(holder, []).append(account)
 
     def set_pool(self, pool: Resources) -> None:
         """Take the sum of what the VO's nodes offer."""
@@ -87,13 +100,14 @@ class Accounts:
         """Count a job that got a node, or jobs that a node has reported."""
         account = self._account(user)
         account.held += amount
+        account.counted += counted(amount)
         if is_reported:
             account.reported += amount
 
     def give_back(self, user: str, amount: Resources, *, is_reported: bool = False) -> None:
         """Stop counting a job that `take` has counted."""
         account = self._account(user)
-        account.held = _less(account.held, amount)
+        account.held, account.counted = _less(account.held, amount), _less(account.counted, counted(amount))
         if is_reported:
             account.reported = _less(account.reported, amount)
 
@@ -106,13 +120,22 @@ class Accounts:
         """Return what the user's jobs have booked now."""
         return account.held if (account := self._accounts.get(user)) else NOTHING
 
+    def caps(self, user: str) -> tuple[Cap, ...]:
+        """Return the caps that bind a user."""
+        return self._account(user).share.caps
+
+    def counted(self, holder: str) -> Resources:
+        """Return what counts against the cap of a user or a group now."""
+        return sum((account.counted for account in self._capped.get(holder, ())), NOTHING)
+
     def advance(self, now_s: float) -> None:
         """Charge the present holdings for the time since the last call. Call it before the holdings change."""
         if now_s - self._at_s < SAMPLE_S:
             return
-        kept, self._at_s = 0.5 ** ((now_s - self._at_s) / HALF_LIFE_S), now_s
-        self._members = {}
+        passed_s, self._at_s = now_s - self._at_s, now_s
+        self._members, self._capped = {}, {}
         for user, account in list(self._accounts.items()):
+            kept = 0.5 ** (passed_s / account.share.half_life_s)
             cpus, memory_bytes, slots, gpus = (
                 past * kept + held * (1 - kept) for past, held in zip(account.past, _use(account.held), strict=True)
             )
@@ -120,11 +143,12 @@ class Accounts:
                 del self._accounts[user]
                 continue
             account.past, account.share = (cpus, memory_bytes, slots, gpus), self._share(user)
-            self._members.setdefault(account.share.holder, []).append(account)
+            self._enter(account)
 
     def charge_past(self, user: str, amount: Resources, seconds: float) -> None:
         """Add to a user's decayed use as if a job had held `amount` for the last `seconds`."""
-        account, weight = self._account(user), 1 - 0.5 ** (seconds / HALF_LIFE_S)
+        account = self._account(user)
+        weight = 1 - 0.5 ** (seconds / account.share.half_life_s)
         cpus, memory_bytes, slots, gpus = (past + part * weight for past, part in zip(account.past, _use(amount), strict=True))
         account.past = cpus, memory_bytes, slots, gpus
 
@@ -192,8 +216,8 @@ class Accounts:
 
     def restore(self, snapshot: Mapping[str, SavedUse], age_s: float, gpus: Mapping[str, float] | None = None) -> None:
         """Continue from a snapshot that was taken `age_s` ago."""
-        kept = 0.5 ** (max(0.0, age_s) / HALF_LIFE_S)
         for user, (cpus, memory_bytes, slots) in snapshot.items():
+            kept = 0.5 ** (max(0.0, age_s) / self._account(user).share.half_life_s)
             self._account(user).past = cpus * kept, memory_bytes * kept, slots * kept, (gpus or {}).get(user, 0.0) * kept
 
 

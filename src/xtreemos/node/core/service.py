@@ -57,7 +57,7 @@ CDA_METHODS = (
     "images", "offer_image", "set_default_image",
     "attest_node", "standing_on", "set_standing_on",
     "standing_on_of", "rule_versions", "rule_version", "set_budget", "defaults", "set_defaults",
-    "storage", "set_storage", "home_site", "shares", "set_share",
+    "storage", "set_storage", "home_site", "shares", "set_share", "caps", "set_cap",
     "create_site", "replace_head", "renew_site_keys", "remove_site", "site_list", "site", "own_site",
     "personal_invite", "personal_join", "personal_renew", "personal_remove", "personal_list", "set_personal_limit",
 )  # fmt: skip

@@ -30,6 +30,7 @@ from xtreemos.node.jobs.running import SANDBOX, Running
 
 _KEPT = Refusal(Obstacle.FULL, "keeps its free room for another VO, whose turn it is")
 _CLAIMED = Refusal(Obstacle.FULL, "keeps its free room for jobs that wait")
+_CAPPED = Refusal(Obstacle.FULL, "starts a job that counts against a cap only in its turn")
 
 
 def _total(attempts: Iterable[Running]) -> Resources:
@@ -121,6 +122,7 @@ class Ledger:
         self._reserved: Callable[[str], Mapping[str, Resources]] = lambda _vo: {}
         self._demand: Callable[[], Mapping[str, tuple[Wanted, ...]]] = dict
         self._has_line: Callable[[str], bool] = lambda _vo: False
+        self._needs_turn: Callable[[JobSpec], bool] = lambda _spec: False
         self._cards: Callable[[], Sequence[gpus.Card]] = tuple
         self._shares: Mapping[str, float] = {}
         self._served: dict[str, None] = {}  # the VO that started a job last is at the end
@@ -143,6 +145,10 @@ class Ledger:
     def follow_demand(self, demand: Callable[[], Mapping[str, tuple[Wanted, ...]]], has_line: Callable[[str], bool]) -> None:
         """Take the functions that return, by VO, the jobs that wait for room here, and whether some of them wait on the node itself."""
         self._demand, self._has_line = demand, has_line
+
+    def follow_caps(self, needs_turn: Callable[[JobSpec], bool]) -> None:
+        """Take the function that tells whether a cap keeps a foreground job from taking free room before its turn."""
+        self._needs_turn = needs_turn
 
     def follow_cards(self, cards: Callable[[], Sequence[gpus.Card]]) -> None:
         """Take the function that returns the GPUs which the owner lends."""
@@ -321,7 +327,7 @@ class Ledger:
             request = request._replace(resources=request.resources - Resources(slots=1))
         facts = (self._facts if request.where else self._checked_facts)(spec.vo)
         summary = self._summary(spec.vo, self.entries(), lenders_max=None)
-        pipeline = self.pipeline(spec)
+        pipeline, is_capped = self.pipeline(spec), order is Order.YIELDS and self._needs_turn(spec)
         shared = Resources(_limits(pipeline).cpus) if pipeline else NOTHING
         if pipeline and (shared != NOTHING or _expected(pipeline) != NOTHING) and order is Order.YIELDS:
             order = Order.OUTSIDE  # the waiting jobs may be waiting for the pipeline's end
@@ -348,13 +354,16 @@ class Ledger:
             refusal = self._why_ancestors_block(spec) or refusal
         if refusal is None and needs_slot and not is_exempt:
             refusal = self._why_kept(spec.vo, request, state, order)
+        if refusal is None and is_capped:
+            refusal = _CAPPED
         if (refusal is None or refusal.is_busy) and auxiliary.is_transfer(spec):
             refusal = self._why_no_transfer(spec)
         if refusal is None:
             return None
         text = f"node {self._node} {refusal.reason}"
         if refusal.is_busy:
-            return NodeFull(text, "wait, or ask for another node", is_reserved=refusal.obstacle is Obstacle.RESERVED)
+            is_reserved = refusal.obstacle is Obstacle.RESERVED
+            return NodeFull(text, "wait, or ask for another node", is_reserved=is_reserved, is_capped=refusal is _CAPPED)
         return NotMatching(text, "see `xos nodes --where ...`" if refusal.obstacle is Obstacle.NOT_MATCHING else "")
 
     def _why_no_transfer(self, spec: JobSpec) -> Refusal | None:

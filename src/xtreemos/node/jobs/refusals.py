@@ -13,13 +13,17 @@ class NodeFull(TryLater):
 
     code = "node-full"
 
-    def __init__(self, message: str, hint: str = "", *, is_reserved: bool = False) -> None:
-        """`is_reserved`: a reservation is in the way. That is a field and no code, because earlier agents wait only for this code."""
+    def __init__(self, message: str, hint: str = "", *, is_reserved: bool = False, is_capped: bool = False) -> None:
+        """`is_reserved`: a reservation is in the way. That is a field and no code, because earlier agents wait only for this code.
+
+        `is_capped`: the node has room, but only the manager knows whether the job is within its user's caps.
+        """
         super().__init__(message, hint)
         self.is_reserved = is_reserved
+        self.is_capped = is_capped
 
     def to_wire(self) -> dict[str, Any]:
-        return super().to_wire() | {"reserved": self.is_reserved}
+        return super().to_wire() | {"reserved": self.is_reserved} | ({"capped": True} if self.is_capped else {})
 
 
 class NotMatching(TryLater):

@@ -40,6 +40,7 @@ class RootlessFeatures(Features):
         """The order is that of `Features.in_order`."""
         node, jobs = self._node, self.jobs
         assert node.config.rootless is not None
+        jobs.ledger.follow_caps(lambda _spec: False)  # the node is its member's own
         role, part = node.config.rootless.slurm, node.config.rootless.personal_grid
         of_files: list[Component | JobHook] = [
             SharedVolumes(node.vos),

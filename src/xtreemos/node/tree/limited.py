@@ -35,7 +35,7 @@ _NEEDS: Final = {
         files.delegate files.leave site.ask site.registry site.submit site.token reserve.list service.find
         job.list job.processes job.running job.stat job.wait ssh.sessions
         cda.challenge cda.renew cda.logout cda.whoami cda.sessions cda.login_way cda.trust cda.node_list cda.members cda.member
-        cda.rules cda.settings cda.storage cda.defaults cda.shares cda.isolation cda.images cda.standing_on cda.services
+        cda.rules cda.settings cda.storage cda.defaults cda.shares cda.caps cda.isolation cda.images cda.standing_on cda.services
         cda.site cda.site_list cda.temporary_vo cda.temporary_vos cda.topics cda.withdrawals cda.reminders""",
     ),
     **_each(

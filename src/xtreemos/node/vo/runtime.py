@@ -33,7 +33,8 @@ from xtreemos.aem.manager.model import GONE_S, Revocations
 from xtreemos.aem.manager.ports import MANAGER_LEASE
 from xtreemos.aem.manager.role import roles_shown
 from xtreemos.aem.manager.signed import Submission, peek_chain, peek_spec, verify_submission
-from xtreemos.aem.scheduling.fairshare import Share, share_of
+from xtreemos.aem.scheduling.caps import Cap, caps_of
+from xtreemos.aem.scheduling.fairshare import HALF_LIFE_S, Share, share_of
 from xtreemos.errors import NotFound, RemoteError, TryLater, XosError, errors_in
 from xtreemos.fabric import guard, jwt, subjects
 from xtreemos.fabric.caller import Caller
@@ -80,6 +81,7 @@ from xtreemos.vo.errors import BadCredential, BadKeyFile, Revoked, VoClosing
 from xtreemos.vo.founding import GridSecrets, IssuingKeys, VoSecrets, fabric_dns, load_grid, load_vo, save
 from xtreemos.vo.grid import SiteEntry, VoEntry
 from xtreemos.vo.model import (
+    Caps,
     Closing,
     DefaultLimits,
     Isolation,
@@ -133,6 +135,22 @@ _RECORDS: dict[str, type[Record]] = {"user": PublicUser, "node": PublicNode, "si
 @functools.lru_cache(16)
 def _shares_in(record: bytes | None) -> Mapping[str, float]:
     return {} if record is None else Shares.from_bytes(record).shares
+
+
+@functools.lru_cache(16)
+def _settings_in(record: bytes | None) -> JobSettings:
+    return JobSettings() if record is None else JobSettings.from_bytes(record)
+
+
+@functools.lru_cache(16)
+def _caps_in(record: bytes) -> tuple[Cap, ...]:
+    return tuple(Cap(one.holder, one.cores, one.gpus, one.jobs, one.each) for one in Caps.from_bytes(record).caps)
+
+
+@functools.lru_cache(16384)
+def _caps_for(record: bytes, user: str, groups: tuple[str, ...]) -> tuple[Cap, ...]:
+    """The manager asks this of every account, once a second."""
+    return caps_of(user, groups, _caps_in(record))
 
 
 @functools.lru_cache(16384)
@@ -780,8 +798,7 @@ class VoRuntime:
 
     def settings(self) -> JobSettings:
         """Return what the VO's administrators have set for all its jobs."""
-        held = self.public.get("settings.vo")
-        return JobSettings() if held is None else JobSettings.from_bytes(held)
+        return _settings_in(self.public.get("settings.vo"))
 
     def oldest_release(self) -> str:
         """Return the oldest release that the VO admits; "" if it admits all."""
@@ -806,7 +823,13 @@ class VoRuntime:
         groups = self.users[user].groups if user in self.users else ()
         own = budgets.binding(self.public, user, groups, gpus=True)
         spent = frozenset("gpus" if one.counts_gpus else "cores" for one in own if budgets.level_of(one, time.time()) >= budgets.SPENT)
-        return share_of(user, groups, _shares_in(self.public.get("shares.vo")))._replace(spent=spent)
+        share = share_of(user, groups, _shares_in(self.public.get("shares.vo")))
+        return share._replace(spent=spent, caps=self.caps_of(user), half_life_s=self.settings().half_life_s or HALF_LIFE_S)
+
+    def caps_of(self, user: str) -> tuple[Cap, ...]:
+        """Return the caps that bind a member."""
+        held = self.public.get("caps.vo")
+        return _caps_for(held, user, self.users[user].groups if user in self.users else ()) if held else ()
 
     def core(self) -> CdaClient:
         """Return the way to the VO's core nodes, as this node and with what it knows of them now."""

@@ -45,6 +45,16 @@ def test_use_decays_by_half_in_a_day_and_is_forgotten_in_the_end():
     assert accounts.snapshot() == {}
 
 
+def test_use_decays_by_the_half_life_of_the_vo_also_across_a_failover():
+    week_s = 7 * HALF_LIFE_S
+    accounts, successor = (Accounts(0.0, lambda user: Share(user, half_life_s=week_s)) for _ in range(2))
+    accounts.take("alice", Resources(slots=10))
+    accounts.advance(week_s)
+    successor.set_pool(Resources(slots=10))
+    successor.restore(accounts.snapshot(), week_s)
+    assert successor.priority("alice")[0] == pytest.approx(0.25)
+
+
 def test_a_users_own_share_overrules_those_of_the_groups_of_which_the_largest_counts():
     shares = {"alice": 0.5, "staff": 3.0, "students": 2.0}
     assert share_of("alice", ["staff"], shares) == Share("alice", 0.5)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from xtreemos.aem.agent.runs.foreground.refusals import Refusals, about
+from xtreemos.aem.agent.runs.foreground.refusals import Refusals, about, why_capped
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.fit import explain
@@ -44,7 +44,7 @@ class Placing:
     def note_refusals(self, refusals: Refusals, turn: str = "") -> None:
         """Note that the job waits for capacity after these refusals. `turn`: see `queueing.Place.why`."""
         self.refused = {name: about(name, error) for name, error in refusals}
-        self.note_wait(f"no node has room ({explain(self.refused.items())}){turn}")
+        self.note_wait(why_capped(refusals, turn) or f"no node has room ({explain(self.refused.items())}){turn}")
 
     def note_wait(self, why: str) -> None:
         """Note that the job waits."""

@@ -22,8 +22,15 @@ def about(node: str, error: XosError) -> str:
     return f"it {error.message.removeprefix(subject)}" if error.message.startswith(subject) else error.message
 
 
+def why_capped(refusals: Refusals, turn: str) -> str:
+    """Say why a job waits for which a node has room, but which counts against a cap; "" of any other job."""
+    return f"the job needs its turn{turn}" if any(wire_of(error).get("capped") for _node, error in refusals) else ""
+
+
 def why_full(refusals: Refusals, turn: str = "") -> str:
     """Say why a job waits for capacity. `turn`: see `queueing.Place.why`."""
+    if capped := why_capped(refusals, turn):
+        return capped
     if held := [error.message for _node, error in refusals if is_reserved(error)]:
         return held[0]
     reasons = explain((node, about(node, error)) for node, error in refusals)

@@ -1,0 +1,72 @@
+"""The caps on what a member or a group uses at once, and their reasons. Pure.
+
+The manager decides whether a job waits for a cap (`manager/capping.py`), because only it sees all nodes. A node refuses a foreground job
+that could never fit, and sends any other one to the manager for its turn (`node/jobs/capping.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from typing import Final, NamedTuple
+
+from xtreemos.aem.scheduling.model import Resources
+
+_ROUNDING: Final = 1e-6
+
+
+class Cap(NamedTuple):
+    """The most that a member, or all members of a group together, may use. None: no limit."""
+
+    holder: str
+    cores: float | None = None
+    gpus: int | None = None
+    jobs: int | None = None
+    is_each: bool = False
+    """It applies to each member of the group separately; with an empty `holder`, to each member of the VO."""
+
+
+def binding_caps(user: str, groups: Collection[str], caps: Collection[Cap]) -> tuple[Cap, ...]:
+    """Return the caps that bind a member. The member's own cap replaces those for each member, but not those of whole groups."""
+    own = [one for one in caps if one.holder == user and not one.is_each]
+    each = [one for one in caps if one.is_each and (not one.holder or one.holder in groups)]
+    return (*(own or each), *(one for one in caps if one.holder in groups and not one.is_each))
+
+
+def caps_of(user: str, groups: Collection[str], caps: Collection[Cap]) -> tuple[Cap, ...]:
+    """Return `binding_caps`, each with the holder whose use it limits."""
+    return tuple(one._replace(holder=user, is_each=False) if one.is_each else one for one in binding_caps(user, groups, caps))
+
+
+def counted(amount: Resources) -> Resources:
+    """Return what jobs count for in a cap. Each counts as at least one core, or a job without `--cpus` would cost nothing."""
+    return Resources(max(amount.cpus, amount.slots), 0, amount.slots, amount.gpus)
+
+
+def of_parts(each: Resources, count: int) -> Resources:
+    """Return what a job counts for that has so many parts."""
+    return counted(Resources(each.cpus * count, 0, count, each.gpus * count))
+
+
+def _exceeded(cap: Cap, used: Resources, wanted: Resources) -> tuple[str, float, float] | None:
+    """Return the first limit that a job would exceed, in words, with the amounts that are in use and wanted."""
+    rows = (
+        (cap.gpus, "GPU", used.gpus, wanted.gpus),
+        (cap.cores, "core", used.cpus, wanted.cpus),
+        (cap.jobs, "job", used.slots, wanted.slots),
+    )
+    for limit, unit, has, wants in rows:
+        if limit is not None and wants and has + wants > limit + _ROUNDING:
+            return f"the cap of {cap.holder} is {limit:g} {unit}{'' if limit == 1 else 's'} at once", has, wants
+    return None
+
+
+def why_never(caps: Iterable[Cap], wanted: Resources) -> str:
+    """Return why a job that counts as `wanted` exceeds a cap by itself; "" if it does not."""
+    found = next(filter(None, (_exceeded(cap, Resources(), wanted) for cap in caps)), None)
+    return f"{found[0]}, and the job alone counts as {found[2]:g}" if found else ""
+
+
+def why_not_now(caps: Iterable[Cap], used_by: Callable[[str], Resources], wanted: Resources) -> str:
+    """Return why a job does not fit beside the other jobs of a cap's holder; "" if it does."""
+    found = next(filter(None, (_exceeded(cap, used_by(cap.holder), wanted) for cap in caps)), None)
+    return f"{found[0]}, with {found[1]:g} in use and {found[2]:g} more wanted" if found else ""

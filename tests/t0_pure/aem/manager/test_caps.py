@@ -1,0 +1,134 @@
+"""The caps of members and groups in the real manager, on ideal nodes."""
+
+import msgspec
+import pytest
+
+from kits.cluster import Cluster
+from xtreemos.aem.course import Course, Parts
+from xtreemos.aem.jobspec import Ancestor
+from xtreemos.aem.manager.events import AnswerUser
+from xtreemos.aem.manager.model import Outcome, State, Turn, TurnWish
+from xtreemos.aem.scheduling import caps
+from xtreemos.aem.scheduling.caps import Cap
+from xtreemos.aem.scheduling.fairshare import Share
+from xtreemos.aem.scheduling.model import Resources
+
+MINUTE, HOUR = 60.0, 3600.0
+GROUPS = {"alice": ["staff"], "bob": ["staff"], "carol": []}
+
+
+def cap(vo, *rows):
+    vo.shares.update({user: Share(user, caps=caps.caps_of(user, groups, rows)) for user, groups in GROUPS.items()})
+    vo.run(2)
+    return vo
+
+
+def running(vo, user):
+    return sum(row.state is State.PLACED and row.user == user for row in vo.rows.values())
+
+
+def turn(vo, job, **fields):
+    sent = vo.ask("turn", **msgspec.to_builtins(TurnWish(job=job, **fields))) + vo.wait(0.6)
+    (answer,) = [msgspec.convert(one.message.result, Turn) for one in sent if isinstance(one, AnswerUser)]
+    return answer
+
+
+def test_an_own_cap_replaces_those_for_each_member_but_not_that_of_a_group():
+    rows = [Cap("", gpus=4, is_each=True), Cap("staff", jobs=5, is_each=True), Cap("staff", cores=9), Cap("alice", gpus=8)]
+    assert caps.caps_of("alice", ["staff"], rows) == (Cap("alice", gpus=8), Cap("staff", cores=9))
+    assert caps.caps_of("bob", ["staff"], rows) == (Cap("bob", gpus=4), Cap("bob", jobs=5), Cap("staff", cores=9))
+    assert caps.caps_of("carol", [], rows) == (Cap("carol", gpus=4),)
+
+
+def test_a_cap_on_gpus_binds_only_jobs_with_gpus():
+    own, used = [Cap("alice", gpus=2)], Resources(9, 0, 9, 3)
+    assert not caps.why_not_now(own, lambda _holder: used, Resources(1, 0, 1))
+    assert "2 GPUs at once, with 3 in use" in caps.why_not_now(own, lambda _holder: used, Resources(1, 0, 1, 1))
+    assert "alone counts as 4" in caps.why_never(own, caps.of_parts(Resources(gpus=2), 2))
+
+
+@pytest.mark.parametrize(
+    ("limit", "fields", "count", "why"),
+    [
+        ({"jobs": 3}, {}, 3, "3 jobs at once, with 3 in use and 1 more wanted"),
+        ({"cores": 7}, {"cpus": 2.0}, 3, "7 cores at once, with 6 in use and 2 more wanted"),
+        ({"cores": 4}, {}, 4, "4 cores at once, with 4 in use and 1 more wanted"),
+    ],
+)
+def test_a_members_jobs_stay_within_the_cap_and_say_so(limit, fields, count, why):
+    vo = cap(Cluster(), Cap("alice", **limit))
+    jobs = vo.sub("alice", HOUR, 4 * count, **fields)
+    vo.sub("bob", HOUR, 10)
+    assert (running(vo, "alice"), running(vo, "bob")) == (count, 10)
+    assert vo.reason(jobs[-1]) == f"waiting: the cap of alice is {why}"
+    vo.fail_over()
+    assert running(vo, "alice") == count
+    assert vo.run(9 * HOUR, until=lambda: jobs[-1] in vo.started) == 3 * HOUR
+
+
+def test_the_members_of_a_group_divide_its_cap():
+    vo = cap(Cluster(), Cap("staff", jobs=6))
+    for user in GROUPS:
+        vo.sub(user, 10 * MINUTE, 300)
+    vo.run(2 * HOUR + 1)
+    assert [running(vo, user) for user in GROUPS] == [3, 3, 18]
+
+
+def test_all_parts_of_a_parallel_job_count():
+    vo = cap(Cluster(), Cap("alice", cores=7))
+    first, second = (vo.sub("alice", HOUR, course=Course(parts=Parts(2, cpus=2.0)))[0] for _ in range(2))
+    assert first in vo.started
+    assert "with 4 in use and 4 more wanted" in vo.reason(second)
+
+
+@pytest.mark.parametrize("fields", [{"cpus": 6.0}, {"course": Course(parts=Parts(3, cpus=2.0))}])
+def test_a_job_that_could_never_fit_its_cap_is_rejected(fields):
+    vo = cap(Cluster(), Cap("staff", cores=5))
+    (job,) = vo.sub("alice", HOUR, **fields)
+    assert vo.rows[job].outcome is Outcome.REJECTED
+    assert vo.reason(job) == "the cap of staff is 5 cores at once, and the job alone counts as 6"
+
+
+def test_a_lowered_cap_ends_no_job_and_a_raised_one_lets_them_start():
+    vo = Cluster(1)
+    _first, second = vo.sub("alice", HOUR, 2, cpus=8.0)
+    cap(vo, Cap("alice", cores=4))
+    assert running(vo, "alice") == 1
+    vo.run(2 * HOUR)
+    assert vo.reason(second).endswith("it starts only if an administrator raises the cap again")
+    cap(vo)
+    assert second in vo.started
+
+
+@pytest.mark.parametrize("has_room_first", [False, True])
+def test_no_room_is_kept_for_a_job_that_waits_for_its_cap(has_room_first):
+    vo = Cluster(1)
+    vo.sub("alice", 9 * HOUR, cpus=1.0)
+    vo.sub("carol", iter(range(600, 9000, 60)).__next__, 100, cpus=1.0)
+    if not has_room_first:
+        cap(vo, Cap("alice", cores=7))
+    (large,) = vo.sub("alice", HOUR, cpus=7.0)
+    vo.run(13 * MINUTE)
+    assert (running(vo, "carol") < 7) == has_room_first
+    cap(vo, Cap("alice", cores=7))
+    assert running(vo, "carol") == 7
+    assert vo.reason(large).endswith("7 more wanted")
+
+
+def test_a_child_is_told_that_its_parent_counts_and_does_not_pass_for_a_job_that_awaits_its_turn():
+    vo = cap(Cluster(), Cap("alice", jobs=1))
+    (parent,) = vo.sub("alice", HOUR)
+    (child,) = vo.sub("alice", HOUR, ancestors=(Ancestor(parent, 1),))
+    view = vo.machine.view(vo.machine._jobs[child])
+    assert view["reason"].endswith("the jobs that have started it count, too")
+    assert not view["awaits_turn"], "the parent's agent warns only of other children"
+
+
+def test_a_foreground_job_gets_a_turn_only_within_the_cap_and_stays_in_the_order():
+    vo = cap(Cluster(), Cap("alice", jobs=2))
+    assert turn(vo, "first").node
+    assert turn(vo, "wide", parts=2) == Turn(why="; the cap of alice is 2 jobs at once, with 1 in use and 2 more wanted")
+    assert turn(vo, "second").node
+    assert not turn(vo, "third").node
+    turn(vo, "first", is_over=True)
+    assert turn(vo, "third").node
