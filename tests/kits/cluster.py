@@ -35,6 +35,8 @@ class Cluster(Bench):
         self.failed = set()
         self.failing = {}
         """By node, the last `ReportReply.failing`."""
+        self.facts = None
+        """Returns the facts of a node, if the nodes are to report any."""
         self.audited = []
         self.charged = []
         """Each `ReportReply.held` that was not empty."""
@@ -104,6 +106,7 @@ class Cluster(Bench):
                 del jobs[end.job, end.attempt]
             live = [Live(job, attempt, self.started[job][0]) for job, attempt in jobs]
             report = Report(node=node, store="s", clock_id="boot", clock_s=self.now_s, capacity=capacity, live=live, ended=ended)
+            report = report if self.facts is None else msgspec.structs.replace(report, facts=self.facts(node))
             reports.append(Reported(report, node))
         self._obey(self.on(*reports))
 

@@ -611,6 +611,7 @@ XOSD_SOCKET = (
     Row("cluster.invite",       "+ X X", then="not-found"),
     Row("cluster.remove",       "+ X X", then="not-found"),
     Row("cluster.show",         "+ X X", then="not-found"),
+    Row("pause_at",             "+ X X", lambda s: {"at": 0}),
     Row("pause",                "+ X X", lambda s: {"on": False}),
     Row("account.map",          "+ X X", then="not-found"),
     Row("account.unmap",        "+ X X", then="not-found"),

@@ -99,3 +99,27 @@ def test_a_foreground_job_that_cannot_migrate_is_refused_only_for_a_time_that_it
         grid.out("xos run -n --node n2 true")
     finally:
         grid.out("xos vo defaults --time none")
+
+
+@pytest.mark.story
+def test_a_failing_health_script_and_announced_maintenance_keep_jobs_off_the_node(grid, owner):
+    script = "/run/node-health"
+    owner(f"printf '#!/bin/sh\\necho no scratch; exit 1\\n' >{script}; chmod 755 {script}")
+    for command in (f"xos up --health-script {script}", "xos pause --at 2h", "xos pause --cancel"):
+        assert b"root" in grid.sh(command, node="n2").stderr  # a member is not the owner
+    try:
+        owner(f"xos up --health-script {script}")
+        until(lambda: "takes no new jobs because its health script fails: no scratch" in grid.out("xos nodes"))
+        assert b"no scratch" in grid.sh("xos run --node n2 -- true").stderr
+        long, short = (grid.out(f"xos sub --node n2 --time {limit} -- true").strip() for limit in ("3h", "1h"))
+        until(lambda: "no scratch" in grid.row(short)["reason"])
+
+        owner("xos pause --at 2h && xos up --health-script none")
+        grid.out(f"xos wait {short}")
+        until(lambda: "too soon for a job with a time limit of 3 h" in grid.row(long)["reason"])
+        assert "will be paused for maintenance at" in grid.out("xos nodes")
+        owner("xos pause --at 1s")
+        until(lambda: "its owner has paused it" in grid.out("xos nodes"))
+    finally:
+        owner(f"xos up --health-script none; xos pause --cancel; xos pause --end; rm {script}")
+    grid.out(f"xos wait {long}")

@@ -247,3 +247,24 @@ def test_a_checkpointed_job_fills_a_gap_leaves_it_and_goes_on_without_a_repeated
     assert ("could not be saved" if lock else "preempted for bob") in both.row(filler)["before"][0]["what"]
     lines = both.out(f"cat {folder}/lines").split()
     assert lines == [str(number) for number in range(1, len(lines) + 1)]
+
+
+@pytest.mark.story
+def test_a_cap_keeps_detached_and_foreground_jobs_waiting_on_an_idle_grid(both):
+    alone = "sh -c 'mkdir capped && sleep 0.3 && rmdir capped'"
+    assert b"not an administrator" in both.sh("xos vo cap bob --jobs 9", user="bob").stderr
+    try:
+        both.out("xos vo cap bob --jobs 1 --cores 1")
+        until(lambda: b"the job alone counts as 2" in both.sh("xos run --nodes 2 -- true", user="bob").stderr, "the cap")
+        until(lambda: both.sh("xos wait $(xos sub --cpus 2 -- true)", user="bob").returncode, "the cap at the manager")
+        first, second = both.out(f"xos sub -- sleep 600; xos sub -- {alone}", user="bob").split()
+        with ThreadPoolExecutor(3) as pool:
+            runs = [pool.submit(both.sh, f"xos run -- {alone}", user="bob") for _ in range(3)]
+            try:
+                until(lambda: both.out("xos ps", user="bob").count("the cap of bob is 1 core at once") == 4, "the reasons")
+            finally:
+                both.out(f"xos kill -9 {first}", user="bob")
+            assert [run.result().returncode for run in runs] == [0, 0, 0]
+        both.out(f"xos wait {second}", user="bob")
+    finally:
+        both.out("xos vo cap bob --jobs none --cores none")

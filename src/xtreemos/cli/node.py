@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from xtreemos.cli import context, guests
+from xtreemos.cli import context, guests, owner
 from xtreemos.cli.troubles import full_disks, line, older_daemons, troubles, unfinished_upgrade
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.foundation import releases
@@ -410,6 +410,8 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
         print("the grid grows to three core nodes: log-ins and submissions wait meanwhile, programs run on")
     if found.get("paused"):
         print("this machine is paused: it takes no jobs until you run `xos pause --end`")
+    if found.get("pause_at"):
+        print(owner.announced(found["pause_at"]))
     if is_reserved:
         print("this machine is reserved, so other jobs wait; root can end that with `xos reserve --end ID`")
     _print_lending(lending)

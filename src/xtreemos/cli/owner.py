@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
+import time
 from typing import Annotated
 
 import typer
 
 from xtreemos.cli import context
 from xtreemos.errors import RemoteError, Unreachable, UsageError
+from xtreemos.foundation.clocks import moment, span
 
 _NAMED = {
     "member": "  {node} is the machine that has this name in VO {vo} now",
@@ -59,14 +62,54 @@ async def _named_machines(check: list[str]) -> list[dict[str, str]]:
     return rows
 
 
-def pause(end: Annotated[bool, typer.Option("--end", help="Take jobs again.")] = False) -> None:
+def pause(
+    end: Annotated[bool, typer.Option("--end", help="Take jobs again.")] = False,
+    at: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", help="Announce the pause for 18:00, '2027-03-01 08:00' or 3h from now. Only jobs that end before it still start."),
+    ] = None,
+    cancel: Annotated[bool, typer.Option("--cancel", help="Call off the announced pause.")] = False,
+) -> None:
     """Stop accepting jobs, and migrate the running ones away. Jobs that cannot migrate, or that have `--node`, keep running here."""
     context.need_root()
+    from xtreemos.node.moves import wishes
+
+    if end + cancel + (at is not None) > 1:
+        context.fail(UsageError("--at, --cancel and --end exclude each other"))
+    if cancel or at is not None:
+        print(context.run(_announce(at)))
+        return
     rows = context.run(context.admin_call("pause", {"on": not end}, None))
     for row in rows:
         print(line_of(row))
     later = "; those that stay are tried again" if any(row["stays"] for row in rows) else ""
     print("this machine takes jobs again" if end else f"this machine takes no jobs until you run `xos pause --end`{later}")
+    if begins_at := wishes.pause_at(context.node_paths()):
+        print(announced(begins_at))
+
+
+def announced(begins_at: float) -> str:
+    """Tell the owner of an announced pause."""
+    return f"this machine will be paused at {moment(begins_at)}, in {span(begins_at - time.time())}; `xos pause --cancel` calls that off"
+
+
+async def _announce(at: str | None) -> str:
+    """Announce a pause, or with None call it off, and return the confirmation."""
+    from xtreemos.aem.agent.commands.since import ahead_at
+    from xtreemos.fabric.rpc import NoSuchMethod
+
+    if at is not None and at.replace(".", "", 1).isdecimal():  # 18 may be meant as a time of day
+        raise UsageError(f"--at {at[:20]} has no unit", "write for example 18:00 or 3h")
+    begins_at = 0 if at is None else math.ceil(ahead_at(at, time.time()))
+    try:
+        answer = await context.admin_call("pause_at", {"at": begins_at})
+    except RemoteError as error:
+        if error.code != NoSuchMethod.code:
+            raise
+        raise UsageError("the running node is of an earlier version, and cannot announce a pause", "type: xos up --restart") from error
+    if begins_at:
+        return announced(begins_at)
+    return "the announced pause is called off" if answer["before"] else "no pause is announced; `xos pause --end` ends one that has begun"
 
 
 def line_of(row: dict[str, str]) -> str:

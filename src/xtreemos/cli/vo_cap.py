@@ -78,5 +78,5 @@ def binding(rows: list[dict[str, Any]], user: str, groups: list[str]) -> list[di
     """Return the rows that bind a member."""
     from xtreemos.aem.scheduling.caps import Cap, binding_caps
 
-    caps = {Cap(row["holder"], *(row[name] for name in _LIMITS), is_each=row["each"]): row for row in rows}
+    caps = {Cap(row["holder"], row["cores"], row["gpus"], row["jobs"], row["each"]): row for row in rows}
     return [caps[one] for one in binding_caps(user, groups, caps)]

@@ -40,6 +40,7 @@ from xtreemos.node.files import servers
 from xtreemos.node.files.binds import unbind_all
 from xtreemos.node.files.directory import names_of
 from xtreemos.node.files.service import FileService
+from xtreemos.node.health.script import HealthScript
 from xtreemos.node.health.service import Health
 from xtreemos.node.jobs import eviction
 from xtreemos.node.jobs.descriptors import Deposits
@@ -51,6 +52,7 @@ from xtreemos.node.jobs.reservations import Reservations
 from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.lending.service import Lending
+from xtreemos.node.maintenance import PAUSE_AHEAD_S_MAX, Maintenance
 from xtreemos.node.moves import wishes
 from xtreemos.node.moves.service import MoveService
 from xtreemos.node.outdated import Outdated, release_status
@@ -93,6 +95,8 @@ class Features(Protocol):
 
     jobs: LocalJobs
     availability: Availability
+    health_script: HealthScript
+    maintenance: Maintenance
     lending: Lending
     core: CoreService
     dissolving: Dissolving
@@ -140,6 +144,7 @@ class Admin(Component):
             "vo.joined": self._vo_joined,
             "leave": self._leave,
             "pause": self._pause,
+            "pause_at": self._pause_at,
             **self._features.cluster.methods_of_root(),
             **self._features.mapped.methods_of_root(),
             **self._features.reservations.methods_of_root(),
@@ -218,7 +223,7 @@ class Admin(Component):
             "unexposed": features.ingress.troubles, "console": features.consoles.trouble,
             "unserved": [{"vo": vo, "reason": error.line()} for vo, error in sorted(node.unserved.items())],
             "opening": sorted(set(node.config.vos) - node.vos.keys() - node.unserved.keys()), "grows": self._is_growing,
-            "tmp": features.scratch.trouble, "paused": wishes.is_paused(node.paths), "lending": features.lending.status(),
+            "tmp": features.scratch.trouble, "paused": wishes.is_paused(node.paths), "pause_at": features.maintenance.begins_at, "lending": features.lending.status(),
             "stopped": stopped, "failed": {name: why for name in stopped if (why := last_error(node.paths.log / f"{name}.log"))},
             "policy": unusable, "moved": features.moving.doubt, "job_rules": features.guard.trouble,
             "orphans": features.reconciler.stuck(), "unreconciled": features.reconciler.trouble, "health_script": features.health_script.trouble,
@@ -473,6 +478,17 @@ class Admin(Component):
         wishes.set_paused(self.node.paths, paused=paused)
         self._features.detached.wake()  # its manager hears of it at once
         return await self._features.moves.handing.clear() if paused else []
+
+    async def _pause_at(self, call: ServerCall) -> Any:
+        """`pause_at {at}` of root: announces a pause for that time, in seconds since 1970; 0 calls it off. Answers `{before}`, the time that was announced."""
+        at, maintenance = call.params.get("at"), self._features.maintenance
+        if not isinstance(at, int | float) or not 0 <= at <= time.time() + PAUSE_AHEAD_S_MAX:
+            raise UsageError(f"a pause can be announced at most {PAUSE_AHEAD_S_MAX // 86400} days ahead")
+        if self.node.config.rootless:
+            raise UsageError("a node without root cannot be paused")
+        before = maintenance.begins_at
+        maintenance.announce(at)
+        return {"before": before}
 
     async def _trust(self, call: ServerCall) -> Any:
         """`trust {check?}` of root: the machines that `xos trust` has named, as rows `{node, vo, state}`. Refused if a name in `check` is ambiguous."""

@@ -87,6 +87,7 @@ from xtreemos.node.jobs.spares import SpareExpiry
 from xtreemos.node.lending.restarting import Restarting
 from xtreemos.node.lending.service import Lending
 from xtreemos.node.mail.service import Mailer
+from xtreemos.node.maintenance import Maintenance
 from xtreemos.node.moves import wishes
 from xtreemos.node.moves.precopy import channel
 from xtreemos.node.moves.service import MoveService
@@ -186,6 +187,7 @@ class Features:
             self.machine,
             self.reachability,
             self.lending,
+            self.maintenance,
             self.health_script,
             self.selection,
             SiteJobs(node.vos, self.selection.of),
@@ -388,6 +390,7 @@ class Features:
             holds_lock=lambda running: self.moves.saver.holds_lock(running),  # noqa: PLW0108  # built later
             may_freeze=lambda running: self.detached.may_freeze(running),  # noqa: PLW0108
         )
+        self.maintenance = Maintenance(node.paths, self._wake_detached)
         self.health_script = HealthScript(FollowedSettings(node.paths).now, self._wake_detached)
         self.availability = Availability(node, self.guard, self.reachability, self.lending, self.jobs, script=self.health_script)
         self.moving = Moving(node)
@@ -515,6 +518,7 @@ class Features:
     def _may_reserve(self, hold: Hold) -> None:
         self.availability.check_open(hold.vo)
         self.availability.check_period(hold.begins_at, hold.ends_at)
+        self.maintenance.check_period(self._node.config.name, hold.ends_at)
         self.policy.check_hold(hold)
         self.spending.check_hold(hold)
         self.capping.check_hold(hold)

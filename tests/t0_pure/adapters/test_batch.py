@@ -317,6 +317,7 @@ def test_a_user_filter_takes_the_own_names_and_warns_of_others(command):
         (f"{WIDE} (n1: it has 2 cores, 16 are wanted; n2: it has booked 8 of 16 cores, 16 more are wanted)", "Resources"),
         ("the only node that matches is full (n1: it has 2 cores, 16 are wanted; n2: it has no free job slot)", "Resources"),
         ("no node that matches takes jobs now", "ReqNodeNotAvail"),
+        ("node n2 is paused for maintenance in 5 min, too soon for a job without --time", "ReqNodeNotAvail"),
         ("for job jaaaaaaaaaaaa", "Dependency"),
         ("the cap of alice is 4 cores at once, with 4 in use and 1 more wanted", "AssocGrpCpuLimit"),
         ("the cap of staff is 1 GPU at once, with 1 in use and 1 more wanted", "AssocGrpGRES"),

@@ -25,6 +25,7 @@ def test_vos_that_are_not_open_yet_are_shown(monkeypatch, capsys, tmp_path, grow
     features.reconciler.stuck, features.reconciler.trouble = list, ""
     features.quorum.grows, features.core.fabric_disk, features.scratch.trouble, features.moving.doubt = grows, None, "", ""
     features.lending.status, features.consoles.trouble = dict, ""
+    features.maintenance.begins_at, features.health_script.trouble = 0, ""
     save_node(paths, config)
     monkeypatch.setattr("xtreemos.node.admin.servers.services", lambda *_words: [])
     monkeypatch.setattr(context, "node_status", lambda: Admin(daemon, features, None)._status(MagicMock()))

@@ -103,7 +103,7 @@ class Failing:
             return
         began, ended = record.get("started_at"), record.get("ended_at")
         took_s = ended - began if isinstance(began, float) and isinstance(ended, float) else now_s - job.placed_s
-        work, has_succeeded = self._work(key := _key(job)), is_success(record)
+        work, has_succeeded = self._work(key := _key(job)), is_success(dict(record))
         if has_succeeded:
             work.succeeded.pop(node, None)
             work.succeeded[node] = now_s

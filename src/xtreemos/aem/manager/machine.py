@@ -945,8 +945,12 @@ class Machine:
         def offered_s() -> float:
             return min((lookahead.offered_s(node.facts) for node in self._nodes.values() if self._is_live(node)), default=float("inf"))
 
+        @functools.cache
+        def pause_left_s() -> float:
+            return min((lookahead.pause_left_s(node.facts) for node in self._nodes.values() if self._is_live(node)), default=float("inf"))
+
         def is_misfit(job: Job) -> bool:
-            return 0 < lookahead.needed_s(job.request) > offered_s() or self._personal.is_misfit(job)
+            return 0 < lookahead.needed_s(job.request) > offered_s() or lookahead.outlasts(job.request, pause_left_s()) or self._personal.is_misfit(job)
 
         for job in [job for line in self._queue.lines() if not line[0].is_apart and is_misfit(line[0]) for job in line]:
             self._queue.remove(job)  # each in turn: that keeps their order, and removing the first is quick

@@ -77,7 +77,7 @@ def level_of(node: NodeView) -> int:
 def general(request: Request) -> Request:
     """Leave out what only scorers and reservations read, so that many jobs share a sieve."""
     return request._replace(
-        service="", wall_s=None, is_pinned=False, may_overrun=None, job="", data=None, user=request.user if request.depth else ""
+        service="", wall_s=0.0, is_pinned=False, may_overrun=None, job="", data=None, user=request.user if request.depth else ""
     )
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from aiohttp import web
 
+from xtreemos.aem.agent.commands.listings import has_failing_jobs, pause_note
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.scheduling.holds import RESERVED
 from xtreemos.aem.scheduling.model import node_words, why_withheld
@@ -68,7 +69,10 @@ def condition_of(one: Candidate | None) -> Condition:
         return Condition(
             "waiting", "no slots", "it takes no jobs, and may be paused, reserved, leaving or faulty", "sudo xos status"
         )
-    return Condition("running", "busy") if one.running else Condition("done", "ready")
+    if has_failing_jobs(one):
+        return Condition("failed", "failing", "some jobs fail on it at once, and run on other machines", "sudo xos status")
+    text = f"it {note}" if (note := pause_note(one.facts)) else ""
+    return Condition("running", "busy", text) if one.running else Condition("done", "ready", text)
 
 
 def machines_of(registered: Sequence[Mapping[str, Any]], answers: Sequence[Candidate]) -> list[Machine]:

@@ -29,6 +29,20 @@ def set_paused(paths: NodePaths, *, paused: bool) -> None:
         (paths.private / "paused").unlink(missing_ok=True)
 
 
+def pause_at(paths: NodePaths) -> float:
+    """Return for when a pause is announced, in seconds since 1970; 0 if none is. A file that names no time announces none."""
+    word = next(iter(read_tags(paths.private / "pause-at")), "")
+    return float(word) if word.isascii() and word.isdecimal() and len(word) <= 11 else 0.0
+
+
+def set_pause_at(paths: NodePaths, at: float) -> None:
+    """Write that down."""
+    if at:
+        write_atomically(paths.private / "pause-at", f"{at:.0f}\n".encode())
+    else:
+        (paths.private / "pause-at").unlink(missing_ok=True)
+
+
 def policy_name(paths: NodePaths) -> str:
     """Return by which policy this node hands jobs over."""
     return next(iter(read_tags(paths.private / "balance")), USUAL)

@@ -1,5 +1,7 @@
 """The real manager beside nodes on which jobs fail at once."""
 
+import itertools
+
 import pytest
 
 from kits.cluster import Cluster
@@ -93,7 +95,7 @@ def test_one_job_at_a_time_probes_the_node_ever_more_rarely_and_a_repaired_node_
     for _ in range(720):
         vo.run(10)
     probes = sorted(vo.started[job][0] for job in vo.failed)[8:]
-    pauses = [later - earlier for earlier, later in zip(probes, probes[1:], strict=False)]
+    pauses = [later - earlier for earlier, later in itertools.pairwise(probes)]
     assert pauses == pytest.approx([60, 120, 240, 480, *[failing.PAUSE_S_MAX] * 6], abs=12)
     vo.fails = lambda _job, _node: False
     for _ in range(int(failing.PAUSE_S_MAX + 3 * failing.QUICK_S) // 10):

@@ -13,6 +13,7 @@ from xtreemos.aem.agent.runs.control import wholes
 from xtreemos.aem.discovery import groups
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX
 from xtreemos.aem.scheduling.fit import names_text
+from xtreemos.aem.scheduling.lookahead import PAUSE_AT
 from xtreemos.aem.scheduling.model import node_words, why_withheld
 from xtreemos.aem.status import JobStatus
 from xtreemos.foundation import attested
@@ -277,8 +278,15 @@ def _attested_text(one: Candidate) -> str:
     )
 
 
-def _has_failing_jobs(one: Candidate) -> bool:
+def has_failing_jobs(one: Candidate) -> bool:
+    """Tell whether a node reports that the manager keeps some work from it."""
     return isinstance(words := one.facts.get("troubles"), list) and "failing" in words
+
+
+def pause_note(facts: Mapping[str, Any]) -> str:
+    """Return the words for a node's announced pause; "" if it has none."""
+    at = facts.get(PAUSE_AT)
+    return f"will be paused for maintenance at {moment(at)}" if isinstance(at, int) and 0 < at < 1 << 35 else ""
 
 
 def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = (), notes: Mapping[str, str] | None = None) -> str:
@@ -308,7 +316,8 @@ def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = (), note
                 else f"  cannot be reached at {one.address}:{one.port}"
             )
             + (f"  {off_line(one.node, facts['clock_off'])}" if facts.get("clock_off") else "")
-            + ("  some jobs fail here at once" if _has_failing_jobs(one) else "")
+            + ("  some jobs fail here at once" if has_failing_jobs(one) else "")
+            + (f"  {note}" if (note := pause_note(facts)) else "")
             + ("  drained" if facts.get("drained") else "")
             + (f"  {why}" if (why := why_withheld(facts) or node_words(one.closed)) else "")
         )

@@ -34,7 +34,7 @@ from xtreemos.aem.recovery import failures
 from xtreemos.aem.recovery.failures import Failure, Scope
 from xtreemos.aem.recovery.machine import JobMachine, Pause, Unplaced
 from xtreemos.aem.scheduling.fit import fits
-from xtreemos.aem.scheduling.lookahead import lent_for_its_time, needed_s, offered_s
+from xtreemos.aem.scheduling.lookahead import PAUSE_LEFT, lent_for_its_time, needed_s, offered_s
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.foundation import releases
@@ -141,7 +141,7 @@ class PartSearch:
         if self._driver_node:
             need = msgspec.structs.replace(need, prefer=(self._driver_node, *need.prefer[: PREFERRED_MAX - 1]))
         found = full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, need, suffices))
-        is_selective = request.is_pinned or request.needs_sublease
+        is_selective = request.is_pinned or request.needs_sublease or any(PAUSE_LEFT in one.facts for one in found)
         if limit <= len(found) and (len(of_one_range(found)) < limit or (is_selective and not suffices(found))):
             return full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, Need(), suffices))
         return found
