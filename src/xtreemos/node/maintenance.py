@@ -43,7 +43,7 @@ class Maintenance(Component):
         """Raise OwnerRefuses if a reservation would reach into the pause, whose end nobody knows."""
         if 0 < self.begins_at < ends_at:
             left = span(self.begins_at - time.time())
-            raise OwnerRefuses(f"node {node} is paused for maintenance in {left}", "choose an earlier time or another node")
+            raise OwnerRefuses(f"node {node} will be paused for maintenance in {left}", "choose an earlier time or another node")
 
     def facts(self, vo: str) -> dict[str, Any]:  # noqa: ARG002  # the interface
         return lookahead.pause_facts(self.begins_at, time.time()) if self.begins_at else {}

@@ -317,11 +317,11 @@ def test_a_user_filter_takes_the_own_names_and_warns_of_others(command):
         (f"{WIDE} (n1: it has 2 cores, 16 are wanted; n2: it has booked 8 of 16 cores, 16 more are wanted)", "Resources"),
         ("the only node that matches is full (n1: it has 2 cores, 16 are wanted; n2: it has no free job slot)", "Resources"),
         ("no node that matches takes jobs now", "ReqNodeNotAvail"),
-        ("node n2 is paused for maintenance in 5 min, too soon for a job without --time", "ReqNodeNotAvail"),
+        ("node n2 will be paused for maintenance in 5 min, too soon for a job without --time", "ReqNodeNotAvail"),
         ("for job jaaaaaaaaaaaa", "Dependency"),
-        ("the cap of alice is 4 cores at once, with 4 in use and 1 more wanted", "AssocGrpCpuLimit"),
-        ("the cap of staff is 1 GPU at once, with 1 in use and 1 more wanted", "AssocGrpGRES"),
-        ("the cap of alice is 2 jobs at once, with 2 in use and 1 more wanted", "AssocGrpJobsLimit"),
+        ("the cap of alice is 4 cores at once, and is used up", "AssocGrpCpuLimit"),
+        ("the cap of staff is 1 GPU at once, and is used up", "AssocGrpGRES"),
+        ("the cap of alice is 2 jobs at once, and is used up", "AssocGrpJobsLimit"),
     ],
 )
 def test_a_job_that_no_node_can_run_is_told_from_one_that_waits_for_room(why, word):

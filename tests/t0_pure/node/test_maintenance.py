@@ -58,7 +58,7 @@ def test_the_pause_begins_by_itself(paths):
 def test_no_reservation_reaches_into_the_pause(paths):
     (maintenance := started(paths)).announce(at := time.time() + 7200)
     maintenance.check_period("n1", at)
-    with pytest.raises(OwnerRefuses, match="n1 is paused for maintenance in 2 h"):
+    with pytest.raises(OwnerRefuses, match="n1 will be paused for maintenance in 2 h"):
         maintenance.check_period("n1", at + 1)
 
 

@@ -41,7 +41,7 @@ _WAITS = {
     r"the cap of \S+ is \S+ job": "AssocGrpJobsLimit",
     "its start time": "BeginTime",
     "--at-once": "JobArrayTaskLimit",
-    "no node that matches takes jobs now|is not here|^waiting: node \\S+ is paused for maintenance": "ReqNodeNotAvail",
+    "no node that matches takes jobs now|is not here|^waiting: node \\S+ will be paused for maintenance": "ReqNodeNotAvail",
     rf"no node matches|^waiting: node \S+ {_TOO_SMALL}|can take it now \((?:[^;:()]*: it {_TOO_SMALL};?)+\)": "BadConstraints",
 }
 """Patterns of the manager's reasons, with Slurm's word for each."""

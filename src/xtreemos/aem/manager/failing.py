@@ -38,7 +38,7 @@ WORKS_MAX: Final = 4096
 WITNESSES_MAX: Final = 16
 """Of one work, so many nodes are remembered on which it has ended well, and as many on which it runs."""
 _USERS_SIGNALS: Final = ENDING_SIGNALS - {6}  # SIGABRT comes from the program
-_INTERPRETER: Final = re.compile(r"(python|pypy)[0-9.]*|(ba|da|z|k)?sh|Rscript|julia|perl|ruby|node|java|env")
+_INTERPRETER: Final = re.compile(r"(python|pypy)[0-9.]*|(ba|da|z|k)?sh|Rscript|julia|perl|ruby|node|java|env|sbatch|srun|qsub")
 
 _Key = tuple[str, str]
 """A member and a program."""

@@ -47,8 +47,16 @@ def of_parts(each: Resources, count: int) -> Resources:
     return counted(Resources(each.cpus * count, 0, count, each.gpus * count))
 
 
-def _exceeded(cap: Cap, used: Resources, wanted: Resources) -> tuple[str, float, float] | None:
-    """Return the first limit that a job would exceed, in words, with the amounts that are in use and wanted."""
+class _Excess(NamedTuple):
+    cap: str
+    """The limit, in words."""
+    used: float
+    wanted: float
+    is_used_up: bool
+
+
+def _exceeded(cap: Cap, used: Resources, wanted: Resources) -> _Excess | None:
+    """Return the first limit that a job would exceed."""
     rows = (
         (cap.gpus, "GPU", used.gpus, wanted.gpus),
         (cap.cores, "core", used.cpus, wanted.cpus),
@@ -56,17 +64,24 @@ def _exceeded(cap: Cap, used: Resources, wanted: Resources) -> tuple[str, float,
     )
     for limit, unit, has, wants in rows:
         if limit is not None and wants and has + wants > limit + _ROUNDING:
-            return f"the cap of {cap.holder} is {limit:g} {unit}{'' if limit == 1 else 's'} at once", has, wants
+            return _Excess(
+                f"the cap of {cap.holder} is {limit:.10g} {unit}{'' if limit == 1 else 's'} at once", has, wants, has >= limit
+            )
     return None
 
 
 def why_never(caps: Iterable[Cap], wanted: Resources) -> str:
     """Return why a job that counts as `wanted` exceeds a cap by itself; "" if it does not."""
     found = next(filter(None, (_exceeded(cap, Resources(), wanted) for cap in caps)), None)
-    return f"{found[0]}, and the job alone counts as {found[2]:g}" if found else ""
+    return f"{found.cap}, and the job alone counts as {found.wanted:g}" if found else ""
 
 
 def why_not_now(caps: Iterable[Cap], used_by: Callable[[str], Resources], wanted: Resources) -> str:
     """Return why a job does not fit beside the other jobs of a cap's holder; "" if it does."""
     found = next(filter(None, (_exceeded(cap, used_by(cap.holder), wanted) for cap in caps)), None)
-    return f"{found[0]}, with {found[1]:g} in use and {found[2]:g} more wanted" if found else ""
+    if found is None:
+        return ""
+    # A foreground job counts twice while it starts, so a figure above the limit would mislead.
+    return f"{found.cap}, " + (
+        "and is used up" if found.is_used_up else f"with {found.used:g} in use and {found.wanted:g} more wanted"
+    )

@@ -69,7 +69,7 @@ def outlasts(request: Request, left_s: float) -> bool:
 def _before_pause(request: Request, left_s: float) -> Refusal:
     job = "without --time" if request.wall_s is None else f"with a time limit of {span(request.wall_s)}"
     when = span(left_s) if left_s else "less than a minute"
-    return Refusal(Obstacle.CLOSED, f"is paused for maintenance in {when}, too soon for a job {job}")
+    return Refusal(Obstacle.CLOSED, f"will be paused for maintenance in {when}, too soon for a job {job}")
 
 
 def check_hours(request: Request, node: NodeState) -> Refusal | None:

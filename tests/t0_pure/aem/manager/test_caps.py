@@ -43,16 +43,16 @@ def test_an_own_cap_replaces_those_for_each_member_but_not_that_of_a_group():
 def test_a_cap_on_gpus_binds_only_jobs_with_gpus():
     own, used = [Cap("alice", gpus=2)], Resources(9, 0, 9, 3)
     assert not caps.why_not_now(own, lambda _holder: used, Resources(1, 0, 1))
-    assert "2 GPUs at once, with 3 in use" in caps.why_not_now(own, lambda _holder: used, Resources(1, 0, 1, 1))
+    assert "2 GPUs at once, and is used up" in caps.why_not_now(own, lambda _holder: used, Resources(1, 0, 1, 1))
     assert "alone counts as 4" in caps.why_never(own, caps.of_parts(Resources(gpus=2), 2))
 
 
 @pytest.mark.parametrize(
     ("limit", "fields", "count", "why"),
     [
-        ({"jobs": 3}, {}, 3, "3 jobs at once, with 3 in use and 1 more wanted"),
+        ({"jobs": 3}, {}, 3, "3 jobs at once, and is used up"),
         ({"cores": 7}, {"cpus": 2.0}, 3, "7 cores at once, with 6 in use and 2 more wanted"),
-        ({"cores": 4}, {}, 4, "4 cores at once, with 4 in use and 1 more wanted"),
+        ({"cores": 4}, {}, 4, "4 cores at once, and is used up"),
     ],
 )
 def test_a_members_jobs_stay_within_the_cap_and_say_so(limit, fields, count, why):

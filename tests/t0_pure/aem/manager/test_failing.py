@@ -46,14 +46,15 @@ def test_the_waiting_job_names_the_node_and_the_node_is_told():
     assert vo.failing == {"n1": 1, "n2": 0, "n3": 0}
 
 
+@pytest.mark.parametrize("runner", ["python", "sbatch"])
 @pytest.mark.parametrize(("user", "program"), [("bob", "fit.py"), ("alice", "other.py")])
-def test_a_members_failing_jobs_close_a_node_for_no_other_member_and_no_other_program(user, program):
+def test_a_members_failing_jobs_close_a_node_for_no_other_member_and_no_other_program(user, program, runner):
     vo = Cluster()
-    vo.fails = lambda job, node: node == "n1" and vo.rows[job].name == "python fit.py" and vo.rows[job].user == "alice"
-    vo.sub("alice", HOUR, 100, argv=["python", "fit.py"], cpus=1.0)
+    vo.fails = lambda job, node: node == "n1" and vo.rows[job].name.endswith("fit.py") and vo.rows[job].user == "alice"
+    vo.sub("alice", HOUR, 100, argv=[runner, "fit.py"], cpus=1.0)
     vo.run(5)
     assert not vo.running["n1"]
-    vo.sub(user, HOUR, 8, argv=["python", program], cpus=0.5)
+    vo.sub(user, HOUR, 8, argv=[runner, program], cpus=0.5)
     assert len(vo.running["n1"]) == 8
 
 

@@ -24,7 +24,7 @@ def test_only_jobs_that_end_in_time_start_and_they_pass_the_longer_ones(count):
     vo.run(1)
     vo.run(1)
     assert list(vo.started) == [short]
-    assert "is paused for maintenance in 29 min, too soon for a job with a time limit of 4 h" in vo.reason(long)
+    assert "will be paused for maintenance in 29 min, too soon for a job with a time limit of 4 h" in vo.reason(long)
     assert "too soon for a job without --time" in vo.reason(unlimited)
     announce(vo, 0)
     assert len(vo.started) == 3
