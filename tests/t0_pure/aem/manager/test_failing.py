@@ -7,6 +7,7 @@ import pytest
 from kits.cluster import Cluster
 from xtreemos.aem.manager import failing
 from xtreemos.aem.manager.model import State
+from xtreemos.aem.scheduling.fairshare import Share
 
 MINUTE, HOUR = 60.0, 3600.0
 
@@ -61,6 +62,7 @@ def test_a_members_failing_jobs_close_a_node_for_no_other_member_and_no_other_pr
 def test_no_room_is_kept_for_a_large_job_on_a_node_that_it_avoids():
     vo = Cluster(2)
     vo.fails = lambda job, node: node == "n1" and vo.rows[job].user == "alice"
+    vo.shares["alice"] = Share("alice", 1000)  # it is always her turn
     vo.sub("bob", 9 * HOUR, cpus=0.5, node="n2")
     vo.sub("alice", 9 * HOUR, 20, cpus=7.5)
     vo.run(20)

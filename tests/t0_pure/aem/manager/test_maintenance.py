@@ -30,6 +30,12 @@ def test_only_jobs_that_end_in_time_start_and_they_pass_the_longer_ones(count):
     assert len(vo.started) == 3
 
 
+def test_short_jobs_fill_a_large_cluster_in_its_last_hour():
+    vo = Cluster(20)
+    announce(vo, 30 * MINUTE, *vo.running).sub("alice", MINUTE, 160, wall_s=20 * MINUTE)
+    assert len(vo.started) == 160
+
+
 def test_a_distant_pause_keeps_out_no_job_without_a_time_limit():
     vo = announce(Cluster(1), 7 * 24 * HOUR, "n1")
     assert vo.sub("alice", MINUTE)[0] in vo.started
