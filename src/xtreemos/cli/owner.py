@@ -66,7 +66,7 @@ def pause(
     end: Annotated[bool, typer.Option("--end", help="Take jobs again.")] = False,
     at: Annotated[
         str | None,
-        typer.Option(metavar="TIME", help="Announce the pause for 18:00, '2027-03-01 08:00' or 3h from now. Only jobs that end before it still start."),
+        typer.Option(metavar="TIME", help="Announce the pause for `18:00`, `'2027-03-01 08:00'`, or a delay such as `3h`. Only jobs that end before it still start."),
     ] = None,
     cancel: Annotated[bool, typer.Option("--cancel", help="Call off the announced pause.")] = False,
 ) -> None:

@@ -74,6 +74,15 @@ def _settings_set(params: msgspec.Struct, _answer: Any) -> dict[str, str]:
     return {"set": " ".join(given)[:AUDITED_CHARS]}
 
 
+def _check_times(wanted: JobSettings) -> None:
+    if wanted.lost_after_s is not None and not LOST_AFTER_S[0] <= wanted.lost_after_s <= LOST_AFTER_S[1]:
+        raise NotAllowed("a job counts as lost after 30 seconds at least and 30 days at most")
+    if wanted.keep_s is not None and not wanted.keep_s >= KEEP_S_MIN:
+        raise NotAllowed("a job is saved once a second at most")
+    if wanted.preempt_s is not None and not 1 <= wanted.preempt_s <= LOST_AFTER_S[1]:
+        raise NotAllowed("the wait before a preemption is 1 second at least and 30 days at most")
+
+
 def _share_table(desk: Desk) -> dict[str, Method]:
     async def shares(_caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer `{shares}`: the shares that are set, by the name of a member or group."""
@@ -131,12 +140,7 @@ def table(desk: Desk) -> dict[str, Method]:
         changes = msgspec.to_builtins(params)
         force = changes.pop("force", False)
         wanted = JobSettings(**changes)
-        if wanted.lost_after_s is not None and not LOST_AFTER_S[0] <= wanted.lost_after_s <= LOST_AFTER_S[1]:
-            raise NotAllowed("a job counts as lost after 30 seconds at least and 30 days at most")
-        if wanted.keep_s is not None and not wanted.keep_s >= KEEP_S_MIN:
-            raise NotAllowed("a job is saved once a second at most")
-        if wanted.preempt_s is not None and not 1 <= wanted.preempt_s <= LOST_AFTER_S[1]:
-            raise NotAllowed("the wait before a preemption is 1 second at least and 30 days at most")
+        _check_times(wanted)
         if wanted.half_life_s is not None:
             releases.require_assured(await desk.registry.oldest_release(), releases.Feature.CAPS, "other half-lives of past use")
         if "oldest_release" in changes:

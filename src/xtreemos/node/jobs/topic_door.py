@@ -38,7 +38,7 @@ CLIENT: Final = (
     *(f"{name.removeprefix('xtreemos.').replace('.', '/')}.py" for name in sorted(sealed.MODULES)),
     "infra/kept/__init__.py", "infra/kept/model.py",
     "infra/overlay/__init__.py", "infra/overlay/machine.py", "infra/overlay/shapes.py", "infra/overlay/wire.py",
-    "names.py", "foundation/demands.py", "foundation/gpus.py", "foundation/attributes.py", "foundation/namelists.py", "foundation/paths.py", "foundation/signals.py", "foundation/tools.py",
+    "names.py", "foundation/demands.py", "foundation/gpus.py", "foundation/attributes.py", "foundation/clocks.py", "foundation/namelists.py", "foundation/paths.py", "foundation/signals.py", "foundation/tools.py",
     "foundation/jobd/__init__.py", "foundation/jobd/reasons.py", "aem/__init__.py",
     "xosaga/__init__.py", "xosaga/model.py", "xosaga/temporary.py", "foundation/portable.py",
     "foundation/plantable.py", "foundation/platform.py", "foundation/exits.py", "foundation/distribution.py", "foundation/releases.py",
