@@ -18,6 +18,7 @@ from xtreemos.aem.manager.placement import Job, NodeView, token_of
 from xtreemos.aem.manager.table import general
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.holds import ASSUMED_S
+from xtreemos.aem.scheduling.lookahead import PAUSE_LEFT
 from xtreemos.aem.scheduling.model import NOTHING, NodeState, Obstacle, Request, Resources
 
 LATE_S: Final = 600.0
@@ -122,10 +123,10 @@ def _find_ready(request: Request, node: NodeView, clock: Clock) -> Ready | None:
 def readiness(job: Job, nodes: Mapping[str, NodeView], clock: Clock) -> dict[str, Ready]:
     """Return when each node has room for a job, or for one of its parts, without the nodes that never will."""
     own, found = job.part, dict[str, Ready]()
-    shared = own if own.is_pinned else general(own)  # without reservations, jobs of one size share the result
+    shared = own if own.is_pinned else general(own)  # without reservations and pauses, jobs of one size share the result
     tokens = token_of(own), token_of(shared)
     for node in () if job.hours_reason else nodes.values():
-        request, token = (shared, tokens[1]) if node.book is None else (own, tokens[0])
+        request, token = (shared, tokens[1]) if node.book is None and PAUSE_LEFT not in node.facts else (own, tokens[0])
         ready = node.cached(token, functools.partial(_find_ready, request, node, clock))
         if ready is not None and node.name not in job.refused_by:
             found[node.name] = ready

@@ -57,3 +57,14 @@ def test_no_job_runs_into_the_pause():
     vo.run(3 * HOUR)
     assert len(vo.started) == 4 * 8
     assert max(at_s for at_s, _node in vo.started.values()) + 25 * MINUTE <= pause_s
+
+
+def test_no_room_is_kept_for_a_large_job_on_a_node_that_pauses_before_its_end():
+    vo = announce(Cluster(2), 5 * HOUR, "n1")
+    vo.sub("alice", 9 * HOUR, 4, cpus=1.0, wall_s=9 * HOUR)
+    vo.sub("alice", iter(range(600, 9000, 60)).__next__, 100, cpus=1.0, wall_s=3 * HOUR)
+    (large,) = vo.sub("bob", HOUR, cpus=8.0, wall_s=8 * HOUR)
+    vo.run(30 * MINUTE)
+    assert large not in vo.started
+    assert len(vo.running["n1"]) == 8
+    assert "for it on n2" in vo.reason(large)
