@@ -54,6 +54,7 @@ nav:
           - ssh, scp and sftp: use/ssh.md
           - Interactive login: use/sitting-down.md
       - Your share of the grid:
+          - Control your queue: use/queue.md
           - Sharing the grid: use/sharing.md
           - Usage: use/usage.md
           - Reservations: use/reservations.md

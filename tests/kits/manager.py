@@ -3,6 +3,7 @@
 from xtreemos import names
 from xtreemos.aem.jobspec import BadSpec, JobSpec
 from xtreemos.aem.manager import model
+from xtreemos.aem.manager.amending import pending_key
 from xtreemos.aem.manager.events import (
     Answered,
     AnswerUser,
@@ -55,6 +56,7 @@ class Bench:
 
     def make(self, epoch, seq=0):
         live = {job: self.records[job] for job, row in self.rows.items() if row.state is not State.ENDED}
+        live |= {pending_key(job): self.records[pending_key(job)] for job, row in self.rows.items() if row.pending_seq}
         return Machine(
             epoch=epoch, seq=seq, rows=self.rows.values(), records=live, matches=self.matches, withdrawn_at=lambda user: self.withdrawn.get(user, 0),
             now_s=self.now_s, now_at=lambda: self.now_at, is_removed=self.removed.__contains__, lost_after_s=lambda: self.lost_after_s,
@@ -88,8 +90,8 @@ class Bench:
         )  # fmt: skip
         return self.on(Reported(report, "reply"))
 
-    def ask(self, method, user="alice", admin=False, after_seq=0, **params):
-        return self.on(Asked(user, admin, Query(method=method, params=params, after_seq=after_seq), "user"))
+    def ask(self, method, user="alice", admin=False, after_seq=0, signer=None, **params):
+        return self.on(Asked(user, admin, Query(method=method, params=params, after_seq=after_seq), "user", signer))
 
     def row(self, number):
         return self.rows[job_name(number)]

@@ -434,6 +434,7 @@ MANAGER = (
     Row("service",              "X 0 + 0 + 0 0 P +", lambda s: {"name": SERVICE}, shows=lambda s: "n1"),
     Row("submission",           "X 0 + 0 + 0 0 P +", _job, shows=_job_id),
     Row("kill",                 "X J + J + P J P +", lambda s: {"job": s.job, "signal": int(signal.SIGCONT)}),
+    Row("control",              "X J + J P J J P P", lambda s: {"jobs": [s.job], "is_held": False}),
     Row("parts",                "X J + J + + J P +", lambda s: {"job": s.job, "attempt": 0, "how": "ended"}),
     Row("turn",                 "X + + + + + + P +", lambda s: {"job": s.job, "is_over": True}),
     Row("placed",               "X Y Y Y Y Y Y P +", lambda s: {"claims": [[s.member, "n1"]]}),

@@ -44,6 +44,7 @@ from xtreemos.fabric.errors import Unreachable
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
 from xtreemos.node.jobs.detached.nodejobs import Hooks, NodeJobs
 from xtreemos.node.jobs.detached.nodestore import NodeStore
+from xtreemos.vo.limits import Limits
 
 Key = tuple[str, int]
 JOBS_POOL = 64
@@ -318,6 +319,7 @@ class SimManager:
             verify=_verify,
             matches=_matches,
             login_roles=lambda _user, _role: frozenset(),
+            signer_limits=lambda _user, _role: Limits(),
             is_removed=self.world.removed.__contains__,
             share=lambda user: self.world.shares.get(user, Share(user)),
             preempt_s=lambda: self.world.preempt_s,

@@ -11,7 +11,7 @@ from kits.simjobs import Plan, Violation, World, seeds, simulate
 from kits.simsites import LEASE_S, Grid
 from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.manager import cleaner, driver, retention
-from xtreemos.aem.manager.model import Outcome, State
+from xtreemos.aem.manager.model import Control, Outcome, State
 from xtreemos.aem.manager.ports import LOG_STREAM
 from xtreemos.aem.manager.sites import host
 from xtreemos.fabric.subjects import SUBMIT_STREAM
@@ -201,3 +201,21 @@ def test_the_checker_finds_a_host_without_leases(monkeypatch):
     with pytest.raises(ExceptionGroup) as caught:
         cut_off(retry=1)
     assert caught.group_contains(Violation, match="lives")
+
+
+def test_a_held_job_is_recalled_from_the_queue_of_another_site():
+    async def story(grid, a):
+        jobs = await a.submit(count=30)
+
+        def waits_elsewhere():
+            return [job for job in jobs if (row := grid.row_of(job)) and row.state is State.HANDED and not row.node]
+
+        await grid.until(waits_elsewhere)
+        held = waits_elsewhere()[-1]
+        await a.client.control(Control(jobs=[held], is_held=True))
+        await a._wait_each([job for job in jobs if job != held])
+        assert (grid.row_of(held).state, grid.row_of(held).attempt) == (State.QUEUED, 0)
+        await a.client.control(Control(jobs=[held], is_held=False))
+        await a._wait_each([held])
+
+    played(story)

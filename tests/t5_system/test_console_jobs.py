@@ -81,6 +81,19 @@ def test_the_form_counts_machines_keeps_its_input_after_an_error_and_submits(pag
     expect(page.get_by_label("Command")).to_have_value("echo '<b>hello</b>' | tr h H")
 
 
+def test_a_held_job_is_changed_and_released(grid, page):
+    job = grid.out("xos sub --hold --cpus 900 -- echo released </dev/null").strip()
+    open_job(page, job)
+    press(page, "Change")
+    page.get_by_label("Cores").fill("1")
+    page.get_by_label("Priority").fill("7")
+    inspect(page, "job-change")
+    press(page, "Change the job")
+    expect(page.locator("#summary")).to_contain_text("Priority7")
+    press(page, "Release")
+    expect(page.locator(".output")).to_have_text("released")
+
+
 @pytest.mark.story
 def test_a_job_is_watched_checkpointed_migrated_and_stopped(grid, console, page):
     job = grid.out("cd; cat >simulate.sh; xos sub --node n2 -- sh simulate.sh </dev/null", stdin=SIMULATION.encode()).strip()

@@ -559,3 +559,25 @@ def test_a_shared_object_keeps_every_change_through_an_upgrade_and_the_core_node
     until(lambda: not old.sh("xos nodes", node="n2").stderr, "the core node is back")
     add_on("n2", "n3")
     assert counts == [str(number) for number in range(1, 13)]
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("release", released.lacking(Feature.AMENDMENTS)[:1])
+@pytest.mark.soak
+def test_an_old_manager_refuses_holds_and_changes_and_an_old_node_more_time(old):
+    new = Grid(old.name)
+    job = old.out(
+        "cd; xos sub --node n2 --time 1h -- sh -c 'touch begun; exec sleep 1000'; until [ -e begun ]; do sleep 0.1; done"
+    ).strip()
+    _upgrade(new, "n3")
+    for words in ("sub --hold true", f"hold {job}", f"change {job} --time 2h"):
+        assert b"job manager is of an older version" in new.sh(f"xos {words}", node="n3").stderr
+    _upgrade_core(new)
+    until(
+        lambda: b"n2 is older than release 0.5" in new.sh(f"xos change {job} --time 2h", node="n3").stderr,
+        "the new manager refuses",
+    )
+    script = (
+        "job=$(xos sub --hold --count 6 -- hostname); xos change $job --time 1m; xos release $job; xos wait $job; xos logs $job"
+    )
+    assert set(new.out(script, node="n3").split()) <= {"n1", "n3"}

@@ -60,6 +60,7 @@ ROWS = (
     Row(1, "stat $seen", r"\bn2\b"),
     Row(1, "stat jaaaaaaaaaaaa", "there is no job", 1),
     Row(1, "logs $service", "^begun$"),
+    Row(1, "change $service --time +1m", r"\A\Z"),
     Row(1, "kill $killed", r"\A\Z"),
     Row(1, "wait $awaited", r"\A\Z|TERM", 143),
     Row(1, "kill $awaited", r"\A\Z"),
@@ -84,6 +85,8 @@ ROWS = (
 )
 WITHOUT_ROW = {
     "whoami": "The agent answers it alone.",
+    "hold": "It asks only the job manager.",
+    "release": "It asks only the job manager.",
     "needs": "It reads the agent's own records.",
     "job-vo": "It asks only the job's own node and a core node.",
     "copies": "It works on a laptop's copies in the home volume.",

@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, BinaryIO
 
-from xtreemos.adapters.batch import gridengine
+from xtreemos.adapters.batch import gridengine, slurm
 from xtreemos.adapters.batch.resources import resources_of
 from xtreemos.adapters.batch.slurm_options import SBATCH
 from xtreemos.adapters.batch.words import clock_s, file_word
@@ -31,7 +31,8 @@ from xtreemos.jobs.script import Wanted, Word, inside, word
 SUCCESS, INTERNAL_ERROR, INVALID_JOB, TIMEOUT = 0, 1, 18, 23
 CODES = {EXIT_USAGE: 14, EXIT_UNREACHABLE: 2, EXIT_TRY_LATER: 16, EXIT_PERMISSION: 17}
 """What the exit codes of `xos` are in DRMAA."""
-CANNOT_HOLD = {2: 21, 3: 22}
+HOLD, RELEASE = "2", "3"
+CANNOT_HOLD, CANNOT_RELEASE, USER_ON_HOLD = 21, 22, 0x12
 ALL, ANY = "DRMAA_JOB_IDS_SESSION_ALL", "DRMAA_JOB_IDS_SESSION_ANY"
 EXITED, SIGNALLED, ABORTED = 0x100, 0x200, 0x800  # the library takes `stat` apart again
 LOOK_S = 0.25
@@ -79,8 +80,8 @@ def wanted(given: Mapping[str, Sequence[str]], tasks: str, folder: str, home: st
         UsageError: an attribute is wrong, or not possible on the grid.
     """
     one = {name: values[0] for name, values in given.items() if values and values[0]}
-    if one.get("js_state") == "drmaa_hold" or one.get("start_time"):
-        raise UsageError("jobs of the grid start as soon as they can", "leave js_state and start_time alone")
+    if one.get("start_time"):
+        raise UsageError("a job of DRMAA has no start time here", "leave start_time alone, or hold the job")
     if "remote_command" not in one:
         raise UsageError("the template has no remote_command")
     name = one.get("job_name") or one["remote_command"].rpartition("/")[2]
@@ -94,6 +95,8 @@ def wanted(given: Mapping[str, Sequence[str]], tasks: str, folder: str, home: st
 
     limit = one.get("wct_hlimit") or one.get("duration_hlimit")
     need = native(one.get("native_specification", ""))
+    if one.get("js_state") == "drmaa_hold":
+        need["options"] = {**need.get("options", {}), "hold": True}
     source = re.sub(r"^[^/:]*:", "", one.get("input_path", ""))
     return Wanted(
         [one["remote_command"], *given.get("v_argv", ())],
@@ -131,6 +134,8 @@ def native(text: str) -> dict[str, Any]:
             raise UsageError("a job of DRMAA runs on one node", "submit it with sbatch")
     else:
         need = gridengine.needs(asked.all("-l"), gridengine.slots_of(asked))
+    if options := (slurm if is_slurm else gridengine).queue_options(asked):
+        need["options"] = options
     for note in asked.notes():
         _warn_once(note)
     return need
@@ -186,19 +191,29 @@ class Session:
 
     def _ps(self, name: str) -> list[str]:
         found = self._find([name])
-        return _done(str(STATES[found[0].state])) if found else _no_job(name)
+        return _done(str(USER_ON_HOLD if found[0].is_held else STATES[found[0].state])) if found else _no_job(name)
 
     def _control(self, name: str, action: str) -> list[str]:
         found = [job for job in self._find([name]) if not job.state.is_end]
         ids = [job.id for job in found]
-        if int(action) in CANNOT_HOLD:
-            return [str(CANNOT_HOLD[int(action)]), "jobs of the grid cannot be held"]
         if not found and name != ALL:
             return _no_job(name)
+        if action in (HOLD, RELEASE):
+            return self._hold(name, found, is_held=action == HOLD)
         if action == "4":
             self._jobs.cancel(ids)
         else:
             self._jobs.send(signals.STOP if action == "0" else signals.CONT, ids)
+        return _done()
+
+    def _hold(self, name: str, found: Sequence[Job], *, is_held: bool) -> list[str]:
+        waiting = [job.id for job in found if job.state is State.WAITING]
+        if not waiting and name != ALL:
+            return [str(CANNOT_HOLD if is_held else CANNOT_RELEASE), f"job {name} has started"]
+        if is_held:
+            self._jobs.hold(waiting)
+        else:
+            self._jobs.release([job.id for job in found])
         return _done()
 
     def _synchronize(self, slice_ms: str, dispose: str, *names: str) -> list[str]:

@@ -24,9 +24,12 @@ BEGIN_AT_MAX = 1e11
 BEGIN_S_MAX = 14 * 24 * 3600.0
 """How far ahead a start time may lie. The ticket for a detached job's files lasts 30 days from its submission."""
 PAIRED_MAX = 16
+PRIORITY_MAX = (1 << 31) - 1
+"""A priority lies between the negative of this and this, which covers the range of Slurm's `--nice`."""
 
 When = Literal["ok", "any"]
 Condition = Literal["started", "failed"]
+Priority = Annotated[int, msgspec.Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)]
 
 
 class FlowStep(msgspec.Struct, frozen=True, array_like=True):
@@ -39,6 +42,19 @@ class FlowStep(msgspec.Struct, frozen=True, array_like=True):
     def __post_init__(self) -> None:
         if max(map(len, (self.flow, self.name, self.digest))) > LABEL_CHARS_MAX:
             raise UsageError(f"the name of a step has at most {LABEL_CHARS_MAX} characters")
+
+
+class Change(msgspec.Struct, frozen=True, array_like=True):
+    """What has become of a job's amendments. The numbers are places in the VO's log of submissions."""
+
+    asked_seq: int
+    """The latest amendment."""
+    seq: int = 0
+    """The amendment that is in force; 0: none."""
+    is_pending: bool = False
+    """The job's node has yet to judge the latest one."""
+    refusal: str = ""
+    """Why the latest one is not in force."""
 
 
 class Parts(msgspec.Struct, frozen=True):
@@ -86,6 +102,9 @@ class Course(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """With `always`: the checkpoints of attempts before this one are stale. The node copies it from the manager's `Start`."""
     origins: dict[str, Annotated[str, msgspec.Meta(max_length=255)]] = {}
     """By `array_of`: the sites of the awaited jobs that have another origin than this job."""
+    is_held: bool = False
+    priority: Priority = 0
+    """These two are only the first values of the same fields of `Row`."""
 
     def __post_init__(self) -> None:
         if self.told and self.origins:

@@ -335,6 +335,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Its ids before `xos restart`. Its agent shows it their ended descendants; no server gives it a right for them."""
     first_submitted_at: float = 0.0
     """After `xos restart`: the `submitted_at` of the original job, which has read its inputs from then on."""
+    added_s: Annotated[float, msgspec.Meta(ge=-1e11, le=1e11)] = 0.0
+    """By how much amendments have changed `wall_s`. The timers of a running batch script follow it (`node.jobs.clocks`)."""
 
     def __post_init__(self) -> None:
         check_job(self.job)

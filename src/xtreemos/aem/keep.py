@@ -67,6 +67,10 @@ class Schedule:
         """The job's clock has stopped for a while, and its time limit is now reached at `limit_s`."""
         self.limit_s = limit_s
 
+    def extend(self, more_s: float) -> None:
+        """The job has been given more time."""
+        self.limit_s, self.wall_s = self.limit_s + more_s, self.wall_s + more_s
+
     def expected_cost_s(self, memory_bytes: int) -> float:
         """Return how long the next save will probably take."""
         return 1.0 + memory_bytes / SAVED_BYTES_A_SECOND if self._cost_s is None else self._cost_s

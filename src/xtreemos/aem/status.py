@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from xtreemos.aem import released_texts
-from xtreemos.aem.course import FlowStep
+from xtreemos.aem.course import Change, FlowStep
 from xtreemos.aem.jobspec import Ancestor
 from xtreemos.errors import EXIT_TRY_LATER
 from xtreemos.foundation.filescope import Scope
@@ -39,7 +39,7 @@ OF_NODE: Final = (
 OF_MANAGER: Final = (
     "job", "user", "node", "state", "command", "reason", "submitted_at", "started_at", "attempt", "moves", "always", "restarts",
     "before", "among", "ancestors", "detached", "tty", "exit", "outcome", "cpu_s", "memory_bytes", "label", "wrapper",
-    "notes",
+    "notes", "held", "priority",
 )
 """The fields that the VO's manager reports of every detached job."""
 # fmt: on
@@ -138,6 +138,11 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     """Whether the job waits only for the jobs that it depends on, or for the manager's first look at it."""
     expected_start_at: Annotated[float, msgspec.Meta(ge=0, le=1e11)] | None = None
     """When a queued job will have room at the latest, if the time limits of the jobs in its way tell that."""
+    held: bool = False
+    """Whether its user keeps it from starting, or from starting again."""
+    priority: int = 0
+    change: Change | None = None
+    """What has become of its amendments. Listings leave it out."""
     cpu_s: float = 0.0
     memory_bytes: int = 0
     pids: int = 0
@@ -228,6 +233,9 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
             outcome=view.get("outcome"),
             was_skipped=view.get("skipped") or released_texts.says_skipped(reason),  # also for a row that an earlier manager stored
             awaits_turn=view["awaits_turn"] if "awaits_turn" in view else released_texts.says_awaiting_turn(reason),
+            held=view.get("is_held", False),
+            priority=view.get("priority", 0),
+            change=msgspec.convert(view["change"], Change) if view.get("change") else None,
             cpu_s=cpu_s,
             memory_bytes=memory_bytes,
             step=msgspec.convert(view["step"], FlowStep) if view.get("step") else None,
@@ -278,6 +286,11 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     def has_failed_alone(self) -> bool:
         """Whether a part has failed in another way than by the signals with which the end of its job stops it."""
         return self.has_failed and bool(self.exit_reason or self.signal not in (SIGTERM, SIGKILL))
+
+    @property
+    def record_seq(self) -> int:
+        """The position of the record that describes the job now: its amendment, or else its submission."""
+        return (self.change and self.change.seq) or self.seq
 
     @property
     def has_ended(self) -> bool:

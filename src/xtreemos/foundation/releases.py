@@ -75,6 +75,7 @@ class Feature(enum.Enum):
     TOPIC_TICKETS = Release(0, 4), "shows a member's ticket to use topics in that member's name"
     VOLUME_MOVES = Release(0, 4), "follows a volume that moves to another site"
 
+    AMENDMENTS = Release(0, 5), "runs a job whose limits were changed, and gives a running job more time"
     CAPS = Release(0, 5), "obeys the caps of members and groups, and the VO's half-life of past use"
     PARALLEL_BASELINE = Release(0, 5), "rolls the files of a parallel job back to its start"
 

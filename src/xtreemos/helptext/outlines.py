@@ -65,7 +65,7 @@ OUTLINES: Final = {
             Section("Placement", "--on --node --why", "--reservation --within"),
             Section("Arrays and parallel jobs", "--count --nodes", f"--at-once {_PARALLEL}"),
             _SOFTWARE,
-            Section("Order and output", "--after --output --label", "--begin --later --notify --no-stdin"),
+            Section("Order and output", "--after --output --label", "--begin --hold --priority --later --notify --no-stdin"),
             Section("Failures", "--retry --checkpoint-every", f"--again {_RECOVERY} --requeue-signal"),
             Section("Services", "", "--name --port --share --replicas --standby --always --check --check-every"),
             Section("For programs that submit jobs", "", "--show-as --note"),

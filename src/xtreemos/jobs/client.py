@@ -280,6 +280,45 @@ class Jobs:
         if failures := [error for error in errors if error.code not in (reports.JOB_ENDED, reports.NO_PROCESS)]:
             raise failures[-1]
 
+    def hold(self, jobs: Sequence[str], *, warn: Callable[[str], None] | None = None) -> None:
+        """Keep waiting jobs from starting until `release`. `warn` is told of those that have left the queue already."""
+        if jobs := _ids(jobs):
+            self._run("hold", jobs, warn=warn)
+
+    def release(self, jobs: Sequence[str]) -> None:
+        """Let held jobs start. They return to their place in the queue."""
+        if jobs := _ids(jobs):
+            self._run("release", jobs)
+
+    def change(
+        self,
+        jobs: Sequence[str],
+        *,
+        wall_s: float | None = None,
+        more_s: float | None = None,
+        cpus: float | None = None,
+        memory: str | int | None = None,
+        priority: int | None = None,
+        warn: Callable[[str], None] | None = None,
+    ) -> None:
+        """Change the limits or the priority of jobs, as `xos change` does. `more_s` adds to the present time limit.
+
+        Raises:
+            XosError: with the code `not-changed` if a job keeps its limits, and `change-pending` if its node has not answered yet.
+        """
+        if wall_s is not None and more_s is not None:
+            raise BadArgument("give either wall_s or more_s")
+        if (time_s := wall_s if more_s is None else more_s) is not None and not isinstance(time_s, int | float):
+            raise BadArgument(f"a time is a number of seconds, not {time_s!r:.60}")
+        options = {
+            "time": None if time_s is None else f"{'+' * (more_s is not None)}{time_s:.3f}s",
+            "cpus": cpus,
+            "memory": f"{math.ceil(memory / 1024)}K" if isinstance(memory, int) else memory,
+            "priority": priority,
+        }
+        if jobs := _ids(jobs):
+            self._run("change", [*(word for key, value in options.items() for word in words_for(key, value)), *jobs], warn=warn)
+
     def restart(self, checkpoint: str, *, force: bool = False) -> str:
         """Go on from the checkpoint of a job that was submitted; return the id of the new one. `force`: as `xos restart --force`."""
         words = ["--force"] * force + [checkpoint]

@@ -103,6 +103,9 @@ class Job:
     """It is the extra job of `--notify`."""
     expected_start_at: float | None = None
     """When a waiting job will have room at the latest; None if that is unknown."""
+    is_held: bool = False
+    """It waits until its user releases it. Its state is WAITING."""
+    priority: int = 0
 
     @property
     def name(self) -> str:
@@ -154,6 +157,8 @@ def job_of(row: Mapping[str, Any]) -> Job:
         paused_s=row.get("paused_s") or 0.0,
         expected_start_at=row.get("expected_start_at"),
         is_notification=row.get("command") == wrappers.NOTIFICATION_SHOWN,
+        is_held=bool(row.get("held")) and row["state"] == "queued",
+        priority=row.get("priority") or 0,
         started_by=(row.get("ancestors") or [None])[-1],
     )
 

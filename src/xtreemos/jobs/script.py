@@ -80,7 +80,7 @@ class Wanted:
     where: str | None = None
     node: str | None = None
     reservation: str | None = None
-    """The id of one that you hold."""
+    """The id of one of yours."""
     files: str | None = None
     """The only volumes that it gets, as for `xos sub --files`: "results:rw,home:ro"."""
     retry: int = 0

@@ -996,7 +996,7 @@ static int is_fast(char **argv)
 {
     /* The commands of aem/agent/commands/table.py; a test compares the lists. The first two take a program. */
     static const char *const names[] = {"run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoami", "top", "ssh-config",
-                                        "stat", "flow", "needs", "why", "job-vo", "copies", "attr",
+                                        "stat", "flow", "needs", "why", "job-vo", "copies", "attr", "hold", "release", "change",
                                         "migrate", "checkpoint", "restart", "services", "forward", "open", "notebook", "reserve"};
     int i = 1;
     while (argv[i] && argv[i][0] == '-') {

@@ -564,7 +564,7 @@ def test_options_of_pbs(options, fields):
     assert {name: getattr(got, name) for name in fields} == fields
 
 
-@pytest.mark.parametrize("options", ["-W depend=before:1", "-l nodes=9999", "-l licence=1", "-h", "-I", "-J 1-1000000000"])
+@pytest.mark.parametrize("options", ["-W depend=before:1", "-l nodes=9999", "-l licence=1", "-p high", "-I", "-J 1-1000000000"])
 def test_what_pbs_has_and_the_grid_has_not_is_refused(options):
     with pytest.raises(UsageError):
         pbs.qsub([*options.split(), "s.sh"], "", "/work", ENV)

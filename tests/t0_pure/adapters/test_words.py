@@ -27,6 +27,8 @@ def template(**given):
         ({"wd": "$drmaa_hd_ph$/x", "job_name": "n"}, {"cwd": "/home/a/x", "name": "n"}),
         ({"wct_hlimit": "", "input_path": "host:/in"}, {"wall_s": None, "stdin": "/in"}),
         ({"wct_hlimit": "01:00:00", "join_files": "y"}, {"wall_s": 3600.0, "stderr": None}),
+        ({"js_state": "drmaa_hold", "native_specification": "--nice=5"}, {"options": {"hold": True, "priority": -5}}),
+        ({"native_specification": "-h"}, {"options": {"hold": True}}),
         ({"duration_hlimit": "90"}, {"wall_s": 90.0}),
         ({"native_specification": "-shell yes -pe smp 2 -l h_vmem=1G"}, {"cpus": 2, "memory_bytes": 2 << 30}),
         ({"native_specification": "--mem=100 -c 3"}, {"cpus": 3, "memory_bytes": 100 << 20}),
@@ -37,7 +39,7 @@ def test_a_template_of_drmaa(given, fields):
     assert {name: getattr(got, name) for name in fields} == fields
 
 
-@pytest.mark.parametrize("given", [{"js_state": "drmaa_hold"}, {"start_time": "10:00"}, {"native_specification": "-hold_jid 1"}, {"remote_command": ""}])
+@pytest.mark.parametrize("given", [{"start_time": "10:00"}, {"native_specification": "-hold_jid 1"}, {"remote_command": ""}])
 def test_what_drmaa_has_and_the_grid_has_not_is_refused(given):
     with pytest.raises(UsageError):
         template(**given)
@@ -61,6 +63,17 @@ class Grid:
         return self.jobs
 
 
+def test_drmaa_holds_and_releases_only_jobs_that_wait():
+    session, name = drmaa.Session(), str(job_number(JOB))
+    grid = session._jobs = Grid(Job(JOB, State.WAITING, NAME, is_held=True))
+    grid.hold, grid.release = (held := []).extend, (released := []).extend
+    assert session.answer(["ps", name]) == ["0", "", str(0x12)]
+    assert (session.answer(["control", name, "2"])[0], held, released) == ("0", [JOB], [])
+    assert (session.answer(["control", name, "3"])[0], held, released) == ("0", [JOB], [JOB])
+    session._jobs = Grid(Job(JOB, State.RUNNING, NAME))
+    assert [session.answer(["control", name, action])[0] for action in "23"] == ["21", "22"]
+
+
 def test_a_session_waits_for_each_job_once():
     session, name = drmaa.Session(), str(job_number(JOB))
     session._jobs = Grid(Job(JOB, State.RUNNING, NAME))
@@ -71,7 +84,7 @@ def test_a_session_waits_for_each_job_once():
     assert session.answer(["synchronize", "0", "0", "1", "0", "2", drmaa.ALL])[0] == "0"  # ids that nobody knows are no error
     assert session.answer(["wait", "0", drmaa.ANY])[:4] == ["0", "", name, str(0x103)]
     assert session.answer(["wait", "0", name])[0] == session.answer(["wait", "0", drmaa.ANY])[0] == "18"
-    assert session.answer(["control", name, "2"])[0] == "21"
+    assert session.answer(["control", name, "2"])[0] == "18"
 
 
 def test_messages_are_read_as_they_were_written():

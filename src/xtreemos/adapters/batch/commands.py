@@ -27,6 +27,7 @@ from xtreemos.adapters.batch import (
     slurm_looking,
     slurm_nodes,
     tables,
+    updates,
 )
 from xtreemos.adapters.batch.options import Answered
 from xtreemos.adapters.batch.slurm_looking import Cancellation, Listing
@@ -248,7 +249,28 @@ def _signal_steps(call: Call, job: Job, number: int) -> bool:
 def _scontrol(call: Call) -> int:
     control = scontrol.scontrol(call.words, os.environ, call.grid)
     call.jobs.send(REQUEUE_SIGNAL, [job.id for job in control.requeued], main_only=True)
+    if control.update is not None:
+        _update(call, control.update)
     return call.show(control.listing)
+
+
+def _update(call: Call, update: updates.Update) -> int:
+    ids = [job.id for job in update.jobs]
+    if update.is_held is None:
+        call.jobs.change(ids, warn=call.say, **update.changes)
+    elif update.is_held:
+        call.jobs.hold(ids, warn=call.say)
+    else:
+        call.jobs.release(ids)
+    return 0
+
+
+def _qhold_of_pbs(call: Call) -> int:
+    return _update(call, updates.qhold(call.name, call.words, call.mine(), pbs_looking.jobs_named))
+
+
+def _qhold_of_grid_engine(call: Call) -> int:
+    return _update(call, updates.qhold(call.name, call.words, call.mine(), gridengine.jobs_named))
 
 
 COMMANDS: Final[dict[str, Callable[[Call], int]]] = {
@@ -265,10 +287,14 @@ COMMANDS: Final[dict[str, Callable[[Call], int]]] = {
     "qsub": _qsub_of_pbs,
     "qstat": lambda call: call.show(pbs_looking.qstat(call.words, call.mine, call.is_me)),
     "qdel": lambda call: _cancel(call, pbs_looking.qdel(call.words, call.mine), UNKNOWN_JOB),
+    "qhold": _qhold_of_pbs,
+    "qrls": _qhold_of_pbs,
     "pbsnodes": lambda call: call.show(pbs_looking.pbsnodes(call.words, call.all_nodes)),
 }
 GRID_ENGINE: Final[dict[str, Callable[[Call], int]]] = {
     "qsub": _qsub_of_grid_engine,
+    "qhold": _qhold_of_grid_engine,
+    "qrls": _qhold_of_grid_engine,
     "qstat": lambda call: call.show(gridengine.qstat(call.words, call.mine, call.is_me)),
     "qdel": lambda call: _cancel(call, gridengine.qdel(call.words, call.mine, call.is_me), UNKNOWN_JOB),
 }

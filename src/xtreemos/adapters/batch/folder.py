@@ -21,8 +21,8 @@ WAIT_S_MAX: Final = 600.0
 AGAIN_S: Final = 1.0
 SYSTEMS: Final = {
     "slurm": batchfiles.SLURM_COMMANDS,
-    "pbs": ("qsub", "qstat", "qdel", "pbsnodes"),
-    "sge": ("qsub", "qstat", "qdel"),
+    "pbs": ("qsub", "qstat", "qdel", "qhold", "qrls", "pbsnodes"),
+    "sge": ("qsub", "qstat", "qdel", "qhold", "qrls"),
 }
 
 

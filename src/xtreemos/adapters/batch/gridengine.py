@@ -13,8 +13,9 @@ from typing import Any, Final
 
 from xtreemos.adapters.batch import words
 from xtreemos.adapters.batch.moments import posix_at
-from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, number, obeyed, refused
+from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, number, obeyed
 from xtreemos.adapters.batch.slurm_looking import BATCH_KINDS, Cancellation, IsMe, Listing, by_id, endable, includes_caller, nobody
+from xtreemos.adapters.batch.slurm_options import priority
 from xtreemos.adapters.batch.words import NO_GRID, PARTITION, Grid, Order, clock_s, size_bytes
 from xtreemos.aem.definition import prologue
 from xtreemos.errors import UsageError
@@ -30,13 +31,12 @@ QSUB: Final = Table(
     "qsub",
     "[OPTIONS] [SCRIPT [ARGUMENTS]]",
     obeyed("--help -help, -N=, -o=, -e=, -i=, -j=, -b=, -sync=, -r=, -l=, -pe==, -t=, -tc=, -V, -v=, -S=, -cwd, -wd=, -terse"),
-    obeyed("-hold_jid=, -hold_jid_ad=, -a=, -q=, -P=, -A="),
+    obeyed("-hold_jid=, -hold_jid_ad=, -a=, -q=, -P=, -A=, -h, -p="),
     implied("-hard"),
     ignored("-M=, -m=", "no mail is sent; see `xos sub --notify`"),
-    ignored("-p=, -js=, -R=, -now=", "jobs start by fair share"),
+    ignored("-js=, -R=, -now=", "jobs start by fair share"),
     ignored("-w=, -shell=, -ckpt=, -binding=", "the grid has no such setting"),
     ignored("-notify", "a job that reaches its time limit gets SIGTERM and some seconds"),
-    refused("-h", "submit the job later, or use -a or -hold_jid"),
     takes_program=True,
 )
 QSTAT: Final = Table(
@@ -56,6 +56,11 @@ def is_on(chosen: Chosen, key: str) -> bool:
 def slots_of(chosen: Chosen) -> int:
     """Return the slots of `-pe NAME N[-M]`; 0 without that option. Raises UsageError."""
     return number(chosen.get("-pe").rpartition(" ")[2].partition("-")[0], "-pe", least=1) if chosen.has("-pe") else 0
+
+
+def queue_options(chosen: Chosen) -> dict[str, object]:
+    """Return the options of `xos sub` for `-h` and `-p`."""
+    return words.queue_options(is_held=chosen.has("-h"), priority=priority(chosen.get("-p", "0"), "-p"))
 
 
 def qsub(arguments: Sequence[str], text: str, folder: str, caller: Mapping[str, str], grid: Grid = NO_GRID) -> Order:
@@ -98,6 +103,7 @@ def qsub(arguments: Sequence[str], text: str, folder: str, caller: Mapping[str, 
         setup=prologue.commands("sge"),
         notes=words.recorded(chosen, words.limits({**need, "nodes": 1}, need["cpus"] or 1) | labels),
         shown_as=" ".join(["qsub", *chosen.words])[:200],
+        options=queue_options(chosen),
         **need,
     )
     parsable, wait = chosen.has("-terse"), is_on(chosen, "-sync")
@@ -198,11 +204,22 @@ def qstat(arguments: Sequence[str], look: Callable[[], Iterable[Job]], is_me: Is
         at = time.strftime("%m/%d/%Y %H:%M:%S", time.localtime(job.started_at or job.submitted_at))
         who = f"{job.array_number:>14} 0.50000 {job.name.replace(' ', '_')[:10]:<10} {job.user[:12]:<12}"
         where = f"{f'{queue}@{job.node}' if job.node else '':<30} {job.notes.get('cpus', '1'):>5}"
-        rows.append(f"{who} {STATES[job.state]:<5} {at} {where} {'' if job.task is None else job.task}")
+        rows.append(f"{who} {'h' * job.is_held + STATES[job.state]:<5} {at} {where} {'' if job.task is None else job.task}")
     head = (
         f"{'job-ID':>14} {'prior':<7} {'name':<10} {'user':<12} {'state':<5} {'submit/start at':<19} {'queue':<30} slots ja-task-ID"
     )
     return Listing([head, "-" * len(head), *rows] if rows else [], chosen.notes())
+
+
+def jobs_named(name: str, jobs: Sequence[Job], tasks: str | None = None) -> list[Job]:
+    """Return the jobs of `12`, `12.3`, `12.1-9:2` or a pattern of names. `tasks` selects within an array. Raises UsageError."""
+    job, dot, own = name.removesuffix(f".{PARTITION}").partition(".")
+    if job.isdigit():
+        [found] = by_id(jobs, [f"{job}_[{own or tasks or ''}]" if dot or tasks is not None else job]).values()
+        return found
+    if tasks is not None:
+        raise UsageError("-t needs the number of an array")
+    return [job for job in jobs if job.label.kind in BATCH_KINDS and fnmatch.fnmatchcase(job.name, name)]
 
 
 def qdel(arguments: Sequence[str], look: Callable[[], Iterable[Job]], is_me: IsMe = nobody) -> Cancellation:
@@ -211,15 +228,7 @@ def qdel(arguments: Sequence[str], look: Callable[[], Iterable[Job]], is_me: IsM
     names, users, tasks = [one for text in chosen.words for one in text.split(",") if one], chosen.items("-u"), chosen.only("-t")
     if not names and (chosen.words or chosen.has("-t") or not users):
         raise UsageError("no job given", "write: qdel JOB...")
-    meant = {}
-    for name in names or ["*"]:
-        job, dot, own = name.removesuffix(f".{PARTITION}").partition(".")
-        if job.isdigit():
-            [meant[name]] = by_id(jobs, [f"{job}_[{own or tasks}]" if dot or chosen.has("-t") else job]).values()
-        elif chosen.has("-t"):
-            raise UsageError("-t needs the number of an array")
-        else:
-            meant[name] = [job for job in jobs if job.label.kind in BATCH_KINDS and fnmatch.fnmatchcase(job.name, name)]
+    meant = {name: jobs_named(name, jobs, tasks if chosen.has("-t") else None) for name in names or ["*"]}
     found, errors = endable(meant)
     errors += [f"Unknown Job Id {name}" for name in names if not meant[name]]
     is_meant = not chosen.has("-u") or _means_caller(chosen, users, is_me, cancels=True)

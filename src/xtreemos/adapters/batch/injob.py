@@ -113,7 +113,8 @@ def _own_record(env: Mapping[str, str]) -> list[dict[str, str]]:
 
     job, files = steps.Allocation.of(env), fields(StdErr="XOS_BATCH_STDERR", StdOut="XOS_BATCH_STDOUT")
     start, end = (number(env.get(name, "0"), name, most=1 << 36) for name in ("SLURM_JOB_START_TIME", "SLURM_JOB_END_TIME"))
-    paused_s = launcher.paused_s()
+    paused_s, limit_s = launcher.paused_s(), launcher.changed_limit_s()
+    end = start + limit_s if limit_s else end
     used_s = max(0.0, time.time() - start - paused_s)
     return [
         fields(JobId="SLURM_JOB_ID", ArrayJobId="SLURM_ARRAY_JOB_ID", ArrayTaskId="SLURM_ARRAY_TASK_ID", JobName="SLURM_JOB_NAME"),

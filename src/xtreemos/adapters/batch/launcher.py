@@ -55,12 +55,22 @@ except OSError as error:
 """Becomes a task in another part. The task's description precedes its input, which keeps variables out of command lines."""
 
 
+def _told_by_node(suffix: str, default: str) -> list[int]:
+    try:
+        text = Path(steps.PAUSED_FOLDER, (os.environ.get("XOS_JOB") or "-") + suffix).read_text()
+    except FileNotFoundError:
+        text = default
+    return [int(word) for word in text.split()]
+
+
 def paused_s() -> int:
     """Return for how long the clock of this job has stopped."""
-    try:
-        return int(Path(steps.PAUSED_FOLDER, os.environ.get("XOS_JOB") or "-").read_text())
-    except FileNotFoundError:
-        return 0
+    return _told_by_node("", "0")[0] - _told_by_node(".limit", "0 0")[0]
+
+
+def changed_limit_s() -> int:
+    """Return the time limit of this job if it was changed after the submission; otherwise 0."""
+    return _told_by_node(".limit", "0 0")[1]
 
 
 def _job_clock_s() -> float:

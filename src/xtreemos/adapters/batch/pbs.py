@@ -14,7 +14,7 @@ from typing import Any, Final
 from xtreemos.adapters.batch import words
 from xtreemos.adapters.batch.moments import posix_at
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, number, obeyed, refused
-from xtreemos.adapters.batch.slurm_options import spread
+from xtreemos.adapters.batch.slurm_options import priority, spread
 from xtreemos.adapters.batch.words import NO_GRID, PARTITION, Grid, Order, clock_s, size_bytes
 from xtreemos.aem.definition import prologue
 from xtreemos.aem.jobspec import CPUS_MAX, PARTS_MAX
@@ -29,12 +29,11 @@ QSUB: Final = Table(
         "--help, --version, -N=, -o=, -e=, -j=, -l=, -J=, -t=, -V, -v=, -S=, -d -w=, -r=, -z, -W=, -a=, -q=, -A=, -P=, -C=, -F="
     ),
     ignored("-M=, -m=", "no mail is sent; see `xos sub --notify`"),
-    ignored("-p=", "jobs start by fair share"),
+    obeyed("-h, -p="),
     ignored("-k=, -R=", "the output is written to its files while the job runs, and is kept"),
     ignored("-c=", "see `xos checkpoint`"),
     ignored("-u=", "a job runs as the user who submits it"),
     ignored("-n", "other jobs may run on the same node; say -l mem and -l ncpus"),
-    refused("-h", "submit the job later, or use -a or -W depend"),
     refused("-I, -X", "for a terminal use `xos run -- bash`"),
     takes_program=True,
     version=VERSION,
@@ -117,6 +116,7 @@ def qsub(arguments: Sequence[str], text: str, folder: str, caller: Mapping[str, 
         setup=prologue.commands("pbs") + prologue.host_file(ranks) + _NODE_FILE + _umask(more.get("umask")),
         notes=words.recorded(chosen, words.limits(need, (need["cpus"] or 1) * need["nodes"]) | labels),
         shown_as=" ".join(["qsub", *chosen.words])[:200],
+        options=words.queue_options(is_held=chosen.has("-h"), priority=priority(chosen.get("-p", "0"), "-p")),
         **need,
     )
     wait, quiet = more.get("block", "").lower() == "true", chosen.has("-z")

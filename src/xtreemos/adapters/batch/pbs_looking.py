@@ -79,6 +79,16 @@ def _id(name: str, tasks: str = "") -> str:
     return f"{found[1]}_[{found[2] or tasks}]" if found[2] or tasks else found[1]
 
 
+def jobs_named(name: str, jobs: Sequence[Job]) -> list[Job]:
+    """Return the jobs that one identifier means. Raises UsageError."""
+    [found] = by_id(jobs, [_id(name)]).values()
+    return found
+
+
+def _state(job: Job) -> str:
+    return "H" if job.is_held else STATES[job.state]
+
+
 def _queue(job: Job) -> str:
     return job.notes.get("partition", PARTITION)
 
@@ -121,7 +131,7 @@ def qstat(words: Sequence[str], look: Callable[[], Iterable[Job]], is_me: IsMe =
 
 def _row(job: Job) -> str:
     name, cpu = job.name.replace(" ", "_")[:16], clock(job.cpu_s, padded=True)
-    return f"{job_name(job):<25} {name:<16} {job.user[:15]:<15} {cpu:>8} {STATES[job.state]} {_queue(job)}"
+    return f"{job_name(job):<25} {name:<16} {job.user[:15]:<15} {cpu:>8} {_state(job)} {_queue(job)}"
 
 
 def _indented(fields: Mapping[str, Any], prefix: str = "") -> list[str]:
@@ -142,7 +152,7 @@ def _queue_lines(live: Sequence[Job], names: set[str]) -> list[str]:
 
 def attributes(job: Job) -> dict[str, Any]:
     """Return what `qstat -f` says of a job."""
-    told: dict[str, Any] = {"Job_Name": job.name, "Job_Owner": f"{job.user}@{PARTITION}", "job_state": STATES[job.state]}
+    told: dict[str, Any] = {"Job_Name": job.name, "Job_Owner": f"{job.user}@{PARTITION}", "job_state": _state(job)}
     told |= {"queue": _queue(job), "server": PARTITION}
     if job.node:
         told["exec_host"] = "+".join(f"{node}/0" for node in hostlists.expand(job.node))

@@ -1,11 +1,11 @@
-"""`scontrol` outside a job: `show` and `requeue`. Pure; `injob.py` answers for a job about itself."""
+"""`scontrol` outside a job: `show`, `requeue` and the verbs of `updates.py`. Pure; `injob.py` answers for a job about itself."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from xtreemos.adapters.batch import hostlists, injob, tables
+from xtreemos.adapters.batch import hostlists, injob, tables, updates
 from xtreemos.adapters.batch.options import Table, ignored, implied, obeyed, refused
 from xtreemos.adapters.batch.slurm_looking import Listing, by_id
 from xtreemos.adapters.batch.slurm_nodes import Node
@@ -17,7 +17,7 @@ from xtreemos.names import ARRAY_TASKS_MAX
 
 SCONTROL: Final = Table(
     "scontrol",
-    "[OPTIONS] show job|node|partition|config|hostnames|hostlist [NAME] | requeue JOB",
+    "[OPTIONS] show job|node|partition|config|hostnames|hostlist [NAME] | requeue|hold|release|top JOB | update JobId=JOB FIELD=VALUE...",
     obeyed("-h --help, -V --version, -o --oneliner"),
     implied("-a --all, -d --details, --hide, --local, --federation, --sibling, -Q --quiet"),
     ignored("-M --clusters=", "there is one cluster"),
@@ -28,7 +28,7 @@ SCONTROL: Final = Table(
 )
 _JOB: Final = (
     {"JobId": "jobidraw", "ArrayJobId": "arrayjobid", "ArrayTaskId": "arraytaskid", "JobName": "name"},
-    {"UserId": "username", "Account": "account", "QOS": "qos"},
+    {"UserId": "username", "Nice": "nice", "Account": "account", "QOS": "qos"},
     {"JobState": "state", "Reason": "reason", "ExitCode": "exitcode"},
     {"RunTime": "elapsed", "TimeLimit": "timelimit"},
     {"SubmitTime": "submittime"},
@@ -50,10 +50,11 @@ Record = list[dict[str, str]]
 
 
 class Control(NamedTuple):
-    """What `scontrol` prints, and the jobs that it queues again."""
+    """What `scontrol` prints, the jobs that it queues again, and those that it changes."""
 
     listing: Listing
     requeued: Sequence[Job] = ()
+    update: updates.Update | None = None
 
 
 def scontrol(words: Sequence[str], caller: Mapping[str, str], grid: Grid) -> Control:
@@ -62,6 +63,8 @@ def scontrol(words: Sequence[str], caller: Mapping[str, str], grid: Grid) -> Con
     one_line, plain = chosen.has("--oneliner"), [part for word in chosen.words for part in word.split("=", 1)]
     if (lines := injob.host_lines(plain, caller)) is not None:
         return Control(Listing(lines, chosen.notes()))
+    if (verb := "".join(chosen.words[:1]).lower()) in updates.VERBS:
+        return Control(Listing([], chosen.notes()), update=updates.scontrol(verb, chosen.words[1:], list(grid.jobs())))
     if plain[:1] == ["requeue"] and len(plain) > 1:
         jobs = _jobs(grid, [one for word in plain[1:] for one in word.split(",")])
         for job in jobs:

@@ -91,13 +91,19 @@ def sbatch(arguments: Sequence[str], text: str | None, folder: str, caller: Mapp
         begin_at=begin_at if begin_at > grid.now_at else None,
         notes={**job.notes, **({"requeue": "1"} if may_requeue else {})},
         shown_as=_shown(chosen),
-        options=mail.options_of(chosen),
+        options={**mail.options_of(chosen), **queue_options(chosen)},
     )
     homes = {_absolute(one, _absolute(job.cwd or ".", folder)).rpartition("/")[0] for one in patterns[1:] if "/" in one}
     flags = {key: chosen.has(f"--{key.replace('_', '-')}") for key in ("parsable", "quiet", "wait", "test_only")}
     return Order(
         _finished(wanted, caller), chosen.notes(), folders=tuple(sorted(one for one in homes if one and "%" not in one)), **flags
     )
+
+
+def queue_options(chosen: Chosen) -> dict[str, object]:
+    """Return the options of `xos sub` for `--hold` and `--nice`."""
+    nice = slurm_options.priority(chosen.get("--nice") or slurm_options.NICE_DEFAULT, "--nice") if chosen.has("--nice") else 0
+    return words.queue_options(is_held=chosen.has("--hold"), priority=-nice)
 
 
 def _shown(chosen: Chosen) -> str:

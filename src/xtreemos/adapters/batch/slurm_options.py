@@ -20,6 +20,8 @@ REQUEUE_SIGNAL: Final = 44
 """A real-time signal. The manager queues a batch job again when this signal has ended it."""
 NO_TASK: Final = "4294967294"
 """What Slurm puts for %a in a job that is no array."""
+NICE_MAX: Final = 2147483645
+NICE_DEFAULT: Final = "100"
 PAD_MAX: Final = 10
 SIGNAL_MAX: Final = 64
 LAYOUT: Final = "tasks are not bound to sockets, cores or GPUs"
@@ -37,7 +39,7 @@ _SHARED: Final = (
     ),
     implied("-s --oversubscribe --share, --use-min-nodes"),
     ignored("--mail-user=", "mail goes only to your address in the VO"),
-    ignored("--nice[=], --priority=, --prefer=, --deadline=, --time-min=", "jobs start by fair share, with their full time limit"),
+    ignored("--priority=, --prefer=, --deadline=, --time-min=", "jobs start by fair share, with their full time limit"),
     ignored("--mem-bind --mem_bind=, --hint=, --gres-flags=, --tres-bind=, -B --extra-node-info=", LAYOUT),
     ignored("--cores-per-socket=, --sockets-per-node=, --threads-per-core=, --ntasks-per-core=, --ntasks-per-socket=", LAYOUT),
     ignored("--cpu-bind --cpu_bind=, -S --core-spec=, --thread-spec=", LAYOUT),
@@ -48,7 +50,6 @@ _SHARED: Final = (
     ignored("--oom-kill-step[=]", "the kernel kills single processes; see `srun --kill-on-bad-exit`"),
     refused("--resources=", "nobody counts hierarchical resources"),
     ignored("-k --no-kill[=]", "a job ends when one of its nodes fails"),
-    refused("-H --hold", "submit the job later, or use --begin or --dependency"),
     refused("-L --licenses=", "nobody counts licences"),
     refused("--bb=, --bbf=", "there are no burst buffers"),
     obeyed("--container-image="),
@@ -67,6 +68,10 @@ _LIMITS: Final = ignored("--propagate[=]", "a job always gets your resource limi
 _LOGIN: Final = ignored("--get-user-env[=]", "no login shell is run; begin the script with #!/bin/bash -l")
 _WAITS: Final = ignored("-I --immediate[=]", "the command waits until nodes are free; Ctrl-C gives up")
 _MAIL: Final = ignored("--mail-type=", "only sbatch sends mail")
+_NOT_QUEUED: Final = (
+    refused("-H --hold", "only jobs of sbatch can be held"),
+    ignored("--nice[=]", "only jobs of sbatch have a priority"),
+)
 _X11: Final = refused("--x11[=]", "use `xos run -X`")
 
 SBATCH: Final = Table(
@@ -75,7 +80,7 @@ SBATCH: Final = Table(
     *_SHARED,
     _FILES,
     obeyed("-a --array=, --wrap=, --parsable, -W --wait, --requeue, --no-requeue, --kill-on-invalid-dep=, --ignore-pbs"),
-    obeyed("--mail-type="),
+    obeyed("--mail-type=, -H --hold, --nice[=]"),
     implied("--wait-all-nodes="),
     _LIMITS,
     _LOGIN,
@@ -89,6 +94,7 @@ SALLOC: Final = Table(
     "salloc",
     "[OPTIONS] [COMMAND [ARGUMENTS]]",
     *_SHARED,
+    *_NOT_QUEUED,
     implied("--wait-all-nodes=, --no-bell"),
     ignored("--bell, -K --kill-command[=]", NO_SITE),
     _LOGIN,
@@ -106,6 +112,7 @@ SRUN: Final = Table(
     _FILES,
     obeyed("-l --label, --pty, -K --kill-on-bad-exit[=], -W --wait=, --exact, --overlap, -r --relative=, --multi-prog, --mpi="),
     obeyed("--jobid=, -E --preserve-env"),
+    *_NOT_QUEUED,
     implied("-u --unbuffered, -X --disable-status, --quit-on-interrupt, --external-launcher"),
     _LIMITS,
     _WAITS,
@@ -145,6 +152,13 @@ def time_s(text: str) -> float | None:
     parts = [int(part) for part in found[2].split(":")]
     units_s = (3600, 60, 1) if found[1] or len(parts) == 3 else (60, 1)
     return float(int(found[1] or 0) * 86400 + sum(part * unit for part, unit in zip(parts, units_s, strict=False))) or None
+
+
+def priority(text: str, what: str) -> int:
+    """Return a number that may have a sign. Raises UsageError, which names `what`."""
+    if not re.fullmatch(r"[+-]?[0-9]{1,10}", text) or abs(int(text)) > NICE_MAX:
+        raise UsageError(f"{what} takes a number from -{NICE_MAX} to {NICE_MAX}, not {text[:40]!r}")
+    return int(text)
 
 
 def signal_number(text: str) -> int:

@@ -60,6 +60,8 @@ def exit_code(job: Job) -> str:
 
 def reason(job: Job) -> str:
     """Return Slurm's word for why a job waits or has ended. It is only displayed, so it may rest on the manager's wording."""
+    if job.is_held:
+        return "JobHeldUser"
     waits = (word for pattern, word in _WAITS.items() if job.state is State.WAITING and re.search(pattern, job.reason))
     return next(waits, STATES[job.state][2])
 
@@ -126,6 +128,7 @@ COLUMNS: dict[str, Column] = {
     "cluster": Column("CLUSTER", _noted("clusters", PARTITION)),
     "numnodes": Column("NODES", _noted("nodes", "1")),
     "numcpus": Column("CPUS", _noted("cpus", "1")),
+    "nice": Column("NICE", lambda job: str(-job.priority)),
     "numtasks": Column("TASKS", _noted("tasks", "1")),
     "minmemory": Column("MIN_MEMORY", lambda job: f"{figure(job, 'mem')}M" if figure(job, "mem") else "0"),
     "gres": Column("TRES_PER_NODE", lambda job: f"gres:gpu:{figure(job, 'gpus')}" if figure(job, "gpus") else "N/A"),
@@ -157,6 +160,7 @@ LETTERS = {
     "T": "state", "r": "reason", "R": "reasonlist", "N": "nodelist", "B": "batchhost", "P": "partition", "a": "account", "q": "qos",
     "k": "comment", "D": "numnodes", "C": "numcpus", "M": "timeused", "l": "timelimit", "V": "submittime", "S": "starttime",
     "e": "endtime", "L": "timeleft", "m": "minmemory", "b": "gres", "w": "wckey", "v": "reservation", "Y": "schednodes",
+    "y": "nice",
 }  # fmt: skip
 _SACCT_TITLES = (
     "JobID JobIDRaw JobName User State Reason NodeList Partition Account QOS Comment WCKey Reservation Cluster NNodes AllocNodes "

@@ -164,6 +164,11 @@ def limits(need: Mapping[str, Any], cpus: int) -> dict[str, object]:
     return {"cpus": cpus, "nodes": need["nodes"] > 1 and need["nodes"], "mem": memory_mib, "time": int(need["wall_s"] or 0)}
 
 
+def queue_options(*, is_held: bool, priority: int) -> dict[str, object]:
+    """Return the `Wanted.options` for a job's hold and priority."""
+    return {name: value for name, value in {"hold": is_held, "priority": priority}.items() if value}
+
+
 def size_bytes(text: str, unit: str) -> int | None:
     """Return bytes of `4G`, `500mb` or, in the system's own `unit`, `4000`; None for 0, which means no limit."""
     found = re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]{1,9})?)([bkmgt]?)(?:i?b)?", text.lower())

@@ -26,6 +26,7 @@ from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.outbox.model import Entry
 from xtreemos.aem.agent.runs.attributes import Attributes
 from xtreemos.aem.agent.runs.control import finding, locating, logs, moving, wholes
+from xtreemos.aem.agent.runs.control.changing import Changer
 from xtreemos.aem.agent.runs.control.details import JobDetails, details_of
 from xtreemos.aem.agent.runs.control.finding import JobFinder, until_manager_answers
 from xtreemos.aem.agent.runs.control.locating import JobUnconfirmed
@@ -45,6 +46,7 @@ from xtreemos.aem.agent.runs.submission.input import input_for
 from xtreemos.aem.agent.runs.submission.outage import WAIT_S_MAX, OutageWait
 from xtreemos.aem.agent.runs.why import explaining, stalls
 from xtreemos.aem.definition import changes
+from xtreemos.aem.definition.amendment import Changes
 from xtreemos.aem.definition.legacy import has_keep
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.attendance import Absent, Attendance
@@ -199,6 +201,13 @@ class JobsApi:
         for line in filter(None, (*of_nodes, of_files, options.remark, secrets)):
             await warn(line)
         return Submitted(spec.tasks(), (await self.submit_specs(notices)).errors)
+
+    async def change(self, names: Sequence[str], changes: Changes, *, warn: Warn) -> Sequence[XosError]:
+        """Hold or release detached jobs, or change their priority or limits; return the errors of those that keep their limits.
+
+        A log-in may change its user's jobs, and a job its descendants. Waiting jobs keep their place.
+        """
+        return await Changer(self._core, self._detached).change(names, changes, warn)
 
     async def explain_submission(self, options: JobDefinition, caller: Hello) -> Explanation:
         """Return which nodes could take the job of `submit` now, and why. Nothing is submitted."""

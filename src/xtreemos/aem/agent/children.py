@@ -128,6 +128,10 @@ class Kin:
         self._own: deque[str] = deque(maxlen=OWN_MAX)
         """The latest children, an array by its name: nodes and managers of an earlier version tell of no ancestors, nor does any node of what has ended."""
 
+    def take_parent(self, parent: Parent) -> None:
+        """Replace the description of the job, whose time limit has changed."""
+        self.parent = parent
+
     def child(self, wish: JobSpec, certified: str | None = None) -> JobSpec:
         """Return what is started for a wish. `certified` is the query in the job's certificate."""
         _refuse_into(wish.into)
@@ -333,6 +337,8 @@ class _Api(JobsApi):
         self._check_submission(options)
         if line := family.cut_line(options.cpus, options.memory_bytes, self.own_job):
             await warn(line)
+        if options.priority > 0:
+            await warn("a job cannot set a priority above 0, so its child gets 0")
         if self.own_job.gpu_count and options.gpu_count:
             await warn(f"job {self.own_job.job} lends no GPU to its children, so it must not wait for one that needs its cards")
         return await super().submit(options, caller, stdin=stdin, warn=warn)
@@ -343,6 +349,7 @@ class JobAgent:
 
     def __init__(self, kin: Kin, session: Session, fabric: Fabric, grid: Path) -> None:
         parent = self._parent = kin.parent
+        self._kin = kin
         self._session = session
         self._fabric = fabric
         self._shell: JobDesk | None = None
@@ -385,6 +392,19 @@ class JobAgent:
             await agent.close()
             raise
         return agent
+
+    async def follow_limit(self, parent: Parent) -> None:
+        """Let new children have the time that the job was given after its start. That needs credentials with the new limit."""
+        wall_s = parent.spec.wall_s or 0.0
+        if wall_s == self._kin.parent.spec.wall_s:
+            return
+        try:
+            if (self._session.limits.wall_s or wall_s) < wall_s:
+                await self._session.prolong("")
+        except XosError as error:
+            log.info("the children of %s keep its former time limit for now: %s", parent.key, error)
+        else:
+            self._kin.take_parent(parent)
 
     def give_subleases(self, ask: AskLease) -> None:
         """Pass the job's lease on to its foreground children from now on."""

@@ -16,11 +16,12 @@ import msgspec
 
 from xtreemos.aem import options
 from xtreemos.aem.agent.api import JobsApi, Submitted, Warn
-from xtreemos.aem.agent.commands import flow, notebook, reserve, stat, sub
+from xtreemos.aem.agent.commands import change, flow, notebook, reserve, stat, sub
 from xtreemos.aem.agent.commands.invocation import Invocation
 from xtreemos.aem.agent.ghost.ports import Hello, Output, RunEvent
 from xtreemos.aem.agent.runs.control.named import mark_arrays
 from xtreemos.aem.definition import legacy, outputs
+from xtreemos.aem.definition.amendment import Changes
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.jobspec import Input
 from xtreemos.aem.status import JobStatus
@@ -60,7 +61,7 @@ def handlers(api: JobsApi) -> dict[str, Handler]:
         return serve
 
     looking = (_list, _get, _stat, _flow, _logs, _nodes, _would, _preview, _definition, _outputs)
-    acting = (_submit, _submit_flow, _stop, _migrate, _checkpoint)
+    acting = (_submit, _submit_flow, _stop, _hold, _release, _change, _migrate, _checkpoint)
     apps = (_services, _forward, _notebook)
     machines = (_guests, _reservations, _withdrawals, _reserve, _end_reservation)
     return {f"jobs.{method.__name__.lstrip('_')}": served(method) for method in (*looking, *acting, *apps, *machines)}
@@ -219,6 +220,29 @@ async def _stop(api: JobsApi, params: Params, _call: ServerCall) -> Any:
     if errors and not any(one.reached for one in results):
         raise errors[0]
     return [*(line for one in results for line in one.warnings), *(error.line() for error in errors)]
+
+
+async def _changed(api: JobsApi, names: list[str], changes: Changes) -> list[str]:
+    warnings: list[str] = []
+    if errors := await api.change(names, changes, warn=_collecting(warnings)):
+        raise errors[0]
+    return warnings
+
+
+async def _hold(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """Hold the named jobs; the result is a list of warnings."""
+    return await _changed(api, params.names, Changes(is_held=True))
+
+
+async def _release(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """Release the named jobs; the result is a list of warnings."""
+    return await _changed(api, params.names, Changes(is_held=False))
+
+
+async def _change(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """Do what `xos change WORDS` does; the result is a list of warnings."""
+    args = change.parser().parse_args(params.words)
+    return await _changed(api, args.jobs, change.changes_of(args))
 
 
 async def _migrate(api: JobsApi, params: Params, _call: ServerCall) -> Any:

@@ -83,6 +83,11 @@ class Calling:
         self._needed_s = time.monotonic()
         self.ghosts.adopt(connection, self._launch)
 
+    def update(self, parent: Parent) -> None:
+        """Take what xosd says of the job now. Its time limit may have been raised."""
+        if parent.spec.wall_s != self._parent.spec.wall_s:
+            self._parent = parent
+
     def ends(self) -> None:
         """The job has ended on this node."""
         self._has_ended = True
@@ -168,6 +173,8 @@ class Calling:
         """A child gets the time that its parent has left."""
         if self._parent.spec.wall_s is not None:
             await self._report(self._wait())
+            if (agent := self._opened()) is not None:
+                await agent.follow_limit(self._parent)
 
     def _is_of_shell(self, hello: Hello) -> bool:
         return bool(self._parent.shell) and hello.argv[1:2] in ((b"caught",), (b"far",))
@@ -266,6 +273,7 @@ class JobsAgent:
         parent = msgspec.msgpack.decode(call.params["parent"], type=Parent)
         if parent.key not in self._calling:
             self._calling[parent.key] = Calling(parent, self)
+        self._calling[parent.key].update(parent)
         return self._calling[parent.key]
 
     async def _ghost(self, call: rpc.ServerCall) -> Any:

@@ -94,12 +94,14 @@ def _argv(job: JobDefinition, *, is_driver: bool) -> list[str]:
 
 
 def _course(job: JobDefinition, earlier: Course | None, *, has_parts: bool) -> Course | None:
-    if not (earlier or has_parts or job.at_once or job.begin_at or job.always or job.check):
+    if not (earlier or has_parts or job.at_once or job.begin_at or job.always or job.check or job.hold or job.priority):
         return None
     return msgspec.structs.replace(
         earlier or Course(),
         at_once=job.at_once,
         begin_at=job.begin_at,
+        is_held=job.hold,
+        priority=job.priority,
         always=job.always,
         check=job.check,
         check_s=job.check_s,

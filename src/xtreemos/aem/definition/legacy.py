@@ -109,6 +109,7 @@ def definition_of(spec: JobSpec) -> JobDefinition:
 
     Its `where` includes the restrictions of the standing `--on`, a parent and a temporary VO, which a job keeps. Its `argv` includes
     the script of a flow or of `xtreemos.jobs`. Dependencies stay in `JobSpec.course`, and a service's port in the VO's registry.
+    `--hold` is left out, because it applies only to the first submission.
     """
     layers, course = _layers(spec.argv, may_drive=spec.detached), spec.course or Course()
     fields = {option.field: getattr(spec, option.spec) for option in table.CARRIED}
@@ -132,6 +133,7 @@ def definition_of(spec: JobSpec) -> JobDefinition:
         defaulted=spec.defaulted,
         at_once=course.at_once,
         begin_at=course.begin_at,
+        priority=course.priority,
         always=course.always,
         check=course.check,
         check_s=course.check_s,

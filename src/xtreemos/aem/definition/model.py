@@ -88,6 +88,8 @@ class JobDefinition:
     at_once: int = 0
     """At most so many tasks of the array run at the same time; 0: no limit."""
     begin_at: float = 0.0
+    hold: bool = field(default=False, kw_only=True)
+    priority: int = field(default=0, kw_only=True)
     notes: dict[str, str] = field(default_factory=dict)
     requeue_signal: int = 0
     output: str | None = None

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Final
 
@@ -86,3 +87,9 @@ def timer(after_s: float, number: int, *, to_script: bool) -> str:
 def limit_lines(wall_s: float | None) -> str:
     """Return the text that writes Slurm's line to the script's standard error if the time limit or the memory limit strikes."""
     return _LIMITS.format(slack_s=int(min(LIMIT_SLACK_S, (wall_s or 0) / 2)) + 1, paused=_PAUSED)
+
+
+def retimed(script: bytes, more_s: float) -> bytes:
+    """Return a batch script whose end time and `timer` are later by `more_s`, which may be negative."""
+    times = rb"(?<=\$\(\(SLURM_JOB_START_TIME \+ )[0-9]{1,18}(?=\)\))|(?<=\n  _left=)[0-9]{1,18}(?= _paused=)"
+    return re.sub(times, lambda found: b"%d" % max(1, int(found[0]) + round(more_s)), script)

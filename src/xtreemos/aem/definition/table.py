@@ -12,6 +12,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, Literal
 
 from xtreemos.aem import folders, spread
+from xtreemos.aem.course import PRIORITY_MAX
 from xtreemos.aem.definition import values
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import PARTS_MAX, check_label
@@ -420,6 +421,16 @@ OPTIONS: Final = (
         only="sub",
         sets=lambda text: {"begin_at": values.begin_at(text)},
         write=values.time_text,
+        again=True,
+    ),
+    Option("--hold", "hold", "submit the job held: it starts only after `xos release`", only="sub", again=True, in_flows=False),
+    Option(
+        "--priority",
+        "priority",
+        "of your own waiting jobs, those with a higher priority start first (default: 0); other users are not affected",
+        "N",
+        only="sub",
+        read=values.whole("--priority", -PRIORITY_MAX, PRIORITY_MAX),
         again=True,
     ),
     Option(

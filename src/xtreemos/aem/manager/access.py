@@ -96,6 +96,12 @@ class FileAccess:
             access.due_s = min(access.due_s, _time_over_s(job, now_s))
             access.ends_s = min(access.latest_s, access.due_s + max(0.0, frozen_s))
 
+    def extended(self, job: Job, more_s: float) -> None:
+        """The job's user has raised its `--time`, and its node has agreed."""
+        more_s *= TIME_FACTOR
+        for access in self._of(job):
+            access.ends_s, access.latest_s, access.due_s = access.ends_s + more_s, access.latest_s + more_s, access.due_s + more_s
+
     def killed(self, job: Job, now_s: float) -> None:
         """The job's user has sent SIGKILL."""
         for access in self._of(job):

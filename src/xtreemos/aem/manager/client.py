@@ -16,8 +16,10 @@ import msgspec
 
 from xtreemos.aem.jobspec import JobSpec, from_wire
 from xtreemos.aem.manager.model import (
+    AMENDED,
     FLOW_ROWS_MAX,
     NOTED_ROWS_MAX,
+    Control,
     NoManager,
     PartsEnd,
     Query,
@@ -153,7 +155,8 @@ class JobsClient:
         spec = peek_spec(record)
         job = spec.job
         # The log drops a message whose id it has just seen from anybody, so others must not be able to guess the id.
-        once = hashlib.sha256(record).hexdigest() if spec.course and spec.course.replaces else job
+        has_known_id = record.startswith(AMENDED) or (spec.course and spec.course.replaces)
+        once = hashlib.sha256(record).hexdigest() if has_known_id else job
         subject = subjects.submit(self._user, job)
         await self._check_share(len(record))
         began_s = self._clock_s()
@@ -273,6 +276,15 @@ class JobsClient:
         """Return what was submitted as this job or its array; None if the VO's log has dropped it."""
         wire = (await self._ask("submission", {"job": job}))["spec"]
         return None if wire is None else from_wire(wire)
+
+    async def record(self, job: str) -> bytes | None:
+        """Return the signed record of a job, unchecked; None if the VO's log has dropped it."""
+        record = (await self._ask("submission", {"job": job, "signed": True})).get("record")
+        return record if isinstance(record, bytes) else None
+
+    async def control(self, order: Control) -> None:
+        """Hold or release jobs, or set their priority. Safe to repeat."""
+        await self._ask("control", msgspec.to_builtins(order))
 
     async def kill(self, job: str, signal: int, *, tree: bool = False) -> dict[str, Any]:
         """Send a signal to its program, or with `tree` to all its processes; a job that did not start yet is called off. Returns its view."""

@@ -24,6 +24,7 @@ import msgspec
 from xtreemos.aem.discovery.need import Question
 from xtreemos.aem.jobspec import JobSpec, to_wire
 from xtreemos.aem.manager import model
+from xtreemos.aem.manager.amending import pending_key
 from xtreemos.aem.manager.cleaner import Cleaner
 from xtreemos.aem.manager.events import (
     Answered,
@@ -74,6 +75,7 @@ from xtreemos.aem.scheduling.model import Resources
 from xtreemos.errors import RemoteError, TryLater, XosError, errors_in
 from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import RevisionMismatch, TooLarge, Unreachable
+from xtreemos.vo.limits import Limits
 
 logger = logging.getLogger(__name__)
 
@@ -218,20 +220,22 @@ class _Leader:
 
     async def _load_submissions(self) -> tuple[dict[str, tuple[JobSpec, bytes]], dict[str, str]]:
         """Read again the submissions of jobs that have not ended."""
-        live: dict[int, list[Row]] = {}
+        live: dict[int, list[str]] = {}
         for row in self._rows.values():
             if row.state is not State.ENDED:
-                live.setdefault(row.seq, []).append(row)
+                live.setdefault(row.record_seq, []).append(row.job)
+                if row.pending_seq:
+                    live.setdefault(row.pending_seq, []).append(pending_key(row.job))
         records: dict[str, tuple[JobSpec, bytes]] = {}
         rejected: dict[str, str] = {}
 
         def take(seq: int, data: bytes) -> None:
-            rows = live.pop(seq, ())
+            names = live.pop(seq, ())
             try:
-                record = (peek_spec(data), data) if rows else None
-                records.update((row.job, record) for row in rows if record)
+                record = (peek_spec(data), data) if names else None
+                records.update((name, record) for name in names if record)
             except XosError as error:
-                rejected.update((row.job, error.line()) for row in rows)
+                rejected.update((name, error.line()) for name in names)
 
         for seq, data in self._guest_records.items():
             take(seq, data)
@@ -362,12 +366,13 @@ class _Leader:
     def _submitted(self, message: Stored) -> Submitted:
         user, job = subjects.part(message.subject, 2), subjects.part(message.subject, 3)
         try:
-            spec = self._owner.verify(message.data, message.stored_at).spec
+            submission = self._owner.verify(message.data, message.stored_at)
+            spec = submission.spec
             if (spec.user, spec.job) != (user, job):
                 raise model.BadSubmission(f"the submission of {spec.job} was published as {job}")
         except XosError as error:
             return Submitted(message.seq, user, job, b"", None, reason_of(error))
-        return Submitted(message.seq, user, job, message.data, spec)
+        return Submitted(message.seq, user, job, message.data, spec, amendment=submission.amendment)
 
     def _verify_guest(self, record: bytes) -> JobSpec:
         spec = self._owner.verify(record, 0.0).spec  # only its origin knows when it was stored
@@ -441,13 +446,15 @@ class _Leader:
 
     def _asked(self, incoming: Incoming) -> Event | None:
         user, method = subjects.part(incoming.subject, 2), subjects.part(incoming.subject, 3)
-        if method == "kill" and not self.is_confirmed:
-            return None  # the user's retries have piled up during a stall, and each would send the signal again
+        if method in ("kill", "control") and not self.is_confirmed:
+            return None  # the user's retries have piled up during a stall, and each would act again
         try:
             query = decode(incoming.data, Query)
         except model.BadMessage:
             return None
         query = msgspec.structs.replace(query, method=method)  # the server checked the subject, not the message
+        if method == "control":
+            return Asked(user, False, query, incoming, self._owner.signer_limits(user, query.role))
         return Asked(user, bool(query.role) and "admin" in self._owner.login_roles(user, query.role), query, incoming)
 
     def _announced(self, incoming: Incoming) -> Event | None:
@@ -588,6 +595,7 @@ class ManagerDriver:
         verify: Callable[[bytes, float], Submission],
         matches: Matches,
         login_roles: Callable[[str, bytes], frozenset[str]],
+        signer_limits: Callable[[str, bytes], Limits | None] = lambda _user, _role: None,
         withdrawn_at: Callable[[str], float] = lambda _user: 0,
         revocations: model.Revocations = model.NO_REVOCATIONS,
         is_removed: Callable[[str], bool] = lambda _node: False,
@@ -614,6 +622,7 @@ class ManagerDriver:
             verify: checks a submission's signature and certificates, given when it was stored (signed.verify_submission bound to a judge).
             matches: range query over a node's facts; raises XosError for a query that cannot be read.
             login_roles: the roles of a user who shows this statement (see `role`); none unless a log-in has signed it.
+            signer_limits: the limits of the user's log-in or job that has signed such a statement; None if neither has.
             withdrawn_at: up to when what a user submitted is void, seconds since 1970; 0 if nothing is, inf if all is.
             revocations: which submissions are signed by credentials that were revoked since.
             is_removed: whether a node was taken out of the VO and has not joined again.
@@ -634,13 +643,11 @@ class ManagerDriver:
         """
         self.port = port
         self._make_lease = make_lease
-        self.verify = verify
-        self.matches = matches
-        self.login_roles = login_roles
+        self.verify, self.matches = verify, matches
+        self.login_roles, self.signer_limits = login_roles, signer_limits
         self.withdrawn_at = withdrawn_at
         self.revocations = revocations
-        self.is_removed = is_removed
-        self.allows = allows
+        self.is_removed, self.allows = is_removed, allows
         self.share, self.preempt_s, self.oldest_release = share, preempt_s, oldest_release
         self.is_member, self.erased, self.members = is_member, erased, members
         self.has_sites, self.has_personal = has_sites, has_personal

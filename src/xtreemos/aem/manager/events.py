@@ -6,9 +6,11 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from xtreemos.aem.definition.amendment import Amendment
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Orders, OrdersReply, Query, QueryReply, Report, ReportReply, Row, Usage
 from xtreemos.aem.manager.sites.wire import Await, Found, Message, Progress, Sync, SyncReply
+from xtreemos.vo.limits import Limits
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +23,7 @@ class Submitted:
     record: bytes
     spec: JobSpec | None
     reason: str = ""
+    amendment: Amendment | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +50,8 @@ class Asked:
     admin: bool
     query: Query
     reply: Any
+    signer: Limits | None = None
+    """For `control`: the limits of the log-in or job that has signed the question; None if nobody has."""
 
 
 @dataclass(frozen=True, slots=True)

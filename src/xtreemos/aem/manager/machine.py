@@ -33,9 +33,10 @@ import msgspec
 
 from xtreemos.aem import verdict
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.manager import capping, gaps, hours, model, parallel
+from xtreemos.aem.manager import capping, control, gaps, hours, model, parallel
 from xtreemos.aem.manager.access import FileAccess
 from xtreemos.aem.manager.after import Gates
+from xtreemos.aem.manager.amending import Amending, pending_key
 from xtreemos.aem.manager.directory import Directory
 from xtreemos.aem.manager.events import (
     Answered,
@@ -112,7 +113,7 @@ from xtreemos.names import ARRAY_TASKS_MAX, array_of, check_job, is_job, member_
 
 _RARE: Final = (
     "losses", "moves", "restarts", "before", "step", "ancestors", "skipped", "label", "command", "notes", "first_seq", "parts",
-    "preemption",
+    "preemption", "is_held", "priority", "change",
 )  # fmt: skip
 """The fields of a row that a brief view leaves out while they are empty."""
 _rare_of: Final = operator.attrgetter(*_RARE)
@@ -221,6 +222,7 @@ class Machine:
         self._queue = self._scheduler.queue
         self._steps, self._outboxes, self._throttle, self._spreading = Steps(), Outboxes(), Throttle(), Spreading(self._scheduler.choose)
         self._access = FileAccess(now_s, lambda name: job.row if (job := self._jobs.get(name)) else None)
+        self._amending = Amending(self._jobs, self._queue, self._access, self._write)
         self._resting: dict[str, float] = {}  # jobs that are kept alive or whose parts found no room, and when they start again
         self._held: list[tuple[float, Asked]] = []
         self._waiters: dict[str, list[_Waiter]] = {}
@@ -269,6 +271,8 @@ class Machine:
         self._jobs.update((row.job, Job(row)) for row in sorted(rows, key=lambda row: max(0, row.seq)))
         for job in self._jobs.values():  # all rows first: a job may wait for one that `--again` has submitted later
             self._restore(job, records.get(job.row.job))
+            if job.row.pending_seq:
+                self._amending.resume(job, records.get(pending_key(job.row.job)))
 
     def _restore(self, job: Job, record: tuple[JobSpec, bytes] | None) -> None:
         row = job.row
@@ -389,6 +393,9 @@ class Machine:
             return  # taken before; the client published twice, or the log was read again
         self.seq = event.seq
         spec = event.spec
+        if event.amendment is not None:
+            self._amending.take(event)
+            return
         if self._is_void(event):
             return
         name = model.short_name(spec.argv) if spec else ""
@@ -422,6 +429,8 @@ class Machine:
                 self._end(job, Outcome.REJECTED, why)
                 continue
             self._write(job, retry=spec.retry, submitted_at=spec.submitted_at, step=step, ancestors=spec.ancestors, parts=job.parts.count if job.parts else 0)
+            if spec.course is not None:
+                self._write(job, **control.at_submission(spec))
             self._steps.add(job)
             self._line_up(job)
         self._dirty = True
@@ -573,6 +582,7 @@ class Machine:
         counts = {"restarts": job.row.restarts - 1} if job.always else {"losses": job.row.losses - 1}
         self._queue.remove(job)
         self._write(job, state=State.PLACED, node=node.name, store=node.store, reason="", before=job.row.before[:-1], **counts)
+        self._throttle.add(job)
         node.add(job)
         self._access.placed(job, self._now_s)
 
@@ -677,10 +687,10 @@ class Machine:
                 self._queue.add(task)
 
     def _tasks_like(self, job: Job) -> list[Job]:
-        """Return the live jobs of a job's submission."""
+        """Return the live jobs that have the same record as this one."""
         if not job.is_task:
             return [job]
-        return [one for one in self._jobs.values() if one.row.seq == job.row.seq and one.row.state is not State.ENDED]
+        return [one for one in self._jobs.values() if one.row.record_seq == job.row.record_seq and one.row.state is not State.ENDED]
 
     def _on_preempted(self, job: Job) -> None:
         """The attempt has ended in its checkpoint. That costs no retry, provided that the log has the request."""
@@ -835,6 +845,9 @@ class Machine:
             return
         for answer in event.reply.answers:
             self._on_answer(node, answer)
+        for answer in event.reply.extensions:
+            if (job := self._current(node, answer.job, answer.attempt)) is not None:
+                self._amending.answered(job, node, answer)
         for key in asked:
             job = self._current(node, *key)
             if job is not None and job.gentle and key not in event.reply.missed:
@@ -862,6 +875,7 @@ class Machine:
         if self._now_s >= self._next_look_s:
             self._next_look_s = self._now_s + 0.5
             self._look_at_clock()
+        self._dirty |= self._amending.settle(self._nodes)
         for job, broken in self._gates.take():
             self._dirty = True
             if broken:
@@ -982,12 +996,12 @@ class Machine:
         self._revocations_seen = changes
         judged: dict[int, bool] = {}  # by submission: the tasks of an array share one
         for job in [job for job in self._jobs.values() if job.row.state is not State.ENDED]:
-            if job.row.seq not in judged:
-                judged[job.row.seq] = self._revocations.covers(job.record, job.row.submitted_at)
-            if judged[job.row.seq] and job.row.state is State.QUEUED:
+            if (seq := job.row.record_seq) not in judged:
+                judged[seq] = self._revocations.covers(job.record, job.row.submitted_at)
+            if judged[seq] and job.row.state is State.QUEUED:
                 why = self._revocations.why(job.record, job.row.submitted_at)
                 self._end(job, Outcome.REJECTED, why or f"the rights of {job.row.user} were withdrawn after it was submitted")
-            elif judged[job.row.seq]:
+            elif judged[seq]:
                 self._cancel(job)
 
     def _end_those_without_folder(self) -> None:
@@ -1093,9 +1107,10 @@ class Machine:
         kills = [Kill(job, attempt, signal) for (job, attempt), signal in node.kills.items()]
         node.asked = tuple(node.kills)
         node.kills.clear()
-        if starts or kills:
+        extensions = list(self._amending.extensions(node, room, self._now_s))
+        if starts or kills or extensions:
             node.in_flight = True
-            self._send.append(SendOrders(node.name, self._orders(node, starts, kills)))
+            self._send.append(SendOrders(node.name, msgspec.structs.replace(self._orders(node, starts, kills), extensions=extensions)))
 
     def _orders(self, node: NodeView, starts: list[Start], kills: list[Kill]) -> Orders:
         return Orders(fence=self._epoch_for(node), store=node.store, clock_id=node.clock_id, seen_s=node.clock_s, starts=starts, kills=kills)
@@ -1155,6 +1170,8 @@ class Machine:
                 return self._submission(event, check_job(str(params.get("job"))))
             case "parts":
                 return self._on_parts_end(event, params)
+            case "control":
+                return self._control(event, control.read(params))
             case "turn":
                 return self._on_turn(event, params)
             case "kill":
@@ -1178,7 +1195,7 @@ class Machine:
         job = self._jobs.get(name)
         if job is None or job.row.user != event.user or not job.row.name or job.row.guest is not None:
             return {"spec": None}
-        self._send.append(ReadSubmission(event.reply, event.user, job.row.seq))
+        self._send.append(ReadSubmission(event.reply, event.user, job.row.record_seq))
         return None
 
     def _on_parts_end(self, event: Asked, params: dict[str, Any]) -> dict[str, Any]:
@@ -1208,6 +1225,19 @@ class Machine:
             self._requeue(job, reason=reason)
             self._scheduler.parts_found_no_room(job)
             self._rest(job, max(1.0, job.rest_s))
+        return {}
+
+    def _control(self, event: Asked, order: model.Control) -> dict[str, Any]:
+        """Hold or release the asker's jobs, or set their priority: all of them, or none."""
+        jobs = [job for name in order.jobs if (job := self._mine(event, name)).row.state is not State.ENDED]
+        changes = control.changes(order, jobs, event.signer)
+        jobs = [job for job in jobs if any(getattr(job.row, name) != value for name, value in changes.items())]
+        for job in jobs:
+            self._write(job, **changes)
+        self._queue.refile(jobs)
+        for job in self._throttle.refile(job for job in jobs if job.row.state is State.QUEUED and job.row.job not in self._resting):
+            self._queue.remove(job)
+        self._dirty = True
         return {}
 
     def _on_turn(self, event: Asked, params: dict[str, Any]) -> dict[str, Any] | None:
@@ -1480,6 +1510,8 @@ class Machine:
     def _shown_reason(self, job: Job) -> str:
         if job.row.state is State.HANDED:
             return self._sites.origin.shown(job)[1]
+        if job.is_held and job.row.state is State.QUEUED:
+            return control.WHY_HELD
         if job.row.job in self._resting:
             left = span(max(1.0, self._resting[job.row.job] - self._now_s))
             if job.row.reason:

@@ -17,7 +17,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
-from xtreemos.aem.course import FlowStep
+from xtreemos.aem.course import Change, FlowStep, Priority
 from xtreemos.aem.jobspec import Ancestor, JobSpec
 from xtreemos.aem.scheduling.fairshare import SavedUse
 from xtreemos.aem.scheduling.holds import Book
@@ -27,7 +27,7 @@ from xtreemos.aem.status import is_success
 from xtreemos.errors import NotFound, TryLater, XosError
 from xtreemos.foundation import gpus
 from xtreemos.foundation.words import readable
-from xtreemos.names import JOB_PATTERN, NAME_PATTERN
+from xtreemos.names import ARRAY_TASKS_MAX, JOB_PATTERN, NAME_PATTERN
 
 _NodeName = Annotated[str, msgspec.Meta(max_length=255)]
 
@@ -100,11 +100,16 @@ PARTS = "queued parallel jobs"
 OUTBOXES = "outboxes"
 KEPT_SERVICES = "--always with --keep"
 AFTER_ACROSS = "--after across sites"
+CONTROL = "--hold or --priority"
+AMENDMENTS = "xos change"
 FEATURES = (
     "--begin", "--after JOB:started|failed|each", "--at-once", "--label", AGAIN_IN_PLACE, PARTS, OUTBOXES, KEPT_SERVICES,
-    AFTER_ACROSS,
+    AFTER_ACROSS, CONTROL, AMENDMENTS,
 )  # fmt: skip
 """What this manager obeys and managers of earlier releases would ignore. Agents ask before they submit (`features_needed`)."""
+
+AMENDED = b"xos-amended-v1|"
+"""Begins the record of a submission that has an amendment, see `signed`."""
 
 SYSTEM = "system"
 """The name under which nodes ask the manager. No member can have it (`names.RESERVED_USERS`)."""
@@ -147,6 +152,13 @@ class NoManager(TryLater):
 
     code = "no-job-manager"
     definite = False
+
+
+class NotChanged(XosError):
+    """The job keeps its limits. The text says who has refused the change, or why the job's state does not allow it."""
+
+    fault = "caller"
+    code = "not-changed"
 
 
 class TooManyWaiting(TryLater):
@@ -318,6 +330,20 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """For `xos why`: the job's part in its latest preemption."""
     fills: bool = False
     """The attempt has taken room that was kept for a large job, and leaves it in time (`gaps.py`)."""
+    is_held: bool = False
+    """Its user keeps it from starting. A running job is affected only if it returns to the queue."""
+    priority: int = 0
+    change: Change | None = None
+
+    @property
+    def record_seq(self) -> int:
+        """The place of the record that describes it now: its amendment, or else its submission."""
+        return (self.change and self.change.seq) or self.seq
+
+    @property
+    def pending_seq(self) -> int:
+        """The place of an amendment that its node has yet to judge; 0: there is none."""
+        return self.change.asked_seq if self.change and self.change.is_pending else 0
 
     @property
     def rank(self) -> int:
@@ -331,6 +357,7 @@ def features_needed(spec: JobSpec) -> list[str]:
         "--at-once": spec.course and spec.course.at_once,
         "--label": spec.label,
         AGAIN_IN_PLACE: spec.course and spec.course.replaces,
+        CONTROL: spec.course and (spec.course.is_held or spec.course.priority),
         KEPT_SERVICES: spec.always and spec.keep_s is not None,
     }
     if spec.course is not None:
@@ -480,6 +507,14 @@ class TurnWish(msgspec.Struct, frozen=True, kw_only=True):
     """As in `Request`."""
 
 
+class Control(msgspec.Struct, frozen=True, kw_only=True):
+    """The question `control`: hold or release jobs, or set their priority. None leaves a value as it is."""
+
+    jobs: Annotated[list[str], msgspec.Meta(max_length=ARRAY_TASKS_MAX)]
+    is_held: bool | None = None
+    priority: Priority | None = None
+
+
 class Turn(msgspec.Struct, frozen=True, kw_only=True):
     """The answer to `turn`."""
 
@@ -625,6 +660,14 @@ class Kill(msgspec.Struct, frozen=True, array_like=True):
     tree: bool = False
 
 
+class Extension(msgspec.Struct, frozen=True, array_like=True):
+    """Give a running attempt the time limit of the amended submission `record`. It is repeated until the node answers."""
+
+    job: _JobId
+    attempt: _Attempt
+    record: bytes
+
+
 class Orders(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """What the manager wants of a node. Void if `fence` is older than one seen, or if the store or boot is another.
 
@@ -638,6 +681,7 @@ class Orders(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     seen_s: float
     starts: list[Start] = []
     kills: list[Kill] = []
+    extensions: list[Extension] = []
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True):
@@ -661,6 +705,8 @@ class OrdersReply(msgspec.Struct, frozen=True, array_like=True):
     valid: bool
     answers: list[Answer] = []
     missed: list[tuple[str, int]] = []
+    extensions: list[Answer] = []
+    """The extensions that were accepted or refused. The node cannot judge the others yet."""
 
 
 class Query(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -22,9 +22,9 @@ from xtreemos.aem import keep
 from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.definition import legacy
 from xtreemos.aem.discovery.need import ANSWER, VISITS
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import JobSpec, both
 from xtreemos.aem.manager.facts import Telling, received
-from xtreemos.aem.manager.model import AWAY_S, PILOT_RESTARTS_MAX, Capacity, PartsEnd, Report, Row
+from xtreemos.aem.manager.model import AMENDED, AWAY_S, PILOT_RESTARTS_MAX, Capacity, PartsEnd, Report, Row
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.scheduling.fairshare import Accounts
 from xtreemos.aem.scheduling.fit import explain, fits, not_matching
@@ -62,7 +62,7 @@ from xtreemos.aem.scheduling.wire import is_bounded, is_one_job
 from xtreemos.aem.status import NOT_RESTORED
 from xtreemos.foundation import releases
 from xtreemos.foundation.filescope import Scope
-from xtreemos.names import login_node_of, member_of
+from xtreemos.names import login_node_of, member_of, task_index
 
 Matches = Callable[[str, dict[str, Any]], bool]
 """(range query, facts of a node) -> whether it matches; raises XosError for a query that cannot be read."""
@@ -86,6 +86,13 @@ SCORERS: Final[tuple[Scorer, ...]] = (
 def token_of(_request: Request) -> object:
     """Return one object for all equal requests. It is much quicker to look up in each node's verdicts than the request itself."""
     return object()
+
+
+def _for_record(request: Request, record: bytes) -> Request:
+    """Keep an amended job from the nodes that cannot read its record."""
+    if not record.startswith(AMENDED):
+        return request
+    return request._replace(where=both(request.where, releases.query_for(releases.Feature.AMENDMENTS)))
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
@@ -167,6 +174,21 @@ class Job:
         return self.row.user
 
     @property
+    def is_held(self) -> bool:
+        """Whether its user keeps it from starting."""
+        return self.row.is_held
+
+    @property
+    def priority(self) -> int:
+        """Its priority among the jobs of its user."""
+        return self.row.priority
+
+    @property
+    def place(self) -> tuple[int, int]:
+        """Its place in the order of submission."""
+        return self.row.seq, task_index(self.row.job)
+
+    @property
     def part(self) -> Request:
         """The request of one part of a parallel job; of any other job, its own."""
         if (parts := self.parts) is None:
@@ -215,6 +237,7 @@ class Job:
 
     def take_submission(self, spec: JobSpec, record: bytes, request: Request) -> None:
         """Note what the manager needs of the job's signed submission. The tasks of an array share one `request`."""
+        request = _for_record(request, record)
         self.request, self.record, self.lost_after_s, self.course = request, record, spec.lost_after_s, spec.course
         self.has_files, self.volumes, self.requeue_signal = bool(spec.files), spec.volumes, spec.requeue_signal
         self.is_task, self.loses_little = spec.count > 1, legacy.loses_little(spec)
@@ -222,6 +245,12 @@ class Job:
         self.update_request()
         if request.may_overrun:
             self.allow_overrun(is_allowed=False)
+
+    def take_amendment(self, record: bytes, request: Request) -> None:
+        """Take other limits. A waiting job must be filed anew in the queue, and a placed one may only get another time limit."""
+        limits = {name: getattr(request, name) for name in ("resources", "expected", "wall_s", "is_pinned")}
+        self.request = self.request._replace(where=_for_record(request, record).where, **limits)
+        self.record, self.excluded, self.refused_by, self.is_apart, self.hours_reason = record, {}, frozenset(), False, ""
 
     def allow_overrun(self, *, is_allowed: bool) -> None:
         """Set `Request.may_overrun`, which does not change its `line`."""

@@ -21,17 +21,23 @@ USER_PART: Final = 0.8
 """One user's unfinished jobs take at most this part of the space that the others leave, so that those can still submit."""
 
 
+def _needed_by(row: Row) -> tuple[int, ...]:
+    """Return the records of an unfinished job. A manager of an earlier release reads the original one, even after an amendment."""
+    return (row.seq,) if row.change is None else (row.seq, row.record_seq, row.pending_seq or row.seq)
+
+
 def to_keep(rows: Iterable[Row], sizes: Mapping[int, int], bytes_max: int) -> set[int]:
     """Return the submissions that stay. `sizes` has the bytes of each stored submission, by its sequence number."""
     kept, failed, users = set[int](), set[int](), dict[int, str]()
     for row in rows:
-        if row.guest is not None or (row.state is State.ENDED and row.seq not in sizes):
+        seq = row.record_seq
+        if row.guest is not None or (row.state is State.ENDED and seq not in sizes):
             continue
-        users[row.seq] = row.user
+        users[seq] = row.user
         if row.state is not State.ENDED:
-            kept.add(row.seq)
+            kept.update(_needed_by(row))
         elif has_failed(row):
-            failed.add(row.seq)
+            failed.add(seq)
     latest: dict[tuple[bool, str], list[int]] = {}
     for seq in sorted(users.keys() - kept, reverse=True):
         latest.setdefault((seq in failed, users[seq]), []).append(seq)
@@ -51,7 +57,8 @@ def to_keep(rows: Iterable[Row], sizes: Mapping[int, int], bytes_max: int) -> se
 def unfinished_bytes(rows: Iterable[Row], sizes: Mapping[int, int]) -> Counter[str]:
     """Return the size of the submissions that have unfinished jobs, by user."""
     used = Counter[str]()
-    for user, seq in {(row.user, row.seq) for row in rows if row.guest is None and row.state is not State.ENDED}:
+    live = (row for row in rows if row.guest is None and row.state is not State.ENDED)
+    for user, seq in {(row.user, seq) for row in live for seq in _needed_by(row)}:
         used[user] += sizes.get(seq, 0)
     return used
 

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from xtreemos.fabric.caller import Caller
 from xtreemos.vo.chaincache import ChainCache
 from xtreemos.vo.client import Issued
 from xtreemos.vo.document import Trust
@@ -24,19 +25,25 @@ RECORD_BYTES_MAX: Final = 16 * 1024
 
 def sign_role(issued: Issued, now: int, method: str = "") -> bytes:
     """Return the statement for a question asked now; b"" if it would change nothing."""
-    if "admin" not in issued.credentials.roles and method != "submission":
+    if "admin" not in issued.credentials.roles and method not in ("submission", "control"):
         return b""
     return sign_statement(DOMAIN, msgspec.msgpack.encode(now), issued.credentials.x509, issued.keys.x509)
 
 
 def roles_shown(record: bytes, user: str, *, trust: Trust, chains: ChainCache, revoked: RevocationSet, now: int) -> frozenset[str]:
     """Return the roles of the log-in of `user` that has just signed `record`; none if no log-in has."""
+    signer = signer_shown(record, user, trust=trust, chains=chains, revoked=revoked, now=now)
+    return frozenset() if signer is None or signer.job else signer.roles
+
+
+def signer_shown(record: bytes, user: str, *, trust: Trust, chains: ChainCache, revoked: RevocationSet, now: int) -> Caller | None:
+    """Return the log-in or job of `user` that has just signed `record`, if there is one."""
     try:
         statement = read_statement(record, what="role", bytes_max=RECORD_BYTES_MAX, refuse=BadCredential)
         signer, issued_at = chains.verify(statement.chain, trust, now)
         check_signature(statement, DOMAIN, what="role", refuse=BadCredential)
         signed_at = msgspec.msgpack.decode(statement.body, type=int)
     except (BadCredential, msgspec.MsgspecError):
-        return frozenset()
-    is_good = signer.name == user and not signer.job and abs(now - signed_at) <= LIFE_S and not revoked.covers(signer, issued_at)
-    return signer.roles if is_good else frozenset()
+        return None
+    is_good = signer.name == user and abs(now - signed_at) <= LIFE_S and not revoked.covers(signer, issued_at)
+    return signer if is_good else None

@@ -6,10 +6,14 @@ submitted, so the chain must have been valid at `submitted_at` of the spec, and 
 
 An older manager or node skips `JobSpec.course`, and would start at once what has to wait. So such a job is signed as one for a node that does not
 exist, and its true wish for a node goes in the course: under an older manager it waits for a newer one, and an older node refuses it.
+
+An amended record is AMENDED, followed by the original record and a statement under `xos-amend-v1|`, whose body is an `Amendment`. It
+stands in for the original everywhere, so a job's limits have one source. Both signers must be allowed to submit the resulting job.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -17,8 +21,9 @@ from typing import Any
 import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from xtreemos.aem.definition.amendment import Amendment, Limits, amended, spans_of
 from xtreemos.aem.jobspec import JobSpec, from_wire
-from xtreemos.aem.manager.model import BadSubmission
+from xtreemos.aem.manager.model import AMENDED, BadSubmission
 from xtreemos.aem.scheduling.family import why_beyond_token, why_no_child
 from xtreemos.errors import XosError
 from xtreemos.fabric.caller import Caller
@@ -27,7 +32,9 @@ from xtreemos.vo.model import SKEW_S
 from xtreemos.vo.statement import Statement, check_signature, read_statement, sign_statement
 
 DOMAIN = b"xos-submit-v1|"
+AMENDMENT_DOMAIN = b"xos-amend-v1|"
 RECORD_BYTES_MAX = 600 * 1024
+AMENDMENT_BYTES_MAX = 64 * 1024
 NO_NODE = "with-newer-xtreemos"
 
 VerifyChain = Callable[[Sequence[bytes], float], Caller]
@@ -43,6 +50,7 @@ class Submission:
     record: bytes
     array: str = ""
     arrives: str = ""
+    amendment: Amendment | None = None
 
 
 Verify = Callable[[bytes], Submission]
@@ -63,14 +71,49 @@ def sign_submission(spec: JobSpec, chain_der: Sequence[bytes], key: ec.EllipticC
     return record
 
 
+def sign_amendment(
+    record: bytes,
+    jobs: Sequence[str],
+    limits: Limits,
+    *,
+    follows: int,
+    now_at: float,
+    chain_der: Sequence[bytes],
+    key: ec.EllipticCurvePrivateKey,
+) -> bytes:
+    """Return the record to publish in place of `record`, which may be amended already. Raises BadSubmission."""
+    original, earlier = _split(record)
+    limits = limits.over(_open_amendment(earlier)[1].limits) if earlier else limits
+    body = Amendment(
+        digest=hashlib.sha256(original).digest(), tasks=spans_of(jobs), follows=follows, signed_at=now_at, limits=limits
+    )
+    statement = sign_statement(AMENDMENT_DOMAIN, msgspec.msgpack.encode(body), chain_der, key)
+    return AMENDED + msgspec.msgpack.encode((original, statement))
+
+
+def original_of(record: bytes) -> bytes:
+    """Return a record without its amendment; raises BadSubmission."""
+    return _split(record)[0]
+
+
 def peek_spec(record: bytes) -> JobSpec:
     """Read the spec of a record *without* checking who signed it; raises BadSubmission or BadSpec."""
-    return _spec(_open(record)[1])
+    original, amendment = _split(record)
+    spec = _spec(_open(original)[1])
+    return amended(spec, _open_amendment(amendment)[1].limits) if amendment else spec
 
 
 def peek_chain(record: bytes) -> list[bytes]:
-    """Return the certificates of a record *without* checking them; raises BadSubmission."""
-    return read_statement(record, what="submission", bytes_max=RECORD_BYTES_MAX, refuse=BadSubmission).chain
+    """Return the submitter's certificates *without* checking them; raises BadSubmission."""
+    return read_statement(original_of(record), what="submission", bytes_max=RECORD_BYTES_MAX, refuse=BadSubmission).chain
+
+
+def verify_signers(record: bytes, submitted_at: float, verify_chain: VerifyChain) -> None:
+    """Judge the certificates of a verified record again. Raises what `verify_chain` raises."""
+    verify_chain(peek_chain(record), submitted_at)
+    if amendment := _split(record)[1]:
+        statement, body = _open_amendment(amendment)
+        verify_chain(statement.chain, body.signed_at)
 
 
 def verify_submission(record: bytes, verify_chain: VerifyChain, stored_at: float = 0.0) -> Submission:
@@ -82,17 +125,62 @@ def verify_submission(record: bytes, verify_chain: VerifyChain, stored_at: float
     Raises:
         BadSubmission, BadSpec or what `verify_chain` raises; the line says what is wrong. Definite: nothing was done.
     """
+    if record.startswith(AMENDED):
+        return _verify_amended(record, verify_chain, stored_at)
     opened, wire = _open(record)
     spec = _spec(wire)
-    caller = verify_chain(opened.chain, spec.submitted_at)
-    if stored_at - SKEW_S > spec.submitted_at:
-        verify_chain(opened.chain, stored_at - SKEW_S)
+    caller = _signer(opened, spec.submitted_at, verify_chain, stored_at)
+    _check_may_submit(spec, caller)
+    check_signature(opened, DOMAIN, what="submission", refuse=BadSubmission)
+    return Submission(spec, caller, record)
+
+
+def _verify_amended(record: bytes, verify_chain: VerifyChain, stored_at: float) -> Submission:
+    original, signed = _split(record)
+    submission, (statement, amendment) = verify_submission(original, verify_chain), _open_amendment(signed)
+    signer = _signer(statement, amendment.signed_at, verify_chain, stored_at)
+    check_signature(statement, AMENDMENT_DOMAIN, what="amendment", refuse=BadSubmission)
+    if amendment.digest != hashlib.sha256(original).digest():
+        raise BadSubmission("the amendment was signed for another submission")
+    spec = amended(submission.spec, amendment.limits)
+    _check_may_submit(spec, signer)
+    _check_may_submit(spec, submission.caller)
+    return Submission(spec, submission.caller, record, amendment=amendment)
+
+
+def _signer(statement: Statement, signed_at: float, verify_chain: VerifyChain, stored_at: float) -> Caller:
+    caller = verify_chain(statement.chain, signed_at)
+    if stored_at - SKEW_S > signed_at:
+        verify_chain(statement.chain, stored_at - SKEW_S)
+    return caller
+
+
+def _check_may_submit(spec: JobSpec, caller: Caller) -> None:
     if caller.kind != "user" or (caller.vo, caller.name) != (spec.vo, spec.user):
         raise BadSubmission(f"{caller.name}@{caller.vo} signed a job of {spec.user}@{spec.vo}")
     if why := why_no_child(spec, caller) if caller.job else why_beyond_token(spec, bounds_of(caller)):
         raise BadSubmission(why)
-    check_signature(opened, DOMAIN, what="submission", refuse=BadSubmission)
-    return Submission(spec, caller, record)
+
+
+def _split(record: bytes) -> tuple[bytes, bytes]:
+    """Return the original record, and the statement of its amendment or b""."""
+    if not record.startswith(AMENDED):
+        return record, b""
+    try:
+        original, amendment = msgspec.msgpack.decode(record[len(AMENDED) :], type=tuple[bytes, bytes])
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise BadSubmission("the amendment cannot be read") from error
+    if not amendment or original.startswith(AMENDED):
+        raise BadSubmission("an amended record has one submission and one amendment")
+    return original, amendment
+
+
+def _open_amendment(signed: bytes) -> tuple[Statement, Amendment]:
+    statement = read_statement(signed, what="amendment", bytes_max=AMENDMENT_BYTES_MAX, refuse=BadSubmission)
+    try:
+        return statement, msgspec.msgpack.decode(statement.body, type=Amendment)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise BadSubmission("the amendment cannot be read") from error
 
 
 def _spec(wire: Any) -> JobSpec:

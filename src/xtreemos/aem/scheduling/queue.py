@@ -1,7 +1,8 @@
 """The order in which waiting jobs are placed. Pure.
 
-Jobs of one user with the same request wait in one line. The user with the least priority key goes next (`fairshare.py`), and the
-lines of one user take turns. A line whose first job fits nowhere is passed over, and costs one check, not one for each job.
+Jobs of one user with the same request wait in one line. The user with the least priority key goes next (`fairshare.py`), and then that
+user's line with the highest priority; lines of equal priority take turns. A line whose first job fits nowhere is passed over, and costs
+one check, not one for each job. A held job is in no line, and returns to its place when it is released.
 """
 
 from __future__ import annotations
@@ -12,7 +13,9 @@ import itertools
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
-from typing import Generic, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
+
+_PLAIN: Final = (False, 0)
 
 
 class Queued(Protocol):
@@ -21,6 +24,18 @@ class Queued(Protocol):
     @property
     def user(self) -> str:
         """Whose job it is."""
+
+    @property
+    def is_held(self) -> bool:
+        """Whether its user keeps it from starting."""
+
+    @property
+    def priority(self) -> int:
+        """Its priority among the jobs of its user."""
+
+    @property
+    def place(self) -> tuple[int, ...]:
+        """Its place in the order of submission."""
 
     def line(self) -> Hashable:
         """Return a key that is equal for jobs of one user that fit the same nodes."""
@@ -64,7 +79,8 @@ class FairQueue(Generic[Job]):
         A line whose jobs are urgent goes before the other lines of its user.
         """
         self._is_urgent = is_urgent
-        self._urgent: set[Hashable] = set()
+        self._levels: dict[Hashable, tuple[bool, int]] = {}  # (is urgent, priority) of the lines that are not _PLAIN
+        self._held: set[Job] = set()
         self._priority = priority
         self._lines: dict[Hashable, deque[Job]] = {}
         self._users: dict[str, dict[Hashable, None]] = {}  # users and their lines, both with the last one served at the end
@@ -79,17 +95,43 @@ class FairQueue(Generic[Job]):
         return job in self._line_of
 
     def add(self, job: Job, *, first: bool = False) -> None:
-        """Put a job at the end of its line, or at its head if it was placed before."""
-        key = job.line()
-        line = self._lines.setdefault(key, deque())
+        """Put a job at the end of its line, or at its head if it was placed before. A held job is only remembered."""
+        if job.is_held:
+            self._held.add(job)
+            return
+        line = self._lines[self._enter(job)]
         (line.appendleft if first else line.append)(job)
-        self._line_of[job] = key
-        if self._is_urgent(job):
-            self._urgent.add(key)
+
+    def _enter(self, job: Job) -> Hashable:
+        """Return the key of a job's line, which exists from now on. The caller puts the job into it."""
+        key = self._line_of[job] = (job.line(), job.priority) if job.priority else job.line()
+        self._lines.setdefault(key, deque())
+        if (level := (self._is_urgent(job), job.priority)) != _PLAIN:
+            self._levels[key] = level
         self._users.setdefault(job.user, {})[key] = None
+        return key
+
+    def refile(self, jobs: Iterable[Job]) -> None:
+        """File jobs anew whose hold, priority or request has changed, each at its `place`. Jobs that were not added stay out."""
+        moved = sorted({job for job in jobs if job in self._line_of or job in self._held}, key=lambda job: job.place)
+        left = {self._line_of.pop(job): job.user for job in moved if job in self._line_of}
+        for key in left:
+            self._lines[key] = deque(job for job in self._lines[key] if job in self._line_of)
+        self._held.difference_update(moved)
+        entered: dict[Hashable, list[Job]] = {}
+        for job in moved:
+            if job.is_held:
+                self._held.add(job)
+            else:
+                entered.setdefault(self._enter(job), []).append(job)
+        for key, new in entered.items():
+            self._lines[key] = deque(heapq.merge(self._lines[key], new, key=lambda job: job.place))
+        for key, user in left.items():
+            self._drop_empty(user, key)
 
     def remove(self, job: Job) -> None:
         """Take a job out, if it waits."""
+        self._held.discard(job)
         key = self._line_of.pop(job, None)
         if key is not None:
             self._lines[key].remove(job)
@@ -173,13 +215,25 @@ class FairQueue(Generic[Job]):
                 self.serve(head)
                 yield head, found
                 if key in self._lines:
-                    (keys.appendleft if key in self._urgent else keys.append)(key)
+                    keys.insert(self._next_turn(key, keys), key)
                 heapq.heappush(heap, (priority(user), next(turns), user, keys))
                 break
 
     def _in_turn(self, user: str) -> deque[Hashable]:
         keys = self._users[user]
-        return deque(sorted(keys, key=lambda key: key not in self._urgent) if self._urgent else keys)
+        return deque(sorted(keys, key=self._level, reverse=True) if self._levels else keys)
+
+    def _level(self, key: Hashable) -> tuple[bool, int]:
+        return self._levels.get(key, _PLAIN)
+
+    def _next_turn(self, key: Hashable, others: deque[Hashable]) -> int:
+        """Return where a line that was just served goes among its user's other lines: behind those of its level, unless it is urgent."""
+        level = self._level(key)
+        if level[0]:
+            return 0
+        if not others or self._level(others[-1]) >= level:
+            return len(others)
+        return next(at for at, other in enumerate(others) if self._level(other) < level)
 
     def serve(self, job: Job) -> None:
         """Take out a job that got a node. Its line and its user go to the end of their turns."""
@@ -191,7 +245,7 @@ class FairQueue(Generic[Job]):
         if not self._lines[key]:
             del self._lines[key], self._users[user][key]
             self._why.pop(key, None)
-            self._urgent.discard(key)
+            self._levels.pop(key, None)
             self._awaited = None
             if not self._users[user]:
                 del self._users[user]

@@ -102,6 +102,21 @@ async def _again(request: web.Request) -> web.Response:
     return done(request, _back(request), f"Submitted {plural(len(answer['jobs']), 'job')} again.", answer["warnings"])
 
 
+@routes.post(f"{_JOB_OR_ARRAY}/{{action:hold|release}}")
+async def _hold(request: web.Request) -> web.Response:
+    action = request.match_info["action"]
+    warnings = await request.app[SESSION].agent.call(f"jobs.{action}", {"names": [request.match_info["name"]]})
+    return done(request, _back(request), "Held." if action == "hold" else "Released.", warnings)
+
+
+@routes.post(f"{_JOB_OR_ARRAY}/change")
+async def _change(request: web.Request) -> web.Response:
+    form = await form_of(request)
+    words = [f"--{name}={value}" for name in ("time", "cpus", "memory", "priority") if (value := form[name].strip())]
+    warnings = await request.app[SESSION].agent.call("jobs.change", {"words": [*words, request.match_info["name"]]}, timeout_s=None)
+    return done(request, _back(request), "Changed.", warnings)
+
+
 async def _save(request: web.Request, method: str, noun: str, **params: object) -> Any:
     saves, name = request.app[SAVES], request.match_info["name"]
     if len(saves) >= SAVES_MAX:

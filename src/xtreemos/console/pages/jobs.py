@@ -44,4 +44,13 @@ async def _array(request: web.Request, session: Session) -> View:
     tasks, whole = await session.snapshots.get(("array", name), fetch)
     state = request.query.get("state")
     shown = paged(request, [task for task in tasks if jobrows.kind_of(task) == state] if state else tasks)
-    return View("array.html", whole=whole, shown=shown, rows=[jobrows.Row([task]) for task in shown.rows])
+    own = [task for task in tasks if task.user == session.who.user and not task.has_ended]
+    return View(
+        "array.html",
+        whole=whole,
+        shown=shown,
+        rows=[jobrows.Row([task]) for task in shown.rows],
+        is_changeable=bool(own),
+        may_hold=any(task.state == "queued" and not task.held for task in own),
+        may_release=any(task.held for task in own),
+    )

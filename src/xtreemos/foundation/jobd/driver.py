@@ -115,6 +115,7 @@ class Jobd:
             "signal": self._signal,
             "suspend": self._suspend,
             "credit": self._credit,
+            "extend": self._extend,
             "hold": self._hold,
             "restore": self._start,  # a name of its own: a jobd that does not know `restore` among the parameters would run the program anew
             "go": self._go,
@@ -163,7 +164,7 @@ class Jobd:
 
     def _hello(self, connection: Connection, frame: Frame, _params: Any) -> None:
         answer = {"pid": os.getpid(), "version": __version__, "started_at": self._started_at, "saves": True, "restores": True, "spares": True, "carries": True, "nests": True, "suspends": True}
-        connection.send(Kind.RESULT, frame.channel, answer | {"fences": True, "lingers": True, "precopies": True})
+        connection.send(Kind.RESULT, frame.channel, answer | {"fences": True, "lingers": True, "precopies": True, "extends": True})
 
     def _spare(self, connection: Connection, frame: Frame, params: Any) -> None:
         request = StartRequest.from_params(params)
@@ -322,6 +323,15 @@ class Jobd:
         if not isinstance(job, FormerJob):
             job.credit(waited_s)
         connection.send(Kind.RESULT, frame.channel, job.describe())
+
+    def _extend(self, connection: Connection, frame: Frame, params: Any) -> None:
+        job = self._find(params)
+        if not 0 < (wall_s := checked(params.get("wall_s"), float)) < math.inf:
+            raise BadRequest("extend: `wall_s` must be more than 0")
+        if isinstance(job, FormerJob) or not job.machine.may_be_extended:
+            raise TryLater("the job is being saved, or is ending")
+        job.extend(wall_s, params.get("meta"))
+        connection.send(Kind.RESULT, frame.channel, {})
 
     def _hold(self, connection: Connection, frame: Frame, params: Any) -> None:
         job = self._find(params)

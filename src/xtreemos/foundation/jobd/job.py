@@ -11,6 +11,7 @@ import sys
 import termios
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -43,6 +44,7 @@ from xtreemos.foundation.jobd.machine import (
     ContainerEnded,
     Effects,
     Event,
+    Extended,
     Frozen,
     HangUp,
     JobMachine,
@@ -401,6 +403,11 @@ class Job:
     def credit(self, waited_s: float) -> None:
         """Extend the wall time."""
         self._apply(Waited(waited_s))
+
+    def extend(self, wall_s: float, meta: Any) -> None:
+        """Raise the time limit, and replace what xosd has noted of the job."""
+        self.request = replace(self.request, meta=meta)
+        self._apply(Extended(wall_s))
 
     def suspend(self, reason: SuspendedFor, *, on: bool) -> None:
         """Freeze the job, with its tasks, until further notice; or withdraw that reason."""

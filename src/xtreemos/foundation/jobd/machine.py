@@ -162,6 +162,13 @@ class Waited:
 
 
 @dataclass(frozen=True, slots=True)
+class Extended:
+    """The job's time limit is now this, which is at least the former one."""
+
+    wall_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class Signalled:
     """A process in the container gets a signal: the job itself, or one of its tasks."""
 
@@ -178,6 +185,7 @@ Event = (
     | Suspended
     | Resumed
     | Waited
+    | Extended
     | Signalled
     | ReprieveOver
     | Restored
@@ -296,7 +304,7 @@ class JobMachine:
         self.suspension = Suspension()
         self._suspensions = 0
         self._credit_s = 0.0
-        """The sum of the waits since the timer of the wall time was armed, less the time by which it is overdue."""
+        """The sum of the waits and extensions since the timer of the wall time was armed, less the time by which it is overdue."""
         self._reprieves_left = 0
         self._reprieves_running = 0
         self._is_killed = False
@@ -321,6 +329,11 @@ class JobMachine:
     def may_be_saved(self) -> bool:
         """It runs, is not being saved, has time left, and has not been killed."""
         return self.state in (State.RUNNING, State.STOPPED) and self._put_off is None and not (self._out_of_time or self._is_killed)
+
+    @property
+    def may_be_extended(self) -> bool:
+        """It runs, has a time limit, and has not reached it."""
+        return self._wall_s is not None and self.may_be_saved
 
     def note_oom_kills(self, count: int, now_s: float) -> None:
         """Take the number of its processes that the kernel has killed so far, for `is_ending`."""
@@ -415,6 +428,12 @@ class JobMachine:
     def _on_waited(self, event: Waited, _now_s: float) -> Effects:
         self.suspension = msgspec.structs.replace(self.suspension, ended_s=self.suspension.ended_s + event.seconds)
         self._credit_s += event.seconds
+        return ()
+
+    def _on_extended(self, event: Extended, _now_s: float) -> Effects:
+        if self._wall_s is not None and self.may_be_extended and event.wall_s > self._wall_s:
+            self._credit_s += event.wall_s - self._wall_s
+            self._wall_s = event.wall_s
         return ()
 
     def _on_signalled(self, event: Signalled, _now_s: float) -> Effects:
@@ -569,6 +588,8 @@ class JobMachine:
         (State.STOPPED, Resumed): _on_resumed,
         (State.RUNNING, Waited): _on_waited,
         (State.STOPPED, Waited): _on_waited,
+        (State.RUNNING, Extended): _on_extended,
+        (State.STOPPED, Extended): _on_extended,
         (State.RUNNING, Signalled): _on_signalled,
         (State.STOPPED, Signalled): _on_signalled,
         (State.RUNNING, ReprieveOver): _on_reprieve_over,

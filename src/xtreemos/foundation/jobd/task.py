@@ -13,7 +13,7 @@ import os
 import socket
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -28,6 +28,7 @@ from xtreemos.foundation.jobd.machine import (
     ContainerEnded,
     Effects,
     Event,
+    Extended,
     JobMachine,
     Ordered,
     OutputLost,
@@ -368,6 +369,11 @@ class Task:
     def credit(self, waited_s: float) -> None:
         """Extend the wall time."""
         self._apply(Waited(waited_s))
+
+    def extend(self, wall_s: float, meta: Any) -> None:
+        """Raise the time limit, and replace what xosd has noted of the job."""
+        self.request = replace(self.request, meta=meta)
+        self._apply(Extended(wall_s))
 
     def suspend(self, reason: SuspendedFor, *, on: bool) -> None:
         """Stop or continue its wall time, because its container is frozen or thawed."""

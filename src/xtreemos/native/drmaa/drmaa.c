@@ -32,7 +32,7 @@ static const char *const errors[] = {
     "invalid contact string", "error of the default contact string", "no default contact string", "the session cannot begin",
     "a session is active already", "the session cannot end", "invalid format of an attribute", "invalid value of an attribute",
     "attributes that exclude each other", "try later", "refused by the grid", "no such job", "the job cannot be resumed now",
-    "the job cannot be suspended now", "jobs of the grid cannot be held", "jobs of the grid cannot be held", "it did not end in time",
+    "the job cannot be suspended now", "the job cannot be held now", "the job cannot be released now", "it did not end in time",
     "no resource usage is known", "no more elements",
 };
 

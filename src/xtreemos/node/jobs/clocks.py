@@ -29,7 +29,7 @@ from xtreemos.node.component import Component
 from xtreemos.node.jobs.detached.launcher import FROZEN_S_MAX
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
-from xtreemos.node.jobs.running import Running
+from xtreemos.node.jobs.running import SANDBOX, Running
 from xtreemos.node.jobs.service import after, guarded, job_of_agent
 from xtreemos.node.jobs.topic_door import folder_of
 
@@ -41,7 +41,11 @@ STALL_S: Final = 5.0
 AGENT_SILENT_S: Final = 6.0
 """The agent of a part or a child pings at least every 2 s."""
 PAUSED_FOLDER: Final = "paused"
-"""Holds a file for each job whose clock has stopped, with the seconds in all. `adapters/batch/` reads it."""
+"""Holds a file for each job whose clock has stopped, with the seconds in all. `adapters/batch/` reads it.
+
+The timers of a batch script follow every change of that number, so it includes `JobSpec.added_s`. The file JOB.limit then has that part
+of the number, and the time limit.
+"""
 
 
 @dataclass(slots=True)
@@ -60,6 +64,7 @@ class _Clock:
     """The wait for which the job did not compute in the latest tick."""
     sent: Report = field(default_factory=Report)
     written_s: int = 0
+    written_added_s: int = 0
 
 
 class JobClocks(JobHook, Component):
@@ -116,8 +121,13 @@ class JobClocks(JobHook, Component):
         return self._clocks[running.key]
 
     def release(self, running: Running) -> None:
-        if (clock := self._clocks.pop(running.key, None)) is not None and clock.written_s:
+        if (clock := self._clocks.pop(running.key, None)) is not None and (clock.written_s or clock.written_added_s):
             self._file_of(running).unlink(missing_ok=True)
+            self._file_of(running, ".limit").unlink(missing_ok=True)
+
+    async def before_start(self, running: Running) -> None:
+        if running.added_s and running.attempt != SANDBOX:  # a script reads the file as it begins, and follows only later changes
+            self._write(running)
 
     # -- ticks -----------------------------------------------------------------------------------------------------------
 
@@ -195,19 +205,23 @@ class JobClocks(JobHook, Component):
             clock.sent = report
 
     def _write(self, running: Running) -> None:
-        clock, paused_s = self._clock_of(running), int(running.suspension.total_s(time.time()))
-        if paused_s != clock.written_s:
+        clock, added_s = self._clock_of(running), round(running.added_s)
+        paused_s = int(running.suspension.total_s(time.time())) + added_s
+        if (paused_s, added_s) != (clock.written_s, clock.written_added_s):
             file = self._file_of(running)
             try:
                 file.parent.mkdir(mode=0o711, exist_ok=True)
+                if added_s != clock.written_added_s:
+                    limit = b"%d %d\n" % (added_s, running.wall_s or 0)
+                    batchfiles.write(self._file_of(running, ".limit"), limit, 0o644)
                 batchfiles.write(file, b"%d\n" % paused_s, 0o644)
             except OSError as error:
                 log.info("the timers of %s do not learn of its pause: %s", running.key, error)
             else:
-                clock.written_s = paused_s
+                clock.written_s, clock.written_added_s = paused_s, added_s
 
-    def _file_of(self, running: Running) -> Path:
-        return folder_of(self._jobs.paths, running.vo) / PAUSED_FOLDER / running.job
+    def _file_of(self, running: Running, suffix: str = "") -> Path:
+        return folder_of(self._jobs.paths, running.vo) / PAUSED_FOLDER / f"{running.job}{suffix}"
 
 
 def _wait_for_agent(running: Running) -> Wait | None:

@@ -127,7 +127,7 @@ class LocalJobs:
         """Whether it restores them without root."""
         self.jobd_suspends = False
         self.jobd_fences = False
-        self.jobd_lingers = False
+        self.jobd_lingers = self.jobd_extends = False
         self._jobd_has_spares = False
         self.nests_groups = False
         self.spares = Spares(paths, self._cgroup_path, take_net, give_net)
@@ -211,7 +211,7 @@ class LocalJobs:
         self.life, self.jobd_saves, self._jobd_has_spares = life, bool(hello.get("saves")), bool(hello.get("spares"))
         self.jobd_restores, self.jobd_suspends = bool(hello.get("restores")), bool(hello.get("suspends"))
         self.jobd_fences, self.jobd_lingers = bool(hello.get("fences")), bool(hello.get("lingers"))
-        self.jobd_precopies = bool(hello.get("precopies"))
+        self.jobd_precopies, self.jobd_extends = bool(hello.get("precopies")), bool(hello.get("extends"))
         self.nests_groups = bool(hello.get("nests")) and self.paths.nested_groups.exists()
         adopted = [self._adopt(running_of(row, *key, self._adopt_net)) for key, row in known.items() if row["job"] not in own]
         for running in [one for one in started if self.live.get(one.key) is one]:
@@ -548,7 +548,7 @@ class LocalJobs:
         running = Running(
             spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), spec.retry > 0, spec.detached, spec.tty is not None, time.time(),
             state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,
-            requeue_signal=spec.requeue_signal,
+            requeue_signal=spec.requeue_signal, wall_s=spec.wall_s, added_s=spec.added_s,
             has_display=spec.display, volumes=spec.volumes, part=spec.part, service=spec.service, always=spec.always, gpus=spec.gpu_count,
             ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives, into=spec.into, use=Use.of(spec, time.time()),
             expected=self.ledger.expected_of(spec), pipes=spec.pipes, cards=self.ledger.cards_for(spec, f"{spec.job}.{attempt}"),

@@ -122,6 +122,9 @@ class Running:
     """Its network is that sandbox's, and not for it to give back."""
     use: Use = field(default_factory=Use)
     """Its limits, which reservations count."""
+    wall_s: float | None = None
+    added_s: float = 0.0
+    """These two are as in the `JobSpec` whose time limit jobd enforces."""
     cores: tuple[int, ...] = ()
     """The cores that it is pinned to; none if it may use all."""
     pipes: Pipes | None = None
@@ -164,6 +167,10 @@ class Running:
     def waits(self, awaited: str) -> None:
         """See `waits_for`; "" ends the wait."""
         self.waits_for = awaited
+
+    def take_limit(self, use: Use, wall_s: float, added_s: float) -> None:
+        """Note that jobd has raised its time limit."""
+        self.use, self.wall_s, self.added_s = use, wall_s, added_s
 
     def note_rollback(self) -> None:
         """See `is_rolled_back`."""
@@ -382,7 +389,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "cards": running.cards, "expected": (running.expected.cpus, running.expected.memory_bytes), "pipes": msgspec.to_builtins(running.pipes),
         "away_s": running.away_s, "anchor": msgspec.to_builtins(running.anchor), "subleased": running.subleased,
         "transfer": running.is_transfer, "label": running.label, "command": running.command, "copy": running.copy,
-        "requeue_signal": running.requeue_signal,
+        "requeue_signal": running.requeue_signal, "wall_s": running.wall_s, "added_s": running.added_s,
     }  # fmt: skip
 
 
@@ -414,6 +421,8 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         volumes=meta.get("volumes"),
         keep_s=meta.get("keep_s"),
         requeue_signal=meta.get("requeue_signal", 0),
+        wall_s=meta.get("wall_s"),
+        added_s=float(meta.get("added_s", 0)),
         always=bool(meta.get("always")),
         drop_connections=bool(meta.get("drop_connections")),
         arrives=str(meta.get("arrives", "")) if row.get("state") == "held" else "",

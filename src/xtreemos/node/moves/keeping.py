@@ -66,6 +66,8 @@ class _Kept:
     """Its files cannot be rolled back to its last checkpoint."""
     whole_cost_s: float = 0.0
     """The duration of its last checkpoint that was not incremental. The next one, or a restore, may take as long."""
+    added_s: float = 0.0
+    """The `Running.added_s` that the schedule knows of."""
 
 
 class Keeping(JobHook):
@@ -117,9 +119,12 @@ class Keeping(JobHook):
         wanted = {key: one for key, one in wanted.items() if not (one.is_frozen or one.waits_for or one.exit)}
         for key in wanted.keys() - self._kept.keys():
             self._beside.start(self._checkpoints.begin_capture(wanted[key]), f"capture for {key}")
-        self._kept = {key: self._kept.get(key) or _Kept(self._schedule(one)) for key, one in wanted.items()}
+        self._kept = {key: self._kept.get(key) or _Kept(self._schedule(one), added_s=one.added_s) for key, one in wanted.items()}
         self._report_gaps()
         for key, kept in sorted(self._kept.items(), key=lambda row: row[1].schedule.due_s):
+            if more_s := wanted[key].added_s - kept.added_s:
+                kept.added_s += more_s
+                kept.schedule.extend(more_s)
             is_captured = kept.lacks_capture and bool(self._saver.captures.stored(wanted[key]).digest)
             is_due = (kept.schedule.due_s <= now_s or is_captured or kept.is_void) and len(self._saving) < AT_ONCE_MAX
             if wanted[key].is_leaving:

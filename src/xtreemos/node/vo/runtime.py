@@ -31,8 +31,8 @@ from xtreemos.aem.manager.events import AuditEffect, AuditKill
 from xtreemos.aem.manager.fabricport import FabricPort, ensure_job_streams
 from xtreemos.aem.manager.model import GONE_S, Revocations
 from xtreemos.aem.manager.ports import MANAGER_LEASE
-from xtreemos.aem.manager.role import roles_shown
-from xtreemos.aem.manager.signed import Submission, peek_chain, peek_spec, verify_submission
+from xtreemos.aem.manager.role import roles_shown, signer_shown
+from xtreemos.aem.manager.signed import Submission, peek_spec, verify_signers, verify_submission
 from xtreemos.aem.scheduling.caps import Cap, caps_of
 from xtreemos.aem.scheduling.fairshare import HALF_LIFE_S, Share, share_of
 from xtreemos.errors import NotFound, RemoteError, TryLater, XosError, errors_in
@@ -80,6 +80,7 @@ from xtreemos.vo.end_dates import Expiry
 from xtreemos.vo.errors import BadCredential, BadKeyFile, Revoked, VoClosing
 from xtreemos.vo.founding import GridSecrets, IssuingKeys, VoSecrets, fabric_dns, load_grid, load_vo, save
 from xtreemos.vo.grid import SiteEntry, VoEntry
+from xtreemos.vo.limits import Limits, bounds_of
 from xtreemos.vo.model import (
     Caps,
     Closing,
@@ -371,6 +372,7 @@ class VoRuntime:
             matches=lambda where, facts: attested.may_match(query.parse(where), facts),
             allows=lambda node, where: _allows(where, node, self.attested(node)),
             login_roles=self.login_roles,
+            signer_limits=self._signer_limits,
             withdrawn_at=self.revoked.withdrawn_at,
             revocations=Revocations(
                 lambda: self.revoked.job_changes + self.temporary.changes(),
@@ -425,7 +427,7 @@ class VoRuntime:
 
     def _is_revoked(self, record: bytes, submitted_at: float) -> bool:
         try:
-            self.verify_chain(peek_chain(record), submitted_at)
+            verify_signers(record, submitted_at, self.verify_chain)
         except BadCredential as error:  # any other reason is for the job's node to judge, with the VO's document that it has
             return isinstance(error, Revoked)
         return False
@@ -504,7 +506,7 @@ class VoRuntime:
 
         Only the judgement of the certificates can change. The signature was checked when the `Submission` was made.
         """
-        self.verify_chain(peek_chain(submission.record), submission.spec.submitted_at)
+        verify_signers(submission.record, submission.spec.submitted_at, self.verify_chain)
 
     def verify_submission(self, record: bytes, stored_at: float = 0.0) -> Submission:
         """Check what a user signed to have a detached job."""
@@ -515,6 +517,11 @@ class VoRuntime:
         if (closing := self.closing) is not None and stored_at > closing.at:
             raise VoClosing.of(self.vo, "jobs")
         return self.verify_submission(record, stored_at)
+
+    def _signer_limits(self, user: str, record: bytes) -> Limits | None:
+        now = int(time.time())
+        signer = signer_shown(record, user, trust=self.issued.trust, chains=self._chains, revoked=self.revoked, now=now)
+        return None if signer is None else bounds_of(signer)
 
     def login_roles(self, user: str, record: bytes) -> frozenset[str]:
         """Return the roles of the log-in that has signed `record`, as far as its user still has them."""

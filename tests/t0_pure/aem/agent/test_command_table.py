@@ -27,7 +27,8 @@ def test_the_native_front_has_the_commands_of_the_table():
 
 def test_a_job_may_use_exactly_these_commands():
     """Before you extend the list, read the docstring of `Command.in_jobs`."""
-    allowed = ["run", "sub", "ps", "kill", "wait", "logs", "stat", "why", "top", "nodes", "attr", "job-vo", "whoami"]
+    allowed = ["run", "sub", "ps", "kill", "hold", "release", "change", "wait", "logs", "stat", "why", "top", "nodes", "attr"]
+    allowed += ["job-vo", "whoami"]
     assert not table.Command("new", table.JOBS, "").in_jobs
     for name in table.COMMANDS:
         hello = Hello((b"xos", b"--vo", b"demo", name.encode()))

@@ -55,6 +55,7 @@ EXAMPLES = {
     "--output": "'my logs/%j'",
     "--after": "jbbbbbbbbbbbb",
     "--begin": "2020-01-01T00:00",
+    "--priority": "-5",
     "--notify": "alice@example.org",
     "--name": "wiki --port 80",
     "--port": "80 --name wiki",
@@ -68,8 +69,8 @@ EXAMPLES = {
     "--vo": "demo",
 }
 """The value of each option that takes one, and the options that it needs."""
-NO_JOB = {"--again", "--back"}
-"""The agent has replaced these before it compiles a job."""
+NO_JOB = {"--again", "--back", "--hold"}
+"""The agent has replaced these before it compiles a job, or they apply only to its first submission."""
 BY_AGENT = {"--after", "--notify", "--port", "--share", "--copies", "--standby", "--no-stdin", "--later", "--why", "--json", "--vo"}
 """The agent carries these out itself, like the options that only `xos run` has, and the compiler ignores them."""
 EXPLAINED = {
@@ -172,6 +173,11 @@ def test_a_kept_service_needs_a_new_node_and_manager_and_has_no_parts(words):
     assert [query.parse(spec.where).matches(one) for one in facts] == [False, True, True]
     assert KEPT_SERVICES in features_needed(spec)
     assert outcome(spec_of, f"{words} --keep --nodes 2 {PROGRAM}") is None
+
+
+def test_a_repeated_job_is_held_only_if_again_says_so():
+    held = spec_of(f"--hold {PROGRAM}")
+    assert [one.course.is_held for one in (held, repeated(held), repeated(held, "--hold"))] == [True, False, True]
 
 
 def test_an_option_of_again_acts_as_if_it_had_been_submitted():

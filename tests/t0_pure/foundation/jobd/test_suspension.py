@@ -118,3 +118,16 @@ def test_no_signal_lets_a_job_without_a_lease_run():
         assert machine.stands_still
     assert machine.on(m.Ordered(m.SIGKILL, m.Reach.TREE), 40.0) == (m.SignalTree(m.SIGKILL), m.SetFreezer())
     assert not machine.stands_still
+
+
+def test_more_time_moves_the_limit_once_and_survives_a_suspension():
+    job = m.JobMachine(10, 0)
+    job.on(m.Started(), 0)
+    for wall_s in (25, 25, 15):
+        job.on(m.Extended(wall_s), 6)
+    assert job.on(m.WallTimeOver(), 10) == (m.Arm(15, m.WallTimeOver()),)
+    job.on(m.Suspended(), 11)
+    job.on(m.Extended(30), 12)
+    assert m.Arm(19, m.WallTimeOver(1)) in job.on(m.Resumed(), 20)
+    assert m.SignalTree(m.SIGTERM) in job.on(m.WallTimeOver(1), 39)
+    assert not job.may_be_extended

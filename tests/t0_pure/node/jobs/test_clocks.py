@@ -144,3 +144,15 @@ def test_an_idle_holder_passes_its_wait_on_through_few_locks(node, source, cores
     node.report(source, WAIT | {"depth": depth})
     node.run(3, cores)
     assert bool(node.clocks.pause_of(node.job)) == is_passed_on
+
+
+def test_the_timers_of_a_script_see_added_time_from_its_start_on_and_a_later_extension(tmp_path):
+    node, folder = Node(tmp_path), tmp_path / "app/demo" / clocks.PAUSED_FOLDER
+    node.job.take_limit(node.job.use, 40, -20)
+    asyncio.run(node.clocks.before_start(node.job))
+    assert [file.read_text() for file in sorted(folder.iterdir())] == ["-20\n", "-20 40\n"]
+    node.job.take_limit(node.job.use, 100, 40)
+    node.run(1)
+    assert [file.read_text() for file in sorted(folder.iterdir())] == ["40\n", "40 100\n"]
+    node.clocks.release(node.job)
+    assert not list(folder.iterdir())

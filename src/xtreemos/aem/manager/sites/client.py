@@ -202,6 +202,10 @@ class AllSitesClient(JobsClient):
         """Return the other site at which a job was found; "" if at none."""
         return self._places.get(array_of(job), "")
 
+    def at_origin(self, job: str) -> JobsClient:
+        """Return the client of the manager that keeps a job, which must have been looked up."""
+        return self._clients[site] if (site := self.origin_of(job)) else self
+
     async def list_jobs(
         self, *, everybody: bool = False, ended: bool = False, array: str = "", since_at: float | None = None, live: bool = False
     ) -> list[View]:
@@ -252,8 +256,7 @@ class AllSitesClient(JobsClient):
         return await self._signed_at(site, job)
 
     async def _signed_at(self, site: str, job: str) -> JobSpec | None:
-        record = (await self._clients[site].ask("submission", {"job": job, "signed": True})).get("record")
-        if not isinstance(record, bytes):
+        if (record := await self._clients[site].record(job)) is None:
             return None
         spec = self._reach.verified(record)
         if spec.origin != site or job not in spec.tasks():

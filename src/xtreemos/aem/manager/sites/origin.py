@@ -163,7 +163,8 @@ class Origin:
                 del self._links[link.site]
         if not self._table.peers.has_others():
             return
-        for job in self.slices.review():
+        changed = [job for job in self.jobs() if (job.is_held or job.row.pending_seq) and not job.row.node]  # a host obeys neither
+        for job in (*self.slices.review(), *changed):
             link = self._links[_handover(job).site]
             if job.row.job not in link.recalled:
                 link.recalled.add(job.row.job)

@@ -20,7 +20,7 @@ from xtreemos.aem.manager.fabricport import FabricPort
 from xtreemos.aem.manager.model import AWAY_S, Capacity, Cause, Ended
 from xtreemos.aem.manager.signed import Submission
 from xtreemos.aem.scheduling.tenants import Absence
-from xtreemos.errors import RemoteError
+from xtreemos.errors import RemoteError, XosError
 from xtreemos.fabric.connection import Fabric
 from xtreemos.foundation import clocks
 from xtreemos.foundation.jobd.reasons import REASON_TIME
@@ -30,7 +30,7 @@ from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.facts import MachineFacts
 from xtreemos.node.jobs.arrays import Arrays, may_share
-from xtreemos.node.jobs.detached import former
+from xtreemos.node.jobs.detached import extending, former
 from xtreemos.node.jobs.detached.contact import ContactFile
 from xtreemos.node.jobs.detached.nodejobs import Hooks, NodeJobs
 from xtreemos.node.jobs.fencing import Fencing
@@ -94,6 +94,7 @@ class Launcher(JobHook, Component):
             admit=self._admit,
             launch=functools.partial(self._launch, runtime),
             signal=functools.partial(self._signal, vo),
+            extend=functools.partial(extending.extend, jobs),
             fence=self._fencing,
             capacity=functools.partial(self._capacity, vo),
             facts=lambda: (int(self._machine.read_s), dict(jobs.facts(vo))),
@@ -288,6 +289,8 @@ class Launcher(JobHook, Component):
                 arrived = jobs.arrival(spec.vo, spec.job, attempt, submission.arrives)
                 running = arrived or jobs.find(spec.job, spec.vo, spec.user, attempt)
                 await jobs.go(running)
+                if spec.added_s > running.added_s:
+                    await self._catch_up(running, submission)
             elif submission.array and may_share(jobs.confined(spec, attempt)) and self._arrays.admits(spec, submission.array, sid):
                 running = await self._arrays.launch(spec, submission.array, attempt=attempt, sid=sid)
             else:
@@ -300,6 +303,13 @@ class Launcher(JobHook, Component):
                 return time.time()
             raise
         return running.started_at
+
+    async def _catch_up(self, running: Running, submission: Submission) -> None:
+        """Give an arrived job the time that its former node granted while the move was under way."""
+        try:
+            await extending.extend(self._jobs, submission, running.attempt)
+        except XosError as error:
+            self._jobs.say(running, f"job {running.job} has its former time limit on node {self._jobs.node}: {error.message}")
 
     async def _signal(self, vo: str, job: str, attempt: int, number: int, tree: bool) -> None:
         await self._jobs.signal(self._jobs.find(job, vo, None, attempt), number, tree=tree)

@@ -32,6 +32,7 @@ from xtreemos.aem.manager.model import (
     Capacity,
     Cause,
     Ended,
+    Extension,
     Kill,
     Live,
     Orders,
@@ -93,6 +94,10 @@ class Fence(Protocol):
     async def kill(self, keys: Iterable[Key]) -> None: ...
 
 
+async def _never_extend(_submission: Submission, _attempt: int) -> None:
+    raise model.NotChanged("this node gives no job more time")
+
+
 @dataclass(frozen=True, slots=True)
 class Hooks:
     """How the node does things. Each raises XosError; anything else is a bug and ends `NodeJobs.run`.
@@ -101,6 +106,7 @@ class Hooks:
     `launch(submission, attempt)`: hand to jobd; returns when it started (seconds since 1970). After an error the program has
     certainly not run, and another node may try. It must be safe to repeat (`job-exists` is success).
     `signal(job, attempt, signal, tree)`: to the program, or to all its processes; NotFound is fine.
+    `extend(submission, attempt)`: see `extending.extend`.
     `told_time(now_at, clock_s)`: what time it is by the clocks of most nodes, at a reading of `clock_s`.
     `has_arrived(job, attempt, word)`: whether the copy of a job that moves here waits under that word. It was admitted, and has its place.
     `is_connected()`: whether the node reaches the manager's fabric.
@@ -119,6 +125,7 @@ class Hooks:
     draining: Callable[[], bool]
     clock_s: Callable[[], float]
     wall_at: Callable[[], float]
+    extend: Callable[[Submission, int], Awaitable[None]] = _never_extend
     told_time: Callable[[float, float], None] = lambda _now_at, _clock_s: None
     has_arrived: Callable[[str, int, str], bool] = lambda _job, _attempt, _word: False
     book: Callable[[], Book | None] = lambda: None
@@ -168,6 +175,8 @@ class _Judged:
 
 def _task_of(submission: Submission, job: str) -> Submission:
     """Return the part of a checked submission that speaks of `job`; raises BadSubmission."""
+    if submission.amendment is not None and not submission.amendment.covers(job):
+        raise model.BadSubmission(f"orders for {job} carry an amendment for other tasks")
     try:
         return replace(submission, spec=submission.spec.task(job), array=submission.spec.job if submission.spec.count > 1 else "")
     except BadSpec as error:
@@ -230,6 +239,8 @@ class NodeJobs:
         self._contact_s = -math.inf
         self._judging = asyncio.Lock()
         """Keeps a freeze from overtaking the renewal that makes it needless."""
+        self._extending = asyncio.Lock()
+        """A repeated order must not overtake a slow one."""
         self._life = ""
         self._recovered = asyncio.Event()
         self._held: dict[Key, _Held] = {}
@@ -457,7 +468,26 @@ class NodeJobs:
             answers, handed = await self._commit.do(self._accept, offers, new, free, arriving)
             self._hold(answers, handed, submissions)
         missed = [(kill.job, kill.attempt) for kill in orders.kills if not await self._kill(kill)]
-        return OrdersReply(orders.fence, valid=True, answers=answers, missed=missed)
+        extended = [answer for order in orders.extensions if (answer := await self._extend(order)) is not None]
+        return OrdersReply(orders.fence, valid=True, answers=answers, missed=missed, extensions=extended)
+
+    async def _extend(self, order: Extension) -> Answer | None:
+        """Give an attempt more time. Return None if that cannot be decided now."""
+        if (order.job, order.attempt) not in self._held:
+            return None
+        try:
+            submission = _task_of(self._hooks.verify(order.record), order.job)
+        except XosError as error:
+            return Answer(order.job, order.attempt, Said.REFUSED, error.line()[:300])
+        try:
+            async with self._extending:
+                await self._hooks.extend(submission, order.attempt)
+        except (model.NotChanged, model.BadSubmission) as error:
+            return Answer(order.job, order.attempt, Said.REFUSED, error.line()[:300])
+        except XosError as error:
+            logger.info("%s.%d does not get more time yet: %s", order.job, order.attempt, error)
+            return None
+        return Answer(order.job, order.attempt, Said.ACCEPTED)
 
     async def _offers(self, starts: list[Start], submissions: dict[Key, Submission]) -> list[Offer]:
         """Check starts; tasks of one array carry one record, which is judged once for all of them."""

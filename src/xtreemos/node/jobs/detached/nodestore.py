@@ -337,6 +337,14 @@ class NodeStore:
                     wanted.append((job, attempt))
         return wanted
 
+    def replace_record(self, vo: str, job: str, attempt: int, record: bytes) -> None:
+        """Store the amended submission of a detached attempt that has not ended."""
+        with self._writing():
+            self._db.execute(
+                "UPDATE attempt SET record = ? WHERE vo = ? AND job = ? AND attempt = ? AND origin = 'sub' AND state = 'starting'",
+                (record, vo, job, attempt),
+            )
+
     def started(self, job: str, attempt: int, started_at: float) -> None:
         """Note when it started; only for listings, so losing it would not matter."""
         with self._writing():

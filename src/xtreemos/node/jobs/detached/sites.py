@@ -22,7 +22,7 @@ from xtreemos.node.rss.directory import SiteDirectory
 from xtreemos.node.vo.managers import CALL_S
 from xtreemos.node.vo.runtime import VoRuntime
 
-OF_USERS: Final = ("list", "status", "wait", "kill", "submission", "flow")
+OF_USERS: Final = ("list", "status", "wait", "kill", "submission", "flow", "control")
 OF_HEADS: Final = ("placed", "whereabouts", "serving")
 """The manager's methods that may be asked from another site."""
 

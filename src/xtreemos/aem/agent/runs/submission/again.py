@@ -69,7 +69,7 @@ class _Submissions:
         self._by_seq: dict[tuple[int, str], JobSpec | None] = {}  # with the array: each site counts for itself
 
     async def of(self, status: JobStatus) -> JobSpec | None:
-        if (key := (status.seq, array_of(status.job))) not in self._by_seq:
+        if (key := (status.record_seq, array_of(status.job))) not in self._by_seq:
             self._by_seq[key] = await self._detached.submission(status.job)
         found = self._by_seq[key]
         return None if found is None else found.task(status.job)
@@ -121,7 +121,7 @@ async def plan(detached: Detached, chosen: JobDefinition, vo: str, parent: str |
         if statuses[job].has_failed:
             if (found := await submissions.of(statuses[job])) is None:
                 raise NotFound(f"what job {job} was is not known any more", "submit it anew: xos sub -- PROGRAM ARGUMENTS")
-            specs[job] = await changing.applied(found, statuses[job].seq)
+            specs[job] = await changing.applied(found, statuses[job].record_seq)
     failed, live = len(specs), sum(not statuses[job].has_ended for job in jobs)
     continued = set(successors.values()).intersection(jobs)
     in_place = bool(specs or continued) and AGAIN_IN_PLACE in await detached.features()

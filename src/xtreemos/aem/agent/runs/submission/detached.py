@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -20,13 +20,26 @@ from xtreemos.aem.agent.runs.parts import baseline
 from xtreemos.aem.agent.runs.submission.origins import Origins
 from xtreemos.aem.agent.runs.submission.silence import Silence
 from xtreemos.aem.agent.runs.submission.within import entered
+from xtreemos.aem.definition.amendment import Limits
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.registry import RegistryView, within_standing
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.manager.client import JobsClient
 from xtreemos.aem.manager.fabricport import PinnedPort
-from xtreemos.aem.manager.model import LISTED_S, NoManager, PartsEnd, Turn, TurnWish, features_needed
+from xtreemos.aem.manager.model import (
+    AMENDMENTS,
+    CONTROL,
+    LISTED_S,
+    Control,
+    NoManager,
+    NotChanged,
+    PartsEnd,
+    Turn,
+    TurnWish,
+    features_needed,
+)
 from xtreemos.aem.manager.role import sign_role
-from xtreemos.aem.manager.signed import sign_submission
+from xtreemos.aem.manager.signed import sign_amendment, sign_submission
 from xtreemos.aem.manager.sites.client import AllSitesClient
 from xtreemos.aem.scheduling.explanation import Ahead
 from xtreemos.aem.scheduling.family import limits_for, why_beyond_token
@@ -34,7 +47,7 @@ from xtreemos.aem.status import OF_LISTING, OF_MANAGER, ExitRecord, JobStatus
 from xtreemos.errors import NotFound, PermissionRefused, Unreachable, XosError
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.errors import FabricChanged
-from xtreemos.names import task_index
+from xtreemos.names import ARRAY_TASKS_MAX, task_index
 from xtreemos.vo.children import mandate_for
 from xtreemos.vo.sites import CORE_SITE
 
@@ -245,6 +258,36 @@ class Detached:
     async def ahead(self, job: str) -> Ahead | None:
         """See `JobsClient.ahead`."""
         return await self._client.ahead(job)
+
+    async def control(self, order: Control) -> None:
+        """Hold or release jobs that were looked up, or set their priority. Raises OldManager."""
+        by_origin: dict[JobsClient, list[str]] = {}
+        for job in order.jobs:
+            by_origin.setdefault(self._client.at_origin(job), []).append(job)
+        for client, jobs in by_origin.items():
+            await client.require([CONTROL])
+            for at in range(0, len(jobs), ARRAY_TASKS_MAX):
+                await client.control(msgspec.structs.replace(order, jobs=jobs[at : at + ARRAY_TASKS_MAX]))
+
+    async def record(self, job: str) -> tuple[bytes, JobSpec]:
+        """Return the verified record of a job that was looked up, for `amendment`. Raises OldManager, NotChanged."""
+        client = self._client.at_origin(job)
+        await client.require([AMENDMENTS])
+        if (record := await client.record(job)) is None:
+            raise NotChanged(f"the submission of job {job} is not available here")
+        spec = self._origins.verified(record)
+        spec.task(job)  # a manager must not get a signature for another job
+        return record, spec
+
+    def amendment(self, record: bytes, jobs: Sequence[str], limits: Limits, follows: int) -> tuple[bytes, JobSpec]:
+        """Sign new limits for some jobs of a record. Raises what the manager would find fault with."""
+        chain, key = self._session.credentials.x509, self._session.issued.keys.x509
+        signed = sign_amendment(record, jobs, limits, follows=follows, now_at=time.time(), chain_der=chain, key=key)
+        return signed, self._origins.verified(signed)
+
+    async def amend(self, job: str, amendment: bytes) -> None:
+        """Hand an amendment to the manager that keeps `job`."""
+        await self._client.at_origin(job).submit(amendment)
 
     async def kill(self, job: str, number: int, *, tree: bool = False) -> str:
         """Send a signal to its program, or with `tree` to all its processes; a job that waits is called off.

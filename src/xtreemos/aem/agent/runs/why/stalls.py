@@ -28,7 +28,7 @@ PIPELINE: Final = (
 
 def _of_parent(child: str, reason: str) -> str:
     return (
-        f"none of the awaited children runs; job {child} is {reason}. If this job, or another waiting parent, holds the resources "
+        f"none of the awaited children runs; job {child} is {reason}. If this job, or another waiting parent, has booked the resources "
         "that the child needs, the wait never ends: book less for the parent, or end one of the parents"
     )
 

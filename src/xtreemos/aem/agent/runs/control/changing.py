@@ -1,0 +1,131 @@
+"""Changes submitted jobs: their hold, their priority and their limits."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+import msgspec
+
+from xtreemos.aem.agent.runs.control.named import ids_of, resolve
+from xtreemos.aem.agent.runs.core import AgentCore
+from xtreemos.aem.agent.runs.submission import startable
+from xtreemos.aem.agent.runs.submission.detached import Detached
+from xtreemos.aem.definition.amendment import Changes
+from xtreemos.aem.manager.model import Control, JobUnknown, NotChanged
+from xtreemos.aem.status import JobStatus
+from xtreemos.errors import TryLater, XosError
+from xtreemos.names import array_of
+
+CONFIRM_S: Final = 20.0
+"""So long a command waits for the node of a running job. The change stays pending after that."""
+POLL_S: Final = 0.2
+Warn = Callable[[str], Awaitable[None]]
+
+
+class ChangePending(TryLater):
+    """The node of a running job has not judged its new time limit yet. The change takes effect if the node agrees; see `xos why JOB`."""
+
+    code = "change-pending"
+    definite = False
+
+
+def _called(jobs: Sequence[str]) -> str:
+    return f"job {jobs[0]}" + (f" and {len(jobs) - 1} more" if jobs[1:] else "")
+
+
+def _asked_seq(status: JobStatus) -> int:
+    return status.change.asked_seq if status.change else status.seq
+
+
+def _is_pending(status: JobStatus) -> bool:
+    return status.change is not None and status.change.is_pending
+
+
+def outcome(before: Sequence[JobStatus], after: Sequence[JobStatus]) -> list[XosError]:
+    """Return one error for each reason for which amended jobs have kept their limits. Pure."""
+    asked, refused = {one.job: _asked_seq(one) for one in before}, dict[str, list[str]]()
+    for status in after:
+        if status.change is None or status.change.asked_seq == asked[status.job]:
+            why = "it has ended" if status.has_ended else "the job manager has not accepted the amendment"
+            refused.setdefault(why, []).append(status.job)
+        elif status.change.refusal:
+            refused.setdefault(status.change.refusal, []).append(status.job)
+    errors: list[XosError] = [NotChanged(f"{_called(jobs)} cannot be changed: {why}") for why, jobs in refused.items()]
+    if pending := [one for one in after if _is_pending(one)]:
+        what = f"node {pending[0].node} has not confirmed the change of {_called([one.job for one in pending])} yet"
+        errors.append(ChangePending(what, "it takes effect if the node agrees"))
+    return errors
+
+
+class Changer:
+    """Changes the detached jobs of one log-in, or the descendants of one job."""
+
+    def __init__(self, core: AgentCore, detached: Detached) -> None:
+        self._core = core
+        self._detached = detached
+
+    async def change(self, names: Sequence[str], changes: Changes, warn: Warn) -> list[XosError]:
+        """See `JobsApi.change`."""
+        live = await self._live(names, warn)
+        errors = await self._amend(live, changes, warn) if changes.more_s or changes.limits.given() else []
+        if changes.is_held is not None or changes.priority is not None:
+            await self._detached.control(
+                Control(jobs=[one.job for one in live], is_held=changes.is_held, priority=changes.priority)
+            )
+        if changes.is_held:
+            now = await self._detached.statuses_of(one.job for one in live)
+            if left := [one.job for one in now if one.state != "queued" and not one.has_ended]:
+                await warn(f"{_called(left)} had already left the queue; the hold applies only to a later start")
+        return errors
+
+    async def _live(self, names: Sequence[str], warn: Warn) -> list[JobStatus]:
+        """Return the named jobs, without those that have ended. Raises NotChanged if all have."""
+        named = await resolve(names, self._detached, self._core.vo)
+        found = {one.job: one for one in await self._detached.statuses_of(ids_of(named))}
+        for one in named:
+            if not found.keys() >= set(one.jobs):
+                raise self._detached.unless_absent(JobUnknown(f"there is no detached job {one.word} of yours", "see `xos ps`"))
+        ended = [one.word for one in named if all(found[job].has_ended for job in one.jobs)]
+        if len(ended) == len(named):
+            raise NotChanged(f"{_called(ended)} cannot be changed: it has ended")
+        if ended:
+            await warn(f"{_called(ended)} had ended already")
+        return [one for one in found.values() if not one.has_ended]
+
+    async def _amend(self, live: Sequence[JobStatus], changes: Changes, warn: Warn) -> list[XosError]:
+        if pending := [one.job for one in live if _is_pending(one)]:
+            raise NotChanged(f"an earlier change of {_called(pending)} still waits for its node", "see `xos ps`")
+        groups: dict[tuple[str, int, int], list[JobStatus]] = {}
+        for status in live:
+            groups.setdefault((array_of(status.job), status.record_seq, _asked_seq(status)), []).append(status)
+        signed = [(group[0].job, await self._signed(group, changes, warn)) for group in groups.values()]
+        for job, amendment in signed:
+            await self._detached.amend(job, amendment)
+        end_s = time.monotonic() + CONFIRM_S
+        while True:
+            now = await self._detached.statuses_of(one.job for one in live)
+            if not any(map(_is_pending, now)) or time.monotonic() > end_s:
+                return outcome(live, now)
+            await asyncio.sleep(POLL_S)
+
+    async def _signed(self, group: Sequence[JobStatus], changes: Changes, warn: Warn) -> bytes:
+        """Return the amendment for jobs with one record. Waiting jobs get the checks and warnings of a submission."""
+        jobs, limits = [one.job for one in group], changes.limits
+        record, spec = await self._detached.record(jobs[0])
+        if changes.more_s:
+            if spec.wall_s is None:
+                raise NotChanged(f"{_called(jobs)} has no time limit to add to")
+            limits = msgspec.structs.replace(limits, wall_s=spec.wall_s + changes.more_s)
+        own = self._core.own_job
+        if own is not None and own.wall_s is not None and (limits.wall_s or 0.0) > (spec.wall_s or 0.0):
+            raise NotChanged(f"job {own.job} has a time limit, so it cannot give its children more time")
+        amendment, spec = self._detached.amendment(record, jobs, limits, _asked_seq(group[0]))
+        await startable.check_open(spec, self._core.registry)
+        if any(one.state == "queued" for one in group):
+            await self._core.reserving.check(spec)
+            for line in await startable.warnings([spec], self._core.pool, self._core.registry):
+                await warn(line)
+        return amendment

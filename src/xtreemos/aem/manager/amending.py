@@ -1,0 +1,146 @@
+"""Gives submitted jobs other limits. Pure, and built again from the rows and the records.
+
+An amendment comes through the log of submissions, and `Row.change` says what has become of it. A waiting job takes it at once, and its
+nodes judge it like any start. A job on a node can only get more time, and only if that node agrees. The amendment is then written down
+as pending before the node hears of it, so a new manager asks again and never ends the job's file access by the old limit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+import msgspec
+
+from xtreemos.aem import verdict
+from xtreemos.aem.course import Change
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.manager.access import FileAccess
+from xtreemos.aem.manager.events import Submitted
+from xtreemos.aem.manager.model import Answer, Extension, Said, State
+from xtreemos.aem.manager.placement import Job, NodeView
+from xtreemos.aem.manager.signed import original_of
+from xtreemos.aem.scheduling.model import Request, time_text
+from xtreemos.aem.scheduling.queue import FairQueue
+from xtreemos.foundation import releases
+
+REFUSAL_CHARS_MAX: Final = 300
+ASK_AGAIN_S: Final = 1.0
+
+
+def pending_key(job: str) -> str:
+    """Return the key of a job's pending amendment among the records from which a manager starts."""
+    return f"{job} pending"
+
+
+class _Amended(NamedTuple):
+    spec: JobSpec
+    record: bytes
+    request: Request
+
+
+@dataclass(slots=True)
+class _Pending:
+    amended: _Amended
+    asked_s: float | None = None
+
+
+class Amending:
+    """The amendments of one VO."""
+
+    def __init__(self, jobs: Mapping[str, Job], queue: FairQueue[Job], access: FileAccess, write: Callable[..., None]) -> None:
+        """`write(job, **fields)` changes a row."""
+        self._jobs, self._queue, self._access, self._write = jobs, queue, access, write
+        self._pending: dict[Job, _Pending] = {}
+
+    def resume(self, job: Job, found: tuple[JobSpec, bytes] | None) -> None:
+        """Take up an amendment that another manager has left pending."""
+        if found is None:
+            self._refuse(job, "the amendment is gone from the VO's log")
+        else:
+            self._pending[job] = _Pending(_Amended(*found, Request.of(found[0])))
+
+    def take(self, event: Submitted) -> None:
+        """Take a verified amendment. It counts for the jobs that are still as its signer has seen them."""
+        assert event.spec is not None
+        assert event.amendment is not None
+        amended, names = _Amended(event.spec, event.record, Request.of(event.spec)), event.spec.tasks()
+        original, jobs = original_of(event.record), filter(None, map(self._jobs.get, filter(event.amendment.covers, names)))
+        is_same: dict[int, bool] = {}  # by `Row.record_seq`
+        for job in jobs:
+            row = job.row
+            follows = row.change.asked_seq if row.change else row.seq
+            if row.state is State.ENDED or row.guest is not None or row.pending_seq or follows != event.amendment.follows:
+                continue
+            if row.record_seq not in is_same:
+                is_same[row.record_seq] = original_of(job.record) == original
+            if is_same[row.record_seq]:
+                self._write(job, change=Change(event.seq, row.change.seq if row.change else 0, is_pending=True))
+                self._pending[job] = _Pending(amended)
+
+    def settle(self, nodes: Mapping[str, NodeView]) -> bool:
+        """Decide all that needs no node's answer. Call it before jobs are placed. Tell whether a waiting job has changed."""
+        changed = []
+        for job, pending in list(self._pending.items()):
+            if job.row.state is State.QUEUED:
+                self._apply(job, left_on="")  # an attempt that returns with its node would have the old limits
+                changed.append(job)
+            elif job.row.state is State.HANDED and not job.row.node:
+                continue  # it is being recalled from the queue of another site
+            elif why := _why_not_extended(job, pending.amended.request, nodes.get(job.row.node)):
+                self._refuse(job, why)
+        self._queue.refile(changed)
+        return bool(changed)
+
+    def extensions(self, node: NodeView, room_bytes: int, now_s: float) -> Iterator[Extension]:
+        """Yield the orders that are due for a node, and fit into so many bytes."""
+        for job in node.jobs.values() if self._pending else ():
+            pending = self._pending.get(job)
+            if pending is None or job.started_at is None or (pending.asked_s is not None and now_s - pending.asked_s < ASK_AGAIN_S):
+                continue
+            if (room_bytes := room_bytes - len(pending.amended.record) - 64) >= 0:
+                pending.asked_s = now_s
+                yield Extension(job.row.job, job.row.attempt, pending.amended.record)
+
+    def answered(self, job: Job, node: NodeView, answer: Answer) -> None:
+        """Take the answer of a job's present node."""
+        if (pending := self._pending.get(job)) is None or pending.asked_s is None:
+            return
+        if why := _why_not_extended(job, pending.amended.request, node):
+            self._refuse(job, why)
+        elif answer.said is not Said.ACCEPTED:
+            self._refuse(job, verdict.plain(answer.reason[:REFUSAL_CHARS_MAX]) or f"node {node.name} refuses")
+        else:
+            self._access.extended(job, (pending.amended.request.wall_s or 0.0) - (job.request.wall_s or 0.0))
+            self._apply(job)
+            node.changed()
+
+    def _apply(self, job: Job, **fields: str) -> None:
+        amended, seq = self._pending.pop(job).amended, job.row.pending_seq
+        job.take_amendment(amended.record, amended.request)
+        self._write(job, change=Change(seq, seq), notes=amended.spec.notes, **fields)
+
+    def _refuse(self, job: Job, why: str) -> None:
+        self._pending.pop(job, None)
+        if job.row.change is not None and self._jobs.get(job.row.job) is job:  # else it was forgotten or revived
+            self._write(job, change=msgspec.structs.replace(job.row.change, is_pending=False, refusal=why))
+
+
+def _why_not_extended(job: Job, wanted: Request, node: NodeView | None) -> str:
+    """Return why a job that does not wait here cannot take these limits; "" if its node decides."""
+    if job.row.state is State.ENDED or job.row.cancelled:
+        return "it has ended, or is ending"
+    if job.row.state is State.HANDED or node is None:
+        return "it has started at another site"
+    if wanted.resources != job.request.resources:
+        return "it has started, so only its --time can be changed"
+    if job.parts is not None:
+        return "a parallel job that has started cannot get more time"
+    if job.request.wall_s is None:
+        return "it has started without a time limit"
+    if (wanted.wall_s or 0.0) < job.request.wall_s:
+        return f"it has started, so its --time of {time_text(job.request.wall_s)} can only be raised"
+    if node.facts and not releases.can(releases.of_node(node.facts), releases.Feature.AMENDMENTS):
+        return f"node {node.name} is older than release {releases.Feature.AMENDMENTS.since}, and cannot give a job more time"
+    return ""

@@ -1,0 +1,291 @@
+"""Amendments: who may sign one, and what the manager makes of it."""
+
+import subprocess
+
+import msgspec
+import pytest
+
+from kits.amendments import ALICE, JOB, Signer, verify
+from kits.manager import Bench, accept, answer_of, job_name, orders_of
+from xtreemos.aem.agent.runs.control.changing import outcome
+from xtreemos.aem.course import Change, Course, Parts
+from xtreemos.aem.definition import prologue
+from xtreemos.aem.definition.amendment import Limits, amended
+from xtreemos.aem.jobspec import Ancestor, BadSpec, Input, JobSpec
+from xtreemos.aem.manager import access, model, retention, signed
+from xtreemos.aem.manager.amending import pending_key
+from xtreemos.aem.manager.events import Answered, ReadSubmission, Submitted
+from xtreemos.aem.manager.model import Answer, BadSubmission, Cause, Ended, OrdersReply, Said, State
+from xtreemos.aem.status import JobStatus
+from xtreemos.foundation import query
+from xtreemos.names import array_id, task_id
+from xtreemos.vo.errors import Revoked
+
+PARENT = job_name(90)
+
+
+# ---- signatures
+
+
+def test_an_amended_record_reads_as_the_job_with_all_its_new_limits():
+    first = ALICE.amendment(ALICE.submission(wall_s=60, defaulted=("wall_s",)), wall_s=100, cpus=2)
+    record = Signer().amendment(first, wall_s=90)
+    spec = verify(record).spec
+    assert (spec.wall_s, spec.cpus, spec.added_s, spec.defaulted) == (90, 2, 30, ())
+    assert signed.peek_spec(record) == spec
+
+
+def test_an_amendment_counts_only_with_the_signature_of_somebody_who_could_submit_the_result():
+    own = ALICE.submission(wall_s=60)
+    for signer in (Signer("bob"), Signer(job=PARENT), Signer(job=JOB), Signer(actions=("login",)), Signer(volumes={"data": "ro"})):
+        with pytest.raises(BadSubmission):
+            verify(signer.amendment(own, wall_s=100))
+    parent = Signer(job=PARENT, wall_s=100)
+    child = parent.submission(wall_s=60, ancestors=(Ancestor(PARENT, 1),))
+    for signer in (parent, ALICE):
+        assert verify(signer.amendment(child, wall_s=100)).spec.wall_s == 100
+        with pytest.raises(BadSubmission, match="exceeds the --time of its parent"):
+            verify(signer.amendment(child, wall_s=101))
+
+
+def test_an_amendment_cannot_be_altered_or_attached_to_another_submission():
+    def parts(record):
+        return msgspec.msgpack.decode(record.removeprefix(model.AMENDED))
+
+    record = ALICE.amendment(ALICE.submission(wall_s=60), wall_s=100)
+    original, statement = parts(record)
+    longer = msgspec.msgpack.decode(parts(ALICE.amendment(original, wall_s=999))[1])[0]
+    forged = msgspec.msgpack.encode([longer, *msgspec.msgpack.decode(statement)[1:]])
+    for pair in (
+        (ALICE.submission(wall_s=61), statement),
+        (original, forged),
+        (record, statement),
+        (original, b""),
+        (original, b"x"),
+    ):
+        with pytest.raises(BadSubmission):
+            verify(model.AMENDED + msgspec.msgpack.encode(pair))
+
+
+@pytest.mark.parametrize("revoked", [0, 1])
+def test_an_amended_job_needs_both_its_signers(revoked):
+    signers = ALICE, Signer()
+
+    def judge(chain, _at):
+        if chain == signers[revoked].chain:
+            raise Revoked("revoked")
+
+    with pytest.raises(Revoked):
+        signed.verify_signers(signers[1].amendment(ALICE.submission(), wall_s=5), 0.0, judge)
+
+
+# ---- batch scripts
+
+
+def batch_job(script, **notes):
+    argv = ["sh", "-s", "slurm", "-", "name"]
+    return JobSpec(job=JOB, vo="demo", user="alice", argv=argv, wall_s=600, notes=notes, input=Input(data=script.encode()))
+
+
+def test_a_batch_job_lists_its_new_limits_and_has_its_times_moved():
+    def script(wall_s):
+        return f"export END=$((SLURM_JOB_START_TIME + {wall_s}))\n{prologue.timer(wall_s - 60, 10, to_script=True)}"
+
+    spec = amended(batch_job(script(600), time="600", comment="c" * 365), Limits(wall_s=86400, memory_bytes=2 << 30))
+    assert (spec.notes["time"], spec.notes["mem"], spec.input.data.decode()) == ("86400", "2048", script(86400))
+    assert subprocess.run(["sh", "-n"], input=spec.input.data, check=False).returncode == 0
+
+
+def test_sizes_that_a_script_or_a_driver_states_are_not_changed():
+    with pytest.raises(BadSpec, match="batch script"):
+        amended(batch_job(""), Limits(cpus=2))
+    with pytest.raises(BadSpec, match="parallel job"):
+        verify(ALICE.amendment(ALICE.submission(course=Course(parts=Parts(2))), memory_bytes=1 << 30))
+
+
+# ---- the manager
+
+
+class Grid(Bench):
+    """A manager whose log of submissions has signed records, and a node n1."""
+
+    def __init__(self, release="0.5"):
+        super().__init__(matches=lambda where, facts: query.parse(where).matches(facts))
+        self.log, self.release = {}, release
+
+    def publish(self, record):
+        submission, seq = verify(record), len(self.log) + 1
+        self.log[seq] = record
+        self.records |= dict.fromkeys(submission.spec.tasks(), (submission.spec, record))
+        return self.on(Submitted(seq, "alice", submission.spec.job, record, submission.spec, amendment=submission.amendment))
+
+    def amend(self, jobs=(JOB,), **limits):
+        row = self.rows[jobs[0]]
+        record = ALICE.amendment(self.log[row.record_seq], jobs, row.change.asked_seq if row.change else row.seq, **limits)
+        self.publish(record)
+        return record
+
+    def report(self, node="n1", **said):
+        return orders_of(self.beat(node, facts={"release": self.release}, **said))
+
+    def runs(self):
+        """Let a second pass, and return the extensions that n1 is then sent."""
+        self.now_s += 1
+        return [one for orders in self.report(live=[(JOB, 1, 5.0)]) for one in orders.extensions]
+
+    def start(self, **fields):
+        self.report()
+        self.publish(ALICE.submission(**{"wall_s": 100, "files": b"ticket", **fields}))
+        accept(self, "n1", 1)
+        self.runs()
+        return self
+
+    def answer(self, said, reason="", node="n1"):
+        self.on(Answered(node, OrdersReply(1, valid=True, extensions=[Answer(JOB, 1, said, reason)])))
+
+    def fail_over(self):
+        seqs = {job: row.record_seq for job, row in self.rows.items()}
+        seqs |= {pending_key(job): row.pending_seq for job, row in self.rows.items() if row.pending_seq}
+        self.records = {name: (signed.peek_spec(self.log[seq]), self.log[seq]) for name, seq in seqs.items()}
+        self.machine = self.make(2, len(self.log))
+
+    @property
+    def wall_s(self):
+        return self.machine._jobs[JOB].request.wall_s
+
+    @property
+    def has_files(self):
+        return answer_of(self.ask("status", jobs=[JOB])).result["jobs"][0]["has_rights"]
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_a_changed_job_keeps_its_place_and_starts_with_its_amendment(fails_over):
+    grid = Grid()
+    grid.publish(ALICE.submission(cpus=4000))
+    grid.publish(ALICE.submission(job_name(2), cpus=1))
+    grid.amend([job_name(2)], wall_s=5)
+    record = grid.amend(cpus=1, wall_s=5)
+    if fails_over:
+        grid.fail_over()
+    [orders] = grid.report(slots=1)
+    assert [(start.job, start.record) for start in orders.starts] == [(JOB, record)]
+    [read] = [one for one in grid.ask("submission", job=JOB) if isinstance(one, ReadSubmission)]
+    assert grid.log[read.seq] == record
+
+
+def test_an_amendment_counts_once_and_only_for_the_tasks_that_it_names():
+    grid, tasks = Grid(), [task_id(array_id(b"12345678"), index) for index in range(4)]
+    grid.publish(ALICE.submission(tasks[0], count=4, wall_s=10))
+    first = grid.amend([tasks[0], tasks[2], tasks[3]], wall_s=20)
+    grid.amend(tasks[3:], wall_s=30)
+    grid.publish(first)
+    grid.publish(ALICE.amendment(ALICE.submission(tasks[0], count=4, wall_s=11), tasks, wall_s=99))  # another job under the same id
+    assert [grid.machine._jobs[job].request.wall_s for job in tasks] == [20, 10, 20, 30]
+
+
+def test_a_node_of_an_earlier_release_gets_no_amended_job_and_no_extension():
+    waiting = Grid("0.4")
+    waiting.publish(ALICE.submission())
+    waiting.amend(wall_s=5)
+    assert not waiting.report()
+    running = Grid("0.4").start()
+    running.amend(wall_s=200)
+    assert (running.runs(), running.wall_s) == ([], 100)
+    assert "older than release 0.5" in running.row(1).change.refusal
+
+
+@pytest.mark.parametrize("fails_over", ["", "before the answer", "after it"])
+def test_more_time_counts_once_the_node_agrees_and_for_the_jobs_files_too(fails_over):
+    grid = Grid().start()
+    record = grid.amend(wall_s=1000)
+    if fails_over == "before the answer":
+        grid.runs()
+        grid.fail_over()
+    assert ([one.record for one in grid.runs()], grid.wall_s) == ([record], 100)
+    grid.answer(Said.ACCEPTED)
+    if fails_over == "after it":
+        grid.fail_over()
+    assert (grid.runs(), grid.wall_s, grid.row(1).change) == ([], 1000, Change(2, 2))
+    grid.now_s += 990 * access.TIME_FACTOR
+    grid.runs()
+    assert grid.has_files
+    grid.now_s += 20 * access.TIME_FACTOR
+    grid.runs()
+    assert not grid.has_files
+
+
+def test_an_extension_is_repeated_until_the_node_answers_and_a_refusal_changes_nothing():
+    grid = Grid().start()
+    record = grid.amend(wall_s=1000)
+    for reply in (None, OrdersReply(1, valid=True)):
+        assert grid.runs()
+        grid.on(Answered("n1", reply))
+    grid.runs()
+    grid.answer(Said.REFUSED, "too long")
+    grid.publish(record)
+    assert (grid.runs(), grid.wall_s, grid.row(1).change) == ([], 100, Change(2, 0, refusal="too long"))
+
+
+def test_no_node_gains_time_by_an_answer_of_its_own():
+    grid = Grid().start()
+    grid.answer(Said.ACCEPTED)
+    assert grid.wall_s == 100
+    grid.amend(wall_s=1000)
+    grid.runs()
+    grid.answer(Said.ACCEPTED, node="n2")
+    assert grid.wall_s == 100
+    grid.ask("kill", job=JOB, signal=9)
+    grid.answer(Said.ACCEPTED)
+    assert (grid.wall_s, grid.has_files) == (100, False)
+
+
+@pytest.mark.parametrize(
+    ("fields", "limits", "why"),
+    [
+        ({}, {"wall_s": 50}, "can only be raised"),
+        ({}, {"cpus": 1, "wall_s": 200}, "only its --time"),
+        ({"wall_s": None}, {"wall_s": 50}, "without a time limit"),
+        ({"course": Course(parts=Parts(1))}, {"wall_s": 200}, "parallel job"),
+    ],
+)
+def test_a_running_job_can_only_get_more_time(fields, limits, why):
+    grid = Grid().start(**fields)
+    grid.amend(**limits)
+    assert not grid.runs()
+    assert why in grid.row(1).change.refusal
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_a_retry_has_the_new_limit(is_confirmed):
+    grid = Grid().start(retry=1)
+    record = grid.amend(wall_s=1000)
+    grid.runs()
+    grid.answer(Said.ACCEPTED) if is_confirmed else grid.on(Answered("n1", None))
+    [orders] = grid.report(ended=[Ended(JOB, 1, Cause.LOST)])
+    assert ([(start.attempt, start.record) for start in orders.starts], grid.wall_s) == ([(2, record)], 1000)
+
+
+def test_the_log_keeps_the_records_that_a_changed_job_needs():
+    row, sizes = (
+        model.Row(job=JOB, user="alice", seq=1, name="", change=Change(4, 3, is_pending=True)),
+        dict.fromkeys(range(1, 6), 10),
+    )
+    assert retention.to_keep([row], sizes, 1000) == {1, 3, 4}
+    assert retention.unfinished_bytes([row], sizes) == {"alice": 30}
+    assert retention.to_keep([msgspec.structs.replace(row, state=State.ENDED)], sizes, 1000) == {3}
+
+
+def test_the_user_learns_of_each_job_that_keeps_its_limits():
+    changes = {
+        "a": Change(7, 7),
+        "b": Change(7, refusal="no"),
+        "c": Change(7, refusal="no"),
+        "d": None,
+        "e": Change(7, is_pending=True),
+    }
+    before = [JobStatus(job=job, seq=1, node="n1") for job in changes]
+    assert [(one.code, one.message) for one in outcome(before, [one.having(change=changes[one.job]) for one in before])] == [
+        ("not-changed", "job b and 1 more cannot be changed: no"),
+        ("not-changed", "job d cannot be changed: the job manager has not accepted the amendment"),
+        ("change-pending", "node n1 has not confirmed the change of job e yet"),
+    ]
