@@ -20,6 +20,12 @@ def test_a_lab_is_refused_in_one_line(accounts):
     assert (done.returncode, "xos personal up" in line) == (77, True)
 
 
+def test_the_doctor_tells_root_that_a_personal_grid_works(accounts):
+    said = accounts(0).out("xos doctor")
+    assert "can run a personal grid" in said
+    assert "cannot be a node" in accounts(0).sh("xos doctor --node").stdout
+
+
 @pytest.mark.parametrize(("uid", "lacks"), [(0, LACKS), (47123, "root")])
 def test_the_extended_tests_and_so_ci_refuse_such_a_machine(accounts, uid, lacks):
     done = accounts(uid).sh(f"{CHECKOUT}/tools/test.sh --level=extended")

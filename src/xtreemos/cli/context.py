@@ -99,11 +99,16 @@ def need_root() -> None:
         raise PermissionRefused(ROOT_NEEDED, _unless_rootless("run it with sudo"))
 
 
+def has_sys_admin() -> bool:
+    """Tell whether this process has CAP_SYS_ADMIN. Only for a machine that can run a node."""
+    effective = Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0]
+    return bool(int(effective, 16) >> _CAP_SYS_ADMIN & 1)
+
+
 def need_privileges() -> None:
     """As `need_root`, before a full node starts. Root of a container lacks what its daemons need."""
     need_root()
-    effective = Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0]
-    if not int(effective, 16) >> _CAP_SYS_ADMIN & 1:
+    if not has_sys_admin():
         raise PermissionRefused(
             "a full node needs CAP_SYS_ADMIN, which root lacks here", "a personal grid does not: xos personal up"
         )

@@ -13,10 +13,10 @@ from rich.console import Console
 from rich.text import Text
 
 from xtreemos.cli import doctor_client
-from xtreemos.cli.context import node_paths, node_status
+from xtreemos.cli.context import has_sys_admin, node_paths, node_status
 from xtreemos.cli.troubles import full_disks, troubles
 from xtreemos.errors import EXIT_FAILURE, UsageError, XosError
-from xtreemos.foundation.checks import Check
+from xtreemos.foundation.checks import Check, ok
 from xtreemos.foundation.doctor_probe import examine, probe_job_rules, probe_vxlan
 from xtreemos.foundation.formats import NewerFormat
 from xtreemos.foundation.paths import NodePaths, has_node
@@ -33,6 +33,7 @@ from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.trial import run_trial_job, try_containers
 
 _COLOURS = {"ok": "green", "warn": "yellow", "fail": "bold red"}
+_PERSONAL = "personal grid"
 _STATE_COLUMNS = 6
 _TEXT_COLUMNS_MIN = 30
 
@@ -147,17 +148,43 @@ def _without_root() -> list[Check]:
     return rootless.examine() + _of_folders(own_paths())
 
 
+def _in_container() -> list[Check]:
+    """Return the rows for a root that cannot run a full node: those of a personal grid, and those of a client."""
+    from xtreemos.node.rootless import life  # a client lacks its modules
+
+    try:
+        life.check_system()
+        personal = ok(_PERSONAL, "it works here: xos personal up")
+    except XosError as error:
+        personal = Check(_PERSONAL, "fail", error.message, "no jobs run on this machine", error.hint)
+    full = Check("full node", "warn", "root lacks CAP_SYS_ADMIN here, as in a container", "no full node and no lab can run")
+    return [personal, full, *doctor_client.examine()]
+
+
+def _container_summary(checks: Sequence[Check]) -> str:
+    failed = ", ".join(dict.fromkeys(check.name for check in checks if check.state == "fail"))
+    verdict = f"Fix {failed}." if failed else "This machine can run a personal grid, or be a client."
+    return f"{verdict} To see what it lacks for a full node: xos doctor --node"
+
+
 def doctor(json: bool = False, *, as_node: bool = False, user: bool = False) -> int:
     """Check this machine and print the table; return 0 if nothing failed, else 1."""
     if as_node or user:
         need_node("--node" if as_node else "--user")
     user = user or (not as_node and has_own_node())
-    as_node = can_run_node() and (as_node or user or os.geteuid() == 0 or has_node(node_paths().dir))
-    checks = _without_root() if user else _as_node() if as_node else doctor_client.examine()
+    is_root = can_run_node() and os.geteuid() == 0
+    if user:
+        checks, summarise = _without_root(), summary
+    elif as_node or (can_run_node() and has_node(node_paths().dir)) or (is_root and has_sys_admin()):
+        checks, summarise = _as_node(), summary
+    elif is_root:
+        checks, summarise = _in_container(), _container_summary
+    else:
+        checks, summarise = doctor_client.examine(), doctor_client.summary
     if json:
         print(json_module.dumps([asdict(check) for check in checks], indent=1))
     else:
         console = Console(highlight=False)
         console.print(table(checks, console.width), soft_wrap=True)
-        console.print(Text(summary(checks) if as_node else doctor_client.summary(checks)))
+        console.print(Text(summarise(checks)))
     return EXIT_FAILURE if any(check.state == "fail" for check in checks) else 0
