@@ -18,6 +18,7 @@ from xtreemos.aem.agent.runs.control.saved import SavedCopies, written_streams
 from xtreemos.aem.agent.runs.foreground.away import AGAIN_S
 from xtreemos.aem.agent.runs.submission.silence import Silence
 from xtreemos.aem.discovery.nodes import NodePool
+from xtreemos.aem.manager.model import BEFORE_MAX
 from xtreemos.aem.recovery.timeouts import LOST_S, SAY_AFTER_S
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, RemoteError, Unreachable, UsageError, XosError
@@ -58,9 +59,14 @@ class Log:
     """The output of lost attempts is not shown."""
 
 
+def _was_repeated(status: JobStatus) -> bool:
+    """A restart that has used no retry counts, too."""
+    return bool(status.losses or (status.restarts and not status.always))
+
+
 def has_earlier(status: JobStatus) -> bool:
     """Tell whether a job has lost an attempt, or has had several drivers."""
-    return bool(status.losses or (status.parts and status.before))
+    return _was_repeated(status) or bool(status.parts and status.before)
 
 
 def with_earlier(log: Log, *, is_kept: bool) -> Log:
@@ -69,7 +75,19 @@ def with_earlier(log: Log, *, is_kept: bool) -> Log:
     if status.parts and status.seq == status.first_seq and (status.losses or (is_kept and status.before)):
         return replace(log, is_continued=True)
     is_in_checkpoint = is_kept and not status.parts
-    return replace(log, omits_lost=bool(status.losses and status.node) and not is_in_checkpoint)
+    return replace(log, omits_lost=_was_repeated(status) and bool(status.node) and not is_in_checkpoint)
+
+
+def keepers_of(status: JobStatus, attempt: int) -> list[str]:
+    """Return the personal nodes that may have the output of an earlier attempt. A login node keeps that of its pilots. Pure.
+
+    `before` names the nodes of the last attempts that ran, in order, but not their numbers: a refused start takes a number, too.
+    """
+    count = len(status.before)
+    unlisted = status.attempt - bool(status.node) - count
+    is_forgotten = count == BEFORE_MAX and attempt <= unlisted
+    nodes = [one.node for place, one in enumerate(status.before, 1) if is_forgotten or place <= attempt <= place + unlisted]
+    return sorted({login_node_of(node) or node for node in nodes if member_of(node)})
 
 
 class Lines:
@@ -225,9 +243,7 @@ class Sources:
             and login_node_of(last := status.before[-1].node)
             and not await self._does_answer(last)
         ):
-            await self.copy_earlier(
-                Log(status.having(state="queued"), log.name), streams, write=write, say=say
-            )  # that pilot has ended
+            await self.copy_earlier(Log(status, log.name), streams, write=write, say=say)  # that pilot has ended
             return
         saved = self._saved if written_streams(status) is not None else None
         if saved and not await self._does_answer(node) and await saved.copy(status, streams, write):
@@ -271,7 +287,7 @@ class Sources:
         """Write the saved output of a job's earlier attempts, the oldest first. Raises NotFound if there is none."""
         if self._saved is None:
             raise UsageError("only a log-in can read saved output")
-        last = log.status.attempt if log.status.state == "queued" else log.status.attempt - 1
+        last = log.status.attempt - bool(log.status.node)
         if not await self._copy_attempts(log, last, streams, write=write, say=say):
             raise NotFound(f"there is no saved output of an earlier attempt of job {log.name}", f"see `xos stat {log.name}`")
 
@@ -295,10 +311,9 @@ class Sources:
 
     async def _copy_attempts(self, log: Log, last: int, streams: Sequence[int], *, write: Write, say: Say) -> int:
         found = 0
-        personal = {login_node_of(one.node) or one.node for one in log.status.before if member_of(one.node)}
-        keepers = [node for node in sorted(personal) if await self._does_answer(node)]
         for attempt in range(max(1, last + 1 - EARLIER_MAX), last + 1):
             lines = Lines(log.prefix, write)
+            keepers = [node for node in keepers_of(log.status, attempt) if await self._does_answer(node)]
             for keeper in ("", *keepers):
                 if self._saved and await self._saved.copy_any(log.status.job, attempt, streams, lines.write, keeper=keeper):
                     found += 1
