@@ -26,6 +26,8 @@ def far_end(modules=("xtreemos.transfer.guard",)):
 
 
 class Admission(LocalJobs):
+    can_freeze = True
+
     def __init__(
         self, folder, *, rules="", owners="", spent=False, closing=False, slots=16, core=False, site="campus", transfers=32, caps=()
     ):

@@ -153,6 +153,19 @@ class SimFence(KillingFence):
         await super().kill(keys)
 
 
+class NoFreezer(KillingFence):
+    """Tells the checker of the attempts that it dooms."""
+
+    def __init__(self, node: SimNode) -> None:
+        super().__init__(node._signal)
+        self._world = node.world
+
+    async def freeze(self, keys: Iterable[Key], *, is_manager_down: bool = False) -> dict[Key, str]:
+        doomed = await super().freeze(keys, is_manager_down=is_manager_down)
+        self._world.checker.interrupted.update(doomed)
+        return doomed
+
+
 class SimNode:
     """A machine: `jobd` and its processes live through crashes of the daemon; a power cut ends both; the disk stays."""
 
@@ -189,7 +202,7 @@ class SimNode:
             admit=self._admit,
             launch=self._launch,
             signal=self._signal,
-            fence=KillingFence(self._signal) if self.name in world.plan.without_freezer else SimFence(self),
+            fence=NoFreezer(self) if self.name in world.plan.without_freezer else SimFence(self),
             capacity=lambda: Capacity(self.slots, 8.0, 8 << 30),
             facts=lambda: (self.boots, self._facts()),
             save_s=self._save_s,
@@ -355,6 +368,8 @@ class Checker:
     """By job: the attempts that run, without the frozen ones."""
     frozen: set[tuple[Key, str]] = field(default_factory=set)
     obstructing: set[Key] = field(default_factory=set)
+    interrupted: set[Key] = field(default_factory=set)
+    """The attempts that a node without a freezer has given up at the end of their leases."""
     counts: Counter[str] = field(default_factory=Counter)
     launched: dict[Key, int] = field(default_factory=dict)
     exits: dict[Key, dict[str, Any]] = field(default_factory=dict)
@@ -463,9 +478,10 @@ class Checker:
             raise Violation(f"{row.job} was started as {starts} although attempt {self.called_off[row.job]} was called off")
         moves = sum("moved" in self.exits.get(key, {}) for key in starts)
         is_uncounted = row.retry and _was_given_up(row)  # a silent site has retried it without telling
-        if len(starts) > 1 + moves + (row.restarts or row.retry) and not is_uncounted:
+        always = self.courses.get(row.job, Course()).always
+        if len(starts) > 1 + moves + row.restarts + (0 if always and row.restarts else row.retry) and not is_uncounted:
             raise Violation(f"{row.job} was started {len(starts)} times with retry {row.retry}")
-        if row.restarts and not self.courses.get(row.job, Course()).always:
+        if row.restarts > sum(job == row.job for job, _attempt in self.interrupted) and not always:
             raise Violation(f"{row.job} was started again although it is not kept alive")
         if row.outcome is Outcome.EXITED:
             if self.exits.get((row.job, row.attempt)) != row.exit:

@@ -32,7 +32,7 @@ class Node(NodeKit):
 
     def __init__(self, folder):
         super().__init__(folder)
-        self.fencing, self.arrays = Fencing(self.jobs, has_freezer=True), Arrays(self.jobs)
+        self.fencing, self.arrays = Fencing(self.jobs), Arrays(self.jobs)
         self.reconciler = Reconciler(self.jobs, self.fencing)
         self.groups = self.jobs.cgroups.all_jobs.v2
         self.groups.mkdir()

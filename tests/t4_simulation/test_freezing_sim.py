@@ -74,6 +74,31 @@ def test_an_outage_of_the_manager_costs_no_attempt():
     assert counts["thawed"]
 
 
+WITHOUT_FREEZERS = dataclasses.replace(QUIET, without_freezer=("n0", "n1"))
+
+
+def test_an_outage_of_the_manager_uses_no_retry_on_a_node_that_cannot_freeze():
+    rows, _counts = run(WITHOUT_FREEZERS, CoreAway)
+    assert {(row.outcome, row.losses) for row in rows} == {(model.Outcome.EXITED, 0)}
+    assert max(row.restarts for row in rows) == 1
+
+
+class CoreAwayInLastAttempts(CoreAway):
+    """Before that outage all nodes lose power, so the tasks that ran have used their only retry."""
+
+    async def _rough(self):
+        await asyncio.sleep(self.plan.rough_s)
+        for node in self.nodes:
+            node.power_cut()
+            node.start()
+        await super()._rough()
+
+
+def test_a_node_that_cannot_freeze_lets_a_last_attempt_run_on():
+    rows, _counts = run(WITHOUT_FREEZERS, CoreAwayInLastAttempts)
+    assert {(row.outcome, row.restarts) for row in rows if row.losses} == {(model.Outcome.EXITED, 0)}
+
+
 def test_a_manager_of_an_earlier_release_gets_no_attempt_thawed(monkeypatch):
     monkeypatch.setattr(machine.Machine, "_superseded", lambda *_: None)
     monkeypatch.setattr("kits.simjobs.Checker.kills_frozen", lambda *_: None)

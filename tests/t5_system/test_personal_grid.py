@@ -199,6 +199,8 @@ def test_jobs_outlast_a_restart_on_other_ports_and_removal_leaves_the_files(me):
     assert port not in status(me)["ports"]
     assert me.out(f"xos run -- true; xos wait {job}; xos logs {ended}; xos logs {job}") == "early\nagain\n"
     assert me.out(f"xos logs --earlier {job}") == "first\n"
+    (row,) = json.loads(me.out(f"xos ps --json {job}"))
+    assert (row["attempt"], row["restarts"]) == (2, 1)
     assert "--yes" in me.sh("xos personal remove").stderr
     me.out(f"xos personal remove --yes; test ! -e {status(me)['folder']}; test -e begun")
     assert not me.out("find .local/state -name '*@personal*'")

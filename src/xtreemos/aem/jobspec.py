@@ -337,6 +337,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """After `xos restart`: the `submitted_at` of the original job, which has read its inputs from then on."""
     added_s: Annotated[float, msgspec.Meta(ge=-1e11, le=1e11)] = 0.0
     """By how much amendments have changed `wall_s`. The timers of a running batch script follow it (`node.jobs.clocks`)."""
+    is_last: bool = False
+    """Of one attempt: no other follows unless its node reports its end. Nodes of earlier releases ignore it."""
 
     def __post_init__(self) -> None:
         check_job(self.job)

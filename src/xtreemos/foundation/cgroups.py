@@ -122,6 +122,8 @@ def _table(text: str) -> dict[str, int]:
 class Cgroups:
     """The control groups that this process can see, and our part of them."""
 
+    has_freezer = True
+
     def __init__(self, tag: str, v2: Path, v1: dict[str, Path]) -> None:
         self.tag = tag
         self._v2 = v2

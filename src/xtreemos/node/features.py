@@ -376,7 +376,7 @@ class Features:
             away_bounds=lambda: AwayBounds(node.config.away_s, node.config.away_output_bytes),
             reserve_bytes=self.machine.reserve_bytes,
         )
-        self.fencing = Fencing(self.jobs, has_freezer=config.rootless is None)
+        self.fencing = Fencing(self.jobs)
         self.reconciler = Reconciler(self.jobs, self.fencing)
 
     def _build_addresses(self) -> None:

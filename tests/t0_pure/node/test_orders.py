@@ -98,7 +98,8 @@ def test_a_new_jobd_loses_only_an_attempt_whose_launch_has_succeeded(error, caus
         await jobs._launch((JOB, 1), held, held.submission)
         await jobs.recover({}, "third")
 
-    hooks, contact = SimpleNamespace(launch=launch, fence=KillingFence(None), wall_at=float), SimpleNamespace(load=float)
+    hooks = SimpleNamespace(launch=launch, fence=KillingFence(None), wall_at=float, stopped_at=float)
+    contact = SimpleNamespace(load=float)
     with contextlib.closing(NodeStore(":memory:")) as store:
         jobs = NodeJobs(None, "n1", "demo", store, GroupCommit(store, None), hooks, clock_id="boot", contact=contact)
         asyncio.run(work())

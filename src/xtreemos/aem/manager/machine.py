@@ -735,6 +735,7 @@ class Machine:
         """An attempt's result will never be known: start it again if its user allowed that. `is_free`: it costs no retry."""
         row = job.row
         job.forget_checkpoint()  # the attempt may have made a newer one
+        is_free |= row.retry > 0 and ends.is_interruption(reason) and row.restarts < model.PILOT_RESTARTS_MAX
         outlives_pilot = row.state is State.PLACED and job.outlives_pilot(row.node) and self._is_over(row)
         decision = decide(row.retry, row.losses, is_cancelled=row.cancelled, is_free=is_free or job.always or outlives_pilot)
         if decision is Decision.CANCELLED:
@@ -1103,7 +1104,7 @@ class Machine:
             job.sent_s, job.unsent, before = self._now_s, False, job.record
             restarts = job.row.restarts + job.row.losses if job.requeue_signal else 0
             row = job.row
-            starts.append(Start(row.job, row.attempt, record, row.arrives, ends, restarts, job.run_from, bool(row.preempted_on)))
+            starts.append(Start(row.job, row.attempt, record, row.arrives, ends, restarts, job.run_from, bool(row.preempted_on), job.is_last))
         kills = [Kill(job, attempt, signal) for (job, attempt), signal in node.kills.items()]
         node.asked = tuple(node.kills)
         node.kills.clear()

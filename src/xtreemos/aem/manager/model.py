@@ -74,7 +74,7 @@ KEEP_STEPS_MAX = 20_000
 REST_S_MAX = 60.0
 """A job that is kept alive starts again at once, then after 1 s, 2 s and so on up to this; anew when it has run for so long."""
 PILOT_RESTARTS_MAX = 10
-"""So often a job starts again because its pilot has ended. There is a bound because the job itself may be what kills the pilots."""
+"""So often a job starts again because its pilot has ended or its node has interrupted it. The job itself may be the cause."""
 BEFORE_MAX = 3
 BEFORE_CHARS_MAX = 80
 MESSAGE_BYTES_MAX = 900_000
@@ -649,6 +649,8 @@ class Start(msgspec.Struct, frozen=True, array_like=True):
     """See `Job.run_from`; 0 from a manager of an earlier release."""
     resumes: bool = False
     """The job was preempted, so a missing checkpoint is an error."""
+    is_last: bool = False
+    """See `JobSpec.is_last`."""
 
 
 class Kill(msgspec.Struct, frozen=True, array_like=True):

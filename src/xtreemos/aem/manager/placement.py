@@ -235,6 +235,11 @@ class Job:
         """Whether another attempt follows if the present one is lost."""
         return self.row.retry > (0 if self.always else self.row.losses)
 
+    @property
+    def is_last(self) -> bool:
+        """Whether its node's silence starts no other attempt. A guest's origin may know of fewer losses than this site."""
+        return not (self.may_repeat or self.outlives_pilot(self.row.node) or self.row.guest)
+
     def take_submission(self, spec: JobSpec, record: bytes, request: Request) -> None:
         """Note what the manager needs of the job's signed submission. The tasks of an array share one `request`."""
         request = _for_record(request, record)

@@ -12,6 +12,7 @@ from typing import Final
 
 from xtreemos.aem.manager.model import AWAY_S
 from xtreemos.aem.manager.placement import Job, NodeView
+from xtreemos.aem.recovery.policy import holds_lease
 from xtreemos.aem.recovery.timeouts import SAFE_S, retry_after_s
 
 POSTPONED_S_MAX: Final = 300.0
@@ -62,7 +63,8 @@ class Silence:
 
     def _own_timeout_s(self, job: Job, node: NodeView, now_s: float) -> float:
         row, longest_s = job.row, self.longest_s(job)
-        if row.retry and (row.cancelled or not node.freezes or self._is_removed(node.name)):
+        is_leased = holds_lease(row.retry, is_last=job.is_last, can_freeze=node.freezes)
+        if (is_leased and (row.cancelled or not node.freezes)) or (row.retry and self._is_removed(node.name)):
             return SAFE_S  # this attempt will never continue
         if job.lost_after_s or not job.may_repeat:
             return longest_s

@@ -14,6 +14,8 @@ from xtreemos.foundation.jobd.reasons import HUNG_UP, REASON_FENCED, REASON_JOBD
 
 OUTAGE_ERRNOS: Final = (103, 107, 110, 112, 113)
 """ECONNABORTED, ENOTCONN, ETIMEDOUT, EHOSTDOWN and EHOSTUNREACH of Linux: a mount process has died, or its servers are silent."""
+UNFREEZABLE: Final = "it cannot freeze jobs"
+GRID_STOPPED: Final = "its grid was stopped"
 
 
 class End(enum.Enum):
@@ -67,6 +69,11 @@ def of_report(end: model.Ended, *, lacks_parts_end: bool) -> End:
     if (end.exit or {}).get("errno") in OUTAGE_ERRNOS:
         return End.REFUSED
     return End.LOST if lacks_parts_end and may_be_of_grid(end.exit or {}) else End.EXITED
+
+
+def is_interruption(reason: str) -> bool:
+    """Tell whether a node has killed a sound attempt only because it could not keep it through an outage or a stop of the grid."""
+    return reason.endswith((UNFREEZABLE, GRID_STOPPED))
 
 
 def may_be_of_grid(record: Mapping[str, Any]) -> bool:

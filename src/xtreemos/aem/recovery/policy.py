@@ -39,8 +39,9 @@ def decide(
 ) -> Decision:
     """Return the next step of a job that allows `retry` retries, and has used `losses` of them before this loss.
 
-    `is_free`: the loss costs no retry, because the job has `--always` or its pilot has ended. `has_input`: the job's standard
-    input can be read again. `is_unsaved`: the job has run, and may continue only from a checkpoint that it lacks.
+    `is_free`: the loss costs no retry, because the job has `--always`, its pilot has ended, or its node has interrupted it.
+    `has_input`: the job's standard input can be read again.
+    `is_unsaved`: the job has run, and may continue only from a checkpoint that it lacks.
     """
     if is_cancelled:
         return Decision.CANCELLED
@@ -51,6 +52,11 @@ def decide(
     if is_unsaved:
         return Decision.NO_CHECKPOINT
     return Decision.RESTART if is_free else Decision.RETRY
+
+
+def holds_lease(retry: int, *, is_last: bool, can_freeze: bool) -> bool:
+    """Tell whether a node stops an attempt when it loses contact. A last attempt has no successor, so it is never killed for that."""
+    return retry > 0 and (can_freeze or not is_last)
 
 
 def after_tries(failure: Failure, tries: int) -> Failure:

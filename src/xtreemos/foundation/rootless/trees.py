@@ -21,6 +21,8 @@ from xtreemos.foundation.reaping import start_ticks
 class ProcessTrees(Cgroups):
     """The jobs of the node with this run folder."""
 
+    has_freezer = False
+
     def __init__(self, run: Path) -> None:
         super().__init__("rootless", run / "trees", {})
         self._v2.mkdir(parents=True, exist_ok=True)

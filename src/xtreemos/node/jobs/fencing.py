@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from xtreemos.aem.definition import legacy
 from xtreemos.aem.manager.model import LEASE_S, Cause
+from xtreemos.aem.recovery.ends import UNFREEZABLE
 from xtreemos.aem.recovery.timeouts import RETRY_S_MAX, SAFE_S, retry_after_s
 from xtreemos.errors import RemoteError, TryLater, XosError
 from xtreemos.fabric.rpc import NoConnection, NoSuchMethod
@@ -37,7 +38,6 @@ Key = tuple[str, int]
 ASK_S: Final = 3.0
 STARTING_S: Final = 1.0  # a task that is starting delays the freezing of its array for so long
 REWRITE_S: Final = 0.5  # a smaller extension of a lease is not written at once
-UNFREEZABLE: Final = "it cannot freeze jobs"
 WAITED_FOR: Final = "other programs waited behind the frozen job's file operations"
 SHARING: Final = "its frozen sandbox was killed, because a superseded task was about to start there"
 LOCKING: Final = "another node asked for a file lock that the frozen job held"
@@ -51,9 +51,8 @@ def container_of(running: Running) -> str:
 class Fencing(JobHook):
     """Enforces the leases of one node's attempts."""
 
-    def __init__(self, jobs: LocalJobs, *, has_freezer: bool) -> None:
+    def __init__(self, jobs: LocalJobs) -> None:
         self._jobs = jobs
-        self._has_freezer = has_freezer
         self._folder = jobs.paths.run / "fs"
         self._published = jobleases.read(self._folder)
         self._recovered_s = math.inf
@@ -61,7 +60,7 @@ class Fencing(JobHook):
     @property
     def can_freeze(self) -> bool:
         """Whether attempts outlive their leases on this node."""
-        return self._has_freezer and self._jobs.jobd_fences
+        return self._jobs.can_freeze
 
     def renew(self, keys: Iterable[Key], ends_s: float) -> None:
         """Set the end of the leases of attempts that start or run, by the boot clock."""

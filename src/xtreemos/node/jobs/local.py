@@ -26,6 +26,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Cause, Ended, Said, is_preempted, short_name
 from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.aem.recovery.failures import is_recorded
+from xtreemos.aem.recovery.policy import holds_lease
 from xtreemos.aem.scheduling.fit import memory_remark
 from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.holds import Use
@@ -542,11 +543,17 @@ class LocalJobs:
             self.store.hand_over([(offer.job, offer.attempt)], self.life)
         return answer
 
+    @property
+    def can_freeze(self) -> bool:
+        """Whether attempts outlive their leases on this node."""
+        return self.cgroups.has_freezer and self.jobd_fences
+
     def enter(self, spec: JobSpec, *, attempt: int, sid: str, array: str = "", own_streams: bool = False, arrives: str = "") -> Running:
         """Count an attempt as live from now on; `let_go` if it does not start. Raises NoSuchJob: its name is in use."""
         self._check_free(spec, attempt, is_copy=bool(arrives))
+        leased = holds_lease(spec.retry, is_last=spec.is_last, can_freeze=self.can_freeze)
         running = Running(
-            spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), spec.retry > 0, spec.detached, spec.tty is not None, time.time(),
+            spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), leased, spec.detached, spec.tty is not None, time.time(),
             state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,
             requeue_signal=spec.requeue_signal, wall_s=spec.wall_s, added_s=spec.added_s,
             has_display=spec.display, volumes=spec.volumes, part=spec.part, service=spec.service, always=spec.always, gpus=spec.gpu_count,

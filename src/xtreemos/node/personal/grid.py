@@ -200,7 +200,7 @@ def remove_host(places: Places, name: str, *, force: bool) -> None:
 
 def _stop_here(places: Places, record: Record) -> None:
     for index in range(record.nodes):
-        life.down(places.node(index))
+        member.down(places.node(index))
     core.log_out(places)
     life.down(places.core)
 
@@ -210,8 +210,8 @@ def down(places: Places) -> None:
     with places.locked() as record:
         for host in record.hosts:
             _drop_tunnel(places, host)
+        _stop_here(places, record)  # first, or the manager would count the jobs of slow machines as lost
         failures = _failures(record.hosts, hosts.down)
-        _stop_here(places, record)
     if failures:
         raise Unreachable(f"the grid is down here, but its nodes may still run on {'; '.join(failures.values())}", "try again")
 

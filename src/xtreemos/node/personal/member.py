@@ -16,11 +16,13 @@ from xtreemos.errors import XosError
 from xtreemos.foundation import batchfiles
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node import start
+from xtreemos.node.jobs.detached import stop_mark
 from xtreemos.node.personal.state import LOOPBACK, VO
 from xtreemos.node.renewing import renew
 from xtreemos.node.rootless import life, logout
 from xtreemos.node.rootless.settings import Rootless
 from xtreemos.node.slurm.exchange import kept_output
+from xtreemos.node.vo.joining import say
 from xtreemos.vo.grid import load_grid, save_grid, with_entry
 
 HEARTBEAT_S: Final = 10.0
@@ -55,6 +57,18 @@ def follow(paths: NodePaths, port: int) -> None:
             renew(paths, "xosd")
 
 
+def down(paths: NodePaths) -> None:
+    """Stop the node as a part of its whole grid. A node that has died before has lost its jobs by itself."""
+    was_running = life.running_supervisor(paths)
+    life.down(paths)
+    if not was_running:
+        return
+    try:
+        stop_mark.write(paths)
+    except OSError as error:  # a full disk must not keep the rest of the grid running
+        say(f"the interrupted jobs will use a retry: {error}")
+
+
 def remove(paths: NodePaths) -> None:
     """Stop the node and delete its state."""
     life.down(paths)
@@ -86,7 +100,7 @@ def main(verb: str, folder: str, word: str = "") -> None:
         "enrol": lambda one: enrol(one, sys.stdin.readline(), word),
         "serve": lambda one: _serve(one, int(word)),
         "protect": lambda _one: sys.stdout.write(logout.protect().notice),
-        "down": life.down,
+        "down": down,
         "keep": _keep,
         "remove": remove,
     }

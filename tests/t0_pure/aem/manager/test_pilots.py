@@ -2,7 +2,7 @@
 
 import pytest
 
-from kits.manager import Bench, answer_of, job_name
+from kits.manager import Bench, answer_of, job_name, orders_of
 from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.events import AnswerNode
@@ -73,6 +73,17 @@ def test_a_job_that_does_not_name_the_cluster_runs_no_more_often_than_its_retry_
         bench.removed.add(name)
         bench.wait(model.LEASE_S + model.LEASE_MARGIN_S)
     assert bench.row(1).outcome is Outcome.LOST
+
+
+@pytest.mark.parametrize(("asked", "is_last"), [({"node": LOGIN}, False), ({"wall_s": 500}, True)])
+def test_an_attempt_is_not_the_last_if_its_job_outlives_the_pilot(asked, is_last):
+    bench = Bench()
+    pilot(bench)
+    bench.submit(1, retry=1, **asked)
+    bench.removed.add(PILOT)
+    bench.wait(model.LEASE_S + model.LEASE_MARGIN_S)
+    (orders,) = orders_of(bench.beat("hpc-slurm2_alice", facts={"pilot_time": 3000, "time_left": 3100, **ROOTLESS}))
+    assert [(start.attempt, start.is_last) for start in orders.starts] == [(2, is_last)]
 
 
 def test_only_its_name_asks_for_a_cluster():

@@ -5,8 +5,9 @@ import pytest
 from kits.manager import Bench, answer_of, job_name
 from xtreemos.aem.course import Course
 from xtreemos.aem.manager.events import AnswerNode
-from xtreemos.aem.manager.model import Cause, Ended, Outcome, State
+from xtreemos.aem.manager.model import PILOT_RESTARTS_MAX, Cause, Ended, Outcome, State
 from xtreemos.aem.manager.silence import POSTPONED_S_MAX, postponed
+from xtreemos.aem.recovery.ends import GRID_STOPPED, UNFREEZABLE
 
 JOB = job_name(1)
 
@@ -66,11 +67,21 @@ def test_a_new_manager_knows_how_long_a_job_has_run():
     assert waited_s(bench) == 100
 
 
-def test_the_last_attempt_is_awaited_as_long_as_a_job_without_retry():
-    bench = running()
-    bench.beat(ended=[Ended(JOB, 1, Cause.LOST)], freezes=True)
+@pytest.mark.parametrize("freezes", [True, False])
+def test_the_last_attempt_is_awaited_as_long_as_a_job_without_retry(freezes):
+    bench = running(freezes=freezes)
+    bench.beat(ended=[Ended(JOB, 1, Cause.LOST)], freezes=freezes)
     assert waited_s(bench, step_s=60) == 3600
     assert verdict(bench, attempt=2) == [(JOB, 2)]
+
+
+@pytest.mark.parametrize("reason", [GRID_STOPPED, f"node n1 lost contact with the job manager, and {UNFREEZABLE}"])
+@pytest.mark.parametrize(("retry", "attempts"), [(0, 1), (1, PILOT_RESTARTS_MAX + 2)])
+def test_an_interruption_uses_no_retry_but_is_not_repeated_for_ever(reason, retry, attempts):
+    bench = running(freezes=False, retry=retry)
+    while bench.row(1).state is State.PLACED:
+        bench.beat(ended=[Ended(JOB, bench.row(1).attempt, Cause.LOST, reason)])
+    assert (bench.row(1).outcome, bench.row(1).attempt) == (Outcome.LOST, attempts)
 
 
 def test_silence_does_not_count_while_most_nodes_share_it():

@@ -37,7 +37,7 @@ def test_a_frozen_job_that_holds_up_others_survives_an_outage_until_its_next_att
     how = dict(how)
     spec, detached = Mock(lost_after_s=how.pop("lost_after_s", 300)), how.pop("detached", True)
     jobs = Mock(live={}, paths=Mock(run=tmp_path), spec_of=lambda _running: spec)
-    node = fencing.Fencing(jobs, has_freezer=True)
+    node = fencing.Fencing(jobs)
     asyncio.run(node.recover(Mock(), "life"))
     lease = Mock(threads=[], ends_s=boot_clock_s() - expired_s)
     jobs.live["job.1"] = Mock(

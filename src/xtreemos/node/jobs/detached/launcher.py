@@ -30,7 +30,7 @@ from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.facts import MachineFacts
 from xtreemos.node.jobs.arrays import Arrays, may_share
-from xtreemos.node.jobs.detached import extending, former
+from xtreemos.node.jobs.detached import extending, former, stop_mark
 from xtreemos.node.jobs.detached.contact import ContactFile
 from xtreemos.node.jobs.detached.nodejobs import Hooks, NodeJobs
 from xtreemos.node.jobs.fencing import Fencing
@@ -107,6 +107,7 @@ class Launcher(JobHook, Component):
             book=lambda: self._reservations.book(vo),
             frozen_s=self._frozen_s,
             save_s=self._save_s,
+            stopped_at=functools.partial(stop_mark.read, jobs.paths),
             card=lambda: self._card(vo) | {VISITS: visits.told(time.time())},
         )
         own = runtime.entry.site.id if runtime.entry.site else ""

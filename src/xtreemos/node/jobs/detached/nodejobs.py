@@ -48,6 +48,8 @@ from xtreemos.aem.manager.model import (
 from xtreemos.aem.manager.ports import Incoming, Messages, orders_subject
 from xtreemos.aem.manager.signed import Submission, Verify
 from xtreemos.aem.pace import Pace
+from xtreemos.aem.recovery.ends import GRID_STOPPED
+from xtreemos.aem.recovery.policy import holds_lease
 from xtreemos.aem.scheduling.fairshare import next_on_node
 from xtreemos.aem.scheduling.family import lent_to
 from xtreemos.aem.scheduling.holds import Book
@@ -139,6 +141,8 @@ class Hooks:
     """See `Live.save_s`."""
     told_held: Callable[[Mapping[str, Resources]], None] = lambda _held: None
     """See `ReportReply.held`."""
+    stopped_at: Callable[[], float] = lambda: 0.0
+    """When this node was last stopped together with its whole grid; 0: never."""
 
 
 @dataclass(slots=True, eq=False)
@@ -199,6 +203,13 @@ def _counted(submission: Submission, restarts: int) -> Submission:
         return submission
     spec = submission.spec
     return replace(submission, spec=msgspec.structs.replace(spec, env={**spec.env, RESTARTS_VARIABLE: str(restarts)}))
+
+
+def _as_last(submission: Submission, *, is_last: bool) -> Submission:
+    """Return a submission with the manager's word on whether its attempt is the last. What its user has signed does not count."""
+    if not submission.spec.retry or submission.spec.is_last == is_last:
+        return submission
+    return replace(submission, spec=msgspec.structs.replace(submission.spec, is_last=is_last))
 
 
 def _resuming(submission: Submission) -> Submission:
@@ -288,7 +299,9 @@ class NodeJobs:
             self._held[attempt.key] = _Held(
                 None, attempt.user, attempt.leased, handed=True, launched=True, is_given_up=attempt.fenced, started_at=started_at
             )
-        await self._record_ends([Ended(*one.key, Cause.LOST, self._went_down) for one in plan.lost])
+        await self._record_ends(
+            [Ended(*one.key, Cause.LOST, self._why_lost(one.started_at or one.accepted_at)) for one in plan.lost]
+        )
         for attempt in plan.launch:
             await self._hold_again(attempt)
         self._wake_launch.set()
@@ -296,15 +309,17 @@ class NodeJobs:
         self._recovered.set()
         return list(plan.alive)
 
-    @property
-    def _went_down(self) -> str:
+    def _why_lost(self, started_at: float) -> str:
         """What a user reads of a job whose end nobody saw: the machine lost power, or all that keeps its programs."""
+        if started_at < self._hooks.stopped_at():
+            return GRID_STOPPED
         return f"node {self._node} went down while it ran"
 
     async def _hold_again(self, attempt: Attempt) -> None:
         """Take up what was accepted and never launched, unless its user may no longer."""
         try:
             submission = _told(_task_of(self._hooks.verify(attempt.record), attempt.job), "")
+            submission = _as_last(submission, is_last=not attempt.leased)
             spec = submission.spec
             may_restore = keep.is_preemptible(spec) or (spec.always and (spec.resume or spec.keep_s is not None))
             if (spec.requeue_signal or may_restore) and attempt.attempt > 1:
@@ -411,7 +426,8 @@ class NodeJobs:
 
     async def ended(self, job: str, attempt: int, exit_: dict[str, Any], cause: Cause = Cause.EXITED) -> None:
         """An attempt ended, as jobd says; returns when that is on disk (only then may jobd forget it). May be repeated."""
-        why = self._went_down if cause is Cause.LOST and not has_lost_data(exit_) else str(exit_.get("reason") or "")
+        is_unseen = cause is Cause.LOST and not has_lost_data(exit_)
+        why = self._why_lost(exit_.get("started_at") or math.inf) if is_unseen else str(exit_.get("reason") or "")
         await self._record_ends([Ended(job, attempt, cause, why, exit_)])
 
     async def _record_ends(self, ends: list[Ended]) -> None:
@@ -507,9 +523,10 @@ class NodeJobs:
             if judged.submission is None:
                 judged.submission = self._hooks.verify(judged.record)
             spec = judged.submission.spec
-            user, name, leased, ancestors = spec.user, short_name(spec.argv), spec.retry > 0, spec.ancestors
+            user, name, ancestors = spec.user, short_name(spec.argv), spec.ancestors
             task = _counted(_told(_task_of(judged.submission, start.job), start.ends), start.restarts)
-            task = _resuming(task) if start.resumes else task
+            task = _as_last(_resuming(task) if start.resumes else task, is_last=start.is_last)
+            leased = self._holds_lease(task)
             in_run = keep.in_run(task.spec, start.run_from)
             submission = replace(task, spec=in_run, arrives=start.arrives) if start.arrives or in_run is not task.spec else task
             is_new = (start.job, start.attempt) not in self._held
@@ -530,6 +547,9 @@ class NodeJobs:
         return Offer(
             start.job, start.attempt, self._vo, user, name, judged.record, "sub", leased, refusal, ancestors, self._manager
         )
+
+    def _holds_lease(self, submission: Submission) -> bool:
+        return holds_lease(submission.spec.retry, is_last=submission.spec.is_last, can_freeze=self._hooks.fence.can_freeze)
 
     def _check_arrived(self, start: Start) -> None:
         if not self._hooks.has_arrived(start.job, start.attempt, start.arrives):
@@ -557,7 +577,9 @@ class NodeJobs:
             key = (answer.job, answer.attempt)
             if answer.said is Said.ACCEPTED and key not in self._held and key in submissions:
                 submission = submissions[key]
-                held = self._held[key] = _Held(submission, submission.spec.user, submission.spec.retry > 0, handed=key in handed)
+                held = self._held[key] = _Held(
+                    submission, submission.spec.user, self._holds_lease(submission), handed=key in handed
+                )
                 if submission.arrives:
                     held.launched = True
                     self._spawn(self._launch(key, held, submission))

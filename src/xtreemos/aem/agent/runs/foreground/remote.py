@@ -234,6 +234,8 @@ class RemoteRun(Attachment):
         is_kept = spec.keep_s is not None
         if former and is_kept:
             spec = msgspec.structs.replace(spec, seen=Seen(anew=self._is_typed))
+        if spec.retry and spec.part is None:
+            spec = msgspec.structs.replace(spec, is_last=not self.machine.has_retry)
         self._placement = await self._place(spec, self)  # no await from here to the last send
         is_stranding = self._is_down and self.node != former
         self.is_placing = self._is_down = False
