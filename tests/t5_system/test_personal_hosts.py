@@ -31,7 +31,9 @@ def test_three_machines_form_a_grid_over_ssh_without_root():
         assert "Host alias" in anna("! xos personal add busy")
         anna("xos personal add n2 n3")
         assert "already, as n2" in anna(f"! xos personal add {addresses['n2']}")
-        assert "first machine" in anna("! xos run --node n2_anna -- xos run true")
+        for command in ("run", "sub"):
+            (line,) = anna(f"! xos run --node n2_anna -- xos {command} true").splitlines()
+            assert "first machine" in line
         everywhere = "for node in n1 n2 n3; do xos run --node ${node}_anna -- hostname; done"
         assert anna(everywhere) == "n1\nn2\nn3\n"
 
@@ -53,13 +55,16 @@ def test_three_machines_form_a_grid_over_ssh_without_root():
         until(lambda: anna("xos run --node n3_anna -- hostname || true") == "n3\n", "the tunnel starts the node again", 180)
         processes = "pgrep -u anna -f 'xtreemo[s]' || true"
         assert anna(processes, "n2")
+        job = anna("xos sub --retry --node n2_anna -- sh -c 'test -e once || { touch once; sleep 600; }'").split()[-1]
+        until(lambda: anna("ls once 2>&- || true", "n2"), "the job runs", 120)
         anna("xos personal down")
         until(lambda: not anna(processes, "n2"), "the node stops")
         port = json.loads(anna("xos personal status --json"))["ports"][0]
         grid.out(
             f"/usr/sbin/sshd -f /dev/null -h /run/key -o ListenAddress=127.0.0.1:{port}", node="n2", user=None
         )  # takes the port
-        anna("xos personal up")
+        anna(f"xos personal up; xos wait {job}")
+        assert json.loads(anna(f"xos ps --json {job}"))[0]["restarts"] == 1
         assert anna(everywhere) == "n1\nn2\nn3\n"
 
         anna("mv .ssh away", "n3")
