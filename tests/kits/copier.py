@@ -112,6 +112,7 @@ class Client:
         core: Any = SimpleNamespace(
             user="alice", vo="demo", local=None, grid=self.home, when_full=lambda _call: None, run=self._run
         )
+        core.away = SimpleNamespace(policy=SimpleNamespace(default_s=0.0))
         core.imaging = SimpleNamespace(resolved=answering(lambda options, *_: options))
         queries = Queries(
             detached=answering(lambda *_: [job.status() for job in self.jobs.values() if job.spec.detached]),

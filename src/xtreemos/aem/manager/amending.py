@@ -49,8 +49,16 @@ class _Pending:
 class Amending:
     """The amendments of one VO."""
 
-    def __init__(self, jobs: Mapping[str, Job], queue: FairQueue[Job], access: FileAccess, write: Callable[..., None]) -> None:
-        """`write(job, **fields)` changes a row."""
+    def __init__(
+        self,
+        jobs: Mapping[str, Job],
+        queue: FairQueue[Job],
+        access: FileAccess,
+        write: Callable[..., None],
+        why_not_longer: Callable[[Job, Request], str],
+    ) -> None:
+        """`write(job, **fields)` changes a row. For `why_not_longer` see `Claims`."""
+        self._why_not_longer = why_not_longer
         self._jobs, self._queue, self._access, self._write = jobs, queue, access, write
         self._pending: dict[Job, _Pending] = {}
 
@@ -88,7 +96,9 @@ class Amending:
                 changed.append(job)
             elif job.row.state is State.HANDED and not job.row.node:
                 continue  # it is being recalled from the queue of another site
-            elif why := _why_not_extended(job, pending.amended.request, nodes.get(job.row.node)):
+            elif (why := _why_not_extended(job, pending.amended.request, nodes.get(job.row.node))) or (
+                pending.asked_s is None and (why := self._why_not_longer(job, pending.amended.request))
+            ):
                 self._refuse(job, why)
         self._queue.refile(changed)
         return bool(changed)

@@ -29,8 +29,8 @@ from xtreemos.aem.manager.model import State
 from xtreemos.aem.manager.placement import Claim, Job, Kept, NodeView
 from xtreemos.aem.manager.starting import PARTS_START_S
 from xtreemos.aem.scheduling.fairshare import Accounts
-from xtreemos.aem.scheduling.fit import NAMES_SHOWN
-from xtreemos.aem.scheduling.model import NOTHING, ONE_SLOT, NodeState, Obstacle, Resources
+from xtreemos.aem.scheduling.fit import NAMES_SHOWN, fits
+from xtreemos.aem.scheduling.model import NOTHING, ONE_SLOT, NodeState, Obstacle, Request, Resources
 from xtreemos.aem.scheduling.tenants import clipped, is_within
 
 LOOK_S: Final = 0.5
@@ -61,6 +61,7 @@ class _Claim:
     job: Job
     allowance: _Allowance
     clock: Callable[[], Clock]
+    began_s: float
     nodes: dict[str, None] = field(default_factory=dict)
     """An ordered set: every report of a node looks into it."""
     until_s: float = math.inf
@@ -289,15 +290,32 @@ class Claims:
         names = ", ".join(itertools.islice(claim.nodes, NAMES_SHOWN)) + (f" and {more} more" if more > 0 else "")
         return f"; room is kept for it on {names}"
 
+    def __len__(self) -> int:
+        return len(self._claims)
+
     def __contains__(self, job: Job) -> bool:
         return job in self._claims
 
     def start_s(self, job: Job, nodes: Nodes) -> float:
         """Return the latest start of a job by its claim, or by the claim that it would get now; infinite if no limits tell it."""
         if (claim := self._claims.get(job)) is None:
-            claim = _Claim(job, _Allowance(), self._clock)
+            claim = _Claim(job, _Allowance(), self._clock, self._now_s)
             claim.plan(self._unclaimed(job, readiness(job, nodes, self._clock())), nodes)
         return claim.start_s
+
+    def why_not_longer(self, job: Job, wanted: Request, node: NodeView) -> str:
+        """Return why a job that has started in kept room cannot have a longer limit; "" if it can. An older job may delay the large one."""
+        claim = next((claim for claim in self._waiting() if node.name in claim.nodes and claim.began_s <= job.placed_s), None)
+        if (
+            claim is None
+            or job.row.fills
+            or not job.placed_s + limit_s(job) <= claim.start_s < job.placed_s + (wanted.wall_s or math.inf)
+        ):
+            return ""
+        state = claim.state_of(node)
+        if fits(claim.job.part, state._replace(used=state.used - node.booking(claim.job.part) + job.booked)) is None:
+            return ""
+        return f"it has started in room that is kept for a job of {claim.job.user}, and must end before that job starts"
 
     def _ends_s(self, job: Job) -> float:
         """Return the latest end of a job that is placed now."""
@@ -352,7 +370,7 @@ class Claims:
             if self._accounts.is_spent(one.user, one.part.resources):
                 continue
             if one not in self._denied and _competes(job, node, one):
-                ready, claim = readiness(one, nodes, self._clock()), _Claim(one, self._allowance(one), self._clock)
+                ready, claim = readiness(one, nodes, self._clock()), _Claim(one, self._allowance(one), self._clock, self._now_s)
                 claim.plan(self._unclaimed(one, ready, wanted), nodes)
                 if claim.nodes:
                     self._claims[one] = claim
@@ -376,7 +394,7 @@ class Claims:
         """Claim the node on which jobs are preempted for a job, until `started` is called."""
         if (other := self.claimant(node)) is not None:
             self._charge(self._claims.pop(other))
-        self._claims[job] = _Claim(job, self._allowance(job), self._clock, {node: None})
+        self._claims[job] = _Claim(job, self._allowance(job), self._clock, self._now_s, {node: None})
 
     def _unclaimed(self, job: Job, ready: Mapping[str, Ready], wanted: Collection[str] = ()) -> dict[str, Ready]:
         """Leave out the nodes that other jobs claim, and the `wanted` ones."""

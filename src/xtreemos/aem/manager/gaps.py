@@ -9,7 +9,7 @@ The log says which attempts are fillers (`Row.fills`). A new manager learns the 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -44,8 +44,8 @@ def was_killed(row: Row, end: Ended) -> bool:
 class Gaps:
     """The fillers of one VO."""
 
-    def __init__(self, claims: Claims) -> None:
-        self._claims = claims
+    def __init__(self, claims: Claims, preempt_s: Callable[[], float | None]) -> None:
+        self._claims, self._preempt_s = claims, preempt_s
         self._nodes: dict[str, NodeView] = {}
         """Those that have fillers."""
         self._save_s: WeakKeyDictionary[Job, float] = WeakKeyDictionary()
@@ -75,9 +75,9 @@ class Gaps:
         return [key for key, job in here.items() if (job, key[1]) in self._asked_s]
 
     def review(self, nodes: Nodes, now_s: float) -> list[Leaver]:
-        """Return the fillers that have to leave now. A filler for which no job waits any more runs on."""
+        """Return the fillers that have to leave now. A filler runs on if no job waits any more, or if preemption was switched off."""
         found, asked_s = [], dict[tuple[Job, int], float]()
-        for node in (node for name, node in self._nodes.items() if name in nodes):
+        for node in (node for name, node in self._nodes.items() if name in nodes and self._preempt_s()):
             if (claim := self._claims.on(node.name)) is None or not claim.is_timed:
                 continue
             state = claim.state_of(node)

@@ -222,9 +222,9 @@ class Machine:
         self._queue = self._scheduler.queue
         self._steps, self._outboxes, self._throttle, self._spreading = Steps(), Outboxes(), Throttle(), Spreading(self._scheduler.choose)
         self._access = FileAccess(now_s, lambda name: job.row if (job := self._jobs.get(name)) else None)
-        self._amending = Amending(self._jobs, self._queue, self._access, self._write)
+        self._amending = Amending(self._jobs, self._queue, self._access, self._write, self._scheduler.why_not_longer)
         self._resting: dict[str, float] = {}  # jobs that are kept alive or whose parts found no room, and when they start again
-        self._held: list[tuple[float, Asked]] = []
+        self._held, self._to_refile = list[tuple[float, Asked]](), list[Job]()  # the latter for `Throttle.refile`
         self._waiters: dict[str, list[_Waiter]] = {}
         self._all_waiters, self._woken = deque[_Waiter](), list[_Waiter]()
         self._due: dict[str, None] = {}
@@ -769,6 +769,7 @@ class Machine:
             if is_fenced or until_s <= self._now_s:
                 del self._resting[name]
                 self._queue.add(job, first=job.lost_s is not None)
+                self._to_refile += [job] * job.is_held
                 job.lost_s = None
 
     def _is_over(self, row: Row) -> bool:
@@ -809,6 +810,7 @@ class Machine:
         self._write(job, state=State.QUEUED, node="", store="", arrives="", **changes)
         job.confirmed, job.started_at, job.sent_s, job.parts_end = False, None, float("-inf"), None
         self._queue.add(job, first=True)
+        self._to_refile += [job] * job.is_held
         self._dirty = True
 
     def _compare_live(self, node: NodeView, live: list[Live]) -> None:
@@ -883,10 +885,13 @@ class Machine:
                 self._end(job, Outcome.KILLED, broken, skipped=True)
             else:
                 self._admit(job)
+        changed, self._to_refile = self._to_refile, []
+        for job in self._throttle.refile(job for job in changed if job.row.state is State.QUEUED and job.row.job not in self._resting):
+            self._queue.remove(job)
         for job in self._throttle.take():
             self._dirty = True
             self._queue.add(job)
-        if self._dirty and len(self._queue):
+        if self._dirty and not self._scheduler.is_idle:
             self._scheduler.place(self._put)
         self._dirty = False
         self._preempt()
@@ -1236,8 +1241,7 @@ class Machine:
         for job in jobs:
             self._write(job, **changes)
         self._queue.refile(jobs)
-        for job in self._throttle.refile(job for job in jobs if job.row.state is State.QUEUED and job.row.job not in self._resting):
-            self._queue.remove(job)
+        self._to_refile += jobs
         self._dirty = True
         return {}
 

@@ -53,11 +53,11 @@ class Outlook:
         """Count the VO's placed jobs, and the waiting jobs that come before a job in the present order; None if it is not queued."""
         if job not in self._queue:
             return None
-        key, place = self._accounts.priority(job.user), (job.row.seq, job.row.job)
+        key, place = self._accounts.priority(job.user), (-job.priority, job.place)
         waiting: list[Job] = []
         for line in self._queue.lines_for_room():
             if line[0].user == job.user:
-                waiting += (one for one in line if (one.row.seq, one.row.job) < place)
+                waiting += (one for one in line if (-one.priority, one.place) < place)
             elif self._accounts.priority(line[0].user) < key:
                 waiting += line
         running = [one for node in self._live_nodes().values() for one in node.jobs.values()]

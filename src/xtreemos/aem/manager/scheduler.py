@@ -33,6 +33,7 @@ from xtreemos.aem.scheduling.fairshare import Accounts
 from xtreemos.aem.scheduling.model import NOTHING, Request, Resources
 from xtreemos.aem.scheduling.queue import FairQueue, Waiting
 from xtreemos.aem.scheduling.tenants import Wanted
+from xtreemos.foundation import releases
 
 Put = Callable[[Job, NodeView, int, bool], None]
 """Places a detached job on a node. The number tells how many nodes could have taken the job, and the flag is `Row.fills`."""
@@ -76,7 +77,7 @@ class Scheduler:
         self._patience = Patience(self._accounts)
         self.turns = Turns(self.queue, self._claims, self.starting, self._why_capped)
         self.preemption = Preemption(self._accounts, self.queue, self._claims, context.gates, context.preempt_s)
-        self.gaps = Gaps(self._claims)
+        self.gaps = Gaps(self._claims, context.preempt_s)
         self.outlook = Outlook(self.queue, self._claims, self._accounts, context.live_nodes)
         self._is_pool_stale = True
 
@@ -169,7 +170,8 @@ class Scheduler:
             line = lines.popleft()
             if not line or not self.preemption.may_stop(job := line[0]) or job in self._claims:
                 continue
-            if not isinstance(found := self.choose(job, nodes, self.gaps.least_gap_s(job)), Waiting):
+            found = self.choose(job, nodes, self.gaps.least_gap_s(job))
+            if not isinstance(found, Waiting) and releases.can(releases.of_node(found[0].facts), releases.Feature.PREEMPTION):
                 self.queue.serve(job)
                 self._put(put, job, *found, fills=True)
                 lines.append(line)
@@ -200,6 +202,16 @@ class Scheduler:
         put(job, node, among, fills)
         self._claims.placed(job)
         self._patience.placed(job, self._now_s())
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether a pass has nothing to do. A claim outlasts the hold or the end of its job until the next pass."""
+        return not (len(self.queue) or len(self._claims))
+
+    def why_not_longer(self, job: Job, wanted: Request) -> str:
+        """See `Claims.why_not_longer`."""
+        node = self._table.nodes.get(job.row.node)
+        return "" if node is None else self._claims.why_not_longer(job, wanted, node)
 
     def is_short(self, job: Job) -> bool:
         """Tell whether a job is expected to end within seconds."""

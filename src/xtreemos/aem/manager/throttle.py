@@ -60,18 +60,18 @@ class Throttle:
         self._due[array] = None
 
     def refile(self, jobs: Iterable[Job]) -> list[Job]:
-        """Take queued jobs that were just held or released. Return those that have lost their places, and must leave the queue."""
+        """Take queued jobs that were just held, released or given a priority. Return those that have lost their places, and must leave the queue."""
         withdrawn, changed = [], dict[_Array, None]()
         for job in jobs:
             name, array = job.row.job, self._arrays.get(_key(job.row))
-            if array is None or not (name in array.held or (job.is_held and (name in array.admitted or name in array.waiting))):
+            if array is None or not (name in array.held or name in array.admitted or name in array.waiting):
                 continue
             withdrawn += [job] if name in array.admitted else []
             array.forget(name)
             self._file(array, job)
             changed[array] = None
         for array in changed:
-            array.waiting = OrderedDict(sorted(array.waiting.items(), key=lambda item: item[1].place))
+            array.waiting = OrderedDict(sorted(array.waiting.items(), key=lambda item: (-item[1].priority, item[1].place)))
         return withdrawn
 
     def ended(self, row: Row) -> None:
@@ -84,7 +84,7 @@ class Throttle:
             del self._arrays[_key(row)]
 
     def take(self) -> Iterator[Job]:
-        """Yield the waiting tasks for which there is a place now, in the order in which they came."""
+        """Yield the waiting tasks for which there is a place now, by their priority and then in the order in which they came."""
         due, self._due = self._due, {}
         for array in due:
             while array.waiting and len(array.admitted) < array.limit:

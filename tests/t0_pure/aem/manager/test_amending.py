@@ -289,3 +289,14 @@ def test_the_user_learns_of_each_job_that_keeps_its_limits():
         ("not-changed", "job d cannot be changed: the job manager has not accepted the amendment"),
         ("change-pending", "node n1 has not confirmed the change of job e yet"),
     ]
+
+
+@pytest.mark.parametrize(("job", "wall_s", "is_refused"), [(3, 900, False), (3, 2000, True), (1, 2000, False)])
+def test_a_job_that_has_filled_a_gap_gets_no_time_that_delays_the_large_job(job, wall_s, is_refused):
+    grid = Grid()
+    grid.report()
+    for number, gib, limit_s in ((1, 1, 1000), (2, 8, 1000), (3, 1, 100)):
+        grid.now_s, grid.now_at = grid.now_s + 1, grid.now_at + 1
+        grid.publish(ALICE.submission(job_name(number), memory_bytes=gib << 30, wall_s=limit_s))
+    grid.amend((job_name(job),), wall_s=wall_s)
+    assert ("must end before that job starts" in grid.row(job).change.refusal) == is_refused

@@ -101,6 +101,18 @@ def test_a_held_task_takes_none_of_its_arrays_places(fails_over):
     assert [job for job in tasks if bench.rows[job].state is State.PLACED] == [tasks[0]]
 
 
+def test_a_held_task_that_returns_to_the_queue_leaves_its_place_to_the_task_with_the_highest_priority():
+    bench, first = Bench(), array_id(b"12345678")
+    spec = JobSpec(job=first, vo="demo", user="alice", argv=["true"], detached=True, count=4, retry=1, course=Course(at_once=1))
+    tasks = [task_id(first, index) for index in range(4)]
+    bench.on(Submitted(1, "alice", first, b"record", spec))
+    assert started(bench) == [tasks[0]]
+    control(bench, tasks[0], is_held=True)
+    control(bench, tasks[3], priority=10)
+    bench.beat(ended=[Ended(tasks[0], 1, Cause.LOST)])
+    assert [job for job in tasks if bench.rows[job].state is State.PLACED] == [tasks[3]]
+
+
 @pytest.mark.parametrize("fails_over", [False, True])
 def test_higher_priorities_start_first_and_equal_ones_take_turns(fails_over):
     bench = queued(2)

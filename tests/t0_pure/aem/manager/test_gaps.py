@@ -6,6 +6,7 @@ from kits.manager import Bench, answer_of, job_name, orders_of
 from xtreemos.aem.manager import gaps, model
 from xtreemos.aem.manager.events import Answered, AnswerNode
 from xtreemos.aem.manager.model import Cause, Ended, Outcome, State
+from xtreemos.vo.limits import Limits
 
 G, LIMIT_S, SAVE_S = 1 << 30, 1500.0, 5.0
 SHORT, LARGE, FILLER = 1, 2, 3
@@ -16,10 +17,10 @@ SAVED = {"reason": "moved", "moved": {"node": "n1", "store": "s1", "arrives": mo
 class Gap(Bench):
     """Bob's large job waits for a job with a time limit on the one node. Alice then submits a job without a limit."""
 
-    def __init__(self, limit_s=LIMIT_S, preempt_s=3600, save_s=SAVE_S, **fields):
+    def __init__(self, limit_s=LIMIT_S, preempt_s=3600, save_s=SAVE_S, release="0.4", **fields):
         super().__init__()
         self.preempt_s, self.save_s, self.began_s = preempt_s, save_s, self.now_s
-        self.asked, self.killed = [], []
+        self.asked, self.killed, self.release = [], [], release
         self.report()
         self.submit(SHORT, memory_bytes=G, wall_s=limit_s)
         self.submit(LARGE, user="bob", memory_bytes=8 * G)
@@ -29,7 +30,7 @@ class Gap(Bench):
         before = self.on(Answered("n1", None))
         placed = [row for row in self.rows.values() if row.state is State.PLACED and row.job not in {end.job for end in ended}]
         sent = self.beat(
-            live=[(row.job, row.attempt, 1.0, 0.0, self.save_s) for row in placed], ended=ended, facts={"release": "0.4"}
+            live=[(row.job, row.attempt, 1.0, 0.0, self.save_s) for row in placed], ended=ended, facts={"release": self.release}
         )
         (self.asked,) = [one.message.preempt for one in sent if isinstance(one, AnswerNode)]
         self.killed += [kill.job for orders in orders_of(before + sent) for kill in orders.kills]
@@ -70,9 +71,16 @@ def test_a_filler_leaves_as_soon_as_nothing_else_is_in_the_way():
     assert bench.run(lambda: bench.asked) < 15
 
 
-def test_a_filler_runs_on_if_the_large_job_is_killed():
+@pytest.mark.parametrize("change", ["killed", "held", "switched off"])
+def test_a_filler_runs_on_if_its_room_is_no_longer_due(change):
     bench = Gap()
-    bench.ask("kill", user="bob", job=job_name(LARGE))
+    if change == "killed":
+        bench.ask("kill", user="bob", job=job_name(LARGE))
+    elif change == "held":
+        bench.ask("control", "bob", signer=Limits(), jobs=[job_name(LARGE)], is_held=True)
+        assert bench.row(LARGE).is_held
+    else:
+        bench.preempt_s = None
     assert bench.run(lambda: bench.asked or bench.killed) is None
 
 
@@ -103,7 +111,15 @@ def test_a_node_gains_no_free_restart_by_killing_a_filler_unasked():
 
 
 @pytest.mark.parametrize(
-    "obstacle", [{"preempt_s": None}, {"limit_s": None}, {"limit_s": gaps.GAP_S}, {"keep_s": None}, {"drop_connections": True}]
+    "obstacle",
+    [
+        {"preempt_s": None},
+        {"limit_s": None},
+        {"limit_s": gaps.GAP_S},
+        {"keep_s": None},
+        {"drop_connections": True},
+        {"release": "0.3"},
+    ],
 )
 def test_no_job_fills_a_gap_that_it_could_not_leave_or_that_is_too_short(obstacle):
     assert Gap(**obstacle).row(FILLER).state is State.QUEUED
