@@ -3,7 +3,7 @@
 from xtreemos import names
 from xtreemos.aem.jobspec import BadSpec, JobSpec
 from xtreemos.aem.manager import model
-from xtreemos.aem.manager.amending import pending_key
+from xtreemos.aem.manager.amending import original_key, pending_key
 from xtreemos.aem.manager.events import (
     Answered,
     AnswerUser,
@@ -55,7 +55,8 @@ class Bench:
         self.clocks = {}
 
     def make(self, epoch, seq=0):
-        live = {job: self.records[job] for job, row in self.rows.items() if row.state is not State.ENDED}
+        keys = (key for job, row in self.rows.items() if row.state is not State.ENDED for key in (job, original_key(job)))
+        live = {key: self.records[key] for key in keys if key in self.records}
         live |= {pending_key(job): self.records[pending_key(job)] for job, row in self.rows.items() if row.pending_seq}
         return Machine(
             epoch=epoch, seq=seq, rows=self.rows.values(), records=live, matches=self.matches, withdrawn_at=lambda user: self.withdrawn.get(user, 0),

@@ -8,12 +8,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from kits import amendments
 from xtreemos.aem import keep
 from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.jobspec import Ancestor, BadSpec, JobSpec, Part, to_wire
 from xtreemos.aem.manager.model import Cause, Ended
 from xtreemos.aem.manager.signed import Submission
 from xtreemos.fabric.caller import Caller
+from xtreemos.names import array_id, task_id
 from xtreemos.node.jobs.detached.nodestore import NodeStore, Offer
 from xtreemos.node.jobs.service import NotForYou
 from xtreemos.node.tree import door, rights
@@ -158,3 +160,17 @@ def test_a_series_gives_a_job_no_checkpoint_of_another_job_or_of_a_child():
             assert is_let_in(JOB, method, job=B, id=names[0], series=B) == (names == own)
         part = spec(ancestors=(Ancestor(A, 1),), resume=names[0], part=Part(B, 0, 2, series=B))
         assert is_let_in(JOB, "run.start", spec=to_wire(part)) == (names == own)
+
+
+def test_a_node_gets_no_credentials_by_the_amendment_of_another_task(monkeypatch):
+    tasks = [task_id(array_id(b"12345678"), index) for index in range(2)]
+    record = amendments.ALICE.amendment(amendments.ALICE.submission(tasks[0], count=2, wall_s=10), tasks[:1], wall_s=999)
+
+    async def known(_jobs):
+        return [{"node": "n1", "state": "running", "started_at": 1.0}]
+
+    monkeypatch.setattr(rights, "JobsClient", lambda *_words, **_more: SimpleNamespace(known=known))
+    runtime = SimpleNamespace(verify_submission=amendments.verify, sites={}, port=None)
+    assert asyncio.run(rights.placed_here(runtime, record, tasks[0], "n1"))
+    with pytest.raises(NoChildren, match="amendment for other tasks"):
+        asyncio.run(rights.placed_here(runtime, record, tasks[1], "n1"))

@@ -100,3 +100,20 @@ def test_a_node_is_closed_until_its_script_has_succeeded_and_follows_its_setting
         task.cancel()
 
     asyncio.run(scene())
+
+
+@pytest.mark.parametrize("target", ["between/link", "between/folder/check", "between/../check"])
+def test_every_link_on_the_way_to_a_script_is_checked(script, tmp_path, target):
+    path, between = script("exit 0"), tmp_path / "between"
+    between.mkdir(0o755)
+    (between / "link").symlink_to(path)
+    (between / "folder").symlink_to("..")
+    (named := tmp_path / "named").symlink_to(target)
+    assert check(named) == ""
+    between.chmod(0o777)
+    assert "can be changed by other users" in check(named)
+
+
+def test_a_script_is_run_by_its_resolved_path(script, tmp_path):
+    (named := tmp_path / "named").symlink_to(script('basename "$0"; exit 1'))
+    assert check(named) == "its health script fails: check"

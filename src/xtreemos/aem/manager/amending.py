@@ -3,10 +3,14 @@
 An amendment comes through the log of submissions, and `Row.change` says what has become of it. A waiting job takes it at once, and its
 nodes judge it like any start. A job on a node can only get more time, and only if that node agrees. The amendment is then written down
 as pending before the node hears of it, so a new manager asks again and never ends the job's file access by the old limit.
+
+More time also stays pending for a waiting job whose last attempt may be frozen on a silent node (`Row.left_on`). The job waits in the
+queue with the new limit, but takes the amendment only when it is placed anew. If the node returns first, that node judges it.
 """
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -16,11 +20,13 @@ import msgspec
 from xtreemos.aem import verdict
 from xtreemos.aem.course import Change
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.manager import capping
 from xtreemos.aem.manager.access import FileAccess
 from xtreemos.aem.manager.events import Submitted
 from xtreemos.aem.manager.model import Answer, Extension, Said, State
 from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.manager.signed import original_of
+from xtreemos.aem.scheduling.fairshare import Accounts
 from xtreemos.aem.scheduling.model import Request, time_text
 from xtreemos.aem.scheduling.queue import FairQueue
 from xtreemos.foundation import releases
@@ -34,6 +40,11 @@ def pending_key(job: str) -> str:
     return f"{job} pending"
 
 
+def original_key(job: str) -> str:
+    """Return the key of an amended job's own submission among those records."""
+    return f"{job} original"
+
+
 class _Amended(NamedTuple):
     spec: JobSpec
     record: bytes
@@ -44,6 +55,8 @@ class _Amended(NamedTuple):
 class _Pending:
     amended: _Amended
     asked_s: float | None = None
+    former: Request | None = None
+    """The request that is in force, while the job waits in the queue with the amended one."""
 
 
 class Amending:
@@ -56,11 +69,19 @@ class Amending:
         access: FileAccess,
         write: Callable[..., None],
         why_not_longer: Callable[[Job, Request], str],
+        accounts: Accounts,
     ) -> None:
         """`write(job, **fields)` changes a row. For `why_not_longer` see `Claims`."""
         self._why_not_longer = why_not_longer
         self._jobs, self._queue, self._access, self._write = jobs, queue, access, write
         self._pending: dict[Job, _Pending] = {}
+        self._accounts = accounts
+
+    def fall_back(self, job: Job, original: tuple[JobSpec, bytes] | None) -> tuple[JobSpec, bytes] | None:
+        """Return to a job's submission, because a manager of an earlier release has deleted the amendment that was in force."""
+        if original is not None:
+            self._write(job, change=None, notes=original[0].notes)
+        return original
 
     def resume(self, job: Job, found: tuple[JobSpec, bytes] | None) -> None:
         """Take up an amendment that another manager has left pending."""
@@ -91,9 +112,11 @@ class Amending:
         """Decide all that needs no node's answer. Call it before jobs are placed. Tell whether a waiting job has changed."""
         changed = []
         for job, pending in list(self._pending.items()):
+            if job.row.state is not State.QUEUED:
+                self.restore_limits(job)
             if job.row.state is State.QUEUED:
-                self._apply(job, left_on="")  # an attempt that returns with its node would have the old limits
-                changed.append(job)
+                if self._settle_waiting(job, pending):
+                    changed.append(job)
             elif job.row.state is State.HANDED and not job.row.node:
                 continue  # it is being recalled from the queue of another site
             elif (why := _why_not_extended(job, pending.amended.request, nodes.get(job.row.node))) or (
@@ -102,6 +125,43 @@ class Amending:
                 self._refuse(job, why)
         self._queue.refile(changed)
         return bool(changed)
+
+    def _settle_waiting(self, job: Job, pending: _Pending) -> bool:
+        """Tell whether the job's request has changed."""
+        if pending.former is not None and job.row.left_on:
+            return False
+        trial = copy.copy(job)
+        trial.take_amendment(pending.amended.record, pending.amended.request)
+        if why := capping.why_never(trial, self._accounts):
+            self._refuse(job, why)
+            return False
+        if job.row.left_on and _only_adds_time(job.request, trial.request):
+            pending.former = job.request
+            job.take_limits(trial.request)
+        else:
+            self._apply(job, left_on="")  # an attempt that returns with its node would have the old limits
+        return True
+
+    def before_start(self, job: Job) -> None:
+        """Apply the amendment with which a job has waited. Call it between the queue and a new attempt, here or at another site."""
+        if (pending := self._pending.get(job)) is not None and pending.former is not None:
+            self._apply(job)
+
+    def restore_limits(self, job: Job) -> None:
+        """Undo the limits of an amendment with which a job has waited. The amendment stays pending."""
+        if (pending := self._pending.get(job)) is not None and pending.former is not None:
+            job.take_limits(pending.former)
+            pending.former = None
+            self._queue.refile([job])
+
+    def refuse_revoked(self, covers: Callable[[bytes, float], bool]) -> None:
+        """Refuse the pending amendments for which `Revocations.covers` holds."""
+        judged: dict[int, bool] = {}  # the tasks of an array share an amendment
+        for job, pending in list(self._pending.items()):
+            if (seq := job.row.pending_seq) not in judged:
+                judged[seq] = covers(pending.amended.record, job.row.submitted_at)
+            if judged[seq]:
+                self._refuse(job, "the rights of a signer were withdrawn")
 
     def extensions(self, node: NodeView, room_bytes: int, now_s: float) -> Iterator[Extension]:
         """Yield the orders that are due for a node, and fit into so many bytes."""
@@ -132,9 +192,14 @@ class Amending:
         self._write(job, change=Change(seq, seq), notes=amended.spec.notes, **fields)
 
     def _refuse(self, job: Job, why: str) -> None:
+        self.restore_limits(job)
         self._pending.pop(job, None)
         if job.row.change is not None and self._jobs.get(job.row.job) is job:  # else it was forgotten or revived
             self._write(job, change=msgspec.structs.replace(job.row.change, is_pending=False, refusal=why))
+
+
+def _only_adds_time(present: Request, wanted: Request) -> bool:
+    return wanted.resources == present.resources and present.wall_s is not None and (wanted.wall_s or 0.0) >= present.wall_s
 
 
 def _why_not_extended(job: Job, wanted: Request, node: NodeView | None) -> str:

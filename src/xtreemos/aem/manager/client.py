@@ -153,6 +153,14 @@ class JobsClient:
             BadSubmission, BadSpec: the record is none. Definite.
         """
         spec = peek_spec(record)
+        await self._store(record, spec)
+        return spec.job
+
+    async def amend(self, record: bytes) -> int:
+        """Publish a signed amendment; return its place in the log when it is durable. Raises as `submit` does."""
+        return await self._store(record, peek_spec(record))
+
+    async def _store(self, record: bytes, spec: JobSpec) -> int:
         job = spec.job
         # The log drops a message whose id it has just seen from anybody, so others must not be able to guess the id.
         has_known_id = record.startswith(AMENDED) or (spec.course and spec.course.replaces)
@@ -175,7 +183,7 @@ class JobsClient:
             else:
                 self._seen_seq = max(self._seen_seq, seq)
                 self._submitted_count += 1
-                return job
+                return seq
 
     async def list_jobs(
         self, *, everybody: bool = False, ended: bool = False, array: str = "", since_at: float | None = None, live: bool = False

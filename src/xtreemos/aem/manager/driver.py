@@ -24,7 +24,7 @@ import msgspec
 from xtreemos.aem.discovery.need import Question
 from xtreemos.aem.jobspec import JobSpec, to_wire
 from xtreemos.aem.manager import model
-from xtreemos.aem.manager.amending import pending_key
+from xtreemos.aem.manager.amending import original_key, pending_key
 from xtreemos.aem.manager.cleaner import Cleaner
 from xtreemos.aem.manager.events import (
     Answered,
@@ -224,6 +224,8 @@ class _Leader:
         for row in self._rows.values():
             if row.state is not State.ENDED:
                 live.setdefault(row.record_seq, []).append(row.job)
+                if row.record_seq != row.seq:
+                    live.setdefault(row.seq, []).append(original_key(row.job))
                 if row.pending_seq:
                     live.setdefault(row.pending_seq, []).append(pending_key(row.job))
         records: dict[str, tuple[JobSpec, bytes]] = {}

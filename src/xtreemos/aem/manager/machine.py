@@ -26,7 +26,7 @@ import itertools
 import operator
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import msgspec
@@ -36,7 +36,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import capping, control, gaps, hours, model, parallel
 from xtreemos.aem.manager.access import FileAccess
 from xtreemos.aem.manager.after import Gates
-from xtreemos.aem.manager.amending import Amending, pending_key
+from xtreemos.aem.manager.amending import Amending, original_key, pending_key
 from xtreemos.aem.manager.directory import Directory
 from xtreemos.aem.manager.events import (
     Answered,
@@ -222,7 +222,7 @@ class Machine:
         self._queue = self._scheduler.queue
         self._steps, self._outboxes, self._throttle, self._spreading = Steps(), Outboxes(), Throttle(), Spreading(self._scheduler.choose)
         self._access = FileAccess(now_s, lambda name: job.row if (job := self._jobs.get(name)) else None)
-        self._amending = Amending(self._jobs, self._queue, self._access, self._write, self._scheduler.why_not_longer)
+        self._amending = Amending(self._jobs, self._queue, self._access, self._write, self._scheduler.why_not_longer, self._accounts)
         self._resting: dict[str, float] = {}  # jobs that are kept alive or whose parts found no room, and when they start again
         self._held, self._to_refile = list[tuple[float, Asked]](), list[Job]()  # the latter for `Throttle.refile`
         self._waiters: dict[str, list[_Waiter]] = {}
@@ -262,7 +262,7 @@ class Machine:
             shown=lambda job: (self._shown_state(job), self._shown_reason(job)), send=lambda effect: self._send.append(effect),  # noqa: PLW0108  # a new list each turn
             fence=lambda: self._send.append(Fence()), write=self._write, end=self._end, requeue=self._requeue, lose=self._lose,
             follow=self._follow, call_off=self._call_off_guest, signal=signal, enter=self._enter_guest, forget=self._drop,
-            awaits_its_node=self._awaits_its_node,
+            awaits_its_node=self._awaits_its_node, before_start=self._amending.before_start,
         )  # fmt: skip
 
     def _take_over(self, rows: Iterable[Row], records: Mapping[str, tuple[JobSpec, bytes]], usage: model.Usage | None) -> None:
@@ -270,9 +270,10 @@ class Machine:
             self._accounts.restore(usage.by_user, self._now_at() - usage.at, usage.gpus_by_user)
         self._jobs.update((row.job, Job(row)) for row in sorted(rows, key=lambda row: max(0, row.seq)))
         for job in self._jobs.values():  # all rows first: a job may wait for one that `--again` has submitted later
-            self._restore(job, records.get(job.row.job))
+            name = job.row.job
+            self._restore(job, records.get(name) or self._amending.fall_back(job, records.get(original_key(name))))
             if job.row.pending_seq:
-                self._amending.resume(job, records.get(pending_key(job.row.job)))
+                self._amending.resume(job, records.get(pending_key(name)))
 
     def _restore(self, job: Job, record: tuple[JobSpec, bytes] | None) -> None:
         row = job.row
@@ -581,6 +582,7 @@ class Machine:
             return
         counts = {"restarts": job.row.restarts - 1} if job.always else {"losses": job.row.losses - 1}
         self._queue.remove(job)
+        self._amending.restore_limits(job)
         self._write(job, state=State.PLACED, node=node.name, store=node.store, reason="", before=job.row.before[:-1], **counts)
         self._throttle.add(job)
         node.add(job)
@@ -1000,6 +1002,7 @@ class Machine:
         if (changes := self._revocations.changes()) == self._revocations_seen:
             return
         self._revocations_seen = changes
+        self._amending.refuse_revoked(self._revocations.covers)
         judged: dict[int, bool] = {}  # by submission: the tasks of an array share one
         for job in [job for job in self._jobs.values() if job.row.state is not State.ENDED]:
             if (seq := job.row.record_seq) not in judged:
@@ -1082,6 +1085,7 @@ class Machine:
     def _put(self, job: Job, node: NodeView, among: int, fills: bool) -> None:
         if job.parts is not None:
             self._sites.origin.slices.use_room(job)
+        self._amending.before_start(job)
         choice = 0 if job.request.node else among
         how = {"among": choice, "won_by": job.won_by, "placed_at": self._now_at(), "preemption": self._scheduler.preemption.note_for(job, node)}
         if job.row.preempted_on:  # as after a move, its output continues: `xos logs -f` of every release repeats none
@@ -1134,7 +1138,7 @@ class Machine:
         for index, (since_s, asked) in enumerate(self._held):
             if since_s <= event.as_of_s and asked.query.after_seq > event.seq:
                 query = msgspec.structs.replace(asked.query, after_seq=event.seq)
-                self._held[index] = since_s, Asked(asked.user, asked.admin, query, asked.reply)
+                self._held[index] = since_s, replace(asked, query=query)
 
     def _release_held(self) -> None:
         held, self._held = self._held, []

@@ -253,9 +253,14 @@ class Job:
 
     def take_amendment(self, record: bytes, request: Request) -> None:
         """Take other limits. A waiting job must be filed anew in the queue, and a placed one may only get another time limit."""
-        limits = {name: getattr(request, name) for name in ("resources", "expected", "wall_s", "is_pinned")}
-        self.request = self.request._replace(where=_for_record(request, record).where, **limits)
-        self.record, self.excluded, self.refused_by, self.is_apart, self.hours_reason = record, {}, frozenset(), False, ""
+        self.record = record
+        self.take_limits(_for_record(request, record))
+
+    def take_limits(self, request: Request) -> None:
+        """Take the parts of a request that an amendment can change, and forget what nodes have said about the former ones."""
+        limits = {name: getattr(request, name) for name in ("resources", "expected", "wall_s", "is_pinned", "where")}
+        self.request = self.request._replace(**limits)
+        self.excluded, self.refused_by, self.is_apart, self.hours_reason = {}, frozenset(), False, ""
 
     def allow_overrun(self, *, is_allowed: bool) -> None:
         """Set `Request.may_overrun`, which does not change its `line`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import logging
 import math
 import os
@@ -26,6 +27,7 @@ LOOK_S: Final = 2.0
 """A changed setting is noticed within this time."""
 OUTPUT_BYTES_MAX: Final = 1 << 20
 SAID_CHARS_MAX: Final = 120
+LINKS_MAX: Final = 40
 NOT_RUN: Final = "its health script has not finished yet"
 _ENVIRONMENT: Final = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
 
@@ -40,7 +42,7 @@ def why_unusable(script: str) -> str:
         return "is not named by an absolute path"
     try:
         real = path.resolve(strict=True)
-        found = [one.lstat() for one in (real, *real.parents, path, *path.parents)]
+        found = [one.lstat() for one in _hops(path)]
     except (OSError, RuntimeError, ValueError):
         return "does not exist, or cannot be reached"
     if not (real.is_file() and os.access(real, os.X_OK)):
@@ -48,6 +50,21 @@ def why_unusable(script: str) -> str:
     if any(one.st_uid not in (0, os.geteuid()) or _is_open_to_others(one.st_mode) for one in found):
         return "can be changed by other users, or lies below a directory that can"
     return ""
+
+
+def _hops(path: Path) -> list[Path]:
+    """Return every directory, symbolic link and file that the resolution of an absolute path passes. Raises OSError."""
+    here, names, hops, links = Path("/"), list(path.parts), list[Path](), 0
+    while names:
+        name = names.pop(0)
+        hops.append(step := here.parent if name == ".." else here / name)
+        if not step.is_symlink():
+            here = step
+        elif (links := links + 1) > LINKS_MAX:
+            raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+        else:
+            names[:0] = step.readlink().parts
+    return hops
 
 
 def _is_open_to_others(mode: int) -> bool:
@@ -90,7 +107,7 @@ class HealthScript(Component):
         if why := why_unusable(script):
             return f"its health script {why}"
         try:
-            code, output = await self._execute(script, timeout_s)
+            code, output = await self._execute(os.path.realpath(script), timeout_s)
         except OSError as error:
             return f"its health script cannot be started: {error.strerror}"
         if code is None:

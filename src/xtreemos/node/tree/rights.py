@@ -226,6 +226,8 @@ async def placed_here(runtime: VoRuntime, record: bytes, job: str, node: str) ->
     """On a core node or head: check that `record` is the submission of `job`, and that the manager has placed that job on `node`."""
     submission = runtime.verify_submission(record)
     spec = submission.spec.task(job)
+    if submission.amendment is not None and not submission.amendment.covers(job):
+        raise NoChildren(f"the submission of job {job} carries an amendment for other tasks")
     if runtime.sites:
         found = await runtime.managers.placement(spec.origin, spec.user, spec.job)
         views = [msgspec.structs.asdict(found) | {"state": "placed" if found.is_live else "ended"}]

@@ -1,6 +1,9 @@
 """Amendments: who may sign one, and what the manager makes of it."""
 
+import asyncio
 import subprocess
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, MagicMock
 
 import msgspec
 import pytest
@@ -12,13 +15,16 @@ from xtreemos.aem.course import Change, Course, Parts
 from xtreemos.aem.definition import prologue
 from xtreemos.aem.definition.amendment import Limits, amended
 from xtreemos.aem.jobspec import Ancestor, BadSpec, Input, JobSpec
-from xtreemos.aem.manager import access, model, retention, signed
+from xtreemos.aem.manager import access, driver, model, retention, signed
 from xtreemos.aem.manager.amending import pending_key
-from xtreemos.aem.manager.events import Answered, ReadSubmission, Submitted
+from xtreemos.aem.manager.events import Answered, LogEnded, ReadSubmission, Submitted
 from xtreemos.aem.manager.model import Answer, BadSubmission, Cause, Ended, OrdersReply, Said, State
+from xtreemos.aem.scheduling.caps import Cap
+from xtreemos.aem.scheduling.fairshare import Share
 from xtreemos.aem.status import JobStatus
 from xtreemos.foundation import query
 from xtreemos.names import array_id, task_id
+from xtreemos.vo import limits as certified
 from xtreemos.vo.errors import Revoked
 
 PARENT = job_name(90)
@@ -284,7 +290,8 @@ def test_the_user_learns_of_each_job_that_keeps_its_limits():
         "e": Change(7, is_pending=True),
     }
     before = [JobStatus(job=job, seq=1, node="n1") for job in changes]
-    assert [(one.code, one.message) for one in outcome(before, [one.having(change=changes[one.job]) for one in before])] == [
+    after = [one.having(change=changes[one.job]) for one in before]
+    assert [(one.code, one.message) for one in outcome(before, after, dict.fromkeys(changes, 7))] == [
         ("not-changed", "job b and 1 more cannot be changed: no"),
         ("not-changed", "job d cannot be changed: the job manager has not accepted the amendment"),
         ("change-pending", "node n1 has not confirmed the change of job e yet"),
@@ -300,3 +307,95 @@ def test_a_job_that_has_filled_a_gap_gets_no_time_that_delays_the_large_job(job,
         grid.publish(ALICE.submission(job_name(number), memory_bytes=gib << 30, wall_s=limit_s))
     grid.amend((job_name(job),), wall_s=wall_s)
     assert ("must end before that job starts" in grid.row(job).change.refusal) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("change", "fails"),
+    [(Change(2, 2), True), (Change(2, is_pending=True), True), (Change(3, 3), False), (Change(4, 3, refusal="no"), False)],
+)
+def test_of_two_concurrent_changes_the_dropped_one_fails(change, fails):
+    before = JobStatus(job=JOB, seq=1)
+    errors = outcome([before], [before.having(change=change)], {JOB: 3})
+    assert ["another change" in one.message for one in errors] == [True] * fails
+
+
+def test_a_job_whose_amendment_was_deleted_runs_on_with_its_submission():
+    grid = Grid().start()
+    grid.amend(wall_s=1000)
+    grid.runs()
+    grid.answer(Said.ACCEPTED)
+
+    async def read_stored(_stream, start):
+        if start == 1:
+            yield SimpleNamespace(seq=1, data=grid.log[1])
+
+    port = SimpleNamespace(bounds=AsyncMock(return_value=(1, 2)), read_stored=read_stored, read_at=AsyncMock(return_value=None))
+    term = MagicMock(_rows=grid.rows, _guest_records={}, _port=port)
+    grid.records, _ = asyncio.run(driver._Leader._load_submissions(term))
+    grid.machine = grid.make(2, 2)
+    assert not any(one.kills for one in grid.report(live=[(JOB, 1, 5.0)]))
+    assert (grid.row(1).state, grid.row(1).change, grid.wall_s) == (State.PLACED, None, 100)
+
+
+def left_on_its_node(**limits):
+    """Return a grid whose job was amended while its node was silent, and has then returned to the queue."""
+    grid = Grid().start(retry=1)
+    grid.report(live=[(JOB, 1, 5.0)], freezes=True)
+    while grid.row(1).state is not State.QUEUED:
+        grid.wait(1)
+    record = grid.amend(**limits)
+    grid.wait(1)
+    return grid, record
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_more_time_spares_the_attempt_on_a_node_that_is_away(fails_over):
+    grid, record = left_on_its_node(wall_s=1000)
+    if fails_over:
+        grid.fail_over()
+        grid.wait(1)
+    orders = grid.report(live=[(JOB, 1, 5.0)], freezes=True)
+    assert [(one.kills, one.starts, [each.record for each in one.extensions]) for one in orders] == [([], [], [record])]
+    assert (grid.row(1).attempt, grid.row(1).losses, grid.wall_s) == (1, 0, 100)
+    grid.answer(Said.ACCEPTED)
+    assert (grid.wall_s, grid.row(1).change) == (1000, Change(2, 2))
+
+
+def test_a_job_whose_node_stays_away_is_placed_by_its_new_limit():
+    grid, record = left_on_its_node(wall_s=1000)
+    assert grid.row(1).pending_seq
+    assert not orders_of(grid.beat("old", facts={"release": "0.4"}))
+    [orders] = grid.report("n2")
+    assert ([(one.attempt, one.record) for one in orders.starts], grid.row(1).change) == ([(2, record)], Change(2, 2))
+
+
+def test_any_other_change_gives_up_the_attempt_on_a_node_that_is_away():
+    grid, _ = left_on_its_node(wall_s=50)
+    assert (grid.row(1).left_on, grid.row(1).change) == ("", Change(2, 2))
+
+
+@pytest.mark.parametrize("is_away", [False, True])
+def test_a_pending_amendment_of_a_revoked_signer_is_refused(is_away):
+    grid, record = left_on_its_node(wall_s=1000) if is_away else (running := Grid().start(), running.amend(wall_s=1000))
+    grid.machine._revocations = model.Revocations(lambda: 1, lambda one, _at: one == record)
+    grid.wait(1)
+    assert "withdrawn" in grid.row(1).change.refusal
+    assert (grid.wall_s, grid.row(1).cancelled) == (100, False)
+
+
+def test_a_change_beyond_a_cap_is_refused():
+    grid = Grid()
+    grid.shares["alice"] = Share("alice", caps=(Cap("alice", cores=4),))
+    grid.publish(ALICE.submission(cpus=2))
+    grid.amend(cpus=8)
+    assert "the job alone counts as 8" in grid.row(1).change.refusal
+    grid.amend(cpus=4)
+    assert grid.row(1).change == Change(3, 3)
+
+
+def test_a_question_keeps_its_signer_when_the_log_has_lost_submissions():
+    grid = Grid()
+    grid.publish(ALICE.submission())
+    grid.ask("control", after_seq=9, signer=certified.Limits(), jobs=[JOB], is_held=True)
+    grid.on(LogEnded(seq=1, as_of_s=grid.now_s + 1))
+    assert grid.row(1).is_held

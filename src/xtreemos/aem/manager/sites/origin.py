@@ -117,6 +117,7 @@ class Origin:
         lease_s, signal = job.lost_after_s or table.lost_after_s(), model.SIGKILL * job.row.cancelled
         handover = Handover(site, before.number + 1 if before else 1, lease_s, arrival=arrival, signal=signal)
         table.queue.remove(job)
+        table.before_start(job)
         table.write(job, state=State.HANDED, handover=handover, store="", arrives="", reason="")
         self.add(job)
 

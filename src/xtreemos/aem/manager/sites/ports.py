@@ -95,6 +95,8 @@ class Table:
     """Make this turn append to the log, so that a deposed manager sends nothing."""
     write: Callable[..., None]
     end: Callable[..., None]
+    before_start: Callable[[Job], None]
+    """See `Amending.before_start`."""
     requeue: Callable[[Job], None]
     lose: Callable[[Job, str], None]
     follow: Callable[[Job, MovedTo], None]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -44,18 +44,29 @@ def _is_pending(status: JobStatus) -> bool:
     return status.change is not None and status.change.is_pending
 
 
-def outcome(before: Sequence[JobStatus], after: Sequence[JobStatus]) -> list[XosError]:
-    """Return one error for each reason for which amended jobs have kept their limits. Pure."""
+def _awaited(statuses: Sequence[JobStatus], stored: Mapping[str, int]) -> list[JobStatus]:
+    return [one for one in statuses if _is_pending(one) and _asked_seq(one) == stored[one.job]]
+
+
+def outcome(before: Sequence[JobStatus], after: Sequence[JobStatus], stored: Mapping[str, int]) -> list[XosError]:
+    """Return one error for each reason for which amended jobs lack their new limits. Pure.
+
+    `stored` has the place of each job's amendment in the log.
+    """
     asked, refused = {one.job: _asked_seq(one) for one in before}, dict[str, list[str]]()
     for status in after:
         if status.change is None or status.change.asked_seq == asked[status.job]:
             why = "it has ended" if status.has_ended else "the job manager has not accepted the amendment"
             refused.setdefault(why, []).append(status.job)
+        elif status.change.asked_seq != stored[status.job]:
+            if status.change.seq != stored[status.job]:
+                refused.setdefault("another change was made at the same time", []).append(status.job)
         elif status.change.refusal:
             refused.setdefault(status.change.refusal, []).append(status.job)
     errors: list[XosError] = [NotChanged(f"{_called(jobs)} cannot be changed: {why}") for why, jobs in refused.items()]
-    if pending := [one for one in after if _is_pending(one)]:
-        what = f"node {pending[0].node} has not confirmed the change of {_called([one.job for one in pending])} yet"
+    if pending := _awaited(after, stored):
+        node = f"node {pending[0].node}" if pending[0].node else "the node that is away"
+        what = f"{node} has not confirmed the change of {_called([one.job for one in pending])} yet"
         errors.append(ChangePending(what, "it takes effect if the node agrees"))
     return errors
 
@@ -101,14 +112,16 @@ class Changer:
         groups: dict[tuple[str, int, int], list[JobStatus]] = {}
         for status in live:
             groups.setdefault((array_of(status.job), status.record_seq, _asked_seq(status)), []).append(status)
-        signed = [(group[0].job, await self._signed(group, changes, warn)) for group in groups.values()]
-        for job, amendment in signed:
-            await self._detached.amend(job, amendment)
+        signed = [(group, await self._signed(group, changes, warn)) for group in groups.values()]
+        stored: dict[str, int] = {}
+        for group, amendment in signed:
+            seq = await self._detached.amend(group[0].job, amendment)
+            stored.update((one.job, seq) for one in group)
         end_s = time.monotonic() + CONFIRM_S
         while True:
             now = await self._detached.statuses_of(one.job for one in live)
-            if not any(map(_is_pending, now)) or time.monotonic() > end_s:
-                return outcome(live, now)
+            if not _awaited(now, stored) or time.monotonic() > end_s:
+                return outcome(live, now, stored)
             await asyncio.sleep(POLL_S)
 
     async def _signed(self, group: Sequence[JobStatus], changes: Changes, warn: Warn) -> bytes:

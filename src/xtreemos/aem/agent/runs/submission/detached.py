@@ -285,9 +285,9 @@ class Detached:
         signed = sign_amendment(record, jobs, limits, follows=follows, now_at=time.time(), chain_der=chain, key=key)
         return signed, self._origins.verified(signed)
 
-    async def amend(self, job: str, amendment: bytes) -> None:
-        """Hand an amendment to the manager that keeps `job`."""
-        await self._client.at_origin(job).submit(amendment)
+    async def amend(self, job: str, amendment: bytes) -> int:
+        """Hand an amendment to the manager that keeps `job`, and return its place in that manager's log."""
+        return await self._client.at_origin(job).amend(amendment)
 
     async def kill(self, job: str, number: int, *, tree: bool = False) -> str:
         """Send a signal to its program, or with `tree` to all its processes; a job that waits is called off.
