@@ -220,10 +220,7 @@ def test_a_preempted_job_goes_on_without_a_repeated_line_and_one_with_a_lock_is_
 
 @pytest.mark.integrity
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(
-    "lock", ["", pytest.param("flock lock", marks=pytest.mark.soak(case="slow-tests"))], ids=["saved", "killed"]
-)
-def test_a_checkpointed_job_fills_a_gap_leaves_it_and_goes_on_without_a_repeated_line(both, lock):
+def test_a_checkpointed_job_fills_a_gap_leaves_it_and_goes_on_without_a_repeated_line(both):
     size = json.loads(both.out("xos nodes --json --where node==n2"))[0]["ledger"]["capacity"]["memory_bytes"]
     folder = both.out("mktemp -dp $PWD").strip()
     count = "exec 3>>lines; i=0; until [ -e stop ]; do i=$((i+1)); echo $i >&3; sleep 0.2; done"
@@ -235,7 +232,7 @@ def test_a_checkpointed_job_fills_a_gap_leaves_it_and_goes_on_without_a_repeated
     try:
         both.out("xos vo preempt 1h")
         first, large = sub(3, "--time 1h -- sleep 600"), sub(9, "-- true", "bob")
-        filler = sub(3, f"--checkpoint-every 20s -- sh -c 'cd {folder}; {lock} sh -c \"$0\"' '{count}'")
+        filler = sub(3, f"--checkpoint-every 20s -- sh -c 'cd {folder}; sh -c \"$0\"' '{count}'")
         until(lambda: len(both.sh(f"cat {folder}/lines").stdout) > 20, "the job runs in the gap")
         both.out(f"xos kill {first}")
         assert both.sh(f"xos wait {large}", user="bob", timeout_s=200).returncode == 0
@@ -244,7 +241,7 @@ def test_a_checkpointed_job_fills_a_gap_leaves_it_and_goes_on_without_a_repeated
         both.out(f"touch {folder}/stop; xos wait {filler}")
     finally:
         both.out("xos vo preempt off")
-    assert ("could not be saved" if lock else "preempted for bob") in both.row(filler)["before"][0]["what"]
+    assert "preempted for bob" in both.row(filler)["before"][0]["what"]
     lines = both.out(f"cat {folder}/lines").split()
     assert lines == [str(number) for number in range(1, len(lines) + 1)]
 

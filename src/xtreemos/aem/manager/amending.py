@@ -11,6 +11,7 @@ queue with the new limit, but takes the amendment only when it is placed anew. I
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -132,7 +133,7 @@ class Amending:
             return False
         trial = copy.copy(job)
         trial.take_amendment(pending.amended.record, pending.amended.request)
-        if why := capping.why_never(trial, self._accounts):
+        if why := capping.why_never(trial, self._accounts) or _why_not_shortened(job, trial.request):
             self._refuse(job, why)
             return False
         if job.row.left_on and _only_adds_time(job.request, trial.request):
@@ -200,6 +201,13 @@ class Amending:
 
 def _only_adds_time(present: Request, wanted: Request) -> bool:
     return wanted.resources == present.resources and present.wall_s is not None and (wanted.wall_s or 0.0) >= present.wall_s
+
+
+def _why_not_shortened(job: Job, wanted: Request) -> str:
+    """A job that waits in its checkpoint has used a part of its time, and the manager does not know how much."""
+    has_run = job.is_kept and (job.row.restarts or job.row.losses)
+    is_shorter = (wanted.wall_s or math.inf) < (job.request.wall_s or math.inf)
+    return "it will continue from its checkpoint, so its --time can only be raised" if has_run and is_shorter else ""
 
 
 def _why_not_extended(job: Job, wanted: Request, node: NodeView | None) -> str:

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from xtreemos.aem.manager.placement import Job, NodeView, token_of
 from xtreemos.aem.manager.table import general
+from xtreemos.aem.scheduling import lookahead
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.holds import ASSUMED_S
 from xtreemos.aem.scheduling.lookahead import PAUSE_LEFT
@@ -107,6 +108,11 @@ def _first_room(request: Request, node: NodeView, ends: Sequence[_End]) -> tuple
     return (ends[index].at_s if index < len(ends) else math.inf), index + 1
 
 
+def _meets_pause(request: Request, node: NodeView, wait_s: float) -> bool:
+    """Tell whether a job that starts after a wait would run into the node's announced pause."""
+    return lookahead.outlasts(request, lookahead.pause_left_s(node.facts) - max(0.0, wait_s))
+
+
 def _find_ready(request: Request, node: NodeView, clock: Clock) -> Ready | None:
     if (refusal := node.verdict(request).refusal) is None:
         return _NOW
@@ -114,7 +120,7 @@ def _find_ready(request: Request, node: NodeView, clock: Clock) -> Ready | None:
         return None
     ends = _ends(node, clock, has_guess=request.expected is not NOTHING)
     expected_s, count = _first_room(request, node, ends)
-    if expected_s == math.inf:
+    if expected_s == math.inf or _meets_pause(request, node, expected_s - clock.now_s):
         return None
     limits = [one for one in ends if one.is_limit]
     return Ready(expected_s, count, expected_s if len(limits) == len(ends) else _first_room(request, node, limits)[0])

@@ -2,19 +2,20 @@
 
 Such a *filler* counts as ending at once (`forecast.py`), so it does not move the large job's start. Its node is asked to preempt it
 shortly before that start, or as soon as only fillers are in the way. Whether a job can be preempted shows only then. A filler that
-cannot is killed, and continues from its last periodic checkpoint: otherwise any job could delay the large one for as long as it liked.
+cannot runs on as an ordinary job, since a kill would repeat its work and its side effects. Its user then fills no gaps for a week.
 
 The log says which attempts are fillers (`Row.fills`). A new manager learns the rest from the nodes' reports.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from xtreemos.aem.manager.claims import Claims, Nodes
-from xtreemos.aem.manager.model import SIGKILL, Ended, Live, Row
+from xtreemos.aem.manager.model import Live
 from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.scheduling.fit import fits
 
@@ -23,7 +24,8 @@ GAP_S: Final = 600.0
 LEAVE_S: Final = 90.0
 LEAVE_SAVES: Final = 6
 """A filler has LEAVE_S and so many times the duration of its save to leave. By then its node has given up (`moves.preempting`)."""
-NEVER_S: Final = float("inf")
+BARRED_S: Final = 7 * 86400.0
+"""A user whose filler has not left fills no gap for so long."""
 
 
 class Leaver(NamedTuple):
@@ -34,13 +36,6 @@ class Leaver(NamedTuple):
     is_overdue: bool
 
 
-def was_killed(row: Row, end: Ended) -> bool:
-    """Tell whether an attempt has ended because it was an overdue filler."""
-    record = end.exit or {}
-    is_asked = row.fills and row.yields_to[0] == row.attempt and not (row.cancelled or end.by_user)
-    return is_asked and (end.exit is None or (record.get("signal") == SIGKILL and not record.get("reason")))
-
-
 class Gaps:
     """The fillers of one VO."""
 
@@ -49,15 +44,16 @@ class Gaps:
         self._nodes: dict[str, NodeView] = {}
         """Those that have fillers."""
         self._save_s: WeakKeyDictionary[Job, float] = WeakKeyDictionary()
-        """The latest offer for each job that has been a filler; NEVER_S once it was overdue."""
+        """The latest offer for each job that has been a filler."""
+        self._barred_s: dict[str, float] = {}  # by user, until when
         self._asked_s: dict[tuple[Job, int], float] = {}  # by attempt, since when
 
     def _leave_s(self, job: Job) -> float:
         return LEAVE_S + LEAVE_SAVES * self._save_s.get(job, 0.0)
 
-    def least_gap_s(self, job: Job) -> float:
-        """Return the shortest gap that is worth filling for a job."""
-        return GAP_S + 2 * self._leave_s(job)
+    def least_gap_s(self, job: Job, now_s: float) -> float:
+        """Return the shortest gap that a job may fill."""
+        return math.inf if now_s < self._barred_s.get(job.user, now_s) else GAP_S + 2 * self._leave_s(job)
 
     def fillers(self) -> Iterator[tuple[Job, NodeView]]:
         """Yield one filler of each node that has any."""
@@ -70,7 +66,7 @@ class Gaps:
             return []
         self._nodes[node.name] = node
         for one in live:
-            if one.save_s is not None and (job := here.get((one.job, one.attempt))) and self._save_s.get(job) != NEVER_S:
+            if one.save_s is not None and (job := here.get((one.job, one.attempt))):
                 self._save_s[job] = one.save_s
         return [key for key, job in here.items() if (job, key[1]) in self._asked_s]
 
@@ -87,9 +83,9 @@ class Gaps:
                     used += job.booked
                 elif (key := (job, job.row.attempt)) in self._asked_s or claim.start_s - now_s <= self._leave_s(job):
                     asked_s[key] = self._asked_s.get(key, now_s)
-                    if now_s - asked_s[key] >= self._leave_s(job):
-                        self._save_s[job] = NEVER_S
-                    found.append(Leaver(job, claim.job.user, self._save_s.get(job) == NEVER_S))
+                    if is_overdue := now_s - asked_s[key] >= self._leave_s(job):
+                        self._barred_s[job.user] = now_s + BARRED_S
+                    found.append(Leaver(job, claim.job.user, is_overdue))
         self._asked_s = asked_s
         return found
 

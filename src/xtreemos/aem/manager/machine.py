@@ -33,7 +33,7 @@ import msgspec
 
 from xtreemos.aem import verdict
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.manager import capping, control, gaps, hours, model, parallel
+from xtreemos.aem.manager import capping, control, hours, model, parallel
 from xtreemos.aem.manager.access import FileAccess
 from xtreemos.aem.manager.after import Gates
 from xtreemos.aem.manager.amending import Amending, original_key, pending_key
@@ -646,8 +646,6 @@ class Machine:
             self._follow(job, to)
         elif kind is End.REFUSED:
             self._on_refused(job, node, end.reason or str(record.get("reason", "")), record)
-        elif kind in (End.EXITED, End.KILLED) and gaps.was_killed(job.row, end):
-            self._lose(job, f"it could not be saved when its room on {node.name} was due to {job.row.yields_to[1]}", is_free=True)
         elif kind is End.EXITED and (job.always or is_requeued) and not job.row.cancelled:
             self._start_again(job, record)
         elif kind is End.EXITED:
@@ -733,11 +731,11 @@ class Machine:
         self._node(to.node).add(job)
         self._due[to.node] = None
 
-    def _lose(self, job: Job, reason: str, *, is_free: bool = False) -> None:
-        """An attempt's result will never be known: start it again if its user allowed that. `is_free`: it costs no retry."""
+    def _lose(self, job: Job, reason: str) -> None:
+        """An attempt's result will never be known: start it again if its user allowed that."""
         row = job.row
         job.forget_checkpoint()  # the attempt may have made a newer one
-        is_free |= row.retry > 0 and ends.is_interruption(reason) and row.restarts < model.PILOT_RESTARTS_MAX
+        is_free = row.retry > 0 and ends.is_interruption(reason) and row.restarts < model.PILOT_RESTARTS_MAX
         outlives_pilot = row.state is State.PLACED and job.outlives_pilot(row.node) and self._is_over(row)
         decision = decide(row.retry, row.losses, is_cancelled=row.cancelled, is_free=is_free or job.always or outlives_pilot)
         if decision is Decision.CANCELLED:
@@ -906,7 +904,7 @@ class Machine:
         self._answer_waiters()
 
     def _preempt(self) -> None:
-        """Log each request before a reply takes it to the node, and kill the fillers that have not left in time."""
+        """Log each request before a reply takes it to the node, and give up the fillers that have not left in time."""
         for exchange in self._scheduler.preemption.review(self._live_nodes, self._now_s):
             for victim, attempt in exchange.victims.items():
                 self._write(victim, yields_to=(attempt, exchange.job.user))
@@ -914,7 +912,7 @@ class Machine:
             if job.row.yields_to[0] != job.row.attempt:
                 self._write(job, yields_to=(job.row.attempt, user))
             if is_overdue:
-                self._node(job.row.node).kills[job.row.job, job.row.attempt] = model.SIGKILL
+                self._write(job, fills=False)
 
     def _look_at_clock(self) -> None:
         self._dirty = True  # back-offs end, nodes go away: at most one full look at the lines in half a second

@@ -170,7 +170,7 @@ class Scheduler:
             line = lines.popleft()
             if not line or not self.preemption.may_stop(job := line[0]) or job in self._claims:
                 continue
-            found = self.choose(job, nodes, self.gaps.least_gap_s(job))
+            found = self.choose(job, nodes, self.gaps.least_gap_s(job, self._now_s()))
             if not isinstance(found, Waiting) and releases.can(releases.of_node(found[0].facts), releases.Feature.PREEMPTION):
                 self.queue.serve(job)
                 self._put(put, job, *found, fills=True)

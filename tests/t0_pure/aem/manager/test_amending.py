@@ -399,3 +399,10 @@ def test_a_question_keeps_its_signer_when_the_log_has_lost_submissions():
     grid.ask("control", after_seq=9, signer=certified.Limits(), jobs=[JOB], is_held=True)
     grid.on(LogEnded(seq=1, as_of_s=grid.now_s + 1))
     assert grid.row(1).is_held
+
+
+def test_a_job_that_waits_in_its_checkpoint_gets_no_shorter_limit():
+    grid = Grid().start(keep_s=0.0, retry=1)
+    grid.report(slots=0, ended=[Ended(JOB, 1, Cause.LOST)])
+    grid.amend(wall_s=10)
+    assert "can only be raised" in grid.row(1).change.refusal

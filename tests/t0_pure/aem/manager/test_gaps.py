@@ -5,7 +5,7 @@ import pytest
 from kits.manager import Bench, answer_of, job_name, orders_of
 from xtreemos.aem.manager import gaps, model
 from xtreemos.aem.manager.events import Answered, AnswerNode
-from xtreemos.aem.manager.model import Cause, Ended, Outcome, State
+from xtreemos.aem.manager.model import Cause, Ended, State
 from xtreemos.vo.limits import Limits
 
 G, LIMIT_S, SAVE_S = 1 << 30, 1500.0, 5.0
@@ -37,7 +37,7 @@ class Gap(Bench):
 
     def run(self, until):
         """Return the seconds since the beginning at which `until()` holds; None if it does not before the first job's limit."""
-        while not until() and self.now_s < self.began_s + LIMIT_S + 10:
+        while not until() and self.now_s < self.began_s + LIMIT_S + 20:
             self.now_s, self.now_at = self.now_s + 4, self.now_at + 4
             self.report()
         return self.now_s - self.began_s if until() else None
@@ -84,30 +84,14 @@ def test_a_filler_runs_on_if_its_room_is_no_longer_due(change):
     assert bench.run(lambda: bench.asked or bench.killed) is None
 
 
-def test_a_filler_that_cannot_be_saved_is_killed_in_time_without_a_retry_and_fills_no_further_gap():
-    bench = Gap(save_s=None)
-    assert LIMIT_S <= bench.run(lambda: bench.killed) < LIMIT_S + 10
-    bench.end(FILLER, {"signal": 9})
-    assert (bench.row(FILLER).state, bench.row(FILLER).losses) == (State.QUEUED, 0)
-    bench.submit(4, user="carol", memory_bytes=G, wall_s=10 * LIMIT_S)
-    bench.submit(5, user="carol", memory_bytes=8 * G)
-    for number in (SHORT, LARGE):
-        bench.end(number, {"code": 0})
-    assert (bench.row(4).state, bench.row(FILLER).fills and bench.row(FILLER).attempt > 1) == (State.PLACED, False)
-
-
-@pytest.mark.parametrize("record", [{"code": 0}, {"signal": 9, "reason": "memory limit"}, {"signal": 11}])
-def test_a_filler_that_ends_by_itself_while_it_is_asked_to_leave_has_ended(record):
-    bench = Gap()
-    assert bench.run(lambda: bench.asked)
-    bench.end(FILLER, record)
-    assert bench.row(FILLER).outcome is Outcome.EXITED
-
-
-def test_a_node_gains_no_free_restart_by_killing_a_filler_unasked():
-    bench = Gap()
-    bench.end(FILLER, {"signal": 9})
-    assert bench.row(FILLER).outcome is Outcome.EXITED
+def test_a_filler_that_cannot_be_saved_runs_on_and_its_user_fills_no_further_gap():
+    bench = Gap(save_s=None, wall_s=2 * LIMIT_S)
+    assert bench.run(lambda: not bench.row(FILLER).fills) >= LIMIT_S
+    assert bench.run(lambda: bench.killed) is None
+    assert bench.view(LARGE)["expected_start_at"] == bench.row(FILLER).placed_at + 2 * LIMIT_S
+    for number, user in ((4, "alice"), (5, "carol")):
+        bench.submit(number, user=user, memory_bytes=G, **KEPT)
+    assert (bench.row(4).state, bench.row(5).fills) == (State.QUEUED, True)
 
 
 @pytest.mark.parametrize(

@@ -68,3 +68,12 @@ def test_no_room_is_kept_for_a_large_job_on_a_node_that_pauses_before_its_end():
     assert large not in vo.started
     assert len(vo.running["n1"]) == 8
     assert "for it on n2" in vo.reason(large)
+
+
+def test_no_room_is_kept_on_a_node_that_has_it_too_shortly_before_its_pause():
+    vo = announce(Cluster(2), 40 * MINUTE, "n1")
+    for node, minutes in (("n1", 30), ("n2", 50)):
+        vo.sub("alice", minutes * MINUTE, cpus=6.0, wall_s=minutes * MINUTE, node=node)
+    (large,) = vo.sub("bob", MINUTE, cpus=8.0, wall_s=20 * MINUTE)
+    vo.sub("alice", 10 * HOUR, cpus=1.0, wall_s=10 * HOUR)
+    assert vo.run(20 * HOUR, until=lambda: large in vo.started) == 50 * MINUTE
