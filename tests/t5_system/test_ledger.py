@@ -79,7 +79,9 @@ def test_a_short_job_fills_the_gap_before_a_large_job_whose_start_is_known(grid)
     with subprocess.Popen(command, env=grid.env):
         try:
             until(lambda: booked_mib(grid) >= 50 * percent_mib, "a foreground job has half of the node")
-            large, long = sub(80, "1h", "bob"), sub(30, "2h")
+            large = sub(80, "1h", "bob")
+            until(lambda: "expected by" in grid.out(f"xos why {large}", user="bob"), "the manager has heard of that job's limit")
+            long = sub(30, "2h")
             until(lambda: "takes only jobs whose --time ends before" in grid.row(long)["reason"], "room is kept for the large job")
             grid.out(f"xos wait {sub(30, '10m')}")
             why = json.loads(grid.out(f"xos why {large} --json", user="bob"))
