@@ -24,7 +24,6 @@ from xtreemos.aem.manager.patience import Patience
 from xtreemos.aem.manager.personal import PersonalNodes
 from xtreemos.aem.manager.placement import Job, Kept, NodeView, choose, demand_on
 from xtreemos.aem.manager.preemption import Preemption
-from xtreemos.aem.manager.shortage import Shortage
 from xtreemos.aem.manager.shortlist import Shortlist, shortlist
 from xtreemos.aem.manager.starting import Starting
 from xtreemos.aem.manager.table import NodeTable
@@ -71,7 +70,7 @@ class Scheduler:
         self._table, self._personal, self._accounts = context.table, context.personal, context.accounts
         self.queue = FairQueue[Job](self._accounts.priority, lambda job: job.request.is_preempted)
         self.starting = Starting()
-        self._ahead, self._shortage = Ahead(), Shortage(self._table)
+        self._ahead, self._shortage = Ahead(), parallel.Shortage(self._table)
         self._claims = Claims(self._accounts, context.send, lambda: Clock(context.now_s(), context.now_at()))
         self.failing = Failing()
         self._patience = Patience(self._accounts)
