@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
 
 import pytest
 
@@ -67,7 +65,9 @@ def test_more_time_holds_for_new_children_after_a_restart_of_xosd_and_on_the_nex
     job = grid.out(ENTER + f"rm -f begun more moved child; xos sub --node n2 --time 10m -- sh -c '{program}' </dev/null").strip()
     grid.out(ENTER + f"until [ -e begun ]; do sleep 0.1; done; xos change {job} --time 1h; touch more")
     assert "--time 1800s" in grid.out(ENTER + "until [ -s child ]; do sleep 0.1; done; xos why $(cat child)")
-    os.kill(grid.pid("n2", "xosd"), signal.SIGKILL)
+    before = grid.pid("n2", "xosd")
+    grid.out(f"kill -9 {before}", user=None, node="n2")
+    until(lambda: grid.pid("n2", "xosd") not in (0, before), "the next daemon runs")
     assert grid.sh(f"xos change {job} --time +1h").returncode in (0, EXIT_TRY_LATER)
     until(lambda: "--time 7200s" in grid.out(f"xos why {job}"), "the new xosd agrees")
     grid.out(ENTER + f"xos migrate {job} n1 && touch moved && xos wait {job}")
