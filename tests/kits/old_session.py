@@ -1,6 +1,6 @@
 """Runs every command of the agent, for a session whose software has been replaced. The VO has the nodes n1 and n2."""
 
-SCRIPT = r"""
+UP_TO_0_4 = r"""
 set -ex
 refused() { pattern=$1; shift; if said=$("$@" 2>&1); then false; else grep -E "$pattern" <<<"$said"; fi; }
 xos whoami
@@ -35,3 +35,12 @@ refused 'absent' xos open absent
 refused 'plenty' xos notebook --cpus plenty
 refused 'is for jobs' xos job-vo --end absent
 """
+SINCE_0_5 = r"""
+job=$(xos sub -n --begin 1h -- true)
+xos hold $job
+xos why $job | grep held
+xos change $job --time 5m --priority -1
+xos release $job
+xos kill $job
+"""
+SCRIPT = UP_TO_0_4 + SINCE_0_5

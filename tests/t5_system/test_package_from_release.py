@@ -69,6 +69,6 @@ def test_jobs_checkpoints_and_sessions_outlive_the_upgrade(released, release):
         assert machines.finish(running, "end") == [word, word]
         assert machines.finish(restored, "end") == [saved_word, saved_word]
         if release == "0.4":
-            machines.out(old_session.SCRIPT)
+            machines.out(old_session.UP_TO_0_4)
             _finish_upgrade(machines)
         assert machines.out(f"{DPKG} --remove xtreemos >&2; find /opt", "n2") == "/opt"

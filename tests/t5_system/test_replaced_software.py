@@ -9,7 +9,6 @@ import pytest
 
 from kits import old_session, released
 from kits.grid import ROOT, until
-from xtreemos.aem.agent.commands.table import COMMANDS
 from xtreemos.foundation.releases import Release
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")
@@ -38,7 +37,6 @@ def copy(grid):
 
 
 def test_every_command_works_in_an_old_session(grid, copy):
-    assert not [name for name in COMMANDS if f"xos {name}" not in old_session.SCRIPT]
     try:
         agent = grid.out(f"{END_AGENT}; {XOS} whoami >&2; echo {AGENT}", node="n2").strip()
         assert COPY.encode() in grid.file("n2", f"/proc/{agent}/environ").read_bytes()

@@ -11,6 +11,7 @@ import pytest
 from typer.main import get_command
 
 import xtreemos
+from kits import old_session
 from xtreemos.aem.agent import children
 from xtreemos.aem.agent.commands import table
 from xtreemos.aem.agent.ghost.ports import Hello
@@ -23,6 +24,10 @@ def test_the_native_front_has_the_commands_of_the_table():
     names = re.findall(r'"([^"]+)"', listed[1])
     assert sorted(names) == sorted(table.COMMANDS)
     assert names[:2] == [name for name, row in table.COMMANDS.items() if row.takes_program]
+
+
+def test_the_script_for_old_sessions_runs_every_command():
+    assert not [name for name in table.COMMANDS if f"xos {name}" not in old_session.SCRIPT]
 
 
 def test_a_job_may_use_exactly_these_commands():
