@@ -292,12 +292,12 @@ static void make_own_folder(struct options *o, char *made)
 {
     char path[PATH_MAX];
     const char *job = getenv("XOS_JOB");
-    mkdir(o->cwd, 0777); /* it may be there */
+    for (int tries = 0; mkdir(o->cwd, 0777) && waits_for_folder(o, &tries);) continue; /* it may be there */
     int head = snprintf(path, sizeof path - 16, "%s/%s", o->cwd, job ? job : "job");
-    for (int again = 2, tries = 0; mkdir(path, 0777);) {
-        if (waits_for_folder(o, &tries)) continue;
+    for (int again = 2, tries = 0, may_be_ours = o->keep_folder; mkdir(path, 0777);) {
+        if (waits_for_folder(o, &tries)) { may_be_ours = 1; continue; } /* a call that has timed out may have taken effect */
         if (errno != EEXIST || head >= (int)sizeof path - 16) { o->no_folder = errno; return; }
-        if (o->same_folder || (o->keep_folder && is_empty(path))) break;
+        if (o->same_folder || (may_be_ours && is_empty(path))) break;
         sprintf(path + head, ".%d", again++);
     }
     o->cwd = strcpy(made, path);
