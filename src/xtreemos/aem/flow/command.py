@@ -49,7 +49,8 @@ def repetitions(flow: file.Flow, tasks: plan.Tasks) -> list[str]:
     """Return a line for each step in which a task was lost and then ended well, over the files that it had left. Pure."""
     lines = []
     for step in flow.steps:
-        again = [row for row in tasks[step.name].values() if row.losses and row.has_ended and not row.has_failed]
+        succeeded = (row for row in tasks[step.name].values() if row.has_ended and not row.has_failed)
+        again = [row for row in succeeded if row.losses or (row.restarts and not row.preemption)]
         if again and step.chosen.keep_s is None:
             lines.append(
                 f"step {step.name}: {len(again)} of its tasks started again after a node failure; a file that existed "

@@ -744,6 +744,7 @@ class Machine:
             run_from = job.run_from if job.is_kept else row.attempt + 1
             self._requeue(job, restarts=row.restarts + 1, reason=reason, before=_with(row, reason), run_from=run_from)
         elif decision is Decision.RESTART and is_free:
+            job.awaits_until_s = self._now_s + self._silence.longest_s(job)
             self._requeue(job, restarts=row.restarts + 1, reason=reason, before=_with(row, reason))
         elif decision is Decision.RESTART:
             job.note_interrupted(0.0 if job.started_at is None else self._node(row.node).last_s - job.placed_s)

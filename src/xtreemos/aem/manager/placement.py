@@ -289,7 +289,8 @@ class Job:
     @property
     def former_nodes(self) -> list[str]:
         """The nodes that may be the only ones that can run it again: the one that has preempted it, and those on which it has run."""
-        has_lost = self.row.losses and not (self.is_unrestorable or self.without_image)
+        has_run = self.row.losses or (self.row.restarts and not self.always)
+        has_lost = has_run and not (self.is_unrestorable or self.without_image)
         names = [self.row.preempted_on, *(node for node, _what in self.row.before if has_lost)]
         return [name for name in names if name and not self.is_refused_for_good(name)]
 

@@ -84,6 +84,20 @@ def test_an_interruption_uses_no_retry_but_is_not_repeated_for_ever(reason, retr
     assert (bench.row(1).outcome, bench.row(1).attempt) == (Outcome.LOST, attempts)
 
 
+@pytest.mark.parametrize("reason", ["node n1 went down", GRID_STOPPED])
+def test_a_lost_job_that_the_other_nodes_refuse_waits_for_its_own_node(reason):
+    bench = running(freezes=False)
+    bench.beat(slots=0, ended=[Ended(JOB, 1, Cause.LOST, reason)])
+    for _ in range(40):
+        bench.wait(1)
+        bench.beat("n2")
+        if (row := bench.row(1)).state is State.PLACED:
+            bench.beat("n2", ended=[Ended(JOB, row.attempt, Cause.REFUSED, "no folder /x on n2", {"refused": "folder-missing"})])
+    assert bench.row(1).state is State.QUEUED
+    bench.beat()
+    assert (bench.row(1).state, bench.row(1).node) == (State.PLACED, "n1")
+
+
 def test_silence_does_not_count_while_most_nodes_share_it():
     bench = running(others=("n2", "n3"))
     wait(bench, 300, ["n2"])

@@ -20,6 +20,7 @@ from xtreemos.aem.manager.client import JobsClient, OldManager
 from xtreemos.aem.manager.events import AnswerUser, Submitted
 from xtreemos.aem.manager.model import Cause, Ended, Outcome, QueryReply, State
 from xtreemos.aem.options import parse
+from xtreemos.aem.recovery.ends import GRID_STOPPED
 from xtreemos.aem.status import NOT_RESTORED, EarlierAttempt, JobStatus
 from xtreemos.errors import RemoteError, UsageError
 
@@ -186,10 +187,11 @@ def test_a_node_is_told_how_often_a_job_was_queued_again():
     assert (first.restarts, second.restarts) == (0, 1)
 
 
-def test_a_flow_names_the_steps_that_ran_again_after_a_node_failure():
+@pytest.mark.parametrize("reason", ["", GRID_STOPPED])
+def test_a_flow_names_the_steps_that_ran_again_after_a_node_failure(reason):
     vo = Sweeps()
     lost, other = vo.array(2, retry=1)
-    vo.end(lost, None, Cause.LOST)
+    vo.end(lost, None, Cause.LOST, reason=reason)
     vo.end(lost)
     vo.end(other)
     [line] = repetitions(file.read(b'[a]\nrun = "true"', "f.toml"), {"a": {0: vo.status(lost), 1: vo.status(other)}})
