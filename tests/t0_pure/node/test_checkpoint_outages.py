@@ -5,17 +5,22 @@ import errno
 import logging
 import os
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from kits.virtualtime import run_virtual
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.manager.model import Cause
 from xtreemos.aem.recovery.failures import is_file_outage
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.names import job_id
+from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import moments, shelf, volume
 from xtreemos.node.moves.checkpoints import Checkpoints
+from xtreemos.node.moves.keeping import Keeping
 from xtreemos.xtreemfs.client.jobs import following
 from xtreemos.xtreemfs.client.jobs.segment import FilesNotKept
 from xtreemos.xtreemfs.errors import FsError
@@ -67,3 +72,19 @@ def test_a_foreground_job_whose_checkpoint_was_removed_does_not_begin_anew(monke
 
     with pytest.raises(shelf.NoCheckpoint, match="cannot be rolled back"):
         asyncio.run(start())
+
+
+@pytest.mark.parametrize(("number", "is_removed"), [(errno.ENOTCONN, False), (errno.ENOENT, True)])
+def test_a_start_that_fails_in_an_outage_keeps_the_record_that_the_next_attempt_needs(number, is_removed):
+    saver, checkpoints = MagicMock(), AsyncMock()
+    saver.jobs.store.get.return_value = [SimpleNamespace(attempt=1, cause=Cause.EXITED)]
+    running = Running(
+        "jaaaaaaaaaaaa", 1, "alice", "demo", "", "", True, False, False, 0.0, keep_s=10, exit={"code": 75, "errno": number}
+    )
+
+    async def end():
+        Keeping(saver, checkpoints, None).tidy(running)
+        await asyncio.sleep(1)
+
+    run_virtual(end())
+    assert checkpoints.remove.called == is_removed

@@ -53,7 +53,7 @@ def of_record(record: dict[str, Any], *, is_part: bool) -> End:
     """Return the end of a foreground attempt. A part that its node has ended as an orphan is lost."""
     if model.moved_to(record) is not None:
         return End.MOVED
-    if record.get("errno") in OUTAGE_ERRNOS:
+    if is_start_in_outage(record):
         return End.LOST if is_part else End.REFUSED  # other parts may have run
     reason = str(record.get("reason"))
     is_orphaned = is_part and reason.startswith((HUNG_UP, REASON_ORPHANED))
@@ -66,9 +66,14 @@ def of_report(end: model.Ended, *, lacks_parts_end: bool) -> End:
         return End[end.cause.name]
     if model.moved_to(end.exit) is not None:
         return End.PREEMPTED if model.is_preempted(end.exit) else End.MOVED
-    if (end.exit or {}).get("errno") in OUTAGE_ERRNOS:
+    if is_start_in_outage(end.exit or {}):
         return End.REFUSED
     return End.LOST if lacks_parts_end and may_be_of_grid(end.exit or {}) else End.EXITED
+
+
+def is_start_in_outage(record: Mapping[str, Any]) -> bool:
+    """Tell whether an outage has kept init from entering the working folder, so that the program has not run."""
+    return record.get("errno") in OUTAGE_ERRNOS
 
 
 def is_interruption(reason: str) -> bool:

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from xtreemos.aem import keep
 from xtreemos.aem.manager.model import LEASE_S, Cause
+from xtreemos.aem.recovery.ends import is_start_in_outage
 from xtreemos.aem.status import UNSAVED
 from xtreemos.errors import XosError
 from xtreemos.foundation.cancelling import Tasks
@@ -228,7 +229,8 @@ class Keeping(JobHook):
 
     async def _is_final(self, running: Running) -> bool:
         """Tell whether an attempt's exit is its job's end. Until the manager has it, this node's death causes another attempt."""
-        if running.requeue_signal and (running.exit or {}).get("signal") == running.requeue_signal:
+        record = running.exit or {}
+        if is_start_in_outage(record) or (running.requeue_signal and record.get("signal") == running.requeue_signal):
             return False
         for _ in range(round(LEASE_S / CONFIRM_LOOK_S)):
             rows = self._jobs.store.get(running.vo, running.job, running.user)
