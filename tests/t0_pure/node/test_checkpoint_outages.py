@@ -74,16 +74,26 @@ def test_a_foreground_job_whose_checkpoint_was_removed_does_not_begin_anew(monke
         asyncio.run(start())
 
 
-@pytest.mark.parametrize(("number", "is_removed"), [(errno.ENOTCONN, False), (errno.ENOENT, True)])
-def test_a_start_that_fails_in_an_outage_keeps_the_record_that_the_next_attempt_needs(number, is_removed):
+@pytest.mark.parametrize(
+    ("record", "event", "is_removed"),
+    [
+        ({"code": 0}, "reported", True),
+        ({"code": 75, "errno": errno.ENOENT}, "reported", True),
+        ({"code": 75, "errno": errno.ENOTCONN}, "reported", False),
+        ({"code": None, "signal": 9}, "gone", False),
+        ({"code": 0}, "gone", False),
+    ],
+)
+def test_a_foreground_job_keeps_its_checkpoint_until_its_agent_has_a_final_end(record, event, is_removed):
     saver, checkpoints = MagicMock(), AsyncMock()
     saver.jobs.store.get.return_value = [SimpleNamespace(attempt=1, cause=Cause.EXITED)]
-    running = Running(
-        "jaaaaaaaaaaaa", 1, "alice", "demo", "", "", True, False, False, 0.0, keep_s=10, exit={"code": 75, "errno": number}
-    )
+    running = Running("jaaaaaaaaaaaa", 1, "alice", "demo", "", "", True, False, False, 0.0, keep_s=10, exit=record)
 
     async def end():
         Keeping(saver, checkpoints, None).tidy(running)
+        await asyncio.sleep(60)
+        assert not checkpoints.remove.called
+        getattr(running, event).set()
         await asyncio.sleep(1)
 
     run_virtual(end())

@@ -72,6 +72,8 @@ class Running:
     keeper: int | None = None
     """Of such a task: the process whose descendants are the task's."""
     started: asyncio.Event = field(default_factory=asyncio.Event)
+    reported: asyncio.Event = field(default_factory=asyncio.Event)
+    """The follower of its streams has been sent its end."""
     gone: asyncio.Event = field(default_factory=asyncio.Event)
     """It has ended and jobd has forgotten it: its name and folder are free."""
     line: ClientCall | None = None

@@ -20,7 +20,7 @@ from xtreemos.aem.manager.model import LEASE_S, Cause
 from xtreemos.aem.recovery.ends import is_start_in_outage
 from xtreemos.aem.status import UNSAVED
 from xtreemos.errors import XosError
-from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.cancelling import Tasks, until_one_ends
 from xtreemos.foundation.jobd.reasons import REASON_FENCED
 from xtreemos.node.jobs.detached.nodestore import KEEP_ENDED_MAX, KEEP_ENDED_S, Attempt
 from xtreemos.node.jobs.hooks import JobHook
@@ -228,10 +228,14 @@ class Keeping(JobHook):
         self._beside.start(self._remove(running, of_parts), f"remove the checkpoints of {running.key}")
 
     async def _is_final(self, running: Running) -> bool:
-        """Tell whether an attempt's exit is its job's end. Until the manager has it, this node's death causes another attempt."""
+        """Tell whether an attempt's exit is its job's end. Until the manager or the agent has the exit, another attempt may follow."""
         record = running.exit or {}
         if is_start_in_outage(record) or (running.requeue_signal and record.get("signal") == running.requeue_signal):
             return False
+        if not running.detached:
+            await until_one_ends(running.reported.wait(), running.gone.wait())
+            if not running.reported.is_set():
+                return False
         for _ in range(round(LEASE_S / CONFIRM_LOOK_S)):
             rows = self._jobs.store.get(running.vo, running.job, running.user)
             row = next((one for one in rows if (one.attempt, one.cause) == (running.attempt, Cause.EXITED)), None)
