@@ -172,6 +172,24 @@ def test_a_job_hears_of_the_bytes_that_died_with_the_mount_process():
                 assert (loser.drain(), other.drain()) == ({"settled": True, "lost": True, "name": "result"}, WHOLE)
 
 
+def test_a_job_hears_of_an_append_that_the_killed_mount_process_had_not_answered():
+    with FsGrid(mounts=2) as grid:
+        mount = grid.mounts[0]
+        mount.begin_keeping()
+        with jobs_on(grid, mount, "loser.1", "other.1") as (loser, other):
+            other.do("log = appending('synced'); os.write(log, b'1'); os.fsync(log)")
+            loser.do("log = appending('result'); os.write(log, b'1'); os.fsync(log)")
+            assert (grid.paths[1] / "result").read_bytes() == b"1"  # so the next append needs the MRC
+            grid.mrc.pause()
+            loser.begin("os.write(log, b'2')")
+            wait_for(lambda: loser.name in mount.ask("fs.waiting")["jobs"], "the append")
+            mount.kill_and_restart(signal.SIGKILL, meanwhile=grid.mrc.resume)
+            assert loser.result() == "EIO"
+            loser.do("os.write(log, b'3'); os.fsync(log)")
+            assert (grid.paths[1] / "result").read_bytes() == b"13"
+            assert (loser.drain()["lost"], other.drain()) == (True, WHOLE)
+
+
 def test_a_job_hears_that_the_only_osd_has_lost_its_unsynced_bytes_with_the_power():
     with power_grid() as grid, jobs_on(grid, grid.mounts[0], "loser.1", "other.1") as (loser, other):
         other.do("log = appending('synced'); os.write(log, b'1'); os.fsync(log)")

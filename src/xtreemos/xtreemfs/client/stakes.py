@@ -221,7 +221,7 @@ class Stakes:
                 self._lose_for(job, Loss(written_at, name))
 
     def lost_change(self, job: str, ino: int, name: bytes) -> None:
-        """A job's asynchronous change of an inode, or of a name in that directory, is lost."""
+        """A job's asynchronous or unanswered change of an inode, or of a name in that directory, is lost."""
         if job := ALL_JOBS if self._all_jobs_as_one else job:
             self._lose_for(job, Loss(self._written.get(ino, {}).get(job, time.time()), self._inodes.path_of(ino, name)))
 

@@ -36,6 +36,7 @@ from xtreemos.xtreemfs.client.ledger import LEDGER_BYTES, Ledger
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.client.session.connection import within
+from xtreemos.xtreemfs.client.stakes import Stakes
 from xtreemos.xtreemfs.directory import Directory
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse import syscalls
@@ -335,14 +336,17 @@ def doubt_repeated(operations: Operations) -> None:
     """Have changes that must not be done twice answered EIO when they come again: of names if they look as if they had been done, appends always."""
     for op, (name, _encode) in ROUTES.items():
         if op == Op.WRITE:
-            setattr(operations, name, _appending_once(operations.write))
+            setattr(operations, name, _appending_once(operations.write, operations.client.stakes))
         elif op in ONCE_OPS and op != Op.RENAME2:  # which has RENAME's method
             setattr(operations, name, _doubting(getattr(operations, name)))
 
 
-def _appending_once(write: Callable[[m.Write], Any]) -> Callable[[m.Write], Any]:
+def _appending_once(write: Callable[[m.Write], Any], stakes: Stakes) -> Callable[[m.Write], Any]:
     def appending_once(request: m.Write) -> Any:
         if request.unique & UNIQUE_RESEND and request.flags & os.O_APPEND:
+            # The ledger knows only of bytes that were taken, and many programs ignore the errors of their writes.
+            log.warning("an unanswered append to inode %x is refused, and may be lost", request.nodeid)
+            stakes.lost_change(stakes.changed(request.pid, request.nodeid), request.nodeid, b"")
             raise FuseError(errno.EIO)
         return write(request)
 
