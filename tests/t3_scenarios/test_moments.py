@@ -11,6 +11,7 @@ import os
 import random
 import shlex
 import signal
+import threading
 
 import pytest
 
@@ -23,8 +24,9 @@ from xtreemos.node.moves import inputs, writers
 from xtreemos.node.moves.moments import Moments
 from xtreemos.node.moves.undoing import FilesCannotGoBack, Terms
 from xtreemos.node.moves.volume import acting_as, folder_of
+from xtreemos.xtreemfs.authorship import CLAIM_NS
 from xtreemos.xtreemfs.client.jobs.segment import SMALL_BYTES, FilesNotKept
-from xtreemos.xtreemfs.notes import COPIED_BYTES, notes_in
+from xtreemos.xtreemfs.notes import COPIED_BYTES, line_of, notes_in
 
 pytestmark = [*on_mounts(timeout_s=120), pytest.mark.integrity]
 
@@ -412,6 +414,41 @@ def test_a_new_file_whose_later_mtimes_were_lost_with_its_node_is_still_the_jobs
     job.far(f"touch -d @{created_at} new")
     job.go_back(moment)
     assert job.files() == ""
+
+
+@pytest.mark.parametrize("slow", ["record", "lease"])
+def test_an_append_that_has_waited_longer_than_its_claim_is_still_the_jobs_if_the_node_then_fails(job, slow):
+    job.does("echo 0 > log")
+    step = job.start("sh", "-c", "exec 3>> log; while echo; read _; do echo 1 >&3; done")
+    moment = job.take()
+
+    def notes():
+        return list(notes_in(job.kept("cat moments/*/*.notes").encode().splitlines()))
+
+    def is_recorded(note):
+        return note.activity is not None and any(run.last_ns == mtime_ns for run in note.activity.runs)
+
+    def append():
+        step()
+        return int(job.other("stat -c %.9Y log").replace(".", ""))
+
+    def wait_for_last_record():
+        wait_for(lambda: any(map(is_recorded, found := notes())) and not found[-1].activity.until_ns, "the end of the claim")
+
+    mtime_ns = append()
+    wait_for_last_record()
+    if slow == "lease":
+        job.far("cat log")
+    for process in job.node.grid.osds if slow == "record" else [job.nodes[1].mount]:
+        process.pause()
+        threading.Timer(CLAIM_NS / 10**9 + 0.5, process.resume).start()
+    mtime_ns = append()
+    wait_for_last_record()
+
+    before = itertools.takewhile(lambda note: not is_recorded(note), notes())
+    job.kept(f"truncate -s {sum(len(line_of(note)) for note in before)} moments/*/*.notes")  # as if the node had failed here
+    said = job.go_back(moment)
+    assert job.other("cat log") == "0\n", said
 
 
 def test_the_version_of_another_program_counts_even_if_the_job_has_replaced_it_again(job):

@@ -33,7 +33,7 @@ from xtreemos.xtreemfs.client.jobs.results import ResultSync, unless_stalled
 from xtreemos.xtreemfs.client.jobs.roll import Roll, job_of
 from xtreemos.xtreemfs.client.jobs.segment import GAP_SUFFIX, FilesNotKept, Followed, Segment
 from xtreemos.xtreemfs.client.jobs.within import FULL, Within
-from xtreemos.xtreemfs.client.operations.files import locked_by, place_of
+from xtreemos.xtreemfs.client.operations.files import Unclaimed, locked_by, place_of
 from xtreemos.xtreemfs.client.operations.names import EXCHANGE
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.fuse import constants as c
@@ -90,6 +90,7 @@ class Following:
         self._uids.update(one.uid for one in self._roll.entries.values())
         self._writers.clear()
         self._operations.files.report_writes(self._written if self._segments else None)
+        self._operations.files.check_claims(self._check_claim if self._segments else None)
 
     # ---------------------------------------------------------------------------------------------------------- requests
 
@@ -188,6 +189,25 @@ class Following:
         inode = self._client.inodes.get(ino)
         return (inode is not None and inode.kernel.backing is not None) or ino in self._client.passthrough.lent
 
+    def _segment_of(self, q: m.Write, ino: int) -> Segment | None:
+        """Return the segment in which a program's write to a file is recorded."""
+        if q.uid not in self._uids:
+            return None
+        segment = self._segments.get(self._undoing[q.pid][0] if q.pid in self._undoing else self._job_of(q))
+        return segment if segment is not None and segment.has(ino, Depth.NAME) else None
+
+    def _check_claim(self, q: m.Write, inode: Inode) -> None:
+        """If the node failed after a write without a claim, a rollback would take the write for another program's."""
+        segment = self._segment_of(q, inode.ino)
+        if segment is None or segment.has_gap or segment.recording.has_claim(inode.ino):
+            return
+
+        async def claim() -> None:
+            with self.waiting(q):
+                await segment.recording.claim(inode.ino)
+
+        raise Unclaimed(claim)
+
     def _written(self, q: m.Write, inode: Inode, found_ns: int) -> None:
         """Record a write as its job's. The kernel does not say whose mapping a page is of: it counts for each job that could have one."""
         if q.write_flags & c.WRITE_CACHE:
@@ -196,9 +216,8 @@ class Following:
                 for job, one in self._segments.items()
                 if one.has(inode.ino, Depth.BYTES) or (job in self._inherited and inode.opened.writer in (None, one.followed.uid))
             ]
-        elif q.uid in self._uids:
-            segment = self._segments.get(self._undoing[q.pid][0] if q.pid in self._undoing else self._job_of(q))
-            segments = [segment] if segment is not None and segment.has(inode.ino, Depth.NAME) else []
+        elif (own := self._segment_of(q, inode.ino)) is not None:
+            segments = [own]
         else:
             return
         for segment in segments:

@@ -16,6 +16,7 @@ from xtreemos.xtreemfs.fuse.errors import FuseError
 log = logging.getLogger(__name__)
 
 EVERY_S: Final = 1.0
+CLAIM_TRIES: Final = 2  # a claim counts from before its record, so one that has waited for the end of an outage has expired
 
 
 class Recording:
@@ -53,8 +54,9 @@ class Recording:
     async def claim(self, ino: int) -> None:
         """Return when the job may change a file."""
         async with self._turn:
-            if not self.has_claim(ino):
-                await self._record(is_open=True)
+            for _try in range(CLAIM_TRIES):
+                if self.has_claim(ino) or not await self._record(is_open=True):
+                    break
         self._tick_soon(EVERY_S)
 
     @contextlib.contextmanager
@@ -94,8 +96,9 @@ class Recording:
         finally:
             self._is_ticking = False
 
-    async def _record(self, *, is_open: bool) -> None:
-        now_ns = self._now_ns()
+    async def _record(self, *, is_open: bool) -> bool:
+        """Return whether the record is on the disks."""
+        now_ns, is_written = self._now_ns(), False
         from_ns = max(now_ns - CLAIM_NS, min(self._under_way_ns, default=now_ns))
         activity = self._tracker.record(from_ns, now_ns + CLAIM_NS if is_open else 0)
         self._until_ns = min(self._until_ns, activity.until_ns)
@@ -107,4 +110,6 @@ class Recording:
             log.info("a job's changes are not recorded: %r", error)
         else:
             self._tracker.recorded(activity)
+            is_written = True
         self._until_ns, self._idle = activity.until_ns, set(activity.idle)
+        return is_written

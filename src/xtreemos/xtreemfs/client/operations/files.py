@@ -307,6 +307,13 @@ class Opening:
         return self.handles.unlock_all(session, inode, ending) if ending else None
 
 
+class Unclaimed(Exception):
+    """A job's claim (`xtreemfs.authorship`) has ended while its write waited for the lease. Nothing was written; `claim` makes a new one."""
+
+    def __init__(self, claim: Callable[[], Awaitable[None]]) -> None:
+        self.claim = claim
+
+
 class Files:
     """read, write, flush, fsync."""
 
@@ -315,10 +322,16 @@ class Files:
         self.leases = leases
         self.on_written: Callable[[m.Write, Inode, int], None] | None = None
         """Called under the lease after each write, with the mtime that the file had before; 0 if it was empty."""
+        self.check_claim: Callable[[m.Write, Inode], None] | None = None
+        """Called under the lease before a write that may have waited for it. Raises Unclaimed."""
 
     def report_writes(self, on_written: Callable[[m.Write, Inode, int], None] | None) -> None:
         """Set `on_written`."""
         self.on_written = on_written
+
+    def check_claims(self, check_claim: Callable[[m.Write, Inode], None] | None) -> None:
+        """Set `check_claim`."""
+        self.check_claim = check_claim
 
     def handlers(self) -> dict[str, Handler]:
         """Return operation -> method."""
@@ -442,7 +455,11 @@ class Files:
     async def _write_or_note(self, session: Session, handle: FileHandle, inode: Inode, q: m.Write) -> int:
         """Remember a lack of space for the end of the writer's job."""
         try:
-            return await self._write_later(session.successor(inode.ino), handle, inode, q)
+            try:
+                return await self._write_later(session.successor(inode.ino), handle, inode, q, checks_claim=True)
+            except Unclaimed as lapse:
+                await lapse.claim()  # not under the lease: the volume of the notes may be away, and a recall must not wait for it
+            return await self._write_later(session.successor(inode.ino), handle, inode, q, checks_claim=False)
         except FuseError as error:
             if error.errno in NO_ROOM and not q.write_flags & c.WRITE_CACHE:
                 self.client.stakes.refused(q.pid, inode.ino, error.errno)
@@ -495,7 +512,7 @@ class Files:
         length = await self.client.data_of(inode).room_for(place_of(inode, q), len(q.data))
         return q if length == len(q.data) else msgspec.structs.replace(q, data=q.data[:length])
 
-    async def _write_later(self, session: Session, handle: FileHandle, inode: Inode, q: m.Write) -> int:
+    async def _write_later(self, session: Session, handle: FileHandle, inode: Inode, q: m.Write, *, checks_claim: bool) -> int:
         client = self.client
         back = bool(q.write_flags & c.WRITE_CACHE)
         if not back:
@@ -505,6 +522,8 @@ class Files:
         async def work(go: h.Go) -> int:
             self.handles.check_locks(handle)
             fitting = q if back else await self._fitting(inode, q)
+            if checks_claim and not back and self.check_claim is not None:
+                self.check_claim(q, inode)
             write = partial(self._take_write, handle, inode, fitting)
             if is_append(handle, q) and inode.kernel.pages:
                 written = await client.pages.append(inode, write)
