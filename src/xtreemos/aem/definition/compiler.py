@@ -37,7 +37,7 @@ def compiled(job: JobDefinition, context: Mapping[str, Any], *, queues_parts: bo
     if job.image_ref or job.node:  # the parser has judged everything else
         job = conflicts.settled(job, detached=context["detached"], is_resolved=True)
     if job.nodes and job.keep_s is not None and not queues_parts:
-        raise TryLater("--checkpoint-every with --nodes needs a job manager of this version, and none answers", "see `xos nodes`")
+        raise TryLater("--checkpoint-every with --nodes needs a newer job manager", "have the core nodes upgraded")
     return _spec(job, context, queues_parts=queues_parts)
 
 

@@ -1,12 +1,16 @@
 """Which errors a submission waits out."""
 
 import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from kits.virtualtime import run_virtual
 from xtreemos.aem.agent.login.network import Offline
+from xtreemos.aem.agent.runs.submission import submitting
 from xtreemos.aem.agent.runs.submission.outage import WAIT_S_MAX, OutageWait
+from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.manager.client import QueueFull, SubmitUnknown
 from xtreemos.aem.manager.model import NoManager
 from xtreemos.errors import PermissionRefused, UsageError
@@ -59,3 +63,11 @@ def test_other_errors_are_reported_at_once(error):
 def test_a_long_outage_and_that_of_another_site_are_reported(how):
     with pytest.raises(NoManager):
         warnings_after(NoManager("down"), **how)
+
+
+def test_a_parallel_job_with_checkpoints_waits_for_the_manager():
+    job = JobDefinition(argv=["true"], nodes=2, keep_s=10.0)
+    core = SimpleNamespace(resolved=AsyncMock(return_value=job))
+    detached = SimpleNamespace(features=AsyncMock(side_effect=NoManager("down")))
+    with pytest.raises(NoManager):
+        run_virtual(submitting.job_of(job, None, core, detached))

@@ -66,7 +66,7 @@ async def job_of(chosen: JobDefinition, hello: Hello, core: AgentCore, detached:
     stated_in = ("document", "the JSDL document, or an option") if names_document(chosen) else ("option", "option")
     chosen, script = await with_document(chosen, hello)
     chosen = await core.resolved(chosen, hello)
-    queues_parts = bool(chosen.nodes) and await _queues_parts(detached)
+    queues_parts = bool(chosen.nodes) and await _queues_parts(detached, is_needed=chosen.keep_s is not None)
     spec = describe(chosen, hello, core.vo, core.user, detached=True, queues_parts=queues_parts)
     spec = await entered(core.registry, spec, keeps_folder=chosen.cwd is not None)
     if chosen.notify:
@@ -131,11 +131,16 @@ def folder_warning(spec: JobSpec) -> str:
     )
 
 
-async def _queues_parts(detached: Detached) -> bool:
-    """Tell whether the manager lets a parallel job wait for its nodes. Otherwise the driver waits by itself."""
+async def _queues_parts(detached: Detached, *, is_needed: bool) -> bool:
+    """Tell whether the manager lets a parallel job wait for its nodes. Otherwise the driver waits by itself.
+
+    Raises NoManager if the job needs the answer; the submission then waits for the end of the outage.
+    """
     try:
         return PARTS in await detached.features()
     except NoManager:
+        if is_needed:
+            raise
         return False  # the VO's log accepts submissions without a manager
 
 
