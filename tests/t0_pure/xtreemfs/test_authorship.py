@@ -2,6 +2,9 @@
 
 import asyncio
 
+import pytest
+
+from kits.virtualtime import run_virtual
 from xtreemos.foundation.datemarks import mark_of
 from xtreemos.xtreemfs.authorship import IDLE_NS, Authorship, Tracker
 from xtreemos.xtreemfs.client.jobs.recording import Recording
@@ -71,6 +74,44 @@ def test_a_busy_jobs_last_claim_leaves_out_a_file_that_it_has_not_appended_to_la
         assert (recording.has_claim(FILE), shared(FILE)) == (True, False), "the job's own last write is rolled back"
 
     asyncio.run(scenario())
+
+
+def recording_with(delays_s):
+    """Return a recording whose records take so long, the last delay for ever, and a judge of a change that is made now."""
+    records, loop = [], asyncio.get_running_loop()
+
+    def now_ns():
+        return int((1000 + loop.time()) * 10**9)
+
+    async def write(activity):
+        await asyncio.sleep(delays_s[min(len(records), len(delays_s) - 1)])
+        records.append(activity)
+
+    return Recording(write, now_ns, asyncio.ensure_future), lambda: not of(*records).is_shared(FILE, now_ns(), [AT_MOMENT])
+
+
+@pytest.mark.parametrize("delays_s", [[60, 0.01], [60, 20, 0.01], [5], [4, 9, 30]])
+def test_a_change_is_claimed_however_slow_the_records_are(delays_s):
+    async def scenario():
+        recording, is_own = recording_with(delays_s)
+        await asyncio.wait_for(recording.claim(FILE), 600)
+        assert is_own()
+
+    run_virtual(scenario())
+
+
+def test_a_claim_lasts_as_long_as_a_change_is_under_way():
+    async def scenario():
+        recording, is_own = recording_with([0.01])
+        recording.appends_to(FILE)
+        await recording.claim(FILE)
+        with recording.changing(FILE):
+            await asyncio.sleep(60)
+            assert is_own()
+        await asyncio.sleep(5)
+        assert not is_own()
+
+    run_virtual(scenario())
 
 
 def test_a_time_that_the_job_has_set_does_not_cover_the_writes_of_others():

@@ -19,7 +19,7 @@ import inspect
 import logging
 import os
 import stat
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -166,7 +166,7 @@ class Following:
                 raise
         inode = await segment.within.inode(_target(q)) if _may_set_mtime(q) else None
         found_ns = inode.size and inode.mtime_ns if inode is not None else 0
-        with segment.recording.changing():
+        with segment.recording.changing(_target(q)):
             answer = handler(q)
             answer = await answer if inspect.isawaitable(answer) else answer
         if inode is not None and stat.S_IFMT(inode.mode) in RECORDED:
@@ -202,11 +202,14 @@ class Following:
         if segment is None or segment.has_gap or segment.recording.has_claim(inode.ino):
             return
 
-        async def claim() -> None:
+        @contextlib.asynccontextmanager
+        async def claimed() -> AsyncIterator[None]:
             with self.waiting(q):
                 await segment.recording.claim(inode.ino)
+            with segment.recording.changing(inode.ino):
+                yield
 
-        raise Unclaimed(claim)
+        raise Unclaimed(claimed)
 
     def _written(self, q: m.Write, inode: Inode, found_ns: int) -> None:
         """Record a write as its job's. The kernel does not say whose mapping a page is of: it counts for each job that could have one."""

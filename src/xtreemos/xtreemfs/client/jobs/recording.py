@@ -7,6 +7,7 @@ import contextlib
 import errno
 import logging
 import secrets
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
@@ -16,7 +17,6 @@ from xtreemos.xtreemfs.fuse.errors import FuseError
 log = logging.getLogger(__name__)
 
 EVERY_S: Final = 1.0
-CLAIM_TRIES: Final = 2  # a claim counts from before its record, so one that has waited for the end of an outage has expired
 
 
 class Recording:
@@ -33,7 +33,10 @@ class Recording:
         self._idle: set[int] = set()
         """The files that the latest record, or one under way, leaves out of its claim."""
         self._is_ticking = self._is_gone = False
-        self._under_way_ns: list[int] = []
+        self._under_way: list[tuple[int, int]] = []
+        """Rows of (when a change began, its inode)."""
+        self._took_ns = deque([0], maxlen=2)
+        """How long the latest two records took. The shorter time lengthens a claim, so that a slow volume cannot stop a job's writes."""
 
     def appends_to(self, ino: int) -> None:
         """See `Tracker.appends_to`."""
@@ -52,21 +55,20 @@ class Recording:
         return self._is_gone or (self._active_ns < self._until_ns and ino not in self._idle)
 
     async def claim(self, ino: int) -> None:
-        """Return when the job may change a file."""
+        """Return when the job may change a file. A claim counts from before its record, so one that has outwaited an outage is repeated."""
         async with self._turn:
-            for _try in range(CLAIM_TRIES):
-                if self.has_claim(ino) or not await self._record(is_open=True):
-                    break
+            while not self.has_claim(ino):
+                await self._record(is_open=True)
         self._tick_soon(EVERY_S)
 
     @contextlib.contextmanager
-    def changing(self) -> Iterator[None]:
-        """A change is under way whose mtime is not known yet, so claims reach back to its beginning."""
-        self._under_way_ns.append(began_ns := self._now_ns())
+    def changing(self, ino: int) -> Iterator[None]:
+        """A change is under way whose mtime is not known yet, so claims reach back to its beginning and are renewed until its end."""
+        self._under_way.append(change := (self._now_ns(), ino))
         try:
             yield
         finally:
-            self._under_way_ns.remove(began_ns)
+            self._under_way.remove(change)
 
     def changed(self, ino: int, found_ns: int, left_ns: int, *, is_set: bool = False) -> None:
         """See `Tracker.changed`. Stores into a mapping come without a claim, and are recorded at once."""
@@ -92,15 +94,16 @@ class Recording:
                 await asyncio.sleep(pause_s)
                 pause_s = EVERY_S
                 async with self._turn:
-                    await self._record(is_open=self._now_ns() - self._active_ns < IDLE_NS)
+                    await self._record(is_open=bool(self._under_way) or self._now_ns() - self._active_ns < IDLE_NS)
         finally:
             self._is_ticking = False
 
-    async def _record(self, *, is_open: bool) -> bool:
-        """Return whether the record is on the disks."""
-        now_ns, is_written = self._now_ns(), False
-        from_ns = max(now_ns - CLAIM_NS, min(self._under_way_ns, default=now_ns))
-        activity = self._tracker.record(from_ns, now_ns + CLAIM_NS if is_open else 0)
+    async def _record(self, *, is_open: bool) -> None:
+        now_ns = from_ns = self._now_ns()
+        for began_ns, ino in self._under_way:
+            self._tracker.wants(ino, now_ns)
+            from_ns = min(from_ns, max(began_ns, now_ns - CLAIM_NS))
+        activity = self._tracker.record(from_ns, now_ns + CLAIM_NS + min(self._took_ns) if is_open else 0)
         self._until_ns = min(self._until_ns, activity.until_ns)
         self._idle.update(activity.idle)
         try:
@@ -108,8 +111,9 @@ class Recording:
         except FuseError as error:
             self._is_gone = error.errno == errno.ESTALE  # the notes were removed with the last checkpoint that needed them
             log.info("a job's changes are not recorded: %r", error)
+            self._until_ns = activity.until_ns and self._now_ns() + CLAIM_NS
         else:
             self._tracker.recorded(activity)
-            is_written = True
-        self._until_ns, self._idle = activity.until_ns, set(activity.idle)
-        return is_written
+            self._took_ns.append(self._now_ns() - now_ns)
+            self._until_ns = activity.until_ns
+        self._idle = set(activity.idle)

@@ -308,10 +308,10 @@ class Opening:
 
 
 class Unclaimed(Exception):
-    """A job's claim (`xtreemfs.authorship`) has ended while its write waited for the lease. Nothing was written; `claim` makes a new one."""
+    """A job's claim (`xtreemfs.authorship`) has ended while its write waited for the lease. Nothing was written; `claimed` keeps a new one."""
 
-    def __init__(self, claim: Callable[[], Awaitable[None]]) -> None:
-        self.claim = claim
+    def __init__(self, claimed: Callable[[], contextlib.AbstractAsyncContextManager[None]]) -> None:
+        self.claimed = claimed
 
 
 class Files:
@@ -455,15 +455,21 @@ class Files:
     async def _write_or_note(self, session: Session, handle: FileHandle, inode: Inode, q: m.Write) -> int:
         """Remember a lack of space for the end of the writer's job."""
         try:
-            try:
-                return await self._write_later(session.successor(inode.ino), handle, inode, q, checks_claim=True)
-            except Unclaimed as lapse:
-                await lapse.claim()  # not under the lease: the volume of the notes may be away, and a recall must not wait for it
-            return await self._write_later(session.successor(inode.ino), handle, inode, q, checks_claim=False)
+            return await self._write_claimed(session, handle, inode, q)
         except FuseError as error:
             if error.errno in NO_ROOM and not q.write_flags & c.WRITE_CACHE:
                 self.client.stakes.refused(q.pid, inode.ino, error.errno)
             raise
+
+    async def _write_claimed(self, session: Session, handle: FileHandle, inode: Inode, q: m.Write) -> int:
+        """Renew a job's claim outside the lease: the volume of the notes may be away, and a recall must not wait for it."""
+        claimed: Callable[[], contextlib.AbstractAsyncContextManager[None]] = contextlib.nullcontext
+        while True:
+            try:
+                async with claimed():
+                    return await self._write_later(session.successor(inode.ino), handle, inode, q)
+            except Unclaimed as lapse:
+                claimed = lapse.claimed
 
     def _write_now(self, handle: FileHandle, inode: Inode, q: m.Write) -> int | Awaitable[int]:
         """Take the bytes of a write under the WRITE lease, and have it answered at once if the kernel's pages have them."""
@@ -512,7 +518,7 @@ class Files:
         length = await self.client.data_of(inode).room_for(place_of(inode, q), len(q.data))
         return q if length == len(q.data) else msgspec.structs.replace(q, data=q.data[:length])
 
-    async def _write_later(self, session: Session, handle: FileHandle, inode: Inode, q: m.Write, *, checks_claim: bool) -> int:
+    async def _write_later(self, session: Session, handle: FileHandle, inode: Inode, q: m.Write) -> int:
         client = self.client
         back = bool(q.write_flags & c.WRITE_CACHE)
         if not back:
@@ -522,7 +528,7 @@ class Files:
         async def work(go: h.Go) -> int:
             self.handles.check_locks(handle)
             fitting = q if back else await self._fitting(inode, q)
-            if checks_claim and not back and self.check_claim is not None:
+            if not back and self.check_claim is not None:
                 self.check_claim(q, inode)
             write = partial(self._take_write, handle, inode, fitting)
             if is_append(handle, q) and inode.kernel.pages:
