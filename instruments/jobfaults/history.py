@@ -87,6 +87,8 @@ class Submission:
     results: dict[str, str] = field(default_factory=dict)
     marked: tuple[str, ...] = ()
     """The results in a copied folder that are dated as possibly unfinished."""
+    messages: str = ""
+    """The standard error of its command, with the notices about each attempt of a foreground job. It is evidence, and is not judged."""
 
 
 @dataclass(frozen=True, slots=True)

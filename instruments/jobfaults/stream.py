@@ -75,6 +75,7 @@ class Stream:
             continue
         submission = Submission(order, self._testbed.now_s())
         done = self._type(order, f"cd {folder}\n{order.command(kind.script)}")
+        submission = replace(submission, messages=done.stderr.decode(errors="replace"))
         output, reason = done.stdout.decode(errors="replace"), f"exit code {done.returncode}: {one_line(done.stderr)}"
         if self._given_up.is_set():
             return replace(submission, reason=reason)
