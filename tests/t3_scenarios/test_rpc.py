@@ -67,6 +67,18 @@ def test_a_call_is_answered_and_the_kernel_names_the_caller(tmp_path):
     assert run(work, tmp_path) == {"got": {"a": [1, None, b"x"]}, "uid": os.getuid()}
 
 
+def test_an_end_that_offers_no_method_confirms_what_it_has_read(tmp_path):
+    async def ask_back(call):
+        return await call.peer.has_read_all()
+
+    async def work(peer, _server):
+        confirmed = await peer.call("ask_back")
+        peer.close()
+        return confirmed, await peer.has_read_all()
+
+    assert run(work, tmp_path, {"ask_back": ask_back}) == (True, False)
+
+
 def test_a_connection_that_is_closed_has_ended_also_if_the_other_side_is_stopped():
     async def work():
         with socket.create_server(("127.0.0.1", 0)) as stopped:  # takes connections, and reads nothing

@@ -11,6 +11,7 @@ import pytest
 
 from kits.grid import Grid, own_lab, until
 from kits.parts import RING
+from xtreemos.foundation.paths import RPC_PORT
 
 ROUNDS = int(os.environ.get("XOS_KEEP_ROUNDS", "2"))
 FIRST = int(os.environ.get("XOS_SIM_FIRST", "0"))
@@ -184,6 +185,22 @@ def test_the_last_part_goes_on_in_the_foreground_without_the_input_of_part_0(thr
     script = "until grep -q 'resumes from the checkpoint' err || [ -s code ]; do sleep 0.1; done; touch end"
     said = three.out(f"cd fore; {script}; until [ -s code ]; do sleep 0.1; done; cat err", timeout_s=BACK_S)
     assert three.out("cd fore; echo $(cat code; sort out)") == "0 3000000 late p0 p1\n", said
+
+
+@pytest.mark.timeout(600)
+def test_a_foreground_job_whose_end_is_lost_in_a_cut_goes_on_from_its_checkpoint(three):
+    program = "echo $XOS_NODE >node; until [ -e end ]; do sleep 0.1; done; echo end >>log"
+    line = f"xos run --keep 1s --on 'node!=n1' -- sh -c '{program}' </dev/null 2>err; echo $? >code"
+    node = three.out(f"mkdir unheard; cd unheard; ({line}) >/dev/null 2>&1 & until [ -s node ]; do sleep 0.1; done; cat node").strip()
+    wait_checkpoint(three, time.time())
+    chain = "add table ip cut; add chain ip cut out { type filter hook output priority 0; }"
+    three.out(f"nft '{chain}; add rule ip cut out tcp sport {RPC_PORT} drop'", node=node, user=None)
+    try:
+        said = three.out("cd unheard; touch end; until [ -s code ]; do sleep 0.1; done; cat err", timeout_s=BACK_S)
+    finally:
+        three.out("nft delete table ip cut", node=node, user=None)
+    assert three.out("cd unheard; echo $(cat code log)") == "0 end\n", said
+    assert "resumes from the checkpoint" in said
 
 
 def test_only_a_failed_restarted_job_stands_for_its_checkpoint(three):

@@ -445,6 +445,15 @@ class Peer:
         finally:
             call.close()
 
+    async def has_read_all(self) -> bool:
+        """Tell whether the other end has read all that was sent so far. No release offers this method; the refusal is the proof."""
+        try:
+            with contextlib.suppress(RemoteError):
+                await self.call("receipt")
+        except Unreachable:
+            return False
+        return True
+
     @property
     def takes_more(self) -> bool:
         """Whether `drain` would return at once."""

@@ -80,6 +80,7 @@ def test_a_foreground_job_whose_checkpoint_was_removed_does_not_begin_anew(monke
         ({"code": 0}, "reported", True),
         ({"code": 75, "errno": errno.ENOENT}, "reported", True),
         ({"code": 75, "errno": errno.ENOTCONN}, "reported", False),
+        ({"code": 0}, "cut", False),
         ({"code": None, "signal": 9}, "gone", False),
         ({"code": 0}, "gone", False),
     ],
@@ -93,7 +94,10 @@ def test_a_foreground_job_keeps_its_checkpoint_until_its_agent_has_a_final_end(r
         Keeping(saver, checkpoints, None).tidy(running)
         await asyncio.sleep(60)
         assert not checkpoints.remove.called
-        getattr(running, event).set()
+        if event == "gone":
+            running.gone.set()
+        else:
+            running.note_reported(SimpleNamespace(has_read_all=AsyncMock(return_value=event != "cut")))
         await asyncio.sleep(1)
 
     run_virtual(end())

@@ -901,7 +901,7 @@ class LocalJobs:
             with self._followers.following(call.peer, waits=bool(running.agent_roams and self.away_bounds().wait_s)):
                 line = await self._lines.open(running, wanted, is_starter="steal" not in params)
                 result = running.told(await self._reviewed(running, call, await self._lines.join(call, line, running.key)))
-            running.reported.set()
+            running.note_reported(call.peer)
             # The caller is told first: should this daemon die now, jobd still has the end, and recovery records it.
             # A later attempt is listed for as long as a lost one may be (see `orphans`).
             if not running.detached and (running.attempt == 1 or running.has_moved):

@@ -24,7 +24,7 @@ from xtreemos.node.jobs.lease import Lease
 from xtreemos.vo.model import AWAY_S_MAX
 
 if TYPE_CHECKING:
-    from xtreemos.fabric.rpc import ClientCall, ServerCall
+    from xtreemos.fabric.rpc import ClientCall, Peer, ServerCall
 
 DYING_S = 120.0  # a program that outlives SIGTERM for longer has not taken it as a request to end
 SANDBOX = 0  # attempts of jobs count from 1
@@ -74,6 +74,8 @@ class Running:
     started: asyncio.Event = field(default_factory=asyncio.Event)
     reported: asyncio.Event = field(default_factory=asyncio.Event)
     """The follower of its streams has been sent its end."""
+    reported_to: Peer | None = None
+    """The connection of that follower."""
     gone: asyncio.Event = field(default_factory=asyncio.Event)
     """It has ended and jobd has forgotten it: its name and folder are free."""
     line: ClientCall | None = None
@@ -305,6 +307,11 @@ class Running:
         """Somebody waits for it from now on, and has its `streams`."""
         self.attached += 1
         self.follower = call if streams else self.follower
+
+    def note_reported(self, peer: Peer) -> None:
+        """Its end is sent over this connection."""
+        self.reported_to = peer
+        self.reported.set()
 
     def detach(self, call: ServerCall) -> None:
         """That call has ended."""

@@ -234,7 +234,7 @@ class Keeping(JobHook):
             return False
         if not running.detached:
             await until_one_ends(running.reported.wait(), running.gone.wait())
-            if not running.reported.is_set():
+            if running.reported_to is None or not await running.reported_to.has_read_all():
                 return False
         for _ in range(round(LEASE_S / CONFIRM_LOOK_S)):
             rows = self._jobs.store.get(running.vo, running.job, running.user)
