@@ -77,7 +77,7 @@ def test_a_busy_jobs_last_claim_leaves_out_a_file_that_it_has_not_appended_to_la
 
 
 def recording_with(delays_s):
-    """Return a recording whose records take so long, the last delay for ever, and a judge of a change that is made now."""
+    """Return a recording whose records take so long, the last delay for ever, and a judge of a change that is made after some seconds."""
     records, loop = [], asyncio.get_running_loop()
 
     def now_ns():
@@ -87,15 +87,18 @@ def recording_with(delays_s):
         await asyncio.sleep(delays_s[min(len(records), len(delays_s) - 1)])
         records.append(activity)
 
-    return Recording(write, now_ns, asyncio.ensure_future), lambda: not of(*records).is_shared(FILE, now_ns(), [AT_MOMENT])
+    def is_own(after_s=0):
+        return not of(*records).is_shared(FILE, now_ns() + after_s * 10**9, [AT_MOMENT])
+
+    return Recording(write, now_ns, asyncio.ensure_future), is_own
 
 
-@pytest.mark.parametrize("delays_s", [[60, 0.01], [60, 20, 0.01], [5], [4, 9, 30]])
+@pytest.mark.parametrize("delays_s", [[60, 0.01], [60, 20, 0.01], [600, 300, 0.01], [5], [4, 9, 30]])
 def test_a_change_is_claimed_however_slow_the_records_are(delays_s):
     async def scenario():
         recording, is_own = recording_with(delays_s)
-        await asyncio.wait_for(recording.claim(FILE), 600)
-        assert is_own()
+        await asyncio.wait_for(recording.claim(FILE), 1000)
+        assert (is_own(), is_own(after_s=7)) == (True, False)
 
     run_virtual(scenario())
 

@@ -151,10 +151,11 @@ class Following:
     async def _noted(
         self, job: str, segment: Segment, q: Any, deepest: Depth, handler: Callable[[Any], Any], *, makes: bool
     ) -> Any:
+        needs_claim = makes or isinstance(q, m.Write) or _may_set_mtime(q)
         try:
             with self.waiting(q):
                 await self._note(segment, q, deepest)
-                if (makes or isinstance(q, m.Write) or _may_set_mtime(q)) and not segment.recording.has_claim(_target(q)):
+                if needs_claim and not segment.recording.has_claim(_target(q)):
                     await segment.recording.claim(_target(q))
         except FuseError as error:
             if error.errno in FULL and q.pid not in self._undoing:
@@ -166,7 +167,7 @@ class Following:
                 raise
         inode = await segment.within.inode(_target(q)) if _may_set_mtime(q) else None
         found_ns = inode.size and inode.mtime_ns if inode is not None else 0
-        with segment.recording.changing(_target(q)):
+        with segment.recording.changing(_target(q)) if needs_claim else contextlib.nullcontext():
             answer = handler(q)
             answer = await answer if inspect.isawaitable(answer) else answer
         if inode is not None and stat.S_IFMT(inode.mode) in RECORDED:

@@ -7,7 +7,6 @@ import contextlib
 import errno
 import logging
 import secrets
-from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
@@ -35,8 +34,6 @@ class Recording:
         self._is_ticking = self._is_gone = False
         self._under_way: list[tuple[int, int]] = []
         """Rows of (when a change began, its inode)."""
-        self._took_ns = deque([0], maxlen=2)
-        """How long the latest two records took. The shorter time lengthens a claim, so that a slow volume cannot stop a job's writes."""
 
     def appends_to(self, ino: int) -> None:
         """See `Tracker.appends_to`."""
@@ -55,10 +52,17 @@ class Recording:
         return self._is_gone or (self._active_ns < self._until_ns and ino not in self._idle)
 
     async def claim(self, ino: int) -> None:
-        """Return when the job may change a file. A claim counts from before its record, so one that has outwaited an outage is repeated."""
+        """Return when the job may change a file.
+
+        A claim counts from before its record, so one that has outwaited an outage is repeated. After two slow records, the next
+        allows for the shorter delay, so that a slow volume cannot stop a job's writes. A claim that then proves too long is replaced.
+        """
+        took_ns = [0]
         async with self._turn:
-            while not self.has_claim(ino):
-                await self._record(is_open=True)
+            while not self.has_claim(ino) or self._until_ns > self._now_ns() + 2 * CLAIM_NS:
+                began_ns = self._now_ns()
+                await self._record(is_open=True, delay_ns=min(took_ns))
+                took_ns = [took_ns[-1], self._now_ns() - began_ns]
         self._tick_soon(EVERY_S)
 
     @contextlib.contextmanager
@@ -98,12 +102,12 @@ class Recording:
         finally:
             self._is_ticking = False
 
-    async def _record(self, *, is_open: bool) -> None:
+    async def _record(self, *, is_open: bool, delay_ns: int = 0) -> None:
         now_ns = from_ns = self._now_ns()
         for began_ns, ino in self._under_way:
             self._tracker.wants(ino, now_ns)
             from_ns = min(from_ns, max(began_ns, now_ns - CLAIM_NS))
-        activity = self._tracker.record(from_ns, now_ns + CLAIM_NS + min(self._took_ns) if is_open else 0)
+        activity = self._tracker.record(from_ns, now_ns + delay_ns + CLAIM_NS if is_open else 0)
         self._until_ns = min(self._until_ns, activity.until_ns)
         self._idle.update(activity.idle)
         try:
@@ -114,6 +118,5 @@ class Recording:
             self._until_ns = activity.until_ns and self._now_ns() + CLAIM_NS
         else:
             self._tracker.recorded(activity)
-            self._took_ns.append(self._now_ns() - now_ns)
             self._until_ns = activity.until_ns
         self._idle = set(activity.idle)
