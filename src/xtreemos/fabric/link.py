@@ -24,7 +24,7 @@ from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import BadNonce, NoResponders, TooLarge, Unreachable
 from xtreemos.fabric.nkeys import KeyPair, nonce_signer
 from xtreemos.fabric.roundtrip import UPLINK
-from xtreemos.fabric.rpcsockets import reached
+from xtreemos.fabric.rpcsockets import reached, secured
 from xtreemos.foundation.importing import hidden
 
 with hidden("aiohttp"):  # nats-py would load it into every daemon, for WebSockets that the fabric does not use
@@ -84,9 +84,10 @@ class _TlsTransport(TcpTransport):
     async def connect(self, uri: ParseResult, buffer_size: int, connect_timeout: float) -> None:
         left_s = self._reach_by_s - asyncio.get_running_loop().time()
         sock = await reached(uri.hostname or "", uri.port or 0, min(left_s, connect_timeout))  # `Link.open` bounds the rest
-        self._io_reader, self._io_writer = await asyncio.open_connection(
-            sock=sock, limit=max(buffer_size, INFO_BYTES_MAX), ssl=self._tls, server_hostname=self._tls_name
-        )
+        reader = asyncio.StreamReader(max(buffer_size, INFO_BYTES_MAX))
+        protocol = asyncio.StreamReaderProtocol(reader)
+        transport = await secured(sock, protocol, context=self._tls, name=self._tls_name)
+        self._io_reader, self._io_writer = reader, asyncio.StreamWriter(transport, protocol, reader, asyncio.get_running_loop())
 
     async def connect_tls(self, *_: object) -> None:
         """Nothing left to do."""

@@ -32,7 +32,7 @@ from xtreemos.errors import InternalError, NotFound, RemoteError, TryLater, Unre
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpclink import Buffer, Link
-from xtreemos.fabric.rpcsockets import FDS_MAX, StreamLink, UnixLink, first_byte, reached
+from xtreemos.fabric.rpcsockets import FDS_MAX, StreamLink, UnixLink, first_byte, reached, secured
 from xtreemos.foundation import frames
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.files import unlink_own
@@ -941,9 +941,8 @@ async def connect_tls(
     try:
         async with asyncio.timeout(UPLINK.allow(timeout_s, CONNECT_TRIPS)):
             sock = await (way() if way else reached(host, port, UPLINK.allow(reach_s, 6)))
-            _transport, protocol = await asyncio.get_running_loop().create_connection(
-                lambda: StreamLink(make_peer), sock=sock, ssl=context, server_hostname=server_hostname
-            )
+            protocol = StreamLink(make_peer)
+            await secured(sock, protocol, context=context, name=server_hostname)
             return await protocol.ready
     except ssl.SSLError as error:
         raise NoConnection(f"{where} could not prove who it is ({error.reason or 'TLS failed'})", "ask the VO's administrator") from error

@@ -9,6 +9,7 @@ import contextlib
 import logging
 import os
 import socket
+import ssl
 import struct
 from collections import deque
 from collections.abc import Callable
@@ -123,6 +124,34 @@ async def _connected(host: str, port: int, within_s: float) -> socket.socket:
             else:
                 return sock
     raise failure
+
+
+async def secured(
+    sock: socket.socket, protocol: asyncio.BaseProtocol, *, context: ssl.SSLContext, name: str, farewell_s: float | None = None
+) -> asyncio.Transport:
+    """Begin TLS as the client on a connected socket, for `protocol`. Cancelled, it leaves the socket closed. OSError.
+
+    The handshake itself is never cancelled: it ends because the socket is shut down. Cancelled early, uvloop 0.24 closes the socket
+    without telling its TLS layer. That may have finished the handshake already; it then logs "Fatal error on SSL protocol".
+    """
+    opening = asyncio.get_running_loop().create_connection(
+        lambda: protocol, sock=sock, ssl=context, server_hostname=name, ssl_shutdown_timeout=farewell_s
+    )
+    handshake = asyncio.create_task(opening, name=f"handshake with {name}")
+    try:
+        await asyncio.wait([handshake])
+    except asyncio.CancelledError:
+        with contextlib.suppress(OSError):  # the connection has ended already
+            sock.shutdown(socket.SHUT_RDWR)
+        handshake.add_done_callback(_abort_unwanted)
+        await asyncio.wait([handshake])
+        raise
+    return handshake.result()[0]
+
+
+def _abort_unwanted(handshake: asyncio.Task[tuple[asyncio.Transport, asyncio.BaseProtocol]]) -> None:
+    if not handshake.cancelled() and handshake.exception() is None:
+        handshake.result()[0].abort()
 
 
 class StreamLink(asyncio.BufferedProtocol, Link, Generic[P]):

@@ -22,6 +22,7 @@ from typing import Any, Final, cast
 from xtreemos.errors import EXIT_PERMISSION, PermissionRefused, TryLater, XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import ServerCall
+from xtreemos.fabric.rpcsockets import reached_by, secured
 from xtreemos.foundation.daemon import run_daemon, take_descriptors
 from xtreemos.foundation.guestsockets import GuestSocket, start_interrupting, stop_interrupting
 from xtreemos.foundation.listener import accept_each
@@ -355,9 +356,8 @@ class Door:
             self._servers[side] = place.server
             try:
                 async with asyncio.timeout(DIAL_S):
-                    await asyncio.get_running_loop().create_connection(
-                        lambda: side, host, int(port), ssl=place.tls, server_hostname=place.tls_name, ssl_shutdown_timeout=FAREWELL_S  # noqa: B023
-                    )
+                    sock = await reached_by(None, host, int(port), DIAL_S)
+                    await secured(sock, side, context=place.tls, name=place.tls_name, farewell_s=FAREWELL_S)
                     return side, wire.parse_info(await side.line(wire.INFO_BYTES_MAX))
             except (OSError, ValueError) as error:  # TimeoutError is an OSError
                 self._drop(side)
