@@ -132,12 +132,31 @@ class Lease:
         """Wait until the lease is free, take it and return the token. Over failures of the fabric, for ever."""
         while True:
             try:
-                return await self.acquire()
+                return await self._acquire_despite_outages()
             except LeaseTaken:
                 await self._wait_free()
+
+    async def _acquire_despite_outages(self) -> int:
+        """As `acquire`, but repeat it until the fabric answers. An outage is logged when it begins and when it ends."""
+        since_s: float | None = None
+        while True:
+            try:
+                token = await self.acquire()
+            except LeaseTaken:
+                self._log_end_of_outage(since_s)
+                raise
             except Unreachable as cause:
-                logger.info("lease %s: %s", self.key, cause)
+                if since_s is None:
+                    since_s = self._clock()
+                    logger.info("lease %s cannot be acquired: %s", self.key, cause)
                 await asyncio.sleep(RETRY_S)
+            else:
+                self._log_end_of_outage(since_s)
+                return token
+
+    def _log_end_of_outage(self, since_s: float | None) -> None:
+        if since_s is not None:
+            logger.info("lease %s: the fabric answers again after %.0f s", self.key, self._clock() - since_s)
 
     async def _wait_free(self) -> None:
         async with contextlib.aclosing(self._bucket.watch(self.key)) as events:

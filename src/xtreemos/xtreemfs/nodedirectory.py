@@ -76,6 +76,8 @@ class NodeDirectory:
         self._clock = DayClock()
         self._has_heartbeats = False
         """Whether heartbeats travel apart from the records."""
+        self._logged: set[str] = set()
+        """The codes of the errors that have been logged since xosd last served the directory."""
 
     def now(self) -> float:
         """See `Directory`."""
@@ -184,7 +186,9 @@ class NodeDirectory:
                 try:
                     await self._follow()
                 except XosError as error:
-                    log.log(logging.INFO if isinstance(error, Unreachable) else logging.WARNING, "directory: %s; again", error)
+                    if error.code not in self._logged:
+                        log.log(logging.INFO if isinstance(error, Unreachable) else logging.WARNING, "directory: %s; again", error)
+                    self._logged.add(error.code)
                 await asyncio.sleep(AGAIN_S)
         finally:
             await cancel_all([dropping])
@@ -207,6 +211,9 @@ class NodeDirectory:
                 if frame.body == "synced":
                     self._set(self._first_state(first or {}), None)
                     first = None
+                    if self._logged:
+                        log.info("directory: xosd serves it again")
+                    self._logged.clear()
                     if self.state.is_scoped:
                         telling.append(asyncio.create_task(self._tell_used(call), name="naming the used object servers"))
                     continue

@@ -234,3 +234,19 @@ def test_a_lapsed_lease_resumes_within_its_bound_unless_another_holds_it(away_s,
         assert (first.held, first.lapses, first.lost.is_set()) == (resumes, int(resumes), not resumes)
 
     run_virtual(claim())
+
+
+def test_an_outage_is_logged_when_it_begins_and_when_it_ends(caplog):
+    async def claim():
+        bucket = MemoryBucket()
+        bucket.lose_leader()
+        mine = lease(bucket, "n1")
+        asyncio.get_running_loop().call_later(60, bucket.elect_leader)
+        await mine.acquire_wait()
+        await mine.release()
+
+    with caplog.at_level("INFO", "xtreemos.fabric.lease"):
+        run_virtual(claim())
+    begun, ended = caplog.messages
+    assert begun.startswith("lease lease.manager cannot be acquired: ")
+    assert ended == "lease lease.manager: the fabric answers again after 60 s"

@@ -84,6 +84,26 @@ def test_used_records_outlast_a_restart_of_xosd_and_a_lookup_waits_for_it(run):
     run(claim)
 
 
+def test_an_absent_xosd_is_logged_when_it_goes_and_when_it_is_back(run, caplog, monkeypatch):
+    async def claim(table):
+        async def counted():
+            tries.append(None)
+            await follow()
+
+        view, tries = await table.view("a1", "used"), []
+        follow = view._follow
+        monkeypatch.setattr(view, "_follow", counted)
+        await table.daemons["a1"].stop()
+        await until(lambda: len(tries) > 5)
+        await table.daemons["a1"].start()
+        await view.wait_osds(["b3"])
+
+    with caplog.at_level("INFO", nodedirectory.__name__):
+        run(claim)
+    assert len(set(caplog.messages)) == len(caplog.messages)
+    assert caplog.messages[-1] == "directory: xosd serves it again"
+
+
 def test_a_vo_that_grows_and_shrinks_never_loses_a_used_record(run):
     async def claim(table):
         view, seen = await table.view("a1", "used"), []

@@ -56,6 +56,9 @@ class Fencing(JobHook):
         self._folder = jobs.paths.run / "fs"
         self._published = jobleases.read(self._folder)
         self._recovered_s = math.inf
+        self._failing: set[str] = set()
+        """The sandboxes whose latest freezing or thawing has failed, which has been logged."""
+        self._are_mounts_silent = False
 
     @property
     def can_freeze(self) -> bool:
@@ -88,11 +91,17 @@ class Fencing(JobHook):
         if not attempts or boot_clock_s() < self._recovered_s + DRAIN_S:  # a new daemon first tries to renew the leases
             return {}
         try:
-            return await self._obstacles(attempts, spares_locks=spares_locks or is_manager_down, yields=yields)
+            obstacles = await self._obstacles(attempts, spares_locks=spares_locks or is_manager_down, yields=yields)
         except XosError as error:
-            log.info("a mount does not report on frozen jobs: %s", error.line())
+            if not self._are_mounts_silent:
+                log.info("a mount does not report on frozen jobs: %s", error.line())
+            self._are_mounts_silent = True
             has_no_gate = error.code == NoSuchMethod.code  # the mount is of an earlier release
             return {(one.job, one.attempt): UNFREEZABLE for one in attempts if has_no_gate}
+        if self._are_mounts_silent:
+            log.info("the mounts report on frozen jobs again")
+        self._are_mounts_silent = False
+        return obstacles
 
     async def thaw(self, keys: Iterable[Key]) -> None:
         """Let attempts continue whose leases were renewed."""
@@ -131,6 +140,7 @@ class Fencing(JobHook):
             await self.kill([(running.job, running.attempt)])
 
     def release(self, running: Running) -> None:
+        self._failing.discard(running.key)
         if container_of(running) in self._published:
             running.lease.settle()
             self._publish()
@@ -156,13 +166,20 @@ class Fencing(JobHook):
 
     async def _set_frozen(self, members: list[Running], *, on: bool) -> None:
         sandbox = self._sandbox(members[0])
-        if sandbox is None or sandbox.state not in ("running", "stopped") or sandbox.is_frozen_for(SuspendedFor.LEASE) == on:
+        # An attempt that has ended keeps its state during the review of its end, which waits for the file servers.
+        if sandbox is None or sandbox.exit is not None or sandbox.state not in ("running", "stopped"):
+            return
+        if sandbox.is_frozen_for(SuspendedFor.LEASE) == on:
             return
         try:
             await self._jobs.suspend(sandbox, on=on, reason=SuspendedFor.LEASE)
         except XosError as error:
-            log.warning("%s is not frozen or thawed yet: %s", sandbox.key, error.line())
-        else:
+            if sandbox.key not in self._failing:
+                log.warning("%s is not frozen or thawed yet: %s", sandbox.key, error.line())
+            self._failing.add(sandbox.key)
+            return
+        self._failing.discard(sandbox.key)
+        if sandbox.is_frozen_for(SuspendedFor.LEASE) == on:  # jobd does not freeze a job that is out of time
             log.info("%s is %s", sandbox.key, "frozen, because its lease has expired" if on else "thawed")
 
     async def _thaw(self, attempts: list[Running]) -> None:

@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from xtreemos.errors import Unreachable
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.node.jobs import fencing
 
@@ -45,3 +46,29 @@ def test_a_frozen_job_that_holds_up_others_survives_an_outage_until_its_next_att
     )
     jobs.live["job.1"].detached = detached
     assert asyncio.run(node.freeze([KEY], **how)) == killed
+
+
+@pytest.mark.log_warnings("is not frozen or thawed yet")
+@pytest.mark.parametrize(
+    ("record", "answers", "logged"),
+    [
+        (None, [True], ["job.1 is frozen, because its lease has expired"]),
+        ({"code": 0}, [], []),  # the review of its end waits for the file servers
+        (None, [False] * 4, []),  # it is out of time, so jobd lets it end
+        (None, [None, None, True], ["job.1 is not frozen or thawed yet: away", "job.1 is frozen, because its lease has expired"]),
+    ],
+)
+def test_repeated_freezing_logs_each_state_once(tmp_path, caplog, record, answers, logged):
+    async def suspend(_running, **_how):
+        if (is_frozen := answers.pop(0)) is None:
+            raise Unreachable("away")
+        running.is_frozen_for.return_value = is_frozen
+
+    answers = list(answers)
+    running = Mock(key="job.1", array="", container="job.1", state="running", exit=record)
+    running.is_frozen_for.return_value = False
+    node = fencing.Fencing(Mock(live={"job.1": running}, paths=Mock(run=tmp_path), suspend=suspend))
+    with caplog.at_level("INFO", fencing.__name__):
+        for _ in range(4):
+            asyncio.run(node.freeze([KEY]))
+    assert (caplog.messages, answers) == (logged, [])
