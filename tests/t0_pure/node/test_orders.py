@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import sqlite3
 from types import SimpleNamespace
 
@@ -79,6 +80,26 @@ def test_a_signal_during_a_long_launch_is_acknowledged_and_takes_effect_afterwar
     held = jobs._held[JOB, 1] = nodejobs._Held(object(), "alice", leased=False, launched=True)
     asyncio.run(jobs._launch((JOB, 1), held, held.submission))
     assert effects == [expected]
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
+def test_a_launch_on_a_full_disk_is_a_refusal_and_does_not_end_the_daemon(number):
+    ended = []
+
+    async def launch(_submission, _attempt):
+        raise OSError(number, "no room")
+
+    async def commit(_ended, ends, _now_at):
+        ended.extend(ends)
+
+    hooks = SimpleNamespace(launch=launch, clock_s=float, wall_at=float)
+    jobs = NodeJobs(
+        None, "n1", "demo", SimpleNamespace(ended=None), SimpleNamespace(do=commit), hooks, clock_id="boot", contact=None
+    )
+    held = jobs._held[JOB, 1] = nodejobs._Held(object(), "alice", leased=False, launched=True)
+    asyncio.run(jobs._launch((JOB, 1), held, held.submission))
+    assert [(end.cause, end.exit) for end in ended] == [(Cause.REFUSED, {"refused": "disk-full"})]
+    assert not jobs.held
 
 
 @pytest.mark.parametrize(("error", "cause"), [(None, Cause.LOST), (Unreachable("the home is slow"), Cause.REFUSED)])

@@ -59,6 +59,7 @@ from xtreemos.aem.status import has_lost_data
 from xtreemos.errors import NotFound, TryLater, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import Unreachable
+from xtreemos.foundation.files import as_disk_full
 from xtreemos.node.jobs.detached.contact import Contact
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
 from xtreemos.node.jobs.detached.nodestore import PRUNE_ROWS_MAX, Attempt, NodeStore, Offer, StoreBroken, fence_name, plan_recovery
@@ -690,7 +691,7 @@ class NodeJobs:
 
     async def _launch(self, key: Key, held: _Held, submission: Submission) -> None:
         try:
-            held.started_at = await self._hooks.launch(submission, key[1])
+            held.started_at = await self._start(submission, key[1])
         except XosError as error:
             refusal: dict[str, Any] = {"refused": error.code} | ({EVERYWHERE: True} if error.to_wire().get(EVERYWHERE) else {})
             end = Ended(*key, Cause.REFUSED, error.line()[: model.REASON_CHARS_MAX], refusal)
@@ -703,6 +704,15 @@ class NodeJobs:
             held.settled.set()
         for kill in held.signals.values():
             await self._signal(kill)
+
+    async def _start(self, submission: Submission, attempt: int) -> float:
+        """Launch an attempt. A full disk at any step is a refusal, after which the manager tries again; it must not end the daemon."""
+        try:
+            return await self._hooks.launch(submission, attempt)
+        except OSError as error:
+            if (full := as_disk_full(error)) is None:
+                raise
+            raise full from error
 
     # ---- reports
 
