@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,11 +17,21 @@ set -e
 mkdir -p moves && cd $(mktemp -dp moves)
 job_of() { until [ -s job ]; do sleep 0.05; done; cat job; }  # the program writes its name when it is ready
 """
+WHERE_IT_HANGS = """
+ps -u $UID -o pid,ppid,stat,wchan:20,etimes,args | cut -c 1-200; ls -lA moves/$(ls -t moves | head -n 1)
+for job in $(xos ps -a | awk 'NR > 1 {print $1}' | tail -n 3); do xos stat $job; timeout 2 xos logs $job | tail; done
+"""
 
 
 def run(grid: Grid, script: str, **how) -> str:
     """Run a script that must succeed in each of its commands; return what it printed."""
-    return grid.out(PRELUDE + script, timeout_s=100, **how)
+    try:
+        return grid.out(PRELUDE + script, timeout_s=100, **how)
+    except subprocess.TimeoutExpired as error:  # a step that waits leaves no line in any log
+        error.add_note(f"stdout: {error.stdout!r:.2000}\nstderr: {error.stderr!r:.2000}")
+        seen = grid.sh(WHERE_IT_HANGS, timeout_s=15, **{key: how[key] for key in how.keys() & {"user", "node"}})
+        error.add_note((seen.stdout + seen.stderr).decode(errors="replace"))
+        raise
 
 
 @contextlib.contextmanager
