@@ -97,6 +97,21 @@ def test_no_member_gets_a_number_in_the_block_of_a_directory(grid):
     assert int(grid.out("xos run -- id -u")) > directory.UID + 100_000
 
 
+def test_the_doctor_names_a_later_account_with_a_members_number_and_an_interface_without_a_link(grid):
+    """The doctor runs in namespaces of its own, so the other tests keep their accounts and their link."""
+    uid, address = grid.out("xos run -- id -u").strip(), grid.out("ip -4 -br addr show eth0", user=None).split()[2]
+    script = f"""
+        echo late:x:{uid}:65534::/:/bin/sh | cat /etc/passwd - >/tmp/passwd; mount --bind /tmp/passwd /etc/passwd
+        ip link set lo up; ip link add eth0 type veth peer name far; ip addr add {address} dev eth0; ip link set eth0 up
+        xos doctor --json
+    """
+    rows = json.loads(grid.sh("unshare --mount --net sh", stdin=script.encode(), user=None).stdout)
+    failed = {row["name"]: row["detail"] for row in rows if row["state"] == "fail"}
+    assert f"late ({uid})" in failed["directory"]
+    assert failed["link"].startswith("eth0, which has this node's address")
+    assert not {"directory", "link"} & {row["name"] for row in json.loads(grid.sh("xos doctor --json", user=None).stdout)}
+
+
 def test_programs_tell_a_directory_user_from_a_member(grid):
     ask = f"{sys.executable} -c 'from xtreemos.foundation.ownaccount import own_vo; print(own_vo())'"
     assert grid.out(f"setpriv --reuid {directory.USER} {ask}; setpriv --reuid alice.demo {ask}", user=None) == "None\ndemo\n"

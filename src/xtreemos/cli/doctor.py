@@ -16,6 +16,7 @@ from xtreemos.cli import doctor_client
 from xtreemos.cli.context import has_sys_admin, node_paths, node_status
 from xtreemos.cli.troubles import full_disks, troubles
 from xtreemos.errors import EXIT_FAILURE, UsageError, XosError
+from xtreemos.foundation.addresses import dead_interface
 from xtreemos.foundation.checks import Check, ok
 from xtreemos.foundation.doctor_probe import examine, probe_job_rules, probe_vxlan
 from xtreemos.foundation.formats import NewerFormat
@@ -110,6 +111,13 @@ def _of_machine(config: NodeConfig | None) -> list[Check]:
     return [*([probe_job_rules()] if is_running else []), *examine(ranges), *of_addresses, *of_vxlan]
 
 
+def _of_link(config: NodeConfig | None) -> list[Check]:
+    if config is None or not (interface := dead_interface(config.address)):
+        return []
+    detail = f"{interface}, which has this node's address {config.address}, has no link"
+    return [Check("link", "fail", detail, "no other machine reaches this node", f"check the cable; ip link set {interface} up")]
+
+
 def _of_devices(config: NodeConfig | None) -> list[Check]:
     rows = [*gpu_doctor.examine(config.gpus if config else AUTO), *rdma.examine(config.rdma if config else NONE)]
     return [*rows, *try_containers()] if config and config.containers else rows
@@ -129,8 +137,8 @@ def _of_logins(paths: NodePaths) -> list[Check]:
     from xtreemos.foundation import directoryids, userdb, weborigin
     from xtreemos.node.people import ssh_doctor
 
-    sources = userdb.directories()
-    users, groups = userdb.load_snapshot(str(paths.snapshot)) if sources and os.access(paths.snapshot, os.R_OK) else ([], [])
+    sources = ["files", directoryids.RECORDS, *userdb.directories()]
+    users, groups = userdb.load_snapshot(str(paths.snapshot)) if os.access(paths.snapshot, os.R_OK) else ([], [])
     numbers = [weborigin.FRONT_UID, *(one["uid"] for one in users if "gid" not in one), *(one["gid"] for one in groups)]
     return [*directoryids.examine(numbers, sources), *ssh_doctor.examine()]
 
@@ -139,7 +147,7 @@ def _as_node() -> list[Check]:
     config, mistakes = _settings()
     of_node = [row for row in _of_node() if not any(row.detail.startswith(one.detail) for one in mistakes)]
     of_machine = [*_of_machine(config), *_of_logins(node_paths()), *_of_devices(config), *_of_folders(node_paths())]
-    return [*of_node, *mistakes, *of_machine, run_trial_job()]
+    return [*_of_link(config), *of_node, *mistakes, *of_machine, run_trial_job()]
 
 
 def _without_root() -> list[Check]:

@@ -16,11 +16,13 @@ from xtreemos.errors import UsageError
 from xtreemos.foundation.jobranges import PREFIX as JOBS
 
 _SIOCGIFCONF: Final = 0x8912
+_SIOCGIFFLAGS: Final = 0x8913
 _ROW_BYTES: Final = 40 if struct.calcsize("P") == 8 else 32  # of struct ifreq
 _ROWS_MAX: Final = 1024
 _NAME_BYTES: Final = 16
 _AT: Final = 20  # of the address in it
 _IFF_BROADCAST: Final = 0x2
+_IFF_RUNNING: Final = 0x40
 _ROUTE_MASK: Final = 7  # a column of /proc/net/route
 
 
@@ -63,6 +65,16 @@ def _can_broadcast(interface: str) -> bool:
         return bool(int(Path("/sys/class/net", interface, "flags").read_text(), 16) & _IFF_BROADCAST)
     except OSError:  # it has just gone
         return False
+
+
+def dead_interface(address: str) -> str:
+    """Return the interface that has this address if it is switched off or has no carrier; otherwise ""."""
+    for interface in (one.interface for one in own_addresses() if one.address == address):
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+            answer = fcntl.ioctl(asking, _SIOCGIFFLAGS, interface.encode().ljust(_ROW_BYTES, b"\0"))
+        if not struct.unpack_from("H", answer, _NAME_BYTES)[0] & _IFF_RUNNING:
+            return interface
+    return ""
 
 
 def leads_out(own: Own) -> bool:

@@ -16,6 +16,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 from typing import Final
 
 from xtreemos.foundation.checks import Check
@@ -26,6 +27,8 @@ log = logging.getLogger(__name__)
 WAIT_S: Final = 2.0
 PERIOD_S: Final = 60.0
 EXAMINE_S: Final = 20.0
+RECORDS: Final = "/etc/userdb"
+"""Static user records of systemd. NSS gets them through the same module as the grid's accounts."""
 
 
 def _is_in_nss(number: int) -> bool:
@@ -65,11 +68,11 @@ class DirectoryIds:
 
 def of_machine() -> DirectoryIds | tuple[()]:
     """Return the numbers that the machine has besides those in /etc/passwd and /etc/group."""
-    return DirectoryIds() if has_directory() or os.path.isdir("/etc/userdb") else ()
+    return DirectoryIds() if has_directory() or os.path.isdir(RECORDS) else ()
 
 
 def examine(numbers: Sequence[int], sources: Iterable[str]) -> list[Check]:
-    """Return a row of `xos doctor` for each source of NSS that also has some of the grid's numbers."""
+    """Return a row of `xos doctor` for each source that also has some of the grid's numbers. A source is one of NSS, or a folder of records."""
     rows = []
     for source in sources if numbers else ():
         try:
@@ -80,12 +83,15 @@ def examine(numbers: Sequence[int], sources: Iterable[str]) -> list[Check]:
         if names:
             listed = ", ".join(f"{name} ({number})" for number, name in list(names.items())[:5])
             cost = "they and the grid's accounts with those ids reach each other's files and processes"
-            mend = "give them other ids in the directory; for this machine alone, see sss_override(8)"
+            mend = "give them other ids; to change a directory's ids for this machine alone, see sss_override(8)"
             rows.append(Check("directory", "fail", f"accounts of {source} have ids of the grid: {listed}", cost, mend))
     return rows
 
 
 def _names(source: str, database: str, numbers: Sequence[int]) -> dict[str, str]:
+    if os.path.isabs(source):  # each record has a link or a copy that is named by its number
+        links = {str(number): Path(source, f"{number}.{'user' if database == 'passwd' else 'group'}") for number in numbers}
+        return {number: link.resolve().name for number, link in links.items() if link.exists()}
     command = ["getent", "-s", source, database, *map(str, numbers)]
     said = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=EXAMINE_S, check=False).stdout
     return {fields[2]: fields[0] for fields in (line.split(":") for line in said.splitlines())}

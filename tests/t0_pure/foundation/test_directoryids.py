@@ -47,3 +47,11 @@ def test_the_doctor_names_accounts_that_share_a_number_with_the_grid():
     assert directoryids.examine([FIRST], ["files"]) == []
     (row,) = directoryids.examine([FIRST, 0], ["files"])
     assert (row.state, row.detail) == ("fail", "accounts of files have ids of the grid: root (0)")
+
+
+def test_the_doctor_names_a_static_user_record_with_a_number_of_the_grid(tmp_path):
+    (tmp_path / "max.late.user").write_text("{}")
+    (tmp_path / f"{FIRST}.user").symlink_to("max.late.user")
+    assert directoryids.examine([FIRST + 1], [str(tmp_path), str(tmp_path / "missing")]) == []
+    (row,) = directoryids.examine([FIRST], [str(tmp_path)])
+    assert row.detail.endswith(f"have ids of the grid: max.late.user ({FIRST})")
