@@ -30,6 +30,8 @@ class Cluster(Bench):
         """By node, see `Capacity.drivers`."""
         self.foreign = {}
         """By node, the room of other VOs' jobs, which the node always reports as ending in a minute."""
+        self.foreground = {}
+        """By node, the fields of `Capacity` that describe its foreground jobs."""
         self.fails = lambda _job, _node: False
         """Whether a job that starts on a node exits with 1 after a second."""
         self.failed = set()
@@ -99,6 +101,7 @@ class Cluster(Bench):
         for node, jobs in self.running.items():
             ledger = ReportedLedger(size.cpus, size, self.foreign.get(node, Resources()))
             capacity = Capacity(2 * size.slots, size.cpus, size.memory_bytes, self.drivers.get(node, ()), ledger, ahead=size.slots)
+            capacity = msgspec.structs.replace(capacity, **self.foreground.get(node, {}))
             if node in self.foreign:
                 capacity = msgspec.structs.replace(capacity, ends=((self.now_at + 60, ledger.used),))
             ended = [self._end_of(key) for key, end_s in jobs.items() if end_s <= self.now_s]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
@@ -263,5 +264,7 @@ def test_a_cap_keeps_detached_and_foreground_jobs_waiting_on_an_idle_grid(both):
                 both.out(f"xos kill -9 {first}", user="bob")
             assert [run.result().returncode for run in runs] == [0, 0, 0]
         both.out(f"xos wait {second}", user="bob")
+        children = f"xos run -- {alone} & xos run -- {alone} && wait $! && xos wait $(xos sub -- {alone})"
+        both.out(f"xos run -- sh -c {shlex.quote(children)}", user="bob")  # the parent fills the cap
     finally:
         both.out("xos vo cap bob --jobs none --cores none")

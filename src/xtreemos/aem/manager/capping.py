@@ -32,5 +32,6 @@ def why_waiting(job: Job, accounts: Accounts) -> str:
         return ""
     if why := caps.why_never(own, wanted := _wanted(job)):
         return f"{why}; it starts only if an administrator raises the cap again"
-    why = caps.why_not_now(own, accounts.counted, wanted)
-    return f"{why}; the jobs that have started it count, too" if why and job.request.depth else why
+    if depth := job.request.depth:
+        own = tuple(caps.for_depth(one, depth, accounts.depths(one.holder)) for one in own)
+    return caps.why_not_now(own, accounts.counted, wanted)

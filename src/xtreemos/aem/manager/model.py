@@ -372,6 +372,7 @@ def has_failed(row: Row) -> bool:
 
 _Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e11)]
 _Size = Annotated[int, msgspec.Meta(ge=0)]
+_Depth = Annotated[int, msgspec.Meta(ge=0, le=DEPTHS)]
 
 
 class _Exit(msgspec.Struct):
@@ -496,7 +497,7 @@ class TurnWish(msgspec.Struct, frozen=True, kw_only=True):
     resources: Resources = ONE_SLOT
     where: Annotated[str, msgspec.Meta(max_length=8192)] | None = None
     node: _NodeName | None = None
-    depth: Annotated[int, msgspec.Meta(ge=0, le=DEPTHS)] = 0
+    depth: _Depth = 0
     wall_s: Amount | None = None
     refused_by: Annotated[tuple[_NodeName, ...], msgspec.Meta(max_length=TURN_REFUSALS_MAX)] = ()
     """Nodes that have refused it for another reason than lack of room."""
@@ -546,6 +547,8 @@ class Capacity(msgspec.Struct, frozen=True, array_like=True):
     """What the foreground jobs of the VO's users hold there, for their accounts."""
     ends: Annotated[tuple[tuple[_Seconds, Resources], ...], msgspec.Meta(max_length=ENDS_MAX)] = ()
     """Rows of (time of day, limits): when the jobs in `ledger` reach their time limits, the earliest first."""
+    depths: Annotated[dict[str, tuple[_Depth, _Depth]], msgspec.Meta(max_length=CHARGED_USERS_MAX)] = {}
+    """The `caps.Depths` of the jobs in `foreground`, for the users who have children among them."""
 
     def __post_init__(self) -> None:
         if self.ends and not all(is_bounded(amount) for _at, amount in self.ends):

@@ -26,6 +26,7 @@ from xtreemos.aem.jobspec import JobSpec, both
 from xtreemos.aem.manager.facts import Telling, received
 from xtreemos.aem.manager.model import AMENDED, AWAY_S, PILOT_RESTARTS_MAX, Capacity, PartsEnd, Report, Row
 from xtreemos.aem.scheduling import holds
+from xtreemos.aem.scheduling.caps import TOP, Depths
 from xtreemos.aem.scheduling.fairshare import Accounts
 from xtreemos.aem.scheduling.fit import explain, fits, not_matching
 from xtreemos.aem.scheduling.model import (
@@ -211,6 +212,11 @@ class Job:
         """What it counts for in its user's account while it is placed: a parallel job counts with all its parts."""
         one, count = self.part.resources, 1 if self.parts is None else self.parts.count
         return one + self.expected if count == 1 else Resources(one.cpus * count, one.memory_bytes * count, count, one.gpus * count)
+
+    @property
+    def depths(self) -> Depths:
+        """Its depth, for the caps of its user."""
+        return Depths.of(depth, self.part.resources.gpus) if (depth := self.request.depth) else TOP
 
     @property
     def parts(self) -> Parts | None:
@@ -433,7 +439,7 @@ class NodeView:
     _expected: Resources = NOTHING
     """The part of `_placed` that is only expected."""
     _ending_jobs: dict[str, Resources] = field(default_factory=dict)
-    _foreground: Mapping[str, Resources] = field(default_factory=dict)
+    _foreground: Mapping[str, tuple[Resources, Depths]] = field(default_factory=dict)
     """What users are charged for their foreground jobs there."""
     _state: NodeState | None = None
     _verdicts: dict[object, Verdict] = field(default_factory=dict)
@@ -490,7 +496,7 @@ class NodeView:
             self._ending += job.booked
         self.short_count += job.is_short
         if self.accounts is not None:
-            self.accounts.take(job.user, job.charge)
+            self.accounts.take(job.user, job.charge, job.depths)
         self.changed()
 
     def remove(self, job: Job) -> None:
@@ -507,7 +513,7 @@ class NodeView:
             self._ending -= booked
         self.short_count -= job.is_short
         if self.accounts is not None:
-            self.accounts.give_back(job.user, job.charge)
+            self.accounts.give_back(job.user, job.charge, job.depths)
         self.changed()
 
     def book_part(self, job: Job, amount: Resources) -> None:
@@ -530,13 +536,14 @@ class NodeView:
         """Charge users what the node says that their foreground jobs hold, instead of what it said before; in all, its size at most."""
         if self.accounts is None or not (held or self._foreground):
             return
-        for user, amount in self._foreground.items():
-            self.accounts.give_back(user, amount, is_reported=True)
+        for user, (amount, depths) in self._foreground.items():
+            self.accounts.give_back(user, amount, depths, is_reported=True)
         left, charged = self.size(), {}
         for user, amount in held.items():
             if is_bounded(amount) and (amount := clipped(amount, left)).slots:
-                self.accounts.take(user, amount, is_reported=True)
-                left, charged[user] = left - amount, amount
+                depths = Depths(*self.capacity.depths.get(user, TOP))
+                self.accounts.take(user, amount, depths, is_reported=True)
+                left, charged[user] = left - amount, (amount, depths)
         self._foreground = charged
 
     def _expected_here(self, request: Request) -> Resources:

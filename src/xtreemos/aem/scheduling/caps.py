@@ -12,6 +12,8 @@ from typing import Final, NamedTuple
 from xtreemos.aem.scheduling.model import Resources
 
 _ROUNDING: Final = 1e-6
+_CAP_OF: Final = "the cap of "
+_ALONE: Final = "the job alone counts as"
 
 
 class Cap(NamedTuple):
@@ -37,6 +39,37 @@ def caps_of(user: str, groups: Collection[str], caps: Collection[Cap]) -> tuple[
     return tuple(one._replace(holder=user, is_each=False) if one.is_each else one for one in binding_caps(user, groups, caps))
 
 
+class Depths(NamedTuple):
+    """The greatest number of ancestors among some jobs, and among those of them that have GPUs."""
+
+    jobs: int = 0
+    gpus: int = 0
+
+    @classmethod
+    def of(cls, depth: int, gpus: int) -> Depths:
+        """Return the depths of one job."""
+        return cls(depth, depth if gpus else 0) if depth else TOP
+
+
+TOP: Final = Depths()
+"""The depths of jobs that are no children."""
+
+
+def deepest(depths: Iterable[Depths]) -> Depths:
+    """Return the depths of all these jobs together."""
+    return Depths(*map(max, zip(TOP, *depths, strict=True)))
+
+
+def for_depth(cap: Cap, depth: int, running: Depths) -> Cap:
+    """Return a cap without the limits that only jobs of a lesser depth use, because those may all be waiting for their children.
+
+    The job that starts then binds its own generation again. So at most one job of each depth has started beyond a limit.
+    """
+    if depth > running.jobs:
+        cap = cap._replace(cores=None, jobs=None)
+    return cap._replace(gpus=None) if depth > running.gpus else cap
+
+
 def counted(amount: Resources) -> Resources:
     """Return what jobs count for in a cap. Each counts as at least one core, or a job without `--cpus` would cost nothing."""
     return Resources(max(amount.cpus, amount.slots), 0, amount.slots, amount.gpus)
@@ -45,6 +78,11 @@ def counted(amount: Resources) -> Resources:
 def of_parts(each: Resources, count: int) -> Resources:
     """Return what a job counts for that has so many parts."""
     return counted(Resources(each.cpus * count, 0, count, each.gpus * count))
+
+
+def is_temporary(reason: str) -> bool:
+    """Tell whether a job's reason for waiting has the words of `why_not_now`. Such a wait of a child ends, see `for_depth`."""
+    return _CAP_OF in reason and _ALONE not in reason
 
 
 class _Excess(NamedTuple):
@@ -65,7 +103,7 @@ def _exceeded(cap: Cap, used: Resources, wanted: Resources) -> _Excess | None:
     for limit, unit, has, wants in rows:
         if limit is not None and wants and has + wants > limit + _ROUNDING:
             return _Excess(
-                f"the cap of {cap.holder} is {limit:.10g} {unit}{'' if limit == 1 else 's'} at once", has, wants, has >= limit
+                f"{_CAP_OF}{cap.holder} is {limit:.10g} {unit}{'' if limit == 1 else 's'} at once", has, wants, has >= limit
             )
     return None
 
@@ -73,7 +111,7 @@ def _exceeded(cap: Cap, used: Resources, wanted: Resources) -> _Excess | None:
 def why_never(caps: Iterable[Cap], wanted: Resources) -> str:
     """Return why a job that counts as `wanted` exceeds a cap by itself; "" if it does not."""
     found = next(filter(None, (_exceeded(cap, Resources(), wanted) for cap in caps)), None)
-    return f"{found.cap}, and the job alone counts as {found.wanted:g}" if found else ""
+    return f"{found.cap}, and {_ALONE} {found.wanted:g}" if found else ""
 
 
 def why_not_now(caps: Iterable[Cap], used_by: Callable[[str], Resources], wanted: Resources) -> str:

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from xtreemos.aem.scheduling.caps import Cap, counted
+from xtreemos.aem.scheduling.caps import TOP, Cap, Depths, counted, deepest
 from xtreemos.aem.scheduling.model import NOTHING, Resources
 
 HALF_LIFE_S: Final = 24 * 3600.0
@@ -59,6 +59,8 @@ class _Account:
     """The part of `held` that is known only from the word of nodes."""
     counted: Resources = NOTHING
     """What `held` counts for in caps."""
+    depths: Counter[Depths] = field(default_factory=Counter)
+    """Of the children in `held`."""
     past: Use = (0.0, 0.0, 0.0, 0.0)
 
 
@@ -96,18 +98,22 @@ class Accounts:
         """Take the sum of what the VO's nodes offer."""
         self._pool = _use(pool)
 
-    def take(self, user: str, amount: Resources, *, is_reported: bool = False) -> None:
+    def take(self, user: str, amount: Resources, depths: Depths = TOP, *, is_reported: bool = False) -> None:
         """Count a job that got a node, or jobs that a node has reported."""
         account = self._account(user)
         account.held += amount
         account.counted += counted(amount)
+        if depths.jobs:
+            account.depths[depths] += 1
         if is_reported:
             account.reported += amount
 
-    def give_back(self, user: str, amount: Resources, *, is_reported: bool = False) -> None:
+    def give_back(self, user: str, amount: Resources, depths: Depths = TOP, *, is_reported: bool = False) -> None:
         """Stop counting a job that `take` has counted."""
         account = self._account(user)
         account.held, account.counted = _less(account.held, amount), _less(account.counted, counted(amount))
+        if depths.jobs:
+            account.depths -= Counter([depths])
         if is_reported:
             account.reported = _less(account.reported, amount)
 
@@ -127,6 +133,10 @@ class Accounts:
     def counted(self, holder: str) -> Resources:
         """Return what counts against the cap of a user or a group now."""
         return sum((account.counted for account in self._capped.get(holder, ())), NOTHING)
+
+    def depths(self, holder: str) -> Depths:
+        """Return the depths of the jobs that are `counted`."""
+        return deepest(one for account in self._capped.get(holder, ()) for one in account.depths)
 
     def advance(self, now_s: float) -> None:
         """Charge the present holdings for the time since the last call. Call it before the holdings change."""

@@ -14,6 +14,7 @@ import msgspec
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import CHARGED_USERS_MAX, ENDS_MAX, Capacity
+from xtreemos.aem.scheduling.caps import Depths, deepest
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.foreground import INTERACTIVE_PER_USER, INTERACTIVE_SPARE, Order, claimed
 from xtreemos.aem.scheduling.gathering import Gathering
@@ -75,6 +76,15 @@ def _by_user(attempts: Iterable[Running], reserved: Mapping[str, Resources]) -> 
         groups.setdefault(one.user, []).append(one)
     most = sorted(groups, key=lambda user: (user not in reserved, -len(groups[user])))[:CHARGED_USERS_MAX]
     return {user: _total(groups[user]) + reserved.get(user, NOTHING) for user in most}
+
+
+def _depths(attempts: Iterable[Running], users: Collection[str]) -> dict[str, tuple[int, int]]:
+    """Return `Capacity.depths` for these users."""
+    children: dict[str, list[Depths]] = {}
+    for one in attempts:
+        if one.ancestors and one.user in users:
+            children.setdefault(one.user, []).append(Depths.of(len(one.ancestors), one.gpus))
+    return {user: deepest(depths) for user, depths in children.items()}
 
 
 def _lent(drivers: Sequence[Running], vo: str) -> tuple[Resources, ...]:
@@ -307,14 +317,17 @@ class Ledger:
         summary = self._summary(vo, others)
         if (kept := self._kept_from(vo, summary.capacity)) != NOTHING:
             summary = dataclasses.replace(summary, used=summary.used + kept)
+        charged = [one for one in others if one.vo == vo and _is_charged(one)]
+        foreground = _by_user(charged, self._reserved(vo))
         return Capacity(
             slots=max(0, self._slots - summary.used.slots),
             cpus=summary.cores * OVERBOOKING,
             memory_bytes=summary.capacity.memory_bytes + self._reserve_bytes,  # an earlier manager takes it for the node's size
             drivers=tuple(lent.slots for lent in summary.lent),
             ledger=summary,
-            foreground=_by_user((one for one in others if one.vo == vo and _is_charged(one)), self._reserved(vo)),
+            foreground=foreground,
             ends=_ends(others),
+            depths=_depths(charged, foreground),
         )
 
     def refusal(self, spec: JobSpec, *, needs_slot: bool, order: Order = Order.OUTSIDE) -> XosError | None:

@@ -201,7 +201,8 @@ def test_a_pass_over_many_wide_jobs_judges_few_nodes():
 @pytest.mark.parametrize("row", [(math.inf, {}), (-1, {}), (1, {"cpus": math.nan}), (1, {"slots": -1})])
 def test_a_report_with_impossible_ends_is_dropped(row):
     def received(*ends):
-        return model.decode(msgspec.msgpack.encode([*msgspec.to_builtins(model.Capacity())[:-1], ends]), model.Capacity)
+        before = msgspec.to_builtins(model.Capacity())[: model.Capacity.__struct_fields__.index("ends")]
+        return model.decode(msgspec.msgpack.encode([*before, ends]), model.Capacity)
 
     assert received((1, {"cpus": 2})).ends == ((1, Resources(2)),)
     with pytest.raises(model.BadMessage):

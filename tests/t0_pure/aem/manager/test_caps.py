@@ -3,7 +3,9 @@
 import msgspec
 import pytest
 
+from kits.admission import job as job_spec
 from kits.cluster import Cluster
+from xtreemos.aem.agent.runs.why import stalls
 from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.jobspec import Ancestor
 from xtreemos.aem.manager.events import AnswerUser
@@ -12,6 +14,8 @@ from xtreemos.aem.scheduling import caps
 from xtreemos.aem.scheduling.caps import Cap
 from xtreemos.aem.scheduling.fairshare import Share
 from xtreemos.aem.scheduling.model import Resources
+from xtreemos.aem.status import JobStatus
+from xtreemos.names import DEPTH_MAX
 
 MINUTE, HOUR = 60.0, 3600.0
 GROUPS = {"alice": ["staff"], "bob": ["staff"], "carol": []}
@@ -115,13 +119,49 @@ def test_no_room_is_kept_for_a_job_that_waits_for_its_cap(has_room_first):
     assert vo.reason(large).endswith("7 more wanted")
 
 
-def test_a_child_is_told_that_its_parent_counts_and_does_not_pass_for_a_job_that_awaits_its_turn():
+def below(*parents):
+    return tuple(Ancestor(one, 1) for one in parents)
+
+
+@pytest.mark.parametrize("limit", [{"jobs": 2}, {"cores": 2}])
+def test_parents_that_fill_a_cap_get_one_child_at_a_time(limit):
+    vo = cap(Cluster(), Cap("staff", **limit))
+    parents = {user: vo.sub(user, 99 * HOUR)[0] for user in ("alice", "bob")}
+    (third,) = vo.sub("alice", HOUR)
+    children = [job for user, parent in parents.items() for job in vo.sub(user, HOUR, 2, ancestors=below(parent))]
+    vo.fail_over()
+    assert running(vo, "alice") + running(vo, "bob") == 3
+    assert not stalls.of_submitted([JobStatus.from_manager(vo.machine.view(vo.machine._jobs[children[-1]]))])
+    assert vo.run(9 * HOUR, until=lambda: set(children) <= vo.started.keys()) == 3 * HOUR
+    assert third not in vo.started
+
+
+def test_children_exceed_a_cap_by_one_job_for_each_generation_at_most():
+    vo, line = cap(Cluster(), Cap("alice", jobs=1)), []
+    for _generation in range(DEPTH_MAX + 1):
+        line.append(vo.sub("alice", HOUR, 5, ancestors=below(*line))[0])
+        assert running(vo, "alice") == len(line)
+
+
+def test_only_children_with_gpus_keep_a_child_from_exceeding_a_cap_on_gpus():
+    own, deepest = Cap("alice", cores=4, gpus=2), caps.deepest([caps.Depths.of(0, gpus=2), caps.Depths.of(1, gpus=0)])
+    assert caps.for_depth(own, 1, deepest) == Cap("alice", cores=4)
+    assert caps.for_depth(own, 0, deepest) == own
+
+
+def test_a_foreground_child_that_runs_beyond_the_cap_keeps_its_siblings_waiting():
     vo = cap(Cluster(), Cap("alice", jobs=1))
-    (parent,) = vo.sub("alice", HOUR)
-    (child,) = vo.sub("alice", HOUR, ancestors=(Ancestor(parent, 1),))
-    view = vo.machine.view(vo.machine._jobs[child])
-    assert view["reason"].endswith("the jobs that have started it count, too")
-    assert not view["awaits_turn"], "the parent's agent warns only of other children"
+    vo.sub("alice", HOUR)
+    assert turn(vo, "first", depth=1).node
+    assert not turn(vo, "second", depth=1).node
+    vo.foreground["n1"] = {"foreground": {"alice": Resources(slots=1)}, "depths": {"alice": (1, 0)}}
+    vo.run(1)
+    turn(vo, "first", is_over=True)
+    assert not stalls.warning(job_spec(["true"]), (waiting := turn(vo, "second", depth=1)).why, [], is_child=True)
+    assert not waiting.node
+    vo.foreground.clear()
+    vo.run(1)
+    assert turn(vo, "second", depth=1).node
 
 
 def test_a_foreground_job_gets_a_turn_only_within_the_cap_and_stays_in_the_order():
