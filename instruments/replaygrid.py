@@ -26,6 +26,8 @@ from xtreemos.aem.jobspec import Ancestor, JobSpec, Part
 from xtreemos.aem.manager import events, model
 from xtreemos.aem.manager.machine import Machine
 from xtreemos.aem.manager.parallel import BOOKING_S
+from xtreemos.aem.scheduling.caps import Cap, caps_of
+from xtreemos.aem.scheduling.fairshare import Share
 from xtreemos.aem.scheduling.holds import Use
 from xtreemos.aem.scheduling.model import Request, Resources, Scorer
 from xtreemos.aem.scheduling.rank import rank
@@ -86,10 +88,10 @@ class _NewPool:
 class Grid:
     """A manager with `count` nodes of `cores` cores. With `save_s`, the jobs of one node have checkpoints and may be preempted.
 
-    A save and a restore then each take that long, and the job does no work meanwhile.
+    A save and a restore then each take that long, and the job does no work meanwhile. The `caps` bind all users.
     """
 
-    def __init__(self, count: int, cores: int, save_s: float | None = None) -> None:
+    def __init__(self, count: int, cores: int, save_s: float | None = None, caps: tuple[Cap, ...] = ()) -> None:
         self.now_s, self.cores, self._save_s = 0.0, cores, save_s
         self.starts: dict[Job, float] = {}
         """Of a job that was preempted, the start from which it would have ended at the same time without a pause."""
@@ -103,6 +105,7 @@ class Grid:
         self.machine = Machine(
             epoch=1, seq=0, rows=(), records={}, matches=lambda where, facts: query.parse(where).matches(facts),
             withdrawn_at=lambda _user: 0, now_s=0.0, now_at=lambda: self.now_s, preempt_s=lambda: save_s and NEVER_S,
+            share=lambda user: Share(user, caps=caps_of(user, [one.holder for one in caps], caps)),
         )  # fmt: skip
         self._nodes = {node.name: node for node in (_Node(f"n{number:04}", cores) for number in range(count))}
         self._changed, self._clock = dict(self._nodes), itertools.count()

@@ -7,6 +7,7 @@ import pytest
 
 from instruments.replaygrid import FILLED_TICK_S, Grid, Job
 from xtreemos.aem.manager.parallel import BOOKING_S
+from xtreemos.aem.scheduling.caps import Cap
 
 HOUR = 3600.0
 SHAPES = [(1, 16), (4, 4), (8, 1), (20, 1)]
@@ -61,13 +62,34 @@ def test_checkpointed_jobs_leave_their_gaps_in_time(seed):
 @pytest.mark.parametrize(("nodes", "cores"), SHAPES)
 def test_no_job_starves_while_small_jobs_keep_the_grid_full(nodes, cores, untimed):
     size, grid, draw = nodes * cores, Grid(nodes, cores), random.Random(nodes)
-    jobs, small = workload(nodes, size, count=12, load=5, untimed=untimed), []
+    start_among_small_jobs(grid, workload(nodes, size, count=12, load=5, untimed=untimed), draw, size=size, untimed=untimed)
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(
+    "caps",
+    [
+        (Cap("staff", cores=4, is_each=True),),
+        (Cap("staff", cores=4),),
+        (Cap("staff", cores=4, is_each=True), Cap("staff", cores=6), Cap("students", jobs=5)),
+    ],
+    ids=["each", "group", "several"],
+)
+@pytest.mark.parametrize(("nodes", "cores"), [(1, 8), (6, 1)])
+def test_no_job_starves_while_small_jobs_keep_its_cap_filled(nodes, cores, caps, seed):
+    jobs = [job._replace(user=f"u{job.number % 2}") for job in workload(seed, 4, count=12, load=5, untimed=seed / 2)]
+    start_among_small_jobs(Grid(nodes, cores, caps=caps), jobs, random.Random(seed), size=12, untimed=seed / 2, users=2)
+
+
+def start_among_small_jobs(grid, jobs, draw, *, size, untimed, users=8):
+    """Check that the jobs start within ten days, although `size` jobs of one core are always waiting."""
+    small = []
     for now_s in grid.steps(jobs):
         if all(job in grid.starts for job in jobs):
             break
         assert now_s < 10 * 24 * HOUR, [job for job in jobs if job not in grid.starts]
         while sum(job not in grid.starts for job in small) < size:
-            run_s, user = draw.randrange(2 * 3600, 8 * 3600), f"u{draw.randrange(8)}"
+            run_s, user = draw.randrange(2 * 3600, 8 * 3600), f"u{draw.randrange(users)}"
             small.append(Job(100 + len(small), now_s, run_s, 1, None if draw.random() < untimed else float(run_s), user))
             grid.submit(small[-1])
     assert any(job in grid.starts for job in small)

@@ -1,14 +1,22 @@
 """Keeps a job in the queue while it would exceed a cap of its member or of a group (`scheduling/caps.py`). Pure.
 
-Such a job waits for no node, so no room is kept or freed for it.
+Such a job waits for no node, so no room is kept or freed for it. Smaller jobs could keep the cap filled for ever, so the rest of
+a cap is *kept* for the first job that it is too small for, until that job starts. A job in the way may run for weeks, and a group's cap
+serves other members, too. The keeping therefore pauses for as long as it has lasted, and then lasts twice as long.
 """
 
 from __future__ import annotations
 
+import itertools
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+from xtreemos.aem.manager.claims import ALLOWED_S
 from xtreemos.aem.manager.placement import Job
 from xtreemos.aem.scheduling import caps
 from xtreemos.aem.scheduling.fairshare import Accounts
-from xtreemos.aem.scheduling.model import Resources
+from xtreemos.aem.scheduling.model import NOTHING, Resources
 from xtreemos.names import member_of
 
 
@@ -26,12 +34,113 @@ def why_never(job: Job, accounts: Accounts) -> str:
     return caps.why_never(own, _wanted(job)) if own else ""
 
 
-def why_waiting(job: Job, accounts: Accounts) -> str:
-    """Return why a job waits for a cap; "" if it does not."""
-    if not (own := accounts.caps(job.user)):
+@dataclass(slots=True)
+class _Allowance:
+    """For how long caps may be kept for a user's jobs, until one of them starts."""
+
+    length_s: float = ALLOWED_S
+    used_s: float = 0.0
+    paused_until_s: float = -math.inf
+
+    def spend(self, seconds: float, now_s: float) -> None:
+        self.used_s += seconds
+        if self.used_s >= self.length_s:
+            self.length_s, self.used_s, self.paused_until_s = 2 * self.length_s, 0.0, now_s + self.length_s
+
+
+@dataclass(slots=True, eq=False)
+class _Kept:
+    """The rest of one cap, which is kept for a waiting job."""
+
+    job: Job
+    passed: Resources = NOTHING
+    """The sum over the jobs that have started under the cap since then."""
+    is_served: bool = False
+    """The job has started in this pass. The next pass decides who is next, because it asks all jobs in their order."""
+
+    def binds(self, other: Job) -> bool:
+        """The jobs in the way may be waiting for deeper ones. For the other exceptions see `Claims.against`."""
+        job = self.job
+        if self.is_served or other.request.reservation or (other.always and other.row.restarts):
+            return False
+        is_preferred = other.user == job.user and other.priority > job.priority
+        return not is_preferred and other.request.depth <= job.request.depth
+
+
+class Capping:
+    """The jobs of one VO that wait for caps."""
+
+    def __init__(self, accounts: Accounts) -> None:
+        self._accounts = accounts
+        self._kept: dict[str, _Kept] = {}
+        """By the holder of the cap, the oldest first. A job respects only those before its own, so two cannot block each other."""
+        self._allowances: dict[str, _Allowance] = {}
+        self._now_s = 0.0
+
+    def __len__(self) -> int:
+        return len(self._kept)
+
+    def _binding(self, job: Job) -> Sequence[caps.Cap]:
+        own, depth = self._accounts.caps(job.user), job.request.depth
+        return [caps.for_depth(one, depth, self._accounts.depths(one.holder)) for one in own] if depth else own
+
+    def why_waiting(self, job: Job) -> str:
+        """Return why a job waits for a cap; "" if it does not."""
+        if not (own := self._accounts.caps(job.user)):
+            return ""
+        if why := caps.why_never(own, wanted := _wanted(job)):
+            return f"{why}; it starts only if an administrator raises the cap again"
+        binding = self._binding(job)
+        return caps.why_not_now(binding, self._accounts.counted, wanted) or self._why_kept(job, binding, wanted)
+
+    def _why_kept(self, job: Job, binding: Sequence[caps.Cap], wanted: Resources) -> str:
+        """A job may start if it fits beside the waiting job now, or will once the jobs that were there before have ended."""
+        for holder, kept in itertools.takewhile(lambda item: item[1].job is not job, self._kept.items()):
+            for cap in (one for one in binding if one.holder == holder and kept.binds(job)):
+                first = _wanted(kept.job)
+                now, later = self._accounts.counted(holder) + first, self._accounts.lasting(holder) + kept.passed + first
+                if caps.reached(cap, now, wanted) and (limit := caps.reached(cap, later, wanted)):
+                    return f"{limit}, and the rest of it is kept for job {kept.job.row.job} of {kept.job.user}"
         return ""
-    if why := caps.why_never(own, wanted := _wanted(job)):
-        return f"{why}; it starts only if an administrator raises the cap again"
-    if depth := job.request.depth:
-        own = tuple(caps.for_depth(one, depth, accounts.depths(one.holder)) for one in own)
-    return caps.why_not_now(own, accounts.counted, wanted)
+
+    def protect(self, job: Job, could_start: Callable[[Job], bool]) -> None:
+        """Keep the caps that a job has found too full in its turn. `could_start` tells whether it lacks at most room besides."""
+        if not self._accounts.caps(job.user):
+            return
+        if (allowance := self._allowances.get(job.user)) and self._now_s < allowance.paused_until_s:
+            return
+        wanted, free = _wanted(job), (one for one in self._binding(job) if one.holder not in self._kept)
+        holders = [one.holder for one in free if caps.leaves_rest(one, self._accounts.counted(one.holder), wanted)]
+        if holders and self._will_fit(job) and could_start(job):
+            self._kept.update((holder, _Kept(job)) for holder in holders)
+
+    def _will_fit(self, job: Job) -> bool:
+        """Tell whether a job will be within its caps when other jobs have ended. A child need not wait for its ancestors."""
+        own, wanted = self._accounts.caps(job.user), _wanted(job)
+        return not (caps.why_never(own, wanted) if job.request.depth else caps.why_not_now(own, self._accounts.lasting, wanted))
+
+    def placed(self, job: Job) -> None:
+        """Note that a job has got a node."""
+        for holder in {one.holder for one in self._accounts.caps(job.user)} & self._kept.keys() if self._kept else ():
+            kept = self._kept[holder]
+            kept.passed += _wanted(job)
+            if kept.job is job:
+                kept.is_served = True
+                self._allowances.pop(job.user, None)
+
+    def review(self, lines: Iterable[Sequence[Job]], could_start: Callable[[Job], bool], now_s: float) -> None:
+        """Before a pass, free the caps that serve no job any more or have been kept too long. Only the first job of a line is tried."""
+        passed_s, self._now_s = now_s - self._now_s, now_s
+        if not self._kept:
+            return
+        first = {line[0] for line in lines}
+        for user in {kept.job.user for kept in self._kept.values() if not kept.is_served}:
+            self._allowances.setdefault(user, _Allowance()).spend(passed_s, now_s)
+
+        def is_wanted(kept: _Kept) -> bool:
+            job = kept.job
+            if kept.is_served or job not in first or now_s < self._allowances[job.user].paused_until_s:
+                return False
+            return self._will_fit(job) and could_start(job)
+
+        self._kept = {holder: kept for holder, kept in self._kept.items() if is_wanted(kept)}

@@ -229,6 +229,11 @@ class Job:
         return self.course is not None and self.course.always
 
     @property
+    def is_lasting(self) -> bool:
+        """Whether it never ends by itself."""
+        return self.always or bool(self.request.service)
+
+    @property
     def run_from(self) -> int:
         """With `always`: the first attempt since the program last started anew. The checkpoints of earlier attempts are stale.
 
@@ -491,12 +496,14 @@ class NodeView:
             self.turns[job] = None
         if job.expected is not NOTHING:
             self._expected += job.expected
-        if job.is_large and not (job.always or job.request.service):
+        if job.is_large and not job.is_lasting:
             self._ending_jobs[job.row.job] = job.booked
             self._ending += job.booked
         self.short_count += job.is_short
         if self.accounts is not None:
             self.accounts.take(job.user, job.charge, job.depths)
+            if job.is_lasting:
+                self.accounts.count_lasting(job.user, job.charge, is_placed=True)
         self.changed()
 
     def remove(self, job: Job) -> None:
@@ -514,6 +521,8 @@ class NodeView:
         self.short_count -= job.is_short
         if self.accounts is not None:
             self.accounts.give_back(job.user, job.charge, job.depths)
+            if job.is_lasting:
+                self.accounts.count_lasting(job.user, job.charge, is_placed=False)
         self.changed()
 
     def book_part(self, job: Job, amount: Resources) -> None:

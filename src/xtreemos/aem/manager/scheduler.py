@@ -10,9 +10,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from xtreemos.aem.course import Parts
-from xtreemos.aem.manager import capping, parallel
+from xtreemos.aem.manager import parallel
 from xtreemos.aem.manager.after import Gates
 from xtreemos.aem.manager.ahead import Ahead
+from xtreemos.aem.manager.capping import Capping
 from xtreemos.aem.manager.claims import CANDIDATES_MAX, Claims
 from xtreemos.aem.manager.events import Effect
 from xtreemos.aem.manager.failing import Failing
@@ -72,16 +73,13 @@ class Scheduler:
         self.starting = Starting()
         self._ahead, self._shortage = Ahead(), parallel.Shortage(self._table)
         self._claims = Claims(self._accounts, context.send, lambda: Clock(context.now_s(), context.now_at()))
-        self.failing = Failing()
+        self.failing, self._capping = Failing(), Capping(self._accounts)
         self._patience = Patience(self._accounts)
-        self.turns = Turns(self.queue, self._claims, self.starting, self._why_capped)
+        self.turns = Turns(self.queue, self._claims, self.starting, self._capping.why_waiting)
         self.preemption = Preemption(self._accounts, self.queue, self._claims, context.gates, context.preempt_s)
         self.gaps = Gaps(self._claims, context.preempt_s)
         self.outlook = Outlook(self.queue, self._claims, self._accounts, context.live_nodes)
         self._is_pool_stale = True
-
-    def _why_capped(self, job: Job) -> str:
-        return capping.why_waiting(job, self._accounts)
 
     def _shortlist(self, job: Job, request: Request, nodes: Mapping[str, NodeView], kept: Kept) -> Shortlist:
         if not self._table.is_large:
@@ -106,8 +104,18 @@ class Scheduler:
         """Return the node for a job and how many fit, or why the job has to wait. For `leaves_s` see `Claims.against`."""
         if reason := job.hours_reason:
             return Waiting(lambda: reason)
-        if capped := self._why_capped(job):
+        if capped := self._capping.why_waiting(job):
             return Waiting(lambda: f"waiting: {capped}")
+        return self._choose_node(job, nodes, leaves_s)
+
+    def _could_start(self, job: Job) -> bool:
+        """Tell whether a job waits only for caps and for room."""
+        if job.hours_reason or self._accounts.is_spent(job.user, job.part.resources):
+            return False
+        found = self._choose_node(job, self._context.live_nodes())
+        return not isinstance(found, Waiting) or found.is_for_room
+
+    def _choose_node(self, job: Job, nodes: Mapping[str, NodeView], leaves_s: float = math.inf) -> tuple[NodeView, int] | Waiting:
         self.failing.steer(job, nodes, self._now_s())
         kept = self._claims.against(job, nodes, leaves_s=leaves_s)
         if job.parts is not None and (waiting := self._too_few(job, job.parts, nodes, kept)) is not None:
@@ -132,6 +140,8 @@ class Scheduler:
         if isinstance(found, Waiting) and blocked.counts[job.user] < CANDIDATES_MAX and job.is_large and found.is_for_room:
             blocked.jobs.append(job)
             blocked.counts[job.user] += 1
+        if isinstance(found, Waiting):
+            self._capping.protect(job, self._could_start)
         return found
 
     def _for_gaps(self, line: Sequence[Job], nodes: Mapping[str, NodeView]) -> list[Job]:
@@ -145,7 +155,8 @@ class Scheduler:
         if self._is_pool_stale:
             self._is_pool_stale = False
             self._accounts.set_pool(sum((node.size() for node in nodes.values()), NOTHING))
-        self._claims.review(nodes, lambda job: job in self.queue and not self._why_capped(job))
+        self._capping.review(self.queue.lines(), self._could_start, self._now_s())
+        self._claims.review(nodes, lambda job: job in self.queue and not self._capping.why_waiting(job))
         self._shortage.forget()
         self.outlook.forget()
         for job in self._claims.waiting():
@@ -189,6 +200,7 @@ class Scheduler:
 
     def _put(self, put: Put, job: Job, node: NodeView, among: int, *, fills: bool = False) -> None:
         kept: Kept = {}
+        self._capping.placed(job)
         if job.parts is not None:
             nodes = self._context.live_nodes()
             kept = self._claims.against(job, nodes)
@@ -205,7 +217,7 @@ class Scheduler:
     @property
     def is_idle(self) -> bool:
         """Whether a pass has nothing to do. A claim outlasts the hold or the end of its job until the next pass."""
-        return not (len(self.queue) or len(self._claims))
+        return not (len(self.queue) or len(self._claims) or len(self._capping))
 
     def why_not_longer(self, job: Job, wanted: Request) -> str:
         """See `Claims.why_not_longer`."""

@@ -114,6 +114,16 @@ def why_never(caps: Iterable[Cap], wanted: Resources) -> str:
     return f"{found.cap}, and {_ALONE} {found.wanted:g}" if found else ""
 
 
+def reached(cap: Cap, used: Resources, wanted: Resources) -> str:
+    """Return, in words, the limit that a job would exceed; "" if it fits."""
+    return found.cap if (found := _exceeded(cap, used, wanted)) else ""
+
+
+def leaves_rest(cap: Cap, used: Resources, wanted: Resources) -> bool:
+    """Tell whether a job does not fit into a cap of which smaller jobs could use the rest."""
+    return (found := _exceeded(cap, used, wanted)) is not None and not found.is_used_up
+
+
 def why_not_now(caps: Iterable[Cap], used_by: Callable[[str], Resources], wanted: Resources) -> str:
     """Return why a job does not fit beside the other jobs of a cap's holder; "" if it does."""
     found = next(filter(None, (_exceeded(cap, used_by(cap.holder), wanted) for cap in caps)), None)

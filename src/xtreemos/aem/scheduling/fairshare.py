@@ -59,6 +59,8 @@ class _Account:
     """The part of `held` that is known only from the word of nodes."""
     counted: Resources = NOTHING
     """What `held` counts for in caps."""
+    lasting: Resources = NOTHING
+    """The part of `counted` that belongs to services and other jobs that are kept alive."""
     depths: Counter[Depths] = field(default_factory=Counter)
     """Of the children in `held`."""
     past: Use = (0.0, 0.0, 0.0, 0.0)
@@ -117,6 +119,11 @@ class Accounts:
         if is_reported:
             account.reported = _less(account.reported, amount)
 
+    def count_lasting(self, user: str, amount: Resources, *, is_placed: bool) -> None:
+        """Note that a job which never ends by itself has got a node, or has left it."""
+        account = self._account(user)
+        account.lasting = account.lasting + counted(amount) if is_placed else _less(account.lasting, counted(amount))
+
     def is_spent(self, user: str, wanted: Resources) -> bool:
         """Tell whether nodes would refuse such a job for a spent budget. No room is held or freed for it."""
         spent = self._account(user).share.spent
@@ -133,6 +140,10 @@ class Accounts:
     def counted(self, holder: str) -> Resources:
         """Return what counts against the cap of a user or a group now."""
         return sum((account.counted for account in self._capped.get(holder, ())), NOTHING)
+
+    def lasting(self, holder: str) -> Resources:
+        """Return the part of `counted` that never ends by itself."""
+        return sum((account.lasting for account in self._capped.get(holder, ())), NOTHING)
 
     def depths(self, holder: str) -> Depths:
         """Return the depths of the jobs that are `counted`."""

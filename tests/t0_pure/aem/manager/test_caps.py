@@ -1,5 +1,7 @@
 """The caps of members and groups in the real manager, on ideal nodes."""
 
+from itertools import chain, repeat
+
 import msgspec
 import pytest
 
@@ -168,7 +170,63 @@ def test_a_foreground_job_gets_a_turn_only_within_the_cap_and_stays_in_the_order
     vo = cap(Cluster(), Cap("alice", jobs=2))
     assert turn(vo, "first").node
     assert turn(vo, "wide", parts=2) == Turn(why="; the cap of alice is 2 jobs at once, with 1 in use and 2 more wanted")
+    assert "is kept for job wide of alice" in turn(vo, "second").why
+    turn(vo, "wide", is_over=True)
     assert turn(vo, "second").node
     assert not turn(vo, "third").node
     turn(vo, "first", is_over=True)
     assert turn(vo, "third").node
+
+
+def filled(user="alice", holder="alice"):
+    """Return a grid on which jobs of one core, of which one ends every ten minutes, keep a cap of four cores filled."""
+    vo = cap(Cluster(), Cap(holder, cores=4))
+    small = vo.sub(user, chain([10 * MINUTE, 20 * MINUTE, 30 * MINUTE], repeat(40 * MINUTE)).__next__, 500, cpus=1.0)
+    return vo, small
+
+
+@pytest.mark.parametrize(("user", "holder"), [("alice", "alice"), ("bob", "staff")])
+def test_a_cap_is_kept_for_a_job_that_needs_much_of_it(user, holder):
+    vo, small = filled(user, holder)
+    (large,) = vo.sub("alice", HOUR, cpus=4.0)
+    vo.run(25 * MINUTE)
+    kept = f"waiting: the cap of {holder} is 4 cores at once, and the rest of it is kept for job {large} of alice"
+    assert vo.reason(small[-1]) == kept
+    vo.run(HOUR, until=lambda: large in vo.started)
+    assert (large in vo.started, running(vo, "alice") + running(vo, "bob")) == (True, 1)
+
+
+def test_large_jobs_take_turns_with_the_small_ones_for_a_cap():
+    vo, small = filled()
+    large = vo.sub("alice", HOUR, 20, cpus=3.0)
+    vo.run(12 * HOUR)
+    assert 5 < sum(job in vo.started for job in large) < 20
+    assert sum(job in vo.started for job in small) > 12
+
+
+def test_a_cap_is_kept_at_most_half_of_the_time_behind_a_long_job():
+    vo = cap(Cluster(), Cap("staff", cores=4))
+    vo.sub("alice", 99 * HOUR, cpus=1.0)
+    (large,) = vo.sub("alice", HOUR, cpus=4.0)
+    vo.sub("bob", 10 * MINUTE, 2000, cpus=1.0)
+    vo.run(28 * HOUR)
+    assert vo.slot_seconds["bob"] == pytest.approx(3 * 14 * HOUR, rel=0.1)
+    assert vo.run(200 * HOUR, until=lambda: large in vo.started) < 200 * HOUR
+
+
+@pytest.mark.parametrize(
+    ("first", "large", "small"),
+    [
+        pytest.param({"course": Course(always=True), "retry": 1}, {}, {}, id="the job in the way never ends"),
+        pytest.param({}, {"node": "absent"}, {}, id="no node would take the large job"),
+        pytest.param({}, {"course": Course(is_held=True)}, {}, id="the large job is held"),
+        pytest.param({}, {}, {"course": Course(priority=1)}, id="higher priority"),
+        pytest.param({"ancestors": below("jaaaaaaaaaaaa")}, {}, {"ancestors": below("jaaaaaaaaaaaa")}, id="children"),
+        pytest.param({"cpus": 2.0}, {"cpus": 3.0}, {}, id="it will fit beside the large job"),
+    ],
+)
+def test_a_small_job_passes_a_job_that_waits_for_the_cap(first, large, small):
+    vo = cap(Cluster(), Cap("alice", cores=4))
+    vo.sub("alice", HOUR, **{"cpus": 1.0} | first)
+    vo.sub("alice", HOUR, **{"cpus": 4.0} | large)
+    assert vo.sub("alice", HOUR, cpus=1.0, **small)[0] in vo.started
