@@ -155,6 +155,13 @@ class Amending:
             pending.former = None
             self._queue.refile([job])
 
+    def why_pending(self, job: Job) -> str:
+        """Return the remark on a job whose node has yet to judge a longer limit; "" for any other job."""
+        if (pending := self._pending.get(job)) is None or not (wall_s := pending.amended.request.wall_s):
+            return ""
+        node = job.row.node or job.row.left_on
+        return f"its new --time of {time_text(wall_s)} is pending until node {node} confirms it" if node else ""
+
     def refuse_revoked(self, covers: Callable[[bytes, float], bool]) -> None:
         """Refuse the pending amendments for which `Revocations.covers` holds."""
         judged: dict[int, bool] = {}  # the tasks of an array share an amendment

@@ -1488,12 +1488,14 @@ class Machine:
         """Return a view from which `JobStatus.from_manager` makes the same status, with half the fields for most jobs."""
         row = job.row
         started_at = self._sites.origin.started_at(job) if row.state is State.HANDED else job.started_at
-        view = {
+        view: dict[str, Any] = {
             "job": row.job, "user": row.user, "name": row.name, "state": self._shown_state(job), "node": row.node,
             "attempt": row.attempt, "submitted_at": row.submitted_at, "started_at": started_at, "outcome": row.outcome,
             "exit": row.exit, "reason": self._shown_reason(job), "seq": row.seq, "among": row.among, "won_by": row.won_by,
             "awaits_turn": self._awaits_turn(job),
         }  # fmt: skip
+        if row.change is not None and (pending := self._amending.why_pending(job)):
+            view["reason"] = "; ".join(filter(None, (view["reason"], pending)))
         if any(rare := _rare_of(row)):
             view.update(itertools.compress(zip(_RARE, rare, strict=True), rare))
         if job.always:

@@ -10,10 +10,10 @@ import pytest
 
 from kits.amendments import ALICE, JOB, Signer, verify
 from kits.manager import Bench, accept, answer_of, job_name, orders_of
-from xtreemos.aem.agent.runs.control.changing import outcome
+from xtreemos.aem.agent.runs.control.changing import Changer, outcome
 from xtreemos.aem.course import Change, Course, Parts
 from xtreemos.aem.definition import prologue
-from xtreemos.aem.definition.amendment import Limits, amended
+from xtreemos.aem.definition.amendment import Changes, Limits, amended
 from xtreemos.aem.jobspec import Ancestor, BadSpec, Input, JobSpec
 from xtreemos.aem.manager import access, driver, model, retention, signed
 from xtreemos.aem.manager.amending import pending_key
@@ -23,7 +23,7 @@ from xtreemos.aem.scheduling.caps import Cap
 from xtreemos.aem.scheduling.fairshare import Share
 from xtreemos.aem.status import JobStatus
 from xtreemos.foundation import query
-from xtreemos.names import array_id, task_id
+from xtreemos.names import array_id, array_of, task_id
 from xtreemos.vo import limits as certified
 from xtreemos.vo.errors import Revoked
 
@@ -232,6 +232,23 @@ def test_an_extension_is_repeated_until_the_node_answers_and_a_refusal_changes_n
     assert (grid.runs(), grid.wall_s, grid.row(1).change) == ([], 100, Change(2, 0, refusal="too long"))
 
 
+def test_a_job_says_that_a_change_is_pending_until_its_node_has_judged_it():
+    def reason():
+        return answer_of(grid.ask("list", brief=True)).result["jobs"][0]["reason"]
+
+    grid, pending = Grid().start(), "its new --time of 2h is pending until node n1 confirms it"
+    grid.amend(wall_s=7200)
+    assert reason() == pending
+    grid.wait(model.AWAY_S)
+    assert reason().startswith("node n1 has not answered")
+    assert reason().endswith(f"more; {pending}")
+    grid.fail_over()
+    grid.runs()
+    assert reason() == pending
+    grid.answer(Said.ACCEPTED)
+    assert reason() == ""
+
+
 def test_no_node_gains_time_by_an_answer_of_its_own():
     grid = Grid().start()
     grid.answer(Said.ACCEPTED)
@@ -282,19 +299,35 @@ def test_the_log_keeps_the_records_that_a_changed_job_needs():
 
 
 def test_the_user_learns_of_each_job_that_keeps_its_limits():
-    changes = {
-        "a": Change(7, 7),
-        "b": Change(7, refusal="no"),
-        "c": Change(7, refusal="no"),
-        "d": None,
-        "e": Change(7, is_pending=True),
-    }
-    before = [JobStatus(job=job, seq=1, node="n1") for job in changes]
+    a, b, c, d, e = jobs = [job_name(number) for number in range(1, 6)]
+    changes = {a: Change(7, 7), b: Change(7, refusal="no"), c: Change(7, refusal="no"), d: None, e: Change(7, is_pending=True)}
+    before = [JobStatus(job=job, seq=1, node="n1") for job in jobs]
     after = [one.having(change=changes[one.job]) for one in before]
     assert [(one.code, one.message) for one in outcome(before, after, dict.fromkeys(changes, 7))] == [
-        ("not-changed", "job b and 1 more cannot be changed: no"),
-        ("not-changed", "job d cannot be changed: the job manager has not accepted the amendment"),
-        ("change-pending", "node n1 has not confirmed the change of job e yet"),
+        ("not-changed", f"job {b}, job {c} cannot be changed: no"),
+        ("not-changed", f"job {d} cannot be changed: the job manager has not accepted the amendment"),
+        ("change-pending", f"node n1 has not confirmed the change of job {e} yet"),
+    ]
+
+
+def test_a_change_of_a_part_of_an_array_names_the_tasks_that_were_changed_and_the_others(monkeypatch):
+    tasks = [task_id(array_id(b"12345678"), index) for index in range(9)]
+    array = array_of(tasks[0])
+    before = [JobStatus(job=job, seq=1, state="ended" if job == tasks[0] else "running", node="n1") for job in tasks]
+    changes = (
+        [Change(7, refusal="no")] * 3 + [Change(7, 7), Change(7, is_pending=True), Change(7, refusal="no")] + [Change(7, 7)] * 2
+    )
+    after = [one.having(change=change) for one, change in zip(before[1:], changes, strict=True)]
+    detached = AsyncMock(**{"tasks.return_value": tasks, "statuses_of.side_effect": [before, after], "amend.return_value": 7})
+    monkeypatch.setattr(Changer, "_signed", AsyncMock())
+    monkeypatch.setattr(f"{Changer.__module__}.CONFIRM_S", -1)
+    warn = AsyncMock()
+    errors = asyncio.run(Changer(MagicMock(), detached).change([array], Changes(limits=Limits(wall_s=9)), warn))
+    assert [call.args[0] for call in warn.await_args_list] + [one.message for one in errors] == [
+        f"task 0 of array {array} had ended already",
+        f"only tasks 4, 7-8 of array {array} got the new limits",
+        f"tasks 1-3, 6 of array {array} cannot be changed: no",
+        f"node n1 has not confirmed the change of task 5 of array {array} yet",
     ]
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -13,7 +14,7 @@ from xtreemos.aem.agent.runs.control.named import ids_of, resolve
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.submission import startable
 from xtreemos.aem.agent.runs.submission.detached import Detached
-from xtreemos.aem.definition.amendment import Changes
+from xtreemos.aem.definition.amendment import Changes, spans_of
 from xtreemos.aem.manager.model import Control, JobUnknown, NotChanged
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import TryLater, XosError
@@ -22,6 +23,8 @@ from xtreemos.names import array_of
 CONFIRM_S: Final = 20.0
 """So long a command waits for the node of a running job. The change stays pending after that."""
 POLL_S: Final = 0.2
+NAMED_MAX: Final = 20
+"""A message lists so many jobs, and so many ranges of tasks of one array."""
 Warn = Callable[[str], Awaitable[None]]
 
 
@@ -34,6 +37,21 @@ class ChangePending(TryLater):
 
 def _called(jobs: Sequence[str]) -> str:
     return f"job {jobs[0]}" + (f" and {len(jobs) - 1} more" if jobs[1:] else "")
+
+
+def _listed(words: Sequence[str]) -> str:
+    return ", ".join(words[:NAMED_MAX]) + (f" and {len(words) - NAMED_MAX} more" if words[NAMED_MAX:] else "")
+
+
+def _named(jobs: Sequence[str], among: Collection[JobStatus]) -> str:
+    """Name each of some jobs. If they are `among` other tasks of their array, their numbers are those of `ARRAY.7`."""
+    sizes, arrays, words = Counter(array_of(one.job) for one in among), dict[str, list[str]](), list[str]()
+    for job in jobs:
+        arrays.setdefault(array_of(job), []).append(job)
+    for array, tasks in arrays.items():
+        ranges = _listed([f"{first}-{last}" if last > first else str(first) for first, last in spans_of(tasks)])
+        words.append(f"task{'s' if tasks[1:] else ''} {ranges} of array {array}" if sizes[array] > 1 else f"job {tasks[0]}")
+    return _listed(words)
 
 
 def _asked_seq(status: JobStatus) -> int:
@@ -51,7 +69,7 @@ def _awaited(statuses: Sequence[JobStatus], stored: Mapping[str, int]) -> list[J
 def outcome(before: Sequence[JobStatus], after: Sequence[JobStatus], stored: Mapping[str, int]) -> list[XosError]:
     """Return one error for each reason for which amended jobs lack their new limits. Pure.
 
-    `stored` has the place of each job's amendment in the log.
+    `before` has all named jobs, and `stored` the place of each job's amendment in the log.
     """
     asked, refused = {one.job: _asked_seq(one) for one in before}, dict[str, list[str]]()
     for status in after:
@@ -63,10 +81,10 @@ def outcome(before: Sequence[JobStatus], after: Sequence[JobStatus], stored: Map
                 refused.setdefault("another change was made at the same time", []).append(status.job)
         elif status.change.refusal:
             refused.setdefault(status.change.refusal, []).append(status.job)
-    errors: list[XosError] = [NotChanged(f"{_called(jobs)} cannot be changed: {why}") for why, jobs in refused.items()]
+    errors: list[XosError] = [NotChanged(f"{_named(jobs, before)} cannot be changed: {why}") for why, jobs in refused.items()]
     if pending := _awaited(after, stored):
         node = f"node {pending[0].node}" if pending[0].node else "the node that is away"
-        what = f"{node} has not confirmed the change of {_called([one.job for one in pending])} yet"
+        what = f"{node} has not confirmed the change of {_named([one.job for one in pending], before)} yet"
         errors.append(ChangePending(what, "it takes effect if the node agrees"))
     return errors
 
@@ -80,8 +98,10 @@ class Changer:
 
     async def change(self, names: Sequence[str], changes: Changes, warn: Warn) -> list[XosError]:
         """See `JobsApi.change`."""
-        live = await self._live(names, warn)
-        errors = await self._amend(live, changes, warn) if changes.more_s or changes.limits.given() else []
+        has_limits = bool(changes.more_s or changes.limits.given())
+        found = await self._found(names, warn, by_task=has_limits)
+        live = [one for one in found if not one.has_ended]
+        errors = await self._amend(found, changes, warn) if has_limits else []
         if changes.is_held is not None or changes.priority is not None:
             await self._detached.control(
                 Control(jobs=[one.job for one in live], is_held=changes.is_held, priority=changes.priority)
@@ -92,8 +112,8 @@ class Changer:
                 await warn(f"{_called(left)} had already left the queue; the hold applies only to a later start")
         return errors
 
-    async def _live(self, names: Sequence[str], warn: Warn) -> list[JobStatus]:
-        """Return the named jobs, without those that have ended. Raises NotChanged if all have."""
+    async def _found(self, names: Sequence[str], warn: Warn, *, by_task: bool) -> list[JobStatus]:
+        """Return the named jobs, and warn of those that have ended, or `by_task` of each such task. Raises NotChanged if all have."""
         named = await resolve(names, self._detached, self._core.vo)
         found = {one.job: one for one in await self._detached.statuses_of(ids_of(named))}
         for one in named:
@@ -102,13 +122,18 @@ class Changer:
         ended = [one.word for one in named if all(found[job].has_ended for job in one.jobs)]
         if len(ended) == len(named):
             raise NotChanged(f"{_called(ended)} cannot be changed: it has ended")
-        if ended:
+        if by_task and (tasks := [job for job, one in found.items() if one.has_ended]):
+            await warn(f"{_named(tasks, found.values())} had ended already")
+        elif ended:
             await warn(f"{_called(ended)} had ended already")
-        return [one for one in found.values() if not one.has_ended]
+        return list(found.values())
 
-    async def _amend(self, live: Sequence[JobStatus], changes: Changes, warn: Warn) -> list[XosError]:
+    async def _amend(self, found: Sequence[JobStatus], changes: Changes, warn: Warn) -> list[XosError]:
+        live = [one for one in found if not one.has_ended]
         if pending := [one.job for one in live if _is_pending(one)]:
-            raise NotChanged(f"an earlier change of {_called(pending)} still waits for its node", "see `xos ps`")
+            raise NotChanged(
+                f"an earlier change of {_named(pending, found)} still waits for its node", "nothing was changed; see `xos ps`"
+            )
         groups: dict[tuple[str, int, int], list[JobStatus]] = {}
         for status in live:
             groups.setdefault((array_of(status.job), status.record_seq, _asked_seq(status)), []).append(status)
@@ -121,8 +146,12 @@ class Changer:
         while True:
             now = await self._detached.statuses_of(one.job for one in live)
             if not _awaited(now, stored) or time.monotonic() > end_s:
-                return outcome(live, now, stored)
+                break
             await asyncio.sleep(POLL_S)
+        errors = outcome(found, now, stored)
+        if errors and (changed := [one.job for one in now if one.record_seq == stored[one.job]]):
+            await warn(f"only {_named(changed, found)} got the new limits")
+        return errors
 
     async def _signed(self, group: Sequence[JobStatus], changes: Changes, warn: Warn) -> bytes:
         """Return the amendment for jobs with one record. Waiting jobs get the checks and warnings of a submission."""
