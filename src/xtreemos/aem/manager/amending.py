@@ -225,8 +225,8 @@ def _why_not_extended(job: Job, wanted: Request, node: NodeView | None) -> str:
         return "it has started at another site"
     if wanted.resources != job.request.resources:
         return "it has started, so only its --time can be changed"
-    if job.parts is not None:
-        return "a parallel job that has started cannot get more time"
+    if job.parts is not None:  # the node of each part would have to agree, and the parts' credentials state the old limit
+        return "a parallel job can get more time only while it is queued, because its parts have their limits from their start"
     if job.request.wall_s is None:
         return "it has started without a time limit"
     if (wanted.wall_s or 0.0) < job.request.wall_s:

@@ -268,7 +268,7 @@ def test_no_node_gains_time_by_an_answer_of_its_own():
         ({}, {"wall_s": 50}, "can only be raised"),
         ({}, {"cpus": 1, "wall_s": 200}, "only its --time"),
         ({"wall_s": None}, {"wall_s": 50}, "without a time limit"),
-        ({"course": Course(parts=Parts(1))}, {"wall_s": 200}, "parallel job"),
+        ({"course": Course(parts=Parts(1))}, {"wall_s": 200}, "only while it is queued"),
     ],
 )
 def test_a_running_job_can_only_get_more_time(fields, limits, why):
