@@ -6,11 +6,14 @@ just run, has not failed at once since, and which suits the waiting job. Work th
 
 All evidence is kept by member, and applies only to that member's jobs. After a pause one job, the *probe*, is sent to the node again.
 If it lasts, the node is used as before; if it fails at once, the next pause is twice as long.
+
+A parallel job gives no evidence, and is too costly to be a probe. It avoids every node on which any work of its member is known to fail.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 import re
 from collections import Counter, OrderedDict
@@ -19,7 +22,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from xtreemos.aem.manager.model import ENDING_SIGNALS
-from xtreemos.aem.manager.placement import Job, NodeView
+from xtreemos.aem.manager.placement import Job, NodeView, token_of
+from xtreemos.aem.scheduling.model import Request
 from xtreemos.aem.status import is_success
 from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_TIME
 from xtreemos.names import member_of
@@ -80,10 +84,10 @@ def _is_users_doing(job: Job, record: Mapping[str, Any]) -> bool:
     return job.row.cancelled or record.get("signal") in _USERS_SIGNALS or record.get("reason") in (REASON_TIME, REASON_MEMORY)
 
 
-def _could_run(job: Job, node: NodeView | None) -> bool:
-    if node is None or job.is_refused_for_good(node.name) or node.name in job.refused_by - job.avoided:
+def _could_run(job: Job, node: NodeView | None, request: Request) -> bool:
+    if node is None or job.is_refused_for_good(node.name) or (node.name in job.refused_by and node.name not in job.avoided):
         return False
-    refusal = node.verdict(job.request).refusal
+    refusal = node.verdict(request, token_of(request)).refusal
     return refusal is None or refusal.is_busy
 
 
@@ -94,6 +98,7 @@ class Failing:
         self._works: OrderedDict[_Key, _Work] = OrderedDict()  # the one with the latest end comes last
         self._suspects: dict[_Key, _Work] = {}  # those with a streak of STREAK
         self._members = Counter[str]()
+        self._reported: dict[str, set[str]] = {}  # by member, the nodes that count in `_members`
         self._review_s = -math.inf
 
     def ended(self, job: Job, record: Mapping[str, Any], now_s: float) -> None:
@@ -138,21 +143,21 @@ class Failing:
         """Find the witnesses, and clear the nodes on which a job has lasted. This looks at all jobs, so it is done only now and then."""
         if now_s < self._review_s or not (self._suspects or self._members):
             return
-        self._review_s, self._members = now_s + REVIEW_S, Counter()
+        self._review_s, self._reported = now_s + REVIEW_S, {}
         users = {user for user, _name in self._suspects}
         placed: dict[_Key, list[Job]] = {key: [] for key in self._suspects}
         for job in (job for node in nodes if not node.member for job in node.jobs.values() if job.row.user in users):
             if job.parts is None and _key(job) in placed:
                 placed[_key(job)].append(job)
-        reported: set[tuple[str, str]] = set()
         for key, jobs in placed.items():
             work = self._suspects[key]
             is_proven = _update(work, jobs, now_s)
             suspect = [node for node, streak in work.streaks.items() if streak.count >= STREAK]
-            reported.update((node, key[0]) for node in suspect if is_proven)
+            if is_proven and suspect:
+                self._reported.setdefault(key[0], set()).update(suspect)
             if not suspect:
                 del self._suspects[key]
-        self._members.update(node for node, _user in reported)
+        self._members = Counter(node for names in self._reported.values() for node in names)
 
     def members_on(self, node: str) -> int:
         """Return how many members' work fails at once on a node, although it has lasted or succeeded elsewhere."""
@@ -161,12 +166,21 @@ class Failing:
     def steer(self, job: Job, nodes: Mapping[str, NodeView], now_s: float) -> None:
         """Let a job that is about to be placed avoid the nodes on which its work fails. `nodes` are the live ones."""
         if self._suspects or job.avoided:
-            job.avoid(self._to_avoid(job, nodes, now_s))
+            job.avoid(self._to_avoid(job, nodes, now_s) if job.parts is None else self._to_avoid_with_parts(job, nodes))
+
+    def _to_avoid_with_parts(self, job: Job, nodes: Mapping[str, NodeView]) -> dict[str, str]:
+        if job.is_foreground or not (names := self._reported.get(job.user)):
+            return {}
+        part = job.part
+        others = (node for name, node in nodes.items() if name not in names and _could_run(job, node, part))
+        if next(itertools.islice(others, job.width - 1, None), None) is None:  # the job needs the failing nodes
+            return {}
+        return dict.fromkeys(names, f"it is avoided, because other jobs of {job.user} fail there at once")
 
     def _to_avoid(self, job: Job, nodes: Mapping[str, NodeView], now_s: float) -> dict[str, str]:
-        if job.is_foreground or job.parts is not None or (work := self._suspects.get(key := _key(job))) is None:
+        if job.is_foreground or (work := self._suspects.get(key := _key(job))) is None:
             return {}
-        if not any(name not in work.streaks and _could_run(job, nodes.get(name)) for name in work.witnesses):
+        if not any(name not in work.streaks and _could_run(job, nodes.get(name), job.request) for name in work.witnesses):
             return {}
 
         def is_probe_due(name: str, streak: _Streak) -> bool:

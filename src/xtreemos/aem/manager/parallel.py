@@ -18,7 +18,7 @@ from xtreemos.aem.manager.placement import Job, Kept, NodeView, full_nodes, with
 from xtreemos.aem.manager.table import NodeTable, general
 from xtreemos.aem.recovery.timeouts import SAFE_S
 from xtreemos.aem.scheduling.fit import explain, fits, has_subleases
-from xtreemos.aem.scheduling.model import Obstacle, Request
+from xtreemos.aem.scheduling.model import Obstacle, Refusal, Request
 from xtreemos.aem.scheduling.queue import Waiting
 from xtreemos.aem.scheduling.rank import Verdict
 from xtreemos.aem.status import usage_of
@@ -31,7 +31,15 @@ BOOKING_S: Final = 3.0
 def part_verdicts(job: Job, nodes: Mapping[str, NodeView], kept: Kept) -> list[Verdict]:
     """Return whether each node can start a part now, without the nodes that have refused a foreground job. `kept`: see `choose`."""
     request, refusing = job.part, job.refused_by if job.is_foreground else ()
-    return with_claims(request, [node.verdict(request) for name, node in nodes.items() if name not in refusing], nodes, kept)
+    verdicts = [node.verdict(request) for name, node in nodes.items() if name not in refusing]
+    if job.avoided:
+        verdicts = [_avoided(job, one) if one.node in job.avoided else one for one in verdicts]
+    return with_claims(request, verdicts, nodes, kept)
+
+
+def _avoided(job: Job, verdict: Verdict) -> Verdict:
+    refusal = Refusal(Obstacle.CLOSED, job.avoided[verdict.node].removeprefix("it "))
+    return verdict if verdict.refusal and verdict.refusal.is_permanent else Verdict(verdict.node, refusal, [Obstacle.CLOSED])
 
 
 def too_few(job: Job, parts: Parts, nodes: Mapping[str, NodeView], kept: Kept, *, elsewhere: int) -> Waiting | None:

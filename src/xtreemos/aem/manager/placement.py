@@ -134,8 +134,8 @@ class Job:
     """Node -> (not before this time, why) after a refusal."""
     refused_by: frozenset[str] = frozenset()
     """Nodes that have refused it for another reason than lack of room. They are not held for it."""
-    avoided: frozenset[str] = frozenset()
-    """The nodes that are in `excluded` and `refused_by` because its work fails there (`failing.py`)."""
+    avoided: Mapping[str, str] = field(default_factory=dict)
+    """The nodes that are in `excluded` and `refused_by` because its work fails there (`failing.py`), with the reasons."""
     without_folder: dict[str, str] = field(default_factory=dict)
     """Nodes that do not have its working folder, and what they said."""
     without_image: dict[str, str] = field(default_factory=dict)
@@ -319,7 +319,7 @@ class Job:
         for name in self.avoided:
             self.excluded.pop(name, None)
         self.excluded.update((name, (math.inf, why)) for name, why in reasons.items())
-        self.refused_by, self.avoided = (self.refused_by - self.avoided).union(reasons), frozenset(reasons)
+        self.refused_by, self.avoided = self.refused_by.difference(self.avoided).union(reasons), reasons
 
     def set_apart(self) -> None:
         """Give it another `line`. It must be outside the queue."""

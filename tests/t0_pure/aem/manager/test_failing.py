@@ -5,6 +5,8 @@ import itertools
 import pytest
 
 from kits.cluster import Cluster
+from kits.manager import answer_of
+from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.manager import failing
 from xtreemos.aem.manager.model import State
 from xtreemos.aem.scheduling.fairshare import Share
@@ -121,3 +123,38 @@ def test_a_few_bad_inputs_cost_no_node():
     vo.fails = lambda job, _node: list(vo.rows).index(job) % 10 == 0
     run_out(vo, vo.sub("alice", 10 * MINUTE, 240), 9 * 10 * MINUTE + MINUTE)
     assert not any(vo.failing.values())
+
+
+def after_a_sweep(nodes):
+    """Return an idle grid on which alice's jobs have failed on n1, and have succeeded on the other nodes."""
+    vo = with_broken_node(nodes)
+    run_out(vo, vo.sub("alice", MINUTE, 8 * nodes, argv=["sweep"]), 2 * MINUTE)
+    vo.run(failing.REVIEW_S)
+    vo.fails = lambda _job, _node: False
+    return vo
+
+
+def nodes_of_parts(vo, job):
+    row = vo.rows[job]
+    return set(answer_of(vo.ask("parts", user=row.user, job=job, attempt=row.attempt, how="starting")).result["nodes"])
+
+
+@pytest.mark.parametrize("nodes", [3, 20], ids=["all nodes are judged", "shortlists"])
+def test_a_parallel_job_waits_for_other_nodes_than_the_one_on_which_its_members_jobs_fail(nodes):
+    vo = after_a_sweep(nodes)
+    vo.sub("bob", 5 * MINUTE, cpus=8.0, node="n2")
+    (job,) = vo.sub("alice", HOUR, course=Course(parts=Parts(nodes - 1, cpus=1.0)))
+    assert "n1: it is avoided, because other jobs of alice fail there at once" in vo.reason(job)
+    vo.run(6 * MINUTE, until=lambda: job in vo.started)
+    assert nodes_of_parts(vo, job) == vo.running.keys() - {"n1"}
+    assert vo.started[job][1] != "n1"
+
+
+@pytest.mark.parametrize(("user", "count", "pause_s"), [("bob", 2, 0), ("alice", 3, 0), ("alice", 2, failing.KEPT_S + MINUTE)])
+def test_the_failing_node_gets_the_parts_of_other_members_of_jobs_that_need_it_and_of_later_jobs(user, count, pause_s):
+    vo = after_a_sweep(3)
+    vo.run(pause_s)
+    if count == 2:
+        vo.sub("bob", HOUR, cpus=8.0, node="n2")
+    (job,) = vo.sub(user, HOUR, course=Course(parts=Parts(count, cpus=1.0)))
+    assert "n1" in nodes_of_parts(vo, job)
