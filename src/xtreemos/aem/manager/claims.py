@@ -102,6 +102,12 @@ class _Claim:
         booking = node.booking(self.job.part)
         return state_at(node, self.start_s, booking, self.clock()) if self.is_timed else node.state_with(booking)
 
+    def fits_beside(self, node: NodeView, staying: Resources) -> bool:
+        """See `placement.Claim`."""
+        state = self.state_of(node)
+        used = state.used - node.booking(self.job.part) + staying
+        return fits(self.job.part, state._replace(used=used, ending=used)) is None
+
     def _with_delays(self, ready: Mapping[str, Ready], now_s: float) -> Mapping[str, Ready]:
         """Expect a node that has made the job miss its start to be late for as long again. Its reported ends may move for ever."""
         if now_s > self.promised_s + LATE_S:
@@ -312,8 +318,7 @@ class Claims:
             or not job.placed_s + limit_s(job) <= claim.start_s < job.placed_s + (wanted.wall_s or math.inf)
         ):
             return ""
-        state = claim.state_of(node)
-        if fits(claim.job.part, state._replace(used=state.used - node.booking(claim.job.part) + job.booked)) is None:
+        if claim.fits_beside(node, job.booked):
             return ""
         return f"it has started in room that is kept for a job of {claim.job.user}, and must end before that job starts"
 

@@ -10,14 +10,13 @@ The log says which attempts are fillers (`Row.fills`). A new manager learns the 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from xtreemos.aem.manager.claims import Claims, Nodes
-from xtreemos.aem.manager.model import Live
 from xtreemos.aem.manager.placement import Job, NodeView
-from xtreemos.aem.scheduling.fit import fits
+from xtreemos.aem.scheduling.model import NOTHING
 
 GAP_S: Final = 600.0
 """A filler must be able to run for so long, and for as long again as it needs to leave."""
@@ -59,16 +58,14 @@ class Gaps:
         """Yield one filler of each node that has any."""
         return ((job, node) for node in self._nodes.values() if (job := next(_fillers_on(node), None)))
 
-    def reported(self, node: NodeView, live: Iterable[Live]) -> list[tuple[str, int]]:
-        """Take a node's offers, and return the attempts that it is to preempt."""
-        if not (here := {(job.row.job, job.row.attempt): job for job in _fillers_on(node)}):
+    def reported(self, node: NodeView, offers: Mapping[Job, float]) -> list[Job]:
+        """Take `preemption.offers_of` a node, and return the jobs that it is to preempt."""
+        if not (here := list(_fillers_on(node))):
             self._nodes.pop(node.name, None)
             return []
         self._nodes[node.name] = node
-        for one in live:
-            if one.save_s is not None and (job := here.get((one.job, one.attempt))):
-                self._save_s[job] = one.save_s
-        return [key for key, job in here.items() if (job, key[1]) in self._asked_s]
+        self._save_s.update({job: offers[job] for job in here if job in offers})
+        return [job for job in here if (job, job.row.attempt) in self._asked_s]
 
     def review(self, nodes: Nodes, now_s: float) -> list[Leaver]:
         """Return the fillers that have to leave now. A filler runs on if no job waits any more, or if preemption was switched off."""
@@ -76,11 +73,10 @@ class Gaps:
         for node in (node for name, node in self._nodes.items() if name in nodes and self._preempt_s()):
             if (claim := self._claims.on(node.name)) is None or not claim.is_timed:
                 continue
-            state = claim.state_of(node)
-            used = state.used - node.booking(claim.job.part)
+            staying = NOTHING
             for job in _fillers_on(node):  # the oldest may stay, as far as the large job fits beside them
-                if fits(claim.job.part, state._replace(used=used + job.booked, ending=used + job.booked)) is None:
-                    used += job.booked
+                if claim.fits_beside(node, staying + job.booked):
+                    staying += job.booked
                 elif (key := (job, job.row.attempt)) in self._asked_s or claim.start_s - now_s <= self._leave_s(job):
                     asked_s[key] = self._asked_s.get(key, now_s)
                     if is_overdue := now_s - asked_s[key] >= self._leave_s(job):

@@ -696,6 +696,9 @@ class Claim(Protocol):
     def state_of(self, node: NodeView) -> NodeState:
         """Return a node as it will be with the job, and without the jobs whose limits end before its start."""
 
+    def fits_beside(self, node: NodeView, staying: Resources) -> bool:
+        """Tell whether the job has its room in time if jobs with these bookings, which `state_of` leaves out, stay on a node."""
+
 
 Kept = Mapping[str, Claim]
 """By node, the claims that some other job has to respect."""

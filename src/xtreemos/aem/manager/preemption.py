@@ -11,7 +11,7 @@ import functools
 import itertools
 import math
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -55,6 +55,15 @@ class Exchange:
         return [one for one, attempt in self.victims.items() if one.row.job in self.node.jobs and one.row.attempt == attempt]
 
 
+def offers_of(node: NodeView, live: Iterable[Live]) -> dict[Job, float]:
+    """Return the jobs that a node's report offers to preempt, with the seconds of each save."""
+    return {
+        job: one.save_s
+        for one in live
+        if one.save_s is not None and (job := node.jobs.get(one.job)) and job.row.attempt == one.attempt
+    }
+
+
 def _fits_without(job: Job, node: NodeView, victims: Iterable[Job]) -> bool:
     has_guess = job.request.expected is not NOTHING  # see `forecast._ends`
     freed = sum((one.booked if has_guess else one.request.resources for one in victims), NOTHING)
@@ -87,18 +96,13 @@ class Preemption:
         self._stuck: dict[Job, int] = {}  # see SAVE_S_MAX
         self._reviewed_s = -math.inf
 
-    def reported(self, node: NodeView, live: Iterable[Live]) -> list[tuple[str, int]]:
-        """Take a node's offers, and return the attempts that it is to preempt."""
-        offers = {
-            job: one.save_s
-            for one in live
-            if one.save_s is not None and (job := node.jobs.get(one.job)) and job.row.attempt == one.attempt and self.may_stop(job)
-        }
-        self._offers[node.name] = offers
-        if not offers:
+    def reported(self, node: NodeView, offers: Mapping[Job, float]) -> list[Job]:
+        """Take `offers_of` a node, and return the jobs that it is to preempt."""
+        self._offers[node.name] = {job: save_s for job, save_s in offers.items() if self.may_stop(job)}
+        if not self._offers[node.name]:
             del self._offers[node.name]
         exchange = self._exchanges.get(node.name)
-        return [(one.row.job, one.row.attempt) for one in exchange.left()] if exchange and self._is_wanted(exchange) else []
+        return exchange.left() if exchange and self._is_wanted(exchange) else []
 
     def may_stop(self, job: Job) -> bool:
         """Tell whether a job may be preempted. It needs a retry, because its node or this manager may fail halfway."""

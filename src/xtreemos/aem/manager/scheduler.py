@@ -24,7 +24,7 @@ from xtreemos.aem.manager.outlook import Outlook
 from xtreemos.aem.manager.patience import Patience
 from xtreemos.aem.manager.personal import PersonalNodes
 from xtreemos.aem.manager.placement import Job, Kept, NodeView, choose, demand_on
-from xtreemos.aem.manager.preemption import Preemption
+from xtreemos.aem.manager.preemption import Preemption, offers_of
 from xtreemos.aem.manager.shortlist import Shortlist, shortlist
 from xtreemos.aem.manager.starting import Starting
 from xtreemos.aem.manager.table import NodeTable
@@ -188,7 +188,9 @@ class Scheduler:
 
     def to_preempt(self, node: NodeView, live: Sequence[Live]) -> list[tuple[str, int]]:
         """Take the offers of a node's report, and return `ReportReply.preempt`."""
-        return self.preemption.reported(node, live) + self.gaps.reported(node, live)
+        offers = offers_of(node, live)
+        leaving = self.preemption.reported(node, offers) + self.gaps.reported(node, offers)
+        return [(job.row.job, job.row.attempt) for job in leaving]
 
     def demand_on(self, node: NodeView) -> tuple[Wanted, ...]:
         """Return the jobs that wait for a node. The node gathers room only for the first, so that is the one that claims it."""
