@@ -314,7 +314,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     away_s: Annotated[float, msgspec.Meta(ge=0, le=LOST_AFTER_S[1])] = 0.0
     """How long its node should keep a foreground job whose agent is away. Release 0.3 does so only if the job `stands_alone`."""
     outbox: Annotated[str, msgspec.Meta(max_length=32)] = ""
-    """The outbox that has sent it, see `manager.outboxes`. Managers of earlier releases ignore it."""
+    """The outbox that has sent it, see `manager.history.Outboxes`. Managers of earlier releases ignore it."""
     origin: Annotated[str, msgspec.Meta(max_length=64)] = "core"
     """The site at which a detached job was submitted. Other sites accept the job only from that site's heads."""
     spreads: bool = False

@@ -199,7 +199,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
 
     @classmethod
     def from_manager(cls, view: Mapping[str, Any], reported: tuple[str, ...] = OF_MANAGER) -> JobStatus:
-        """Decode the manager's view of a detached job (`Machine.view`). A job that ended without a program gets an exit record."""
+        """Decode the manager's view of a detached job (`Listings.view`). A job that ended without a program gets an exit record."""
         state, record = view.get("state", "queued"), view.get("exit") or None
         if record is None and state == "ended":
             record = {"code": None, "signal": None, "reason": view.get("reason") or view.get("outcome")}

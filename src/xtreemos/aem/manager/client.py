@@ -188,7 +188,7 @@ class JobsClient:
     async def list_jobs(
         self, *, everybody: bool = False, ended: bool = False, array: str = "", since_at: float | None = None, live: bool = False
     ) -> list[dict[str, Any]]:
-        """Return brief views (see Machine.view) of one's own jobs, oldest first; `everybody` works for administrators of the VO; with `array` of its tasks.
+        """Return brief views (see Listings.view) of one's own jobs, oldest first; `everybody` works for administrators of the VO; with `array` of its tasks.
 
         `ended` adds the jobs that ended within a day or since `since_at`, and all other tasks of their arrays. With `live`, it adds
         only the tasks of arrays that have not ended; a manager of release 0.3 ignores that.

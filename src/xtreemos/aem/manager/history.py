@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from xtreemos.aem.manager.model import Row
 from xtreemos.aem.manager.placement import Job
 from xtreemos.names import array_of
 
@@ -19,6 +20,8 @@ OLDER_MAX: Final = 10_000
 SMALL_ARRAY_TASKS: Final = 100
 EXPIRED_MAX: Final = 5000
 """So many jobs expire at a time, because their names must fit into one message of the log."""
+OUTBOXES_MAX: Final = 64
+"""For each user. Beyond that, the outbox that has sent nothing for the longest time loses its row."""
 
 _Line = deque[tuple[float, Job]]
 """Jobs with the times of their ends, oldest first."""
@@ -81,3 +84,27 @@ class History:
             excess.append(max(self._older[user], key=len).popleft()[1])
             heapq.heapreplace(largest, (rank + 1, user))
         return excess
+
+
+class Outboxes:
+    """Keeps the latest job of each outbox (`xos sub --later`) from being forgotten.
+
+    An outbox sends one job at a time, so only its latest can be in doubt. While that job has a row, a repetition of it counts for nothing.
+    """
+
+    def __init__(self) -> None:
+        self._latest: dict[str, dict[str, tuple[int, str]]] = {}
+        """By user and outbox: the rank and the id of a job."""
+
+    def add(self, row: Row) -> None:
+        """Take a new or restored row, in any order."""
+        if not row.outbox:
+            return
+        latest = self._latest.setdefault(row.user, {})
+        latest[row.outbox] = max(latest.get(row.outbox, (0, "")), (row.rank, row.job))
+        if len(latest) > OUTBOXES_MAX:
+            del latest[min(latest, key=latest.__getitem__)]
+
+    def needs(self, row: Row) -> bool:
+        """Tell whether an outbox may still ask about this job."""
+        return self._latest.get(row.user, {}).get(row.outbox) == (row.rank, row.job)

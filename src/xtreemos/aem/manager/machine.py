@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import functools
 import itertools
-import operator
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -61,7 +60,8 @@ from xtreemos.aem.manager.events import (
     Step,
     Submitted,
 )
-from xtreemos.aem.manager.history import History
+from xtreemos.aem.manager.history import History, Outboxes
+from xtreemos.aem.manager.listings import Listings, Sources, number_of
 from xtreemos.aem.manager.model import (
     Answer,
     Ended,
@@ -81,7 +81,6 @@ from xtreemos.aem.manager.model import (
     TurnWish,
     has_failed,
 )
-from xtreemos.aem.manager.outboxes import Outboxes
 from xtreemos.aem.manager.personal import PersonalNodes
 from xtreemos.aem.manager.placement import Job, Matches, NodeView, why_not_executed, why_nowhere
 from xtreemos.aem.manager.scheduler import Context, Scheduler
@@ -109,14 +108,7 @@ from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.dayclock import median
 from xtreemos.foundation.placed import Question
-from xtreemos.names import ARRAY_TASKS_MAX, array_of, check_job, is_job, member_of, task_index
-
-_RARE: Final = (
-    "losses", "moves", "restarts", "before", "step", "ancestors", "skipped", "label", "command", "notes", "first_seq", "parts",
-    "preemption", "is_held", "priority", "change",
-)  # fmt: skip
-"""The fields of a row that a brief view leaves out while they are empty."""
-_rare_of: Final = operator.attrgetter(*_RARE)
+from xtreemos.names import check_job, is_job, member_of
 
 HOLD_S: Final = 5.0
 """A question that waits for submissions still to arrive is answered with an error after this."""
@@ -149,14 +141,6 @@ class _Waiter:
 def _with(row: Row, what: str) -> tuple[tuple[str, str], ...]:
     """Return `Row.before` when this has happened to the present attempt."""
     return (*row.before, (row.node, what[: model.BEFORE_CHARS_MAX]))[-model.BEFORE_MAX :]
-
-
-def _number(params: Mapping[str, Any], name: str, default: float) -> float:
-    """Return a parameter of a question. Raises UsageError unless it is a number of 0 or more."""
-    value = params.get(name, default)
-    if not isinstance(value, int | float) or not value >= 0:
-        raise UsageError(f"the parameter {name} is not a number of 0 or more")
-    return value
 
 
 def _is_replaced(row: Row, spec: JobSpec) -> bool:
@@ -235,7 +219,25 @@ class Machine:
         self._live_count, self._waiting = 0, Counter[str]()  # the latter counts queued rows, by user
         self._rows, self._forget, self._send = list[Row](), list[str](), list[Effect]()
         self._sites, self._submitters = Desk(self._for_sites(peers), epoch), Counter[str]()  # rows that are no guests, by user
+        self._listings = Listings(self._for_listings(), now_s)
         self._take_over(rows, records, usage)
+
+    def _for_listings(self) -> Sources:
+        return Sources(
+            jobs=self._jobs,
+            nodes=self._nodes,
+            resting=self._resting,
+            scheduler=self._scheduler,
+            gates=self._gates,
+            throttle=self._throttle,
+            amending=self._amending,
+            access=self._access,
+            sites=self._sites,
+            is_away=self._is_away,
+            patience_s=self._patience_s,
+            now_s=lambda: self._now_s,
+            now_at=self._now_at,
+        )
 
     def _for_scheduler(self, preempt_s: Callable[[], float | None]) -> Context:
         return Context(
@@ -259,7 +261,7 @@ class Machine:
             jobs=self._jobs, queue=self._queue, gates=self._gates, access=self._access, peers=peers, allows=self._allows,
             lost_after_s=self._lost_after_s, now_s=lambda: self._now_s, now_at=self._now_at, nodes=self._live_nodes,
             fits=lambda job, nodes: not isinstance(self._scheduler.choose(job, nodes), Waiting), is_full=lambda: self._live_count >= model.LIVE_JOBS_MAX,
-            shown=lambda job: (self._shown_state(job), self._shown_reason(job)), send=lambda effect: self._send.append(effect),  # noqa: PLW0108  # a new list each turn
+            shown=lambda job: (self._listings.state(job), self._listings.reason(job)), send=lambda effect: self._send.append(effect),  # noqa: PLW0108  # a new list each turn
             fence=lambda: self._send.append(Fence()), write=self._write, end=self._end, requeue=self._requeue, lose=self._lose,
             follow=self._follow, call_off=self._call_off_guest, signal=signal, enter=self._enter_guest, forget=self._drop,
             awaits_its_node=self._awaits_its_node, before_start=self._amending.before_start,
@@ -1163,7 +1165,7 @@ class Machine:
         params = event.query.params
         match event.query.method:
             case "list":
-                return self._list(event, params)
+                return self._listings.page(event, params)
             case "status":
                 return self._status(event, params)
             case "wait":
@@ -1312,52 +1314,6 @@ class Machine:
         ahead = {"ahead": msgspec.to_builtins(self._scheduler.outlook.ahead(jobs[0]))} if jobs and params.get("ahead") else {}
         return {"jobs": [self.view(job) for job in jobs], **proof, **ahead}
 
-    def _list(self, event: Asked, params: dict[str, Any]) -> dict[str, Any]:
-        everybody = event.admin and bool(params.get("all"))
-        after, limit = _number(params, "after", 0), min(_number(params, "limit", model.LIST_ROWS_MAX), model.LIST_ROWS_MAX)
-        behind = params.get("after_job")  # tasks of one array came in one submission: go on behind this one
-        index = task_index(check_job(str(behind))) if behind else ARRAY_TASKS_MAX
-        array = params.get("array")
-        views: list[dict[str, Any]] = []
-        room = model.MESSAGE_BYTES_MAX
-        since_at, only_live = params.get("since_at"), params.get("live")
-
-        def is_wanted(job: Job) -> bool:
-            return job.row.state is not State.ENDED if only_live else self._is_recent(job, since_at)
-
-        wanted: set[str] | None = None  # the arrays with a wanted task: a pass over all jobs, which most pages do not need
-        view_of = self._brief_view if params.get("brief") else self.view
-        for job in self._jobs.values():
-            row = job.row
-            if array and array_of(row.job) != array:
-                continue
-            if row.seq < after or (row.seq == after and task_index(row.job) <= index):
-                continue
-            if not (everybody or row.user == event.user) or row.guest is not None:
-                continue
-            if row.state is State.ENDED and not params.get("ended"):
-                continue
-            if not (array or is_wanted(job)):
-                if wanted is None:
-                    wanted = {array_of(name) for name, one in self._jobs.items() if is_wanted(one)}
-                if array_of(row.job) not in wanted:
-                    continue
-            room -= len(msgspec.msgpack.encode(view := view_of(job)))
-            if len(views) >= limit or (views and room < 0):
-                return {"jobs": views, "more": True}
-            views.append(view)
-        return {"jobs": views, "more": False}
-
-    def _is_recent(self, job: Job, since_at: object) -> bool:
-        """Tell whether a job belongs in a listing: it lives, or has ended within LISTED_S or since `since_at`."""
-        row = job.row
-        if row.state is not State.ENDED or (job.ended_s is not None and self._now_s - job.ended_s <= model.LISTED_S):
-            return True
-        ended_at = (row.exit or {}).get("ended_at")
-        if isinstance(since_at, int | float) and (isinstance(ended_at, float) or row.submitted_at >= since_at):
-            return (ended_at if isinstance(ended_at, float) else row.submitted_at) >= since_at
-        return job.ended_s is None and self._now_s - self._since_s <= model.LISTED_S  # nobody knows when it ended
-
     def _wait(self, event: Asked, params: dict[str, Any]) -> dict[str, Any] | None:
         names = params.get("jobs")
         if not isinstance(names, list) or len(names) > WAIT_JOBS_MAX:
@@ -1367,7 +1323,7 @@ class Machine:
         left = {job.row.job for job in jobs if job.row.state is not State.ENDED}
         if not left or (not every and len(left) < len(jobs)) or len(self._all_waiters) >= WAITERS_MAX:
             return self._wait_result(names)
-        wait_s = min(_number(params, "wait_s", WAIT_S_MAX), WAIT_S_MAX)
+        wait_s = min(number_of(params, "wait_s", WAIT_S_MAX), WAIT_S_MAX)
         waiter = _Waiter(event, names, left, every, self._now_s + wait_s)
         for name in sorted(left):
             self._waiters.setdefault(name, []).append(waiter)
@@ -1376,19 +1332,7 @@ class Machine:
 
     def _wait_result(self, names: list[str]) -> dict[str, Any]:
         jobs = [job for name in names if (job := self._jobs.get(name)) is not None]
-        return {"ended": [self.view(job) for job in jobs if job.row.state is State.ENDED], "silent": self._silent(jobs)}
-
-    def _silent(self, jobs: list[Job]) -> list[dict[str, Any]]:
-        """Say which nodes of `jobs` count as lost, for who waits: with the first job there that will be lost, and how many there are."""
-        waiting: dict[str, list[Job]] = {}
-        for job in jobs:
-            if job.row.state is State.PLACED and self._now_s - self._node(job.row.node).last_s >= SAFE_S:
-                waiting.setdefault(job.row.node, []).append(job)
-        found = self._sites.origin.silent(jobs)
-        for name, there in waiting.items():
-            first = min(there, key=self._patience_s)
-            found.append({"node": name, "job": first.row.job, "count": len(there), "reason": self._shown_reason(first)})
-        return found
+        return {"ended": [self.view(job) for job in jobs if job.row.state is State.ENDED], "silent": self._listings.silent(jobs)}
 
     def _answer_waiters(self) -> None:
         woken, self._woken = self._woken, []
@@ -1477,68 +1421,5 @@ class Machine:
             self._write(job, cancelled=True, signalled=False)
 
     def view(self, job: Job) -> dict[str, Any]:
-        """Return a job as users see it: see docs of `xos ps --json`."""
-        row = job.row
-        return {
-            **self._brief_view(job), **dict(zip(_RARE, _rare_of(row), strict=True)), "first_seq": row.rank, "always": job.always,
-            "retry": row.retry, "cancelled": row.cancelled, "has_rights": self._access.lasts(job, self._now_s),
-        }  # fmt: skip
-
-    def _brief_view(self, job: Job) -> dict[str, Any]:
-        """Return a view from which `JobStatus.from_manager` makes the same status, with half the fields for most jobs."""
-        row = job.row
-        started_at = self._sites.origin.started_at(job) if row.state is State.HANDED else job.started_at
-        view: dict[str, Any] = {
-            "job": row.job, "user": row.user, "name": row.name, "state": self._shown_state(job), "node": row.node,
-            "attempt": row.attempt, "submitted_at": row.submitted_at, "started_at": started_at, "outcome": row.outcome,
-            "exit": row.exit, "reason": self._shown_reason(job), "seq": row.seq, "among": row.among, "won_by": row.won_by,
-            "awaits_turn": self._awaits_turn(job),
-        }  # fmt: skip
-        if row.change is not None and (pending := self._amending.why_pending(job)):
-            view["reason"] = "; ".join(filter(None, (view["reason"], pending)))
-        if any(rare := _rare_of(row)):
-            view.update(itertools.compress(zip(_RARE, rare, strict=True), rare))
-        if job.always:
-            view["always"] = True
-        if row.state is State.QUEUED and (wait_s := self._scheduler.outlook.wait_s(job, self._now_s)) is not None:
-            view["expected_start_at"] = self._now_at() + wait_s
-        return view
-
-    def _awaits_turn(self, job: Job) -> bool:
-        """Tell whether a job waits although no node has been found unfit for it."""
-        return job.row.state is State.QUEUED and job.row.job not in self._resting and not self._queue.is_blocked(job)
-
-    def _shown_state(self, job: Job) -> str:
-        if job.row.state is State.HANDED:
-            return self._sites.origin.shown(job)[0]
-        if job.row.state is not State.PLACED:
-            return str(job.row.state)
-        if self._is_away(job):
-            return "away"
-        return "running" if job.started_at is not None else "starting"
-
-    def _shown_reason(self, job: Job) -> str:
-        if job.row.state is State.HANDED:
-            return self._sites.origin.shown(job)[1]
-        if job.is_held and job.row.state is State.QUEUED:
-            return control.WHY_HELD
-        if job.row.job in self._resting:
-            left = span(max(1.0, self._resting[job.row.job] - self._now_s))
-            if job.row.reason:
-                return f"waiting: it tries again in {left}; at its last try, {job.row.reason}{self._scheduler.why(job)}"
-            where, what = job.row.before[-1]
-            return f"waiting: {what} on {where}; it starts again in {left}"
-        if job.row.state is State.QUEUED:
-            in_queue = self._scheduler.why(job) if job in self._queue else ""
-            return self._sites.origin.slices.why(job) or in_queue or self._gates.why(job.row, self._sites.polling.silent) or self._throttle.why(job.row)
-        if not self._is_away(job):
-            return job.row.reason
-        node = self._node(job.row.node)
-        left = span(self._patience_left_s(job, node))
-        silent = f"node {node.name} has not answered for {span(self._now_s - node.last_s)}"
-        if job.row.cancelled:
-            return f"{silent}; the job is killed as soon as it is back, or counts as killed after {left} more"
-        if job.outlives_pilot(node.name) and not job.row.retry:
-            return f"{silent}; the job starts again once Slurm has ended that pilot, or counts as lost after {left} more"
-        frozen = "is frozen if the node still runs, and " if job.row.retry and node.freezes and self._now_s - node.last_s > model.LEASE_S else ""
-        return f"{silent}; the job {frozen}{'starts elsewhere' if job.may_repeat else 'counts as lost'} after {left} more"
+        """See `Listings.view`."""
+        return self._listings.view(job)

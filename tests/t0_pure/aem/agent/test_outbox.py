@@ -17,7 +17,7 @@ from xtreemos.aem.agent.outbox.store import Store
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.events import Submitted
-from xtreemos.aem.manager.outboxes import OUTBOXES_MAX
+from xtreemos.aem.manager.history import OUTBOXES_MAX
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, PermissionRefused, TryLater, Unreachable
