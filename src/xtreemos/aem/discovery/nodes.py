@@ -39,7 +39,6 @@ from xtreemos.aem.scheduling.rank import (
     full_node_for_shared_files,
     least_room_left,
     most_room_for_expected_needs,
-    no_failing_jobs,
     rank,
     stores_its_data,
 )
@@ -94,7 +93,6 @@ SCORERS: tuple[Scorer, ...] = (
     books_its_gpus,
     full_node_for_shared_files,
     at_the_own_site,
-    no_failing_jobs,
     most_room_for_expected_needs,
     at_the_site_of_its_data,
     least_room_left,

@@ -7,9 +7,9 @@ first. A caller chooses its scorers; it cannot choose what fits.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from xtreemos.aem.scheduling import rootless
 from xtreemos.aem.scheduling.attributes import ATTRIBUTES
@@ -86,16 +86,6 @@ def most_room_for_expected_needs(request: Request, node: NodeState) -> float:
 def at_the_own_site(request: Request, node: NodeState) -> float:
     """Prefer the caller's site. A site that stores the job's large files is as good."""
     return node.is_remote and (request.data is None or node.facts.get("site") not in request.data.sites)
-
-
-def no_failing_jobs(_request: Request, node: NodeState) -> float:
-    """Prefer the nodes on which no work fails at once (`manager/failing.py`). It is no condition: the work may be another member's."""
-    return reports_failing_jobs(node.facts)
-
-
-def reports_failing_jobs(facts: Mapping[str, Any]) -> bool:
-    """Tell whether a node says that the manager keeps some work from it."""
-    return isinstance(words := facts.get("troubles"), list) and "failing" in words
 
 
 def at_the_site_of_its_data(request: Request, node: NodeState) -> float:

@@ -32,13 +32,6 @@ def test_candidates_are_tried_least_loaded_first_and_avoided_ones_last():
     assert order(pool, nodes) == "c b a d"
 
 
-def test_a_node_on_which_jobs_fail_at_once_is_the_last_of_those_with_room():
-    pool, nodes = NodePool(None, None, None), [answer("a"), answer("b", 5), answer("c", 7), answer("full", free=0)]
-    nodes[0].facts["troubles"], nodes[1].facts["troubles"] = ["disk", "failing"], 7
-    assert order(pool, nodes) == "b c a full"
-    assert choose(pool, ANY_JOB, nodes, 2, {}) == ["b", "c"]
-
-
 def test_a_node_that_fits_comes_before_a_booked_one_and_that_before_one_that_is_too_small():
     nodes = [answer("small", cpus=1), answer("booked", 1, booked_bytes=6 * G), answer("loaded", 7, booked_bytes=G)]
     pool = NodePool(None, None, None)

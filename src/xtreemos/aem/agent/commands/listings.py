@@ -15,7 +15,6 @@ from xtreemos.aem.jobspec import NARROW_PARTS_MAX
 from xtreemos.aem.scheduling.fit import names_text
 from xtreemos.aem.scheduling.lookahead import PAUSE_AT
 from xtreemos.aem.scheduling.model import node_words, why_withheld
-from xtreemos.aem.scheduling.rank import reports_failing_jobs
 from xtreemos.aem.status import JobStatus
 from xtreemos.foundation import attested
 from xtreemos.foundation.clocks import moment, span
@@ -281,7 +280,7 @@ def _attested_text(one: Candidate) -> str:
 
 def has_failing_jobs(one: Candidate) -> bool:
     """Tell whether a node reports that the manager keeps some work from it."""
-    return reports_failing_jobs(one.facts)
+    return isinstance(words := one.facts.get("troubles"), list) and "failing" in words
 
 
 def pause_note(facts: Mapping[str, Any]) -> str:
