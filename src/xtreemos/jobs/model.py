@@ -163,6 +163,12 @@ def job_of(row: Mapping[str, Any]) -> Job:
     )
 
 
+def pause_at_of(row: Mapping[str, Any]) -> float | None:
+    """Return the time of the announced maintenance in a row of `xos nodes --json`. A node can report any value."""
+    at = row.get("pause_at")
+    return at if isinstance(at, int) and 0 < at < 1 << 35 else None
+
+
 def chosen(jobs: Iterable[Job], number: int, task: int | None = None) -> list[Job]:
     """Return the jobs that a number means: one job, a whole array, or with `task` one task of it."""
     return [job for job in jobs if number in (job.number, job.array_number) and task in (None, job.task)]

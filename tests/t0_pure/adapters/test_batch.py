@@ -36,7 +36,7 @@ from xtreemos.aem.definition import prologue
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import UsageError
 from xtreemos.jobs.model import Job, Label, State, job_of
-from xtreemos.jobs.script import Word, script
+from xtreemos.jobs.script import Wanted, Word, script
 from xtreemos.names import array_id, job_number, task_id
 
 ONE, ARRAY = array_id(b"12345678"), array_id(b"abcdefgh")
@@ -57,6 +57,7 @@ FAILED = Job(
 KILLED = Job(task_id(ARRAY, 2), State.CANCELLED, Label("slurm", "fit", "1-5:2"), "alice", "n2", signal=15, **TIMES)
 JOBS = [RUNNING, FAILED, KILLED]
 WIDE = "the job wants 2 nodes at once, and 0 can take it now"
+UNHEALTHY = "takes no new jobs because its health script fails: /scratch is not mounted"
 ENV = {"HOME": "/home/alice", "USER": "alice", "A": "mine"}
 NOW = time.mktime((2027, 3, 10, 12, 0, 0, 0, 0, -1))
 NODES = [{"node": f"n{at}", "cpus": 8, "memory": 1 << 30, "running": at == 2, "serves": at != 4} for at in (1, 2, 3, 4)]
@@ -318,6 +319,10 @@ def test_a_user_filter_takes_the_own_names_and_warns_of_others(command):
         ("the only node that matches is full (n1: it has 2 cores, 16 are wanted; n2: it has no free job slot)", "Resources"),
         ("no node that matches takes jobs now", "ReqNodeNotAvail"),
         ("node n2 will be paused for maintenance in 5 min, too soon for a job without --time", "ReqNodeNotAvail"),
+        (f"node n2 {UNHEALTHY}; see `xos nodes`", "ReqNodeNotAvail"),
+        (f"node n2 {UNHEALTHY} since its start time; see `xos nodes`", "ReqNodeNotAvail"),
+        (f"{WIDE} (n1, n2: it {UNHEALTHY})", "ReqNodeNotAvail"),
+        (f"{WIDE} (n1: it {UNHEALTHY}; n2, n3: it has no free job slot)", "Resources"),
         ("for job jaaaaaaaaaaaa", "Dependency"),
         ("the cap of alice is 4 cores at once, and is used up", "AssocGrpCpuLimit"),
         ("the cap of staff is 1 GPU at once, and is used up", "AssocGrpGRES"),
@@ -499,6 +504,29 @@ def test_sinfo_groups_and_filters_nodes():
     assert sinfo("-o", "%t %N %C") == ["idle n[1,3] 0/16/0/16", "mix n2 1/7/0/8", "drain n4 0/0/8/8"]
     assert [line.split()[0] for line in sinfo("-Nl", "-n", "n[1-2]")] == ["n1", "n2"]
     assert sinfo("-t", "down") == []
+
+
+def test_the_reason_of_a_node_is_shown_in_full_and_names_announced_maintenance():
+    rows = [{**NODES[0], "closed": UNHEALTHY}, {**NODES[1], "pause_at": int(NOW)}, {"node": "n9", "silent": True}]
+    why, pause = "its health script fails: /scratch is not mounted", "will be paused for maintenance at 2027-03-10T12:00:00"
+    assert slurm_nodes.sinfo(["-hR"], lambda: rows).lines == [f"{why} n1", f"{'Not responding':<{len(why)}} n9"]
+    assert slurm_nodes.sinfo(["-h", "-n", "n2", "-o", "%t %E"], lambda: rows).lines == [f"mix {pause}"]
+    shown = scontrol.scontrol(["show", "nodes"], {}, replace(GRID, all_nodes=lambda: [*rows[:2], NODES[2]])).listing.lines
+    assert [line.strip() for line in shown if "Reason" in line] == [f"Reason={why}", f"Reason={pause}"]
+
+
+def test_test_only_takes_no_node_that_is_closed_or_would_be_paused_during_the_job():
+    rows = [{**NODES[0], "closed": UNHEALTHY}, {**NODES[1], "pause_at": int(NOW), "pause_left": 1800}, NODES[2]]
+
+    def hosts(**fields):
+        return slurm_nodes.hosts_for(Wanted(["true"], **fields), rows)
+
+    assert (hosts(), hosts(wall_s=600), hosts(wall_s=600, nodes=2)) == (["n3"], ["n2"], ["n2", "n3"])
+    with pytest.raises(UsageError, match="Required node not available") as refused:
+        hosts(wall_s=7200, nodes=2)
+    assert "n1: its health script fails: /scratch is not mounted; n2: will be paused" in refused.value.hint
+    with pytest.raises(UsageError, match="Requested node configuration is not available"):
+        hosts(nodes=4)
 
 
 def test_a_node_that_does_not_answer_is_down_and_its_job_has_that_reason():

@@ -171,12 +171,8 @@ def _test(call: Call, order: Order) -> int:
     wanted = order.wanted
     tests = {"({})": wanted.where, "node=={}": wanted.node, "cpus>={}": wanted.cpus, "memory>={}": wanted.memory_bytes}
     rows = call.nodes(both(form.format(value) for form, value in {**tests, "parallel": wanted.nodes > 1}.items() if value))
-    if len(rows) < wanted.nodes:
-        raise UsageError("allocation failure: Requested node configuration is not available", "see `xos nodes`")
-    start, hosts = (
-        injob.moment(wanted.begin_at or time.time()),
-        hostlists.compress(str(row["node"]) for row in rows[: wanted.nodes]),
-    )
+    hosts = hostlists.compress(slurm_nodes.hosts_for(wanted, rows))
+    start = injob.moment(wanted.begin_at or time.time())
     where = f"on nodes {hosts} in partition {wanted.notes.get('partition', PARTITION)}"
     call.say(f"Job 0 to start at {start} using {wanted.notes.get('cpus', 1)} processors {where} (at the earliest)")
     return 0

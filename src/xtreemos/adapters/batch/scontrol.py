@@ -123,4 +123,5 @@ def _node_record(node: Node) -> Record:
         {"Gres": f"gpu:{node.gpus}" if node.gpus else "(null)"},
         {"RealMemory": str(node.memory_mib), "FreeMem": str(node.free_mib)},
         {"State": node.state.upper(), "Partitions": PARTITION},
+        *([{"Reason": node.reason}] if node.reason else []),
     ]

@@ -1,4 +1,4 @@
-"""`sinfo`: the rows of `xos nodes` as Slurm's nodes, in one partition. Pure."""
+"""`sinfo` and `--test-only`: the rows of `xos nodes` as Slurm's nodes, in one partition. Pure."""
 
 from __future__ import annotations
 
@@ -8,11 +8,14 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from xtreemos.adapters.batch import hostlists, tables
+from xtreemos.adapters.batch.injob import moment
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, obeyed, refused
 from xtreemos.adapters.batch.slurm_looking import Listing
 from xtreemos.adapters.batch.slurm_options import INFO, VERSION
 from xtreemos.adapters.batch.words import PARTITION
 from xtreemos.errors import UsageError
+from xtreemos.jobs.model import pause_at_of
+from xtreemos.jobs.script import Wanted
 
 SINFO: Final = Table(
     "sinfo",
@@ -35,6 +38,9 @@ _BECAUSE: Final = "takes no new jobs because "
 """Precedes the reason of a node that has closed itself."""
 _REASONS: Final = {"drained": "takes no jobs", DOWN: "Not responding"}
 """Of the states in which a node is out of service."""
+REASON_WIDTH_MIN: Final = 20
+"""Slurm cuts the reasons of `sinfo -R` there, which would leave nothing of a health script's message."""
+REASONS_SHOWN: Final = 3
 _OTHER_STATES: Final = (
     "all", "completing", "comp", "draining", "fail", "future", "maint", "npc", "perfctrs", "planned", "power_down",
     "powered_down", "powering_down", "powering_up", "reboot_issued", "reboot_requested", "reserved", "resv", "unknown", "unk", "cloud",
@@ -55,6 +61,13 @@ class Node:
     tags: str
     load: float
     why_closed: str = ""
+    pause_at: float | None = None
+
+    @property
+    def reason(self) -> str:
+        """Why it is out of service, or when it will be; "" if neither."""
+        pause = f"will be paused for maintenance at {moment(self.pause_at)}" if self.pause_at else ""
+        return self.why_closed or _REASONS.get(self.state, pause)
 
     @classmethod
     def of(cls, row: Mapping[str, Any]) -> Node:
@@ -81,7 +94,29 @@ class Node:
             ",".join(row.get("tags") or ()),
             row.get("load") or 0.0,
             why_closed if state == "drained" else "",
+            pause_at_of(row),
         )
+
+
+def hosts_for(wanted: Wanted, rows: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return nodes for a job among the rows of those that match it. Raises UsageError if too few of them would take it."""
+    from xtreemos.aem.scheduling import lookahead  # this import would delay every other command
+    from xtreemos.aem.scheduling.model import Request
+
+    if len(rows) < wanted.nodes:
+        raise UsageError("allocation failure: Requested node configuration is not available", "see `xos nodes`")
+    request = Request(wall_s=wanted.wall_s, reservation=wanted.reservation or "")
+    hosts, reasons = [], []
+    for row in rows:
+        node = Node.of(row)
+        if node.why_closed or lookahead.outlasts(request, lookahead.pause_left_s(row)):
+            reasons.append(f"{node.name}: {node.reason}")
+        else:
+            hosts.append(node.name)
+    if len(hosts) < wanted.nodes:
+        hint = "; ".join([*reasons[:REASONS_SHOWN], "see `xos nodes`"])
+        raise UsageError("allocation failure: Required node not available (down, drained or reserved)", hint)
+    return hosts[: wanted.nodes]
 
 
 _OF_NODE: Final[dict[str, tuple[str, str, Callable[[Node], object]]]] = {
@@ -99,7 +134,7 @@ _OF_NODE: Final[dict[str, tuple[str, str, Callable[[Node], object]]]] = {
     "cpusload": ("O", "CPU_LOAD", lambda node: f"{node.load:.2f}"),
     "features": ("f", "AVAIL_FEATURES", lambda node: node.tags or "(null)"),
     "gres": ("G", "GRES", lambda node: f"gpu:{node.gpus}" if node.gpus else "(null)"),
-    "reason": ("E", "REASON", lambda node: node.why_closed or _REASONS.get(node.state, "none")),
+    "reason": ("E", "REASON", lambda node: node.reason or "none"),
 }
 """Columns by which nodes are grouped: name -> (letter, title, value)."""
 
@@ -138,9 +173,9 @@ def _selected(chosen: Chosen, nodes: list[Node]) -> list[Node]:
     return [node for node in nodes if states & {"all", node.state, _SHORT[node.state]}]
 
 
-def _default_format(chosen: Chosen) -> str:
+def _default_format(chosen: Chosen, nodes: Sequence[Node]) -> str:
     if chosen.has("--list-reasons"):
-        return "%20E %N"
+        return f"%{max([REASON_WIDTH_MIN, *(len(node.reason) for node in nodes)])}E %N"
     if chosen.has("--summarize"):
         return "%9P %.5a %.10l %.16F %N"
     if chosen.has("--Node"):
@@ -157,7 +192,7 @@ def sinfo(words: Sequence[str], rows: Callable[[], Sequence[Mapping[str, Any]]],
     if chosen.has("--Format"):
         lead, fields = tables.named_fields(chosen.get("--Format"))
     else:
-        lead, fields = tables.letter_fields(chosen.get("--format") or _default_format(chosen), _LETTERS)
+        lead, fields = tables.letter_fields(chosen.get("--format") or _default_format(chosen, nodes), _LETTERS)
     if unknown := [one.name for one in fields if one.name not in _TITLES]:
         raise UsageError(f"there is no column {unknown[0][:40]!r} here", f"there are: {', '.join(_TITLES)}")
     is_by_node = chosen.has("--Node")

@@ -34,14 +34,20 @@ _OTHER_STATES = (
 )
 """Valid in a filter, but no job is ever in one of them."""
 _TOO_SMALL = r"has (?!booked)[^;()]* (?:cores|of memory), [^;()]* are wanted"
+_CLOSED = "takes no new jobs|will be paused for maintenance"
+_UNAVAILABLE = (
+    rf"no node that matches takes jobs now|node \S+ (?:{_CLOSED}|.*; see `xos nodes`)",
+    rf"the job wants [^(]* can take it now \((?!.*: it (?!{_CLOSED}))",
+)
 _WAITS = {
+    f"^waiting: (?:{'|'.join(_UNAVAILABLE)})": "ReqNodeNotAvail",  # first, since a health script's message can be any text
     "waiting: for job": "Dependency",
     r"the cap of \S+ is \S+ core": "AssocGrpCpuLimit",
     r"the cap of \S+ is \S+ GPU": "AssocGrpGRES",
     r"the cap of \S+ is \S+ job": "AssocGrpJobsLimit",
     "its start time": "BeginTime",
     "--at-once": "JobArrayTaskLimit",
-    "no node that matches takes jobs now|is not here|^waiting: node \\S+ will be paused for maintenance": "ReqNodeNotAvail",
+    "no node that matches takes jobs now|is not here": "ReqNodeNotAvail",
     rf"no node matches|^waiting: node \S+ {_TOO_SMALL}|can take it now \((?:[^;:()]*: it {_TOO_SMALL};?)+\)": "BadConstraints",
 }
 """Patterns of the manager's reasons, with Slurm's word for each."""
