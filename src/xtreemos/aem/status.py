@@ -39,7 +39,7 @@ OF_NODE: Final = (
 OF_MANAGER: Final = (
     "job", "user", "node", "state", "command", "reason", "submitted_at", "started_at", "attempt", "moves", "always", "restarts",
     "before", "among", "ancestors", "detached", "tty", "exit", "outcome", "cpu_s", "memory_bytes", "label", "wrapper",
-    "notes", "held", "priority",
+    "notes", "held", "priority", "limits",
 )
 """The fields that the VO's manager reports of every detached job."""
 # fmt: on
@@ -100,6 +100,22 @@ class EarlierAttempt(msgspec.Struct, frozen=True):
     what: str
 
 
+LIMIT_MAX: Final = 10**18
+"""A larger limit is listed as none: a submission can state an infinite one, which JSON cannot."""
+_Amount = Annotated[float, msgspec.Meta(ge=0, le=LIMIT_MAX)]
+_Count = Annotated[int, msgspec.Meta(ge=0, le=LIMIT_MAX)]
+
+
+class JobLimits(msgspec.Struct, frozen=True, gc=False):
+    """The limits of a live detached job, on each of its `nodes`. None: it has no such limit."""
+
+    wall_s: _Amount | None = None
+    cpus: _Amount | None = None
+    memory_bytes: _Count | None = None
+    gpus: _Count = 0
+    nodes: _Count = 1
+
+
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The state of one job, or of one task of an array. Times are seconds since 1970."""
 
@@ -141,6 +157,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     held: bool = False
     """Whether its user keeps it from starting, or from starting again."""
     priority: int = 0
+    limits: JobLimits | None = None
+    """None if the job has none, or has ended. Only the manager reports them."""
     change: Change | None = None
     """What has become of its amendments. Listings leave it out."""
     cpu_s: float = 0.0
@@ -235,6 +253,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
             awaits_turn=view["awaits_turn"] if "awaits_turn" in view else released_texts.says_awaiting_turn(reason),
             held=view.get("is_held", False),
             priority=view.get("priority", 0),
+            limits=msgspec.convert(view["limits"], JobLimits) if view.get("limits") else None,
             change=msgspec.convert(view["change"], Change) if view.get("change") else None,
             cpu_s=cpu_s,
             memory_bytes=memory_bytes,
@@ -370,7 +389,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
 
 
 _FIELDS: Final = frozenset(JobStatus.__struct_fields__) - {"reported", "newer"}
-_NESTED: Final = ("before", "ancestors", "step")
+_NESTED: Final = ("before", "ancestors", "step", "limits")
 
 
 @functools.lru_cache(64)  # all jobs of a listing share a few sets of fields

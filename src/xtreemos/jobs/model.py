@@ -106,6 +106,8 @@ class Job:
     is_held: bool = False
     """It waits until its user releases it. Its state is WAITING."""
     priority: int = 0
+    limits: Mapping[str, float] = field(default_factory=dict, hash=False)
+    """Of a live detached job, those that it has of `wall_s`, `nodes`, and `cpus`, `memory_bytes` and `gpus` on each node."""
 
     @property
     def name(self) -> str:
@@ -159,6 +161,7 @@ def job_of(row: Mapping[str, Any]) -> Job:
         is_notification=row.get("command") == wrappers.NOTIFICATION_SHOWN,
         is_held=bool(row.get("held")) and row["state"] == "queued",
         priority=row.get("priority") or 0,
+        limits={name: value for name, value in (row.get("limits") or {}).items() if value},
         started_by=(row.get("ancestors") or [None])[-1],
     )
 

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from xtreemos.adapters.batch import gridengine, pbs, pbs_looking, scontrol, slurm, tables, updates, words
+from xtreemos.adapters.batch import gridengine, pbs, pbs_looking, scontrol, slurm, slurm_looking, tables, updates, words
 from xtreemos.errors import UsageError
 from xtreemos.jobs.model import Job, Label, State
 from xtreemos.names import array_id, job_number, task_id
 
-ONE = Job(array_id(b"12345678"), State.WAITING, Label("slurm", "one"), priority=3, submitted_at=1.0)
+ONE = Job(array_id(b"12345678"), State.WAITING, Label("slurm", "one"), priority=3, submitted_at=1.0, notes={"time": "600"})
 TASKS = [
     Job(task_id(array_id(b"abcdefgh"), index), state, Label("slurm", "fit", "1-3"))
     for index, state in enumerate((State.DONE, State.WAITING, State.WAITING))
@@ -33,6 +33,9 @@ def update(line):
         (f"update JobId={ONE.number} TimeLimit=1-0 MinMemoryNode=2048", ([ONE], None, {"wall_s": 86400, "memory": 2 << 30})),
         (f"update jobid={ONE.number} timelimit=+30 nice=-2", ([ONE], None, {"more_s": 1800, "priority": 2})),
         (f"update job={ONE.number} TimeLimit+=0:30", ([ONE], None, {"more_s": 30})),
+        (f"update job {ONE.number} TimeLimit-=4", ([ONE], None, {"wall_s": 360})),
+        (f"update JobId {ONE.number} TimeLimit=-0:30", ([ONE], None, {"wall_s": 570})),
+        (f"hold job {ONE.number}", ([ONE], True, {})),
     ],
 )
 def test_scontrol_names_jobs_and_their_changes(line, result):
@@ -47,7 +50,11 @@ def test_scontrol_names_jobs_and_their_changes(line, result):
         f"hold {ARRAY}_1",
         "update NodeName=n1 State=DRAIN",
         f"update JobId={ONE.number}",
-        *(f"update JobId={ONE.number} {field}" for field in ("NumCPUs=4", "TimeLimit=UNLIMITED", "TimeLimit=-5", "Nice=x")),
+        *(f"update JobId={ONE.number} {field}" for field in ("NumCPUs=4", "TimeLimit=UNLIMITED", "TimeLimit=-10", "Nice=x")),
+        *(f"update JobId={ONE.number} {field}" for field in ("TimeLimit-=+1", "TimeLimit+=-1", "TimeLimit-=", "Nice-=1")),
+        f"update JobId={ARRAY} TimeLimit-=1",
+        f"update JobId={ONE.number},{ARRAY} TimeLimit-=1",
+        "update job",
     ],
 )
 def test_scontrol_refuses_what_it_cannot_change(line):
@@ -78,3 +85,10 @@ def test_listings_show_a_held_job():
     held = replace(ONE, is_held=True)
     assert (tables.reason(held), pbs_looking.attributes(held)["job_state"]) == ("JobHeldUser", "H")
     assert " hqw " in gridengine.qstat([], lambda: [held]).lines[-1]
+
+
+def test_squeue_prints_and_sorts_by_an_unsigned_priority_that_is_zero_for_a_held_job():
+    jobs = [replace(ONE, is_held=True), replace(ONE, priority=-10), ONE, replace(ONE, priority=-2)]
+    lines = slurm_looking.squeue(["-h", "-o", "%y %Q %4p", "-S", "-p"], lambda: jobs).lines
+    assert lines == ["-3 2147483651 0.50", "2 2147483646 0.49", "10 2147483638 0.49", "-3 0 0.00"]
+    assert slurm_looking.squeue(["-O", "PriorityLong:"], lambda: [ONE]).lines == ["PRIORITY", "2147483651"]

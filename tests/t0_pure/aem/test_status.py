@@ -34,7 +34,7 @@ def test_the_fields_of_a_detached_job_are_those_of_the_manager_and_then_of_its_n
         "job": "j1", "user": "alice", "node": "n1", "state": "starting", "command": "fit", "reason": "", "submitted_at": 5.0,
         "started_at": None, "attempt": 2, "moves": 0, "always": False, "restarts": 1, "before": [{"node": "n2", "what": "exit code 1"}],
         "among": 3, "ancestors": [], "detached": True, "tty": False, "exit": None, "outcome": None, "cpu_s": 0.0, "memory_bytes": 0,
-        "label": "", "wrapper": "", "notes": {}, "held": False, "priority": 0,
+        "label": "", "wrapper": "", "notes": {}, "held": False, "priority": 0, "limits": None,
     }  # fmt: skip
     assert (managed.step.name, managed.seq) == ("fit", 9)
     assert printed(managed.updated_by(JobStatus.from_wire(OF_NODE))) == printed(managed) | OF_NODE

@@ -16,6 +16,7 @@ from xtreemos.adapters.batch.moments import posix_at
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, number, obeyed
 from xtreemos.adapters.batch.slurm_looking import BATCH_KINDS, Cancellation, IsMe, Listing, by_id, endable, includes_caller, nobody
 from xtreemos.adapters.batch.slurm_options import priority
+from xtreemos.adapters.batch.tables import figure
 from xtreemos.adapters.batch.words import NO_GRID, PARTITION, Grid, Order, clock_s, size_bytes
 from xtreemos.aem.definition import prologue
 from xtreemos.errors import UsageError
@@ -203,7 +204,7 @@ def qstat(arguments: Sequence[str], look: Callable[[], Iterable[Job]], is_me: Is
             continue
         at = time.strftime("%m/%d/%Y %H:%M:%S", time.localtime(job.started_at or job.submitted_at))
         who = f"{job.array_number:>14} 0.50000 {job.name.replace(' ', '_')[:10]:<10} {job.user[:12]:<12}"
-        where = f"{f'{queue}@{job.node}' if job.node else '':<30} {job.notes.get('cpus', '1'):>5}"
+        where = f"{f'{queue}@{job.node}' if job.node else '':<30} {figure(job, 'cpus', 1):>5}"
         rows.append(f"{who} {'h' * job.is_held + STATES[job.state]:<5} {at} {where} {'' if job.task is None else job.task}")
     head = (
         f"{'job-ID':>14} {'prior':<7} {'name':<10} {'user':<12} {'state':<5} {'submit/start at':<19} {'queue':<30} slots ja-task-ID"

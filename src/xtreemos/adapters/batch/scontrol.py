@@ -28,7 +28,7 @@ SCONTROL: Final = Table(
 )
 _JOB: Final = (
     {"JobId": "jobidraw", "ArrayJobId": "arrayjobid", "ArrayTaskId": "arraytaskid", "JobName": "name"},
-    {"UserId": "username", "Nice": "nice", "Account": "account", "QOS": "qos"},
+    {"UserId": "username", "Priority": "prioritylong", "Nice": "nice", "Account": "account", "QOS": "qos"},
     {"JobState": "state", "Reason": "reason", "ExitCode": "exitcode"},
     {"RunTime": "elapsed", "TimeLimit": "timelimit"},
     {"SubmitTime": "submittime"},

@@ -104,7 +104,7 @@ def whole_jobs(jobs: Iterable[Job]) -> list[Job]:
         nodes.setdefault(job.started_by, []).append(job.node)
 
     def whole(job: Job) -> Job:
-        if tables.figure(job, "nodes") < 2 or job.state is not State.RUNNING:
+        if "nodes" not in job.notes or tables.figure(job, "nodes") < 2 or job.state is not State.RUNNING:
             return job
         return (
             replace(job, node=hostlists.compress(nodes[job.id])) if job.id in nodes else replace(job, state=State.WAITING, node="")

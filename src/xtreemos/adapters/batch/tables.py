@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -51,6 +52,8 @@ _WAITS = {
     rf"no node matches|^waiting: node \S+ {_TOO_SMALL}|can take it now \((?:[^;:()]*: it {_TOO_SMALL};?)+\)": "BadConstraints",
 }
 """Patterns of the manager's reasons, with Slurm's word for each."""
+_LIMITS = {"time": "wall_s", "cpus": "cpus", "mem": "memory_bytes", "gpus": "gpus", "nodes": "nodes"}
+"""The key in `Job.limits` for each note."""
 
 
 def job_id(job: Job) -> str:
@@ -73,9 +76,14 @@ def reason(job: Job) -> str:
 
 
 def figure(job: Job, name: str, default: int = 0) -> int:
-    """Return a number that was recorded when the job was submitted."""
-    text = job.notes.get(name, "")
-    return int(text) if re.fullmatch(r"[0-9]{1,18}", text) else default
+    """Return a number that a batch command has recorded when it submitted the job, or else the job's own limit."""
+    if re.fullmatch(r"[0-9]{1,18}", text := job.notes.get(name, "")):
+        return int(text)
+    if not (value := job.limits.get(_LIMITS.get(name, ""))):
+        return default
+    if name == "cpus":
+        return math.ceil(value) * figure(job, "nodes", 1)
+    return math.ceil(value / (1 << 20) if name == "mem" else value)
 
 
 def size_text(kib: int, unit: str) -> str:
@@ -102,6 +110,11 @@ def _used_s(job: Job) -> float:
 
 def _limit(job: Job, used_s: float = 0.0, *, padded: bool = False) -> str:
     return clock(max(0.0, figure(job, "time") - used_s), padded=padded) if figure(job, "time") else "UNLIMITED"
+
+
+def _priority(job: Job) -> int:
+    """Slurm's priorities have 32 bits and no sign, and that of a held job is 0."""
+    return 0 if job.is_held else (1 << 31) + job.priority
 
 
 def _tres(job: Job) -> str:
@@ -132,9 +145,11 @@ COLUMNS: dict[str, Column] = {
     "wckey": Column("WCKEY", _noted("wckey")),
     "reservation": Column("RESERVATION", _noted("reservation")),
     "cluster": Column("CLUSTER", _noted("clusters", PARTITION)),
-    "numnodes": Column("NODES", _noted("nodes", "1")),
-    "numcpus": Column("CPUS", _noted("cpus", "1")),
+    "numnodes": Column("NODES", lambda job: str(figure(job, "nodes", 1))),
+    "numcpus": Column("CPUS", lambda job: str(figure(job, "cpus", 1))),
     "nice": Column("NICE", lambda job: str(-job.priority)),
+    "prioritylong": Column("PRIORITY", lambda job: str(_priority(job))),
+    "priority": Column("PRIORITY", lambda job: f"{_priority(job) / ((1 << 32) - 1):.14f}"),
     "numtasks": Column("TASKS", _noted("tasks", "1")),
     "minmemory": Column("MIN_MEMORY", lambda job: f"{figure(job, 'mem')}M" if figure(job, "mem") else "0"),
     "gres": Column("TRES_PER_NODE", lambda job: f"gres:gpu:{figure(job, 'gpus')}" if figure(job, "gpus") else "N/A"),
@@ -166,7 +181,7 @@ LETTERS = {
     "T": "state", "r": "reason", "R": "reasonlist", "N": "nodelist", "B": "batchhost", "P": "partition", "a": "account", "q": "qos",
     "k": "comment", "D": "numnodes", "C": "numcpus", "M": "timeused", "l": "timelimit", "V": "submittime", "S": "starttime",
     "e": "endtime", "L": "timeleft", "m": "minmemory", "b": "gres", "w": "wckey", "v": "reservation", "Y": "schednodes",
-    "y": "nice",
+    "y": "nice", "Q": "prioritylong", "p": "priority",
 }  # fmt: skip
 _SACCT_TITLES = (
     "JobID JobIDRaw JobName User State Reason NodeList Partition Account QOS Comment WCKey Reservation Cluster NNodes AllocNodes "

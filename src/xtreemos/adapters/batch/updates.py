@@ -37,13 +37,15 @@ def _live(meant: Mapping[str, Sequence[Job]], unknown: str) -> list[Job]:
 
 def scontrol(verb: str, words: Sequence[str], jobs: Sequence[Job]) -> Update:
     """Understand one of VERBS with the words behind it. Raises UsageError."""
+    if words[1:] and words[0].lower() in ("job", "jobid"):
+        words = [f"jobid={words[1]}", *words[2:]]
     if verb == "update":
         fields = {name.lower(): value for name, _, value in (word.partition("=") for word in words)}
         ids = fields.pop("jobid", "") or fields.pop("job", "")
         if not ids or not fields:
             raise UsageError(f"`update` changes jobs, and takes {_FIELDS}", "write for example: update JobId=12 TimeLimit=+30")
-        changes = dict(_change(name, value) for name, value in fields.items())
-        return Update(_named([ids], jobs), changes=changes)
+        named = _named([ids], jobs)
+        return Update(named, changes=dict(_change(name, value, named) for name, value in fields.items()))
     named = _named([word.partition("=")[2] if word.lower().startswith(("jobid=", "job=")) else word for word in words], jobs)
     if verb != "top":
         return Update(named, is_held=verb != "release")
@@ -58,12 +60,26 @@ def _named(words: Sequence[str], jobs: Sequence[Job]) -> list[Job]:
     return _live(by_id(jobs, ids), "Invalid job id specified")
 
 
-def _change(name: str, value: str) -> tuple[str, Any]:
-    """Return the argument of `Jobs.change` for one field of `update`. Slurm also writes `TimeLimit+=30`."""
-    if name in ("timelimit", "timelimit+", "time"):
-        if value.startswith("-") or (time_s := slurm_options.time_s(value.removeprefix("+"))) is None:
-            raise UsageError(f"TimeLimit={value[:40]} is not possible on the grid", "give the new limit, or +TIME to add to it")
-        return "more_s" if value.startswith("+") or name.endswith("+") else "wall_s", time_s
+def _time_change(value: str, jobs: Sequence[Job]) -> tuple[str, float]:
+    """Return the argument of `Jobs.change` for `TIME`, `+TIME` or `-TIME`."""
+    sign, text = (value[0], value[1:]) if value.startswith(("+", "-")) else ("", value)
+    if text.startswith(("+", "-")) or (time_s := slurm_options.time_s(text)) is None:
+        raise UsageError(f"TimeLimit={value[:40]} is not possible on the grid", "give the new limit, +TIME or -TIME")
+    if sign != "-":
+        return "more_s" if sign else "wall_s", time_s
+    limit_s, *others = {tables.figure(job, "time") for job in jobs}
+    if others:
+        raise UsageError("these jobs have different time limits", "give the new limit, or change them one by one")
+    if limit_s <= time_s:
+        why = "would have no time left" if limit_s else "has no known time limit to subtract from"
+        raise UsageError(f"job {tables.job_id(jobs[0])} {why}", "give the new limit")
+    return "wall_s", limit_s - time_s
+
+
+def _change(name: str, value: str, jobs: Sequence[Job]) -> tuple[str, Any]:
+    """Return the argument of `Jobs.change` for one field of `update`. `TimeLimit+=30` is `TimeLimit=+30`."""
+    if found := re.fullmatch(r"time(?:limit)?([+-]?)", name):
+        return _time_change(found[1] + value, jobs)
     if name == "minmemorynode":
         if (memory_bytes := size_bytes(value, "m")) is None:
             raise UsageError("MinMemoryNode=0 is not possible on the grid", "give a size")

@@ -60,7 +60,7 @@ from xtreemos.aem.scheduling.rank import (
 )
 from xtreemos.aem.scheduling.tenants import WANTED_MAX, Wanted, clipped
 from xtreemos.aem.scheduling.wire import is_bounded, is_one_job
-from xtreemos.aem.status import NOT_RESTORED
+from xtreemos.aem.status import LIMIT_MAX, NOT_RESTORED
 from xtreemos.foundation import releases
 from xtreemos.foundation.filescope import Scope
 from xtreemos.names import login_node_of, member_of, task_index
@@ -196,6 +196,19 @@ class Job:
             return self.request
         resources = Resources(parts.cpus or 0.0, parts.memory_bytes or 0, 1, parts.gpus)
         return self.request._replace(resources=resources, gpu_query=parts.gpu_query).of_part()
+
+    @property
+    def limits(self) -> dict[str, float]:
+        """The fields of `JobLimits` that it has."""
+        each, nodes = self.part.resources, self.parts and self.parts.count
+        named = {
+            "wall_s": self.request.wall_s,
+            "cpus": each.cpus,
+            "memory_bytes": each.memory_bytes,
+            "gpus": each.gpus,
+            "nodes": nodes,
+        }
+        return {name: value for name, value in named.items() if value and value <= LIMIT_MAX}
 
     @property
     def is_large(self) -> bool:
