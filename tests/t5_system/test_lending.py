@@ -113,6 +113,11 @@ def test_a_failing_health_script_and_announced_maintenance_keep_jobs_off_the_nod
         assert b"no scratch" in grid.sh("xos run --node n2 -- true").stderr
         long, short = (grid.out(f"xos sub --node n2 --time {limit} -- true").strip() for limit in ("3h", "1h"))
         until(lambda: "no scratch" in grid.row(short)["reason"])
+        assert grid.out("xos batch sinfo -hR; xos batch squeue -h -t PD -o %r | uniq").splitlines() == [
+            "its health script fails: no scratch n2",
+            "ReqNodeNotAvail",
+        ]
+        assert b"no scratch" in grid.sh("xos batch sbatch --test-only -w n2 --wrap true").stderr
 
         owner("xos pause --at 2h && xos up --health-script none")
         grid.out(f"xos wait {short}")

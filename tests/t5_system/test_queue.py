@@ -8,6 +8,7 @@ import pytest
 
 from kits.grid import until
 from xtreemos.errors import EXIT_TRY_LATER
+from xtreemos.names import job_number
 
 pytestmark = pytest.mark.root
 ENTER = "export PATH=$(xos batch path):$PATH; mkdir -p ~/queue; cd ~/queue\n"
@@ -56,6 +57,30 @@ echo begun; sleep 600 & wait; wait
     assert ended == "TIMEOUT|00:00:14\n"
     _begun, warned, limit, *_rest = grid.home("n1", "queue/long.out").read_text().splitlines()
     assert (int(warned.split()[1]) >= 11, limit) == (True, "TimeLimit=00:00:14")
+
+
+def test_slurms_commands_and_python_show_the_limits_of_any_job_and_the_caps(grid):
+    def python(text, user="alice"):
+        return grid.sh(f"{grid.python} -c 'from xtreemos.jobs import *; jobs = Jobs(); {text}'", user=user)
+
+    job = grid.out("xos sub --cpus 900 --memory 64M --time 1h -- true").strip()
+    number = job_number(job)
+    try:
+        done = python(f'jobs.set_cap(Cap("alice", jobs=50)); jobs.set_half_life(7200); print(jobs.ahead("{job}").waiting_jobs)')
+        assert done.stdout == b"0\n", done
+        for change in ('set_cap(Cap("alice"))', "set_half_life(None)"):
+            assert b"not an administrator" in python(f"jobs.{change}", user="bob").stderr
+        lines = grid.out(
+            ENTER
+            + f"""scontrol update job {number} TimeLimit-=15; squeue -h -j {number} -o '%l %C %m'
+            sacctmgr -nP show assoc format=GrpJobs; scontrol show config | grep -o 'HalfLife.*'
+            squeue --start -j {number} 2>&1 >/dev/null | grep -c 'ahead of'"""
+        ).splitlines()
+        assert lines == ["45:00 900 64M", "50", "HalfLife   = 02:00:00", "1"]
+        for command in ("cap alice --jobs none", "half-life"):
+            assert b"use People" in grid.sh(f"xos run --env=XOS_INTERACTIVE=1 -- xos vo {command}").stderr
+    finally:
+        grid.out("xos vo cap alice --jobs none; xos vo half-life default")
 
 
 def test_more_time_holds_for_new_children_after_a_restart_of_xosd_and_on_the_next_node(grid):

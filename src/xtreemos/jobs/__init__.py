@@ -12,7 +12,7 @@ command `xos`, as a user does. The interfaces of other systems (xtreemos.adapter
 """
 
 from xtreemos.jobs.client import JobFailed, Jobs
-from xtreemos.jobs.model import Job, State
+from xtreemos.jobs.model import Ahead, Cap, Job, State
 from xtreemos.jobs.script import Wanted
 
-__all__ = ["Job", "JobFailed", "Jobs", "State", "Wanted"]
+__all__ = ["Ahead", "Cap", "Job", "JobFailed", "Jobs", "State", "Wanted"]

@@ -6,6 +6,7 @@ A failure is an `XosError` whose `code` is one of those in the reference of erro
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import logging
 import math
@@ -25,7 +26,7 @@ from xtreemos.foundation.demands import BadArgument
 from xtreemos.foundation.paths import is_personal_session
 from xtreemos.foundation.tools import ToolMissing, xos_path
 from xtreemos.jobs import reports
-from xtreemos.jobs.model import EVALUATE, LABEL_NOTE, SCRIPT_VARIABLE, Job, State, job_of, ranges
+from xtreemos.jobs.model import EVALUATE, LABEL_NOTE, SCRIPT_VARIABLE, Ahead, Cap, Job, State, job_of, pause_at_of, ranges
 from xtreemos.jobs.script import Wanted, script, stream_files
 from xtreemos.names import ENV_EXCLUDE, array_of, split_name
 
@@ -153,6 +154,11 @@ def submission_of(
 def _by_id(listing: str | bytes) -> dict[str, Job]:
     jobs = map(job_of, json.loads(listing))
     return {job.id: job for job in sorted(jobs, key=lambda job: (job.submitted_at or job.started_at or 0.0, job.id))}
+
+
+def _fields_for(record: type[Ahead | Cap], row: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out the fields that a later release adds."""
+    return {field.name: row[field.name] for field in dataclasses.fields(record)}
 
 
 def _pass_warnings(stderr: bytes, warn: Callable[[str], None]) -> None:
@@ -318,6 +324,40 @@ class Jobs:
         }
         if jobs := _ids(jobs):
             self._run("change", [*(word for key, value in options.items() for word in words_for(key, value)), *jobs], warn=warn)
+
+    def ahead(self, job: str) -> Ahead | None:
+        """Return what runs and waits before a job of yours; None unless it is a detached job in the queue."""
+        row = self.ask("why", *_ids([job])).get("ahead")
+        return Ahead(**_fields_for(Ahead, row)) if row else None
+
+    def caps(self, holder: str = "") -> list[Cap]:
+        """Return the VO's caps: all, those that bind a member, or those of a group. Every member may call this, but no job."""
+        if not isinstance(holder, str):
+            raise BadArgument(f"a holder is the name of a member or a group, not {holder!r:.60}")
+        rows = json.loads(self._run("vo", ["cap", "--json", "--", holder]))["caps"]
+        return [Cap(**_fields_for(Cap, row)) for row in rows]
+
+    def set_cap(self, cap: Cap) -> None:
+        """Replace all three limits of a holder's cap; a cap without limits is removed. Only administrators may call this."""
+        if not (isinstance(cap, Cap) and isinstance(cap.holder, str)):
+            raise BadArgument(f"set_cap takes a Cap with a name, not {cap!r:.60}", 'write Cap("students", cores=256)')
+        limits = {"cores": cap.cores, "gpus": cap.gpus, "jobs": cap.jobs}
+        options = [f"--{name}={'none' if value is None else value}" for name, value in limits.items()]
+        self._run("vo", ["cap", *options, *(["--each"] if cap.each else []), "--", cap.holder])
+
+    def half_life_s(self) -> float:
+        """Return after which time past use counts half in the order of waiting jobs. Every member may call this, but no job."""
+        return float(self.ask("vo", "half-life")["half_life_s"])
+
+    def set_half_life(self, half_life_s: float | None) -> None:
+        """Set that time, from an hour to 90 days; None restores the default. Only administrators may call this."""
+        if not isinstance(half_life_s, int | float | None):
+            raise BadArgument(f"a time is a number of seconds, not {half_life_s!r:.60}")
+        self._run("vo", ["half-life", "--", "default" if half_life_s is None else f"{half_life_s:.3f}s"])
+
+    def maintenance(self) -> dict[str, float]:
+        """Return, by node, when its announced maintenance begins, in seconds since 1970."""
+        return {row["node"]: at for row in self.ask("nodes") if (at := pause_at_of(row))}
 
     def restart(self, checkpoint: str, *, force: bool = False) -> str:
         """Go on from the checkpoint of a job that was submitted; return the id of the new one. `force`: as `xos restart --force`."""

@@ -16,8 +16,8 @@ from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_NODE_MEMORY, 
 from xtreemos.names import job_number, task_id, task_index
 
 __all__ = [
-    "ARRAY_CHARS_MAX", "EVALUATE", "LABEL_NOTE", "SCRIPT_VARIABLE", "Job", "Label", "State", "chosen", "job_of", "ranges", "state_of",
-    "task_number",
+    "ARRAY_CHARS_MAX", "EVALUATE", "LABEL_NOTE", "SCRIPT_VARIABLE", "Ahead", "Cap", "Job", "Label", "State", "chosen", "job_of",
+    "pause_at_of", "ranges", "state_of", "task_number",
 ]  # fmt: skip
 
 
@@ -128,6 +128,28 @@ class Job:
     def task(self) -> int | None:
         """Its number in its array, as the user counts."""
         return task_number(self.label.tasks, task_index(self.id)) if self.label.tasks else None
+
+
+@dataclass(frozen=True, slots=True)
+class Ahead:
+    """The VO's detached jobs that run, and those that wait before some job, each with the cores that they book."""
+
+    running_jobs: int
+    running_cpus: float
+    waiting_jobs: int
+    waiting_cpus: float
+
+
+@dataclass(frozen=True, slots=True)
+class Cap:
+    """What a member, or the members of a group together, may use at once. None is no limit."""
+
+    holder: str = ""
+    cores: int | None = None
+    gpus: int | None = None
+    jobs: int | None = None
+    each: bool = False
+    """The cap is for each member of the group, or without a holder for each member of the VO."""
 
 
 def job_of(row: Mapping[str, Any]) -> Job:

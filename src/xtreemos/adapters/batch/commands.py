@@ -36,7 +36,7 @@ from xtreemos.adapters.batch.words import PARTITION, Grid, Order, both
 from xtreemos.errors import Unreachable, UsageError, XosError
 from xtreemos.foundation import documents, signals, stdout
 from xtreemos.jobs.client import Jobs
-from xtreemos.jobs.model import Job, State
+from xtreemos.jobs.model import Ahead, Cap, Job, State
 from xtreemos.names import unix_name
 
 UNKNOWN_JOB: Final = 153  # as PBS exits
@@ -62,12 +62,17 @@ def _account() -> str:
         return str(os.getuid())
 
 
+def _may_remark() -> bool:
+    """A program that reads both streams as one would take a remark for a row."""
+    return os.isatty(2) or not os.path.sameopenfile(1, 2)
+
+
 class Call:
     """One call of a command: its words, and the grid, which is asked at most once for its jobs."""
 
     def __init__(self, name: str, words: Sequence[str], vo: str | None) -> None:
         self.name, self.words, self.jobs = name, words, Jobs(vo)
-        self.grid = Grid(self.nodes, self.mine, time.time(), socket.gethostname(), self.all_nodes)
+        self.grid = Grid(self.nodes, self.mine, time.time(), socket.gethostname(), self.all_nodes, self.half_life_s)
         self.outage: XosError | None = None
         """Why `known` has only the running jobs that nodes report."""
 
@@ -78,8 +83,7 @@ class Call:
         return [job for job in known.values() if not job.is_notification]
 
     def _warn_of_gap(self, line: str) -> None:
-        """A program that reads both streams as one would take the warning for a row."""
-        if os.isatty(2) or not os.path.sameopenfile(1, 2):
+        if _may_remark():
             self.say(f"warning: {line}")
 
     def mine(self) -> list[Job]:
@@ -104,6 +108,29 @@ class Call:
             return [row for row in self.jobs.ask("nodes", "--all") if row.get("personal_grid") != "core"]
         except UsageError:  # the agent of this login is of an earlier release
             return self.nodes()
+
+    def ahead(self, job: str) -> Ahead | None:
+        """Return what is before a waiting job, if that is known and can be shown."""
+        try:
+            return self.jobs.ahead(job) if _may_remark() else None
+        except XosError:  # the listing is complete without it
+            return None
+
+    def half_life_s(self) -> float | None:
+        """Return the half-life of past use. A job cannot read it, and workflow tools there need the rest of the configuration."""
+        try:
+            return self.jobs.half_life_s()
+        except XosError:
+            return None
+
+    def own_caps(self) -> list[Cap]:
+        """Return the caps that bind the caller. Those on the caller alone have `each`, and the name of the account here."""
+        try:
+            caps = self.jobs.caps(me := self.jobs.ask("whoami")["user"])
+        except XosError as error:
+            self._warn_of_gap(f"the caps are not known: {error.line()}")
+            return []
+        return [replace(cap, holder=_account(), each=True) if cap.each or cap.holder == me else cap for cap in caps]
 
     def say(self, *notes: str) -> None:
         """Print warnings."""
@@ -274,11 +301,13 @@ COMMANDS: Final[dict[str, Callable[[Call], int]]] = {
     "salloc": _foreground,
     "srun": _foreground,
     "scancel": lambda call: _cancel(call, slurm_looking.scancel(call.words, call.mine, os.environ, call.is_me), 1),
-    "squeue": lambda call: call.show(slurm_looking.squeue(call.words, call.mine, os.environ, time.time(), call.is_me)),
+    "squeue": lambda call: call.show(
+        slurm_looking.squeue(call.words, call.mine, os.environ, time.time(), call.is_me, ahead=call.ahead)
+    ),
     "sacct": lambda call: call.show(slurm_looking.sacct(call.words, call.mine, os.environ, time.time(), call.is_me)),
     "sinfo": lambda call: call.show(slurm_nodes.sinfo(call.words, call.all_nodes, time.time())),
     "scontrol": _scontrol,
-    "sacctmgr": lambda call: call.show(slurm_accounts.sacctmgr(call.words)),
+    "sacctmgr": lambda call: call.show(slurm_accounts.sacctmgr(call.words, call.own_caps, call.is_me)),
     "sshare": lambda call: call.show(slurm_accounts.sshare(call.words)),
     "qsub": _qsub_of_pbs,
     "qstat": lambda call: call.show(pbs_looking.qstat(call.words, call.mine, call.is_me)),

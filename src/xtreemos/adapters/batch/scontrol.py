@@ -78,9 +78,16 @@ def scontrol(words: Sequence[str], caller: Mapping[str, str], grid: Grid) -> Con
         raise UsageError(f"`{' '.join(plain)[:80]}` is not possible on the grid", "see `scontrol --help`")
     entity, names = plain[1].lower(), plain[2:]
     if entity in ("config", "conf") and not names:
-        return Control(Listing([f"{name:<23} = {value}" for name, value in _CONFIG.items()], chosen.notes()))
+        return Control(Listing(_config_lines(grid), chosen.notes()))
     lines = [line for record in _records(entity, names, grid) for line in injob.record_lines(record, one_line=one_line)]
     return Control(Listing(lines, chosen.notes()))
+
+
+def _config_lines(grid: Grid) -> list[str]:
+    config = dict(_CONFIG)
+    if half_life_s := grid.half_life_s():
+        config["PriorityDecayHalfLife"] = injob.clock(half_life_s, padded=True)
+    return [f"{name:<23} = {value}" for name, value in sorted(config.items())]
 
 
 def _jobs(grid: Grid, ids: Sequence[str]) -> list[Job]:

@@ -14,7 +14,7 @@ from xtreemos.adapters.batch.moments import slurm_at
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, number, obeyed, refused
 from xtreemos.adapters.batch.slurm_options import INFO, VERSION
 from xtreemos.errors import UsageError
-from xtreemos.jobs.model import Job, State
+from xtreemos.jobs.model import Ahead, Job, State
 
 BATCH_KINDS: Final = frozenset({"slurm", "srun", "pbs", "sge", "drmaa", "psij"})
 """The interfaces whose jobs `scancel` and `qdel` may end."""
@@ -210,8 +210,10 @@ def squeue(
     caller: Mapping[str, str] | None = None,
     now_at: float = 0.0,
     is_me: IsMe = nobody,
+    *,
+    ahead: Callable[[str], Ahead | None] = lambda _job: None,
 ) -> Listing:
-    """Return what `squeue` prints. Raises UsageError."""
+    """Return what `squeue` prints. `ahead` is slow, so it is called only for one job in a listing for people. Raises UsageError."""
     variables = {
         f"SQUEUE_{name}": f"--{name.lower()}" for name in ("ACCOUNT", "FORMAT", "PARTITION", "QOS", "SORT", "STATES", "USERS")
     }
@@ -231,6 +233,10 @@ def squeue(
     form = given.value.replace("\\n", "\n") if given and key != "--long" else usual
     lead, fields = tables.named_fields(form) if key == "--Format" else tables.letter_fields(form, tables.LETTERS)
     date = [time.ctime(now_at)] if key == "--long" and header else []
+    if chosen.has("--start") and header and not given and len(jobs) == 1 and (before := ahead(jobs[0].id)):
+        running = f"{before.running_jobs} running ({before.running_cpus:g} cores)"
+        waiting = f"{before.waiting_jobs} waiting ({before.waiting_cpus:g} cores)"
+        chosen.remark(f"the VO's jobs ahead of {tables.job_id(jobs[0])}: {running}, {waiting}")
     return Listing(date + tables.squeue_lines(jobs, lead, fields, header=header), chosen.notes())
 
 

@@ -36,6 +36,8 @@ class Grid:
     host: str = "localhost"
     all_nodes: Callable[[], Sequence[Mapping[str, Any]]] = tuple
     """The rows of `xos nodes --all`, which include the nodes that are down."""
+    half_life_s: Callable[[], float | None] = lambda: None
+    """Of past use; None if the caller cannot read it."""
 
 
 NO_GRID: Final = Grid()
