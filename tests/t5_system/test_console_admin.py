@@ -209,6 +209,47 @@ def test_a_budget_is_set_and_usage_is_downloaded(console, member, page):
     assert "alice" not in member.get("/usage/csv").text
 
 
+@pytest.fixture
+def no_caps(grid):
+    yield
+    grid.out("xos vo cap bob --cores none --jobs none; xos vo cap --each --gpus none; xos vo half-life default")
+
+
+@pytest.mark.usefixtures("no_caps")
+def test_caps_and_the_half_life_are_set_and_every_member_sees_them(console, member):
+    change(console, "/usage/caps", holder="bob", cores="4321")
+    change(console, "/usage/caps", holder="bob@demo", jobs="765")
+    change(console, "/usage/caps", each="on", gpus="98")
+    change(console, "/usage/half-life", time="14d")
+    seen = member.get("/usage/caps").text
+    assert [text for text in ("4,321", "765", "Each member", "after 14 d") if text not in seen] == []
+    assert "4,321" not in change(console, "/usage/caps", holder="bob", whole="on")
+    assert "after 24 h" in change(console, "/usage/half-life", time="")
+    unknown = console.post("/usage/caps", holder=MARKUP, cores="1")
+    assert (unknown.status, unknown.headers.get_content_type()) == (404, "text/plain")
+
+
+@pytest.mark.soak(case="slow-tests")
+@pytest.mark.usefixtures("no_caps")
+def test_the_dialogs_set_and_change_a_cap_and_the_half_life(grid, page):
+    follow(page, "Usage")
+    follow(page, "Caps")
+    press(page, "Set a cap")
+    for name, text in {"Member or group": "bob", "Cores": "4321", "Jobs": "765"}.items():
+        fill(page, name, text)
+    submit(page, "Save")
+    press(page, "Change the half-life")
+    fill(page, "Half-life", "14d")
+    submit(page, "Save")
+    expect(page.locator("main")).to_contain_text("after 14 d")
+    inspect(page, "caps")
+    press(page, "Change the cap of bob")
+    fill(page, "Cores", "")
+    submit(page, "Save")
+    [cap] = json.loads(grid.out("xos vo cap bob --json"))["caps"]
+    assert (cap["cores"], cap["jobs"]) == (None, 765)
+
+
 @pytest.mark.soak(case="slow-tests")
 def test_the_audit_is_searched_and_verified(console, page):
     assert console.post("/people/webnobody/suspend").status == 404
@@ -220,20 +261,28 @@ def test_the_audit_is_searched_and_verified(console, page):
     expect(page.locator("[data-result]")).to_contain_text("intact on 2 of 2")
 
 
+def test_the_page_of_a_job_shows_its_limits(grid, console):
+    job = grid.out("xos sub --hold --nodes 2 --cpus 1 --memory 1G --time 90m -- true").strip()
+    try:
+        assert "1 h 30 min<small>1 core, 1.0 GiB on each of 2 machines" in console.get(f"/jobs/{job}").text
+    finally:
+        grid.out(f"xos kill {job}")
+
+
 def test_the_page_of_a_machine_shows_its_release(member):
     assert f"<dt>Release</dt><dd>{CURRENT}</dd>" in member.get("/machines/n2").text
 
 
 @pytest.mark.guard
 def test_a_member_reads_but_is_offered_no_change_and_is_refused_each(console, member):
-    for path in ("/machines", "/machines/n2", "/people", "/people/-/dates", "/rules", "/usage", "/usage/budgets"):
+    for path in ("/machines", "/machines/n2", "/people", "/people/-/dates", "/rules", "/usage", "/usage/budgets", "/usage/caps"):
         answer = member.get(path)
         assert (answer.status, 'method="post"' in answer.text) == (200, False), path
     assert "this session" in member.get("/people/bob").text
     assert "refuses" in member.post("/rules/bench/job", text=NO_LARGE_JOBS, user="bob", cpus="901").text
     for path in ("/audit", "/people/alice", "/people/-/links", "/rules/versions/1"):
         assert member.get(path).status == 403, path
-    fields = {"user": "alice", "command": "true", "text": "", "base": base_of(member), "holder": "bob", "hours": "1"}
+    fields = {"user": "alice", "command": "true", "text": "", "base": base_of(member), "holder": "bob", "hours": "1", "jobs": "1"}
     for path in (
         *(f"/machines{step}" for step in ("", "/n2/set", "/nowhere/remove")),
         *(f"/people/bob/{step}" for step in ("groups", "manages", "role/admin", "until/member")),
@@ -242,7 +291,7 @@ def test_a_member_reads_but_is_offered_no_change_and_is_refused_each(console, me
             for step in ("webnobody/suspend", "webnobody/restore", "webnobody/remove", "-/invite", "-/links", "-/links/0/remove")
         ),
         *(f"/rules{step}" for step in ("", "/add/core", "/versions/1", "/bench/week", "/bench/machines")),
-        "/usage/budgets",
+        *(f"/usage/{step}" for step in ("budgets", "caps", "half-life")),
         "/audit/verify",
     ):
         assert member.post(path, **fields).status == 403, path
@@ -266,6 +315,9 @@ def test_bad_input_is_refused_in_words(console):
         ("/people/-/links", {"days": "0"}),
         ("/people/bob/until/member", {"until": "soon"}),
         ("/usage/budgets", {"holder": "bob", "hours": "nan"}),
+        *(("/usage/caps", {"holder": "bob", "cores": cores}) for cores in ("", "-1", "²", "9" * 5000)),
+        ("/usage/caps", {"cores": "1"}),
+        *(("/usage/half-life", {"time": time}) for time in ("soon", "59m", "9" * 400)),
         ("/rules/bench/job", {"text": "", "user": "bob", "memory": "9" * 400}),
         ("/rules/bench/cases", {"text": "", "cases": "user,expect\n" + "bob,allow\n" * 1001}),
     ):

@@ -117,3 +117,8 @@ def test_pages_of_the_audit_show_each_entry_once_however_many_share_a_second():
 
 def test_the_links_of_a_console_without_tls_keep_its_scheme():
     assert asyncio.run(invitations.origin_of(SimpleNamespace(shared_origin="http://lab.localhost"))) == "http://lab.localhost"
+
+
+def test_announced_maintenance_is_shown_in_utc():
+    one = SimpleNamespace(node="n1", facts={"pause_at": 1_800_000_000}, is_shut=False, closed="", free=1, running=0)
+    assert machines.condition_of(one).text == "it will be paused for maintenance at 2027-01-15 08:00 UTC"

@@ -19,6 +19,7 @@ from xtreemos.aem.scheduling.model import node_words, why_withheld
 from xtreemos.aem.status import Guest
 from xtreemos.console import listings
 from xtreemos.console.organisation import registered_nodes, words_in
+from xtreemos.console.rendering import utc
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import View, done, form_of, page, paged
 from xtreemos.errors import NotFound, XosError
@@ -71,7 +72,7 @@ def condition_of(one: Candidate | None) -> Condition:
         )
     if has_failing_jobs(one):
         return Condition("failed", "failing", "some jobs fail on it at once, and run on other machines", "sudo xos status")
-    text = f"it {note}" if (note := pause_note(one.facts)) else ""
+    text = f"it {note}" if (note := pause_note(one.facts, utc)) else ""
     return Condition("running", "busy", text) if one.running else Condition("done", "ready", text)
 
 

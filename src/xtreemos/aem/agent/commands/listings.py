@@ -6,7 +6,7 @@ import dataclasses
 import json
 import time
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from xtreemos.aem.agent.runs.control import wholes
@@ -283,10 +283,10 @@ def has_failing_jobs(one: Candidate) -> bool:
     return isinstance(words := one.facts.get("troubles"), list) and "failing" in words
 
 
-def pause_note(facts: Mapping[str, Any]) -> str:
+def pause_note(facts: Mapping[str, Any], as_text: Callable[[float], str] = moment) -> str:
     """Return the words for a node's announced pause; "" if it has none."""
     at = facts.get(PAUSE_AT)
-    return f"will be paused for maintenance at {moment(at)}" if isinstance(at, int) and 0 < at < 1 << 35 else ""
+    return f"will be paused for maintenance at {as_text(at)}" if isinstance(at, int) and 0 < at < 1 << 35 else ""
 
 
 def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = (), notes: Mapping[str, str] | None = None) -> str:
