@@ -101,7 +101,8 @@ class Bench:
         record = {"code": done.returncode, "ended_at": time.time()}
         self.rows[step.name, index] = JobStatus(job=spec.job, state="ended", exit=record, step=step, seq=seq, started_at=began)
         self.ran.append(f"{step.name}{index or ''}")
-        while (self.home.parent / "probe").stat().st_mtime < record["ended_at"] + 0.02:
+        # A task within one step of this file system's clock ends, for the flow, its whole run time after its mark.
+        while (self.home.parent / "probe").stat().st_mtime < record["ended_at"] + max(0.02, record["ended_at"] - began):
             self.tick()
 
     async def write(self, _text):
