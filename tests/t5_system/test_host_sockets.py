@@ -13,7 +13,6 @@ FOLDERS = "/var/lib/owners /var/cache/owners /etc/owners"
 SERVE = """
 import os, signal, socket, sys
 os.umask(0)
-held = []
 for folder in sys.argv[1:]:
     os.mkdir(folder, 0o755)
     with open(f"{folder}/data", "w") as file:
@@ -28,6 +27,12 @@ else:
     os.setsid()
     os.closerange(0, 3)
     signal.pause()
+"""
+CROWD = """
+import os, socket
+os.mkdir("/etc/crowd")
+open("/etc/crowd/data", "w").close()
+held = [socket.create_server(f"/etc/crowd/{number}", family=socket.AF_UNIX) for number in range(300)]
 """
 TRY = """
 import contextlib, os, socket, sys
@@ -53,19 +58,26 @@ print(file.read(), mapped[:].decode())
 
 @pytest.fixture(scope="module")
 def served(grid):
-    """The owner of n1 has started a service, and the node has noticed its socket in /etc."""
-    pid = int(grid.out(f"/usr/bin/python3 -c {shlex.quote(SERVE)} {FOLDERS}", user=None))
+    """The owner of n1 has started a service, another has more sockets than there are masks, and the node has noticed both."""
+    pid = int(grid.out(f"/usr/bin/python3 -c {shlex.quote(CROWD + SERVE)} {FOLDERS}", user=None))
     try:
-        until(lambda: grid.sh("xos run --node n1 -- test -c /etc/owners/socket").returncode == 0, "the mask", 30)
+        is_masked = "test -c /etc/owners/socket -a ! -e /etc/crowd/data"
+        until(lambda: grid.sh(f"xos run --node n1 -- {is_masked}").returncode == 0, "the masks", 30)
         yield grid
     finally:
-        grid.out(f"kill {pid}; rm -r {FOLDERS}", user=None)
+        grid.out(f"kill {pid}; rm -r {FOLDERS} /etc/crowd", user=None)
 
 
 @pytest.mark.guard
 def test_a_job_reads_the_owners_data_and_reaches_no_socket_or_fifo_beside_it(served):
     assert served.out(f"{TRIES} {FOLDERS}").split() == ["data", "socket", "fifo"] * 2 + ["data", "socket"], "outside a sandbox"
     assert served.out(f"xos run --node n1 -- {TRIES} {FOLDERS}").split() == ["data"] * 3
+
+
+@pytest.mark.guard
+def test_a_folder_with_too_many_sockets_is_empty_for_jobs(served):
+    assert len(served.out("ls /etc/crowd").split()) == 301, "outside a sandbox"
+    assert served.out("xos run --node n1 -- ls /etc/crowd") == ""
 
 
 def test_a_job_with_masks_and_with_open_package_data_is_saved_and_restored(served):

@@ -27,6 +27,7 @@ PACKAGE_DATA: Final = (
 """All that jobs see of SERVICE_DATA on a machine without overlays."""
 SEARCHED: Final = ("/etc", "/opt", "/usr/local")
 SEARCH_DEPTH: Final = 5
+MASK_DEPTH_MAX: Final = 32
 REMOTE_KINDS: Final = ("nfs", "fuse", "cifs", "smb", "ceph", "lustre", "gpfs", "beegfs", "afs", "9p", "autofs")
 _FSOPEN, _FSCONFIG, _FSOPEN_CLOEXEC, _SET_STRING, _CREATE = 430, 431, 1, 1, 6
 
@@ -87,3 +88,22 @@ def exposed(paths: Iterable[str], folders: Iterable[str]) -> dict[str, int]:
             if is_channel and path.startswith(below) and path.isprintable():  # a bundle holds only UTF-8
                 found[path] = status.st_ctime_ns if stat.S_ISSOCK(status.st_mode) else status.st_ino
     return found
+
+
+def covering(paths: Collection[str], count_max: int, folder: str = "") -> list[str]:
+    """Return at most `count_max` (> 0) masks that cover all `paths`: the paths themselves, or else folders that hold them. Pure.
+
+    The entries of a folder share its masks by max-min fairness. A user who creates many sockets thus hides only the folder that has
+    them, and uncovers no other socket. `folder` holds all `paths`.
+    """
+    if len(paths) <= count_max:
+        return sorted(paths)
+    entries: dict[str, list[str]] = {}
+    for path in paths:
+        entries.setdefault(path[len(folder) + 1 :].partition("/")[0], []).append(path)
+    if len(entries) > count_max or folder.count("/") >= MASK_DEPTH_MAX:
+        return [folder]
+    masks: list[str] = []
+    for done, name in enumerate(sorted(entries, key=lambda one: (len(entries[one]), one))):
+        masks += covering(entries[name], (count_max - len(masks)) // (len(entries) - done), f"{folder}/{name}")
+    return sorted(masks)

@@ -1,11 +1,18 @@
 """The search for sockets and FIFOs, and the tree of a machine without overlays."""
 
+import asyncio
 import os
 import stat
+from types import SimpleNamespace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from xtreemos.foundation import hostsockets
 from xtreemos.foundation.mountinfo import MountRow
 from xtreemos.foundation.sandbox import SystemTree
+from xtreemos.node.jobs.hostsockets import MASKS_MAX, HostSockets
 
 
 def test_only_absolute_paths_are_taken_from_the_kernels_table():
@@ -38,3 +45,28 @@ def test_without_overlays_jobs_see_only_package_data(tmp_path):
 def test_no_socket_on_a_file_server_is_masked():
     mounts = [MountRow("2", "1", (0, 1), "/", place, kind, "") for place, kind in (("/opt", "xfs"), ("/opt/site", "nfs4"))]
     assert hostsockets.on_local_disks(["/opt/site/db", "/opt/site2/db"], mounts) == {"/opt/site2/db"}
+
+
+@given(st.sets(st.text("abc", min_size=4, max_size=4)), st.integers(3, 30))
+def test_every_socket_is_covered_within_the_bound(names, count_max):
+    paths = ["/" + "/".join(name) for name in names]
+    masks = hostsockets.covering(paths, count_max)
+    assert len(masks) <= count_max
+    assert all(masks)
+    assert all(sum(f"{path}/".startswith(f"{mask}/") for mask in masks) == 1 for path in paths)
+
+
+@pytest.mark.log_warnings("jobs see /opt/a.* as empty")
+@pytest.mark.parametrize("pattern", ["{}", "{}/socket", "deep/" * 1500 + "{}"], ids=["flat", "wide", "deep"])
+def test_a_crowd_of_sockets_hides_its_own_folder_and_uncovers_no_other_socket(monkeypatch, pattern):
+    others = {"/etc/agent", "/opt/db/socket", "/usr/local/fifo"}
+    crowd = {f"/opt/a/{pattern.format(number)}" for number in range(MASKS_MAX + 1)}
+    masks = []
+    sandboxes = SimpleNamespace(screen=lambda _system, paths: masks.extend(paths))
+    sockets = HostSockets(None, sandboxes, SimpleNamespace(discard=lambda _which: None))
+    monkeypatch.setattr(sockets, "_find", lambda: dict.fromkeys(sorted(others | crowd), 1))
+    asyncio.run(sockets._look())
+    [folder] = set(masks) - others
+    assert others < set(masks)
+    assert f"{folder}/".startswith("/opt/a/")
+    assert all(path.startswith(f"{folder}/") for path in crowd)

@@ -37,7 +37,9 @@ class HostSockets(Component):
         self._sandboxes = sandboxes
         self._spares = spares
         self._system = probe_system()
-        self._masked: dict[str, int] = {}
+        self._found: dict[str, int] = {}
+        self._masks: dict[str, int | None] = {}
+        """With the number of each socket or FIFO (see `hostsockets.exposed`), and None for a folder."""
         self._searched_s = -math.inf
         self._first: asyncio.Task[None] | None = None
 
@@ -60,19 +62,21 @@ class HostSockets(Component):
 
     async def _look(self) -> None:
         try:
-            found = await asyncio.to_thread(self._find)
+            self._found = await asyncio.to_thread(self._find)
+            paths = await asyncio.to_thread(hostsockets.covering, self._found, MASKS_MAX)
         except OSError as error:
             log.warning("cannot search the system folders for sockets: %s", error)
             return
-        if found != self._masked:
-            self._masked = found
-            if len(found) > MASKS_MAX:
-                log.warning("jobs can reach %d sockets or FIFOs, such as %s", len(found) - MASKS_MAX, max(found))
-            self._sandboxes.screen(self._system, tuple(found)[:MASKS_MAX])
+        masks = {path: self._found.get(path) for path in paths}
+        if masks != self._masks:
+            for folder in masks.keys() - self._found.keys() - self._masks.keys():
+                log.warning("jobs see %s as empty, because it has too many sockets or FIFOs to mask each", folder)
+            self._masks = masks
+            self._sandboxes.screen(self._system, tuple(masks))
             self._spares.discard(lambda _spare: True)  # a socket that was made anew has lost its mask
 
     def _find(self) -> dict[str, int]:
-        paths = {*self._masked, *hostsockets.bound_paths(os.fsdecode(Path("/proc/net/unix").read_bytes()))}
+        paths = {*self._found, *hostsockets.bound_paths(os.fsdecode(Path("/proc/net/unix").read_bytes()))}
         mounts = list(mount_rows(mount_list()))
         if time.monotonic() - self._searched_s > SEARCH_S:
             self._searched_s = time.monotonic()
