@@ -5,16 +5,24 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import signal
 
 import pytest
 
 from kits.ghost import core_files
 from kits.grid import becomes, until
+from xtreemos.node.jobs.sizes import probe_sizes
 
 CODES = (0, 1, 2, 3, 64, 125, 126, 127, 128, 129, 200, 255)
 SIGNALS = ("HUP", "INT", "QUIT", "ABRT", "KILL", "SEGV", "USR1", "PIPE", "ALRM", "TERM", "USR2")
 BUSY = 'python3 -c "import time\nwhile time.process_time() < 0.5: pass"'
+THREADS = """
+import _thread, sys, time
+_thread.stack_size(1 << 16)
+for _ in range(int(sys.argv[1])):
+    _thread.start_new_thread(time.sleep, (600,))
+"""
 
 
 @pytest.mark.story
@@ -296,3 +304,16 @@ def test_the_owner_s_policy_refuses_with_77_and_a_reason(grid):
         else:
             policy.write_text(before)
     assert grid.out("r -- sh -c 'test -e started || echo never'") == "never\n"
+
+
+def test_a_job_that_has_reached_its_limit_of_threads_is_told_so_and_the_next_is_not(grid):
+    limit = probe_sizes().threads_max()
+    program, notice = f"python3 -c {shlex.quote(THREADS)} {limit}", f"limit of {limit} threads and processes"
+    done = grid.sh(f"r -- true; r -- sleep 1; r -- {program}; r -- true; r -- true")
+    assert done.stderr.decode().count(f"xos: the job reached its {notice}") == 1, done
+    job = grid.out(f"xos sub -- {program}").strip()
+    assert notice in grid.out(f"xos wait {job}; xos logs {job} 2>&1")
+    assert notice in grid.out(f"xos stat {job}")
+    task = shlex.quote(f"test $XOS_INDEX = 0 || {program}")
+    array = grid.out(f"xos sub --node n2 --count 2 -- sh -c {task}").strip()
+    assert grid.out(f"xos wait {array}; xos logs {array} 2>&1").count(notice) == 1

@@ -369,6 +369,14 @@ class Cgroups:
         name = "memory.events" if folder == group.v2 else "memory.oom_control"
         return _table(_read(f"{folder}/{name}")).get("oom_kill", 0)
 
+    def reached_threads_max(self, group: Group) -> int:
+        """Return the job's `pids.max` if the kernel has refused it a thread or process, or else 0. Both versions have these files."""
+        folder = group.folder("pids")
+        if folder is None or _read(f"{folder}/pids.events").startswith("max 0"):
+            return 0
+        limit = _read(f"{folder}/pids.max").strip()
+        return 0 if limit == "max" else int(limit)
+
     def has_reached_memory_limit(self, group: Group) -> bool:
         """Tell whether the job has run into its own limit. On v1 it counts, too, if its page cache has filled the limit."""
         folder = group.folder("memory")

@@ -83,6 +83,7 @@ from xtreemos.node.jobs.samples import Samples
 from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import JobService
 from xtreemos.node.jobs.shares import Shares
+from xtreemos.node.jobs.sizes import ThreadLimitNotice
 from xtreemos.node.jobs.spares import SpareExpiry
 from xtreemos.node.lending.restarting import Restarting
 from xtreemos.node.lending.service import Lending
@@ -199,6 +200,7 @@ class Features:
             self.service,
             AwaitedTickets(jobs),
             self.clocks,
+            ThreadLimitNotice(jobs.say),
             *([LostLocks(jobs, node.vos)] if self._has_grid_files else []),  # names the cause before a loss of data does
             *([FileOutages(node, jobs, self.files, self.clocks), self.results] if self._has_grid_files else []),
             self.moves.keeping,  # adds a line to a job's output before the job's end is reported

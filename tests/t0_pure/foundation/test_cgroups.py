@@ -2,7 +2,7 @@
 
 import pytest
 
-from xtreemos.foundation.cgroups import Cgroups, Limits
+from xtreemos.foundation.cgroups import Cgroups, Group, Limits
 from xtreemos.foundation.grouppaths import Account
 
 
@@ -80,3 +80,12 @@ def test_the_jobs_of_a_node_that_becomes_dedicated_leave_the_idle_class(tmp_path
         (own / name).write_text("1")
     Cgroups("n1", tmp_path, {}).yield_processors(is_dedicated=True)
     assert [(own / name).read_text() for name in ("cpu.idle", "cpu.weight")] == ["0", "20"]
+
+
+@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize(("refusals", "limit", "reached"), [(0, "4096", 0), (10, "4096", 4096), (3, "max", 0)])
+def test_the_limit_of_threads_is_reported_only_after_a_refusal(tmp_path, version, refusals, limit, reached):
+    (tmp_path / "pids.events").write_text(f"max {refusals}\n")
+    (tmp_path / "pids.max").write_text(f"{limit}\n")
+    group = Group("j.1", tmp_path) if version == 2 else Group("j.1", tmp_path / "v2", (("pids", tmp_path),))
+    assert Cgroups("n1", tmp_path, {}).reached_threads_max(group) == reached

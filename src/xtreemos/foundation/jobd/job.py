@@ -188,7 +188,7 @@ class Job:
             if self.request.stdio is Stdio.PTY:
                 console = Console(self._runtime.state_dir.parent / f"console-{os.getpid()}-{id(self):x}")
             if self.request.stdio is Stdio.TASKS:
-                self.tasks = Tasks(self._loop, self.folder, self.request.job, self._pids, lambda: self._cgroups.oom_kills(self.group))
+                self.tasks = Tasks(self._loop, self.folder, self.request.job, self._pids, self._cgroups, self.group)
                 inner = [self.tasks.inner]
             inner, outer = plumbing(self.request, inner)
             argv = self._runtime.argv(self.request, join=self._group.join_folders, console=console.path if console else None)
@@ -497,7 +497,8 @@ class Job:
         kills = self._cgroups.oom_kills(self.group)
         is_node_full = kills > 0 and not self._cgroups.has_reached_memory_limit(self.group)
         self._loop.call_later(0, self._bury)  # whoever waits for the end hears of it first
-        self._apply(ContainerEnded(status, kills, self._carried.read_by_job() if self._carried else None, is_node_full))
+        consumed = self._carried.read_by_job() if self._carried else None
+        self._apply(ContainerEnded(status, kills, consumed, is_node_full, self._cgroups.reached_threads_max(self.group)))
 
     def _bury(self) -> None:
         if self._fifo >= 0:

@@ -86,6 +86,8 @@ class ContainerEnded:
     stdin_consumed: int | None = None
     is_node_full: bool = False
     """The kills were for the memory of the node, not for the job's own limit."""
+    threads_max: int = 0
+    """See `ExitRecord`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -554,6 +556,7 @@ class JobMachine:
             stdin_consumed=event.stdin_consumed,
             moved=self._moved,
             errno=self._errno,
+            threads_max=event.threads_max,
         )
         return (Persist(self.exit), Announce())
 

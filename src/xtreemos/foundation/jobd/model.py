@@ -129,6 +129,7 @@ class ExitRecord:
     CPU times are those of the main process and of the children it waited for, as `time` counts them; times are Unix seconds.
     `stdin_consumed`: bytes of standard input that were taken out of the pipe; None with a terminal, or if it is not known.
     `moved`: where it goes on, as the caller of `hold` said it. `errno`: why its working folder or its input was out of reach.
+    `threads_max`: its limit of threads and processes, if it has reached that limit.
     """
 
     code: int | None
@@ -143,10 +144,11 @@ class ExitRecord:
     stdin_consumed: int | None = None
     moved: dict[str, Any] | None = None
     errno: int = 0
+    threads_max: int = 0
 
     def to_wire(self) -> dict[str, Any]:
         """Return the map of frames and of `exit.json`."""
-        names = [name for name in self.__slots__ if name not in ("moved", "errno") or getattr(self, name)]
+        names = [name for name in self.__slots__ if name not in ("moved", "errno", "threads_max") or getattr(self, name)]
         return {name: getattr(self, name) for name in names}  # all values are plain: `asdict` would copy each of them
 
 

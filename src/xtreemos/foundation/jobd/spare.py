@@ -99,7 +99,8 @@ class Spare:
 
     def _offer(self, line: socket.socket) -> None:
         used = self._cgroups.stats(self.group)
-        if not self._is_wanted or used.memory_bytes > MEMORY_BYTES_MAX or self._cgroups.oom_kills(self.group):
+        has_hit_limit = self._cgroups.oom_kills(self.group) or self._cgroups.reached_threads_max(self.group)  # the counters stay
+        if not self._is_wanted or used.memory_bytes > MEMORY_BYTES_MAX or has_hit_limit:
             line.close()
             return
         self._waiting, self.used_s = line, (used.user_s, used.system_s)

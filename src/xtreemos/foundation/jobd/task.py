@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 
 from xtreemos.errors import XosError
+from xtreemos.foundation.cgroups import Cgroups, Group
 from xtreemos.foundation.jobd.loop import READ, Loop
 from xtreemos.foundation.jobd.machine import (
     Announce,
@@ -147,12 +148,13 @@ def read_journal(path: Path) -> Iterator[Noted]:
 class Tasks:
     """The tasks of one container, and the socket to its init. `add` and `signal` send orders; init's words go to the tasks."""
 
-    def __init__(self, loop: Loop, folder: Path, name: str, pids: Callable[[], list[int]], oom_kills: Callable[[], int]) -> None:
-        """Make the socket; its end `inner` is for the container's init, and the caller's to close. `pids`: all processes of the container; `oom_kills`: how many of them the kernel has killed for memory. Raises OSError."""
+    def __init__(self, loop: Loop, folder: Path, name: str, pids: Callable[[], list[int]], cgroups: Cgroups, group: Group) -> None:
+        """Make the socket; its end `inner` is for the container's init, and the caller's to close. `pids`: all processes of the container, which are in `group`. Raises OSError."""
         self.name = name
         self.loop = loop
         self.pids = pids
-        self.oom_kills = oom_kills
+        self.oom_kills = partial(cgroups.oom_kills, group)
+        self.reached_threads_max = partial(cgroups.reached_threads_max, group)
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)  # the kernel tells who speaks, with its process id as it is here
         self.inner = theirs.detach()
@@ -258,6 +260,7 @@ class Task:
         self._number = 0
         self._settled = False
         self._oom_kills_before = 0
+        self._has_failed = False
         self._is_killed = False
         self.was_ordered_killed = False
         self._readers: list[Reader] = []
@@ -311,6 +314,7 @@ class Task:
             done(None)
         if isinstance(said, SaidEnded):
             self._is_killed = said.signal == SIGKILL or said.code == 128 + SIGKILL
+            self._has_failed = said.code != 0
         if not isinstance(said, SaidStarted):
             self._apply(said)
 
@@ -327,7 +331,8 @@ class Task:
                 self._apply(OutputLost(reader.stream.failure))
         # The kernel counts for the whole container, which has no memory limit of its own. So only a killed task is taken for a victim.
         kills = self._tasks.oom_kills() - self._oom_kills_before if self._is_killed and not self.was_ordered_killed else 0
-        self._apply(ContainerEnded(SIGKILL, kills, is_node_full=True))
+        threads_max = self._tasks.reached_threads_max() if self._has_failed and not self.was_ordered_killed else 0
+        self._apply(ContainerEnded(SIGKILL, kills, is_node_full=True, threads_max=threads_max))
 
     def _apply(self, event: Event) -> None:
         self._carry_out(self.machine.on(event, time.time()))

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import math
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from xtreemos.aem.status import ExitRecord
 from xtreemos.foundation.sandbox import TMP_BYTES
+from xtreemos.node.jobs.hooks import JobHook
+from xtreemos.node.jobs.running import Running
 
 THREADS_MIN: Final = 4096
 HELPERS_PER_RANK: Final = 64
@@ -40,3 +44,17 @@ def probe_sizes() -> Sizes:
     files = (Path("/proc/sys/kernel", name) for name in ("pid_max", "threads-max"))
     threads = min((int(file.read_text()) for file in files if os.access(file, os.R_OK)), default=0)
     return Sizes(len(os.sched_getaffinity(0)), os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE"), threads)
+
+
+class ThreadLimitNotice(JobHook):
+    """Tells a job's user that the job has reached its `pids.max`. The program itself sees only EAGAIN."""
+
+    def __init__(self, say: Callable[[Running, str], None]) -> None:
+        self._say = say
+
+    async def review(self, running: Running, record: ExitRecord) -> ExitRecord:
+        if limit := record.get("threads_max"):
+            who = "the array's tasks on this node together reached their" if running.array else "the job reached its"
+            cure = "start fewer, for example with OMP_NUM_THREADS=1 for MPI ranks"
+            self._say(running, f"{who} limit of {limit} threads and processes, so some could not start; {cure}")
+        return record
