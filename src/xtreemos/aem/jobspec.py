@@ -327,6 +327,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """It spreads, but has no volume for shared memory."""
     repeatable_children: bool = True
     """A restore may run its child jobs again. Earlier releases promised that, and their clients do not send this field."""
+    no_smt: bool = False
+    """Its booked cores lie on separate physical cores. `where` then excludes earlier releases, which ignore this field."""
     file_timeouts: bool = False
     """Its file calls time out when a server is unreachable. On nodes of earlier releases they always do."""
     folders: Annotated[tuple[str, ...], msgspec.Meta(max_length=FOLDERS_MAX)] = ()

@@ -77,6 +77,7 @@ class Feature(enum.Enum):
 
     AMENDMENTS = Release(0, 5), "runs a job whose limits were changed, and gives a running job more time"
     CAPS = Release(0, 5), "obeys the caps of members and groups, and the VO's half-life of past use"
+    NO_SMT = Release(0, 5), "puts the cores of a job with --no-smt on separate physical cores"
     PARALLEL_BASELINE = Release(0, 5), "rolls the files of a parallel job back to its start"
 
     def __init__(self, since: Release, description: str) -> None:

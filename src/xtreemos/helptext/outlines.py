@@ -5,7 +5,7 @@ An outline names all options or subcommands of its command; tests/t0_pure/cli/te
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 
@@ -33,6 +33,7 @@ class Outline:
 
 
 _RESOURCES: Final = Section("Resources", "--cpus --memory --time --gpus")
+_JOB_RESOURCES: Final = replace(_RESOURCES, further="--no-smt")
 _SOFTWARE: Final = Section("Software and files", "--image --env --cwd", "--back --files --folder --file-timeouts")
 _RECOVERY: Final = "--lost-after --repeatable-children --drop-connections"
 _PARALLEL: Final = "--each --lose-part --spread --local-shm --adopt"
@@ -46,7 +47,7 @@ OUTLINES: Final = {
             ("Run an MPI program on 4 nodes", "xos run --nodes 4 -- mpirun ./solver"),
         ),
         (
-            _RESOURCES,
+            _JOB_RESOURCES,
             Section("Placement", "--on --node --why", "--reservation --within --into"),
             Section("Parallel jobs", "--nodes", f"{_PARALLEL} --part"),
             _SOFTWARE,
@@ -61,7 +62,7 @@ OUTLINES: Final = {
             ("Let a long job survive the failure of its node", "xos sub --checkpoint-every 30m -- ./simulate"),
         ),
         (
-            _RESOURCES,
+            _JOB_RESOURCES,
             Section("Placement", "--on --node --why", "--reservation --within"),
             Section("Arrays and parallel jobs", "--count --nodes", f"--at-once {_PARALLEL}"),
             _SOFTWARE,

@@ -213,6 +213,23 @@ def test_an_option_without_effect_is_named(options, note):
     assert note in notes(*options.split())
 
 
+@pytest.mark.parametrize(
+    ("options", "new_nodes", "is_obeyed"),
+    [
+        ("-c4 --hint=nomultithread", 2, True),
+        ("-n4 --threads-per-core=1", 2, True),
+        ("-c4 --hint=nomultithread", 1, False),
+        ("-c4 --hint=multithread", 2, False),
+        ("--threads-per-core=1", 2, False),
+    ],
+)
+def test_one_thread_of_each_core_is_asked_for_if_all_nodes_know_that(options, new_nodes, is_obeyed):
+    grid = words.Grid(nodes=lambda where: [{"cpus": 8}] * (new_nodes if where == "release>=0.5" else 2))
+    line = [*options.split(), "prog"]
+    for order in (slurm.sbatch(line, "#!/bin/sh\n", "/w", ENV, grid), slurm.srun(line, "/w", ENV, grid)):
+        assert (order.wanted.options, bool(order.notes)) == (({"no-smt": True}, False) if is_obeyed else ({}, True))
+
+
 @pytest.mark.parametrize(("table", "understand"), [(SBATCH, None), (SALLOC, slurm.salloc), (SRUN, slurm.srun)])
 def test_every_option_changes_the_job_or_is_refused_or_named(table, understand):
     """Two values of one option, or a flag and its absence, never give the same order without a word."""

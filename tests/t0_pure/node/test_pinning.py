@@ -53,6 +53,10 @@ def test_the_shape_is_read_from_the_kernel(tmp_path):
     assert topology.read_shape({0, 1, 2, 9}, tmp_path) == [((0, 2), 0, 0, 1024), ((1,), 1, 1, 0), ((9,), 1, 0, -1)]
 
 
+def test_a_job_gets_physical_cores_on_request():
+    assert [Node(shape=SOCKETS).start("a", cpus=2, no_smt=no_smt).cores for no_smt in (False, True)] == [(0, 1), (0, 2)]
+
+
 def test_a_node_with_whole_cores_lends_one_thread_of_each(monkeypatch):
     monkeypatch.setattr(topology, "read_shape", lambda _cores: SOCKETS)
     assert set(Node(shape=topology.lent_shape(whole_cores=True)).start("a", cpus=2).cores) == {0, 2}

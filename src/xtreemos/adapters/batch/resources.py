@@ -12,9 +12,11 @@ from xtreemos.adapters.batch.words import NO_GRID, Grid, among, both, cores_of, 
 from xtreemos.aem.jobspec import PARTS_MAX
 from xtreemos.errors import UsageError
 from xtreemos.foundation.gpus import reported
+from xtreemos.foundation.releases import Feature, query_for
 from xtreemos.names import is_reservation
 
 _TOLD: Final = ("--gpus", "--gpus-per-node", "--gpus-per-task", "--cpus-per-gpu")
+_ONE_THREAD: Final = {"--hint": ("nomultithread", "compute_bound"), "--threads-per-core": ("1",)}
 _MEMORY: Final = {"--mem": "SLURM_MEM_PER_NODE", "--mem-per-cpu": "SLURM_MEM_PER_CPU", "--mem-per-gpu": "SLURM_MEM_PER_GPU"}
 
 
@@ -65,8 +67,24 @@ def resources_of(chosen: Chosen, grid: Grid = NO_GRID) -> Resources:
         "where": both(conditions),
         "gpu_query": _gpu_query(chosen, types, grid) if gpus else "",
         "reservation": _reservation(chosen),
+        "options": _smt_options(chosen, grid, has_cpus=is_limited),
     }
     return Resources(tasks, cpus, fields, variables)
+
+
+def _smt_options(chosen: Chosen, grid: Grid, *, has_cpus: bool) -> dict[str, object]:
+    """Return `--no-smt` for the options that ask for one thread of each core. A mere hint must not keep a job from earlier nodes."""
+    options: dict[str, object] = {}
+    for given in filter(None, map(chosen.last, _ONE_THREAD)):
+        if given.value not in _ONE_THREAD[given.option.key]:
+            chosen.ignore(given.name, slurm_options.LAYOUT)
+        elif not has_cpus:
+            chosen.ignore(given.name, "the job books no cores")
+        elif len(grid.nodes(query_for(Feature.NO_SMT))) < len(grid.nodes(None)):
+            chosen.ignore(given.name, f"some nodes have a release before {Feature.NO_SMT.since}")
+        else:
+            options["no-smt"] = True
+    return options
 
 
 def _conditions(chosen: Chosen) -> list[str]:

@@ -91,7 +91,7 @@ def sbatch(arguments: Sequence[str], text: str | None, folder: str, caller: Mapp
         begin_at=begin_at if begin_at > grid.now_at else None,
         notes={**job.notes, **({"requeue": "1"} if may_requeue else {})},
         shown_as=_shown(chosen),
-        options={**mail.options_of(chosen), **queue_options(chosen)},
+        options={**job.options, **mail.options_of(chosen), **queue_options(chosen)},
     )
     homes = {_absolute(one, _absolute(job.cwd or ".", folder)).rpartition("/")[0] for one in patterns[1:] if "/" in one}
     flags = {key: chosen.has(f"--{key.replace('_', '-')}") for key in ("parsable", "quiet", "wait", "test_only")}

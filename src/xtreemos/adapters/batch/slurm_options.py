@@ -32,7 +32,7 @@ _SHARED: Final = (
     obeyed("-h --help --usage, -V --version, -Q --quiet, -J --job-name=, -D --chdir=, -t --time=, --signal=, --exclusive[=]"),
     obeyed("-N --nodes=, -n --ntasks=, --ntasks-per-node --tasks-per-node=, -c --cpus-per-task=, --mincpus=, -O --overcommit"),
     obeyed("--mem=, --mem-per-cpu=, --mem-per-gpu=, --tmp=, -w --nodelist=, -x --exclude=, -C --constraint=, --reservation="),
-    obeyed("--gpu-bind="),
+    obeyed("--gpu-bind=, --hint=, --threads-per-core="),
     obeyed("-G --gpus=, --gpus-per-node=, --gpus-per-task=, --gres=, --cpus-per-gpu=, --ntasks-per-gpu=, -m --distribution="),
     obeyed(
         "-p --partition=, -A --account=, -q --qos=, -M --clusters --cluster=, --comment=, --wckey=, -b --begin=, -d --dependency="
@@ -40,8 +40,8 @@ _SHARED: Final = (
     implied("-s --oversubscribe --share, --use-min-nodes"),
     ignored("--mail-user=", "mail goes only to your address in the VO"),
     ignored("--priority=, --prefer=, --deadline=, --time-min=", "jobs start by fair share, with their full time limit"),
-    ignored("--mem-bind --mem_bind=, --hint=, --gres-flags=, --tres-bind=, -B --extra-node-info=", LAYOUT),
-    ignored("--cores-per-socket=, --sockets-per-node=, --threads-per-core=, --ntasks-per-core=, --ntasks-per-socket=", LAYOUT),
+    ignored("--mem-bind --mem_bind=, --gres-flags=, --tres-bind=, -B --extra-node-info=", LAYOUT),
+    ignored("--cores-per-socket=, --sockets-per-node=, --ntasks-per-core=, --ntasks-per-socket=", LAYOUT),
     ignored("--cpu-bind --cpu_bind=, -S --core-spec=, --thread-spec=", LAYOUT),
     ignored("--contiguous, --spread-job, --switches=, --network=", "the scheduler prefers nodes in one network by itself"),
     ignored("--acctg-freq=, --cluster-constraint=, --cpu-freq=, --gpu-freq=, --delay-boot=, --reboot, --mcs-label=", NO_SITE),

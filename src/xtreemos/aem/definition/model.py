@@ -44,6 +44,7 @@ class JobDefinition:
     drop_connections: bool = False
     folders: tuple[str, ...] = field(default=(), kw_only=True)
     repeatable_children: bool = field(default=False, kw_only=True)
+    no_smt: bool = field(default=False, kw_only=True)
     file_timeouts: bool = field(default=False, kw_only=True)
     display: bool | None = None
     """None: if the program is one with windows."""

@@ -104,6 +104,14 @@ OPTIONS: Final = (
         form=("Cores", "For example 4"),
     ),
     Option(
+        "--no-smt",
+        "no_smt",
+        "with --cpus: put each booked core on a physical core of its own, as far as the node has free ones",
+        spec="no_smt",
+        again=True,
+        to_parts=True,
+    ),
+    Option(
         "--memory",
         "memory_bytes",
         "the memory limit, for example 2G",

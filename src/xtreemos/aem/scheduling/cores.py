@@ -44,9 +44,12 @@ def _loads(assignments: Iterable[Assignment]) -> Mapping[int, float]:
 class _Choice:
     """The cores that one job has got so far."""
 
-    def __init__(self, shape: Sequence[PhysicalCore], assignments: Sequence[Assignment], near: Collection[int]) -> None:
+    def __init__(
+        self, shape: Sequence[PhysicalCore], assignments: Sequence[Assignment], near: Collection[int], *, no_smt: bool
+    ) -> None:
         self.chosen: list[int] = []
         self._near = near
+        self._no_smt = no_smt
         self._booked, self._loads = _loads(one for one in assignments if not one.is_lent), _loads(assignments)
         self._busy = {one: sum(self._loads[core] for core in one.threads) for one in shape}
         best_first = sorted(shape, key=lambda one: (self._busy[one], -one.speed))
@@ -56,11 +59,18 @@ class _Choice:
         """By how much a core would be overbooked: without the lenders, and with them, since a lender may be computing, too."""
         return tuple(max(0.0, round(loads[core] + share - 1, _DIGITS)) for loads in (self._booked, self._loads))
 
+    def _sharing(self, core: int) -> tuple[int, bool]:
+        """For a job that avoids SMT: how many threads of this physical core it would take first, and whether other jobs run there."""
+        if not self._no_smt:
+            return 0, False
+        physical = self._physical[core]
+        return sorted(physical.threads, key=self._loads.__getitem__).index(core), self._busy[physical] > 0
+
     def add_whole(self, cpus: float) -> None:
         """Take the least booked cores. Among equally booked ones, take those of one NUMA node after the other."""
         tiers: dict[tuple[float, ...], dict[int, list[int]]] = {}
         for core, physical in self._physical.items():
-            tiers.setdefault(self._excess(core, 1), {}).setdefault(physical.numa, []).append(core)
+            tiers.setdefault((*self._excess(core, 1), *self._sharing(core)), {}).setdefault(physical.numa, []).append(core)
         for _excess, offers in sorted(tiers.items()):
             while offers and (needed := cpus - len(self.chosen)) >= 1:
                 self.chosen += offers.pop(self._best_numa(offers, math.ceil(needed)))[: math.floor(needed)]
@@ -91,13 +101,18 @@ class _Choice:
         def cost(core: int) -> tuple[float, ...]:
             physical = self._physical[core]
             is_apart = own.keys().isdisjoint(physical.threads)
-            return (*self._excess(core, share), -self._loads[core], physical.numa not in numas, is_apart)
+            return (*self._excess(core, share), -self._loads[core], physical.numa not in numas, is_apart != self._no_smt)
 
         self.chosen += sorted((core for core in self._physical if core not in own), key=cost)[:1]
 
 
 def choose_cores(
-    cpus: float, shape: Sequence[PhysicalCore], assignments: Sequence[Assignment], *, near: Collection[int] = ()
+    cpus: float,
+    shape: Sequence[PhysicalCore],
+    assignments: Sequence[Assignment],
+    *,
+    near: Collection[int] = (),
+    no_smt: bool = False,
 ) -> tuple[int, ...]:
     """Return `cpus` cores, rounded up; all cores if the node has no more.
 
@@ -106,8 +121,9 @@ def choose_cores(
         shape: the node's physical cores. Among equal choices the earlier one wins.
         assignments: the other jobs on the node.
         near: the NUMA nodes of the job's GPUs.
+        no_smt: take one thread of each physical core while there are enough, even if that needs more NUMA nodes.
     """
-    choice = _Choice(shape, assignments, near)
+    choice = _Choice(shape, assignments, near, no_smt=no_smt)
     choice.add_whole(cpus)
     if cpus % 1:
         choice.add_fraction(cpus % 1)

@@ -39,4 +39,4 @@ class Pinning(JobHook):
             return ()
         lenders = {one.key for one in (*self._ledger.lenders(spec), *self._ledger.pipeline(spec))}
         others = [Assignment(one.use.cpus, one.cores, one.key in lenders) for one in entries if one.use.cpus and not one.into]
-        return choose_cores(spec.cpus, self._shape, others, near=near)
+        return choose_cores(spec.cpus, self._shape, others, near=near, no_smt=spec.no_smt)

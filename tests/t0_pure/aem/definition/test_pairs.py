@@ -175,6 +175,13 @@ def test_a_kept_service_needs_a_new_node_and_manager_and_has_no_parts(words):
     assert outcome(spec_of, f"{words} --keep --nodes 2 {PROGRAM}") is None
 
 
+@pytest.mark.parametrize("words", ["", "--nodes 2"])
+def test_no_smt_keeps_a_job_and_its_driver_from_earlier_nodes(words):
+    spec = spec_of(f"--cpus 4 --no-smt {words} {PROGRAM}")
+    assert spec.no_smt
+    assert query_for(Feature.NO_SMT) in spec.where
+
+
 def test_a_repeated_job_is_held_only_if_again_says_so():
     held = spec_of(f"--hold {PROGRAM}")
     assert [one.course.is_held for one in (held, repeated(held), repeated(held, "--hold"))] == [True, False, True]

@@ -89,3 +89,21 @@ def test_512_threads_are_chosen_in_milliseconds():
     began_s = time.thread_time()
     assert len(set(choose_cores(512, LARGE, []))) == 512
     assert time.thread_time() - began_s < 0.5  # leaves room for a garbage collection
+
+
+@pytest.mark.parametrize(
+    ("cpus", "taken", "cores"),
+    [
+        (4, (), (0, 1, 2, 3)),
+        (1.5, (), (0, 1)),
+        (3, (0,), (1, 2, 3)),
+        (4, (0,), (1, 2, 3, 4)),  # rather beside another job than beside itself
+        (3, (0, 4, 1, 5), (2, 3, 6)),  # never a booked thread while one is free
+    ],
+)
+def test_a_job_that_avoids_smt_gets_one_thread_of_each_physical_core(cpus, taken, cores):
+    assert choose_cores(cpus, THREADS, [Assignment(len(taken), taken)], no_smt=True) == cores
+
+
+def test_a_job_that_avoids_smt_still_lies_in_the_fewest_numa_nodes():
+    assert [numas(ALTERNATING, choose_cores(cpus, ALTERNATING, [], no_smt=True)) for cpus in (4, 5)] == [{0}, {0, 1}]
