@@ -315,5 +315,5 @@ def test_a_job_that_has_reached_its_limit_of_threads_is_told_so_and_the_next_is_
     assert notice in grid.out(f"xos wait {job}; xos logs {job} 2>&1")
     assert notice in grid.out(f"xos stat {job}")
     task = shlex.quote(f"test $XOS_INDEX = 0 || {program}")
-    array = grid.out(f"xos sub --node n2 --count 2 -- sh -c {task}").strip()
-    assert grid.out(f"xos wait {array}; xos logs {array} 2>&1").count(notice) == 1
+    tasks = grid.out(f"xos sub --node n2 --count 2 -- sh -c {task}").split()
+    assert [notice in grid.out(f"xos wait {one}; xos logs {one} 2>&1") for one in tasks] == [False, True]
