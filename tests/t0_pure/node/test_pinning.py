@@ -71,6 +71,13 @@ def test_ranks_are_bound_only_in_a_job_with_all_of_several_numa_nodes(shape, cpu
     assert node.last.env == env
 
 
+def test_open_mpi_and_mpich_are_both_told_to_bind_and_a_child_job_is_not():
+    node = Node(shape=SOCKETS)
+    node.start("a", cpus=4)
+    assert node.last.env["HYDRA_BINDING"] == node.last.env["OMPI_MCA_hwloc_base_binding_policy"].partition(":")[0] == "numa"
+    assert carried_env(core_variables("4") | node.last.env) == {}
+
+
 @pytest.mark.parametrize("numa", [0, 1])
 def test_a_job_gets_the_cores_beside_its_card(numa):
     node = Node(shape=SOCKETS)
