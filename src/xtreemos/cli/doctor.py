@@ -7,6 +7,7 @@ import json as json_module
 import os
 from collections.abc import Sequence
 from dataclasses import asdict, replace
+from pathlib import Path
 from textwrap import wrap
 
 from rich.console import Console
@@ -133,6 +134,17 @@ def _of_folders(paths: NodePaths) -> list[Check]:
     return [Check("folders", "warn", trouble, f"jobs cannot use {path}", probes.ADVICE) for path, trouble in found.items()]
 
 
+def _of_sockets() -> list[Check]:
+    from xtreemos.foundation import hostsockets, mountinfo
+
+    table = os.fsdecode(Path("/proc/net/unix").read_bytes())
+    found = hostsockets.on_file_servers(table, mountinfo.mount_rows(mountinfo.mount_list()))
+    if not found:
+        return []
+    detail = f"{len(found)} on file servers cannot be masked: {', '.join(map(repr, found[:5]))}"
+    return [Check("sockets", "warn", detail, "jobs can connect to those that everybody may use", "move them to /run or /var")]
+
+
 def _of_logins(paths: NodePaths) -> list[Check]:
     from xtreemos.foundation import directoryids, userdb, weborigin
     from xtreemos.node.people import ssh_doctor
@@ -147,7 +159,7 @@ def _as_node() -> list[Check]:
     config, mistakes = _settings()
     of_node = [row for row in _of_node() if not any(row.detail.startswith(one.detail) for one in mistakes)]
     of_machine = [*_of_machine(config), *_of_logins(node_paths()), *_of_devices(config), *_of_folders(node_paths())]
-    return [*_of_link(config), *of_node, *mistakes, *of_machine, run_trial_job()]
+    return [*_of_link(config), *of_node, *mistakes, *of_machine, *_of_sockets(), run_trial_job()]
 
 
 def _without_root() -> list[Check]:

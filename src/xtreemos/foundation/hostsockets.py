@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from xtreemos.foundation.jobd.model import SERVICE_DATA
+from xtreemos.foundation.jobd.model import SERVICE_DATA, SOFTWARE
 from xtreemos.foundation.mountinfo import MountRow
 from xtreemos.foundation.sandbox import SystemTree
 
@@ -61,6 +61,12 @@ def on_local_disks(paths: Iterable[str], mounts: Iterable[MountRow]) -> set[str]
     """Leave out the paths on file servers. crun looks up each mask, so a dead server would block every start. Pure."""
     remote = tuple(f"{row.place}/" for row in mounts if row.kind.startswith(REMOTE_KINDS))
     return {path for path in paths if not path.startswith(remote)}
+
+
+def on_file_servers(table: str, mounts: Iterable[MountRow]) -> list[str]:
+    """Return the sockets in the text of /proc/net/unix that jobs see, and that get no mask because they lie on a file server. Pure."""
+    seen = {path for path in bound_paths(table) if path.startswith(tuple(f"{folder}/" for folder in SOFTWARE))}
+    return sorted(seen - on_local_disks(seen, mounts))
 
 
 def search(folder: str, skipped: Collection[str], depth: int = SEARCH_DEPTH) -> Iterator[str]:

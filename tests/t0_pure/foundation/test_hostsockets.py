@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from xtreemos.cli import doctor
 from xtreemos.foundation import hostsockets
 from xtreemos.foundation.mountinfo import MountRow
 from xtreemos.foundation.sandbox import SystemTree
@@ -70,3 +71,12 @@ def test_a_crowd_of_sockets_hides_its_own_folder_and_uncovers_no_other_socket(mo
     assert others < set(masks)
     assert f"{folder}/".startswith("/opt/a/")
     assert all(path.startswith(f"{folder}/") for path in crowd)
+
+
+def test_the_doctor_names_the_sockets_that_jobs_see_on_a_file_server(monkeypatch):
+    paths = ("/opt/site/db", "/opt/local/db", "/home/bob/agent")
+    table = "\n".join(f"0: 02 0 0 01 01 77 {path}" for path in paths)
+    mounts = [MountRow("2", "1", (0, 1), "/", place, "nfs4", "") for place in ("/opt/site", "/home")]
+    assert hostsockets.on_file_servers(table, mounts) == ["/opt/site/db"]
+    monkeypatch.setattr(hostsockets, "on_file_servers", lambda _table, _mounts: ["/opt/site/db"])
+    assert [(row.state, "/opt/site/db" in row.detail) for row in doctor._of_sockets()] == [("warn", True)]
