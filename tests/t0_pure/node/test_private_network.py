@@ -34,3 +34,10 @@ def test_members_are_admitted_beside_the_configured_networks_without_overlap():
     rules.admit_vxlan(["10.3.0.1"])
     rules.admit_vxlan(["10.1.0.5", "10.2.0.1"])
     assert "udp dport 7600 ip saddr != { 10.1.0.0/16, 10.2.0.1/32 } drop" in ruleset(rules._wishes, Surroundings())
+
+
+def test_the_segments_of_jobs_fit_the_route_in_both_directions():
+    clamps = [
+        line.split()[0] for line in ruleset(Wishes(outgoing=True), Surroundings()).splitlines() if "maxseg size set rt mtu" in line
+    ]
+    assert clamps == ["iifname", "oifname"]

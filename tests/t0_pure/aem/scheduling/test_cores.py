@@ -85,6 +85,11 @@ def test_fast_cores_are_taken_first():
     assert place(shape, 1, 0.5, 1) == [(2,), (3,), (0,)]
 
 
+def test_the_numa_node_with_the_faster_cores_is_taken_first():
+    shape = [PhysicalCore((0,), 0, speed=2), PhysicalCore((1,), 0), PhysicalCore((2,), 1, speed=2), PhysicalCore((3,), 1, speed=2)]
+    assert place(shape, 2) == [(2, 3)]
+
+
 def test_512_threads_are_chosen_in_milliseconds():
     began_s = time.thread_time()
     assert len(set(choose_cores(512, LARGE, []))) == 512
