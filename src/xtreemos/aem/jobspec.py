@@ -556,12 +556,12 @@ def volume_at(path: str, user: str, vo: str) -> str:
 
 
 NUMA_RANKS = {
-    "OMPI_MCA_hwloc_base_binding_policy": "numa:overload-allowed",
     "OMPI_MCA_rmaps_base_mapping_policy": "numa",
     "PRTE_MCA_hwloc_default_binding_policy": "none",
     "HYDRA_BINDING": "numa",
 }
-"""By its own defaults, Open MPI would confine each of two ranks to one core, with all its threads. Intel MPI binds by itself.
+"""By its own defaults, Open MPI would confine each of two ranks to one core, with all its threads. It binds to what it maps by;
+a default binding would make it refuse `--map-by socket:PE=4`. Intel MPI binds by itself.
 
 Open MPI 5 ignores a default binding while it may oversubscribe. Without that permission it refuses even `mpirun --oversubscribe`, and with
 a default binding to NUMA nodes also `--map-by core` (seen with 5.0.11). So it binds only on request.

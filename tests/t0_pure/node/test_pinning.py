@@ -74,7 +74,8 @@ def test_ranks_are_bound_only_in_a_job_with_all_of_several_numa_nodes(shape, cpu
 def test_open_mpi_and_mpich_are_both_told_to_bind_and_a_child_job_is_not():
     node = Node(shape=SOCKETS)
     node.start("a", cpus=4)
-    assert node.last.env["HYDRA_BINDING"] == node.last.env["OMPI_MCA_hwloc_base_binding_policy"].partition(":")[0] == "numa"
+    assert node.last.env["HYDRA_BINDING"] == node.last.env["OMPI_MCA_rmaps_base_mapping_policy"] == "numa"
+    assert "OMPI_MCA_hwloc_base_binding_policy" not in node.last.env, "it would conflict with --map-by socket:PE=4"
     assert carried_env(core_variables("4") | node.last.env) == {}
 
 
