@@ -83,6 +83,7 @@ def test_sacctmgr_lists_the_caps_that_bind_the_caller(slurm, calls):
     assert slurm("sacctmgr -np list Associations where user=alice format=GrpJobs%5,QOS")[0] == ["100||", "||"]
     assert slurm("sacctmgr show assoc format=account,grptres")[0][3].split() == ["students", "cpu=256,gres/gpu=0"]
     assert slurm("sacctmgr -n show assoc user=bob")[0] == slurm("sacctmgr -n list user alice format=account")[0] == []
+    assert slurm("sacctmgr -nP show assoc user=alice format=account")[0] == []
     assert "ignored: cluster=x" in slurm("sacctmgr show assoc cluster=x")[1]
 
 

@@ -43,6 +43,8 @@ def sacctmgr(words: Sequence[str], own_caps: Callable[[], Sequence[Cap]], is_me:
                 return Listing([], ["only the caps that bind you are listed; see `xos vo cap`"])
         elif key != "where":
             notes.append(f"ignored: {word[:40]} (all caps that bind you are listed)")
+    if not {"grpjobs", "grptres"}.intersection(names):  # a script that looks for its accounts must find none
+        return sshare(words)
     rows = [[cells.get(name, "") for name in names] for cells in map(_cells, caps)]
     return Listing(_lines([_TITLES.get(name, name) for name in names], rows, words), notes)
 

@@ -36,7 +36,7 @@ def why_never(job: Job, accounts: Accounts) -> str:
 
 @dataclass(slots=True)
 class _Allowance:
-    """For how long caps may be kept for a user's jobs, until one of them starts."""
+    """For how long one cap may be kept, until a job for which it is kept starts."""
 
     length_s: float = ALLOWED_S
     used_s: float = 0.0
@@ -75,13 +75,14 @@ class Capping:
         self._kept: dict[str, _Kept] = {}
         """By the holder of the cap, the oldest first. A job respects only those before its own, so two cannot block each other."""
         self._allowances: dict[str, _Allowance] = {}
+        """By the holder, too: otherwise the jobs of two members would fill each other's pauses."""
         self._now_s = 0.0
 
     def __len__(self) -> int:
         return len(self._kept)
 
     def _binding(self, job: Job) -> Sequence[caps.Cap]:
-        own, depth = self._accounts.caps(job.user), job.request.depth
+        own, depth = self._accounts.caps(job.user), job.depths.jobs
         return [caps.for_depth(one, depth, self._accounts.depths(one.holder)) for one in own] if depth else own
 
     def why_waiting(self, job: Job) -> str:
@@ -107,17 +108,19 @@ class Capping:
         """Keep the caps that a job has found too full in its turn. `could_start` tells whether it lacks at most room besides."""
         if not self._accounts.caps(job.user):
             return
-        if (allowance := self._allowances.get(job.user)) and self._now_s < allowance.paused_until_s:
-            return
-        wanted, free = _wanted(job), (one for one in self._binding(job) if one.holder not in self._kept)
+        wanted = _wanted(job)
+        free = (one for one in self._binding(job) if one.holder not in self._kept and not self._is_paused(one.holder))
         holders = [one.holder for one in free if caps.leaves_rest(one, self._accounts.counted(one.holder), wanted)]
         if holders and self._will_fit(job) and could_start(job):
             self._kept.update((holder, _Kept(job)) for holder in holders)
 
+    def _is_paused(self, holder: str) -> bool:
+        return holder in self._allowances and self._now_s < self._allowances[holder].paused_until_s
+
     def _will_fit(self, job: Job) -> bool:
         """Tell whether a job will be within its caps when other jobs have ended. A child need not wait for its ancestors."""
         own, wanted = self._accounts.caps(job.user), _wanted(job)
-        return not (caps.why_never(own, wanted) if job.request.depth else caps.why_not_now(own, self._accounts.lasting, wanted))
+        return not (caps.why_never(own, wanted) if job.depths.jobs else caps.why_not_now(own, self._accounts.lasting, wanted))
 
     def placed(self, job: Job) -> None:
         """Note that a job has got a node."""
@@ -126,7 +129,7 @@ class Capping:
             kept.passed += _wanted(job)
             if kept.job is job:
                 kept.is_served = True
-                self._allowances.pop(job.user, None)
+                self._allowances.pop(holder, None)
 
     def review(self, lines: Iterable[Sequence[Job]], could_start: Callable[[Job], bool], now_s: float) -> None:
         """Before a pass, free the caps that serve no job any more or have been kept too long. Only the first job of a line is tried."""
@@ -134,13 +137,11 @@ class Capping:
         if not self._kept:
             return
         first = {line[0] for line in lines}
-        for user in {kept.job.user for kept in self._kept.values() if not kept.is_served}:
-            self._allowances.setdefault(user, _Allowance()).spend(passed_s, now_s)
+        for holder, kept in self._kept.items():
+            if not kept.is_served:
+                self._allowances.setdefault(holder, _Allowance()).spend(passed_s, now_s)
 
         def is_wanted(kept: _Kept) -> bool:
-            job = kept.job
-            if kept.is_served or job not in first or now_s < self._allowances[job.user].paused_until_s:
-                return False
-            return self._will_fit(job) and could_start(job)
+            return not kept.is_served and kept.job in first and self._will_fit(kept.job) and could_start(kept.job)
 
-        self._kept = {holder: kept for holder, kept in self._kept.items() if is_wanted(kept)}
+        self._kept = {holder: kept for holder, kept in self._kept.items() if not self._is_paused(holder) and is_wanted(kept)}

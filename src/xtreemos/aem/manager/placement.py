@@ -228,8 +228,8 @@ class Job:
 
     @property
     def depths(self) -> Depths:
-        """Its depth, for the caps of its user."""
-        return Depths.of(depth, self.part.resources.gpus) if (depth := self.request.depth) else TOP
+        """Its depth, for the caps of its user. A child that never ends counts as no child, or it would keep its generation waiting."""
+        return Depths.of(depth, self.part.resources.gpus) if (depth := self.request.depth) and not self.is_lasting else TOP
 
     @property
     def parts(self) -> Parts | None:

@@ -12,8 +12,6 @@ from typing import Final, NamedTuple
 from xtreemos.aem.scheduling.model import Resources
 
 _ROUNDING: Final = 1e-6
-_CAP_OF: Final = "the cap of "
-_ALONE: Final = "the job alone counts as"
 
 
 class Cap(NamedTuple):
@@ -80,11 +78,6 @@ def of_parts(each: Resources, count: int) -> Resources:
     return counted(Resources(each.cpus * count, 0, count, each.gpus * count))
 
 
-def is_temporary(reason: str) -> bool:
-    """Tell whether a job's reason for waiting has the words of `why_not_now`. Such a wait of a child ends, see `for_depth`."""
-    return _CAP_OF in reason and _ALONE not in reason
-
-
 class _Excess(NamedTuple):
     cap: str
     """The limit, in words."""
@@ -103,7 +96,7 @@ def _exceeded(cap: Cap, used: Resources, wanted: Resources) -> _Excess | None:
     for limit, unit, has, wants in rows:
         if limit is not None and wants and has + wants > limit + _ROUNDING:
             return _Excess(
-                f"{_CAP_OF}{cap.holder} is {limit:.10g} {unit}{'' if limit == 1 else 's'} at once", has, wants, has >= limit
+                f"the cap of {cap.holder} is {limit:.10g} {unit}{'' if limit == 1 else 's'} at once", has, wants, has >= limit
             )
     return None
 
@@ -111,7 +104,7 @@ def _exceeded(cap: Cap, used: Resources, wanted: Resources) -> _Excess | None:
 def why_never(caps: Iterable[Cap], wanted: Resources) -> str:
     """Return why a job that counts as `wanted` exceeds a cap by itself; "" if it does not."""
     found = next(filter(None, (_exceeded(cap, Resources(), wanted) for cap in caps)), None)
-    return f"{found.cap}, and {_ALONE} {found.wanted:g}" if found else ""
+    return f"{found.cap}, and the job alone counts as {found.wanted:g}" if found else ""
 
 
 def reached(cap: Cap, used: Resources, wanted: Resources) -> str:

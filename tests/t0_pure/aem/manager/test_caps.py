@@ -5,9 +5,7 @@ from itertools import chain, repeat
 import msgspec
 import pytest
 
-from kits.admission import job as job_spec
 from kits.cluster import Cluster
-from xtreemos.aem.agent.runs.why import stalls
 from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.jobspec import Ancestor
 from xtreemos.aem.manager.events import AnswerUser
@@ -16,7 +14,6 @@ from xtreemos.aem.scheduling import caps
 from xtreemos.aem.scheduling.caps import Cap
 from xtreemos.aem.scheduling.fairshare import Share
 from xtreemos.aem.scheduling.model import Resources
-from xtreemos.aem.status import JobStatus
 from xtreemos.names import DEPTH_MAX
 
 MINUTE, HOUR = 60.0, 3600.0
@@ -133,9 +130,18 @@ def test_parents_that_fill_a_cap_get_one_child_at_a_time(limit):
     children = [job for user, parent in parents.items() for job in vo.sub(user, HOUR, 2, ancestors=below(parent))]
     vo.fail_over()
     assert running(vo, "alice") + running(vo, "bob") == 3
-    assert not stalls.of_submitted([JobStatus.from_manager(vo.machine.view(vo.machine._jobs[children[-1]]))])
     assert vo.run(9 * HOUR, until=lambda: set(children) <= vo.started.keys()) == 3 * HOUR
     assert third not in vo.started
+
+
+def test_a_child_that_never_ends_neither_keeps_other_children_waiting_nor_exceeds_a_cap():
+    vo = cap(Cluster(), Cap("staff", jobs=2))
+    lasting = {"ancestors": below("jaaaaaaaaaaaa"), "course": Course(always=True), "retry": 1}
+    vo.sub("bob", 99 * HOUR, **lasting)
+    (parent,) = vo.sub("alice", 99 * HOUR)
+    (second,) = vo.sub("bob", 99 * HOUR, **lasting)
+    (child,) = vo.sub("alice", HOUR, ancestors=below(parent))
+    assert (child in vo.started, second in vo.started) == (True, False)
 
 
 def test_children_exceed_a_cap_by_one_job_for_each_generation_at_most():
@@ -159,8 +165,7 @@ def test_a_foreground_child_that_runs_beyond_the_cap_keeps_its_siblings_waiting(
     vo.foreground["n1"] = {"foreground": {"alice": Resources(slots=1)}, "depths": {"alice": (1, 0)}}
     vo.run(1)
     turn(vo, "first", is_over=True)
-    assert not stalls.warning(job_spec(["true"]), (waiting := turn(vo, "second", depth=1)).why, [], is_child=True)
-    assert not waiting.node
+    assert not turn(vo, "second", depth=1).node
     vo.foreground.clear()
     vo.run(1)
     assert turn(vo, "second", depth=1).node
@@ -204,10 +209,11 @@ def test_large_jobs_take_turns_with_the_small_ones_for_a_cap():
     assert sum(job in vo.started for job in small) > 12
 
 
-def test_a_cap_is_kept_at_most_half_of_the_time_behind_a_long_job():
+@pytest.mark.parametrize("users", [["alice"], ["alice", "bob"]])
+def test_a_cap_is_kept_at_most_half_of_the_time_behind_a_long_job(users):
     vo = cap(Cluster(), Cap("staff", cores=4))
     vo.sub("alice", 99 * HOUR, cpus=1.0)
-    (large,) = vo.sub("alice", HOUR, cpus=4.0)
+    large, *_ = (vo.sub(user, HOUR, cpus=4.0)[0] for user in users)
     vo.sub("bob", 10 * MINUTE, 2000, cpus=1.0)
     vo.run(28 * HOUR)
     assert vo.slot_seconds["bob"] == pytest.approx(3 * 14 * HOUR, rel=0.1)

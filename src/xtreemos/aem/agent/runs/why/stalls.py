@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final
 
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.scheduling import caps
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import XosError
 from xtreemos.foundation.cancelling import cancel_all
@@ -42,13 +41,13 @@ def warning(waiting: JobSpec, reason: str, running: Sequence[JobSpec], *, is_chi
         ]
         if any((own.input and one.output) or (own.output and one.input) for one in others):  # local programs may stand between
             return PIPELINE
-    return _of_parent(waiting.job, reason) if is_child and not running and not caps.is_temporary(reason) else ""
+    return _of_parent(waiting.job, reason) if is_child and not running else ""
 
 
 def of_submitted(children: Sequence[JobStatus]) -> str:
     """Return the warning for a parent whose awaited children are all queued, or "". Pure."""
     live = [one for one in children if not one.has_ended]
-    blocked = [one for one in live if one.reason and not (one.awaits_turn or caps.is_temporary(one.reason))]
+    blocked = [one for one in live if one.reason and not one.awaits_turn]
     return _of_parent(blocked[0].job, blocked[0].reason) if blocked and all(one.state == "queued" for one in live) else ""
 
 
