@@ -369,12 +369,16 @@ class Cgroups:
         name = "memory.events" if folder == group.v2 else "memory.oom_control"
         return _table(_read(f"{folder}/{name}")).get("oom_kill", 0)
 
-    def reached_threads_max(self, group: Group) -> int:
-        """Return the job's `pids.max` if the kernel has refused it a thread or process, or else 0. Both versions have these files."""
+    def thread_refusals(self, group: Group) -> int:
+        """How many threads and processes the kernel has refused. Most kernels also count refusals by a limit above the job's."""
         folder = group.folder("pids")
-        if folder is None or _read(f"{folder}/pids.events").startswith("max 0"):
+        return 0 if folder is None else _table(_read(f"{folder}/pids.events")).get("max", 0)
+
+    def reached_threads_max(self, group: Group, refusals_before: int = 0) -> int:
+        """Return the job's `pids.max` if there are new `thread_refusals`, or else 0."""
+        if self.thread_refusals(group) <= refusals_before:
             return 0
-        limit = _read(f"{folder}/pids.max").strip()
+        limit = _read(f"{group.folder('pids')}/pids.max").strip()
         return 0 if limit == "max" else int(limit)
 
     def has_reached_memory_limit(self, group: Group) -> bool:

@@ -87,20 +87,21 @@ def exposed(paths: Iterable[str], folders: Iterable[str]) -> dict[str, int]:
     Each has a number that changes when a socket is made anew: its ctime. That of a FIFO changes with each write, so it has its inode.
     """
     below, found = tuple(f"{folder}/" for folder in folders), {}
-    for path in sorted({os.path.realpath(one) for one in paths if one.startswith(below)}):
-        with contextlib.suppress(OSError):  # it has gone, or crun could not reach it either
+    for listed in (one for one in paths if one.startswith(below)):
+        with contextlib.suppress(OSError, RecursionError):  # it has gone or is a chain of links, and crun could not reach it either
+            path = os.path.realpath(listed)
             status = os.lstat(path)
             is_channel = stat.S_IFMT(status.st_mode) in (stat.S_IFSOCK, stat.S_IFIFO)
             if is_channel and path.startswith(below) and path.isprintable():  # a bundle holds only UTF-8
                 found[path] = status.st_ctime_ns if stat.S_ISSOCK(status.st_mode) else status.st_ino
-    return found
+    return dict(sorted(found.items()))
 
 
 def covering(paths: Collection[str], count_max: int, folder: str = "") -> list[str]:
     """Return at most `count_max` (> 0) masks that cover all `paths`: the paths themselves, or else folders that hold them. Pure.
 
-    The entries of a folder share its masks by max-min fairness. A user who creates many sockets thus hides only the folder that has
-    them, and uncovers no other socket. `folder` holds all `paths`.
+    The entries of a folder share its masks by max-min fairness. A user who creates many sockets thus uncovers no other socket,
+    and leaves other folders their share. `folder` holds all `paths`.
     """
     if len(paths) <= count_max:
         return sorted(paths)

@@ -89,3 +89,4 @@ def test_the_limit_of_threads_is_reported_only_after_a_refusal(tmp_path, version
     (tmp_path / "pids.max").write_text(f"{limit}\n")
     group = Group("j.1", tmp_path) if version == 2 else Group("j.1", tmp_path / "v2", (("pids", tmp_path),))
     assert Cgroups("n1", tmp_path, {}).reached_threads_max(group) == reached
+    assert Cgroups("n1", tmp_path, {}).reached_threads_max(group, refusals_before=refusals) == 0

@@ -80,3 +80,9 @@ def test_the_doctor_names_the_sockets_that_jobs_see_on_a_file_server(monkeypatch
     assert hostsockets.on_file_servers(table, mounts) == ["/opt/site/db"]
     monkeypatch.setattr(hostsockets, "on_file_servers", lambda _table, _mounts: ["/opt/site/db"])
     assert [(row.state, "/opt/site/db" in row.detail) for row in doctor._of_sockets()] == [("warn", True)]
+
+
+def test_a_listed_path_that_is_a_long_chain_of_links_is_left_out(tmp_path):
+    for number in range(1200):
+        (tmp_path / str(number)).symlink_to(str(number + 1))
+    assert hostsockets.exposed([f"{tmp_path}/0"], [str(tmp_path)]) == {}

@@ -227,13 +227,13 @@ class Jobd:
             if not left:
                 connection.send(Kind.RESULT, frame.channel, answers)
 
-        oom_kills = cache(runner.tasks.oom_kills)  # one reading serves all
+        limit_hits = cache(runner.tasks.limit_hits)  # one reading serves all
         for place, entry in enumerate(entries):
-            self._start_task(runner.tasks, entry, partial(answer, place), oom_kills)
+            self._start_task(runner.tasks, entry, partial(answer, place), limit_hits)
         if not entries:
             connection.send(Kind.RESULT, frame.channel, [])
 
-    def _start_task(self, tasks: Tasks, entry: Any, answer: Callable[[str, XosError | None], None], oom_kills: Callable[[], int]) -> None:
+    def _start_task(self, tasks: Tasks, entry: Any, answer: Callable[[str, XosError | None], None], limit_hits: Callable[[], tuple[int, int]]) -> None:
         name = str(entry.get("job")) if isinstance(entry, dict) else ""
         try:
             request = TaskRequest.from_params(entry)
@@ -251,7 +251,7 @@ class Jobd:
                 del self._jobs[name]
             answer(name, error)
 
-        task.start(done, oom_kills)
+        task.start(done, limit_hits)
 
     def _close(self, connection: Connection, frame: Frame, params: Any) -> None:
         """End the container of an array, and with it what still runs in it."""

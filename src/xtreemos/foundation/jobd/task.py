@@ -154,6 +154,7 @@ class Tasks:
         self.loop = loop
         self.pids = pids
         self.oom_kills = partial(cgroups.oom_kills, group)
+        self.limit_hits = lambda: (cgroups.oom_kills(group), cgroups.thread_refusals(group))
         self.reached_threads_max = partial(cgroups.reached_threads_max, group)
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)  # the kernel tells who speaks, with its process id as it is here
@@ -259,21 +260,21 @@ class Task:
         """The process that init has forked for it: those below it are the task's. 0: it has not spoken yet."""
         self._number = 0
         self._settled = False
-        self._oom_kills_before = 0
+        self._oom_kills_before = self._refusals_before = 0
         self._has_failed = False
         self._is_killed = False
         self.was_ordered_killed = False
         self._readers: list[Reader] = []
         self._when_started: Callable[[XosError | None], None] | None = None
 
-    def start(self, done: Callable[[XosError | None], None], oom_kills: Callable[[], int]) -> None:
+    def start(self, done: Callable[[XosError | None], None], limit_hits: Callable[[], tuple[int, int]]) -> None:
         """Order it; `done(None)` once it runs, `done(error)` when certainly nothing of it does."""
         inner: list[int] = []
         try:
             self._tasks.journal.note(job=self.request.job, meta=self.request.meta, at=time.time())
             for name in OUTPUTS:
                 inner.append(self._open_output(name))  # noqa: PERF401  # what was opened before a failure must be closed
-            self._oom_kills_before = oom_kills()
+            self._oom_kills_before, self._refusals_before = limit_hits()
             self._number = self._tasks.number(self)
             self._tasks.send(self._order(), tuple(inner))  # last: an error above means that it certainly does not run
         except (OSError, XosError) as cause:
@@ -331,7 +332,9 @@ class Task:
                 self._apply(OutputLost(reader.stream.failure))
         # The kernel counts for the whole container, which has no memory limit of its own. So only a killed task is taken for a victim.
         kills = self._tasks.oom_kills() - self._oom_kills_before if self._is_killed and not self.was_ordered_killed else 0
-        threads_max = self._tasks.reached_threads_max() if self._has_failed and not self.was_ordered_killed else 0
+        threads_max = (
+            self._tasks.reached_threads_max(self._refusals_before) if self._has_failed and not self.was_ordered_killed else 0
+        )
         self._apply(ContainerEnded(SIGKILL, kills, is_node_full=True, threads_max=threads_max))
 
     def _apply(self, event: Event) -> None:

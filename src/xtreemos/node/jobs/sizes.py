@@ -56,5 +56,8 @@ class ThreadLimitNotice(JobHook):
         if limit := record.get("threads_max"):
             who = "the array's tasks on this node together reached their" if running.array else "the job reached its"
             cure = "start fewer, for example with OMP_NUM_THREADS=1 for MPI ranks"
-            self._say(running, f"{who} limit of {limit} threads and processes, so some could not start; {cure}")
+            self._say(
+                running,
+                f"{who} limit of {limit} threads and processes, or a lower one of the machine, so some could not start; {cure}",
+            )
         return record
