@@ -131,6 +131,8 @@ def test_who_takes_no_answers_over_tls_is_read_no_more_until_it_does(forge, audi
         return bytes(1 << 20)
 
     async def use(peer):
+        # The first answer must not fit into the kernel: TLS would then hand all others to TCP, whose buffer is not counted.
+        peer._link._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 18)
         peer._link.pause_reading()
         calls = [peer.open("big") for _call in range(20)]
         async with asyncio.timeout(20):

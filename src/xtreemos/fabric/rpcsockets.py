@@ -243,6 +243,7 @@ class StreamLink(asyncio.BufferedProtocol, Link, Generic[P]):
 
     @property
     def unsent_bytes(self) -> int:
+        """The bytes that TLS holds. The batch that it has last handed to the TCP transport is not counted."""
         return self._transport.get_write_buffer_size() if self._transport is not None else 0
 
     def close(self) -> None:
