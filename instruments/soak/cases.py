@@ -129,7 +129,7 @@ CASES = (
     Case("planted-errors", f"{JOB_FAULTS} --plant --core 1 --timeout 90", 30),
     Case("random-faults", f"{JOB_FAULTS} {JOB_FAULT_SIZES}", 240, 90),
     Case("power-cuts", f"{T5}/test_power_cuts.py", 70),
-    Case("power-cuts-xfs", f"{SOAK_PACKAGES} && XOS_LAB_DISKS=xfs {T5.replace('<NAME>', 'power-cuts')}/test_power_cuts.py", 70),
+    Case("power-cuts-xfs", f"{SOAK_PACKAGES} && XOS_LAB_DISKS=xfs {T5}/test_power_cuts.py", 70),
     Case("many-jobs", f"{PYTHON} bench/soak.py <|--runs 20 --chaos-runs 10 --subs 100 --cut-after 5 --cut-for 15>", 60, 20),
     Case("groups", f"{T3}/test_groups.py tests/t3_scenarios/test_durable.py", 30),
     Case("services", f"XOS_SOAK_S=<600|40> XOS_SIM_FIRST={DAY} {T5}/test_services_soak.py", 40, 20),

@@ -41,6 +41,7 @@ def survive(series, cut, capsys, meanwhile=lambda: None):
 
 
 @pytest.mark.soak(case="power-cuts")
+@pytest.mark.soak(case="power-cuts-xfs")
 def test_programs_go_on_and_nothing_synced_is_lost_when_machines_die(machines, series, capsys):
     """A core node dies whose names they use: another one serves these."""
 
@@ -52,6 +53,7 @@ def test_programs_go_on_and_nothing_synced_is_lost_when_machines_die(machines, s
 
 
 @pytest.mark.soak(case="power-cuts")
+@pytest.mark.soak(case="power-cuts-xfs")
 def test_everyday_programs_end_right_and_a_lost_disk_loses_nothing(machines, series, capsys):
     survive(series, under_programs(machines, "n3", installed()), capsys)
     survive(series, Cut("n4", for_good=True, folder=f"{machines.volumes['n3']}/lost"), capsys)
