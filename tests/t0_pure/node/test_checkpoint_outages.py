@@ -1,6 +1,7 @@
 """What a node and its mount report when the files of a checkpoint do not answer, or are gone."""
 
 import asyncio
+import contextlib
 import errno
 import logging
 import os
@@ -13,7 +14,7 @@ import pytest
 from kits.virtualtime import run_virtual
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Cause
-from xtreemos.aem.recovery.failures import is_file_outage
+from xtreemos.aem.recovery.failures import Failure, classify, is_file_outage
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.names import job_id
@@ -102,3 +103,14 @@ def test_a_foreground_job_keeps_its_checkpoint_until_its_agent_has_a_final_end(r
 
     run_virtual(end())
     assert checkpoints.remove.called == is_removed
+
+
+def test_a_checkpoint_that_lacks_a_part_is_missing_and_no_outage(monkeypatch, tmp_path):
+    monkeypatch.setattr(volume, "folder_of", AsyncMock(return_value=tmp_path))
+    monkeypatch.setattr(shelf, "acting_as", lambda _whose: contextlib.nullcontext())
+    saver = MagicMock(whose_job=lambda _spec: ALICE)
+    checkpoints = Checkpoints(saver, {}, None, show=None, others_differ=None, chains=None)
+    label = SimpleNamespace(id="caaaaaaaaaaaa", parts=(0, 1))
+    with pytest.raises(XosError) as raised:
+        asyncio.run(checkpoints._roll_back(MagicMock(), MagicMock(), shelf.Shelf(tmp_path, ALICE), label, MagicMock()))
+    assert classify(RemoteError(raised.value.to_wire())) is Failure.NO_CHECKPOINT
