@@ -48,6 +48,8 @@ class Copy:
     """Columns -> the snapshots that their copies keep old bytes for."""
     past: int = 0
     """See `Replica.past`."""
+    was_ordered: bool = False
+    """The target has been told to copy. Until then, any bytes there are not ours: a successor of this server may have made that replica."""
 
 
 class Transfers:
@@ -71,6 +73,7 @@ class Transfers:
         """Make one round of a copy, with its snapshots. `is_alone`: nobody writes the file; `is_held`: writers wait. XosError."""
         epoch = self._core.leasing.new_epoch()
         await self._core.leasing.ordered(None)  # what the epoch is larger than
+        copy.was_ordered = True
         file, (source, *rest) = copy.file, copy.sources
         size, steps = past.largest_size(self._core.journal.store.kv, file.inode), Counter[int]()
         others = [replica for replica in rest if replica.past <= source.past]
