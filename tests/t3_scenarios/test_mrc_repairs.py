@@ -6,14 +6,17 @@ import os
 import time
 from random import Random
 
+import msgspec
 import pytest
 
 from kits.mrc import until
 from kits.osd import path_of, raw, with_osds
 from kits.replicas import World, hasten
 from xtreemos.errors import RemoteError
+from xtreemos.xtreemfs.mrc.leases import EPOCH_STRIDE
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.methods import core
+from xtreemos.xtreemfs.mrc.osds import Osds
 from xtreemos.xtreemfs.mrc.repair import copier
 from xtreemos.xtreemfs.mrc.repair.driver import LOST_S
 from xtreemos.xtreemfs.mrc.repair.rounds import Rounds
@@ -89,6 +92,32 @@ def test_writers_are_held_longer_after_each_attempt_that_they_have_spoilt(tmp_pa
             await until(lambda: len(world.at(ino)) == 2)
             assert sorted(set(holds)) == [0.0, copier.HELD_S, 2 * copier.HELD_S, copier.HELD_S_MAX]
             world.check()
+
+    with_osds(tmp_path, use, "n1", "n2")
+
+
+@pytest.mark.integrity
+def test_a_replaced_server_whose_copy_fails_leaves_its_successors_replica(tmp_path, monkeypatch):
+    """The server was frozen after it had begun the copy. Its successor's orders have the epochs of the next stride."""
+    pull, discard, discarded = Osds.pull, Transfers.discard, []
+
+    async def after_the_successor(osds, osd, order):
+        await pull(osds, osd, msgspec.structs.replace(order, epoch=order.epoch + EPOCH_STRIDE))
+        return await pull(osds, osd, order)
+
+    async def noted(transfers, copy):
+        await discard(transfers, copy)
+        discarded.extend(copy.target.osds)
+
+    monkeypatch.setattr(Osds, "pull", after_the_successor)
+    monkeypatch.setattr(Transfers, "discard", noted)
+
+    async def use(osds):
+        async with World(osds).running() as world:
+            ino = await world.write("f", b"result")
+            await world.client.call("mrc.setcopies", SetCopies(world.client.who, "vol", 2))
+            await until(lambda: discarded)
+            assert path_of(osds, ino, discarded[0]).read_bytes() == b"result"
 
     with_osds(tmp_path, use, "n1", "n2")
 

@@ -162,6 +162,8 @@ class OsdEmpty(Message, frozen=True, array_like=True):
 
     files: Annotated[tuple[tuple[int, int, int], ...], msgspec.Meta(max_length=1024)]
     """Rows (inode, width, version of the layout)."""
+    epoch: int = 0
+    """A file with a later epoch is refused with ESTALE, so a replaced MRC cannot remove its successor's replica. Releases before 0.5 send none."""
 
 
 class OsdDrain(Message, frozen=True, array_like=True):

@@ -104,9 +104,9 @@ class Osds:
         """Return what of an OSD's columns did not fit its sums. XosError."""
         return calls.answer_of((await self._call(osd, "osd.status", OsdStatus()))["damaged"], list[DamageRow])
 
-    async def empty(self, osd: str, files: tuple[tuple[int, int, int], ...]) -> list[int]:
+    async def empty(self, osd: str, files: tuple[tuple[int, int, int], ...], epoch: int) -> list[int]:
         """Have old copies (`OsdEmpty`) on an OSD give their room back; return 0 or an errno for each. XosError."""
-        return calls.answer_of(await self._call(osd, "osd.empty", OsdEmpty(files), PULL_S), list[int])
+        return calls.answer_of(await self._call(osd, "osd.empty", OsdEmpty(files, epoch), PULL_S), list[int])
 
     async def close(self) -> None:
         """End all connections."""

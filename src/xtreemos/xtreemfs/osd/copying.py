@@ -215,26 +215,27 @@ class Copying:
         self._service.only_mrc(call.caller, (ino for ino, _width, _version in message.files))
         if not all(0 < width <= WIDTH_MAX for _ino, width, _version in message.files):
             raise HostileRequest("there are no such columns")
-        return [await self._empty_one(*row) for row in message.files]
+        return [await self._empty_one(ino, width, Fence(message.epoch, version)) for ino, width, version in message.files]
 
-    async def _empty_one(self, ino: int, width: int, version: int) -> int:
+    async def _empty_one(self, ino: int, width: int, order: Fence) -> int:
+        version, check = order.layout_version, _not_since(order)
         try:
             for key in (Key(ino, column) for column in range(width)):
-                await self._store.discard_broken(key, version, _not_since(version))
+                await self._store.discard_broken(key, version, check)
                 if await self._lending.is_in_use(key):
                     return errno.EBUSY  # a kernel reads it by itself
-                await self._store.drop(key, version, _not_since(version))
+                await self._store.drop(key, version, check)
         except FsError as error:
             return error.errno
         return 0
 
 
-def _not_since(version: int) -> Check:
+def _not_since(order: Fence) -> Check:
     """Return who refuses to empty a copy that was made anew since: the order was late."""
 
     def check(fence: Fence, _is_there: bool) -> None:
-        if fence.layout_version > version:
-            raise FsError(errno.ESTALE, f"layout {version} was replaced by {fence.layout_version}")
+        if fence.layout_version > order.layout_version or fence.epoch > order.epoch > 0:
+            raise FsError(errno.ESTALE, "the replica was made or written after the order to remove it")
 
     return check
 
@@ -265,6 +266,9 @@ class _Pull:
         """Compare and copy, a piece at a time."""
         m, at = self._m, self._m.at
         self._length = await self._own()
+        if at == 0 and self._is_there:  # blocks that are found equal raise no fence, and an earlier `osd.empty` must not remove them
+            await self._store.fences.put(m.ino, m.epoch)
+            self._length = await self._own()
         if at == 0 and m.snapshot and not m.keep:  # before the first read: the copy may go on without this snapshot
             await self._forget_past()
         while True:

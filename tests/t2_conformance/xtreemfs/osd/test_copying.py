@@ -13,7 +13,7 @@ from kits.osd import INO, clean, path_of, raw, rights, with_osds
 from xtreemos.errors import RemoteError
 from xtreemos.xtreemfs.calls import answer_of
 from xtreemos.xtreemfs.model import SUM_BYTES
-from xtreemos.xtreemfs.protocol_repair import COPIER, OsdEmpty, OsdHashes, OsdPull, Pulled
+from xtreemos.xtreemfs.protocol_repair import COPIER, STEP_BYTES, OsdEmpty, OsdHashes, OsdPull, Pulled
 
 pytestmark = pytest.mark.needs("uid 0")
 
@@ -156,6 +156,19 @@ def test_a_late_order_changes_nothing(tmp_path):
         await pull(osds, epoch=9, version=5)
         assert bytes(await osds.file("n2", layout=5).read(0, 9)) == b"old" * 3, "it can come back"
         assert osds.servers["n2"].store.space.columns == 1
+
+    with_osds(tmp_path, use, "n1", "n2")
+
+
+def test_an_old_replica_that_is_being_compared_is_not_emptied_by_an_earlier_order(tmp_path):
+    async def use(osds):
+        await osds.file("n1").write(0, b"x" * (STEP_BYTES + SUM_BYTES))
+        await pull(osds, epoch=5, version=2)
+        order = OsdPull("n1", rights(mode="r", node="n2", client=COPIER), INO, 0, 3, 9)
+        first_step = answer_of(await raw(osds, "osd.pull", order, name="n2"), Pulled)
+        assert (first_step.at, first_step.sent) == (STEP_BYTES, 0)
+        assert await raw(osds, "osd.empty", OsdEmpty(((INO, 1, 2),), epoch=8), name="n2") == [errno.ESTALE]
+        assert await raw(osds, "osd.empty", OsdEmpty(((INO, 1, 2),), epoch=10), name="n2") == [0]
 
     with_osds(tmp_path, use, "n1", "n2")
 

@@ -349,21 +349,19 @@ class Copier:
         if any(row.digests for osd, row in core.state.struck(file.inode.ino).items() if osd in target.osds):
             core.execute(do.Strike(target.osds, (file.inode.ino,)))  # a copy that fails may leave the digest, but not the snapshots
         await throttle.wait(estimate)
-        was_ordered = False
         try:
             for at in range(len(sources)):
                 copy = Copy(file, (*sources[at:], *sources[:at]), target, may_lose_past)
                 try:
                     await self._rounds(copy, lack, min(HELD_S_MAX, HELD_S * (1 + tries)))
                 except XosError as error:
-                    was_ordered |= copy.was_ordered
                     is_silent = not isinstance(error, RemoteError | FsError | Busy)
                     if is_silent:
                         core.shun(target.osds)
                     elif errno_of(error) in {errno.ETIMEDOUT, errno.EHOSTUNREACH}:
                         core.shun(sources[at].osds)
                     if is_silent or isinstance(error, Busy) or at == len(sources) - 1:
-                        if was_ordered and not is_silent and self._is_stray(copy):
+                        if not is_silent and self._is_stray(copy):
                             await self._transfers.discard(copy)
                         raise
                 else:

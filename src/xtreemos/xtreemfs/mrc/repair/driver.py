@@ -33,6 +33,7 @@ from xtreemos.xtreemfs.mrc.repair.paths import printable
 from xtreemos.xtreemfs.mrc.repair.returning import Returning
 from xtreemos.xtreemfs.mrc.repair.survey import Survey
 from xtreemos.xtreemfs.mrc.repair.transfers import REASON_CHARS
+from xtreemos.xtreemfs.mrc.repair.transfers import empty
 from xtreemos.xtreemfs.mrc.repair.wanted import FILE_COST_BYTES, FILES_MAX, Fleet, Row, Wanted, wished
 from xtreemos.xtreemfs.protocol_repair import Lacking, Repairs
 
@@ -442,8 +443,7 @@ class Repairing:
                         self._wanted.note(Row(0, file.inode.size, ino))
                 self._start()
                 if files:
-                    await self._core.leasing.ordered(None)
-                    found = await self._osds.empty(osd, tuple(files))
+                    found = await empty(self._core, self._osds, osd, tuple(files))
                     if done := tuple(ino for (ino, _width, _version), error in zip(files, found, strict=True) if not error):
                         self._core.execute(do.Emptied(osd, done))
                 await asyncio.sleep(0)

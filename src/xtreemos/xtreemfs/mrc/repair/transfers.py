@@ -48,8 +48,6 @@ class Copy:
     """Columns -> the snapshots that their copies keep old bytes for."""
     past: int = 0
     """See `Replica.past`."""
-    was_ordered: bool = False
-    """The target has been told to copy. Until then, any bytes there are not ours: a successor of this server may have made that replica."""
 
 
 class Transfers:
@@ -73,7 +71,6 @@ class Transfers:
         """Make one round of a copy, with its snapshots. `is_alone`: nobody writes the file; `is_held`: writers wait. XosError."""
         epoch = self._core.leasing.new_epoch()
         await self._core.leasing.ordered(None)  # what the epoch is larger than
-        copy.was_ordered = True
         file, (source, *rest) = copy.file, copy.sources
         size, steps = past.largest_size(self._core.journal.store.kv, file.inode), Counter[int]()
         others = [replica for replica in rest if replica.past <= source.past]
@@ -150,10 +147,18 @@ class Transfers:
         """Remove what a failed copy has left on its target, as far as the target answers."""
         file = copy.file
         for osd in copy.target.osds:
+            log.info("inode %x: the failed copy on %s is discarded", file.inode.ino, osd)
             try:
-                await self._osds.empty(osd, ((file.inode.ino, len(copy.target.osds), file.layout.version + 1),))
+                await empty(self._core, self._osds, osd, ((file.inode.ino, len(copy.target.osds), file.layout.version + 1),))
             except XosError as error:
                 log.info("a part of a replica of inode %x may be left on %s: %s", file.inode.ino, osd, error.line())
+
+
+async def empty(core: Core, osds: Osds, osd: str, files: tuple[tuple[int, int, int], ...]) -> list[int]:
+    """As `Osds.empty`, once the decision is durable. All epochs of this server's successor are larger than the order's."""
+    epoch = core.leasing.new_epoch()
+    await core.leasing.ordered(None)
+    return await osds.empty(osd, files, epoch)
 
 
 def rights_to_copy(core: Core, file: File, node: str, *, ahead: int = 0) -> Rights:
