@@ -448,10 +448,7 @@ class Checkpoints:
 
     async def _roll_back(self, running: Running, spec: JobSpec, place: Shelf, label: Label, image: Image) -> list[str]:
         whose, moments, parts = self._saver.whose_job(spec), self._saver.moments, [image]
-        for name in (shelf.part_name(label.id, index) for index in label.parts[1:]):
-            if await in_volume(whose, place.record, name) is None:  # otherwise it would count as an outage, and be awaited for ever
-                raise NoCheckpoint(f"checkpoint {label.id} is incomplete: {name} is missing", "see `xos checkpoint`")
-            parts.append(await in_volume(whose, place.describe, name))
+        parts += [await in_volume(whose, place.describe, shelf.part_name(label.id, index)) for index in label.parts[1:]]
         if spec.forced != label.id and (locked := [one for part in parts for one in part.locked]):
             await Locks(self._jobs.paths).check_marked(whose, locked, line_of(image.moment))
         inputs = {one for part in parts for one in part.inputs}

@@ -317,9 +317,12 @@ class Shelf:
 
     @contextlib.contextmanager
     def _reading(self, name: str) -> Iterator[Callable[[int], bytes]]:
-        """Yield what reads the next bytes of a checkpoint in the clear."""
-        with acting_as(self.whose):
-            file: BinaryIO = open(self._path(name), "rb", opener=lambda path, flags: os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK))  # noqa: SIM115
+        """Yield what reads the next bytes of a checkpoint in the clear. Raises NoCheckpoint."""
+        try:
+            with acting_as(self.whose):
+                file: BinaryIO = open(self._path(name), "rb", opener=lambda path, flags: os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK))  # noqa: SIM115
+        except FileNotFoundError as error:
+            raise NoCheckpoint(f"checkpoint {checkpoint_of(name)} lacks its image {name}", "see `xos checkpoint`") from error
         with file:
             with acting_as(self.whose):
                 is_file = stat.S_ISREG(os.fstat(file.fileno()).st_mode)
