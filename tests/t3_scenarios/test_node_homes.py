@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from kits.vo import issued_to
-from xtreemos.errors import NotFound
+from xtreemos.errors import NotFound, TryLater, Unreachable
 from xtreemos.fabric import rpc
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.files import servers as module
@@ -209,6 +210,43 @@ def test_a_ticket_that_came_while_an_older_one_was_taken_is_given_to_the_next_mo
             return [process.tickets.get_nowait() for _ticket in range(process.tickets.qsize())]
 
     assert asyncio.run(work()) == [NEWER]
+
+
+def test_a_ticket_that_arrives_while_a_returning_mount_process_gets_the_others_is_given_too(homes, monkeypatch):
+    files, socket = homes
+
+    async def work():
+        given = []
+
+        async def delegate(call):
+            given.append(call.params["ticket"])
+            if len(given) == 1:
+                monkeypatch.setattr(rpc, "connect_unix", AsyncMock(side_effect=Unreachable("it is stopped")))
+                await files.keep_of_job("alice", "demo", NEWER)
+
+        await files.keep_of_job("alice", "demo", TICKET)
+        server = await rpc.serve_unix(socket, {"delegate": delegate})
+        await files._peer("demo")
+        await server.close()
+        return given
+
+    assert asyncio.run(work()) == [TICKET, NEWER]
+
+
+def test_a_start_without_a_home_is_put_off_until_the_mount_process_has_its_ticket(homes, monkeypatch):
+    files, socket = homes
+    monkeypatch.setattr(module, "HOME_S", 0.2)
+
+    async def work():
+        await files.keep_of_job("alice", "demo", TICKET)
+        await files.confirm_tickets("bob", "demo")
+        with pytest.raises(TryLater, match="do not answer"):
+            await files.confirm_tickets("alice", "demo")
+        async with MountProcess(socket) as process:
+            await files.confirm_tickets("alice", "demo")
+            return process.tickets.get_nowait()
+
+    assert asyncio.run(work()) == TICKET
 
 
 def test_a_mount_of_a_volume_that_is_being_made_gets_the_ticket_when_it_listens(homes):

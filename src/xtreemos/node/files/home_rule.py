@@ -101,9 +101,10 @@ class HomeRule(JobHook):
         return await self._files.ensure_home(user, vo, uid)
 
     async def hand_over(self, user: str, vo: str) -> None:
-        """Give the mount process the tickets that have waited for a program of this user."""
+        """Give the mount process the tickets that have waited for a program of this user. TryLater: it does not take them in time."""
         await self._wait_left((user, vo))
         await self._hand_over((user, vo))
+        await self._files.confirm_tickets(user, vo)
 
     async def _wait_left(self, whose: Whose) -> None:
         while (left := self._leaving.get(whose)) is not None:

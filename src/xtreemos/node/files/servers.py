@@ -299,21 +299,32 @@ class Files:
         peer = self._peers.get(vo)
         if peer is None or peer.is_lost:
             peer = await rpc.connect_unix(self._paths.mount_socket(vo))
-            await self._give_late(peer, vo)
+            try:
+                await self._give_owed(peer, vo)  # before it is asked for anything
+            except BaseException:
+                peer.close()
+                raise
             self._peers[vo] = peer
         return peer
 
-    async def _give_late(self, peer: Peer, vo: str) -> None:
-        """Give a mount process that is back the tickets that came meanwhile, before it is asked for anything."""
-        try:
-            for whose, record in [owed for owed in self._owed.items() if owed[0][0] == vo]:
-                try:
-                    await self._give(peer, whose, record)
-                except RemoteError as error:
-                    log.warning("the mount process of VO %s takes no ticket of %s: %s", vo, whose[1], error)
-        except BaseException:
-            peer.close()
-            raise
+    async def _give_owed(self, peer: Peer, vo: str) -> None:
+        """Give a mount process all tickets that it is owed, also those that arrive during this call."""
+        while whose := next((one for one in self._owed if one[0] == vo), None):
+            try:
+                await self._give(peer, whose, self._owed[whose])
+            except RemoteError as error:
+                log.warning("the mount process of VO %s takes no ticket of %s: %s", vo, whose[1], error)
+
+    async def confirm_tickets(self, user: str, vo: str) -> None:
+        """Return when the mount process has a user's tickets; until then it would refuse the user's programs. Raises TryLater."""
+        end = time.monotonic() + HOME_S
+        while any(whose[:2] == (vo, user) for whose in self._owed):
+            try:
+                await self._give_owed(await self._peer(vo), vo)
+            except Unreachable as error:
+                if time.monotonic() > end:
+                    raise TryLater(f"the files of VO {vo} do not answer on node {self._node}", "try again later") from error
+                await asyncio.sleep(AGAIN_S)
 
     async def follow(self, vo: str, watchers: set[Callable[[str, bytes | None], None]]) -> None:
         """Bind the homes of a VO anew whenever its mount process has been started again, and those that were removed; for ever.
