@@ -12,6 +12,7 @@ import pytest
 from xtreemos.aem.agent.api import Submitted
 from xtreemos.aem.agent.commands import flow as flow_command
 from xtreemos.aem.agent.ghost.ports import Hello
+from xtreemos.aem.agent.runs.submission import outage
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.course import FlowStep
 from xtreemos.aem.flow import command, confined, disk, file, released, script, wrapper
@@ -80,7 +81,10 @@ class Bench:
     async def notices(self, *_words, warn):
         return []
 
-    async def submit_specs(self, specs):
+    def outage_wait(self, warn):
+        return outage.OutageWait(None, warn)
+
+    async def submit_specs(self, specs, _wait):
         for spec in specs:
             self.seq += 1
             self.waiting += [(self.seq, spec.task(job)) for job in spec.tasks()]
@@ -119,6 +123,20 @@ def bench(tmp_path, monkeypatch):
     monkeypatch.setattr(command, "is_everywhere", lambda path, _user, _vo: f"{path}/".startswith(f"{home}/"))
     monkeypatch.setattr(command.stat, "failure_line", lambda _api, _row, called: asyncio.sleep(0, f"{called} failed"))
     return Bench(home)
+
+
+@pytest.mark.parametrize("call", ["flow", "job_of", "check"])
+def test_a_flow_is_submitted_when_the_manager_is_back(bench, monkeypatch, call):
+    monkeypatch.setattr(outage, "RETRY_S", 0)
+    usual, errors = getattr(bench, call), [NoManager("no manager answers")]
+
+    async def fail_once(*given, **how):
+        if errors:
+            raise errors.pop()
+        return await usual(*given, **how)
+
+    setattr(bench, call, fail_once)
+    assert (bench.run("[a]\nrun = 'true'"), bench.warnings) == ("a", ["no manager answers; waiting up to 10 min"])
 
 
 def test_a_flow_that_has_left_marks_does_not_start_anew_while_a_site_is_silent(bench):
@@ -428,7 +446,7 @@ def test_a_step_is_due_again_after_an_older_job_has_overwritten_its_output(bench
     bench.sh("echo old > in; mkfifo go")
     run = 'v=$(cat in); [ -z "$PAUSE" ] || { echo; read _ <go; }; echo $v > o'
     specs, submit = [], bench.submit_specs
-    bench.submit_specs = lambda given: specs.extend(given) or submit(given)
+    bench.submit_specs = lambda given, wait: specs.extend(given) or submit(given, wait)
     bench.run(f"[a]\nrun = '{run}'\nreads = 'in'\nmakes = 'o'\nkeep = '5s'\n[b]\nrun = 'cat o > n'\nreads = 'o'")
     env = {**specs[0].env, "XOS_JOB": specs[0].job, "PAUSE": "1"}
     with subprocess.Popen(specs[0].argv, cwd=bench.home, env=env, stdout=subprocess.PIPE) as older:

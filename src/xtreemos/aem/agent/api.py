@@ -161,8 +161,7 @@ class JobsApi:
             raise UsageError("--later needs a log-in under a local account, which has a home without the grid", "leave it out here")
         if options.why:
             raise UsageError("--why submits nothing", "leave it out here")
-        limit_s = self._core.away.policy.lost_after_s(self.own_job) if self.own_job else WAIT_S_MAX
-        wait = OutageWait(self._detached.is_outage_local, warn, limit_s)
+        wait = self.outage_wait(warn)
         if options.again:
             parent = self.own_job.job if self.own_job else None
             resolved = functools.partial(self._core.resolved, hello=caller, is_new=False)
@@ -179,7 +178,7 @@ class JobsApi:
             if self.copier:
                 await (self.copier.correct if corrects else self.copier.repeat)(plan.specs, caller, warn)
             await again.remove_checkpoints(plan.checkpoints, self.remove_checkpoint)
-            return await self.submit_specs(plan.specs)
+            return await self.submit_specs(plan.specs, wait)
         async with self.copier.submission(options, caller) if self.copier else contextlib.nullcontext() as copy:
             spec = await wait.retry(lambda: self._job_in(copy, options, caller))
             notices = await self.notices(options.notify, spec, spec.tasks(), warn=warn)
@@ -200,7 +199,7 @@ class JobsApi:
         of_files = submitting.folder_warning(spec) or submitting.output_warning(copy.options if copy else options, spec)
         for line in filter(None, (*of_nodes, of_files, options.remark, secrets)):
             await warn(line)
-        return Submitted(spec.tasks(), (await self.submit_specs(notices)).errors)
+        return Submitted(spec.tasks(), (await self.submit_specs(notices, wait)).errors)
 
     async def change(self, names: Sequence[str], changes: Changes, *, warn: Warn) -> Sequence[XosError]:
         """Hold or release detached jobs, or change their priority or limits; return the errors of those that keep their limits.
@@ -273,9 +272,14 @@ class JobsApi:
             await warn("the VO has no mail server, so its webhook gets the notification: your user name, a job's id and the result")
         return await submitting.notices(self._core.pool, targets, like, jobs, flow, posts=posts)
 
-    async def submit_specs(self, specs: Sequence[JobSpec]) -> Submitted:
+    def outage_wait(self, warn: Warn) -> OutageWait:
+        """Return the wait for core nodes that the steps of one submission share."""
+        limit_s = self._core.away.policy.lost_after_s(self.own_job) if self.own_job else WAIT_S_MAX
+        return OutageWait(self._detached.is_outage_local, warn, limit_s)
+
+    async def submit_specs(self, specs: Sequence[JobSpec], wait: OutageWait) -> Submitted:
         """Submit finished specifications. A job may depend on earlier ones of the same call."""
-        return Submitted(*await again.submit_all(self._detached, specs))
+        return Submitted(*await again.submit_all(lambda spec: wait.retry(lambda: self._detached.submit(spec)), specs))
 
     async def flow(self, key: str, *, patient: bool = False, may_start_anew: bool = False) -> Sequence[JobStatus]:
         """Return the latest job of each task of a flow. With `patient`, wait for a manager if there is none.

@@ -66,6 +66,7 @@ class FlowCommand:
         self._api, self._call, self._document = api, call, document
         self._source: disk.Source = os if document is None else confined.Volumes(api.user, api.vo)
         self._name = self._key = ""
+        self._wait = api.outage_wait(call.warn)
         self._caller = call.hello
         self._as_read = self._flow = file.Flow((), ())
         self._copy: FlowCopy | None = None
@@ -124,9 +125,10 @@ class FlowCommand:
                 spec = self._described[step.name] = self._api.describe(step.chosen, self._caller_of(step))
             self._settings[step.name] = survey.Setting(None if spec.own_folder else spec.cwd or self._home, spec.env)
         # Before the files: the outputs of an ended job then exist.
-        rows = await self._api.flow(self._key, may_start_anew=chosen.all)
-        tasks = plan.by_step(self._as_read, rows)
         once = chosen.show or chosen.svg or chosen.json
+        look = functools.partial(self._api.flow, self._key, may_start_anew=chosen.all)
+        rows = await (look() if once else self._wait.retry(look))
+        tasks = plan.by_step(self._as_read, rows)
         if self._copy:
             await self._copy.prepare(rows, submits=not (once or chosen.watch))
         seen = await self._first_survey(tasks)
@@ -256,7 +258,7 @@ class FlowCommand:
                 f"wait: xos flow --watch {self._name}, or end it with --stop",
             )
         with self._blaming(step):
-            await self._api.check(spec)
+            await self._wait.retry(lambda: self._api.check(spec))
 
     async def _submit(self, seen: survey.Survey, planned: plan.Plan, tasks: plan.Tasks, due: dict[str, list[int]]) -> None:
         """Submit the tasks that are due. If this is cut short, the next command submits the rest."""
@@ -278,7 +280,8 @@ class FlowCommand:
         for step in (step for step in self._flow.steps if due[step.name]):
             with self._blaming(step):
                 argv = await asyncio.to_thread(seen.argv[step.name])
-                spec = await self._api.job_of(dataclasses.replace(step.chosen, argv=argv), self._caller_of(step))
+                chosen = dataclasses.replace(step.chosen, argv=argv)
+                spec = await self._wait.retry(functools.partial(self._api.job_of, chosen, self._caller_of(step)))
                 if self._api.copier:
                     self._api.copier.check_folder(spec, self._caller)
                 if line := self._api.secrets_warning(spec, self._caller):
@@ -310,7 +313,7 @@ class FlowCommand:
         if groups and self._copy:
             await self._copy.note_job(groups[0][0].job)
         for group in groups:
-            if errors := (await self._api.submit_specs(group)).errors:
+            if errors := (await self._api.submit_specs(group, self._wait)).errors:
                 raise errors[0]
 
     async def _stop(self) -> int:

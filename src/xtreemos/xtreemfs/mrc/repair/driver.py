@@ -32,8 +32,7 @@ from xtreemos.xtreemfs.mrc.repair.missing import Missing
 from xtreemos.xtreemfs.mrc.repair.paths import printable
 from xtreemos.xtreemfs.mrc.repair.returning import Returning
 from xtreemos.xtreemfs.mrc.repair.survey import Survey
-from xtreemos.xtreemfs.mrc.repair.transfers import REASON_CHARS
-from xtreemos.xtreemfs.mrc.repair.transfers import empty
+from xtreemos.xtreemfs.mrc.repair.transfers import REASON_CHARS, empty
 from xtreemos.xtreemfs.mrc.repair.wanted import FILE_COST_BYTES, FILES_MAX, Fleet, Row, Wanted, wished
 from xtreemos.xtreemfs.protocol_repair import Lacking, Repairs
 

@@ -271,17 +271,17 @@ def _awaited(spec: JobSpec) -> dict[str, When]:
     return spec.course.after | pairs
 
 
-async def submit_all(detached: Detached, specs: Sequence[JobSpec]) -> tuple[list[str], list[XosError]]:
+async def submit_all(submit: Callable[[JobSpec], Awaitable[str]], specs: Sequence[JobSpec]) -> tuple[list[str], list[XosError]]:
     """Submit; returns the ids of those that were taken, in order, and what the others met."""
     own = {spec.job for spec in specs}
     in_order = any(spec.course and not own.isdisjoint(spec.course.after) for spec in specs)  # a job waits for earlier ones only
     room = asyncio.Semaphore(1 if in_order else AT_ONCE)
 
-    async def submit(spec: JobSpec) -> str:
+    async def in_turn(spec: JobSpec) -> str:
         async with room:
-            return await detached.submit(spec)
+            return await submit(spec)
 
-    answers = await asyncio.gather(*map(submit, specs), return_exceptions=True)
+    answers = await asyncio.gather(*map(in_turn, specs), return_exceptions=True)
     for answer in answers:
         if isinstance(answer, BaseException) and not isinstance(answer, XosError):
             raise answer
