@@ -22,6 +22,7 @@ from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import moments, shelf, volume
 from xtreemos.node.moves.checkpoints import Checkpoints
 from xtreemos.node.moves.keeping import Keeping
+from xtreemos.node.moves.saving import Saver
 from xtreemos.xtreemfs.client.jobs import following
 from xtreemos.xtreemfs.client.jobs.segment import FilesNotKept
 from xtreemos.xtreemfs.errors import FsError
@@ -47,6 +48,16 @@ def test_each_step_of_a_first_start_tells_an_outage_from_a_refusal(monkeypatch, 
     assert is_awaited(volume.folder_of(None, ALICE, make=True)) == is_outage
     assert is_awaited(moments.Moments(None)._begin(ALICE, "line")) == is_outage
     assert is_awaited(shelf.in_volume(ALICE, fail)) == is_outage
+
+
+def test_a_lease_that_expires_during_a_save_is_an_outage_and_no_internal_error():
+    saver = MagicMock(check=AsyncMock(), captures=AsyncMock())
+
+    async def save():
+        async with Saver.saving_turn(saver, MagicMock(), drop=False):
+            raise OSError(errno.ETIMEDOUT, "the job's lease has expired")
+
+    assert is_awaited(save())
 
 
 def test_a_mount_that_makes_no_volume_in_time_is_awaited(monkeypatch):

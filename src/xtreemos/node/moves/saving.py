@@ -55,7 +55,8 @@ from xtreemos.node.moves.captures import Captures
 from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import PRECOPIED_FORMAT, CannotMove, Image, NotMoved
 from xtreemos.node.moves.moments import Moments
-from xtreemos.node.moves.volume import Whose, ask_mount
+from xtreemos.node.moves.undoing import OUTAGE_ERRNOS
+from xtreemos.node.moves.volume import ShelfAway, Whose, ask_mount
 from xtreemos.node.parts import layout, packets
 from xtreemos.node.tree.shells import shell_of
 
@@ -295,6 +296,9 @@ class Saver:
                 yield
             except (OSError, XosError) as error:  # the job's processes, control group and folder vanish at its end
                 if running.is_leaving or running.has_moved or (running.exit is None and self.pids(running)):
+                    if isinstance(error, OSError) and error.errno in OUTAGE_ERRNOS:
+                        why = f"the files of job {running.job} do not answer: {error.strerror}"
+                        raise ShelfAway(why, "try again", is_outage=True) from error
                     raise
                 raise TryLater(f"job {running.job} {GONE_MEANWHILE}", "see `xos ps -a`") from error
 

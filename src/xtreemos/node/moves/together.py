@@ -109,7 +109,7 @@ class PartSaving:
             if not self._saver.stands_still(self._running):
                 raise NotSaved("it got a signal meanwhile")
             await self._step(type="noted", moment=moment)
-        except XosError:
+        except (XosError, OSError):
             await self._call_off(moment if leads else b"", held.image.moment)
             raise
         return replace(await self._saver.with_originals(held), moment=moment)
