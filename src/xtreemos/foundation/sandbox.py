@@ -55,6 +55,8 @@ SYSTEM = (
     "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/opt", "/nix", "/gnu", "/snap",
     "/var/lib", "/var/cache",
 )  # fmt: skip
+FOLDERS_NOTE, MOUNTS_NOTE = "xtreemos.system.folders", "xtreemos.system.mounts"
+"""Annotations of a bundle: the machine's system folders, and how many of the first mounts make them up."""
 RUN_LINKS = (("/var/run", "/run"), ("/var/lock", "/run/lock"))
 
 RLIMITS = {

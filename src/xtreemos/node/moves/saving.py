@@ -404,9 +404,9 @@ class Saver:
         return (self.jobs.paths.jobs / running.key / IMAGE_FILE).exists()
 
     def _places(self, running: Running) -> frozenset[str]:
-        """Return the mounts that a restore needs. CRIU mounts the job's control group by itself, also on a released node that would not."""
+        """Return the mounts that a restore needs."""
         config = json.loads((self.jobs.bundle_of(running) / "config.json").read_bytes())
-        mounts = frozenset(software.place_of(mount["type"], mount["destination"]) for mount in config["mounts"] if mount["type"] != "cgroup")
+        mounts = software.places_of(config)
         return mounts if config["linux"]["readonlyPaths"] else mounts | {CONTAINERS}
 
     @contextlib.asynccontextmanager

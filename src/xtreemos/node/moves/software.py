@@ -5,9 +5,9 @@ An attempt that runs on a capture has a record of it in its folder. A job with `
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.foundation.criu import fitness
 from xtreemos.foundation.hostsockets import PACKAGE_DATA
-from xtreemos.foundation.sandbox import SYSTEM
+from xtreemos.foundation.sandbox import FOLDERS_NOTE, MOUNTS_NOTE, SYSTEM
 from xtreemos.images.model import ImageRef, volume_of
 from xtreemos.node.jobs.hooks import Start
 from xtreemos.node.moves.model import Image, Software
@@ -62,8 +62,19 @@ def note(folder: Path, software: Software | None) -> None:
         (folder / FILE).write_bytes(msgspec.msgpack.encode(software))
 
 
-def place_of(kind: str, path: str) -> str:
-    """Return a mount as `Image.places` names it. However a node shows /var/lib and /var/cache, they count as the binds of release 0.4."""
+def places_of(config: Mapping[str, Any]) -> frozenset[str]:
+    """Return the mounts of a bundle as `Image.places` names them. Pure.
+
+    However a node shows its system folders, they count as the binds of release 0.4. CRIU mounts the job's control group by itself,
+    also on a released node that would not.
+    """
+    notes = config.get("annotations", {})  # an earlier version may have started the job
+    system = {f"bind {folder}" for folder in notes.get(FOLDERS_NOTE, "").split()}
+    others = config["mounts"][int(notes.get(MOUNTS_NOTE, 0)) :]
+    return frozenset(system | {_place_of(one["type"], one["destination"]) for one in others if one["type"] != "cgroup"})
+
+
+def _place_of(kind: str, path: str) -> str:
     if path in PACKAGE_DATA:
         return f"bind {path.rpartition('/')[0]}"
     return f"{'bind' if kind == 'overlay' else kind} {path}"
