@@ -7,7 +7,6 @@ import json as json_module
 import os
 from collections.abc import Sequence
 from dataclasses import asdict, replace
-from pathlib import Path
 from textwrap import wrap
 
 from rich.console import Console
@@ -135,14 +134,20 @@ def _of_folders(paths: NodePaths) -> list[Check]:
 
 
 def _of_sockets() -> list[Check]:
-    from xtreemos.foundation import hostsockets, mountinfo
+    import asyncio
+    import tempfile
 
-    table = os.fsdecode(Path("/proc/net/unix").read_bytes())
-    found = hostsockets.on_file_servers(table, mountinfo.mount_rows(mountinfo.mount_list()))
-    if not found:
+    from xtreemos.node.jobs import hostsockets
+
+    if os.geteuid():  # only root may make an overlay
         return []
-    detail = f"{len(found)} on file servers cannot be masked: {', '.join(map(repr, found[:5]))}"
-    return [Check("sockets", "warn", detail, "jobs can connect to those that everybody may use", "move them to /run or /var")]
+    with tempfile.TemporaryDirectory(dir="/run") as empty:
+        findings = asyncio.run(hostsockets.survey_of(node_paths(), empty).findings())
+    troubles = {place: finding for place, finding in findings.items() if isinstance(finding, str)}
+    cure = "remove that cause (try `modprobe overlay` if the kernel makes none), or lend the directory with `xos folder add`"
+    return [
+        Check("overlays", "warn", f"{place!r}: {why}", hostsockets.effect_of(place, why), cure) for place, why in troubles.items()
+    ]
 
 
 def _of_logins(paths: NodePaths) -> list[Check]:

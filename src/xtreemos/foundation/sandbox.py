@@ -24,7 +24,8 @@ import msgspec
 
 from xtreemos.errors import UsageError
 from xtreemos.foundation.gpus import Device
-from xtreemos.foundation.jobd.model import FDS_FROM, FIFO_NAME, PARK_NAME, SERVICE_DATA, SOFTWARE
+from xtreemos.foundation.jobd import model
+from xtreemos.foundation.jobd.model import FDS_FROM, FIFO_NAME, PARK_NAME, SOFTWARE
 from xtreemos.foundation.resolver import ResolverFile, find_resolver
 from xtreemos.foundation.seccomp import seccomp_profile
 from xtreemos.foundation.words import bytes_of
@@ -51,10 +52,7 @@ _USUAL_DEVICES = (
 )  # null zero full random urandom tty ptmx pts/*
 _READ_ONLY = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
 _ANY_LOCKED = {"type": "RLIMIT_MEMLOCK", "soft": 2**64 - 1, "hard": 2**64 - 1}
-SYSTEM = (
-    "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/opt", "/nix", "/gnu", "/snap",
-    "/var/lib", "/var/cache",
-)  # fmt: skip
+SYSTEM = model.SYSTEM
 FOLDERS_NOTE, MOUNTS_NOTE = "xtreemos.system.folders", "xtreemos.system.mounts"
 """Annotations of a bundle: the machine's system folders, and how many of the first mounts make them up."""
 RUN_LINKS = (("/var/run", "/run"), ("/var/lock", "/run/lock"))
@@ -71,9 +69,18 @@ class BadSandbox(UsageError):
     code = "bad-sandbox"
 
 
+class Way(enum.Enum):
+    """How a sandbox shows a system folder, or a mount in one."""
+
+    OVERLAY = enum.auto()
+    BIND = enum.auto()
+    EMPTY = enum.auto()
+    """A directory that holds only the mount points of the mounts below it."""
+
+
 @dataclass(frozen=True, slots=True)
 class SystemTree:
-    """What of the machine every job sees: `folders` bound read-only, `links` (path, target) and `devices` made again.
+    """What of the machine every job sees: `folders` read-only, `links` (path, target) and `devices` made again.
 
     With `source`, the folders are those of the image that is mounted there, and `files` are those of them that are regular files.
     `of_node` are then further folders, which the machine supplies.
@@ -86,7 +93,14 @@ class SystemTree:
     files: tuple[str, ...] = ()
     of_node: tuple[str, ...] = ()
     empty: str = ""
-    """An empty folder. With it, the machine's SERVICE_DATA are overlays (see `hostsockets`), which need a second layer."""
+    """An empty folder, which overlays need as a second layer. Without it, the machine's folders are plain binds."""
+    ways: tuple[tuple[str, Way], ...] = ()
+    """With `empty`: the mounts that make up the machine's folders, outer ones first (see `hostsockets`)."""
+
+    @property
+    def of_machine(self) -> tuple[str, ...]:
+        """The folders that do not come from an image."""
+        return self.of_node if self.source else self.folders
 
 
 class Submounts(enum.Enum):
@@ -195,11 +209,21 @@ def bind(source: str, target: str, *, writable: bool = False) -> dict[str, Any]:
     return mount("bind", target, "bind", "nosuid", "nodev", "rw" if writable else "ro", source=source)
 
 
-def _show_system(path: str, system: SystemTree) -> dict[str, Any]:
-    """Show a system folder read-only. A mount below whose server is dead does not delay this: no file system is asked."""
-    if system.empty and path in SERVICE_DATA:
-        return mount("overlay", path, "nosuid", "nodev", "ro", "xino=off", f"lowerdir={path}:{system.empty}")
-    return mount("bind", path, "rbind", "rro", "rnosuid", "rnodev", source=path) if path in SOFTWARE else bind(path, path)
+def _system_mounts(system: SystemTree) -> list[dict[str, Any]]:
+    """Show the machine's system folders read-only."""
+    if not system.empty:
+        recursive = ("rbind", "rro", "rnosuid", "rnodev")
+        return [
+            mount("bind", path, *recursive, source=path) if path in SOFTWARE else bind(path, path) for path in system.of_machine
+        ]
+    shown = tuple(f"{folder}/" for folder in system.of_machine)
+    return [_system_mount(path, way, system.empty) for path, way in system.ways if f"{path}/".startswith(shown)]
+
+
+def _system_mount(path: str, way: Way, empty: str) -> dict[str, Any]:
+    if way is Way.OVERLAY:
+        return mount("overlay", path, "nosuid", "nodev", "ro", "xino=off", f"lowerdir={path}:{empty}")
+    return bind(path, path) if way is Way.BIND else mount("tmpfs", path, "nosuid", "nodev", "mode=755", "size=64k")
 
 
 def _bind_work(one: Bind, target: str) -> dict[str, Any]:
@@ -223,8 +247,8 @@ def _with_propagation(config: dict[str, Any]) -> dict[str, Any]:
 def _mounts(spec: SandboxSpec, resolver: ResolverFile | None) -> list[dict[str, Any]]:
     quiet = ("nosuid", "nodev", "noexec")
     image = spec.system.source
-    mounts = [bind(image + path, path) if image else _show_system(path, spec.system) for path in spec.system.folders]
-    mounts += [_show_system(path, spec.system) for path in spec.system.of_node]
+    mounts = _system_mounts(spec.system)  # first: see MOUNTS_NOTE
+    mounts += [bind(image + path, path) for path in spec.system.folders if image]
     mounts += [
         mount("proc", "/proc", *quiet),
         mount("tmpfs", "/dev", "nosuid", "strictatime", "mode=755", "size=65536k"),
@@ -346,6 +370,7 @@ def bundle_config(spec: SandboxSpec, resolver: ResolverFile | None = None) -> di
         "root": {"path": spec.root or "rootfs", "readonly": True},
         "hostname": spec.hostname,
         "mounts": _mounts(spec, resolver),
+        "annotations": {FOLDERS_NOTE: " ".join(spec.system.of_machine), MOUNTS_NOTE: str(len(_system_mounts(spec.system)))},
         "hooks": {"createRuntime": [] if spec.beside else [{"path": spec.init_path, "args": ["init", "--scatter"]}]},
         "linux": {
             "namespaces": [*spaces, network],

@@ -196,7 +196,7 @@ class Features:
             *self._admission(),
             ProgramAudit(node.vos),
             # Jobs.
-            HostSockets(node.paths, jobs.sandboxes, jobs.spares),  # before any job can start
+            HostSockets(node.paths, jobs),
             self.service,
             AwaitedTickets(jobs),
             self.clocks,

@@ -1,88 +1,158 @@
-"""The search for sockets and FIFOs, and the tree of a machine without overlays."""
+"""Which system folders and mounts get overlays, and what happens to the others."""
 
 import asyncio
 import os
 import stat
+import threading
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from xtreemos.cli import doctor
+from xtreemos.errors import TryLater
 from xtreemos.foundation import hostsockets
+from xtreemos.foundation.hostsockets import SILENT
+from xtreemos.foundation.jobd.container import external_mounts
 from xtreemos.foundation.mountinfo import MountRow
-from xtreemos.foundation.sandbox import SystemTree
-from xtreemos.node.jobs.hostsockets import MASKS_MAX, HostSockets
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.sandbox import Way
+from xtreemos.node.jobs import hostsockets as of_node
+from xtreemos.node.jobs.hooks import Start
+
+PATHS = NodePaths(Path("/opt/node"))
 
 
-def test_only_absolute_paths_are_taken_from_the_kernels_table():
-    rows = (f"0: 02 0 0 01 01 77 {name}" for name in ("/opt/my db/socket", "@abstract", "relative", ""))
-    assert hostsockets.bound_paths("\n".join(rows)) == {"/opt/my db/socket"}
+def row(place, kind="xfs", options="rw"):
+    return MountRow("2", "1", (0, 1), "/", place, kind, options)
 
 
-def test_sockets_and_fifos_are_found_by_their_real_paths_and_nothing_else_is_masked(tmp_path):
-    for name in ("opt/db", "opt/mounted", "run"):
-        (tmp_path / name).mkdir(parents=True)
-        os.mkfifo(tmp_path / name / "fifo")
-        os.mknod(tmp_path / name / "socket", stat.S_IFSOCK)
-    opt = tmp_path / "opt"
-    (opt / "file").touch()
-    (opt / "out").symlink_to("../run")
-    (opt / "link").symlink_to("mounted")
-    os.mkfifo(opt / os.fsdecode(b"\xff"))
-    listed = [f"{opt}/{name}" for name in ("link/socket", "out/socket", "file", "gone", "db")]
-    found = hostsockets.exposed([*listed, *hostsockets.search(str(opt), {f"{opt}/mounted"})], [str(opt)])
-    assert list(found) == [f"{opt}/{name}" for name in ("db/fifo", "db/socket", "mounted/socket")]
+def test_the_places_are_the_folders_and_their_uppermost_mounts_without_those_of_the_node():
+    mounts = [row("/opt/a", "autofs"), row("/opt/a", "nfs4"), row("/opt/node/fs"), row("/opt/node2"), row("/optional")]
+    places = hostsockets.places_of(["/usr", "/opt"], mounts, ["/opt/node"])
+    assert places == {"/usr": None, "/opt": None, "/opt/a": mounts[1], "/opt/node2": mounts[3]}
 
 
-def test_without_overlays_jobs_see_only_package_data(tmp_path):
-    system, trouble = hostsockets.screened(SystemTree(("/usr", "/var/lib", "/var/cache"), ()), tmp_path / "no:layer")
-    assert trouble
-    assert not system.empty
-    assert set(system.folders) - set(hostsockets.PACKAGE_DATA) == {"/usr"}
+@pytest.mark.guard
+@pytest.mark.parametrize(
+    "mount",
+    [
+        row("/opt/a:/root"),
+        row("/opt/a,upperdir=x"),
+        row("/opt/\udcff"),
+        row("/opt/a", "fuse.sshfs", "rw,user_id=0,group_id=0"),
+        row("/opt/a", "fuse", "rw,user_id=1000,group_id=0,allow_other"),
+    ],
+)
+def test_a_private_mount_or_one_with_an_unsafe_path_gets_no_overlay(mount):
+    assert isinstance(hostsockets.by_its_row(mount), str)
 
 
-def test_no_socket_on_a_file_server_is_masked():
-    mounts = [MountRow("2", "1", (0, 1), "/", place, kind, "") for place, kind in (("/opt", "xfs"), ("/opt/site", "nfs4"))]
-    assert hostsockets.on_local_disks(["/opt/site/db", "/opt/site2/db"], mounts) == {"/opt/site2/db"}
+def test_other_mounts_are_tried_and_an_automounter_is_not():
+    assert hostsockets.by_its_row(row("/opt/my site", "fuse.cvmfs", "ro,user_id=0,group_id=0,allow_other")) is None
+    assert hostsockets.by_its_row(row("/opt/apps", "autofs")) is Way.EMPTY
 
 
-@given(st.sets(st.text("abc", min_size=4, max_size=4)), st.integers(3, 30))
-def test_every_socket_is_covered_within_the_bound(names, count_max):
-    paths = ["/" + "/".join(name) for name in names]
-    masks = hostsockets.covering(paths, count_max)
-    assert len(masks) <= count_max
-    assert all(masks)
-    assert all(sum(f"{path}/".startswith(f"{mask}/") for mask in masks) == 1 for path in paths)
+def test_only_a_regular_file_is_bound_and_no_link_is_followed(tmp_path):
+    (tmp_path / "file").touch()
+    (tmp_path / "link").symlink_to("file")
+    os.mkfifo(tmp_path / "fifo")
+    os.mknod(tmp_path / "socket", stat.S_IFSOCK)
+    found = [hostsockets.examine(f"{tmp_path}/{name}", "/", [str(tmp_path)]) for name in ("file", "link", "gone", "fifo", "socket")]
+    assert found == [Way.BIND, None, None, *["it is neither a directory nor a regular file"] * 2]
 
 
-@pytest.mark.log_warnings("jobs see /opt/a.* as empty")
-@pytest.mark.parametrize("pattern", ["{}", "{}/socket", "deep/" * 1500 + "{}"], ids=["flat", "wide", "deep"])
-def test_a_crowd_of_sockets_hides_its_own_folder_and_uncovers_no_other_socket(monkeypatch, pattern):
-    others = {"/etc/agent", "/opt/db/socket", "/usr/local/fifo"}
-    crowd = {f"/opt/a/{pattern.format(number)}" for number in range(MASKS_MAX + 1)}
-    masks = []
-    sandboxes = SimpleNamespace(screen=lambda _system, paths: masks.extend(paths))
-    sockets = HostSockets(None, sandboxes, SimpleNamespace(discard=lambda _which: None))
-    monkeypatch.setattr(sockets, "_find", lambda: dict.fromkeys(sorted(others | crowd), 1))
-    asyncio.run(sockets._look())
-    [folder] = set(masks) - others
-    assert others < set(masks)
-    assert f"{folder}/".startswith("/opt/a/")
-    assert all(path.startswith(f"{folder}/") for path in crowd)
+@pytest.mark.guard
+def test_a_mount_whose_path_a_user_could_redirect_gets_no_overlay(tmp_path):
+    (tmp_path / "open/sub/disk").mkdir(parents=True)
+    (tmp_path / "open").chmod(0o777)
+    found = hostsockets.examine(f"{tmp_path}/open/sub/disk", "/", [str(tmp_path)])
+    assert found == f"a user other than root can rename {tmp_path}/open/sub"
 
 
-def test_the_doctor_names_the_sockets_that_jobs_see_on_a_file_server(monkeypatch):
-    paths = ("/opt/site/db", "/opt/local/db", "/home/bob/agent")
-    table = "\n".join(f"0: 02 0 0 01 01 77 {path}" for path in paths)
-    mounts = [MountRow("2", "1", (0, 1), "/", place, "nfs4", "") for place in ("/opt/site", "/home")]
-    assert hostsockets.on_file_servers(table, mounts) == ["/opt/site/db"]
-    monkeypatch.setattr(hostsockets, "on_file_servers", lambda _table, _mounts: ["/opt/site/db"])
-    assert [(row.state, "/opt/site/db" in row.detail) for row in doctor._of_sockets()] == [("warn", True)]
+def test_a_mount_without_an_overlay_is_left_out_with_all_below_it():
+    findings = dict.fromkeys(("/opt", "/opt/dead/disk", "/opt/dead-not", "/opt/odd/a/disk", "/opt/auto/gcc"), Way.OVERLAY)
+    findings |= {"/opt/dead": SILENT, "/opt/odd": "refused", "/opt/auto": Way.EMPTY, "/opt/gone": None, "/usr": SILENT}
+    ways = hostsockets.plan(findings, lambda _folder: True)
+    assert [place for place, _way in ways] == ["/opt", "/opt/auto", "/opt/auto/gcc", "/opt/dead-not", "/usr"]
+    assert dict(ways)["/usr"] is Way.OVERLAY
 
 
-def test_a_listed_path_that_is_a_long_chain_of_links_is_left_out(tmp_path):
-    for number in range(1200):
-        (tmp_path / str(number)).symlink_to(str(number + 1))
-    assert hostsockets.exposed([f"{tmp_path}/0"], [str(tmp_path)]) == {}
+@pytest.mark.guard
+def test_without_overlays_jobs_see_only_programs_and_package_data():
+    findings = dict.fromkeys(("/usr", "/usr/local", "/etc", "/opt", "/snap", "/var/lib"), "refused")
+    ways = hostsockets.plan(findings, {"/usr", "/etc", "/opt/xtreemos", "/var/lib/dpkg", "/var/cache/man"}.__contains__)
+    assert ways == tuple((place, Way.BIND) for place in ("/etc", "/opt/xtreemos", "/usr", "/var/lib/dpkg"))
+
+
+def test_criu_is_told_of_each_overlay():
+    rows = (
+        b"1 1 0:1 / %b ro - %b none ro\n" % one for one in ((b"/usr", b"overlay"), (b"/usr/local", b"overlay"), (b"/etc", b"ext4"))
+    )
+    assert external_mounts(b"".join(rows)) == b"external mnt[/usr/local]:below0\nexternal mnt[/usr]:/usr\n"
+
+
+class Machine:
+    """Has a disk and a file server below /usr. The server answers while `is_up` is set."""
+
+    def __init__(self):
+        self.is_up, self.asked = threading.Event(), []
+        self.survey = of_node.Survey(PATHS, self._examine, lambda: (row("/usr/disk"), row("/usr/site", "nfs4")))
+
+    def _examine(self, place, _fixed):
+        self.asked.append(place)
+        if place == "/usr/site":
+            self.is_up.wait()
+        return Way.OVERLAY
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    monkeypatch.setattr(of_node, "ANSWER_S", 0.5)
+    monkeypatch.setattr(of_node, "SERVER_FRESH_S", 0.0)
+    made = Machine()
+    monkeypatch.setattr(of_node, "survey_of", lambda _paths, _empty: made.survey)
+    yield made
+    made.is_up.set()
+
+
+def test_a_dead_server_is_asked_once_and_is_shown_again_when_it_answers(machine):
+    async def outage():
+        for _ in range(3):
+            assert (await machine.survey.findings())["/usr/site"] == SILENT
+        assert machine.asked.count("/usr/site") == 1
+        machine.is_up.set()
+        await machine.survey._probes["/usr/site"].answer
+        assert set((await machine.survey.findings()).values()) == {Way.OVERLAY}
+
+    asyncio.run(outage())
+    assert (machine.asked.count("/usr/site"), machine.asked.count("/usr/disk")) == (2, 1)
+
+
+@pytest.mark.log_warnings("jobs start without /usr/site")
+@pytest.mark.usefixtures("machine")
+def test_a_new_job_is_told_of_a_dead_server_and_a_restored_one_waits():
+    trees = []
+    hook = of_node.HostSockets(PATHS, SimpleNamespace(node="n1", sandboxes=SimpleNamespace(screen=trees.append)))
+    spec = SimpleNamespace(image=None, resume=None)
+    new, restored = (Start(spec, SimpleNamespace(notes=[], attempt=2), uid=1, folder=None, origin=one) for one in (None, object()))
+
+    async def prepare():
+        await hook.prepare(new)
+        await hook.prepare(restored)
+
+    asyncio.run(prepare())
+    new.adapted(None)
+    assert new.running.notes == [f"node n1 cannot show /usr/site: {SILENT}; the job starts without it"]
+    assert [{"/usr/site", "/usr/disk"} & dict(tree.ways).keys() for tree in trees] == [{"/usr/disk"}]
+    with pytest.raises(TryLater, match="/usr/site"):
+        restored.adapted(None)
+
+
+@pytest.mark.root
+def test_the_doctor_names_each_place_without_an_overlay_and_what_that_means(monkeypatch):
+    monkeypatch.setattr(hostsockets, "examine", lambda place, *_: "refused" if place in ("/etc", "/var/lib") else Way.OVERLAY)
+    monkeypatch.setattr(of_node, "MountsBelow", lambda _folders: SimpleNamespace(now=tuple))
+    etc, var = map(str, doctor._of_sockets())
+    assert "jobs can use the sockets and FIFOs in /etc" in etc
+    assert "of /var/lib, jobs see at most /var/lib/alternatives" in var

@@ -22,7 +22,7 @@ import msgspec
 
 from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.foundation.guestsockets import GuestSocket, discard
-from xtreemos.foundation.jobd.model import FDS_FROM, RESTORE_CONFIG, SERVICE_DATA, SOFTWARE, StartFailed, StartRequest, Stdio
+from xtreemos.foundation.jobd.model import FDS_FROM, RESTORE_CONFIG, SOFTWARE, SYSTEM, StartFailed, StartRequest, Stdio
 from xtreemos.foundation.jobd.sealed import SealedProgram
 from xtreemos.foundation.socketpaths import bind_path
 
@@ -245,14 +245,15 @@ def complaint(stderr: int, status: int) -> str:
 
 
 def external_mounts(mountinfo: bytes, trees: Iterable[str] = SOFTWARE) -> bytes:
-    """Return the lines of CRIU's configuration for the mounts below a job's recursive binds. crun declares only the binds themselves."""
+    """Return the lines of CRIU's configuration for a job's overlays, and for the mounts below its folders. crun declares only binds."""
     places = {row.split(b" ")[4] for row in mountinfo.split(b"\n") if row}
     below = tuple(f"{folder}/".encode() for folder in trees)
     # The kernel escapes white space with a backslash, and CRIU 4.2 misreads quoted values in a file of several lines.
     plain = sorted(place for place in places if place.startswith(below) and set(place).isdisjoint(b'\\"#]\r\v\f'))
     lines = [b"external mnt[%b]:below%d\n" % (place, number) for number, place in enumerate(plain)]
     # A released node that restores mounts has a bind in place of each overlay, which crun knows by its path.
-    overlays = (place for place in map(str.encode, SERVICE_DATA) if place in places)
+    of_overlays = {row.split(b" ")[4] for row in mountinfo.split(b"\n") if b" - overlay " in row}
+    overlays = (place for place in map(str.encode, SYSTEM) if place in of_overlays)
     return b"".join([*lines, *(b"external mnt[%b]:%b\n" % (place, place) for place in overlays)])
 
 

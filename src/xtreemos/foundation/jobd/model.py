@@ -26,8 +26,11 @@ ORDER_BYTES_MAX = 128 * 1024
 SAVED_NAME = "jobd.saved"  # among CRIU's images: `Saved` as MessagePack
 RESTORE_CONFIG = "restore.json"  # in the bundle: see `criu.bundle`
 RESTORE_FOLDER = "/run/xos/restore"  # in the sandbox, during a restore
-SERVICE_DATA = ("/var/lib", "/var/cache")
-"""The system folders in which services keep their sockets and FIFOs, beside the data of packages."""
+SYSTEM = (
+    "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/opt", "/nix", "/gnu", "/snap",
+    "/var/lib", "/var/cache",
+)  # fmt: skip
+"""The folders of the machine that jobs see read-only."""
 SOFTWARE = ("/usr", "/opt", "/nix", "/gnu")
 """Sandboxes show these with all that is mounted below, as a site's programs may have a disk of their own. Not /var/lib: container engines mount their guests' files there."""
 RESTORE_SOCKET, RESTORE_LOG = "restore", "restore.log"  # beside the FIFO, during a restore

@@ -54,6 +54,7 @@ def in_image(
         files=layout.files,
         of_node=tuple(path for path in plain.system.folders if is_capture and path not in taken),
         empty=plain.system.empty,
+        ways=plain.system.ways,
     )
     folder = places.roots / opened.slot / hashlib.sha256(repr((layout, accounts)).encode()).hexdigest()[:16]
     if not (folder / "made").exists():

@@ -1,6 +1,7 @@
 """Keeps the files that the node mounts over a job's /etc: `hosts` with services and parts, and a mapped member's `passwd`.
 
 When the owner replaces such a file, as `useradd` does, Linux removes the mounts on it in all namespaces. They are mounted again here.
+That concerns only sandboxes whose /etc is a bind: a mount on an overlay's file stays.
 """
 
 from __future__ import annotations

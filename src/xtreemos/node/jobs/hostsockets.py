@@ -1,86 +1,195 @@
-"""Tells the node's sandboxes which of the owner's sockets and FIFOs to keep out. `foundation.hostsockets` has the method."""
+"""Decides how each new sandbox shows the system folders, and keeps running ones current. `foundation.hostsockets` has the method."""
 
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import math
 import os
+import threading
 import time
+from collections.abc import Callable, Collection, Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
+from xtreemos.errors import TryLater
 from xtreemos.foundation import hostsockets
-from xtreemos.foundation.jobd.model import SERVICE_DATA
-from xtreemos.foundation.mountinfo import mount_list, mount_rows
+from xtreemos.foundation.hostsockets import ESSENTIAL, FALLBACK, LOCAL_KINDS, SILENT, Finding
+from xtreemos.foundation.jobd.container import read_pid
+from xtreemos.foundation.jobd.model import SOFTWARE, SYSTEM
+from xtreemos.foundation.mountinfo import MountRow, MountsBelow
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.foundation.sandbox import probe_system
+from xtreemos.foundation.sandbox import SandboxSpec, Way, probe_system
 from xtreemos.node.component import Component
-from xtreemos.node.jobs.sandbox import Sandboxes
-from xtreemos.node.jobs.spares import Spares
+from xtreemos.node.files.threads import in_mount_thread
+from xtreemos.node.jobs.hooks import JobHook, Start
+
+if TYPE_CHECKING:  # `xos doctor` imports this module
+    from xtreemos.node.jobs.local import LocalJobs
 
 log = logging.getLogger(__name__)
 
-LOOK_S: Final = 5.0
-SEARCH_S: Final = 600.0
-STARTUP_S: Final = 2.0
-"""xosd waits this long for the first search, which a dead file server can delay."""
-MASKS_MAX: Final = 256
-"""Each mask is a mount in every sandbox."""
+ANSWER_S: Final = 5.0
+SERVER_FRESH_S: Final = 1.0
+"""A start relies on a file server's answer for this long."""
+TROUBLE_FRESH_S: Final = 60.0
+LOOK_S: Final = 1.0
+DROP_ALL_S: Final = 60.0
+WATCHED: Final = ("/etc", "/usr/bin", "/usr/lib", "/var/lib/dpkg")
+"""Nearly every installation of a package changes one of these directories."""
 
 
-class HostSockets(Component):
-    """All searching is done in the background, so that a start pays nothing for it."""
+@dataclass(frozen=True, slots=True)
+class _Probe:
+    """One examination of a place, which may still be under way."""
 
-    def __init__(self, paths: NodePaths, sandboxes: Sandboxes, spares: Spares) -> None:
-        self._paths = paths
-        self._sandboxes = sandboxes
-        self._spares = spares
-        self._system = probe_system()
-        self._found: dict[str, int] = {}
-        self._masks: dict[str, int | None] = {}
-        """With the number of each socket or FIFO (see `hostsockets.exposed`), and None for a folder."""
-        self._searched_s = -math.inf
-        self._first: asyncio.Task[None] | None = None
+    row: MountRow | None
+    answer: asyncio.Future[Finding]
+    asked_s: float
+
+    @property
+    def finding(self) -> Finding:
+        return self.answer.result() if self.answer.done() else SILENT
+
+    @property
+    def expires_s(self) -> float:
+        if self.row is not None and self.row.kind not in LOCAL_KINDS:
+            return self.asked_s + SERVER_FRESH_S
+        if not self.answer.done():
+            return self.asked_s
+        return math.inf if isinstance(self.finding, Way) else self.asked_s + TROUBLE_FRESH_S
+
+
+class Survey:
+    """Examines the system folders and the mounts in them. Starts share a probe, so only the first ones of an outage wait for it."""
+
+    def __init__(
+        self, paths: NodePaths, examine: Callable[[str, Collection[str]], Finding], mounts: Callable[[], tuple[MountRow, ...]]
+    ) -> None:
+        self._own = (str(paths.dir), str(paths.run))
+        self._examine = examine
+        self._mounts = mounts
+        self._folders = probe_system().folders
+        self._probes: dict[str, _Probe] = {}
+        self._rows: tuple[MountRow, ...] = ()
+        self._expires_s = -math.inf
+        self._findings: dict[str, Finding] = {}
+
+    async def findings(self) -> Mapping[str, Finding]:
+        """Return a finding for each place. With local disks alone, nothing is asked until the mounts change."""
+        rows, now_s = self._mounts(), time.monotonic()
+        if rows == self._rows and now_s < self._expires_s:
+            return self._findings
+        places = hostsockets.places_of(self._folders, rows, self._own)
+        probes = self._probes = {place: self._probe(place, places, now_s) for place in places}
+        for probe in probes.values():
+            if not probe.answer.done() and (left_s := probe.asked_s + ANSWER_S - time.monotonic()) > 0:
+                await asyncio.wait([probe.answer], timeout=left_s)
+        self._rows, self._expires_s = rows, min(probe.expires_s for probe in probes.values())
+        self._findings = {place: probe.finding for place, probe in probes.items()}
+        return self._findings
+
+    def _probe(self, place: str, places: Mapping[str, MountRow | None], now_s: float) -> _Probe:
+        row, last = places[place], self._probes.get(place)
+        if last is not None and last.row == row and (now_s < last.expires_s or not last.answer.done()):
+            return last
+        result = Future[Finding]()
+        if row is not None and (finding := hostsockets.by_its_row(row)):
+            result.set_result(finding)
+        else:  # Python would wait at its exit for a thread of a pool.
+            threading.Thread(target=lambda: result.set_result(self._examine(place, places)), name="overlay", daemon=True).start()
+        return _Probe(row, asyncio.wrap_future(result), now_s)
+
+
+def survey_of(paths: NodePaths, empty: str) -> Survey:
+    """Return the survey of this machine. `empty` is an empty folder outside the system folders."""
+    return Survey(paths, lambda place, fixed: hostsockets.examine(place, empty, fixed), MountsBelow(SOFTWARE).now)
+
+
+def effect_of(place: str, finding: str) -> str:
+    """Say what it means for jobs that a place gets no overlay."""
+    if finding == SILENT:
+        return f"jobs {'wait for' if place in ESSENTIAL else 'start without'} {place}"
+    if place in ESSENTIAL:
+        return f"jobs can use the sockets and FIFOs in {place} that everybody may use"
+    kept = [folder for folder in FALLBACK if f"{folder}/".startswith(f"{place}/")]
+    return f"of {place}, jobs see at most {', '.join(kept)}" if kept else f"jobs do not see {place!r}"
+
+
+class HostSockets(Component, JobHook):
+    """Gives each job its overlays."""
+
+    def __init__(self, paths: NodePaths, jobs: LocalJobs) -> None:
+        self._jobs = jobs
+        overlaps = any(map(paths.run.resolve().is_relative_to, SYSTEM))  # the kernel refuses a layer inside another
+        self._empty = Path("/run/xtreemos-empty") if overlaps else paths.run / "empty"
+        self._survey = survey_of(paths, str(self._empty))
+        self._findings: Mapping[str, Finding] = {}
+        self._silent: list[str] = []
 
     async def startup(self) -> None:
-        overlaps = any(map(self._paths.run.resolve().is_relative_to, SERVICE_DATA))  # the kernel refuses a layer inside another
-        empty = Path("/run/xtreemos-empty") if overlaps else self._paths.run / "empty"
-        self._system, trouble = hostsockets.screened(self._system, empty)
-        if trouble:
-            log.warning("jobs see only some folders of /var/lib and /var/cache, because overlayfs fails there: %s", trouble)
-        self._sandboxes.screen(self._system, ())
-        self._first = asyncio.create_task(self._look())
-        await asyncio.wait([self._first], timeout=STARTUP_S)
+        self._empty.mkdir(parents=True, exist_ok=True)
 
-    async def run(self) -> None:
-        assert self._first is not None
-        await self._first
-        while True:
-            await asyncio.sleep(LOOK_S)
-            await self._look()
+    async def prepare(self, start: Start) -> None:
+        await self._look()
+        if self._silent and (start.spec.image is None or start.spec.image.stamp):
+            start.adapt(functools.partial(self._without, self._silent[0], start))
 
     async def _look(self) -> None:
-        try:
-            self._found = await asyncio.to_thread(self._find)
-            paths = await asyncio.to_thread(hostsockets.covering, self._found, MASKS_MAX)
-        except OSError as error:
-            log.warning("cannot search the system folders for sockets: %s", error)
+        if (findings := await self._survey.findings()) == self._findings:
             return
-        masks = {path: self._found.get(path) for path in paths}
-        if masks != self._masks:
-            for folder in masks.keys() - self._found.keys() - self._masks.keys():
-                log.warning("jobs see %s as empty, because it has too many sockets or FIFOs to mask each", folder)
-            self._masks = masks
-            self._sandboxes.screen(self._system, tuple(masks))
-            self._spares.discard(lambda _spare: True)  # a socket that was made anew has lost its mask
+        for place, finding in findings.items():
+            if isinstance(finding, str) and finding != self._findings.get(place):
+                log.warning("%s: %s", effect_of(place, finding), finding)
+        self._findings, self._silent = (
+            findings,
+            [place for place, finding in findings.items() if finding == SILENT and place not in ESSENTIAL],
+        )
+        ways = hostsockets.plan(findings, os.path.isdir)
+        self._jobs.sandboxes.screen(replace(probe_system(), empty=str(self._empty), ways=ways))
 
-    def _find(self) -> dict[str, int]:
-        paths = {*self._found, *hostsockets.bound_paths(os.fsdecode(Path("/proc/net/unix").read_bytes()))}
-        mounts = list(mount_rows(mount_list()))
-        if time.monotonic() - self._searched_s > SEARCH_S:
-            self._searched_s = time.monotonic()
-            skipped = {str(self._paths.dir), *(row.place for row in mounts)}
-            paths.update(path for folder in hostsockets.SEARCHED for path in hostsockets.search(folder, skipped))
-        of_owner = (path for path in hostsockets.on_local_disks(paths, mounts) if not path.startswith(f"{self._paths.dir}/"))
-        return hostsockets.exposed(of_owner, set(self._system.folders).difference(SERVICE_DATA))
+    def _without(self, place: str, start: Start, sandbox: SandboxSpec) -> SandboxSpec:
+        """Tell a new job that it lacks a mount. Raises TryLater for a restored one, which may have files open there."""
+        said = f"node {self._jobs.node} cannot show {place}: {SILENT}"
+        if start.origin is not None and (start.spec.resume or start.running.attempt > 1):
+            raise TryLater(said, "try again, or tell the node's owner")
+        start.running.notes.append(f"{said}; the job starts without it")
+        return sandbox
+
+    async def run(self) -> None:
+        """A dead file server may hold up the first loop, but not the second."""
+        await self._look()
+        async with asyncio.TaskGroup() as loops:
+            loops.create_task(self._drop_regularly())
+            loops.create_task(self._drop_after_changes())
+
+    async def _drop_regularly(self) -> None:
+        while True:
+            await asyncio.sleep(DROP_ALL_S)
+            await self._drop(None)
+
+    async def _drop_after_changes(self) -> None:
+        """A second pass finds the changes that were under way during the first."""
+        seen = [_stamps()] * 2
+        while True:
+            await asyncio.sleep(LOOK_S)
+            stamps = _stamps()
+            if stamps != seen[0]:
+                await self._drop((*ESSENTIAL, "/var/lib", "/var/cache"))
+            seen = [seen[1], stamps]
+
+    async def _drop(self, only: Collection[str] | None) -> None:
+        for folder in {self._jobs.bundle_of(running).parent for running in self._jobs.live.values()}:
+            try:
+                await in_mount_thread(hostsockets.drop_caches, read_pid(folder), only)
+            except (FileNotFoundError, ValueError):  # crun has not written the pid yet, or the job has ended
+                continue
+            except OSError as error:
+                log.warning("sandbox %s may still show replaced system files: %s", folder.name, error)
+
+
+def _stamps() -> list[int]:
+    return [os.stat(folder).st_ctime_ns for folder in WATCHED if os.path.isdir(folder)]

@@ -133,11 +133,10 @@ class Sandboxes:
         self._init = str(native("init"))
         self._roots: set[int] = set()
         self._shown = shown
-        self._sockets: tuple[str, ...] = ()
 
-    def screen(self, system: sandbox.SystemTree, sockets: tuple[str, ...]) -> None:
-        """Give later jobs this tree, and mask these paths in it."""
-        self._system, self._sockets = system, sockets
+    def screen(self, system: sandbox.SystemTree) -> None:
+        """Give later jobs this tree."""
+        self._system = system
 
     def describe(self, start: Start, *, groups: tuple[int, ...], cgroup: str, stdio_fds: bool, serves_tasks: bool) -> SandboxSpec:
         """Make the folder of a job; return its sandbox with the mounts and variables of the hooks, and without a network."""
@@ -182,7 +181,7 @@ class Sandboxes:
             work=(*work, Bind(str(folder_of(self._paths, spec.vo)), INNER_FOLDER, writable=False)),
             userdb_dir=str(below(self._paths.run, "userdb", spec.vo)),
             tmp_bytes=self.sizes.tmp_bytes(spec.memory_bytes),
-            hidden=(str(self._paths.dir), *self._sockets),
+            hidden=(str(self._paths.dir),),
         )
 
     async def check_folder(self, spec: JobSpec, work: tuple[Bind, ...]) -> None:

@@ -20,16 +20,17 @@ from pathlib import Path
 
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.fabric import rpc
-from xtreemos.foundation import sandbox
+from xtreemos.foundation import hostsockets, sandbox
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.grouppaths import Account
-from xtreemos.foundation.jobd.container import remove_tree
+from xtreemos.foundation.jobd.container import read_pid, remove_tree
 from xtreemos.foundation.jobd.model import SOFTWARE, SPARES
 from xtreemos.foundation.mountinfo import MountsBelow, identity
 from xtreemos.foundation.paths import GRID_FILES, NodePaths
 from xtreemos.foundation.resolver import find_resolver
 from xtreemos.foundation.sandbox import SandboxSpec
 from xtreemos.node.component import Component
+from xtreemos.node.files.threads import in_mount_thread
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.sizes import probe_sizes
 from xtreemos.node.vo.runtime import VoRuntime
@@ -40,7 +41,7 @@ WAITING_MAX = 32
 EACH_MAX = 8  # of one user
 MAKE_AFTER_S = 0.05  # a short program has given its sandbox back by then, and a long one has started undisturbed
 IDLE_S = 60.0
-AGE_S_MAX = 120.0  # its overlay of /var/lib may still show files that the owner has replaced
+AGE_S_MAX = 120.0  # its overlays never forget the directories on the way to a mount
 LOOK_S = 1.0
 SERIES_JOBS = 3
 SERIES_S = 5.0
@@ -63,7 +64,7 @@ _software = functools.cache(lambda: MountsBelow(SOFTWARE))
 def kind_of(vo: str, user: str, described: SandboxSpec) -> Kind:
     """Return which spares fit a job whose home is mounted."""
     resolver = find_resolver()
-    system = described.system.of_node if described.system.source else described.system.folders  # an image never changes
+    system = described.system.of_machine  # an image never changes
     roots = _roots(described.home, described.init_path, *system, *[bind.source for bind in described.work], *([resolver.source] if resolver else []))
     return Kind(vo, user, sandbox.spare_of(described), (*map(identity, roots), _software().now()))
 
@@ -162,6 +163,7 @@ class Spares:
                 params = {"job": spare.name, "bundle": str(self._write(spare, group)), "cgroup": {"pids_max": self._threads_max}, "cgroup_path": group}
                 spare.call = peer.open("spare", params)
                 async for event in spare.call.events():
+                    await self._forget_files(spare)
                     self._on_ready(spare, float(event["cpu_s"]))
             owner = spare.kind.vo
         except (XosError, OSError) as error:
@@ -171,6 +173,15 @@ class Spares:
         self.discard(lambda one: one is spare)
         if spare.netns:
             self._give_net(spare.netns, owner)
+
+    async def _forget_files(self, spare: Spare) -> None:
+        """Empty the caches of its overlays. Nothing fills them while it waits, so its next job sees the owner's current files."""
+        try:
+            if spare.kind.sandbox.system.empty:
+                await in_mount_thread(hostsockets.drop_caches, read_pid(self.folder / spare.name))
+        except OSError as error:
+            log.info("%s of %s: %s", spare.name, spare.kind.user, error)
+            self.discard(lambda one: one is spare)
 
     async def _peer(self) -> rpc.Peer:
         async with self._connecting:
