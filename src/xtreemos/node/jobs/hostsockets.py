@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import logging
 import math
@@ -129,6 +130,7 @@ class HostSockets(Component, JobHook):
         self._survey = survey_of(paths, str(self._empty))
         self._findings: Mapping[str, Finding] = {}
         self._silent: list[str] = []
+        self._changed = asyncio.Event()
 
     async def startup(self) -> None:
         self._empty.mkdir(parents=True, exist_ok=True)
@@ -168,17 +170,20 @@ class HostSockets(Component, JobHook):
 
     async def _drop_regularly(self) -> None:
         while True:
-            await asyncio.sleep(DROP_ALL_S)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._changed.wait(), DROP_ALL_S)
+            self._changed.clear()
             await self._drop(None)
 
     async def _drop_after_changes(self) -> None:
         """A second pass finds the changes that were under way during the first."""
-        seen = [_stamps()] * 2
+        seen: list[list[int]] = [[], []]  # xosd may have been restarted by an upgrade
         while True:
             await asyncio.sleep(LOOK_S)
             stamps = _stamps()
             if stamps != seen[0]:
                 await self._drop((*ESSENTIAL, "/var/lib", "/var/cache"))
+                self._changed.set()
             seen = [seen[1], stamps]
 
     async def _drop(self, only: Collection[str] | None) -> None:
