@@ -144,7 +144,7 @@ def _of_sockets() -> list[Check]:
     with tempfile.TemporaryDirectory(dir="/run") as empty:
         findings = asyncio.run(hostsockets.survey_of(node_paths(), empty).findings())
     troubles = {place: finding for place, finding in findings.items() if isinstance(finding, str)}
-    cure = "remove that cause (try `modprobe overlay` if the kernel makes none), or lend the directory with `xos folder add`"
+    cure = "remove the cause (`modprobe overlay`, if that module is missing), or mount it below /srv and use `xos folder add`"
     return [
         Check("overlays", "warn", f"{place!r}: {why}", hostsockets.effect_of(place, why), cure) for place, why in troubles.items()
     ]
