@@ -14,6 +14,8 @@ from xtreemos.foundation.tools import modules
 
 PLACES: Final = '/run/xos/app "${XDG_DATA_HOME:-$HOME/.local/share}/xtreemos/batch/lib"'
 """Where a job's shell looks for the files, in this order."""
+TMP_PREFIX: Final = "xos-tmp."
+"""The TMPDIR of a batch job has this, the job's id, a dot and random letters as its name."""
 _OF_BATCH: Final = ("__init__", "hostlists", "injob", "launcher", "mpi", "options", "slurm_options", "steps")
 MODULES: Final = (
     "__init__.py",
@@ -58,13 +60,23 @@ declare -F module >/dev/null || module() {{
   done
   if [ -r "$init" ]; then module "$@"; else command module "$@"; fi
 }}
+declare -F ml >/dev/null || ml() {{
+  case ${{1---}} in
+    --) module list; return ;;
+    --* | -t | add | load | try-load | rm | del | unload | purge | reset | restore | save | swap | switch | use | unuse | list | av | avail | \\
+      spider | show | display | whatis | help | keyword | is-loaded | is-avail | refresh | reload | update) module "$@"; return ;;
+  esac
+  local name
+  for name; do [[ $name != -* ]] || module unload "${{name#-}}" || return; done
+  for name; do [[ $name = -* ]] || module load "$name" || return; done
+}}
 [ -z "${{XOS_BATCH_BASH_ENV-}}" ] || . "$XOS_BATCH_BASH_ENV"
 """
 """Read by every bash of the job. It also restores the PATH that /etc/profile resets for `#!/bin/bash -l`."""
 
 SLURM_COMMANDS: Final = ("sbatch", "salloc", "srun", "scancel", "squeue", "sacct", "sinfo", "scontrol", "sacctmgr", "sshare")
 _OF_SESSIONS: Final = {f"login/{name}": f'#!/bin/sh\nexec xos batch slurm {name} "$@"\n' for name in SLURM_COMMANDS}
-_SCRIPTS: Final = {"bash_env": _BASH_ENV, "bin/module": _MODULE, "slurm/srun": IN_JOB, "slurm/scontrol": IN_JOB}
+_SCRIPTS: Final = {"bash_env": _BASH_ENV, "bin/module": _MODULE, "bin/ml": _MODULE, "slurm/srun": IN_JOB, "slurm/scontrol": IN_JOB}
 
 
 def provide(folder: Path) -> None:
