@@ -1,4 +1,4 @@
-"""`xos vo defaults`: the cores, memory and time of jobs that state none."""
+"""`xos vo defaults`: the cores, memory and time of jobs that state none, and the checkpoints of long batch jobs."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo
 from xtreemos.cli.vo_members import ask
 from xtreemos.errors import UsageError
+from xtreemos.names import KEEP_S_MIN
 
 app = typer.Typer()
 
@@ -23,10 +24,17 @@ def defaults(
     cpus: Annotated[str | None, typer.Option(metavar="N|none", help="Set the default cores (administrators).")] = None,
     memory: Annotated[str | None, typer.Option(metavar="SIZE|none", help="Set the default memory, such as 2G.")] = None,
     time: Annotated[str | None, typer.Option(metavar="TIME|none", help="Set the default time limit, such as 8h.")] = None,
+    every: Annotated[
+        str | None,
+        typer.Option("--checkpoint-every", metavar="TIME|none", help="Checkpoint batch jobs that may run longer than this."),
+    ] = None,
+    mine: Annotated[
+        bool, typer.Option("--mine", help="Set --checkpoint-every for your own jobs (every member); `off` overrides the VO's.")
+    ] = False,
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Show or set the cores, memory and time of jobs and ssh sessions that state none. They apply before the rules."""
+    """Show or set the cores, memory and time of jobs and ssh sessions that state none, and the checkpoints of long batch jobs. They apply before the rules."""
     from xtreemos.aem.options import duration_s, size_bytes
 
     async def work() -> None:
@@ -35,10 +43,17 @@ def defaults(
             **_change("memory_bytes", memory, size_bytes, 1 << 20, "--memory takes a size from 1M on"),
             **_change("wall_s", time, duration_s, 1, "--time takes a time such as 30m or 8h"),
         }
-        answer = await (ask("set_defaults", {"group": group, **changes}, vo) if changes else ask("defaults", {}, vo))
+        if mine and (group or changes or every is None):
+            raise UsageError("--mine sets only --checkpoint-every", "write: xos vo defaults --mine --checkpoint-every 1h")
+        expected = f"--checkpoint-every takes a time from {KEEP_S_MIN:g}s on, such as 1h"
+        changes |= {"keep_s": 0.0} if mine and every == "off" else _change("keep_s", every, duration_s, KEEP_S_MIN, expected)
+        if changes:
+            await (ask("set_standing_on", changes, vo) if mine else ask("set_defaults", {"group": group, **changes}, vo))
+        answer, own_s = await ask("defaults", {}, vo), (await ask("standing_on", {}, vo)).get("keep_s")
         rows = [row for row in answer["defaults"] if not group or row["group"] in ("", group)]
-        table = text.table(("group", "cpus", "memory", "time"), [*map(_line, rows)])
-        text.show({"defaults": rows}, as_json, table if rows else "there are no default limits")
+        own = [] if own_s is None else [{"group": "(you)", "cpus": None, "memory_bytes": None, "wall_s": None, "keep_s": own_s}]
+        table = text.table(("group", "cpus", "memory", "time", "checkpoints"), [*map(_line, rows + own)])
+        text.show({"defaults": rows, "own_keep_s": own_s}, as_json, table if rows or own else "there are no default limits")
 
     context.run(work())
 
@@ -61,4 +76,5 @@ def _line(row: dict[str, Any]) -> tuple[str, ...]:
 
     cpus, memory_bytes, wall_s = row["cpus"], row["memory_bytes"], row["wall_s"]
     cells = cpus and f"{cpus:g}", memory_bytes and memory_text(memory_bytes), wall_s and time_text(wall_s)
-    return row["group"] or "(all)", *(cell or "-" for cell in cells)
+    every = "off" if (keep_s := row.get("keep_s")) == 0 else keep_s and time_text(keep_s)
+    return row["group"] or "(all)", *(cell or "-" for cell in (*cells, every))

@@ -1,4 +1,4 @@
-"""The default cores, memory and time of a VO and its groups: which ones a member gets, and the CDA's methods.
+"""The default cores, memory, time and checkpoints of a VO and its groups: which ones a member gets, and the CDA's methods.
 
 Agents give them to the jobs of a login, and nodes to ssh sessions. They restrict nobody; rules do that.
 """
@@ -11,9 +11,10 @@ from typing import Annotated, Any
 import msgspec
 
 from xtreemos.fabric.caller import Caller
+from xtreemos.names import KEEP_S_MIN
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NoSuchMember
-from xtreemos.vo.model import DefaultLimits, JobDefaults
+from xtreemos.vo.model import DefaultLimits, JobDefaults, StandingOn
 from xtreemos.vo.sessions import NoParams
 
 
@@ -24,6 +25,7 @@ class DefaultsParams(msgspec.Struct, forbid_unknown_fields=True):
     cpus: Annotated[float, msgspec.Meta(ge=0.01, le=4096)] | msgspec.UnsetType | None = msgspec.UNSET
     memory_bytes: Annotated[int, msgspec.Meta(ge=1 << 20, le=1 << 50)] | msgspec.UnsetType | None = msgspec.UNSET
     wall_s: Annotated[float, msgspec.Meta(ge=1, le=1e9)] | msgspec.UnsetType | None = msgspec.UNSET
+    keep_s: Annotated[float, msgspec.Meta(ge=KEEP_S_MIN, le=1e9)] | msgspec.UnsetType | None = msgspec.UNSET
 
 
 def for_groups(defaults: JobDefaults | None, groups: Iterable[str]) -> DefaultLimits:
@@ -32,6 +34,11 @@ def for_groups(defaults: JobDefaults | None, groups: Iterable[str]) -> DefaultLi
     own = [rows[group].stated() for group in groups if group in rows]
     least = {name: min(one[name] for one in own if name in one) for row in own for name in row}
     return msgspec.structs.replace(rows.get("", DefaultLimits()), **least)
+
+
+def with_own(limits: DefaultLimits, own: StandingOn | None) -> DefaultLimits:
+    """Return defaults with the member's own choice of checkpoints."""
+    return limits if own is None or own.keep_s is None else msgspec.structs.replace(limits, keep_s=own.keep_s or None)
 
 
 async def of_member(desk: Desk, user: str) -> DefaultLimits:
@@ -51,7 +58,7 @@ def table(desk: Desk) -> dict[str, Method]:
     shelf = desk.registry.defaults
 
     async def defaults(_caller: Caller, _params: NoParams) -> dict[str, Any]:
-        """Answer `{defaults: [{group, cpus, memory_bytes, wall_s}]}`. The VO's row has an empty `group`."""
+        """Answer `{defaults: [{group, cpus, memory_bytes, wall_s, keep_s}]}`. The VO's row has an empty `group`."""
         held = await shelf.get("vo")
         rows = held.record.groups if held else {}
         return {"defaults": [{"group": group, **msgspec.structs.asdict(rows[group])} for group in sorted(rows)]}

@@ -307,6 +307,8 @@ class DefaultLimits(msgspec.Struct, frozen=True):
     cpus: float | None = None
     memory_bytes: int | None = None
     wall_s: float | None = None
+    keep_s: float | None = None
+    """The interval of the checkpoints of long batch jobs. Earlier core nodes and agents drop it, which is the safe value."""
 
     def stated(self) -> dict[str, float]:
         """Return the defaults that exist, by field."""
@@ -385,6 +387,8 @@ class StandingOn(Record, frozen=True, kw_only=True):
     """A member's standing `--on`, key `standing.USER` in bucket `vo`. It is no field of `User`, which earlier core nodes would drop."""
 
     where: str
+    keep_s: float | None = None
+    """Replaces `DefaultLimits.keep_s` for this member; 0: no checkpoints. Earlier core nodes drop it when they change `where`."""
 
 
 class EndDates(Record, frozen=True, kw_only=True):

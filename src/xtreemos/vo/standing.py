@@ -9,7 +9,7 @@ import msgspec
 
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import attributes, query
-from xtreemos.names import check_user
+from xtreemos.names import KEEP_S_MIN, check_user
 from xtreemos.vo import budgets, defaults
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NoSuchMember, NotAllowed
@@ -18,9 +18,16 @@ from xtreemos.vo.sessions import NoParams
 
 
 class StandingParams(msgspec.Struct, forbid_unknown_fields=True):
-    """The query from now on; an empty one clears it."""
+    """The values that change. An empty query clears the standing `--on`; `keep_s` is that of `StandingOn`."""
 
-    where: Annotated[str, msgspec.Meta(max_length=1024)]
+    where: Annotated[str, msgspec.Meta(max_length=1024)] | msgspec.UnsetType = msgspec.UNSET
+    keep_s: Annotated[float, msgspec.Meta(ge=0, le=1e9)] | msgspec.UnsetType | None = msgspec.UNSET
+
+    def __post_init__(self) -> None:
+        if self.where is msgspec.UNSET and self.keep_s is msgspec.UNSET:
+            raise ValueError("neither `where` nor `keep_s` is given")
+        if isinstance(self.keep_s, float) and 0 < self.keep_s < KEEP_S_MIN:
+            raise ValueError(f"`keep_s` is 0, or at least {KEEP_S_MIN:g}")
 
 
 class MemberParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -45,7 +52,8 @@ def answer_of(
     answer |= {"lost_after_s": settings.lost_after_s} if settings.lost_after_s else {}
     answer |= {"oldest_release": settings.oldest_release} if settings.oldest_release else {}
     answer |= {"has_no_older_nodes": True} if settings.has_no_older_nodes else {}
-    answer |= {"defaults": limits.stated()} if limits.stated() else {}
+    answer |= {"defaults": stated} if (stated := defaults.with_own(limits, own).stated()) else {}
+    answer |= {"keep_s": own.keep_s} if own and own.keep_s is not None else {}
     return answer | ({"closing": True} if is_closing else {}) | ({"spent": spent} if spent else {})
 
 
@@ -79,7 +87,7 @@ def table(desk: Desk) -> dict[str, Method]:
 
         If the VO has a default image, `image` names it. `closing` is true in a closing VO, and `spent` describes a spent budget of the
         caller. `clusters` names the VO's clusters, and `lost_after_s`, `oldest_release` and `has_no_older_nodes` are the VO's settings.
-        `defaults` has the caller's default limits. `removed` says when nodes were removed, and `fabric_size` counts the nodes of the site. Every submission needs all of these.
+        `defaults` has the caller's default limits, and `keep_s` the caller's own choice of checkpoints. `removed` says when nodes were removed, and `fabric_size` counts the nodes of the site. Every submission needs all of these.
         """
         held, images, closing, (spent, limits), clusters, settings = await asyncio.gather(
             shelf.get(caller.name),
@@ -100,18 +108,18 @@ def table(desk: Desk) -> dict[str, Method]:
         )
 
     async def set_standing_on(caller: Caller, params: StandingParams) -> dict[str, Any]:
-        """Set the standing `--on` of the calling log-in's user; answers `{where}`. Raises BadQuery, UnknownAttribute."""
+        """Set the standing `--on` or the default checkpoints of the calling log-in's user; answers `{where}`. Raises BadQuery, UnknownAttribute."""
         if caller.job:
-            raise NotAllowed("a job cannot change its user's standing --on", "change it where you are logged in")
-        where = params.where.strip()
-        asked = query.parse(where)
+            raise NotAllowed("a job cannot change its user's standing --on or defaults", "change it where you are logged in")
+        changes = msgspec.to_builtins(params) | ({} if params.where is msgspec.UNSET else {"where": params.where.strip()})
+        asked = query.parse(changes.get("where", ""))
         attributes.check_values(asked)
         for name in attributes.unknown(asked)[:1]:
             attributes.refuse_unknown(name, ())
-        await shelf.put(caller.name, StandingOn(where=where))
+        own = await shelf.change(caller.name, lambda held: msgspec.structs.replace(held or StandingOn(where=""), **changes))
         if await desk.registry.sites.names():
             await _publish(desk, caller.name)
-        return {"where": where}
+        return {"where": own.where}
 
     async def standing_on_of(_caller: Caller, params: MemberParams) -> dict[str, Any]:
         """Answer `{where, defaults?}` of an active member, as `standing_on`, for `xos why --would`. Raises NoSuchMember."""
