@@ -149,10 +149,11 @@ def _flags(names: Iterable[str], between: str = ", ") -> str:
 def job_options() -> str:
     """Return the page that says where each option of a job is accepted, and which combinations are refused."""
     lines = [f"# Job options\n\n{FROM_CODE}", "[Commands](commands.md#xos-sub) describes each option.\n"]
-    lines += ["| option | commands | key of a flow | with `--again` |", "|---|---|---|---|"]
+    lines += ["| option | commands | key of a flow | with `--again` | in an `#XOS` line |", "|---|---|---|---|---|"]
     for one in OPTIONS:
         key = f"`{one.key}`" if one.key in STEP_OPTIONS else ""
-        lines.append(f"| {_flags([one.flag])} | {one.only or 'run, sub'} | {key} | {'yes' * one.again} |")
+        allowed = " | ".join("yes" * is_so for is_so in (one.again, one.in_scripts == "yes"))
+        lines.append(f"| {_flags([one.flag])} | {one.only or 'run, sub'} | {key} | {allowed} |")
     lines += ["\n## Refused combinations\n", "| a job with | cannot have | unless it has | message |", "|---|---|---|---|"]
     for row in conflicts.CONFLICTS:
         message = _cell("; ".join(filter(None, (row.reason, row.hint))))

@@ -30,7 +30,7 @@ SESSIONS = {
 job -N2 -n3 -J name --mem-per-cpu=100 -A acct <<'E'
 #!/bin/bash
 env | grep -E '^SLURM_(JOB_NAME|JOB_NUM_NODES|NNODES|NTASKS|NPROCS|TASKS_PER_NODE|CPUS_ON_NODE|JOB_CPUS_PER_NODE)=' | sort
-env | grep -E '^(SLURM_(NODEID|PROCID|LOCALID|GTIDS|JOB_ACCOUNT|CPUS_PER_TASK|MEM_PER_.*)|TMPDIR|ENVIRONMENT)=' | sort
+env | grep -E '^(SLURM_(NODEID|PROCID|LOCALID|GTIDS|JOB_ACCOUNT|CPUS_PER_TASK|MEM_PER_.*)|ENVIRONMENT)=' | sort
 [ "$SLURM_SUBMIT_DIR" = "$PWD" ] && basename "$0"; scontrol show hostnames | wc -l
 E
 job -N2 --ntasks-per-node=2 --mem=1G <<'E'

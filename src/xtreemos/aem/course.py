@@ -99,7 +99,7 @@ class Course(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     parts: Parts | None = None
     """It is the driver of a parallel job, see `manager.parallel`."""
     run_from: int = 0
-    """With `always`: the checkpoints of attempts before this one are stale. The node copies it from the manager's `Start`."""
+    """With `always` or a `requeue_signal`: the checkpoints of attempts before this one are stale. The node copies it from the manager's `Start`."""
     origins: dict[str, Annotated[str, msgspec.Meta(max_length=255)]] = {}
     """By `array_of`: the sites of the awaited jobs that have another origin than this job."""
     is_held: bool = False

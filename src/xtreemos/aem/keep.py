@@ -10,7 +10,8 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from xtreemos.aem.jobspec import COPY_NOTE, JobSpec
+from xtreemos.aem.course import Course
+from xtreemos.aem.jobspec import COPY_NOTE, RETRY_MAX, JobSpec
 from xtreemos.aem.status import is_success
 from xtreemos.errors import TryLater
 from xtreemos.names import checkpoint_id
@@ -103,7 +104,22 @@ def is_preemptible(spec: JobSpec) -> bool:
     """
     is_needed = spec.service or spec.reservation or spec.ancestors or spec.always or spec.drives_parts
     is_tied = spec.node or spec.within or spec.drop_connections or COPY_NOTE in spec.notes
-    return spec.detached and spec.keep_s is not None and not (is_needed or is_tied)
+    return spec.detached and spec.keep_s is not None and "keep_s" not in spec.defaulted and not (is_needed or is_tied)
+
+
+def may_begin_anew(spec: JobSpec) -> bool:
+    """Tell whether a lost job without a checkpoint may start again. Checkpoints that are only a default do not allow that."""
+    return "keep_s" not in spec.defaulted or spec.retry != RETRY_MAX
+
+
+def after_requeue(spec: JobSpec, run_from: int, attempt: int) -> JobSpec:
+    """Return a job whose checkpoints from before its last `--requeue-signal` are stale, since it has asked to start anew.
+
+    A `run_from` beyond the `attempt` is only a guess of the manager's, after a restart for another reason.
+    """
+    if spec.always or spec.keep_s is None or not spec.requeue_signal or not 1 < run_from <= attempt:
+        return spec
+    return replace(spec, course=replace(spec.course or Course(), run_from=run_from), resume="")
 
 
 def checkpoints_of(*line: str, series: str = "") -> tuple[str, str]:

@@ -205,7 +205,7 @@ def parse(name: str, words: list[str]) -> JobDefinition:
         UsageError: they are off; the text says how. HelpWanted: --help was given.
     """
     ours, argv = _own_and_other(name, words)
-    fields, given = fields_of(name, ours), tuple(vars(_understand(name, tuple(ours))))
+    fields, given = fields_of(name, ours), fields_named(name, ours)
     if "nodes" in fields and "".join(argv[:1]).rpartition("/")[2] == "torchrun":
         fields["each"] = True
     chosen = JobDefinition(argv, given=given, **fields)
@@ -214,6 +214,11 @@ def parse(name: str, words: list[str]) -> JobDefinition:
     if not argv and chosen.image in ("", NODE, MINE):
         raise UsageError(f"xos {name}: no program given", f"write: xos {name} [OPTIONS] -- PROGRAM ARGUMENTS")
     return conflicts.settled(chosen, detached=name == "sub") if given else chosen
+
+
+def fields_named(name: str, words: list[str]) -> tuple[str, ...]:
+    """Return the `Option.field` of each of these options. Raises UsageError."""
+    return tuple(vars(_understand(name, tuple(words))))
 
 
 def fields_of(name: str, words: list[str]) -> dict[str, Any]:

@@ -16,6 +16,8 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from xtreemos.aem.definition import prologue
+from xtreemos.aem.definition.labels import BATCH_SYSTEMS
 from xtreemos.aem.definition.wrappers import FOLDER, NUMBER, PERSONAL_FOLDER, STREAMS_VARIABLE, TASK, for_personal_grid
 from xtreemos.errors import JSON_ERRORS, UsageError
 from xtreemos.foundation.demands import BadArgument, Demands, checked
@@ -172,10 +174,12 @@ def script(wanted: Wanted, *, foreground: bool = False, is_personal: bool = Fals
         file = f'"$_dir"/{word(f"{wanted.kind}_script")}'
         lines.append(f"cat >{file} {here_document(wanted.text)}[ $? = 0 ] || exit\n")
         program = f"{_interpreter(wanted.text)} {file} {program}".rstrip()
-    if wanted.stdin or not foreground:
-        lines.append(f"exec <{word(wanted.stdin or '/dev/null')} || exit\n")
+    files = f"exec <{word(wanted.stdin or '/dev/null')} || exit\n" if wanted.stdin or not foreground else ""
+    files += _outputs(wanted)
+    if wanted.kind in BATCH_SYSTEMS:
+        files = prologue.until_logs_open(wanted.kind) + _log_folders(wanted) + files + prologue.LOGS_OPEN
     setup = for_personal_grid(wanted.setup) if is_personal else wanted.setup
-    text = f"{{\n{''.join(lines)}{_outputs(wanted)}{setup}\nexec {program}\n}}\n"
+    text = f"{{\n{''.join(lines)}{files}{setup}\nexec {program}\n}}\n"
     if "\0" in text:
         raise UsageError("the job's script, arguments or variables contain a NUL byte", "submit a text file")
     return text
@@ -185,6 +189,12 @@ def stream_files(wanted: Wanted) -> list[str]:
     """Return the paths of a job's input and outputs. `%` replaces the rest of a path that only the node can complete."""
     found = (_LITERAL.match(word(one)) for one in (wanted.stdin, wanted.stdout, wanted.stderr) if one)
     return ["".join(shlex.split(one[1])) + "%" * len(one[2]) for one in found if one]
+
+
+def _log_folders(wanted: Wanted) -> str:
+    """Create the folders of a job's output files."""
+    files = dict.fromkeys(word(one) for one in (wanted.stdout, wanted.stderr) if one)
+    return "".join(f"_f={file}{prologue.MAKE_FOLDER}" for file in files if "/" in file)
 
 
 def _outputs(wanted: Wanted) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import time
 from dataclasses import replace
@@ -618,7 +619,7 @@ def test_what_pbs_has_and_the_grid_has_not_is_refused(options):
 def test_pbs_takes_every_v_and_names_what_it_ignores():
     order = pbs.qsub(["-v", "A=1", "-v", "B='2,c'", "-l", "nodes=1:ib,cput=1:00", "-m", "abe", "s.sh"], "", "/work", ENV)
     assert (order.wanted.env["A"], order.wanted.env["B"]) == ("1", "2,c")
-    assert [note.partition(" (")[0] for note in order.notes] == ["ignored: -l ib, -l cput", "ignored: -m"]
+    assert [re.sub(r" \(.*?\)", "", note) for note in order.notes] == ["ignored: -l ib, -l cput; -m"]
 
 
 def test_qdel_ends_only_the_tasks_that_are_named():

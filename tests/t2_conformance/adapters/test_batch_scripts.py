@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import os
 import subprocess
+from pathlib import Path
 
 import pytest
 
-from xtreemos.adapters.batch import commands, folder, pbs, slurm, steps
+from xtreemos.adapters.batch import commands, folder, gridengine, pbs, slurm, steps
 from xtreemos.adapters.batch.slurm_options import REQUEUE_SIGNAL
 from xtreemos.aem.definition import prologue
+from xtreemos.foundation.batchfiles import TMP_PREFIX
 from xtreemos.jobs.script import script
 from xtreemos.names import array_id, job_number, task_id
+from xtreemos.node.jobs import privatetmp
 
 JOB = array_id(b"12345678")
 NUMBER = job_number(JOB)
@@ -22,17 +25,17 @@ def run(tmp_path, monkeypatch):
     """Run a script as task `index` of a job; return its exit code and the lines of its output."""
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
     folder.path([])
+    (tmp_path / "tmp").mkdir()
 
-    def run(text, *options, system=slurm.sbatch, index=0, **env):
+    def run(text, *options, system=slurm.sbatch, index=0, errors="", **env):
         wanted = system(
             [*options, "s.sh"] if system is pbs.qsub else ["-o", "out", *options, "s.sh"], text, str(tmp_path), {}
         ).wanted
         env |= {"PATH": f"{tmp_path}:/usr/bin:/bin", "XOS_JOB": task_id(JOB, index), "XOS_INDEX": str(index), "XOS_NODE": "n1"}
         env |= {"XDG_DATA_HOME": os.environ["XDG_DATA_HOME"], "HOME": str(tmp_path)}
-        done = subprocess.run(
-            ["sh", "-s"], input=script(wanted), env=env, cwd=tmp_path, capture_output=True, text=True, check=False
-        )
-        assert done.stderr == ""
+        shell = script(wanted).replace(f"/tmp/{TMP_PREFIX}", f"{tmp_path}/tmp/{TMP_PREFIX}")
+        done = subprocess.run(["sh", "-s"], input=shell, env=env, cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert errors in done.stderr if errors else done.stderr == ""
         return done.returncode, (tmp_path / "out").read_text().splitlines() if (tmp_path / "out").exists() else []
 
     return run
@@ -136,6 +139,57 @@ def test_module_is_the_node_s_own_or_says_that_there_is_none(run, tmp_path):
 def test_each_task_has_the_file_that_its_system_would_give_it(run, tmp_path, system, options, name):
     run("#!/bin/sh\necho result", *options.split(), system=system, index=1)
     assert (tmp_path / name).read_text() == "result\n"
+
+
+@pytest.mark.parametrize(("system", "options"), [(slurm.sbatch, ""), (pbs.qsub, "-j oe -o out"), (gridengine.qsub, "-j y")])
+def test_each_job_has_a_fresh_tmpdir_that_its_node_removes(run, tmp_path, system, options):
+    text = '#!/bin/sh\nls $TMPDIR; : >$TMPDIR/input; echo $TMPDIR; [ "${SLURM_TMPDIR-$TMPDIR}" = $TMPDIR ] && ${SLURM_JOB_ID:+printenv SLURM_TMPDIR}'
+    outputs = [run(text, *options.split(), system=system, index=index) for index in (0, 1, 1)]
+    assert [(code, len(set(lines))) for code, lines in outputs] == [(0, 1)] * 3
+    folders = [Path(lines[0]) for _code, lines in outputs]
+    assert len(set(folders)) == 3
+    (tmp_path / f"tmp/{TMP_PREFIX}link").symlink_to(tmp_path / "data")
+    privatetmp.discard_tmpdirs(tmp_path, {task_id(JOB, 0)})
+    for path in privatetmp.discard_unused(tmp_path, ()):
+        privatetmp.delete(path)
+    assert (list((tmp_path / "tmp").iterdir()), list(tmp_path.glob("private/*"))) == (folders[:1], [])
+    assert list((tmp_path / "data").iterdir())
+    privatetmp.delete_tmpdirs(tmp_path / "tmp", task_id(JOB, 0))
+    assert not folders[0].exists()
+    assert run("#!/bin/sh\necho $TMPDIR", *options.split(), system=system, TMPDIR="/named") == (0, ["/named"])
+
+
+@pytest.mark.parametrize(
+    ("system", "options", "name"),
+    [
+        (slurm.sbatch, "-o logs/%j/out -e -errors/e", f"logs/{NUMBER}/out"),
+        (pbs.qsub, "-j oe -o logs/", f"logs/s.sh.o{NUMBER}"),
+        (gridengine.qsub, "-j y -o logs/$JOB_ID/out", f"logs/{NUMBER}/out"),
+    ],
+)
+def test_the_folders_of_logs_are_created(run, tmp_path, system, options, name):
+    assert run("#!/bin/sh\necho result", *options.split(), system=system)[0] == 0
+    assert (tmp_path / name).read_text() == "result\n"
+    assert not list(tmp_path.glob("*.out"))
+
+
+def test_the_folders_of_a_step_are_created(run):
+    assert run("#!/bin/sh\nsrun -o steps/%t/out echo result; cat steps/0/out") == (0, ["result"])
+
+
+@pytest.mark.parametrize(("options", "error"), [("-o out/log", "File exists"), ("-e .", "directory"), ("-i missing", "missing")])
+def test_a_job_that_cannot_open_its_files_leaves_a_note(run, tmp_path, options, error):
+    (tmp_path / "out").touch()
+    assert run("#!/bin/sh\n", *options.split(), errors=error)[0] != 0
+    assert (tmp_path / f"slurm-{NUMBER}.out").read_text().endswith(f"run: xos logs {task_id(JOB, 0)}\n")
+
+
+def test_ml_is_short_for_module(run, tmp_path):
+    (tmp_path / "init").mkdir()
+    (tmp_path / "init/bash").write_text('module() { echo "$*"; }\n')
+    said = run("#!/bin/bash -eu\nml\nml gcc -intel\nml purge\nml load a b\nml spider c\n", MODULESHOME=str(tmp_path))
+    assert said == (0, ["list", "unload intel", "load gcc", "purge", "load a b", "spider c"])
+    assert "only a bash script" in run("#!/bin/sh\nml gcc\n", MODULESHOME=str(tmp_path))[1][0]
 
 
 def test_scripts_from_windows_are_read_from_files_and_from_standard_input(tmp_path):

@@ -40,6 +40,7 @@ from xtreemos.jobs.model import Ahead, Cap, Job, State
 from xtreemos.names import unix_name
 
 UNKNOWN_JOB: Final = 153  # as PBS exits
+LAST_LINES_MAX: Final = 3
 _TO_ALL: Final = frozenset({signal.SIGKILL, signals.STOP, signals.CONT})
 _TO_STEPS: Final = """\
 for file in $(grep -lzx "SLURM_JOB_ID=$2" /proc/[0-9]*/environ 2>/dev/null); do
@@ -157,31 +158,36 @@ def read_script(words: Sequence[str]) -> str:
 
 def _submit(call: Call, order: Order, receipt: Callable[[int], str]) -> int:
     """Submit a job and print the receipt for its number; with `order.wait`, return the largest exit code of its tasks."""
-    missing = [
-        f"there is no folder {one}; the job fails unless the folder exists when it starts"
-        for one in order.folders
-        if not os.path.isdir(one)
-    ]
-    if not order.quiet:
-        call.say(*order.notes, *missing)
     if order.test_only:
+        call.say(*() if order.quiet else order.notes)
         return _test(call, order)
     try:
         ids = call.jobs.submit(order.wanted, warn=call.say)
     except XosError as error:
         if (plain := mail.dropped(order, error)) is None:
             raise
-        if not order.quiet:
-            call.say(*plain.notes)
-        ids = call.jobs.submit(plain.wanted, warn=call.say)
+        order, ids = plain, call.jobs.submit(plain.wanted, warn=call.say)
+    if not order.quiet:  # after the grid's warnings, which matter more
+        call.say(*order.notes)
     if text := receipt(Job(ids[0], State.WAITING, order.wanted.label).array_number):
         print(text, flush=True)
     if not order.wait:
         return 0
     call.jobs.wait(ids)
     known = call.jobs.look(patient=True)
-    call.say(*ends_to_tell([known[job] for job in ids]))
+    call.say(*ends_to_tell([known[job] for job in ids]), *_last_words(call, [known[job] for job in ids]))
     return max(0 if known[job].state is State.DONE else known[job].code or 1 for job in ids)
+
+
+def _last_words(call: Call, jobs: Sequence[Job]) -> list[str]:
+    """Return the last errors of the first job that has failed by itself, as far as they are not in its own files."""
+    if (job := next((one for one in jobs if one.code and not one.reason), None)) is None:
+        return []
+    try:
+        lines = call.jobs.output(job.id)[1].decode(errors="replace").splitlines()
+    except XosError as error:
+        lines = [f"its log cannot be read: {error.line()}"]
+    return [f"job {tables.job_id(job)}: {line}" for line in lines[-LAST_LINES_MAX:]]
 
 
 def ends_to_tell(jobs: Sequence[Job]) -> list[str]:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from xtreemos.adapters.batch import words
+from xtreemos.adapters.batch import gridlines, words
 from xtreemos.adapters.batch.moments import posix_at
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, number, obeyed
 from xtreemos.adapters.batch.slurm_looking import BATCH_KINDS, Cancellation, IsMe, Listing, by_id, endable, includes_caller, nobody
@@ -101,14 +101,15 @@ def qsub(arguments: Sequence[str], text: str, folder: str, caller: Mapping[str, 
         retry=3 if is_on(chosen, "-r") else 0,
         after=_held_by(chosen, tasks, grid),
         begin_at=begin_at if begin_at > grid.now_at else None,
-        setup=prologue.commands("sge"),
+        setup=prologue.environment("sge", 1),
         notes=words.recorded(chosen, words.limits({**need, "nodes": 1}, need["cpus"] or 1) | labels),
         shown_as=" ".join(["qsub", *chosen.words])[:200],
         options=queue_options(chosen),
         **need,
     )
     parsable, wait = chosen.has("-terse"), is_on(chosen, "-sync")
-    return Order(wanted, chosen.notes(), parsable=parsable, wait=wait)
+    of_grid = gridlines.options_in(text, path or "standard input", chosen, "#$")
+    return Order(gridlines.applied(wanted, of_grid), chosen.notes(), parsable=parsable, wait=wait)
 
 
 def _file(chosen: Chosen, letter: str, name: str, tasks: str) -> Word:

@@ -179,8 +179,11 @@ class Launch:
         return self._outputs[name]
 
     def _open(self, name: str, flags: int) -> int:
+        path = os.path.join(self._cwd, name)
         try:
-            return os.open(os.path.join(self._cwd, name), flags, 0o666)
+            if flags & os.O_CREAT:
+                os.makedirs(os.path.dirname(path), exist_ok=True)
+            return os.open(path, flags, 0o666)
         except OSError as error:
             raise UsageError(f"cannot open {name}: {error.strerror}") from error
 

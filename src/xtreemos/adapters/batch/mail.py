@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from xtreemos.adapters.batch.options import Chosen
+from xtreemos.adapters.batch.options import Chosen, with_ignored
 from xtreemos.adapters.batch.words import Order
 from xtreemos.errors import EXIT_USAGE, NoMail, NoMailNow, XosError
 
@@ -22,10 +22,12 @@ def options_of(chosen: Chosen) -> dict[str, object]:
 
 
 def dropped(order: Order, error: XosError) -> Order | None:
-    """If only its mail made a submission fail, return the order without mail, with a warning as its only note."""
+    """If only its mail made a submission fail, return the order without mail, which it names as ignored."""
+    if order.wanted.options.get("notify") not in ("mail", "mail:fail"):  # the --notify of an #XOS line is never dropped
+        return None
     is_old_agent = error.exit_code == EXIT_USAGE and error.message.startswith("--notify takes")  # it has no code for that
     if error.code not in (NoMail.code, NoMailNow.code) and not is_old_agent:
         return None
     why = "your session is of an earlier release; log in again" if is_old_agent else error.message
     options = {key: value for key, value in order.wanted.options.items() if key != "notify"}
-    return replace(order, wanted=replace(order.wanted, options=options), notes=(f"ignored: --mail-type ({why})",))
+    return replace(order, wanted=replace(order.wanted, options=options), notes=with_ignored(order.notes, "--mail-type", why))

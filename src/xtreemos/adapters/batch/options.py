@@ -20,6 +20,7 @@ from xtreemos.errors import UsageError
 Fate = Literal["obeyed", "implied", "ignored", "refused"]
 UNUSED: Final = "without effect in this command line"
 COUNT_MAX: Final = 1_000_000
+_IGNORED: Final = "ignored: "
 _NEWER: Final = frozenset({"--resources", "--resv-ports", "--consolidate-segments", "--spread-segments", "--wait-for-children"})
 """These options of later Slurm versions do not make an abbreviation such as `--res` ambiguous."""
 _NUMBER_MAY_FOLLOW: Final = ("--nice", "--kill-on-bad-exit")
@@ -148,11 +149,21 @@ class Chosen:
         self._remarks.update(dict.fromkeys(lines))
 
     def notes(self) -> tuple[str, ...]:
-        """Return the warnings. Call this last: an option that has not been read by now is named as ignored."""
+        """Return the warnings, and then one line for all that is ignored. Call this last: an unread option counts as ignored."""
         for one in self._given:
             if one.option.fate == "ignored" or (one.option.fate == "obeyed" and one.option.key not in self._read):
                 self.ignore(one.name, one.option.why or UNUSED)
-        return (*self._remarks, *(f"ignored: {', '.join(names)} ({why})" for why, names in self._ignored.items()))
+        notes = tuple(self._remarks)
+        for why, names in self._ignored.items():
+            notes = with_ignored(notes, ", ".join(names), why)
+        return notes
+
+
+def with_ignored(notes: tuple[str, ...], what: str, why: str) -> tuple[str, ...]:
+    """Return warnings whose last line, the only one about ignored options, also names `what`."""
+    if notes and notes[-1].startswith(_IGNORED):
+        return (*notes[:-1], f"{notes[-1]}; {what} ({why})")
+    return (*notes, f"{_IGNORED}{what} ({why})")
 
 
 class Table:

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from xtreemos.adapters.batch import words
+from xtreemos.adapters.batch import gridlines, words
 from xtreemos.adapters.batch.moments import posix_at
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, number, obeyed, refused
 from xtreemos.adapters.batch.slurm_options import priority, spread
@@ -113,14 +113,15 @@ def qsub(arguments: Sequence[str], text: str, folder: str, caller: Mapping[str, 
         retry=3 if chosen.choice("-r", ("n", "y")) == "y" else 0,
         after=words.awaited(more.get("depend", "").split(","), tasks, grid),
         begin_at=begin_at if begin_at > grid.now_at else None,
-        setup=prologue.commands("pbs") + prologue.host_file(ranks) + _NODE_FILE + _umask(more.get("umask")),
+        setup=prologue.environment("pbs", len(ranks)) + prologue.host_file(ranks) + _NODE_FILE + _umask(more.get("umask")),
         notes=words.recorded(chosen, words.limits(need, (need["cpus"] or 1) * need["nodes"]) | labels),
         shown_as=" ".join(["qsub", *chosen.words])[:200],
         options=words.queue_options(is_held=chosen.has("-h"), priority=priority(chosen.get("-p", "0"), "-p")),
         **need,
     )
     wait, quiet = more.get("block", "").lower() == "true", chosen.has("-z")
-    return Order(wanted, chosen.notes(), quiet=quiet, wait=wait)
+    of_grid = gridlines.options_in(text, path or "standard input", chosen, "#PBS")
+    return Order(gridlines.applied(wanted, of_grid), chosen.notes(), quiet=quiet, wait=wait)
 
 
 def submitted(order: Order, job: int) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from xtreemos.adapters.batch import hostlists, mail, slurm_options, words
+from xtreemos.adapters.batch import gridlines, hostlists, mail, slurm_options, words
 from xtreemos.adapters.batch.moments import slurm_at
 from xtreemos.adapters.batch.options import Chosen, number
 from xtreemos.adapters.batch.resources import Resources, resources_of
@@ -19,8 +19,6 @@ from xtreemos.jobs.model import ranges
 from xtreemos.jobs.script import Wanted, Word, word
 
 SIGNAL_BEFORE_S: Final = 60
-SIGNAL_AFTER_S_MIN: Final = 10
-"""A program gets this long to install its handler, if the time limit is shorter than the notice that --signal asks for."""
 RETRIES: Final = 3
 _RECORDED: Final = ("--partition", "--account", "--qos", "--clusters", "--wckey", "--comment")
 _OF_STEP: Final = (
@@ -61,7 +59,9 @@ def sbatch(arguments: Sequence[str], text: str | None, folder: str, caller: Mapp
         for at, pattern in enumerate(patterns)
     )
     requeue = chosen.last("--requeue", "--no-requeue")
-    may_requeue = requeue is None or requeue.option.key == "--requeue"
+    of_grid = gridlines.options_in(text or "", path or "standard input", chosen, "#SBATCH")
+    is_requeueable = job.nodes == 1 or "keep" not in of_grid  # a requeued parallel job would continue from its checkpoint
+    may_requeue = is_requeueable and (requeue is None or requeue.option.key == "--requeue")
     told: dict[str, str | Word] = {
         "ENVIRONMENT": "BATCH",
         "XOS_BATCH_STDOUT": stdout or "",
@@ -93,11 +93,8 @@ def sbatch(arguments: Sequence[str], text: str | None, folder: str, caller: Mapp
         shown_as=_shown(chosen),
         options={**job.options, **mail.options_of(chosen), **queue_options(chosen)},
     )
-    homes = {_absolute(one, _absolute(job.cwd or ".", folder)).rpartition("/")[0] for one in patterns[1:] if "/" in one}
     flags = {key: chosen.has(f"--{key.replace('_', '-')}") for key in ("parsable", "quiet", "wait", "test_only")}
-    return Order(
-        _finished(wanted, caller), chosen.notes(), folders=tuple(sorted(one for one in homes if one and "%" not in one)), **flags
-    )
+    return Order(_finished(gridlines.applied(wanted, of_grid), caller), chosen.notes(), **flags)
 
 
 def queue_options(chosen: Chosen) -> dict[str, object]:
@@ -185,7 +182,7 @@ def _allocation(chosen: Chosen, name: str, folder: str, caller: Mapping[str, str
         env={**words.taken(export.named, caller), **told},
         inherit=export.inherits,
         cwd=chosen.get("--chdir") or None,
-        setup=prologue.commands("slurm") + hosts + _signal(chosen, need.fields["wall_s"]),
+        setup=prologue.environment("slurm", len(need.tasks)) + hosts + _signal(chosen, need.fields["wall_s"]),
         notes=words.recorded(chosen, words.limits(need.fields, sum(need.cpus)) | more | labels),
         image=chosen.get("--container-image").replace("#", "/") or None,  # pyxis writes REGISTRY#IMAGE
         **need.fields,
@@ -209,10 +206,8 @@ def _signal(chosen: Chosen, wall_s: float | None) -> str:
         raise UsageError(f"--signal={text[:40]} is not valid", "write for example --signal=B:USR1@60")
     signal, before_s = slurm_options.signal_number(name), number(seconds, "--signal", most=65535) if at else SIGNAL_BEFORE_S
     if wall_s is None:
-        chosen.ignore("--signal", "the job has no time limit")
-        return ""
-    after_s = max(wall_s - before_s, 0) or min(SIGNAL_AFTER_S_MIN, wall_s / 2)
-    return prologue.timer(after_s, signal, to_script="B" in flags.upper())
+        chosen.ignore("--signal", "the job has no time limit, unless it gets a default or a later one")
+    return prologue.signal_lines(wall_s, signal, before_s, to_script="B" in flags.upper())
 
 
 def _variables(need: Resources, name: str, folder: str, grid: Grid) -> dict[str, str | Word]:

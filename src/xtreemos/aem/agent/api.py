@@ -46,7 +46,7 @@ from xtreemos.aem.agent.runs.submission.input import input_for
 from xtreemos.aem.agent.runs.submission.outage import WAIT_S_MAX, OutageWait
 from xtreemos.aem.agent.runs.why import explaining, stalls
 from xtreemos.aem.definition import changes
-from xtreemos.aem.definition.amendment import Changes
+from xtreemos.aem.definition.amendment import Changes, restated
 from xtreemos.aem.definition.legacy import has_keep
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery.attendance import Absent, Attendance
@@ -179,6 +179,7 @@ class JobsApi:
                 await (self.copier.correct if corrects else self.copier.repeat)(plan.specs, caller, warn)
             await again.remove_checkpoints(plan.checkpoints, self.remove_checkpoint)
             return await self.submit_specs(plan.specs, wait)
+        options = await wait.retry(functools.partial(self._core.with_default_checkpoints, options))
         async with self.copier.submission(options, caller) if self.copier else contextlib.nullcontext() as copy:
             spec = await wait.retry(lambda: self._job_in(copy, options, caller))
             notices = await self.notices(options.notify, spec, spec.tasks(), warn=warn)
@@ -188,6 +189,7 @@ class JobsApi:
                 spec = msgspec.structs.replace(
                     spec, input=await input_for(stdin, caller.pid, spec.user, spec.vo, warn, spec.volumes)
                 )
+            spec = restated(spec)
             await wait.retry(lambda: self.check(spec))
             if self.copier and copy:
                 await self.copier.send(copy, spec.job, warn)

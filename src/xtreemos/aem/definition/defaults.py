@@ -1,10 +1,13 @@
-"""Completes a definition with the default limits of its user's VO and groups."""
+"""Completes a definition with the defaults of its user: limits, and periodic checkpoints for batch jobs."""
 
 from __future__ import annotations
 
 import dataclasses
+import math
 from typing import Any
 
+from xtreemos.aem.definition.constraints import implied
+from xtreemos.aem.definition.labels import BATCH_SYSTEMS, Label
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.rootless import is_only_personal
@@ -22,11 +25,46 @@ def with_defaults(
     `standing` is the user's standing `--on`.
     """
     unset: dict[str, Any] = {
-        name: value for name, value in defaults.stated().items() if getattr(job, name) is None and not getattr(parent, name, None)
+        name: value
+        for name, value in defaults.stated().items()
+        if name != "keep_s" and getattr(job, name) is None and not getattr(parent, name, None)
     }
     if not unset or not _takes_defaults(job, parent, standing):
         return job
     return dataclasses.replace(job, defaulted=(*job.defaulted, *unset), **unset)
+
+
+def is_batch(job: JobDefinition) -> bool:
+    """Tell whether `sbatch` or `qsub` submits a job."""
+    return Label.of(job.notes, " ".join(job.argv), "").kind in BATCH_SYSTEMS
+
+
+def with_checkpoints(job: JobDefinition, defaults: DefaultLimits, lost_after_s: float, *, has_nodes: bool = True) -> JobDefinition:
+    """Return a batch job with the default interval of checkpoints, if its time limit is longer than that, or if it has none.
+
+    A job that cannot be saved stays as it is, with a `remark`. Whether a running job can be saved is not known in advance, so the
+    default must never end it sooner: without `--retry`, it waits for a silent node for the VO's usual `lost_after_s`.
+
+    `has_nodes`: a node matches `nodes_for_checkpoints`.
+    """
+    every_s = defaults.keep_s
+    if not every_s or job.keep_s is not None or job.remark or (job.wall_s or defaults.wall_s or math.inf) <= every_s:
+        return job
+    obstacles = {
+        "a job with a GPU cannot be saved": job.gpu_count,
+        "a job on several nodes needs the line `#XOS --checkpoint-every`": job.nodes,
+        "no node that is up can both run and save it": not has_nodes,
+    }
+    if why := next(filter(obstacles.get, obstacles), ""):
+        return dataclasses.replace(job, remark=f"the job runs without the default checkpoints: {why}")
+    patience_s = job.lost_after_s or (None if job.retry else lost_after_s)
+    return dataclasses.replace(job, keep_s=every_s, lost_after_s=patience_s, defaulted=(*job.defaulted, "keep_s"))
+
+
+def nodes_for_checkpoints(job: JobDefinition, user: str) -> str:
+    """Return the query for the nodes that are large enough for a job with periodic checkpoints, and meet its other conditions."""
+    sizes = job.cpus and f"cpus>={job.cpus:g}", job.memory_bytes and f"memory>={job.memory_bytes}"
+    return query.all_of(str(one) for one in (job.where, *sizes, *(one.query for one in implied(job, user))) if one)
 
 
 def _takes_defaults(job: JobDefinition, parent: JobSpec | None, standing: str) -> bool:

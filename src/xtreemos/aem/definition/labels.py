@@ -11,6 +11,8 @@ from xtreemos.aem.definition.wrappers import EVALUATE
 from xtreemos.errors import UsageError
 from xtreemos.names import ARRAY_TASKS_MAX
 
+BATCH_SYSTEMS = ("slurm", "pbs", "sge")
+"""The kinds of job that `sbatch` and `qsub` submit."""
 ARRAY_CHARS_MAX = 100
 """Longer lists of task numbers do not fit into what the VO's manager keeps of a command line (`NAME_CHARS_MAX`)."""
 _LABEL = re.compile(

@@ -19,6 +19,7 @@ from xtreemos.aem import redirect
 from xtreemos.aem.course import Course
 from xtreemos.aem.definition import prologue, table, wrappers
 from xtreemos.aem.definition.constraints import implied
+from xtreemos.aem.definition.labels import BATCH_SYSTEMS
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.flow.wrapper import Output, wrapped
 from xtreemos.aem.jobspec import ARGV_BYTES_MAX, RETRY_MAX, BadSpec, JobSpec
@@ -287,13 +288,14 @@ def _job_script() -> re.Pattern[str]:
     """Match those scripts of `jobs.script` and `jsdl.script` that run only our own text, and then become one program."""
     inside = rf'"\$\(\[ -d {_VALUE} \] && printf %s/%s {_VALUE} {_VALUE} \|\| printf %s(?:-%s {_VALUE})? {_VALUE}\)"'
     plain = rf"export {_VALUE}\n|exec (?:<|2?>>?)(?:{_VALUE}|{inside}) \|\| exit\n|exec 2>&1\n"
+    of_logs = rf"_f=(?:{_VALUE}|{inside}){re.escape(prologue.MAKE_FOLDER)}"
     text = rf"""cat >(?P<file>"\$_dir"/{_WORD}) <<'(?P<end>_END_*)'\n(?>(?:.*\n)*?(?P=end)\n)\[ \$\? = 0 \] \|\| exit\n"""
     folder = "|".join(map(re.escape, (wrappers.FOLDER, wrappers.PERSONAL_FOLDER)))
     return re.compile(
         r"\{\nunset [A-Z_ ]+\n(?:_driven= _s=\$XOS_JOB|_driven=\$XOS_DRIVER _s=\$\{XOS_DRIVER:-\$XOS_JOB\})\n"
         + re.escape(wrappers.NUMBER)
         + rf"(?:set -- [0-9 ]+\n_i=\$_index _count=[0-9]+\n{re.escape(wrappers.TASK)})?"
-        + rf"(?>{plain})*(?:(?P<folder>{folder})(?:{text})?(?>{plain}|{_prologues()})*)?"
+        + rf"(?>{plain})*(?:(?P<folder>{folder})(?:{text})?(?>{plain}|{_prologues()}|{of_logs})*)?"
         + rf"\nexec (?P<argv>{_WORDS})(?(file) (?P=file)(?: {_WORDS})?)\n\}}\n"
         + rf"|\{{\nexec (?P<jsdl>{_WORDS}) <{_WORD}(?: 2?>{_WORD}| 2>&1)*\n\}}\n"
     )
@@ -304,6 +306,7 @@ def _prologues() -> str:
     examples = [prologue.commands("slurm"), prologue.commands("pbs"), prologue.RESTART_COUNT, prologue.GRANTED]
     examples += [wrappers.for_personal_grid(prologue.commands("slurm"))]
     examples += [prologue.limit_lines(None), prologue.timer(1, 1, to_script=False), prologue.timer(1, 1, to_script=True)]
+    examples += [prologue.OWN_TMP, prologue.tmp_of_parts(2), prologue.LOGS_OPEN, *map(prologue.until_logs_open, BATCH_SYSTEMS)]
     hosts = r'\{ (?:yes (?:p[0-9]+|"\$XOS_NODE") 2>/dev/null \| head -n [0-9]+; )+\} >"\$_dir/nodes"\n'
     lines = [hosts, r'export \w+="\$_dir/nodes"\n', r"unset [\w ]+\n", r"umask [0-7]+\n"]
     return "|".join([*(re.sub("[0-9]+", "[0-9]+", re.escape(one)) for one in examples), *lines])

@@ -1,15 +1,15 @@
-"""Shell text that runs before a batch script: it puts `srun`, `scontrol` and `module` on the PATH, and starts the watchers of --signal and of the limits. Pure.
+"""Shell text that runs before a batch script: its TMPDIR, the folders of its logs, `srun`, `scontrol` and `module` on the PATH,
+and the watchers of --signal and of the limits. Pure.
 
 `legacy` must recognise each text, or rules judge the job as `sh`. So a released text never changes.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from typing import Final
 
-from xtreemos.foundation.batchfiles import PLACES
+from xtreemos.foundation.batchfiles import PLACES, TMP_PREFIX
 
 _HOST_FILES: Final = ("HYDRA_HOST_FILE", "OMPI_MCA_orte_default_hostfile", "PRTE_MCA_prte_default_hostfile")
 _PAUSED: Final = '$(command -p cat "/run/xos/app/paused/$XOS_JOB" || echo 0)'
@@ -53,6 +53,46 @@ LIMIT_SLACK_S: Final = 10
 RESTART_COUNT: Final = '[ -z "$XOS_RESTARTS" ] || export SLURM_RESTART_COUNT="$XOS_RESTARTS"\nunset XOS_RESTARTS\n'
 GRANTED: Final = 'echo "salloc: Granted job allocation $SLURM_JOB_ID" >&2\n'
 _TO_STEPS: Final = 'for _f in "$_dir"/steps/*; do kill -{number} "${{_f##*/}}"; done'
+SIGNAL_VARIABLE: Final = "XOS_BATCH_SIGNAL"
+"""`[B:]NUMBER@SECONDS`, from which `amendment.restated` makes the timer for another time limit."""
+SIGNAL_AFTER_S_MIN: Final = 10
+"""A program gets this long to install its handler, if the time limit is shorter than the notice that --signal asks for."""
+OWN_TMP: Final = f"""\
+_tmp=$(command -p mktemp -d "/tmp/{TMP_PREFIX}$XOS_JOB.XXXXXX") || _tmp=/tmp
+export TMPDIR="${{TMPDIR:-$_tmp}}"
+"""
+"""Checkpoints include /tmp. The node removes the folder (`privatetmp`), since a job that is killed cannot. A TMPDIR that is set
+here was named by the user, because jobs do not inherit that variable."""
+_TMP_OF_PARTS: Final = """\
+_h=1
+while [ $_h -lt {count} ]; do
+  "$XOS_RSH" -n p$_h "command -p mkdir -p -m 700 $_tmp" &
+  [ $((_h % 16)) != 0 ] || wait
+  _h=$((_h + 1))
+done
+wait
+"""
+"""The script passes its TMPDIR to programs on the other hosts, so each needs a folder of that name."""
+MAKE_FOLDER: Final = """; case $_f in ?*/*) [ -d "${_f%/*}" ] || command -p mkdir -p -- "${_f%/*}" || exit ;; esac\n"""
+"""Follows `_f=FILE`."""
+LOGS_OPEN: Final = "trap - EXIT\n"
+
+
+def until_logs_open(system: str) -> str:
+    """Return the text that leaves a note in the working directory if the job ends before `LOGS_OPEN`."""
+    note = "job $_raw could not open its input or output files; for the reason, run: xos logs $XOS_JOB"
+    return f"""trap 'echo "{note}" >>"{system}-$_raw.out"' EXIT\n"""
+
+
+def environment(system: str, nodes: int) -> str:
+    """Return the text that gives a job its TMPDIR on all its nodes, and its system's commands."""
+    of_slurm = 'export SLURM_TMPDIR="$_tmp"\n' if system == "slurm" else ""
+    return OWN_TMP + of_slurm + (tmp_of_parts(nodes) if nodes > 1 else "") + commands(system)
+
+
+def tmp_of_parts(count: int) -> str:
+    """Return the text that creates the folder of `OWN_TMP` on the other hosts of a parallel job."""
+    return _TMP_OF_PARTS.format(count=count)
 
 
 def commands(system: str) -> str:
@@ -84,12 +124,14 @@ def timer(after_s: float, number: int, *, to_script: bool) -> str:
     return _TIMER.format(after_s=f"{max(after_s, 1):.0f}", paused=_PAUSED, now=_NOW, send=send)
 
 
+def signal_lines(wall_s: float | None, number: int, before_s: int, *, to_script: bool) -> str:
+    """Return the text for a signal so long before the time limit. Without a limit, it only records the request."""
+    request = f"export {SIGNAL_VARIABLE}={'B:' * to_script}{number}@{before_s}\n"
+    if wall_s is None:
+        return request
+    return request + timer(max(wall_s - before_s, 0) or min(SIGNAL_AFTER_S_MIN, wall_s / 2), number, to_script=to_script)
+
+
 def limit_lines(wall_s: float | None) -> str:
     """Return the text that writes Slurm's line to the script's standard error if the time limit or the memory limit strikes."""
     return _LIMITS.format(slack_s=int(min(LIMIT_SLACK_S, (wall_s or 0) / 2)) + 1, paused=_PAUSED)
-
-
-def retimed(script: bytes, more_s: float) -> bytes:
-    """Return a batch script whose end time and `timer` are later by `more_s`, which may be negative."""
-    times = rb"(?<=\$\(\(SLURM_JOB_START_TIME \+ )[0-9]{1,18}(?=\)\))|(?<=\n  _left=)[0-9]{1,18}(?= _paused=)"
-    return re.sub(times, lambda found: b"%d" % max(1, int(found[0]) + round(more_s)), script)

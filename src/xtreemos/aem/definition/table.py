@@ -1,6 +1,7 @@
 """The options of a job, one row each.
 
-The rows give the flags of `xos run` and `xos sub`, the keys of flows and of `Wanted.options`, the console's form and the reference.
+The rows give the flags of `xos run` and `xos sub`, the keys of flows and of `Wanted.options`, the `#XOS` lines of batch
+scripts, the console's form and the reference.
 """
 
 from __future__ import annotations
@@ -60,6 +61,8 @@ class Option:
     again: bool = False
     """`xos sub --again` accepts the option."""
     in_flows: bool = True
+    in_scripts: Literal["yes", "own", "no"] = "no"
+    """Whether the `#XOS` line of a batch script takes the option; "own": the batch systems have a directive for it."""
     form: tuple[str, str] | None = None
     """The label and the hint of its own field in the console."""
 
@@ -102,6 +105,7 @@ OPTIONS: Final = (
         to_parts=True,
         child="least",
         form=("Cores", "For example 4"),
+        in_scripts="own",
     ),
     Option(
         "--no-smt",
@@ -110,6 +114,7 @@ OPTIONS: Final = (
         spec="no_smt",
         again=True,
         to_parts=True,
+        in_scripts="yes",
     ),
     Option(
         "--memory",
@@ -123,6 +128,7 @@ OPTIONS: Final = (
         to_parts=True,
         child="least",
         form=("Memory", "For example 8G"),
+        in_scripts="own",
     ),
     Option(
         "--time",
@@ -134,6 +140,7 @@ OPTIONS: Final = (
         spec="wall_s",
         again=True,
         form=("Time limit", "For example 2h"),
+        in_scripts="own",
     ),
     Option(
         "--gpus",
@@ -146,6 +153,7 @@ OPTIONS: Final = (
         again=True,
         to_parts=True,
         form=("GPUs", "For example 1"),
+        in_scripts="own",
     ),
     # Placement
     Option(
@@ -158,6 +166,7 @@ OPTIONS: Final = (
         again=True,
         to_parts=True,
         form=("Machines that match", "For example site==s1"),
+        in_scripts="yes",
     ),
     Option(
         "--node",
@@ -167,6 +176,7 @@ OPTIONS: Final = (
         spec="node",
         again=True,
         form=("One machine", "Its name"),
+        in_scripts="own",
     ),
     Option(
         "--reservation",
@@ -177,6 +187,7 @@ OPTIONS: Final = (
         spec="reservation",
         again=True,
         child="default",
+        in_scripts="yes",
     ),
     Option(
         "--within",
@@ -187,6 +198,7 @@ OPTIONS: Final = (
         spec="within",
         child="default",
         form=("Temporary VO", ""),
+        in_scripts="yes",
     ),
     Option(
         "--into",
@@ -206,6 +218,7 @@ OPTIONS: Final = (
         read=values.whole("--count", 1, ARRAY_TASKS_MAX),
         sets=lambda count: {"count": count, "array": True},
         form=("Tasks", "Each has its $XOS_INDEX"),
+        in_scripts="own",
     ),
     Option(
         "--at-once",
@@ -215,6 +228,7 @@ OPTIONS: Final = (
         only="sub",
         read=values.whole("--at-once", 1, ARRAY_TASKS_MAX),
         again=True,
+        in_scripts="own",
     ),
     Option(
         "--nodes",
@@ -223,6 +237,7 @@ OPTIONS: Final = (
         "N",
         read=values.whole("--nodes", 1, PARTS_MAX),
         to_parts=True,
+        in_scripts="own",
     ),
     Option("--each", "each", "with --nodes: run the program in every part (the default for torchrun)", to_parts=True),
     Option(
@@ -243,7 +258,7 @@ OPTIONS: Final = (
         spec="local_shm",
         again=True,
     ),
-    Option("--adopt", "adopt", "adopt descendant jobs whose parent has ended", spec="adopts", again=True),
+    Option("--adopt", "adopt", "adopt descendant jobs whose parent has ended", spec="adopts", again=True, in_scripts="yes"),
     # Restarts
     Option(
         "--retry",
@@ -255,6 +270,7 @@ OPTIONS: Final = (
         spec="retry",
         again=True,
         to_parts=True,
+        in_scripts="yes",
     ),
     Option(
         "--keep",
@@ -269,6 +285,7 @@ OPTIONS: Final = (
         requires=CHECKPOINTS,
         again=True,
         to_parts=True,
+        in_scripts="yes",
     ),
     Option(
         "--repeatable-children",
@@ -276,6 +293,7 @@ OPTIONS: Final = (
         "declare that the job's child jobs can safely run twice, so that they do not prevent a restore",
         spec="repeatable_children",
         again=True,
+        in_scripts="yes",
     ),
     Option(
         "--lost-after",
@@ -287,6 +305,7 @@ OPTIONS: Final = (
         write=values.duration_text,
         spec="lost_after_s",
         again=True,
+        in_scripts="yes",
     ),
     Option(
         "--drop-connections",
@@ -295,6 +314,7 @@ OPTIONS: Final = (
         spec="drop_connections",
         again=True,
         to_parts=True,
+        in_scripts="yes",
     ),
     Option(
         "--requeue-signal",
@@ -337,6 +357,7 @@ OPTIONS: Final = (
         read=values.image_name,
         again=True,
         form=("Image", "A stored image's name"),
+        in_scripts="yes",
     ),
     Option(
         "--env",
@@ -347,6 +368,7 @@ OPTIONS: Final = (
         read=values.variable,
         join=list,
         to_parts=True,
+        in_scripts="own",
     ),
     Option(
         "--cwd",
@@ -355,6 +377,7 @@ OPTIONS: Final = (
         "folder, whose results come back",
         "DIR",
         read=lambda text: text or None,
+        in_scripts="own",
     ),
     Option("--back", "back", "with --cwd copy: fetch only these results; may be repeated", "PATTERN", join=list, in_flows=False),
     Option(
@@ -366,6 +389,7 @@ OPTIONS: Final = (
         requires=filescope.FACT,
         again=True,
         form=("Only these volumes", "For example home:ro"),
+        in_scripts="yes",
     ),
     Option(
         "--folder",
@@ -377,6 +401,7 @@ OPTIONS: Final = (
         spec="folders",
         requires=folders.query_for,
         again=True,
+        in_scripts="yes",
     ),
     Option(
         "--file-timeouts",
@@ -385,6 +410,7 @@ OPTIONS: Final = (
         spec="file_timeouts",
         again=True,
         child="default",
+        in_scripts="yes",
     ),
     # Input and output
     Option(
@@ -396,6 +422,7 @@ OPTIONS: Final = (
         only="sub",
         again=True,
         form=("Output file", "For example logs/%j.out"),
+        in_scripts="own",
     ),
     Option("--no-stdin", "no_stdin", "give the program no standard input (like ssh -n)", short="-n", in_flows=False),
     Option(
@@ -420,6 +447,7 @@ OPTIONS: Final = (
         only="sub",
         join=list,
         in_flows=False,
+        in_scripts="own",
     ),
     Option(
         "--begin",
@@ -430,8 +458,17 @@ OPTIONS: Final = (
         sets=lambda text: {"begin_at": values.begin_at(text)},
         write=values.time_text,
         again=True,
+        in_scripts="own",
     ),
-    Option("--hold", "hold", "submit the job held: it starts only after `xos release`", only="sub", again=True, in_flows=False),
+    Option(
+        "--hold",
+        "hold",
+        "submit the job held: it starts only after `xos release`",
+        only="sub",
+        again=True,
+        in_flows=False,
+        in_scripts="own",
+    ),
     Option(
         "--priority",
         "priority",
@@ -440,6 +477,7 @@ OPTIONS: Final = (
         only="sub",
         read=values.whole("--priority", -PRIORITY_MAX, PRIORITY_MAX),
         again=True,
+        in_scripts="own",
     ),
     Option(
         "--notify",
@@ -450,6 +488,7 @@ OPTIONS: Final = (
         join=list,
         in_flows=False,
         form=("Notify at the end", "me, me:fail or a URL"),
+        in_scripts="yes",
     ),
     # Services
     Option(
@@ -512,6 +551,7 @@ OPTIONS: Final = (
         again=True,
         in_flows=False,
         form=("Label", ""),
+        in_scripts="own",
     ),
     Option(
         "--show-as",

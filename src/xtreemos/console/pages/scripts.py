@@ -12,12 +12,12 @@ from xtreemos.adapters.batch import mail
 from xtreemos.adapters.batch.commands import Call
 from xtreemos.console import batch
 from xtreemos.console.files import changing, reading
-from xtreemos.console.pages.files import MOUNT, place_named, place_of
+from xtreemos.console.pages.files import MOUNT, place_of
 from xtreemos.console.pages.portal import published
 from xtreemos.console.pages.run import page_of
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import View, done, form_of, page
-from xtreemos.errors import NotFound, UsageError, XosError
+from xtreemos.errors import UsageError, XosError
 
 routes = web.RouteTableDef()
 
@@ -55,20 +55,11 @@ async def _submit(request: web.Request) -> web.Response:
         grid=grid,
         reservation=form["reservation"],
     )
-    warnings = list(order.notes)
-    for path in order.folders:
-        try:
-            if folder := place_named(session.who, os.fsencode(path), place.parent):
-                await mount.run(partial(reading.details_of, folder))
-        except XosError as error:
-            if error.code != NotFound.code:
-                raise
-            warnings.append(f"there is no folder {path}; the job fails unless the folder exists when it starts")
     try:
         answer = await session.agent.call("jobs.submit", batch.params_of(order, caller, session.who.vo), timeout_s=None)
     except XosError as error:
         if (plain := mail.dropped(order, error)) is None:
             raise
-        warnings += plain.notes
-        answer = await session.agent.call("jobs.submit", batch.params_of(plain, caller, session.who.vo), timeout_s=None)
-    return done(request, page_of(answer["jobs"]), warnings=[*warnings, *answer["warnings"]])
+        order = plain
+        answer = await session.agent.call("jobs.submit", batch.params_of(order, caller, session.who.vo), timeout_s=None)
+    return done(request, page_of(answer["jobs"]), warnings=[*answer["warnings"], *order.notes])

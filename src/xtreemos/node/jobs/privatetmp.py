@@ -1,18 +1,21 @@
 """The /tmp and /var/tmp of a migrated or restored attempt: `private/JOB.ATTEMPT` on its user's disk (see `scratch`).
 
 Such an attempt must find exactly the files that were saved with it, and must not replace those of other jobs. So it cannot share the user's /tmp.
+The TMPDIR that a batch job makes in the shared /tmp is removed in the same way.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
+import os
 import subprocess
 import time
 from collections.abc import Container
 from pathlib import Path
 from typing import Final
 
+from xtreemos.foundation.batchfiles import TMP_PREFIX
 from xtreemos.foundation.tools import SYSTEM_PATH
 
 FOLDER: Final = "private"
@@ -46,6 +49,23 @@ def discard(disk: Path, key: str) -> None:
     """Free the name of an attempt's directory at once. Deleting the files may take seconds."""
     with contextlib.suppress(FileNotFoundError):
         (disk / FOLDER / key).rename(disk / FOLDER / f"{time.time_ns()}{DISCARDED}")
+
+
+def discard_tmpdirs(disk: Path, live: Container[str]) -> None:
+    """Discard the TMPDIR of every batch job but the `live` ones. Renaming follows no link, so the user cannot redirect it."""
+    for path in list((disk / "tmp").glob(f"{TMP_PREFIX}*")):
+        if path.name.split(".")[1] not in live:
+            (disk / FOLDER).mkdir(exist_ok=True)
+            with contextlib.suppress(FileNotFoundError):
+                path.rename(disk / FOLDER / f"{time.time_ns()}{DISCARDED}")
+
+
+def delete_tmpdirs(tmp: Path, job: str) -> None:
+    """Remove the TMPDIR of a batch job that has run as our own user, from a /tmp that other users share."""
+    for path in list(tmp.glob(f"{TMP_PREFIX}{job}.*")):
+        with contextlib.suppress(FileNotFoundError):
+            if path.lstat().st_uid == os.getuid():
+                delete(path)
 
 
 def discard_unused(disk: Path, live: Container[str]) -> list[Path]:

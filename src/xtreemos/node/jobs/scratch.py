@@ -198,7 +198,10 @@ class Scratch(JobHook, Component):
             log.warning("the /tmp of an ended job stays: %s", error)
 
     async def _delete_private(self) -> None:
-        live = {key for key, one in self._jobs.live.items() if one.exit is None}
+        live = {key: one for key, one in self._jobs.live.items() if one.exit is None}
+        jobs = {one.job for one in live.values()} | {one.part.of for one in live.values() if one.part}
+        for uid in self._ready:
+            privatetmp.discard_tmpdirs(disk_of(self._paths, uid), jobs)
         for path in [path for uid in self._ready for path in privatetmp.discard_unused(disk_of(self._paths, uid), live)]:
             await asyncio.to_thread(privatetmp.delete, path)
 

@@ -22,7 +22,7 @@ from xtreemos.node.jobs.pinning import Pinning
 from xtreemos.node.jobs.processes import Processes
 from xtreemos.node.personal.jobs import AccountJobs
 from xtreemos.node.programs.service import Programs
-from xtreemos.node.rootless.jobs import OwnAccounts, RootlessJobs, make_local_home
+from xtreemos.node.rootless.jobs import BatchTmpdirs, OwnAccounts, RootlessJobs, make_local_home
 from xtreemos.node.slurm import allocation
 from xtreemos.node.slurm.exchange import kept_output
 from xtreemos.node.usage.budgets import BudgetService
@@ -71,6 +71,7 @@ class RootlessFeatures(Features):
             self.samples,
             Processes(jobs),
             self.homes,
+            BatchTmpdirs(),
             Pinning(node.config.name, jobs.ledger, self.machine.shape),
             AccountJobs(node.config.name, part, node.paths.run) if part else OwnerFolders(node, self._is_isolated),
             *(of_files if self._has_grid_files else []),

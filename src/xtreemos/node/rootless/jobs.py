@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from xtreemos.aem.jobspec import JobSpec, is_everywhere
+from xtreemos.aem.manager.model import Cause
 from xtreemos.aem.scheduling import rootless
 from xtreemos.aem.scheduling.model import needs_root
 from xtreemos.fabric.rpc import Handler
@@ -16,13 +17,23 @@ from xtreemos.foundation.sandbox import Bind
 from xtreemos.names import member_of, unix_name
 from xtreemos.node.component import Component
 from xtreemos.node.config import NodeConfig
+from xtreemos.node.jobs import privatetmp
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import NotMatching, OwnerRefuses
+from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.topic_door import furnish
 from xtreemos.node.moves.service import MoveService
 from xtreemos.node.rootless.settings import local_home
 from xtreemos.node.vo.runtime import VoRuntime
+
+
+class BatchTmpdirs(JobHook):
+    """Removes the TMPDIR of a batch job that has used the machine's /tmp, as jobs without a sandbox do."""
+
+    async def ended(self, running: Running, cause: Cause) -> None:  # noqa: ARG002
+        if running.name.startswith("sh -"):  # other jobs must not pay for a look at /tmp
+            await asyncio.to_thread(privatetmp.delete_tmpdirs, Path("/tmp"), running.job)  # noqa: S108
 
 
 class OwnAccounts(Accounts):

@@ -89,7 +89,7 @@ def test_a_batch_command_is_judged_by_its_program_unless_our_text_was_changed(co
     assert "BODY" not in text or judged(text.replace("BODY", "_END\nother")) == "sh"
 
 
-def test_only_a_personal_grid_gets_a_batch_script_that_release_0_4_does_not_recognise():
+def test_only_a_personal_grid_gets_its_own_form_of_a_batch_script():
     wanted = slurm.sbatch(["s"], "#!/bin/bash\n", "/", {}).wanted
     usual, personal = script(wanted), script(wanted, is_personal=True)
     assert "PERSONAL" not in usual

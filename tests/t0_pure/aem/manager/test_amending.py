@@ -95,16 +95,17 @@ def batch_job(script, **notes):
 
 def test_a_batch_job_lists_its_new_limits_and_has_its_times_moved():
     def script(wall_s):
-        return f"export END=$((SLURM_JOB_START_TIME + {wall_s}))\n{prologue.timer(wall_s - 60, 10, to_script=True)}"
+        """As release 0.4 writes it."""
+        times = f"export SLURM_JOB_START_TIME=$(date +%s)\nexport SLURM_JOB_END_TIME=$((SLURM_JOB_START_TIME + {wall_s}))\n"
+        text = "cat >\"$_dir\"/slurm_script <<'_END'\ntrue\n_END\n"
+        return f"export SLURM_MEM_PER_NODE=2048\n{times}{text}{prologue.timer(wall_s - 60, 10, to_script=True)}"
 
     spec = amended(batch_job(script(600), time="600", comment="c" * 365), Limits(wall_s=86400, memory_bytes=2 << 30))
     assert (spec.notes["time"], spec.notes["mem"], spec.input.data.decode()) == ("86400", "2048", script(86400))
     assert subprocess.run(["sh", "-n"], input=spec.input.data, check=False).returncode == 0
 
 
-def test_sizes_that_a_script_or_a_driver_states_are_not_changed():
-    with pytest.raises(BadSpec, match="batch script"):
-        amended(batch_job(""), Limits(cpus=2))
+def test_sizes_that_a_driver_states_are_not_changed():
     with pytest.raises(BadSpec, match="parallel job"):
         verify(ALICE.amendment(ALICE.submission(course=Course(parts=Parts(2))), memory_bytes=1 << 30))
 

@@ -14,8 +14,9 @@ from xtreemos.foundation.words import bytes_of, readable
 log = logging.getLogger(__name__)
 
 HEAD_BYTES: Final = 8192
-_SUBMITTERS: Final = {b"SBATCH": "sbatch", b"PBS": "qsub", b"$": "sge qsub"}
+_SUBMITTERS: Final = {b"SBATCH": "sbatch", b"PBS": "qsub", b"$": "sge qsub", b"XOS": "sbatch"}
 DIRECTIVE: Final = re.compile(rb"^#(SBATCH|PBS|\$)[ \t]+-", re.MULTILINE)
+_GRID_LINE: Final = re.compile(rb"^#(XOS)[ \t]+-", re.MULTILINE)
 
 
 def warnings_of(name: str, head: bytes, *, is_program: bool) -> list[str]:
@@ -23,7 +24,7 @@ def warnings_of(name: str, head: bytes, *, is_program: bool) -> list[str]:
     found = []
     if is_program and head.startswith(b"#!") and head.partition(b"\n")[0].endswith(b"\r"):
         found.append(f"{name} has Windows line ends, so its interpreter will not be found; convert it with dos2unix")
-    if directive := DIRECTIVE.search(head):
+    if directive := DIRECTIVE.search(head) or _GRID_LINE.search(head):
         found.append(
             f"the #{directive[1].decode()} lines of {name} are ignored; `xos batch {_SUBMITTERS[directive[1]]} {name}` obeys them"
         )

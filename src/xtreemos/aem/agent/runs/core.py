@@ -54,12 +54,13 @@ from xtreemos.aem.agent.runs.submission.within import entered
 from xtreemos.aem.agent.runs.why import stalls
 from xtreemos.aem.definition.compiler import within_volumes
 from xtreemos.aem.definition.constraints import has_scoped_memory
-from xtreemos.aem.definition.defaults import with_defaults
+from xtreemos.aem.definition.defaults import is_batch, nodes_for_checkpoints, with_checkpoints, with_defaults
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.discovery import groups
 from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode, is_for_bursts
 from xtreemos.aem.discovery.registry import RegistryView, is_personal_grid, within_standing
 from xtreemos.aem.jobspec import DISPLAY, NARROW_PARTS_MAX, JobSpec, to_wire
+from xtreemos.aem.manager.model import GONE_S
 from xtreemos.aem.recovery.failures import Failure, Scope, classify, uses_attempt
 from xtreemos.aem.recovery.machine import JobMachine, Terms
 from xtreemos.aem.recovery.timeouts import LOST_S, START_S
@@ -175,6 +176,20 @@ class AgentCore:
             chosen = dataclasses.replace(chosen, output=f"/home/{unix_name(other_user or self.user, self.vo)}{chosen.output[1:]}")
         chosen = await self.imaging.resolved(chosen, hello, self.own_job, wrapper=wrapper)
         return await self._folders.resolved(chosen, hello, has_sandbox=not await is_personal_grid(self.registry, self.vo))
+
+    async def with_default_checkpoints(self, chosen: JobDefinition) -> JobDefinition:
+        """Give a long batch job the periodic checkpoints of its user's defaults, or a `remark` that says why it cannot have them."""
+        if self.registry is None or not is_batch(chosen):
+            return chosen
+        defaults, lost_after_s = await self.registry.defaults(), self.registry.lost_after_s or GONE_S
+        if (kept := with_checkpoints(chosen, defaults, lost_after_s)).keep_s == chosen.keep_s:
+            return kept
+        where = query.narrowed(nodes_for_checkpoints(kept, self.user), await self.registry.standing_on())
+        try:
+            await self.pool.candidates(query.narrowed(where, (self.own_job and self.own_job.where) or ""), chosen.node)
+        except NoNode:
+            return with_checkpoints(chosen, defaults, lost_after_s, has_nodes=False)
+        return kept
 
     async def prepare(self, chosen: JobDefinition, hello: Hello) -> JobSpec:
         """Check a command line of `xos run`, and return the job that it asks for."""

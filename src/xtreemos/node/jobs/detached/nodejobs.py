@@ -528,7 +528,7 @@ class NodeJobs:
             task = _counted(_told(_task_of(judged.submission, start.job), start.ends), start.restarts)
             task = _as_last(_resuming(task) if start.resumes else task, is_last=start.is_last)
             leased = self._holds_lease(task)
-            in_run = keep.in_run(task.spec, start.run_from)
+            in_run = keep.after_requeue(keep.in_run(task.spec, start.run_from), start.run_from, start.attempt)
             submission = replace(task, spec=in_run, arrives=start.arrives) if start.arrives or in_run is not task.spec else task
             is_new = (start.job, start.attempt) not in self._held
             if is_new and start.arrives:

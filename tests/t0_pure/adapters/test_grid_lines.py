@@ -1,0 +1,186 @@
+"""The `#XOS` lines of batch scripts, the default checkpoints of batch jobs, and their limits after a change."""
+
+import re
+from dataclasses import replace
+
+import pytest
+
+from xtreemos.adapters.batch import commands, gridengine, pbs, slurm
+from xtreemos.aem import keep, options
+from xtreemos.aem.agent.commands import scripts
+from xtreemos.aem.definition import table
+from xtreemos.aem.definition.amendment import Limits, amended, restated
+from xtreemos.aem.definition.compiler import compiled, recompiled
+from xtreemos.aem.definition.defaults import is_batch, nodes_for_checkpoints, with_checkpoints, with_defaults
+from xtreemos.aem.definition.legacy import definition_of, judged_program
+from xtreemos.aem.jobspec import RETRY_MAX, Input
+from xtreemos.errors import NoMail, UsageError
+from xtreemos.jobs.client import submission_of
+from xtreemos.jobs.model import SCRIPT_VARIABLE
+from xtreemos.vo.model import DefaultLimits
+
+SYSTEMS = [slurm.sbatch, pbs.qsub, gridengine.qsub]
+HOURLY = DefaultLimits(keep_s=3600)
+BODY = "export SLURM_JOB_END_TIME=$((SLURM_JOB_START_TIME + 5))\nexport NSLOTS=1\n"
+
+
+def order(words="", lines="", system=slurm.sbatch):
+    return system([*words.split(), "s.sh"], f"#!/bin/bash\n{lines}\n{BODY}", "/home/a", {})
+
+
+def definition(*given, **named):
+    extras, words, _text, _env = submission_of(order(*given, **named).wanted, {})
+    return options.parse("sub", [*extras, *words])
+
+
+def spec(words="", lines="", system=slurm.sbatch, complete=lambda job: job):
+    _extras, _words, text, env = submission_of(order(words, lines, system).wanted, {})
+    context = {"job": "jaaaaaaaaaaaa", "vo": "demo", "user": "alice", "detached": True, "env": env, "input": Input(data=text)}
+    return compiled(complete(definition(words, lines, system)), context)
+
+
+def told(job):
+    """Return the lines of a job's script in any order, and its notes."""
+    return sorted((job.env.get(SCRIPT_VARIABLE) or job.input.data.decode()).splitlines()), job.notes
+
+
+@pytest.mark.parametrize("system", SYSTEMS)
+def test_the_line_passes_options_of_xos_sub(system):
+    lines = "#XOS --checkpoint-every 10m --folder /data  # why\n#XOS --folder=/more --on 'site==s1' --repeatable-children"
+    job = definition("", lines, system)
+    assert (job.keep_s, job.folders, job.where, job.repeatable_children) == (600, ("/data", "/more"), "site==s1", True)
+    assert definition("", "#XOS --checkpoint-every", system).keep_s == 0
+    assert definition("", "", system).keep_s is None
+
+
+def test_the_line_adds_to_the_directives():
+    job = definition("--requeue -x n1", "#XOS --checkpoint-every 1h --on site==s1")
+    assert (job.retry, job.where) == (0, "(node!=n1) and (site==s1)")
+    assert definition("--requeue", "#XOS --retry 7").retry == 7
+    assert order("", "#XOS --image debian").wanted.image == "debian"  # the console checks this field
+    assert definition("-N2", "#XOS --checkpoint-every 1h").requeue_signal == 0
+
+
+@pytest.mark.parametrize("system", SYSTEMS)
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("--time 1h", "has its own form of --time"),
+        ("--count 1", "has its own form of --count"),
+        ("--always", "--always is not possible for a batch script"),
+        ("--vo other", "--vo is not possible"),
+        ("--help", "--help is no option"),
+        ("--nosuch", "unrecognized arguments: --nosuch"),
+        ("--retry 2 ./program", "unrecognized arguments: ./program"),
+        ("--checkpoint-every soon", "--checkpoint-every"),
+        ("--on 'a=='", ""),
+    ],
+)
+def test_a_line_that_makes_no_sense_is_refused(system, line, error):
+    with pytest.raises(UsageError, match=f"#XOS in s.sh: .*{error}"):
+        order("", f"#XOS {line}", system)
+
+
+def test_a_line_after_the_first_command_is_named():
+    late = order("", "date\n#XOS --checkpoint-every 1h")
+    assert (late.wanted.options, late.notes[0].partition(" ")[0]) == ({}, "s.sh:3")
+
+
+def test_xos_sub_says_that_it_does_not_read_the_line():
+    [warning] = scripts.warnings_of("s.sh", b"#!/bin/sh\n#XOS --retry 2\n", is_program=True)
+    assert warning == "the #XOS lines of s.sh are ignored; `xos batch sbatch s.sh` obeys them"
+
+
+def test_the_manual_lists_the_options_of_the_line(request):
+    page = (request.config.rootpath / "docs/use/clusters.md").read_text()
+    listed = re.findall(r"`(--[a-z-]+)`", re.search(r"The line takes (.*?)\. ", page)[1])
+    assert sorted(listed) == sorted(one.shown for one in table.OPTIONS if one.in_scripts == "yes")
+
+
+def test_ignored_options_take_the_last_line(capsys):
+    class Jobs:
+        def submit(self, wanted, warn):
+            if "notify" in wanted.options:
+                raise NoMail("the VO sends no mail")
+            warn("no node can take the job")
+            return ["jaaaaaaaaaaaa"]
+
+    call = commands.Call.__new__(commands.Call)
+    call.name, call.jobs = "sbatch", Jobs()
+    commands._submit(call, order("-p gpu --mail-user a --mail-type BEGIN,END --tmp 1G -o %z"), str)
+    first, second, last = capsys.readouterr().err.splitlines()
+    assert (first, "no placeholder" in second) == ("sbatch: no node can take the job", True)
+    assert re.fullmatch(r"sbatch: ignored: --tmp .*--partition=gpu .*--mail-user .*; --mail-type \(the VO sends no mail\)", last)
+
+
+@pytest.mark.parametrize("system", SYSTEMS)
+def test_only_a_default_or_a_line_gives_a_batch_job_checkpoints(system):
+    job = definition(system=system)
+    assert is_batch(job)
+    assert with_checkpoints(job, DefaultLimits(1, 1 << 30, 86400), 3600) == job
+    assert with_checkpoints(job, HOURLY, 3600).keep_s == 3600
+    plain = options.parse("sub", ["--", "true"])
+    assert (is_batch(plain), with_defaults(plain, HOURLY)) == (False, plain)
+
+
+@pytest.mark.parametrize(
+    ("words", "lines", "wall_s", "keep_s", "remark"),
+    [
+        ("-t 61", "", None, 3600, ""),
+        ("-t 60", "", None, None, ""),
+        ("", "", 600, None, ""),
+        ("", "#XOS --checkpoint-every 5m", None, 300, ""),
+        ("-G 1", "", None, None, "GPU"),
+        ("-N 2", "", None, None, "several nodes"),
+    ],
+)
+def test_the_default_is_for_long_jobs_that_can_be_saved(words, lines, wall_s, keep_s, remark):
+    before = definition(words, lines)
+    job = with_checkpoints(before, DefaultLimits(wall_s=wall_s, keep_s=3600), 3600)
+    assert (job.keep_s, bool(job.remark), remark in job.remark) == (keep_s, bool(remark), True)
+    assert keep_s == 3600 or replace(job, remark="") == before
+
+
+def test_the_default_takes_nothing_from_a_job():
+    def default(job):
+        return with_checkpoints(job, HOURLY, 7200)
+
+    job, asked = spec(complete=default), spec("", "#XOS --checkpoint-every 1h")
+    assert (job.lost_after_s, keep.is_preemptible(job), keep.may_begin_anew(job)) == (7200, False, False)
+    assert (asked.retry, keep.is_preemptible(asked), keep.may_begin_anew(asked)) == (RETRY_MAX, True, True)
+    assert keep.may_begin_anew(spec("--requeue", complete=default))
+    assert nodes_for_checkpoints(default(definition("-c 4")), "alice") == "(cpus>=4) and (checkpoints)"
+    assert "no node" in with_checkpoints(definition(), HOURLY, 7200, has_nodes=False).remark
+
+
+@pytest.mark.parametrize(("run_from", "attempt", "stale_before"), [(1, 2, None), (2, 2, 2), (2, 3, 2), (3, 2, None), (0, 2, None)])
+def test_only_a_requeue_makes_checkpoints_stale(run_from, attempt, stale_before):
+    course = keep.after_requeue(spec("", "#XOS --checkpoint-every 1h"), run_from, attempt).course
+    assert (course and course.run_from) == stale_before
+
+
+@pytest.mark.parametrize(
+    ("system", "before", "fields", "after"),
+    [
+        (slurm.sbatch, "-t 0:30 --signal=B:USR2@15", {"wall_s": 3600}, "-t 60 --signal=B:USR2@15"),
+        (slurm.sbatch, "-t 0:30 --signal=USR1@60", {"wall_s": 3600}, "-t 60 --signal=USR1@60"),
+        (slurm.sbatch, "--signal=USR1@60", {"wall_s": 3600}, "-t 60 --signal=USR1@60"),
+        (slurm.sbatch, "-t 60 --signal=USR1@600", {"wall_s": 60}, "-t 1 --signal=USR1@600"),
+        (slurm.sbatch, "", {"memory_bytes": 1 << 30}, "--mem=1G"),
+        (slurm.sbatch, "-n2 -c1 --mem-per-cpu=100", {"cpus": 4, "memory_bytes": 800 << 20}, "-n2 -c2 --mem-per-cpu=200"),
+        (slurm.sbatch, "-N2 -c1 --mem=1G -t1", {"cpus": 2, "memory_bytes": 2 << 30, "wall_s": 120}, "-N2 -c2 --mem=2G -t2"),
+        (pbs.qsub, "-l ncpus=2,mpiprocs=1,walltime=60", {"cpus": 4, "wall_s": 90}, "-l ncpus=4,mpiprocs=1,walltime=90"),
+        (gridengine.qsub, "-pe smp 2", {"cpus": 4}, "-pe smp 4"),
+    ],
+)
+def test_a_job_with_new_limits_is_told_the_same_as_one_submitted_with_them(system, before, fields, after):
+    old, wanted = spec(before, system=system), told(spec(after, system=system))
+    again = restated(recompiled(old, replace(definition_of(old), **fields)), old)
+    assert told(again) == wanted
+    assert judged_program(again) == "/bin/bash"
+    assert old.drives_parts or told(amended(old, Limits(**fields))) == wanted
+
+
+def test_a_job_is_told_its_default_limits():
+    job = spec("--signal=USR1", complete=lambda job: with_defaults(job, DefaultLimits(None, 1 << 30, 7200)))
+    assert told(restated(job)) == told(spec("--signal=USR1 -t 120 --mem=1G"))
