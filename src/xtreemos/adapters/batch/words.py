@@ -45,7 +45,7 @@ NO_GRID: Final = Grid()
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """What a command line asks for: the job, and how its submission is told. `folders` have to exist for the job's files."""
+    """What a command line asks for: the job, and how its submission is told."""
 
     wanted: Wanted
     notes: tuple[str, ...] = ()
@@ -54,7 +54,6 @@ class Order:
     wait: bool = False
     test_only: bool = False
     terminal: bool = False
-    folders: tuple[str, ...] = ()
 
 
 class Directives(NamedTuple):
@@ -81,7 +80,7 @@ def directives(text: str, prefix: str, name: str = "script") -> Directives:
                 ) from error
         elif re.search(r"^\w*\s*-", rest) and not found.remarks:
             why = "directives end at the first command" if has_begun else f"a directive begins its line with `{prefix} `"
-            found.remarks.append(f"ignored: {name}:{line_number} and any later line like it ({why})")
+            found.remarks.append(f"{name}:{line_number} and any later line like it are not read ({why})")
     return found
 
 
