@@ -175,3 +175,26 @@ def test_libdrmaa_runs_waits_and_terminates(batch):
     """
     lines = batch("slurm", f"export DRMAA_LIBRARY_PATH=$(xos batch path drmaa)\npython3 - <<'E'\n{textwrap.dedent(program)}\nE")
     assert lines == ["5 no active session", "0 11", "0 0", "(0, 3)", "0 0", "23 0 (0, 15) 18 True", "0 5"]
+
+
+def test_a_job_has_its_log_folders_and_a_tmpdir_on_all_its_nodes_until_it_ends(batch, grid):
+    lines = batch(
+        "slurm",
+        r"""
+sbatch -Q -W -N2 -o 'logs/%j/out' --wrap 'srun sh -c "touch $TMPDIR/\$SLURM_PROCID && echo made"; echo $SLURM_TMPDIR' >/dev/null
+cat logs/*/out
+touch file; sbatch -W -o file/out --wrap true 2>&1 | grep -c 'cannot create directory'; grep -c 'xos logs' slurm-*.out""",
+    )
+    assert lines[:2] + lines[3:] == ["made", "made", "1", "1"]
+    for node in ("n1", "n2"):
+        until(lambda node=node: grid.out(f"xos run -n --node {node} -- find /tmp -path {lines[2]}") == "", "its TMPDIR is gone")
+
+
+def test_a_repeated_script_is_told_its_new_limits(batch):
+    lines = batch(
+        "slurm",
+        r"""
+id=$(sbatch --parsable -W -o out -t 0:30 --mem=100 --wrap 'echo $((SLURM_JOB_END_TIME - SLURM_JOB_START_TIME)) $SLURM_MEM_PER_NODE; exit 1')
+xos sub --again $id --time 1h --memory 200M >/dev/null; xos wait $id; cat out; sacct -nPX -j $id -o Timelimit,ReqMem""",
+    )
+    assert lines == ["3600 200", "01:00:00|200M"]

@@ -24,6 +24,7 @@ from xtreemos.aem.agent.runs.control.named import Named, ids_of, resolve
 from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.course import Course, When
 from xtreemos.aem.definition import changes, conflicts
+from xtreemos.aem.definition.amendment import restated
 from xtreemos.aem.definition.compiler import recompiled
 from xtreemos.aem.definition.legacy import definition_of, has_keep
 from xtreemos.aem.definition.model import JobDefinition
@@ -90,7 +91,7 @@ class _Changes:
             earlier = definition_of(spec)
             job = changes.changed(earlier, self._asked, is_step=bool(spec.course and spec.course.step))
             self._by_seq[key] = conflicts.settled(await self._resolved(job), detached=True, is_resolved=True, earlier=earlier)
-        return recompiled(spec, self._by_seq[key])
+        return restated(recompiled(spec, self._by_seq[key]), spec)
 
     def remarks(self) -> tuple[str, ...]:
         return tuple({job.remark for job in self._by_seq.values() if job.remark})
