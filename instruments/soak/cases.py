@@ -114,6 +114,7 @@ CASES = (
     Case("many-standins", f"{PYTHON} bench/fabric_size.py 20 <1000|200>", 30, 10),
     Case("large-registry", f"{PYTHON} bench/registry_size.py 1000 <100000|10000>", 30, 10),
     Case("dormant-mounts", f"{T3}/test_fs_dormant.py", 5),
+    Case("batch-checkpoints", f"{T5}/test_batch_checkpoints.py", 20),
     Case("demos", f"{T5}/test_demos.py", 45),
     Case("vo-life", f"{T5}/test_vo_life.py", 30),
     Case("years", f"{OWN_T5}/test_years.py", 70),

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from xtreemos.aem.jobspec import RETRY_MAX, JobSpec
-from xtreemos.aem.keep import GONE_MEANWHILE
+from xtreemos.aem.keep import GONE_MEANWHILE, may_begin_anew
 from xtreemos.aem.manager.model import PREEMPTED, MovedTo, short_name
 from xtreemos.aem.recovery import policy
 from xtreemos.aem.recovery.failures import Failure, Scope, classify, is_silence
@@ -152,7 +152,7 @@ class Checkpoints:
     async def _find_own(self, whose: Whose, spec: JobSpec) -> tuple[Shelf, bytes] | None:
         """Find the checkpoint of a job with `--keep`. `--again` has removed that of the failed run, but a save may have been under way."""
         found = await self._find(whose, spec.job)
-        if found is not None and spec.course is not None and spec.always and _is_stale(found[1], spec.course.run_from):
+        if found is not None and spec.course is not None and spec.course.run_from and _is_stale(found[1], spec.course.run_from):
             return None
         if found is None or spec.course is None or not spec.course.replaces:
             return found
@@ -380,6 +380,9 @@ class Checkpoints:
             label = await self._verify(found[1], whose)
             if not label.size_bytes and label.id != spec.job:  # its description would simply start, and any node may sign such a label
                 raise NoCheckpoint(f"{label.id} is no checkpoint: its job had not been saved", "see `xos checkpoint`", is_everywhere=True)
+            if not label.size_bytes and not may_begin_anew(spec):
+                hint = f"repeat it with `xos sub --again {spec.job}`; with --requeue, such a job starts again by itself"
+                raise NoCheckpoint("its node has failed before the job was saved", hint, is_everywhere=True)
             self._saver.book_restore(running, label.size_bytes - label.layers_bytes, label.memory_bytes)
             image = await in_volume(whose, found[0].get, label, self._saver.folder(running))
             replay = Replay(self._saver, found[0], label.id, image.layers) if image.layers else None
